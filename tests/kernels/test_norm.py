@@ -69,3 +69,8 @@ def test_by_hand_is_for_one_exact_dtype() -> None:
     assert not by_hand(short, short)
     assert not by_hand(exact, exact.double())
     assert not by_hand(exact.to("meta"))
+
+
+def test_by_hand_rounds_as_the_reference() -> None:
+    inputs = torch.randn(64, 48, generator=torch.Generator().manual_seed(0))
+    assert torch.equal(rms_norm_by_hand(inputs, inputs[0], 1e-6), rms_norm_reference(inputs, inputs[0], 1e-6))

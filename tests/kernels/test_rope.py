@@ -77,3 +77,9 @@ def test_queries_and_keys_together(num_kv_heads: int, num_rows: int) -> None:
     assert not torch.equal(results[1][0], query)
     for got, want in zip(*results, strict=True):
         torch.testing.assert_close(got, want, rtol=1e-13, atol=1e-11)
+
+
+def test_by_hand_rounds_as_the_reference() -> None:
+    heads = torch.randn(2, 4, 9, 16, generator=torch.Generator().manual_seed(0))
+    tables = rope_tables(torch.arange(9)[None], 16, THETA, torch.float32)
+    assert torch.equal(rotate_heads(heads, heads, *tables)[0], apply_rope_reference(heads, *tables))

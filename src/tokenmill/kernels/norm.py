@@ -111,9 +111,8 @@ def _fits(inputs: Tensor, weight: Tensor) -> bool:
 
 
 def _scales(inputs: Tensor, eps: float) -> Tensor:
-    """One over the root mean square of each row, [..., 1]."""
-    norms: Tensor = torch.linalg.vector_norm(inputs, dim=-1, keepdim=True)
-    return norms.square_().div_(inputs.shape[-1]).add_(eps).rsqrt_()
+    """One over the root mean square of each row, [..., 1], rounded as in the reference and transformers."""
+    return inputs.square().mean(dim=-1, keepdim=True).add_(eps).rsqrt_()
 
 
 def _gradients(ctx: Any, grad: Tensor) -> tuple[Tensor, Tensor]:

@@ -199,7 +199,8 @@ def _turn(inputs: Tensor, cos: Tensor, signed: Tensor) -> Tensor:
     """
     heads = inputs.transpose(1, 2).contiguous()
     swapped = heads.roll(heads.shape[-1] // 2, -1)
-    return swapped.mul_(signed).addcmul_(heads, cos).transpose(1, 2)
+    # addcmul would round once where the reference and transformers round twice
+    return swapped.mul_(signed).add_(heads * cos).transpose(1, 2)
 
 
 class _RotationByHand(torch.autograd.Function):
