@@ -1,6 +1,10 @@
 """Every family of models, small and with random weights, there and back; for tools/compare_pretrained.
 
 transformers makes the models ──► a run imports, writes text with and exports each ──► transformers reads them
+
+Fused attention, the default of both programs, is compared with fused attention, and eager with eager. The two
+round differently: transformers' own scores of Gemma 3 differ between them by more than the limit. The last
+columns show that, without a limit.
 """
 
 import json
@@ -16,6 +20,7 @@ import numpy as np
 import torch
 import yaml
 
+from tokenmill.kernels import attention
 from tokenmill.models.convert import HfModel
 from tokenmill.models.gguf import GgufModel
 from tokenmill.models.transformer import Transformer
@@ -24,6 +29,7 @@ from tokenmill.tokens.tokenizer import train
 HERE = Path(__file__).resolve().parent
 PEER = HERE / "compare_families_peer.py"
 FORMS = ("safetensors", "divided", "pytorch")
+ACROSS = ("our default to their eager", "their default to their eager")
 NUM_PROMPT, NUM_NEW = 8, 16
 TEXTS = ("A text, with a number: 2026.", "Grüße\n\n  x = 1", "")
 Row = dict[str, Any]
@@ -162,8 +168,8 @@ def export_all(folder: Path) -> None:
 
 
 @torch.no_grad()
-def own_scores(place: Path, job: Mapping[str, Any]) -> tuple[Any, Any, Any]:
-    """Scores and greedy text of a folder, computed here, and scores in float64."""
+def own_scores(place: Path, job: Mapping[str, Any]) -> dict[str, Any]:
+    """Scores and greedy text of a folder, computed here; also scores by eager attention and in float64."""
     is_packed = place.name == "gguf"
     found = GgufModel(str(place / "model.gguf")) if is_packed else HfModel(str(place))
     lost = LOST_IN_GGUF.get(place.parent.name, {}) if is_packed else {}
@@ -172,9 +178,11 @@ def own_scores(place: Path, job: Mapping[str, Any]) -> tuple[Any, Any, Any]:
     for _ in range(NUM_NEW):
         text = [*text, int(model.logits(model(torch.tensor([text]))[:, -1]).argmax())]
     logits = model.logits(model(torch.tensor(job["ids"]))).numpy()
+    with patch.object(attention, "attention_fused", attention.attention_reference):
+        eager = model.logits(model(torch.tensor(job["ids"]))).numpy()
     with patch.object(torch.Tensor, "float", torch.Tensor.double):
         exact = model.double().logits(model(torch.tensor(job["ids"]))).numpy()
-    return logits, np.array(text[NUM_PROMPT:]), exact
+    return {"logits": logits, "greedy": np.array(text[NUM_PROMPT:]), "eager": eager, "exact": exact}
 
 
 def compare(peers: Sequence[str], folder: Path, llama_cpp: str = "") -> list[Row]:
@@ -206,7 +214,7 @@ def compare(peers: Sequence[str], folder: Path, llama_cpp: str = "") -> list[Row
             )
             cells[f"{label}: ids, ends"] = wrong + sum(end != job["end_id"] for end in answers[name]["ends"])
     print("; ".join(dict.fromkeys(versions)))
-    columns = list(next(iter(table.values())))
+    columns = sorted(next(iter(table.values())), key=lambda column: column in ACROSS)
     print("  ".join(["family     ", *columns]))
     for name, cells in table.items():
         print("  ".join([f"{name:<11}", *(f"{cells[column]:>{len(column)}.2g}" for column in columns)]))
@@ -214,6 +222,7 @@ def compare(peers: Sequence[str], folder: Path, llama_cpp: str = "") -> list[Row
         {"work": f"{name}, {column}", "value": value, "unit": "", "at_most": limit, "ok": value <= limit}
         for name, cells in table.items()
         for column, value in cells.items()
+        if column not in ACROSS
         for limit in (1e-5 if column.endswith("scores") else 0,)
     ]
 
@@ -223,11 +232,14 @@ def _of_forms(folder: Path, name: str, job: Mapping[str, Any]) -> dict[str, floa
     home, cells, wrong = folder / "theirs" / name, {}, 0
     theirs = np.load(home / "scores.npz")
     for form in (*FORMS, "gguf") if (home / "gguf").exists() else FORMS:
-        logits, greedy, exact = own_scores(home / form, job)
-        cells[f"{form}: scores"] = difference(logits, theirs["logits"])
+        ours = own_scores(home / form, job)
+        cells[f"{form}: scores"] = difference(ours["logits"], theirs["logits"])
         if form == FORMS[0]:
-            cells["in float64: scores"] = difference(exact, theirs["exact"])
-        wrong += int((greedy != theirs["greedy"]).sum())
+            cells["eager: scores"] = difference(ours["eager"], theirs["eager"])
+            cells["in float64: scores"] = difference(ours["exact"], theirs["exact"])
+            for column, scores in zip(ACROSS, (ours, theirs), strict=True):
+                cells[column] = difference(scores["logits"], theirs["eager"])
+        wrong += int((ours["greedy"] != theirs["greedy"]).sum())
     return {**cells, "greedy": wrong}
 
 

@@ -20,15 +20,21 @@ ENDS = {"bos_token_id": None, "pad_token_id": None}
 
 
 def scores(model: Any, job: Mapping[str, Any]) -> Any:
-    """Scores of the job's ids, and the likeliest continuation of the first of them."""
-    if hasattr(model.config, "num_attention_heads"):
+    """Scores of the job's ids, and the likeliest continuation of the first of them, as the model is loaded.
+
+    ``eager`` are the scores with attention written out, which the model keeps from then on.
+    """
+    if getattr(model.config, "attn_logit_softcapping", None):  # the default attention ignores the cap
         model.set_attn_implementation("eager")
     text = job["ids"][0][: job["num_prompt"]]
     with torch.no_grad():
         logits = model(torch.tensor(job["ids"])).logits.numpy()
         for _ in range(job["num_new"]):
             text = [*text, int(model(torch.tensor([text])).logits[0, -1].argmax())]
-    return {"logits": logits, "greedy": np.array(text[job["num_prompt"] :])}
+        if hasattr(model.config, "num_attention_heads"):
+            model.set_attn_implementation("eager")
+        eager = model(torch.tensor(job["ids"])).logits.numpy()
+    return {"logits": logits, "eager": eager, "greedy": np.array(text[job["num_prompt"] :])}
 
 
 def exact_scores(model: Any, job: Mapping[str, Any]) -> Any:
