@@ -26,7 +26,7 @@ NEEDS_MORE |= dict.fromkeys(
         f"tokenmill.kernels.{n}"
         for n in (
             *("atomics", "machine_code", "packed_machine_code", "paged_attention", "shared_products"),
-            "vector_code",
+            *("pass_program", "pass_steps", "tile_code", "vector_code"),
         )
     ),
     "numba",

@@ -1,10 +1,10 @@
-"""The decoder between whose products are only kernels in machine code, beside torch's modules."""
+"""The decoder in machine code, beside torch's modules."""
 
 import pytest
 import torch
 
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.engine import Engine
+from tokenmill.inference.engine import Engine, threads
 from tokenmill.inference.paged_model import PagedModel, Reading
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
@@ -20,18 +20,20 @@ SIZES = {
 }
 
 
-def engine(**options: object) -> Engine:
-    model = Transformer(TransformerConfig(**SIZES, **options))
+def engine(weights="", **options: object) -> Engine:
+    model = Transformer(TransformerConfig(**SIZES | options))
     torch.manual_seed(0)
     for parameter in model.parameters():
         torch.nn.init.uniform_(parameter, -0.5, 0.5)
-    return Engine(model, EngineConfig(seq_len=128, dtype="float32"))
+    return Engine(model, EngineConfig(seq_len=128, dtype="float32", weights=weights))
 
 
 @pytest.mark.parametrize(
     "options",
     [
         {},
+        {"qk_norm": "head", "head_dim": 80},
+        {"qk_norm": "all", "weights": "int4"},
         {"qkv_bias": True, "tied_embeddings": False, "rope_dim": 4},
         {"rope_scaling": "llama3", "rope_factor": 4.0, "rope_original_seq_len": 32},
         {
@@ -57,11 +59,35 @@ def test_same_scores(options: dict[str, object]) -> None:
         guessed = Reading(pages=[5, 2, 7], start=30, ids=ids[40:45], num_scored=4, text_len=35)
         following = Reading(pages=[4], start=3, ids=ids[33:34], num_scored=1)
         scores += model.read([guessed, following])
+        tree = Reading(pages=[4], start=4, ids=ids[50:56], num_scored=6, parents=[0, 0, 1, 2, 4])
+        scores += model.read([tree])
         found.append(torch.cat([each.logits for each in scores]))
-    assert found[0].shape == (6, 80)
+    assert found[0].shape == (12, 80)
     torch.testing.assert_close(found[0], found[1], rtol=1e-5, atol=1e-5)
 
 
-@pytest.mark.parametrize("options", [{"sliding_window": 8}, {"norms": "after"}, {"qk_norm": "head"}])
+@pytest.mark.parametrize("options", [{"sliding_window": 8}, {"norms": "after"}, {"rope_score_mscale": 1.0, "rope_factor": 2.0}])
 def test_other_models_are_left_to_torch(options: dict[str, object]) -> None:
     assert PagedModel(engine(**options), num_pages=8)._plain is None
+
+
+@pytest.mark.parametrize("weights", ["", "int8", "int4", "nf4"])
+def test_scores_do_not_depend_on_the_pass_in_any_bit(weights):
+    model = PagedModel(engine(weights, hidden_size=64, head_dim=64), num_pages=16)
+    ids = torch.randint(80, (90,), generator=torch.Generator().manual_seed(1)).tolist()
+    alone = [
+        model.read([Reading(pages=range(6), start=place, ids=[token], num_scored=1)])[0].logits
+        for place, token in enumerate(ids)
+    ]
+    other = Reading(pages=[15], start=0, ids=ids[:7], num_scored=1)
+    with threads(3):
+        _, whole = model.read([other, Reading(pages=range(12, 6, -1), start=0, ids=ids, num_scored=90)])
+    assert torch.equal(torch.cat(alone), whole.logits)
+
+
+def test_tokens_given_one_by_one():
+    model = PagedModel(engine(), num_pages=2)
+    states = model._plain.read([3, 4], [0, 1], [[1], [1]], [2, 2])
+    assert torch.equal(states, model.read([Reading(pages=[0], start=0, ids=[3, 4], num_scored=2)])[0].states)
+    with pytest.raises(IndexError, match="outside the memory"):
+        model._plain.read([3], [0], [[2]], [1])

@@ -14,6 +14,8 @@ import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor
 
@@ -51,6 +53,16 @@ class Part:
         pages = self.pages[: -(-self.end // PAGE_SIZE)]
         return [page * PAGE_SIZE + place for page in pages for place in range(PAGE_SIZE)][: self.end]
 
+    @property
+    def seen(self) -> list[npt.NDArray[np.int64]]:
+        """For each new position the slots that it attends to, its own last."""
+        slots = (np.array(self.pages)[:, None] * PAGE_SIZE + np.arange(PAGE_SIZE)).ravel()
+        first = self.end - len(self.parents)
+        paths = [slots[:first]]
+        for number, parent in enumerate(self.parents):
+            paths.append(np.append(paths[parent], slots[first + number]))
+        return [*(slots[: place + 1] for place in range(self.start, first)), *paths[1:]]
+
 
 class PageMemory:
     """Keys and values of all layers.
@@ -60,13 +72,13 @@ class PageMemory:
     """
 
     def __init__(self, num_pages: int) -> None:
-        self._num_slots = num_pages * PAGE_SIZE
+        self.num_slots = num_pages * PAGE_SIZE
         self._layers: dict[int, tuple[Tensor, Tensor]] = {}
 
     def of(self, layer: int, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
         """Memory of a layer, [slots, KVH, D] each, for keys and values [T, KVH, D]."""
         if layer not in self._layers:
-            made = [new.new_empty(self._num_slots, *new.shape[1:]) for new in (key, value)]
+            made = [new.new_empty(self.num_slots, *new.shape[1:]) for new in (key, value)]
             self._layers[layer] = made[0], made[1]
         return self._layers[layer]
 

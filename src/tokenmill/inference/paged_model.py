@@ -35,6 +35,11 @@ class Reading:
     text_len: int = 0
     """Tokens of the text, which LongRoPE asks for."""
 
+    @property
+    def part(self) -> Part:
+        """Positions of the new tokens."""
+        return Part(pages=self.pages, start=self.start, end=self.start + len(self.ids), parents=self.parents)
+
 
 class Scores(NamedTuple):
     """Result for some tokens of a text."""
@@ -59,21 +64,10 @@ class PagedModel:
 
     def read(self, readings: Sequence[Reading]) -> list[Scores]:
         """Read tokens; returns for every text the scores of its last ones."""
-        found: dict[int, Scores] = {}
-        order = sorted(range(len(readings)), key=lambda place: len(readings[place].ids))
         if self._plain is not None:
-            few = [
-                place
-                for place in order
-                if len(readings[place].ids) <= MAX_GUESSES and not readings[place].parents
-            ]
-            for start in range(0, len(few), MAX_TEXTS):
-                part = few[start : start + MAX_TEXTS]
-                scores = self._read_few([readings[place] for place in part], self._plain)
-                found.update(zip(part, scores, strict=True))
-            order = [place for place in order if place not in found]
-        if order:
-            found.update(zip(order, self._read([readings[place] for place in order]), strict=True))
+            return self._read_plain(readings, self._plain)
+        order = sorted(range(len(readings)), key=lambda place: len(readings[place].ids))
+        found = dict(zip(order, self._read([readings[place] for place in order]), strict=True))
         return [found[place] for place in range(len(readings))]
 
     def keep(self, pages: Sequence[int], start: int, kept: Sequence[int]) -> None:
@@ -98,33 +92,19 @@ class PagedModel:
         like_rv = torch.empty(sizes[0], self.engine.vocab_size, dtype=logits_type, device=stage.device)
         return _divided(states_rh, stage.everywhere(logits_rv, like_rv), readings)
 
-    def _read_few(self, readings: Sequence[Reading], decoder: PlainDecoder) -> list[Scores]:
-        """As ``read``, for a few new tokens of each text."""
-        rows = [(reading, place) for reading in readings for place in range(len(reading.ids))]
-        states_th = decoder.read(
-            [reading.ids[place] for reading, place in rows],
-            [reading.start + place for reading, place in rows],
-            [reading.pages for reading, _ in rows],
-            [reading.text_len for reading, _ in rows],
-        )
-        is_wanted = torch.tensor([place >= len(reading.ids) - reading.num_scored for reading, place in rows])
-        states_rh = states_th[is_wanted]
+    def _read_plain(self, readings: Sequence[Reading], decoder: PlainDecoder) -> list[Scores]:
+        """As ``read``, in machine code."""
+        ids = [token for reading in readings for token in reading.ids]
+        states_th = decoder.states(ids, [each.part for each in readings], [each.text_len for each in readings])
+        states_rh = torch.from_numpy(states_th[_wanted(readings)])
         return _divided(states_rh, decoder.logits(states_rh), readings)
 
     def _read(self, readings: Sequence[Reading]) -> list[Scores]:
         """As ``read``, texts with one new token first."""
         engine, device = self.engine, self.engine.stage.device
-        ends = [reading.start + len(reading.ids) for reading in readings]
-        parts = [
-            Part(pages=reading.pages, start=reading.start, end=end, parents=reading.parents)
-            for reading, end in zip(readings, ends, strict=True)
-        ]
+        parts, wanted = [reading.part for reading in readings], _wanted(readings)
         ids = [token for reading in readings for token in reading.ids]
         positions = [place for part in parts for place in part.places]
-        wanted, total = list[int](), 0
-        for reading in readings:
-            total += len(reading.ids)
-            wanted += range(total - reading.num_scored, total)
         call = PagedPass(self._memory, parts, device, engine.model.config.sliding_window)
         options: dict[str, Any] = {"cache": call, "attend": (call.attend, call.attend_near)}
         if engine.model.config.switch_len:
@@ -133,10 +113,19 @@ class PagedModel:
         hidden_bsh = engine.stage.hidden(
             torch.tensor([ids], device=device),
             positions=torch.tensor([positions], device=device),
-            wanted=torch.tensor(wanted or [total - 1], device=device),
+            wanted=torch.tensor(wanted or [len(ids) - 1], device=device),
             **options,
         )
         return self._scores(None if hidden_bsh is None else hidden_bsh[0, : len(wanted)], readings)
+
+
+def _wanted(readings: Sequence[Reading]) -> list[int]:
+    """Places, among all new tokens, of those behind which scores are wanted."""
+    wanted, total = list[int](), 0
+    for reading in readings:
+        total += len(reading.ids)
+        wanted += range(total - reading.num_scored, total)
+    return wanted
 
 
 def _divided(states_rh: Tensor, logits_rv: Tensor, readings: Sequence[Reading]) -> list[Scores]:

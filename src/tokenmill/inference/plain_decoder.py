@@ -1,50 +1,35 @@
-"""A plain decoder on a CPU: between its products nothing but kernels in machine code.
+"""A plain decoder on a CPU: a whole forward pass is one program of machine code, see ``pass_program``.
 
-A pass over a few tokens spends half of its time between torch's operations. Here a block is a handful of
-calls over memory that stays in its place:
+    norm ─▶ q k v ─▶ rotate, keep ─▶ attend ─▶ output, add ─▶ norm ─▶ gate up ─▶ swiglu ─▶ down, add
 
-    add, norm ─▶ q k v ─▶ rotate, keep ─▶ attend ─▶ output ─▶ add, norm ─▶ gate up ─▶ swiglu ─▶ down
-
-Shapes: T new tokens of any texts, H hidden_size, N heads, KVH heads of keys, D head_dim, F intermediate_size.
+The scores of a token are the same to the last bit whatever else a pass holds, and however a prompt is
+divided. Shapes: T new tokens of any texts, H hidden_size, V vocab_size.
 """
 
 import importlib
 from collections.abc import Callable, Sequence
 from dataclasses import MISSING, fields
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from tokenmill.errors import MissingExtraError
-from tokenmill.inference.paged_cache import PageMemory
+from tokenmill.inference.paged_cache import PageMemory, Part
 from tokenmill.inference.pages import PAGE_SIZE
 from tokenmill.inference.quantised import PackedLinear
-from tokenmill.kernels.packed_products import multiply_rows
 from tokenmill.models.rotation import rotary_tables
 from tokenmill.models.transformer import Transformer
 
-_OPTIONS = ("norm_eps", "tied_embeddings", "qkv_bias")
-"""Options of a model that this decoder has, beside sizes and those of the rotation."""
-_MIN_COLUMNS = 4
-"""Rows from which a product is several times faster with the weight on its left."""
-
-
-class _Rows(NamedTuple):
-    """Rows of numbers, for torch and for kernels in machine code."""
-
-    tensor: Tensor
-    array: Any
-
-    @classmethod
-    def of(cls, tensor: Tensor) -> "_Rows":
-        """The rows of a contiguous tensor, in the same memory."""
-        return cls(tensor, tensor.numpy())
-
-
-Product = Callable[[_Rows, _Rows], object]
+MAX_TOKENS = 64
+"""Tokens of a pass, whose activations stay in a processor's cache; more take several passes."""
+Product = Callable[[Any, Any], object]
 """Multiplies rows [T, I] by a weight into rows [T, O]."""
+_OPTIONS = ("norm_eps", "tied_embeddings", "qkv_bias", "qk_norm")
+"""Options of a model that this decoder has, beside sizes and those of the rotation."""
+_PROGRAM = "tokenmill.kernels.pass_program"
 
 
 def plain_decoder(model: Transformer, memory: PageMemory, num_positions: int) -> "PlainDecoder | None":
@@ -66,38 +51,35 @@ def plain_decoder(model: Transformer, memory: PageMemory, num_positions: int) ->
         not is_whole
         or weight is None
         or not (weight.is_cpu and weight.dtype == torch.float32)
+        or config.score_factor != 1
+        or not config.intermediate_size
         or any(name not in _OPTIONS and not name.startswith("rope_") for name in changed)
     ):
         return None
     try:
-        importlib.import_module("tokenmill.kernels.paged_attention")
+        importlib.import_module(_PROGRAM)
     except MissingExtraError:
         return None
     return PlainDecoder(model, memory, num_positions)
 
 
 class PlainDecoder:
-    """Passes of a few new tokens; arguments as for ``plain_decoder``."""
+    """Passes over new tokens; arguments as for ``plain_decoder``."""
 
     def __init__(self, model: Transformer, memory: PageMemory, num_positions: int) -> None:
         config = model.config
-        self._model, self._memory, self._eps = model, memory, config.norm_eps
-        self._norms = importlib.import_module("tokenmill.kernels.machine_code")
-        self._pages = importlib.import_module("tokenmill.kernels.paged_attention")
+        self._embedding, self._num_positions = model.embed.weight.detach().numpy(), num_positions
+        self._num_slots = memory.num_slots
         positions, half = torch.arange(num_positions)[None], config.head_dim // 2
         self._switch_len = config.switch_len
-        lengths = (
-            [0, self._switch_len + 1] if self._switch_len else [0]
-        )  # tables of short texts, then of long ones
+        lengths = [0, self._switch_len + 1] if self._switch_len else [0]  # short texts, then long ones
         tables = [rotary_tables(config, positions, torch.float32, torch.tensor([[each]])) for each in lengths]
-        self._tables = tuple(
-            torch.cat([table[0, 0, :, :half] for table in each]).contiguous().numpy()
-            for each in zip(*tables, strict=True)
-        )
-        self._scores = np.empty(num_positions, np.float32)
-        self._layers = [_Layer(block) for block in model.layers.values()]
-        self._head = _product(model.embed if model.head is None else model.head)
-        self._buffers: dict[int, _Buffers] = {}
+        self._turns = torch.cat([torch.stack(pair, dim=3)[0, 0, ..., :half] for pair in tables]).numpy()
+        stream, normed, logits = map(_buffer, (config.hidden_size, config.hidden_size, config.vocab_size))
+        self._stream, self._normed, self._logits = stream.numpy(), normed.numpy(), logits.numpy()
+        self._blocks, self._head = (importlib.import_module(_PROGRAM).Program() for _ in range(2))
+        _add_blocks(self._blocks, model, memory, stream, normed)
+        self._head.multiply(normed, _weight(model.embed if model.head is None else model.head), logits)
 
     def read(
         self,
@@ -114,96 +96,69 @@ class PlainDecoder:
             pages: pages of each one's text.
             text_lens: tokens of each one's text.
         """
-        if len(ids) not in self._buffers:
-            self._buffers[len(ids)] = _Buffers(self._model, len(ids))
-        own, eps = self._buffers[len(ids)], self._eps
-        places_t, pages_tp = np.array(places), np.zeros((len(ids), max(map(len, pages))), np.int64)
-        for row, numbers in enumerate(pages):
-            pages_tp[row, : len(numbers)] = numbers
-        slots_t = pages_tp[np.arange(len(ids)), places_t // PAGE_SIZE] * PAGE_SIZE + places_t % PAGE_SIZE
-        turns_t = places_t
-        if self._switch_len:
-            turns_t = places_t + len(self._scores) * (np.array(text_lens) > self._switch_len)
-        torch.index_select(self._model.embed.weight, 0, torch.tensor(ids), out=own.stream.tensor)
-        own.added.tensor.zero_()
-        norm, stream, added, normed = self._norms.add_rms_norm, *own.rows
-        for number, layer in enumerate(self._layers):
-            norm(added, stream, layer.attention_norm, eps, normed, stream)
-            for product, output in zip(layer.heads, own.heads_out, strict=True):
-                product(own.normed, output)
-            memory = tuple(part.numpy() for part in self._memory.of(number, *own.new))
-            self._pages.keep(own.heads, self._tables, turns_t, slots_t, memory)
-            self._pages.attend(
-                own.heads[0], memory, pages_tp, places_t, PAGE_SIZE, self._scores, own.mixed_heads
-            )
-            layer.output(own.mixed, own.added)
-            norm(added, stream, layer.mlp_norm, eps, normed, stream)
-            layer.gate(own.normed, own.gate)
-            layer.up(own.normed, own.up)
-            self._norms.swiglu(*own.gates)
-            layer.down(own.gate, own.added)
-        norm(added, stream, self._model.norm.weight.numpy(), eps, normed, stream)
-        return own.normed.tensor
+        parts = [Part(pages=own, start=place, end=place + 1) for place, own in zip(places, pages, strict=True)]
+        return torch.from_numpy(self.states(ids, parts, text_lens))
+
+    def states(
+        self, ids: Sequence[int], parts: Sequence[Part], text_lens: Sequence[int]
+    ) -> npt.NDArray[np.float32]:
+        """States [T, H] after the last norm, given new tokens, their parts, and the length of each text."""
+        seen = [slots for part in parts for slots in part.seen]
+        if any(page * PAGE_SIZE >= self._num_slots for part in parts for page in part.pages):
+            raise IndexError("a page lies outside the memory")  # machine code would not notice
+        places = [
+            place + self._num_positions * (0 < self._switch_len < length)
+            for part, length in zip(parts, text_lens, strict=True)
+            for place in part.places
+        ]
+        # copies are NumPy's: torch's would wake its own threads, which then compete with those of the pass
+        states_th = self._embedding[list(ids)]
+        for start in range(0, len(ids), MAX_TOKENS):
+            rows, count = slice(start, start + MAX_TOKENS), min(MAX_TOKENS, len(ids) - start)
+            self._stream[:count] = states_th[rows]
+            self._blocks.run(count, seen[rows], self._turns[places[rows]])
+            states_th[rows] = self._normed[:count]
+        return states_th
 
     def logits(self, states_rh: Tensor) -> Tensor:
         """Scores [R, V] of what follows some states."""
-        logits_rv = _Rows.of(torch.empty(len(states_rh), self._model.config.vocab_size))
-        self._head(_Rows.of(states_rh), logits_rv)
-        return logits_rv.tensor
+        logits_rv = np.empty((len(states_rh), self._logits.shape[1]), np.float32)
+        for start in range(0, len(logits_rv), MAX_TOKENS):
+            rows = states_rh.numpy()[start : start + MAX_TOKENS]
+            self._normed[: len(rows)] = rows
+            self._head.run(len(rows))
+            logits_rv[start : start + MAX_TOKENS] = self._logits[: len(rows)]
+        return torch.from_numpy(logits_rv)
 
 
-class _Layer:
-    """Products and norms of a block."""
-
-    def __init__(self, block: Any) -> None:
+def _add_blocks(program: Any, model: Any, memory: PageMemory, stream: Tensor, normed: Tensor) -> None:
+    """Add the steps from embeddings in ``stream`` to last states in ``normed``."""
+    config, eps = model.config, model.config.norm_eps
+    queries, keys = config.num_heads * config.head_dim, config.num_kv_heads * config.head_dim
+    mixed, *heads = map(_buffer, (queries, queries, keys, keys))
+    gate, up = _buffer(config.intermediate_size), _buffer(config.intermediate_size)
+    like = heads[1].view(MAX_TOKENS, -1, config.head_dim)
+    for number, block in enumerate(model.layers.values()):
         attention, mlp = block.attention, block.mlp
-        self.attention_norm, self.mlp_norm = (
-            norm.weight.numpy() for norm in (block.attention_norm, block.mlp_norm)
-        )
-        self.heads = [_product(layer) for layer in (attention.query, attention.key, attention.value)]
-        self.output = _product(attention.output)
-        self.gate, self.up, self.down = map(_product, (mlp.gate, mlp.up, mlp.down))
+        program.normalise(stream, _weight(block.attention_norm), eps, normed)
+        for layer, outputs in zip((attention.query, attention.key, attention.value), heads, strict=True):
+            program.multiply(normed, _weight(layer), outputs, layer.bias)
+        if attention.query_norm is not None:
+            for norm, outputs in ((attention.query_norm, heads[0]), (attention.key_norm, heads[1])):
+                program.normalise(outputs, _weight(norm), eps, outputs)
+        program.attend(heads, memory.of(number, like, like), mixed)
+        program.multiply(mixed, _weight(attention.output), stream, stream)
+        program.normalise(stream, _weight(block.mlp_norm), eps, normed)
+        program.multiply(normed, _weight(mlp.gate), gate)
+        program.multiply(normed, _weight(mlp.up), up)
+        program.gate(gate, up)
+        program.multiply(gate, _weight(mlp.down), stream, stream)
+    program.normalise(stream, _weight(model.norm), eps, normed)
 
 
-def _product(layer: nn.Module) -> Product:
-    """Multiplication by a layer's weight, which may be packed."""
-    if isinstance(layer, PackedLinear) and layer.bias is None:
-        arrays = layer.packed.arrays
-        return lambda inputs, outputs: multiply_rows(arrays, inputs.array, outputs.array)
-    weight, bias = getattr(layer, "weight", None), getattr(layer, "bias", None)
-    if not isinstance(weight, nn.Parameter) or weight.dtype != torch.float32:
-        return lambda inputs, outputs: outputs.tensor.copy_(layer(inputs.tensor))
-
-    def multiply_whole(input_rows: _Rows, output_rows: _Rows) -> None:
-        inputs, outputs = input_rows.tensor, output_rows.tensor
-        if len(inputs) < _MIN_COLUMNS:
-            torch.mm(inputs, weight.t(), out=outputs)
-        else:
-            outputs.copy_(torch.mm(weight, inputs.t()).t())
-        if bias is not None:
-            outputs.add_(bias)
-
-    return multiply_whole
+def _weight(layer: Any) -> Any:
+    return layer.packed if isinstance(layer, PackedLinear) else layer.weight.detach().contiguous()
 
 
-class _Buffers:
-    """Memory of a pass over T tokens, as tensors for products and as arrays for kernels."""
-
-    def __init__(self, model: Transformer, num_tokens: int) -> None:
-        config = model.config
-        width, head_dim = config.hidden_size, config.head_dim
-        queries, keys = config.num_heads * head_dim, config.num_kv_heads * head_dim
-
-        def rows(size: int) -> _Rows:
-            return _Rows.of(torch.empty(num_tokens, size))
-
-        self.stream, self.added, self.normed = rows(width), rows(width), rows(width)
-        self.heads_out = query, key, value = rows(queries), rows(keys), rows(keys)
-        self.mixed = rows(queries)
-        self.gate, self.up = rows(config.intermediate_size), rows(config.intermediate_size)
-        self.rows = self.stream.array, self.added.array, self.normed.array
-        self.gates = self.gate.array, self.up.array
-        shape = num_tokens, -1, head_dim
-        self.new = key.tensor.view(shape), value.tensor.view(shape)
-        self.heads = tuple(part.tensor.view(shape).numpy() for part in (query, key, value))
-        self.mixed_heads = self.mixed.tensor.view(shape).numpy()
+def _buffer(width: int) -> Tensor:
+    return torch.empty(MAX_TOKENS, width, dtype=torch.float32)

@@ -13,7 +13,7 @@ import tempfile
 from pathlib import Path
 
 _MARK = "kernels"
-_DECORATOR = b"@compiled"
+_DECORATORS = (b"@compiled", b"@intrinsic", b"@_instructions")
 
 
 @functools.cache
@@ -42,7 +42,7 @@ def digest_of(folder: Path) -> str:
     digest = hashlib.sha256()
     for path in sorted(folder.rglob("*.py")):
         data = path.read_bytes()
-        if _DECORATOR in data:
+        if any(decorator in data for decorator in _DECORATORS):
             digest.update(str(path.relative_to(folder)).encode() + b"\0" + data + b"\0")
     return digest.hexdigest()
 

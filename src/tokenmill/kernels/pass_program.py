@@ -1,0 +1,176 @@
+"""A whole forward pass on a CPU as one call of machine code, shared by threads.
+
+    steps ──divided──▶ parts, in order ──▶ each thread takes the next part whose inputs are ready
+
+A product takes some ten microseconds, less than the interpreter needs to start a thread, so threads are
+started once a pass and meet at two counters. Nobody waits for a thread that has not begun: on a busy machine
+the caller does all parts. Results do not depend on the number of threads.
+"""
+
+import functools
+import os
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from tokenmill.kernels import pass_steps
+from tokenmill.kernels.atomics import add, give_way, load, replace
+from tokenmill.kernels.machine_code import Floats, Places
+from tokenmill.kernels.packed_products import KINDS, PackedWeight
+from tokenmill.kernels.tile_code import TILE_KEYS, TILE_ROWS
+from tokenmill.native import compiled_lean
+
+_PRODUCT, _NORM, _GATE, _KEEP, _ATTEND = range(5)
+_TAKEN, _DONE = 0, 1
+_SPINS = 20_000
+"""Polls before a waiting thread lets others have its processor."""
+_PART_PRODUCTS = 1 << 20
+"""Products of two numbers in a part of a large step."""
+_MAX_PARTS = 16
+"""Parts of a step for each thread."""
+
+
+class Program:
+    """Steps over buffers [most tokens, …] that stay in their place; all tensors are contiguous float32."""
+
+    def __init__(self) -> None:
+        self._steps = np.zeros(0, pass_steps.STEP)
+        self._fields: list[dict[str, Any]] = []  # they keep the tensors alive
+        self._parts: dict[tuple[int, int], Places] = {}
+        self._group = 0
+
+    def multiply(
+        self, inputs: Tensor, weight: Tensor | PackedWeight, outputs: Tensor, added: Tensor | None = None
+    ) -> None:
+        """Add the step outputs = inputs Wᵀ + added, which is a bias [N] or rows as the outputs."""
+        fields: dict[str, Any] = {"weight": weight, "kind": pass_steps.FLOAT32}
+        if isinstance(weight, PackedWeight):
+            lows = torch.from_numpy(weight.arrays.pairs) if weight.kind == "nf4" else weight.lows
+            fields = {"weight": weight.values, "kind": KINDS.index(weight.kind)}
+            fields |= {"scales": weight.scales, "lows": lows}
+        if added is not None:
+            fields |= {"added": added, "added_stride": added[0].nbytes if added.dim() == 2 else 0}
+        sizes = {"width": inputs.shape[1], "size": outputs.shape[1], "row_bytes": fields["weight"][0].nbytes}
+        self._add(_PRODUCT, inputs=inputs, outputs=outputs, **sizes, **fields)
+
+    def normalise(self, inputs: Tensor, weight: Tensor, eps: float, outputs: Tensor) -> None:
+        """Add an RMS norm of every run of as many numbers as the weight has."""
+        sizes = {"width": len(weight), "size": inputs.shape[1] // len(weight)}
+        self._add(_NORM, inputs=inputs, outputs=outputs, weight=weight, eps=eps, **sizes)
+
+    def gate(self, gate: Tensor, up: Tensor) -> None:
+        """Add SiLU(gate) · up, in the place of the gate."""
+        self._add(_GATE, inputs=up, outputs=gate, width=gate.shape[1])
+
+    def attend(self, heads: Sequence[Tensor], memory: Sequence[Tensor], outputs: Tensor) -> None:
+        """Add rotation and attention of queries, keys and values, with a memory [slots, KVH, D] of both."""
+        _, size, width = memory[0].shape
+        group = heads[0].shape[1] // heads[1].shape[1]
+        self._group = max(self._group, group)
+        fields = dict(zip(("inputs", "new_keys", "new_values", "keys", "values"), (*heads, *memory), strict=True))
+        for operation in (_KEEP, _ATTEND):
+            self._add(operation, outputs=outputs, size=size, width=width, group=group, **fields)
+
+    def _add(self, operation: int, **fields: Any) -> None:
+        assert not self._parts, "the program has run"
+        assert all(each.is_contiguous() for each in fields.values() if isinstance(each, Tensor))
+        self._fields.append({"operation": operation, **fields})
+
+    def run(self, num_tokens: int, seen: Sequence[Places] = (), turns: Floats | None = None) -> None:
+        """Do all steps for the first rows of the buffers, in as many threads as torch uses.
+
+        Args:
+            num_tokens: T.
+            seen: slots that each token attends to, its own last.
+            turns: [T, 2, D / 2], cosines and sines of the tokens.
+        """
+        num_threads = torch.get_num_threads()
+        if not self._parts:
+            rows = [[each.get(name, 0) for name in pass_steps.STEP.names or ()] for each in self._fields]
+            records = [tuple(v.data_ptr() if isinstance(v, Tensor) else v for v in row) for row in rows]
+            self._steps = np.array(records, pass_steps.STEP)
+        if (num_tokens, num_threads) not in self._parts:
+            self._parts[num_tokens, num_threads] = self._divided(num_tokens, num_threads)
+        bounds, lengths = np.zeros(num_tokens + 1, np.int64), [len(each) for each in seen] or [0]
+        bounds[1:] = np.cumsum(lengths)
+        tokens = (
+            bounds,
+            np.concatenate(seen) if seen else bounds,
+            np.empty((0, 2, 0), np.float32) if turns is None else turns,
+        )
+        size = max(pass_steps.PANEL + (num_tokens + 1) * TILE_ROWS, self._group * (max(lengths) + TILE_KEYS))
+        scratch = torch.empty(num_threads, 1, size + -size % 16, dtype=torch.float32).numpy()  # it is aligned
+        parts, counters = self._parts[num_tokens, num_threads], np.zeros(2, np.int64)
+        if not getattr(_work, "overloads", None):  # compiling forks, so no other thread may be in Numba
+            _work(self._steps, parts[:0], counters, *tokens, scratch[0])
+        try:
+            for own in scratch[1:]:
+                _threads(num_threads - 1).submit(_work, self._steps, parts, counters, *tokens, own)
+        finally:  # even after Ctrl-C no thread may be left at work on the buffers
+            _work(self._steps, parts, counters, *tokens, scratch[0])
+
+    def _divided(self, num_tokens: int, num_threads: int) -> Places:
+        """Parts [P, 4]: step, first unit, end, and the number of parts that must be done before."""
+        parts: list[tuple[int, int, int, int]] = []
+        needs, shared = 0, None
+        for number, step in enumerate(self._fields):
+            units, count, is_product = num_tokens, 1, step["operation"] == _PRODUCT
+            if is_product:
+                units = -(-step["size"] // TILE_ROWS)
+                count = num_tokens * step["size"] * step["width"] // (_PART_PRODUCTS * num_threads)
+            elif step["operation"] == _ATTEND:
+                units, count = num_tokens * step["size"], _MAX_PARTS
+            if not is_product or step["inputs"] is not shared:  # products of one input need not wait
+                needs = len(parts)
+            shared = step["inputs"] if is_product else None
+            count = min(units, num_threads * min(max(count, 1), _MAX_PARTS))
+            parts += [(number, units * n // count, units * (n + 1) // count, needs) for n in range(count)]
+        return np.array(parts, np.int64)
+
+
+@compiled_lean
+def _work(
+    steps: Any, parts: Places, counters: Places, bounds: Places, slots: Places, turns: Floats, scratch: Floats
+) -> None:
+    """Take parts until all are done."""
+    num_polls = 0
+    while True:
+        done, part = load(counters, _DONE), load(counters, _TAKEN)
+        if done == len(parts):
+            return
+        if part < len(parts) and parts[part, 3] <= done and replace(counters, _TAKEN, part, part + 1):
+            _do(steps[parts[part, 0]], parts[part, 1], parts[part, 2], bounds, slots, turns, scratch)
+            add(counters, _DONE, 1)
+            num_polls = 0
+        num_polls += 1
+        if num_polls > _SPINS:
+            give_way()
+
+
+@compiled_lean
+def _do(step: Any, first: int, end: int, bounds: Places, slots: Places, turns: Floats, scratch: Floats) -> None:
+    num_tokens = len(bounds) - 1
+    if step.operation == _PRODUCT:
+        pass_steps.multiply(step, first, end, num_tokens, scratch)
+    elif step.operation == _NORM:
+        pass_steps.normalise(step, first, end, scratch)
+    elif step.operation == _GATE:
+        pass_steps.gate(step, first, end, scratch)
+    elif step.operation == _KEEP:
+        for token in range(first, end):
+            pass_steps.rotate_and_keep(step, token, slots[bounds[token + 1] - 1], turns[token])
+    else:
+        for unit in range(first, end):  # head by head: tokens of a prompt find its keys in the cache
+            head, token = divmod(unit, num_tokens)
+            pass_steps.attend(step, token, head, slots[bounds[token] : bounds[token + 1]], scratch)
+
+
+@functools.cache
+def _threads(number: int) -> ThreadPoolExecutor:
+    """Threads that share passes; a process that is forked has none of them, and starts its own."""
+    os.register_at_fork(after_in_child=_threads.cache_clear)
+    return ThreadPoolExecutor(number, thread_name_prefix="pass")

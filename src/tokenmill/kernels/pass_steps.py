@@ -1,0 +1,171 @@
+"""Steps of a decoder's forward pass in machine code: products, norms, attention.
+
+A step is a record of addresses and sizes; ``pass_program`` makes and runs them. Each kernel here does the
+units ``first … end`` of a step. Numbers are contiguous float32. Shapes: T tokens, K columns and N rows of a
+weight, D head_dim, G heads that share keys.
+"""
+
+from typing import Any
+
+import numpy as np
+
+from tokenmill.kernels.atomics import matrix_at
+from tokenmill.kernels.machine_code import Floats, Places, exp_of_negative, rms_norm, swiglu
+from tokenmill.kernels.packed_machine_code import BLOCK
+from tokenmill.kernels.paged_attention import copy_row, rotate_row
+from tokenmill.kernels.tile_code import (
+    LANES,
+    TILE_DIMS,
+    TILE_KEYS,
+    TILE_ROWS,
+    mix_values,
+    packed_by_one,
+    prefetch,
+    score_keys,
+    tile_by_one,
+    tile_by_two,
+    unpack_blocks,
+)
+from tokenmill.native import compiled_lean, compiled_numeric
+
+_ANY = ("operation", "inputs", "outputs", "width", "size")
+_PRODUCT = ("weight", "kind", "row_bytes", "scales", "lows", "added", "added_stride")
+_ATTENTION = ("new_keys", "new_values", "keys", "values", "group")
+STEP = np.dtype([*((name, np.int64) for name in (*_ANY, *_PRODUCT, *_ATTENTION)), ("eps", np.float64)], True)
+FLOAT32 = -1
+"""Kind of a weight that is not packed."""
+MAX_COLUMNS = 12 * BLOCK
+"""Columns of a tile, which stays in the first cache while all inputs meet it."""
+PANEL = TILE_ROWS * MAX_COLUMNS
+_MIXED_KEYS = 32
+"""Values that stay in the first cache while all heads mix them."""
+_AHEAD_BYTES = 2048
+_ZERO, _ONE = np.float32(0), np.float32(1)
+
+
+@compiled_lean
+def multiply(step: Any, first: int, end: int, num_tokens: int, scratch: Floats) -> None:
+    """Inputs [T, width] by tiles of a weight [size, width], plus a bias or the residual stream."""
+    outputs = matrix_at(step.outputs, num_tokens, step.size, scratch)
+    sums = matrix_at(scratch.ctypes.data + 4 * PANEL, num_tokens + 1, TILE_ROWS, scratch)
+    for row in range(first * TILE_ROWS, end * TILE_ROWS, TILE_ROWS):
+        count = min(TILE_ROWS, step.size - row)
+        for place in range(sums.size):
+            scratch[0, PANEL + place] = _ZERO
+        for column in range(0, step.width, MAX_COLUMNS):
+            _add_tile(step, row, count - 1, column, num_tokens, np.int64(scratch.ctypes.data))
+        for token in range(num_tokens):
+            added = matrix_at(step.added + token * step.added_stride + 4 * row, 1, count, scratch)
+            for place in range(TILE_ROWS):
+                if place < count:
+                    outputs[token, row + place] = sums[token, place] + (added[0, place] if step.added else _ZERO)
+
+
+@compiled_lean
+def _add_tile(step: Any, row: int, last: int, column: int, num_tokens: int, panel: int) -> None:
+    """Add the products of one tile to the sums behind the panel, in which packed tiles are unpacked."""
+    width, stride = min(MAX_COLUMNS, step.width - column), 4 * step.width
+    inputs, sums = step.inputs + 4 * column, panel + 4 * PANEL
+    tile = step.weight + row * stride + 4 * column, stride, last
+    # rows are too short for the processor to foresee them: the next ones are fetched in order meanwhile
+    column_bytes = TILE_ROWS * step.row_bytes // step.width
+    ahead = step.weight + (row + TILE_ROWS) * step.row_bytes + column * column_bytes + _AHEAD_BYTES
+    if step.kind != FLOAT32:
+        packed, row_blocks = (step.weight, step.scales, step.lows, step.kind), -(-step.width // BLOCK)
+        block = row * row_blocks + column // BLOCK
+        if num_tokens == 1 and width % BLOCK == 0:
+            packed_by_one(packed, (block, row_blocks, last), inputs, width, sums, ahead)
+            return
+        num_blocks = -(-width // BLOCK)
+        tile = panel, 4 * BLOCK * num_blocks, last
+        for place in range(last + 1):
+            unpack_blocks(packed, block + place * row_blocks, num_blocks, panel + place * tile[1])
+    pace = -(-LANES * column_bytes // max(num_tokens // 2, 1))
+    for pair in range(num_tokens // 2):
+        tile_by_two(tile, (inputs, inputs + stride), width, sums, (ahead + width // LANES * pace * pair, pace))
+        inputs, sums = inputs + 2 * stride, sums + 8 * TILE_ROWS
+    if num_tokens % 2:
+        tile_by_one(tile, inputs, width, sums, ahead)
+
+
+@compiled_lean
+def normalise(step: Any, first: int, end: int, like: Floats) -> None:
+    """RMS norm of tokens [T, size, width]."""
+    offset, count = 4 * first * step.size * step.width, (end - first) * step.size
+    inputs = matrix_at(step.inputs + offset, count, step.width, like)
+    outputs = matrix_at(step.outputs + offset, count, step.width, like)
+    rms_norm(inputs, matrix_at(step.weight, 1, step.width, like)[0], step.eps, outputs)
+
+
+@compiled_lean
+def gate(step: Any, first: int, end: int, like: Floats) -> None:
+    """SiLU(outputs) · inputs in the place of the outputs, [T, width]."""
+    offset = 4 * first * step.width
+    outputs = matrix_at(step.outputs + offset, end - first, step.width, like)
+    swiglu(outputs, matrix_at(step.inputs + offset, end - first, step.width, like))
+
+
+@compiled_lean
+def rotate_and_keep(step: Any, token: int, slot: int, turns: Floats) -> None:
+    """Rotate a token's queries and keys by cosines and sines [2, D / 2]; write keys and values to a slot."""
+    heads, width = step.size, step.width
+    stride = 4 * heads * width
+    query = matrix_at(step.inputs + token * stride * step.group, heads * step.group, width, turns)
+    key = matrix_at(step.new_keys + token * stride, heads, width, turns)
+    value = matrix_at(step.new_values + token * stride, heads, width, turns)
+    rotate_row(query, turns[0], turns[1], _ONE / np.sqrt(np.float32(width)))
+    rotate_row(key, turns[0], turns[1], _ONE)
+    copy_row(key, matrix_at(step.keys + slot * stride, heads, width, turns))
+    copy_row(value, matrix_at(step.values + slot * stride, heads, width, turns))
+
+
+@compiled_lean
+def attend(step: Any, token: int, key_head: int, slots: Places, scratch: Floats) -> None:
+    """Attention of the G heads of a token that share a head of keys, to some slots."""
+    count, head_bytes = len(slots), 4 * step.width
+    offset, stride = (token * step.size + key_head) * step.group * head_bytes, step.size * head_bytes
+    keys, values = step.keys + key_head * head_bytes, step.values + key_head * head_bytes
+    scores = matrix_at(scratch.ctypes.data, step.group, count + TILE_KEYS, scratch)
+    for place in range(scores.size):
+        scratch[0, place] = _ZERO
+    for first in range(0, count, TILE_KEYS):
+        for place in range(first + TILE_KEYS, min(first + 2 * TILE_KEYS, count)):
+            prefetch(keys + slots[place] * stride, head_bytes)
+        for head in range(step.group):
+            query, found = step.inputs + offset + head * head_bytes, scores[head].ctypes.data + 4 * first
+            score_keys((keys, stride), slots.ctypes.data + 8 * first, count - first - 1, query, step.width, found)
+    mixed = matrix_at(step.outputs + offset, step.group, step.width, scratch)
+    for head in range(step.group):
+        _softmax(scores[head, :count])
+        for dim in range(step.width):
+            mixed[head, dim] = _ZERO
+    for first in range(0, count, _MIXED_KEYS):
+        for head in range(step.group):
+            _mix(values, stride, slots[first : first + _MIXED_KEYS], scores[head, first:], mixed, head)
+
+
+@compiled_numeric
+def _softmax(scores: Floats) -> None:
+    top, total = scores[0], _ZERO
+    for place in range(len(scores)):
+        top = scores[place] if scores[place] > top else top
+    for place in range(len(scores)):
+        scores[place] = exp_of_negative(scores[place] - top)
+        total += scores[place]
+    scale = _ONE / total
+    for place in range(len(scores)):
+        scores[place] *= scale
+
+
+@compiled_lean
+def _mix(values: int, stride: int, slots: Places, shares: Floats, mixed: Floats, head: int) -> None:
+    """Add the values of some slots, by their shares, to a head of the result [G, D]."""
+    rest = mixed.shape[1] % TILE_DIMS
+    start, whole_bytes = np.int64(mixed[head].ctypes.data), 4 * (mixed.shape[1] - rest)
+    for offset in range(0, whole_bytes, 4 * TILE_DIMS):
+        mix_values((values + offset, stride), slots.ctypes.data, len(slots), shares.ctypes.data, start + offset)
+    last = matrix_at(start + whole_bytes, 1, rest, mixed)
+    for place in range(len(slots) if rest else 0):
+        row, share = matrix_at(values + slots[place] * stride + whole_bytes, 1, rest, mixed), shares[place]
+        for dim in range(rest):
+            last[0, dim] += share * row[0, dim]

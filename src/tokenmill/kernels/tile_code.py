@@ -1,0 +1,241 @@
+"""Inner loops of a forward pass on a CPU as vector instructions, for kernels of Numba.
+
+A tile is a few rows of a weight times one or two inputs, with all sums in registers. Every dot product is
+added up in one order, whatever the tile's shape and the weight's format: so a token's result does not depend
+on the other tokens of a pass, to the last bit. All arguments are integers: addresses, sizes, and strides in
+bytes.
+"""
+
+import functools
+import inspect
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from tokenmill.kernels.packed_machine_code import BLOCK, HALF, INT4, INT8, NF4
+from tokenmill.kernels.vector_code import cgutils, intrinsic, ir, types
+from tokenmill.native import optional
+
+_FEATURES = optional("numba.core.codegen", "decoding in machine code").get_host_cpu_features()
+LANES = 16 if "+avx512f" in _FEATURES else 8
+TILE_ROWS = 6
+"""Rows of a tile: with two inputs its sums and operands fill the 16 registers of AVX2."""
+TILE_KEYS = 8
+TILE_DIMS = 64
+"""Dims of values that are mixed at once."""
+_LINE_BYTES = 64
+_FLOAT, _BYTE, _INT, _LONG = ir.FloatType(), ir.IntType(8), ir.IntType(32), ir.IntType(64)
+_FLOATS, _BYTES, _INTS = (ir.VectorType(kind, LANES) for kind in (_FLOAT, _BYTE, _INT))
+
+
+class _Code:
+    """A builder of LLVM instructions, with operations on addresses and vectors."""
+
+    def __init__(self, builder: Any) -> None:
+        self.builder = builder
+
+    def at(self, address: Any, index: Any, stride: Any = 1) -> Any:
+        """Pointer to address + index · stride."""
+        if address.type == _LONG:
+            address = self.builder.inttoptr(address, _BYTE.as_pointer())
+        index, stride = (_LONG(each) if isinstance(each, int) else each for each in (index, stride))
+        return self.builder.gep(address, [self.builder.mul(index, stride)])
+
+    def load(self, pointer: Any, kind: Any = _FLOATS) -> Any:
+        return self.builder.load(self.builder.bitcast(pointer, kind.as_pointer()), align=1)
+
+    def store(self, pointer: Any, value: Any) -> None:
+        self.builder.store(value, self.builder.bitcast(pointer, value.type.as_pointer()), align=1)
+
+    def call(self, name: str, result: Any, *arguments: Any) -> Any:
+        kind = ir.FunctionType(result, [each.type for each in arguments])
+        return self.builder.call(cgutils.get_or_insert_function(self.builder.module, kind, name), arguments)
+
+    def prefetch(self, pointer: Any, num_lines: int) -> None:
+        for line in range(num_lines):
+            place = self.at(pointer, line, _LINE_BYTES)
+            self.call("llvm.prefetch.p0", ir.VoidType(), place, _INT(0), _INT(3), _INT(1))
+
+    def shuffle(self, one: Any, two: Any, lanes: Sequence[int]) -> Any:
+        return self.builder.shuffle_vector(one, two, ir.VectorType(_INT, len(lanes))(list(lanes)))
+
+    def spread(self, pointer: Any) -> Any:
+        """One float in all lanes."""
+        first = self.first_lane(pointer)
+        return self.shuffle(first, first, [0] * LANES)
+
+    def first_lane(self, pointer: Any) -> Any:
+        """One float, and zeros."""
+        return self.builder.insert_element(_FLOATS(None), self.load(pointer, _FLOAT), _INT(0))
+
+    def fused(self, one: Any, two: Any, added: Any) -> Any:
+        return self.call(f"llvm.fmuladd.v{LANES}f32", _FLOATS, one, two, added)
+
+    def sums(self, count: int) -> list[Any]:
+        return [cgutils.alloca_once_value(self.builder, _FLOATS(None)) for _ in range(count)]
+
+    def add(self, total: Any, one: Any, two: Any) -> None:
+        self.builder.store(self.fused(one, two, self.builder.load(total)), total)
+
+    def clamped(self, count: int, last: Any) -> list[Any]:
+        """Indices 0 … count - 1, none beyond the last: a tile at an edge repeats its last row."""
+        return [self.call("llvm.smin.i64", _LONG, _LONG(index), last) for index in range(count)]
+
+    def add_lanes(self, sums: Sequence[Any], outputs: Any) -> None:
+        """Add the lanes of each sum to an output; four at a time, the last ones filled up with zeros."""
+        even = [start + lane for start in range(0, LANES, 4) for lane in (0, 2, LANES, LANES + 2)]
+        odd = [lane + 1 for lane in even]
+
+        def paired(one: Any, two: Any) -> Any:
+            return self.builder.fadd(self.shuffle(one, two, even), self.shuffle(one, two, odd))
+
+        values = [*map(self.builder.load, sums), *[_FLOATS(None)] * (-len(sums) % 4)]
+        for first in range(0, len(values), 4):
+            four = paired(paired(*values[first : first + 2]), paired(*values[first + 2 : first + 4]))
+            parts = [self.shuffle(four, four, range(start, start + 4)) for start in range(0, LANES, 4)]
+            total, place = functools.reduce(self.builder.fadd, parts), self.at(outputs, first, 4)
+            self.store(place, self.builder.fadd(self.load(place, total.type), total))
+
+
+def _instructions(emit: Callable[..., None]) -> Callable[..., None]:
+    """Make ``emit(code, *integers)`` a function of integers and tuples of them that kernels can call."""
+
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        plain = [each if each.type == _LONG else cgutils.unpack_tuple(builder, each) for each in arguments]
+        emit(_Code(builder), *plain)
+        return context.get_dummy_value()
+
+    def typed(context: Any, *kinds: Any) -> Any:
+        wanted = [types.UniTuple(types.int64, len(k)) if hasattr(k, "count") else types.int64 for k in kinds]
+        return types.void(*wanted), generate
+
+    vars(typed)["__signature__"] = inspect.signature(emit)
+    return intrinsic(typed)
+
+
+def _dots(code: _Code, rows: Sequence[Any], inputs: Sequence[Any], width: Any, ahead: Any = None) -> list[Any]:
+    """Sums, lane by lane, of each input with each row.
+
+    ``ahead`` is memory to fetch meanwhile: its address, bytes a step, and cache lines a step.
+    """
+    builder, sums = code.builder, code.sums(len(inputs) * len(rows))
+
+    def add_all(load: Callable[[Any], Any], index: Any, stride: int) -> None:
+        numbers = [load(code.at(each, index, stride)) for each in inputs]
+        for place, row in enumerate(rows):
+            weights = load(code.at(row, index, stride))
+            for total, each in zip(sums[place :: len(rows)], numbers, strict=True):
+                code.add(total, weights, each)
+
+    num_steps = builder.udiv(width, _LONG(LANES))
+    with cgutils.for_range(builder, num_steps) as loop:
+        if ahead:
+            code.prefetch(code.at(ahead[0], loop.index, ahead[1]), ahead[2])
+        add_all(code.load, loop.index, 4 * LANES)
+    with cgutils.for_range(builder, width, start=builder.mul(num_steps, _LONG(LANES))) as loop:
+        add_all(code.first_lane, loop.index, 4)
+    return sums
+
+
+def _rows(code: _Code, address: Any, stride: Any, last: Any) -> list[Any]:
+    return [code.at(address, index, stride) for index in code.clamped(TILE_ROWS, last)]
+
+
+@_instructions
+def tile_by_one(code: _Code, tile: Any, inputs: Any, width: Any, sums: Any, ahead: Any) -> None:
+    """Add products of a tile (address, stride, last row) and one input to sums; fetch as much ahead."""
+    step = 4 * LANES * TILE_ROWS
+    code.add_lanes(_dots(code, _rows(code, *tile), [inputs], width, (ahead, step, step // _LINE_BYTES)), sums)
+
+
+@_instructions
+def tile_by_two(code: _Code, tile: Any, inputs: Any, width: Any, sums: Any, ahead: Any) -> None:
+    """As ``tile_by_one``, for a pair of inputs; ``ahead`` is an address and the bytes to go on by a step."""
+    code.add_lanes(_dots(code, _rows(code, *tile), inputs, width, (*ahead, 1)), sums)
+
+
+def _block(code: _Code, kind: int, packed: Sequence[Any], index: Any) -> list[Any]:
+    """Vectors of a block of a packed weight: values, scales, and lows or the pairs of NF4."""
+    builder, scale = code.builder, code.spread(code.at(packed[1], index, 4))
+    size = BLOCK if kind == INT8 else HALF
+    values = code.at(packed[0], index, size)
+    if kind == NF4:
+        found = [builder.zext(code.load(code.at(values, place), _BYTE), _LONG) for place in range(size)]
+        found = [code.load(code.at(packed[2], byte, 8), ir.VectorType(_FLOAT, 2)) for byte in found]
+        while (count := found[0].type.count) < LANES:
+            found = [code.shuffle(a, b, range(2 * count)) for a, b in zip(found[::2], found[1::2], strict=True)]
+        return [builder.fmul(each, scale) for each in found]
+    found = [code.load(code.at(values, place), _BYTES) for place in range(0, size, LANES)]
+    if kind == INT8:
+        return [builder.fmul(builder.sitofp(each, _FLOATS), scale) for each in found]
+    low, both = code.spread(code.at(packed[2], index, 4)), [builder.zext(each, _INTS) for each in found]
+    found = [builder.and_(each, _INTS([15] * LANES)) for each in both]
+    found += [builder.lshr(each, _INTS([4] * LANES)) for each in both]
+    return [code.fused(builder.sitofp(each, _FLOATS), scale, low) for each in found]
+
+
+def _each_block(code: _Code, packed: Any, num_blocks: Any, emit: Callable[[int, Any], None]) -> None:
+    """A loop over blocks for each kind of weight, of which that of ``packed`` runs."""
+    for kind in (INT8, INT4, NF4):
+        is_kind = code.builder.icmp_signed("==", packed[3], _LONG(kind))
+        with code.builder.if_then(is_kind), cgutils.for_range(code.builder, num_blocks) as loop:
+            emit(kind, loop.index)
+
+
+@_instructions
+def unpack_blocks(code: _Code, packed: Any, first: Any, num_blocks: Any, outputs: Any) -> None:
+    """Write blocks of a weight (values, scales, lows or pairs, kind) as floats."""
+
+    def emit(kind: int, index: Any) -> None:
+        for step, weights in enumerate(_block(code, kind, packed, code.builder.add(first, index))):
+            code.store(code.at(code.at(outputs, index, 4 * BLOCK), step, 4 * LANES), weights)
+
+    _each_block(code, packed, num_blocks, emit)
+
+
+@_instructions
+def packed_by_one(code: _Code, packed: Any, tile: Any, inputs: Any, width: Any, sums: Any, ahead: Any) -> None:
+    """``tile_by_one`` for whole blocks of a packed tile (first block, blocks of a row, last row)."""
+    builder, totals = code.builder, code.sums(TILE_ROWS)
+    firsts = [builder.add(tile[0], builder.mul(row, tile[1])) for row in code.clamped(TILE_ROWS, tile[2])]
+
+    def emit(kind: int, index: Any) -> None:
+        num_bytes = TILE_ROWS * (BLOCK if kind == INT8 else HALF)
+        code.prefetch(code.at(ahead, index, num_bytes), num_bytes // _LINE_BYTES)
+        numbers = code.at(inputs, index, 4 * BLOCK)
+        for first, total in zip(firsts, totals, strict=True):
+            for step, weights in enumerate(_block(code, kind, packed, builder.add(first, index))):
+                code.add(total, weights, code.load(code.at(numbers, step, 4 * LANES)))
+
+    _each_block(code, packed, builder.udiv(width, _LONG(BLOCK)), emit)
+    code.add_lanes(totals, sums)
+
+
+def _slot(code: _Code, memory: Any, slots: Any, index: Any) -> Any:
+    return code.at(memory[0], code.load(code.at(slots, index, 8), _LONG), memory[1])
+
+
+@_instructions
+def score_keys(code: _Code, keys: Any, slots: Any, last: Any, query: Any, width: Any, scores: Any) -> None:
+    """Add the products of a query and ``TILE_KEYS`` slots of the keys (address, stride) to scores."""
+    rows = [_slot(code, keys, slots, index) for index in code.clamped(TILE_KEYS, last)]
+    code.add_lanes(_dots(code, rows, [query], width), scores)
+
+
+@_instructions
+def mix_values(code: _Code, values: Any, slots: Any, count: Any, shares: Any, mixed: Any) -> None:
+    """Add ``TILE_DIMS`` dims of some slots of the values (address, stride), by their shares, to a result."""
+    sums = code.sums(TILE_DIMS // LANES)
+    with cgutils.for_range(code.builder, count) as loop:
+        row, share = _slot(code, values, slots, loop.index), code.spread(code.at(shares, loop.index, 4))
+        for step, total in enumerate(sums):
+            code.add(total, share, code.load(code.at(row, step, 4 * LANES)))
+    for step, total in enumerate(sums):
+        place = code.at(mixed, step, 4 * LANES)
+        code.store(place, code.builder.fadd(code.load(place), code.builder.load(total)))
+
+
+@_instructions
+def prefetch(code: _Code, address: Any, num_bytes: Any) -> None:
+    """Begin to fetch memory into the cache; any address is allowed."""
+    with cgutils.for_range_slice(code.builder, _LONG(0), num_bytes, _LONG(_LINE_BYTES)) as (offset, _):
+        code.prefetch(code.at(address, offset), 1)

@@ -1,0 +1,41 @@
+"""Programs in machine code, beside torch."""
+
+import pytest
+import torch
+
+from tokenmill.inference.engine import threads
+from tokenmill.kernels.packed_products import KINDS, pack, unpacked
+from tokenmill.kernels.pass_program import Program
+
+
+@pytest.mark.parametrize("kind", ["float32", *KINDS])
+@pytest.mark.parametrize(("num_rows", "width"), [(1, 3), (12, 64), (31, 100), (200, 1600), (13, 771)])
+def test_products_are_the_same_for_any_tokens_and_threads(kind, num_rows, width):
+    torch.manual_seed(0)
+    inputs, weight, bias = torch.randn(9, width), torch.randn(num_rows, width), torch.randn(num_rows)
+    kept = weight if kind == "float32" else pack(weight, kind)
+    wanted = inputs.double() @ (weight if kind == "float32" else unpacked(kept)).double().t() + bias
+    program, outputs = Program(), torch.empty(9, num_rows)
+    program.multiply(inputs, kept, outputs, bias)
+    program.run(9)
+    whole = outputs.clone()
+    torch.testing.assert_close(whole.double(), wanted, rtol=0, atol=1e-4)
+    for num_tokens, num_threads in ((1, 1), (1, 3), (2, 2), (5, 3)):
+        outputs.zero_()
+        with threads(num_threads):
+            program.run(num_tokens)
+        assert torch.equal(outputs[:num_tokens], whole[:num_tokens])
+        assert not outputs[num_tokens:].any()
+
+
+def test_a_step_waits_for_the_steps_before():
+    shift = torch.eye(256).roll(1, 0)
+    program, one, two = Program(), torch.arange(512.0).view(2, 256), torch.empty(2, 256)
+    wanted = one.roll(20 * 50, 1)
+    for _ in range(25):
+        program.multiply(one, shift, two)
+        program.multiply(two, shift, one)
+    with threads(3):
+        for _ in range(20):
+            program.run(2)
+    assert torch.equal(one, wanted)
