@@ -107,11 +107,14 @@ say "making .venv with $("$python" -V) from constraints.txt: $extras"
 rm -rf .venv/made_from .venv/unpacked
 mkdir -p .venv/unpacked # downloads count in the size that is shown
 touch .venv/started
+# pip leaves a core idle; without bytecode the first call of every command takes twice as long
+.venv/bin/python -m compileall -q src/tokenmill >/dev/null 2>&1 9>&- &
 shown env TMPDIR="$PWD/.venv/unpacked" .venv/bin/python -m pip install --disable-pip-version-check --no-compile \
     --progress-bar off -c constraints.txt -e ".[$extras]" || {
     sed -nE '/^ *(error|ERROR)/,$p' "$log" | tail -n 40 >&2
     fail "pip failed: see above, and all of it in $log; without network, point PIP_INDEX_URL or PIP_FIND_LINKS at a mirror"
 }
+wait
 rm -rf .venv/unpacked
 printf '%s %s\n' "$wanted" "$part" >.venv/made_from
 say "  $(($(date +%s) - began)) s: .venv is ready, $(du -sm .venv | cut -f 1) MB"

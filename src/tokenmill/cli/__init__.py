@@ -5,6 +5,7 @@ stderr; the exit code is 1, or 2 for wrong usage. Only the module of the verb in
 them together take seconds.
 """
 
+import atexit
 import gc
 import importlib
 from collections.abc import Iterator
@@ -88,4 +89,5 @@ app.info.cls = _Verbs
 def main() -> None:
     """Entry of the command."""
     gc.set_threshold(100_000)  # imports make many objects and no garbage
+    atexit.register(gc.freeze)  # nor need the exit search them for any
     app(prog_name="tokenmill")
