@@ -1,4 +1,4 @@
-# One model with weights of 32, 8, 5, 4 and 3 bits: size, perplexity and speed of each, in one table.
+# One model with weights of 32, 8, 5, 4 and 3 bits: size, perplexity, benchmark scores and speed, in a table and a plot.
 #
 #     tokenmill run quantize --run-dir runs/bits --set inputs.checkpoint=MODEL --set "inputs.documents=texts/*.jsonl"
 #
@@ -10,6 +10,7 @@ inputs:
   checkpoint: null
   tokenizer: null  # of a checkpoint: RUN:tokenizer.tokenizer; external models have their own
   documents: null
+  items: []  # rows of multiple-choice benchmarks, as for the recipe evaluate
 
 jobs:
   tokens:
@@ -87,6 +88,8 @@ jobs:
     inputs:
       checkpoint: checkpoint
       heldout: tokens.heldout
+      items: items
+      tokenizer: tokenizer
       gptq-4: gptq-4.model
       gptq-3: gptq-3.model
       nearest-4: nearest-4.model

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
-from trained import TrainedModel
+from trained import TrainedModel, pieces_of
 
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.weights import Format, WeightsConfig, run
@@ -36,3 +36,16 @@ def test_fewer_bits_are_smaller_and_nearly_as_good(trained_model: TrainedModel, 
     assert all(row["tokens_per_second"] > 0 for row in rows.values())
     with pytest.raises(ConfigError, match="nothing to compare"):
         run(WeightsConfig(formats={}), task)
+
+
+def test_scores_of_benchmarks_and_a_plot(trained_model, tmp_path):
+    """One question with either answer as the right one: any model gets half."""
+    rows = [{"goal": "the cat", "sol1": "sat", "sol2": "why", "label": label} for label in (0, 1, 1)]
+    file = tmp_path / "piqa.jsonl"
+    file.write_text("\n".join(map(json.dumps, rows)))
+    task = trained_model.task(tmp_path / "job", heldout=trained_model.heldout, items=pieces_of(file))
+    formats = {"packed, 8": Format(weights="int8"), "packed, 4": Format(weights="int4")}
+    run(WeightsConfig(formats=formats, num_new_tokens=1, max_items=2), task)
+    table, plot = task.report.figures
+    assert [row[table["columns"].index("piqa")] for row in table["rows"]] == ["0.500", "0.500"]
+    assert len(plot["lines"]["packed"]) == 2

@@ -1,9 +1,12 @@
-"""One model in several formats of weights: size, perplexity and speed of each, in one table.
+"""One model in several formats of weights: size, perplexity, benchmark scores and speed of each.
 
-inputs   checkpoints, GGUF files or folders of Hugging Face, named by the config; held-out tokens
+inputs   checkpoints, GGUF files or folders of Hugging Face, named by the config; held-out tokens;
+         for scores also rows of multiple-choice benchmarks, and the tokenizer
 outputs  weights/weights.json
 """
 
+import itertools
+import math
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
@@ -11,7 +14,10 @@ from dataclasses import asdict, dataclass, field, replace
 from tokenmill import storage
 from tokenmill.checkpoint import INDEX_NAME, open_pieces
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.evaluation.metrics import Estimate, perplexity
+from tokenmill.evaluation.metrics import NORMALISATIONS, Estimate, choice_scores, correct, mean, perplexity
+from tokenmill.evaluation.scoring import score_items
+from tokenmill.evaluation.tasks.asker import Asker
+from tokenmill.evaluation.tasks.items import Item
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.inference.batching import Batcher, TextRequest
@@ -20,7 +26,9 @@ from tokenmill.inference.engine import Engine, threads
 from tokenmill.inference.loading import load_model
 from tokenmill.inference.quantised import kept_bytes
 from tokenmill.inference.requests import Ids, Request
+from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import open_shards
+from tokenmill.values import added
 
 _WARM_UP = 4
 """Tokens written before the clock runs."""
@@ -47,6 +55,8 @@ class WeightsConfig:
     """Held-out documents that are measured, the first ones."""
     max_tokens: int = 512
     """Tokens that are measured of each, the first ones."""
+    max_items: int = added(200)
+    """Items of every benchmark file that are asked, the first ones; 0: all."""
     num_new_tokens: int = 32
     """Tokens that are written to measure the speed of one text."""
     engine: EngineConfig = field(default_factory=EngineConfig)
@@ -63,11 +73,14 @@ class Row:
     """Of the held-out documents."""
     tokens_per_second: float
     """Of one text."""
+    scores: Mapping[str, Estimate] = field(default_factory=dict)
+    """Benchmark -> accuracy."""
 
 
 def _inputs(config: WeightsConfig) -> Ports:
     return Ports(
         needs=(*dict.fromkeys(each.input for each in config.formats.values()), "heldout"),
+        takes=("items", "tokenizer"),
         gives=("weights",),
         packages=("torch",),
     )
@@ -83,19 +96,58 @@ def run(config: WeightsConfig, task: Task) -> None:
     """
     if not config.formats or config.num_new_tokens < 1:
         raise ConfigError("nothing to compare", where="formats", expected="a format, and a new token or more")
-    texts = _texts(config, task)
+    texts, benchmarks = _texts(config, task), _Benchmarks(config, task)
     rows: dict[str, Row] = {}
     with threads(config.engine.num_threads):
         for name, each in config.formats.items():
-            rows[name] = _measured(config, each, task.inputs(each.input), texts)
+            rows[name] = _measured(config, each, task.inputs(each.input), texts, benchmarks)
             task.tell(f"{name}: perplexity {rows[name].perplexity.value:.3f}")
     with task.output("weights/weights.json") as file:
         file.write(storage.dump_json({name: asdict(row) for name, row in rows.items()}, indent=1))
-    cells = [
-        (name, f"{row.num_bytes / 1e6:,.1f}", f"{row.perplexity.value:.3f}", f"{row.tokens_per_second:.1f}")
-        for name, row in sorted(rows.items(), key=lambda each: -each[1].num_bytes)
-    ]
-    task.report.table("Weights", columns=("format", "MB", "perplexity", "tokens/s"), rows=cells)
+    _report(dict(sorted(rows.items(), key=lambda each: -each[1].num_bytes)), task)
+
+
+def _report(rows: Mapping[str, Row], task: Task) -> None:
+    """A table, and a plot in which formats whose names begin alike, up to a comma, are one line."""
+    cells, lines = [], dict[str, list[tuple[float, float]]]()
+    least = min(row.perplexity.value for row in rows.values())
+    for name, row in rows.items():
+        size, value = row.num_bytes / 1e6, row.perplexity.value
+        scores = (f"{score.value:.3f}" for score in row.scores.values())
+        cells.append((name, f"{size:,.1f}", f"{value:.3f}", *scores, f"{row.tokens_per_second:.1f}"))
+        lines.setdefault(name.partition(",")[0], []).append((size, math.log(value / least)))
+    names = next(iter(rows.values())).scores
+    task.report.table("Weights", columns=("format", "MB", "perplexity", *names, "tokens/s"), rows=cells)
+    task.report.series("Loss by size", x_label="MB", y_label="nats per token above the best", lines=lines)
+
+
+class _Benchmarks:
+    """Items of the input ``items``, asked as in the default suite."""
+
+    def __init__(self, config: WeightsConfig, task: Task) -> None:
+        self._asker, self._items = Asker("", {}, {}, (), ()), dict[str, list[Item]]()
+        for piece in task.inputs("items"):
+            for item in itertools.islice(self._asker.read(piece), config.max_items or None):
+                if not isinstance(item, Item):
+                    raise InputError(
+                        "a benchmark with written answers",
+                        where=piece.name,
+                        expected="multiple choice",
+                        fix="leave it out here, and ask it by tokenmill run evaluate",
+                    )
+                self._items.setdefault(item.task.partition(":")[0], []).append(item)
+        if self._items:
+            self._tokenizer = load_tokenizer(task.inputs("tokenizer"), where="tokenizer")
+
+    def scores(self, engine: Engine) -> dict[str, Estimate]:
+        """Accuracy by benchmark, normalised as its own metric is."""
+        found = {}
+        for name, items in self._items.items():
+            norm = self._asker.metric_of(name).removeprefix("accuracy_")
+            norm = norm if norm in NORMALISATIONS else NORMALISATIONS[0]
+            records = score_items(engine, self._tokenizer, items)
+            found[name] = mean([correct(choice_scores(record), norm) for record in records])
+        return found
 
 
 def _texts(config: WeightsConfig, task: Task) -> list[Ids]:
@@ -110,7 +162,13 @@ def _texts(config: WeightsConfig, task: Task) -> list[Ids]:
     return found[: config.max_documents]
 
 
-def _measured(config: WeightsConfig, each: Format, pieces: Sequence[Piece], texts: Sequence[Ids]) -> Row:
+def _measured(
+    config: WeightsConfig,
+    each: Format,
+    pieces: Sequence[Piece],
+    texts: Sequence[Ids],
+    benchmarks: _Benchmarks,
+) -> Row:
     engine = _engine(pieces, replace(config.engine, weights=each.weights))
     texts = [ids[: engine.seq_len] for ids in texts]
     requests = [Request(context=ids[:1], continuations=(ids[1:],)) for ids in texts]
@@ -121,6 +179,7 @@ def _measured(config: WeightsConfig, each: Format, pieces: Sequence[Piece], text
         num_bytes=kept_bytes(engine.model) if each.weights or is_checkpoint else sum(files.values()),
         perplexity=perplexity(logprobs, [len(ids) - 1 for ids in texts]),
         tokens_per_second=_speed(engine, texts[0][:_PROMPT], config.num_new_tokens),
+        scores=benchmarks.scores(engine),
     )
 
 
