@@ -9,6 +9,7 @@ from tokenmill.executors.outlook import Hardware
 from tokenmill.inference.batching import Batcher, TextRequest
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.loading import load_model
+from tokenmill.inference.quantised import kept_bytes
 from tokenmill.training.measured import measured
 
 NUM_PROMPT, NUM_NEW, NUM_TEXTS = 512, 64, 16
@@ -40,7 +41,8 @@ def speeds(model: str, weights: str, threads: int) -> dict[str, float]:
     found["prompt"] = NUM_PROMPT / watch.wall_seconds
     found["first_token_seconds"] = watch.wall_seconds
     bandwidth = measured(Hardware(name="this"), "float32", threads, is_gpu=False).memory_bandwidth
-    num_bytes = sum(
-        value.numel() * value.element_size() for value in loaded.engine.model.state_dict().values()
-    )
+    decoder = loaded.engine.model
+    # a pass reads the embedding only where it is the output layer too
+    is_tied = not weights and decoder.config.tied_embeddings
+    num_bytes = kept_bytes(decoder) - (0 if is_tied else decoder.embed.weight.nbytes)
     return watch.figures(**found, bandwidth_share=found["one text"] * num_bytes / bandwidth)
