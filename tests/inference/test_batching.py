@@ -193,3 +193,28 @@ def test_pages_stay_known_until_their_memory_is_needed() -> None:
     assert {pages.take() for _ in range(3)} == {0, 1, 2}
     assert pages.take() is None
     assert pages.find(keys) == []
+
+
+@pytest.mark.parametrize("attention_layers", [(), (0,), (1,)])
+@torch.inference_mode()
+def test_mamba_writes_as_if_it_read_every_text_anew(attention_layers):
+    mamba = {"num_heads": 4, "head_dim": 4, "state_size": 4}
+    model = Transformer(replace(preset("test", 97), mamba=mamba, attention_layers=attention_layers))
+    torch.manual_seed(0)
+    for parameter in model.parameters():
+        parameter.add_(0.3 * torch.randn_like(parameter))
+    engine = Engine(model, EngineConfig(dtype="float64", batch_tokens=16, cache_tokens=96))
+    asked = [Prompt(name=str(length), ids=tuple(range(length))) for length in (30, 31, 2, 12)]
+    batcher = Batcher(engine)
+    texts = [batcher.add(TextRequest(name="", ids=one.ids, max_new_tokens=8, num_top=0)) for one in asked]
+    finish(batcher)
+    assert batcher.num_preempted > 0
+    assert not batcher._model._memory.states
+    samples = engine.generate(asked, max_new_tokens=8, sampling=SamplingConfig(), num_samples=2)
+    for text, (one, two) in zip(texts, samples, strict=True):
+        logits = model.logits(model(torch.tensor([[*text.request.ids, *text.ids]])))[0, -9:-1]
+        best = logits.log_softmax(-1).max(-1)
+        assert text.ids == best.indices.tolist() == list(one.ids) == list(two.ids)
+        assert [score.logprob for score in text.scores] == pytest.approx(best.values.tolist(), abs=1e-10)
+    with pytest.raises(ConfigError, match="leave out --draft"):
+        Batcher(engine, draft=NgramDraft(2))

@@ -66,7 +66,9 @@ def test_same_scores(options: dict[str, object]) -> None:
     torch.testing.assert_close(found[0], found[1], rtol=1e-5, atol=1e-5)
 
 
-@pytest.mark.parametrize("options", [{"sliding_window": 8}, {"norms": "after"}, {"rope_score_mscale": 1.0, "rope_factor": 2.0}])
+@pytest.mark.parametrize(
+    "options", [{"sliding_window": 8}, {"norms": "after"}, {"rope_score_mscale": 1.0, "rope_factor": 2.0}]
+)
 def test_other_models_are_left_to_torch(options: dict[str, object]) -> None:
     assert PagedModel(engine(**options), num_pages=8)._plain is None
 

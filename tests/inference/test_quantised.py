@@ -8,7 +8,7 @@ import torch
 from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.quantised import PackedLinear
+from tokenmill.inference.quantised import PackedLinear, packed_model
 from tokenmill.kernels.packed_products import unpacked
 from tokenmill.models.layer_configs import LatentConfig
 from tokenmill.models.presets import preset
@@ -50,3 +50,12 @@ def test_a_packed_model_is_that_of_its_rounded_weights(options: dict[str, object
 def test_what_cannot_be_packed() -> None:
     with pytest.raises(ConfigError, match="int8, int4, nf4"):
         Engine(random_model(), EngineConfig(weights="int3"))
+
+
+@pytest.mark.parametrize("options", [{"tied_embeddings": False, "qkv_bias": True}, LATENT])
+@torch.inference_mode()
+def test_packing_while_loading_gives_the_same_model(options):
+    whole, config = random_model(**options), EngineConfig(weights="int4")
+    early = Engine(packed_model(whole.config, whole.state_dict().items(), "int4"), config).model
+    late, ids = Engine(whole, config).model, torch.arange(30)[None]
+    assert torch.equal(early.logits(early(ids)), late.logits(late(ids)))

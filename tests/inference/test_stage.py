@@ -1,6 +1,6 @@
 """A model divided among ranks answers as a whole one does, on every rank."""
 
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
@@ -17,17 +17,26 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.mesh import Mesh
 
 
-@pytest.mark.parametrize("tied", [True, False], ids=["tied", "own-head"])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"tied_embeddings": True},
+        {"tied_embeddings": False},
+        {"num_heads": 9, "num_kv_heads": 3, "attention_sinks": True},
+        {"mamba": {"num_heads": 4, "head_dim": 4, "state_size": 4}, "attention_layers": (0,)},
+    ],
+    ids=["tied", "own-head", "uneven-heads", "hybrid"],
+)
 @pytest.mark.parametrize("axis", ["tp", "pp"])
-def test_two_ranks_answer_as_one(axis: str, tied: bool, tmp_path: Path) -> None:
-    config = replace(preset("test", vocab_size=131), tied_embeddings=tied)
+def test_two_ranks_answer_as_one(axis: str, options: dict, tmp_path: Path) -> None:
+    config = replace(preset("test", vocab_size=131), **options)
     model = Transformer(config)
     initialise(model, seed=2)
     with torch.no_grad():
         for parameter in model.parameters():
             parameter.mul_(3)
     boxes = {f"model.{name}": Box.whole(value) for name, value in model.state_dict().items()}
-    state = State(step=1, consumed_tokens=1, model=vars(config), extra={"config": {"seq_len": 128}})
+    state = State(step=1, consumed_tokens=1, model=asdict(config), extra={"config": {"seq_len": 128}})
     write_index(str(tmp_path), state, [write_shard(str(tmp_path), 0, boxes)])
 
     scores, *texts = answers(Engine(model, EngineConfig(dtype="float64", batch_tokens=64, seq_len=128)))

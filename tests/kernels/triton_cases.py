@@ -42,6 +42,7 @@ from tokenmill.kernels.norm import (
     rms_norm_reference,
     rms_norm_triton,
 )
+from tokenmill.kernels.packed_products import KINDS, pack, product_triton, unpacked
 from tokenmill.kernels.rope import apply_rope_reference, apply_rope_triton, rope_tables
 from tokenmill.kernels.ssd import ssd_chunked, ssd_triton
 from tokenmill.kernels.swiglu import swiglu_reference, swiglu_triton
@@ -349,6 +350,18 @@ def whole_model(compare: Comparison) -> None:
         compare.rows_of(str(dtype)[6:], got, want, exact)
 
 
+def packed_products(compare: Comparison) -> None:
+    """Rows and blocks that do not fill a program."""
+    for kind in KINDS:
+        packed = pack(compare.draw(19, 600).to(compare.device), kind)
+        compare.values(
+            kind,
+            [compare.draw(1, 3, 600)],
+            lambda x, packed=packed: product_triton(x, packed),
+            lambda x, packed=packed: x @ unpacked(packed).to(x).t(),
+        )
+
+
 CASES: dict[str, Callable[[Comparison], None]] = {
     "norm": norm,
     "add_norm": add_norm,
@@ -356,6 +369,7 @@ CASES: dict[str, Callable[[Comparison], None]] = {
     "swiglu": swiglu,
     "cross_entropy": cross_entropy,
     "grouped_mm": grouped_mm,
+    "packed_products": packed_products,
     "ssd": ssd,
     "adamw": adamw,
     "attention_causal": attention_causal,

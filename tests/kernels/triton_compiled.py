@@ -22,6 +22,7 @@ from triton.runtime.autotuner import Autotuner
 from triton.runtime.jit import JITFunction
 
 from tokenmill.kernels import adamw, attention, cross_entropy, flash, grouped_mm, norm, rope, ssd, swiglu
+from tokenmill.kernels.packed_products import KINDS, pack, product_triton
 from tokenmill.models.presets import PRESETS, preset
 
 found: dict[str, int | str] = {}
@@ -112,6 +113,11 @@ class Sizes:
         with torch.no_grad():
             ssd.ssd_triton(self.draw(1, 128, 4, head_dim), *rates, keys, keys)
 
+    def packed(self) -> None:
+        """Products with weights of few bits."""
+        for kind in KINDS:
+            product_triton(self.draw(1, 2048), pack(self.draw(64, 2048), kind))
+
     def others(self) -> None:
         """The gate, and the output layer's loss, alone and divided among ranks."""
         both_ways(swiglu.swiglu_triton, self.draw(64, 8192), self.draw(64, 8192))
@@ -145,6 +151,7 @@ def compile_kernels(dtypes: tuple[torch.dtype, ...]) -> None:
         sizes.heads((32, 8), 64)
         sizes.experts(8, 1024, 2048)
         sizes.scan(64, 128)
+        sizes.packed()
         sizes.others()
     update()
 

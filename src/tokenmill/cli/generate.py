@@ -1,8 +1,10 @@
 """Verbs that ask a model: generate and chat."""
 
+import contextlib
 import json
 import os
 import sys
+import threading
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -31,6 +33,7 @@ ModelArgument = Annotated[
 ]
 SMALL_MODEL = 20_000_000
 """Parameters below which threads wait for each other longer than they compute."""
+_NOTICE_SECONDS = 4
 _HELP = "/reset begins anew, /exit or Ctrl-D ends, Ctrl-C stops an answer"
 
 
@@ -46,6 +49,13 @@ class ModelOptions:
     weights: Annotated[
         str, typer.Option("--weights", help="Keep weights in few bits: int8, int4 or nf4.")
     ] = ""
+    compile: Annotated[
+        bool, typer.Option("--compile", help="Decode by torch.compile, with CUDA graphs on a GPU.")
+    ] = False
+    cache_tokens: Annotated[
+        int,
+        typer.Option("--cache-tokens", min=0, help="Tokens of all texts in memory; by default by device."),
+    ] = 0
     threads: Annotated[
         int, typer.Option("--threads", help="CPU threads; by default all, or 1 for a small model.")
     ] = 0
@@ -78,7 +88,13 @@ class ModelOptions:
         device = self.device or ("cuda" if torch.cuda.is_available() else "cpu")
         dtype = self.dtype or ("float32" if device == "cpu" else "bfloat16")
         torch.set_num_threads(self.threads or len(os.sched_getaffinity(0)))
-        config = EngineConfig(device=device, dtype=dtype, weights=self.weights)
+        config = EngineConfig(
+            device=device,
+            dtype=dtype,
+            weights=self.weights,
+            compile=self.compile,
+            cache_tokens=self.cache_tokens,
+        )
         loaded = load_model(place, config, tokenizer=self.tokenizer)
         if not self.threads and loaded.engine.model.config.num_parameters < SMALL_MODEL:
             torch.set_num_threads(1)
@@ -115,6 +131,18 @@ class TextOptions:
         )
 
 
+@contextlib.contextmanager
+def compile_notice() -> Iterator[None]:
+    """Say that kernels are being compiled, if the start of an engine takes long."""
+    text = "compiling kernels for this machine; later starts are faster"
+    timer = threading.Timer(_NOTICE_SECONDS, print, [text], {"file": sys.stderr})
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+
+
 @command
 def generate(
     model: ModelArgument,
@@ -138,7 +166,9 @@ def generate(
     if chat:
         asked = [_message(prompt) if isinstance(prompt, str) else prompt for prompt in asked]
     loaded = model_options.load(model)
-    batcher = Batcher(loaded.engine, draft=model_options.load_draft(loaded))
+    draft = model_options.load_draft(loaded)
+    with compile_notice():
+        batcher = Batcher(loaded.engine, draft=draft)
     texts = [batcher.add(text_options.request(loaded, str(place), each)) for place, each in enumerate(asked)]
     if len(texts) == 1 and not (output.json or output.quiet):
         if sys.stdout.isatty() and isinstance(asked[0], str):
@@ -180,7 +210,9 @@ def chat(
             where=model,
             fix=f"tokenmill generate {model} 'The beginning of a text'",
         )
-    batcher = Batcher(loaded.engine, draft=model_options.load_draft(loaded))
+    draft = model_options.load_draft(loaded)
+    with compile_notice():
+        batcher = Batcher(loaded.engine, draft=draft)
     first = [{"role": "system", "content": system}] if system else []
     history: list[dict[str, str]] = list(first)
     print(f"{loaded.name}: {_HELP}", file=sys.stderr)

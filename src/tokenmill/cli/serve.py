@@ -12,7 +12,7 @@ import typer
 import uvicorn
 
 from tokenmill.cli.command import Output, command
-from tokenmill.cli.generate import ModelArgument, ModelOptions
+from tokenmill.cli.generate import ModelArgument, ModelOptions, compile_notice
 from tokenmill.cli.serve_job import JobOptions, submit, words_of
 from tokenmill.errors import ConfigError
 from tokenmill.serving.app import check_address, make_app
@@ -55,9 +55,9 @@ def serve(
     key = _key_of(key_file) if key_file else ""
     listening = _listen(host, port)  # before the model is loaded, which takes longer
     loaded = model_options.load(model)
-    service = Service(
-        loaded, max_requests=server_options.max_requests, draft=model_options.load_draft(loaded)
-    )
+    draft = model_options.load_draft(loaded)
+    with compile_notice():
+        service = Service(loaded, max_requests=server_options.max_requests, draft=draft)
     shown = f"[{host}]" if ":" in host else host
     address = f"http://{shown}:{listening.getsockname()[1]}"
     print(f"{service.model.name} at {address}; OpenAI's API at {address}/v1", file=sys.stderr)

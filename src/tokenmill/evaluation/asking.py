@@ -25,7 +25,7 @@ from tokenmill.tokens.shards import open_shards
 _CHUNK = 512
 T = TypeVar("T")
 
-_PLACEMENT = ("device", "batch_tokens", "cache_tokens", "num_threads", "tp", "pp")
+_PLACEMENT = ("device", "compile", "batch_tokens", "cache_tokens", "num_threads", "tp", "pp")
 """Fields of the engine that say where and how it runs: results do not depend on them, but for rounding."""
 
 

@@ -153,6 +153,17 @@ class Draft(Protocol):
         """Guesses for every text, none for those that get no new token."""
 
 
+def check_speculation(engine: Engine) -> None:
+    """Refuse a model that cannot take back a wrong guess; raises ConfigError."""
+    if engine.model.config.mamba is not None:
+        raise ConfigError(
+            "speculative decoding with Mamba-2, whose state cannot forget a wrong guess",
+            where="--draft",
+            expected="a model and a draft whose blocks all attend",
+            fix="leave out --draft",
+        )
+
+
 class Batcher:
     """Texts of one model that grow together.
 
@@ -162,7 +173,7 @@ class Batcher:
         draft: guesses tokens; None: every pass gives a text one token.
 
     Raises:
-        ConfigError: the model keeps no keys, as Mamba-2.
+        ConfigError: there is a draft for a model with Mamba-2.
 
     Attributes:
         max_tokens: most tokens of a prompt and its text.
@@ -172,13 +183,9 @@ class Batcher:
     """
 
     def __init__(self, engine: Engine, *, max_rows: int = MAX_ROWS, draft: Draft | None = None) -> None:
-        if engine.model.config.mamba is not None:
-            raise ConfigError(
-                "Mamba-2 cannot write texts here",
-                where="mamba",
-                expected="a model whose blocks all attend",
-                got="blocks with Mamba-2",
-            )
+        if draft is not None:
+            check_speculation(engine)
+        self._shares = engine.model.config.mamba is None  # pages do not hold the state behind a beginning
         self.engine, self._max_rows, self._draft = engine, max_rows, draft
         self.num_preempted = self.num_steps = self.num_guessed = 0
         num_pages = -(-engine.cache_tokens // PAGE_SIZE)
@@ -259,7 +266,8 @@ class Batcher:
             if each.is_complete:
                 self._grow(text, guessed, scored)
                 text.num_read = max(each.end, text.num_tokens - 1)  # guesses that stay have been read
-            text.name_pages(self._pages)
+            if self._shares:
+                text.name_pages(self._pages)
             if text.finish_reason:
                 self._remove(text)
         return complete
@@ -319,6 +327,7 @@ class Batcher:
     def _put_back(self, text: GrowingText) -> None:
         """Let a text wait, which is then read again."""
         self._pages.release(text.pages)
+        self._model.forget(text.pages)
         text.begin([], num_known=0)
         self._rows.remove(text)
         self._waiting.appendleft(text)
@@ -335,7 +344,8 @@ class Batcher:
             text = self._waiting[0]
             text.num_switches = self._num_switches(text)
             first = bytes(text.num_switches)  # so that no text takes pages that were read otherwise
-            text.keys = page_keys(text.part(0, text.num_tokens - 1), first)  # the last token is always read
+            if self._shares:  # the last token is always read
+                text.keys = page_keys(text.part(0, text.num_tokens - 1), first)
             known = self._pages.find(text.keys)
             num_new = -(-text.num_tokens // PAGE_SIZE) - len(known)
             is_being_read = len(known) < len(text.keys) and text.keys[len(known)] in read
@@ -392,6 +402,7 @@ class Batcher:
     def _remove(self, text: GrowingText) -> None:
         """Let go of a text that is over."""
         self._pages.release(text.pages)
+        self._model.forget(text.pages)
         text.pages = []
         self._rows = [row for row in self._rows if row is not text]
 

@@ -17,6 +17,8 @@ class EngineConfig:
     """Dtype of the weights: float32, bfloat16 or float64."""
     weights: str = added("")
     """Few bits in which linear layers keep their weights: int8, int4 or nf4; empty: in ``dtype``."""
+    compile: bool = added(False)
+    """Decode by torch.compile, with CUDA graphs on a GPU: in generate, chat, serve and batches."""
     batch_tokens: int = 0
     """Most positions of one forward pass; a longer row runs alone. 0: by device."""
     cache_tokens: int = 0

@@ -197,6 +197,8 @@ class Decoding:
         self, ids_bs: Tensor, positions_bs: Tensor, mask: Tensor, cache: StaticCache
     ) -> Tensor | None:
         options: dict[str, Any] = {"mask": mask, "cache": cache}
+        if self._stage.model.config.mamba is not None:  # its prompts come one by one, without padding
+            del options["mask"]
         if self._prefix is not None:
             branches = Branches(self._prefix, cache, mask)
             options = {"cache": branches, "attend": branches.attend}

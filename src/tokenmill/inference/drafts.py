@@ -12,7 +12,7 @@ from torch import Tensor
 from tokenmill import storage
 from tokenmill.checkpoint import INDEX_NAME, Checkpoint, open_folder
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.inference.batching import Draft, GrowingText, Planned
+from tokenmill.inference.batching import Draft, GrowingText, Planned, check_speculation
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.loading import LoadedModel, folder_of, load_model
 from tokenmill.inference.medusa import PREFIX, MedusaDraft, load_heads
@@ -153,6 +153,7 @@ class ModelDraft:
     """
 
     def __init__(self, engine: Engine, num_tokens: int) -> None:
+        check_speculation(engine)
         self.num_tokens, self._engine, self._vocab_size = num_tokens, engine, 0
         self.switch_len = engine.model.config.switch_len
 

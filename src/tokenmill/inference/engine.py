@@ -368,7 +368,7 @@ class Engine:
         }
         for prefix, indices in by_prefix([prompt.prefix for prompt in prompts]):
             cache = self._read(prefix)
-            for batch in batches(indices, held, self.cache_tokens):
+            for batch in batches(indices, held, 0 if self._is_recurrent else self.cache_tokens):
                 chosen = [prompts[index] for index in batch]
                 decoding = Decoding(self.stage, chosen, num_samples, limits, cache)
                 found = decoding.run(sampling, self.batch_tokens)

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from tokenmill.errors import InputError
 from tokenmill.kernels.attention import ScoreOptions, attention_with_lse, with_sinks
+from tokenmill.models.mamba import MambaState
 
 
 class StaticCache:
@@ -33,6 +34,13 @@ class StaticCache:
         self._keys: dict[int, Tensor | None] = dict.fromkeys(layers)
         self._values: dict[int, Tensor | None] = dict.fromkeys(self._keys)
         self._last = max(self._keys)
+        self._states: dict[int, MambaState] = {}
+
+    def states(self, layer: int, num_positions: int) -> list[tuple[int, MambaState]]:
+        """State of a layer of Mamba-2, in the place of ``update``; rows must not be padded."""
+        if layer == self._last:
+            self.length += num_positions
+        return [(num_positions, self._states.setdefault(layer, {}))]
 
     def update(self, layer: int, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
         """Append the keys and values of new tokens to a layer.
@@ -89,6 +97,8 @@ class StaticCache:
         fork.length = self.length
         fork._keys = {layer: _take(buffer, rows) for layer, buffer in self._keys.items()}
         fork._values = {layer: _take(buffer, rows) for layer, buffer in self._values.items()}
+        for layer, state in self._states.items():
+            fork._states[layer] = {name: value[list(rows)] for name, value in state.items()}
         return fork
 
     @classmethod

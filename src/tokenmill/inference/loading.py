@@ -10,15 +10,18 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from tokenmill import storage
-from tokenmill.checkpoint import INDEX_NAME, open_folder
+from tokenmill.checkpoint import INDEX_NAME, Checkpoint, open_folder
 from tokenmill.errors import InputError
 from tokenmill.executors.job import Piece
 from tokenmill.executors.status import folders_of
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import DTYPES, Engine, check_engine
-from tokenmill.models.convert import CONFIG_NAME, HfModel
+from tokenmill.inference.memory_check import check_memory
+from tokenmill.inference.quantised import packed_model
+from tokenmill.models.convert import CONFIG_NAME, HfModel, shapes_of
 from tokenmill.models.gguf import GgufModel, parts_of
 from tokenmill.models.transformer import Transformer
+from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.gguf_tokenizer import tokenizer_files
 from tokenmill.tokens.special import TOKENIZER_NAME
@@ -50,6 +53,7 @@ def load_model(place: str, config: EngineConfig, *, tokenizer: str = "") -> Load
         tokenizer: its file, its folder or ``RUN:job.port``; empty: the model's own.
 
     Raises:
+        ConfigError: the model does not fit into memory.
         InputError: there is no model, or no tokenizer.
         FormatError: a file is damaged, or the model is of a family that is not known.
         IdentityError: the tokenizer is another one than that of the training.
@@ -59,11 +63,11 @@ def load_model(place: str, config: EngineConfig, *, tokenizer: str = "") -> Load
     names = set(storage.list_names(url))
     given = _tokenizer_at(folder_of(tokenizer, "tokenizer")) if tokenizer else None
     if INDEX_NAME in names:
-        engine = Engine.from_checkpoint(open_folder(url), config)
+        engine = _trained(open_folder(url), config, place)
         found = given or _tokenizer_of_training(url, place)
         engine.check_tokenizer(found)
     elif CONFIG_NAME in names:
-        engine = _external(HfModel(url), config)
+        engine = _external(HfModel(url), config, place)
         found = given or _tokenizer_at(url)
     else:
         files = (
@@ -77,16 +81,30 @@ def load_model(place: str, config: EngineConfig, *, tokenizer: str = "") -> Load
                 got=", ".join(sorted(names)[:8]) or "nothing",
             )
         model = GgufModel(files[0])
-        engine = _external(model, config)
+        engine = _external(model, config, place)
         found = given or _packed_tokenizer(model, files[0])
     return LoadedModel(engine=engine, tokenizer=found, name=_name_of(place))
 
 
-def _external(model: HfModel | GgufModel, config: EngineConfig) -> Engine:
-    """Engine of a model that was not trained here; its weights get their dtype one by one."""
+def _trained(checkpoint: Checkpoint, config: EngineConfig, place: str) -> Engine:
+    """Engine of a checkpoint."""
+    sizes = TransformerConfig(**checkpoint.state.model)
+    check_memory(sizes, config, where=place)
+    if not config.weights:
+        return Engine.from_checkpoint(checkpoint, config)
     dtype = DTYPES[config.dtype]
-    tensors = {name: value.to(dtype) for name, value in model.tensors()}
-    made = Transformer.from_tensors(model.config, tensors)
+    tensors = ((name, checkpoint.read(f"model.{name}").to(config.device, dtype)) for name in shapes_of(sizes))
+    return Engine(packed_model(sizes, tensors, config.weights), config, checkpoint.state)
+
+
+def _external(model: HfModel | GgufModel, config: EngineConfig, place: str) -> Engine:
+    """Engine of a model that was not trained here; its weights get their dtype one by one."""
+    check_memory(model.config, config, where=place)
+    tensors = ((name, value.to(config.device, DTYPES[config.dtype])) for name, value in model.tensors())
+    if config.weights:
+        made = packed_model(model.config, tensors, config.weights)
+    else:
+        made = Transformer.from_tensors(model.config, dict(tensors))
     return Engine(made, replace(config, seq_len=config.seq_len or model.seq_len))
 
 

@@ -21,6 +21,7 @@ from torch import Tensor
 
 from tokenmill.inference.pages import PAGE_SIZE
 from tokenmill.kernels.attention import ScoreOptions, attention, causal_mask
+from tokenmill.models.mamba import MambaState
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,10 +70,15 @@ class PageMemory:
 
     Args:
         num_pages: number of pages.
+
+    Attributes:
+        num_slots: positions of all pages.
+        states: first page of a text -> layer -> state of Mamba-2; such texts share no pages.
     """
 
     def __init__(self, num_pages: int) -> None:
         self.num_slots = num_pages * PAGE_SIZE
+        self.states: dict[int, dict[int, MambaState]] = {}
         self._layers: dict[int, tuple[Tensor, Tensor]] = {}
 
     def of(self, layer: int, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
@@ -114,6 +120,7 @@ class PagedPass:
 
     def __init__(self, memory: PageMemory, parts: Sequence[Part], device: torch.device, window: int) -> None:
         self._memory, self._layer, self._window = memory, 0, window
+        self._parts = parts
         self._masks: dict[tuple[int, int], Tensor | None] = {}
         self._num_single = next((place for place, part in enumerate(parts) if part.length > 1), len(parts))
         slots = [part.slots for part in parts]
@@ -134,6 +141,13 @@ class PagedPass:
         self._layer = layer
         self._memory.write(layer, self._new_t, key, value)
         return key, value
+
+    def states(self, layer: int, num_positions: int) -> list[tuple[int, MambaState]]:
+        """New positions of each text, and its state in a layer of Mamba-2."""
+        kept = self._memory.states
+        return [
+            (part.length, kept.setdefault(part.pages[0], {}).setdefault(layer, {})) for part in self._parts
+        ]
 
     def attend(
         self, query: Tensor, key: Tensor, value: Tensor, options: ScoreOptions | None = None

@@ -7,15 +7,14 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from tokenmill.inference.compiled_decoder import CompiledDecoder
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.paged_cache import PagedPass, PageMemory, Part
 from tokenmill.inference.pages import PAGE_SIZE
 from tokenmill.inference.plain_decoder import PlainDecoder, plain_decoder
 
-MAX_TEXTS = 32
-"""Texts of a pass of the plain decoder."""
-MAX_GUESSES = 8
-"""New tokens of such a text: one, and guesses."""
+MAX_TEXTS, MAX_GUESSES = 32, 8
+"""Former limits of the plain decoder, kept for programs that import them."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,15 +59,27 @@ class PagedModel:
 
     def __init__(self, engine: Engine, num_pages: int) -> None:
         self.engine, self._memory = engine, PageMemory(num_pages)
-        self._plain = plain_decoder(engine.model, self._memory, num_pages * PAGE_SIZE)
+        self._compiled = CompiledDecoder(engine.model, self._memory) if engine.config.compile else None
+        self._plain = (
+            None if self._compiled else plain_decoder(engine.model, self._memory, num_pages * PAGE_SIZE)
+        )
 
     def read(self, readings: Sequence[Reading]) -> list[Scores]:
         """Read tokens; returns for every text the scores of its last ones."""
         if self._plain is not None:
             return self._read_plain(readings, self._plain)
+        if self._compiled is not None and all(len(each.ids) == each.num_scored == 1 for each in readings):
+            ids, lengths = [each.ids[0] for each in readings], [each.text_len for each in readings]
+            logits_rv, states_rh = self._compiled.read(ids, [each.part for each in readings], lengths)
+            return _divided(states_rh, logits_rv, readings)
         order = sorted(range(len(readings)), key=lambda place: len(readings[place].ids))
         found = dict(zip(order, self._read([readings[place] for place in order]), strict=True))
         return [found[place] for place in range(len(readings))]
+
+    def forget(self, pages: Sequence[int]) -> None:
+        """Free the states of Mamba-2 of a text that gives up its pages."""
+        if pages:
+            self._memory.states.pop(pages[0], None)
 
     def keep(self, pages: Sequence[int], start: int, kept: Sequence[int]) -> None:
         """Keep one path of a tree: its tokens, given by number from 1, lie one behind the other from then on.
@@ -95,7 +106,9 @@ class PagedModel:
     def _read_plain(self, readings: Sequence[Reading], decoder: PlainDecoder) -> list[Scores]:
         """As ``read``, in machine code."""
         ids = [token for reading in readings for token in reading.ids]
-        states_th = decoder.states(ids, [each.part for each in readings], [each.text_len for each in readings])
+        states_th = decoder.states(
+            ids, [each.part for each in readings], [each.text_len for each in readings]
+        )
         states_rh = torch.from_numpy(states_th[_wanted(readings)])
         return _divided(states_rh, decoder.logits(states_rh), readings)
 

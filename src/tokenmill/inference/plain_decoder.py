@@ -96,7 +96,9 @@ class PlainDecoder:
             pages: pages of each one's text.
             text_lens: tokens of each one's text.
         """
-        parts = [Part(pages=own, start=place, end=place + 1) for place, own in zip(places, pages, strict=True)]
+        parts = [
+            Part(pages=own, start=place, end=place + 1) for place, own in zip(places, pages, strict=True)
+        ]
         return torch.from_numpy(self.states(ids, parts, text_lens))
 
     def states(

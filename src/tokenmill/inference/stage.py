@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from tokenmill.checkpoint import Checkpoint
 from tokenmill.inference.kv_cache import StaticCache
 from tokenmill.models.attention import Call
-from tokenmill.models.parameters import fill_buffers, placements, set_dtype
+from tokenmill.models.parameters import exact_names, fill_buffers, placements, set_dtype
 from tokenmill.models.rotation import all_tables
 from tokenmill.models.transformer import Transformer, with_shared_parts
 from tokenmill.models.transformer_config import TransformerConfig
@@ -200,11 +200,11 @@ def load_stage(checkpoint: Checkpoint, world: World, dtype: torch.dtype) -> Stag
         FormatError: the checkpoint is damaged.
     """
     config = TransformerConfig(**checkpoint.state.model)
-    layout = with_shared_parts(Layout.of(world), world, config)
+    layout = with_shared_parts(replace(Layout.of(world), uneven_heads=True), world, config)
     [chunk] = chunks_of_rank(config.num_layers, layout.pp)
     with torch.device("meta"):
         model = Transformer(config, layout, chunk)
-    values = _own_values(checkpoint, model)
+    values = _own_values(checkpoint, model, dtype)
     fill_buffers(model, torch.device("cpu"))
     model.load_state_dict({**dict(model.named_buffers()), **values}, assign=True)
     model = set_dtype(model, dtype).to(world.device).eval().requires_grad_(False)
@@ -212,12 +212,14 @@ def load_stage(checkpoint: Checkpoint, world: World, dtype: torch.dtype) -> Stag
     return Stage(model)
 
 
-def _own_values(checkpoint: Checkpoint, model: Transformer) -> Mapping[str, Tensor]:
-    """Parameters, and the buffers that the checkpoint has."""
+def _own_values(checkpoint: Checkpoint, model: Transformer, dtype: torch.dtype) -> Mapping[str, Tensor]:
+    """Parameters, each converted as it is read, and the buffers that the checkpoint has."""
     stored = {name: f"model.{name}" for name, _ in model.named_buffers()}
     values = {name: checkpoint.read(key) for name, key in stored.items() if key in checkpoint.names}
+    exact = exact_names(model)
     for name, placement in placements(model).items():
         shape = tuple(model.get_parameter(name).shape)
         key = f"model.{model.tied.get(name, name)}"
-        values[name] = checkpoint.read(key, offset=placement.offset, shape=shape)
+        value = checkpoint.read(key, offset=placement.offset, shape=shape)
+        values[name] = value if name in exact else value.to(dtype)
     return values

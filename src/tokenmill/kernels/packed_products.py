@@ -4,9 +4,8 @@
     int4   integer · scale + least value of the block
     nf4    one of 16 values that divide a normal distribution evenly · scale (arXiv:2305.14314, section 3)
 
-Inputs keep their precision. On a CPU few inputs at a time are multiplied by machine code, which reads a
-quarter or less of the bytes that float32 needs; for more of them, and on other devices, the weight is
-unpacked in parts.
+Inputs keep their precision. Few inputs at a time are multiplied by machine code on a CPU and by Triton on a
+GPU, which read a quarter or less of the bytes that float32 needs; for more the weight is unpacked in parts.
 
 Shapes: N rows of a weight, K columns, B blocks of a row, T inputs.
 """
@@ -25,6 +24,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from tokenmill.errors import MissingExtraError
+from tokenmill.kernels.jit import Value, constexpr, divide_up, jit, suits, tl
 
 KINDS = ("int8", "int4", "nf4")
 BLOCK = 64
@@ -37,6 +37,8 @@ NF4 = (
 """Values of a block, over the largest of it."""
 _MAX_INPUTS = 16
 """Inputs that meet a packed weight; more are faster with an unpacked one."""
+_GPU_ROWS, _GPU_BLOCKS = 8, 8
+"""Rows of a program of Triton, and blocks of each that it reads at once."""
 _PART_VALUES = 1 << 21
 """Values of a weight that are unpacked at once."""
 _THREAD_PRODUCTS = 1 << 22
@@ -71,7 +73,7 @@ class PackedWeight:
 
 def nf4_places(values: Tensor) -> Tensor:
     """Places in ``NF4`` of values from -1 to 1, uint8: the nearest, the lower one of two."""
-    table = torch.tensor(NF4, device=values.device)
+    table = _nf4_table(values.device)
     return torch.bucketize(values, (table[1:] + table[:-1]) / 2).to(torch.uint8)
 
 
@@ -79,6 +81,12 @@ def pack(weight: Tensor, kind: str) -> PackedWeight:
     """Round a weight [N, K] to one of ``KINDS``."""
     assert kind in KINDS
     num_rows, num_columns = weight.shape
+    if num_rows > 1 and weight.numel() > _PART_VALUES:  # rounding needs several copies in float32
+        parts = [pack(part, kind) for part in torch.split(weight, max(_PART_VALUES // num_columns, 1))]
+        values, scales, lows = map(
+            torch.cat, zip(*((p.values, p.scales, p.lows) for p in parts), strict=True)
+        )
+        return PackedWeight(kind, values, scales, lows, num_columns)
     padded = functional.pad(weight.detach().float(), (0, -num_columns % BLOCK))
     blocks = padded.view(num_rows, -1, BLOCK)
     lows = blocks.new_empty(num_rows, 0)
@@ -112,14 +120,20 @@ def unpacked(packed: PackedWeight, first: int = 0, end: int | None = None) -> Te
         found = torch.cat([blocks & 15, blocks >> 4], dim=-1).float() * scales[..., None] + lows[..., None]
     else:
         places = torch.stack([blocks >> 4, blocks & 15], dim=-1).flatten(-2)
-        found = torch.tensor(NF4, device=values.device)[places.long()] * scales[..., None]
+        found = _nf4_table(values.device)[places.long()] * scales[..., None]
     return found.flatten(1)[:, : packed.num_columns]
 
 
 def product(inputs: Tensor, packed: PackedWeight) -> Tensor:
     """Inputs [..., K] by a packed weight: x Wᵀ, [..., N] in the dtype of the inputs; without gradients."""
     num_rows = packed.values.shape[0]
-    if packed.arrays is not None and inputs.numel() <= _MAX_INPUTS * packed.num_columns:
+    if torch.compiler.is_compiling():
+        found: Tensor = _product_in_graph(inputs, packed.kind, packed.values, packed.scales, packed.lows)
+        return found
+    is_few = inputs.numel() <= _MAX_INPUTS * packed.num_columns
+    if is_few and suits(inputs):
+        return product_triton(inputs, packed)
+    if is_few and packed.arrays is not None:
         outputs = torch.empty(*inputs.shape[:-1], num_rows)
         multiply(inputs.detach().float().contiguous(), packed, outputs)
         return outputs.to(inputs.dtype)
@@ -130,6 +144,80 @@ def product(inputs: Tensor, packed: PackedWeight) -> Tensor:
         weight = _part(packed, first, min(first + step, num_rows))
         outputs[:, first : first + step] = functional.linear(rows, weight.to(rows.dtype))
     return outputs.view(*inputs.shape[:-1], num_rows)
+
+
+@torch.library.custom_op("tokenmill::packed_product", mutates_args=())
+def _product_in_graph(inputs: Tensor, kind: str, values: Tensor, scales: Tensor, lows: Tensor) -> Tensor:
+    """``product`` as one operation of a compiled graph, which would else unpack the weight."""
+    return product(inputs, PackedWeight(kind, values, scales, lows, inputs.shape[-1]))
+
+
+_product_in_graph.register_fake(
+    lambda inputs, _, values, *__: inputs.new_empty(*inputs.shape[:-1], len(values))
+)
+
+
+def product_triton(inputs: Tensor, packed: PackedWeight) -> Tensor:
+    """``product`` by one kernel that unpacks in registers and adds up in float32, each input by itself."""
+    rows, (num_rows, num_blocks) = inputs.reshape(-1, packed.num_columns).contiguous(), packed.scales.shape
+    outputs = rows.new_empty(len(rows), num_rows)
+    lows = _nf4_table(rows.device) if packed.kind == "nf4" else packed.lows
+    _product_kernel[len(rows), divide_up(num_rows, _GPU_ROWS)](
+        *(rows, packed.values, packed.scales, lows, outputs, num_rows, packed.num_columns),
+        NUM_BLOCKS=num_blocks,
+        KIND=packed.kind,
+        ROWS=_GPU_ROWS,
+        BLOCKS=_GPU_BLOCKS,
+        HALF=BLOCK // 2,
+    )
+    return outputs.view(*inputs.shape[:-1], num_rows)
+
+
+@jit
+def _product_kernel(
+    inputs: Value,
+    values: Value,
+    scales: Value,
+    lows: Value,
+    outputs: Value,
+    num_rows: Value,
+    width: Value,
+    NUM_BLOCKS: constexpr,
+    KIND: constexpr,
+    ROWS: constexpr,
+    BLOCKS: constexpr,
+    HALF: constexpr,
+) -> None:
+    token, rows = tl.program_id(0), tl.program_id(1) * ROWS + tl.arange(0, ROWS)
+    places = tl.arange(0, HALF)[None, None, :]
+    starts = tl.minimum(rows, num_rows - 1).to(tl.int64)[:, None, None] * NUM_BLOCKS
+    total = tl.zeros((ROWS, BLOCKS, HALF), tl.float32)
+    for first in range(0, NUM_BLOCKS, BLOCKS):
+        numbers = first + tl.arange(0, BLOCKS)[None, :, None]
+        blocks = starts + tl.minimum(numbers, NUM_BLOCKS - 1)  # beyond a row's end inputs are zero
+        scale = tl.load(scales + blocks)
+        for half in tl.static_range(2):
+            columns = (2 * numbers + half) * HALF + places
+            if KIND == "int8":
+                found = tl.load(values + (2 * blocks + half) * HALF + places)
+                weights = found.to(tl.int8, bitcast=True).to(tl.float32) * scale
+            elif KIND == "int4":
+                found = tl.load(values + blocks * HALF + places).to(tl.int32) >> 4 * half
+                weights = (found & 15).to(tl.float32) * scale + tl.load(lows + blocks)
+            else:
+                found = tl.load(values + blocks * HALF + places).to(tl.int32) >> 4 * (1 - half)
+                weights = tl.load(lows + (found & 15)) * scale
+                columns = 2 * (numbers * HALF + places) + half
+            given = tl.load(inputs + token * width + columns, mask=columns < width, other=0.0)
+            total += weights * given.to(tl.float32)
+    sums = tl.sum(tl.sum(total, axis=2), axis=1).to(outputs.dtype.element_ty)
+    tl.store(outputs + token * num_rows + rows, sums, mask=rows < num_rows)
+
+
+@functools.cache
+def _nf4_table(device: torch.device) -> Tensor:
+    """``NF4`` on a device; kept, for a CUDA graph cannot copy it there."""
+    return torch.tensor(NF4, device=device)
 
 
 def multiply(inputs: Tensor, packed: PackedWeight, outputs: Tensor) -> None:

@@ -42,6 +42,9 @@ class Program:
         self._fields: list[dict[str, Any]] = []  # they keep the tensors alive
         self._parts: dict[tuple[int, int], Places] = {}
         self._group = 0
+        # compiled now, by a pass without steps: compiling forks, so no other thread may be in Numba
+        zeros, floats = np.zeros(2, np.int64), np.zeros((1, 1, 1), np.float32)
+        _work(self._steps, np.zeros((0, 4), np.int64), zeros, zeros, zeros, floats, floats[0])
 
     def multiply(
         self, inputs: Tensor, weight: Tensor | PackedWeight, outputs: Tensor, added: Tensor | None = None
@@ -71,7 +74,9 @@ class Program:
         _, size, width = memory[0].shape
         group = heads[0].shape[1] // heads[1].shape[1]
         self._group = max(self._group, group)
-        fields = dict(zip(("inputs", "new_keys", "new_values", "keys", "values"), (*heads, *memory), strict=True))
+        fields = dict(
+            zip(("inputs", "new_keys", "new_values", "keys", "values"), (*heads, *memory), strict=True)
+        )
         for operation in (_KEEP, _ATTEND):
             self._add(operation, outputs=outputs, size=size, width=width, group=group, **fields)
 
@@ -105,8 +110,6 @@ class Program:
         size = max(pass_steps.PANEL + (num_tokens + 1) * TILE_ROWS, self._group * (max(lengths) + TILE_KEYS))
         scratch = torch.empty(num_threads, 1, size + -size % 16, dtype=torch.float32).numpy()  # it is aligned
         parts, counters = self._parts[num_tokens, num_threads], np.zeros(2, np.int64)
-        if not getattr(_work, "overloads", None):  # compiling forks, so no other thread may be in Numba
-            _work(self._steps, parts[:0], counters, *tokens, scratch[0])
         try:
             for own in scratch[1:]:
                 _threads(num_threads - 1).submit(_work, self._steps, parts, counters, *tokens, own)
@@ -152,7 +155,9 @@ def _work(
 
 
 @compiled_lean
-def _do(step: Any, first: int, end: int, bounds: Places, slots: Places, turns: Floats, scratch: Floats) -> None:
+def _do(
+    step: Any, first: int, end: int, bounds: Places, slots: Places, turns: Floats, scratch: Floats
+) -> None:
     num_tokens = len(bounds) - 1
     if step.operation == _PRODUCT:
         pass_steps.multiply(step, first, end, num_tokens, scratch)

@@ -58,7 +58,9 @@ def multiply(step: Any, first: int, end: int, num_tokens: int, scratch: Floats) 
             added = matrix_at(step.added + token * step.added_stride + 4 * row, 1, count, scratch)
             for place in range(TILE_ROWS):
                 if place < count:
-                    outputs[token, row + place] = sums[token, place] + (added[0, place] if step.added else _ZERO)
+                    outputs[token, row + place] = sums[token, place] + (
+                        added[0, place] if step.added else _ZERO
+                    )
 
 
 @compiled_lean
@@ -82,7 +84,9 @@ def _add_tile(step: Any, row: int, last: int, column: int, num_tokens: int, pane
             unpack_blocks(packed, block + place * row_blocks, num_blocks, panel + place * tile[1])
     pace = -(-LANES * column_bytes // max(num_tokens // 2, 1))
     for pair in range(num_tokens // 2):
-        tile_by_two(tile, (inputs, inputs + stride), width, sums, (ahead + width // LANES * pace * pair, pace))
+        tile_by_two(
+            tile, (inputs, inputs + stride), width, sums, (ahead + width // LANES * pace * pair, pace)
+        )
         inputs, sums = inputs + 2 * stride, sums + 8 * TILE_ROWS
     if num_tokens % 2:
         tile_by_one(tile, inputs, width, sums, ahead)
@@ -133,7 +137,9 @@ def attend(step: Any, token: int, key_head: int, slots: Places, scratch: Floats)
             prefetch(keys + slots[place] * stride, head_bytes)
         for head in range(step.group):
             query, found = step.inputs + offset + head * head_bytes, scores[head].ctypes.data + 4 * first
-            score_keys((keys, stride), slots.ctypes.data + 8 * first, count - first - 1, query, step.width, found)
+            score_keys(
+                (keys, stride), slots.ctypes.data + 8 * first, count - first - 1, query, step.width, found
+            )
     mixed = matrix_at(step.outputs + offset, step.group, step.width, scratch)
     for head in range(step.group):
         _softmax(scores[head, :count])
@@ -163,7 +169,9 @@ def _mix(values: int, stride: int, slots: Places, shares: Floats, mixed: Floats,
     rest = mixed.shape[1] % TILE_DIMS
     start, whole_bytes = np.int64(mixed[head].ctypes.data), 4 * (mixed.shape[1] - rest)
     for offset in range(0, whole_bytes, 4 * TILE_DIMS):
-        mix_values((values + offset, stride), slots.ctypes.data, len(slots), shares.ctypes.data, start + offset)
+        mix_values(
+            (values + offset, stride), slots.ctypes.data, len(slots), shares.ctypes.data, start + offset
+        )
     last = matrix_at(start + whole_bytes, 1, rest, mixed)
     for place in range(len(slots) if rest else 0):
         row, share = matrix_at(values + slots[place] * stride + whole_bytes, 1, rest, mixed), shares[place]

@@ -112,7 +112,9 @@ def _instructions(emit: Callable[..., None]) -> Callable[..., None]:
     return intrinsic(typed)
 
 
-def _dots(code: _Code, rows: Sequence[Any], inputs: Sequence[Any], width: Any, ahead: Any = None) -> list[Any]:
+def _dots(
+    code: _Code, rows: Sequence[Any], inputs: Sequence[Any], width: Any, ahead: Any = None
+) -> list[Any]:
     """Sums, lane by lane, of each input with each row.
 
     ``ahead`` is memory to fetch meanwhile: its address, bytes a step, and cache lines a step.
@@ -162,7 +164,9 @@ def _block(code: _Code, kind: int, packed: Sequence[Any], index: Any) -> list[An
         found = [builder.zext(code.load(code.at(values, place), _BYTE), _LONG) for place in range(size)]
         found = [code.load(code.at(packed[2], byte, 8), ir.VectorType(_FLOAT, 2)) for byte in found]
         while (count := found[0].type.count) < LANES:
-            found = [code.shuffle(a, b, range(2 * count)) for a, b in zip(found[::2], found[1::2], strict=True)]
+            found = [
+                code.shuffle(a, b, range(2 * count)) for a, b in zip(found[::2], found[1::2], strict=True)
+            ]
         return [builder.fmul(each, scale) for each in found]
     found = [code.load(code.at(values, place), _BYTES) for place in range(0, size, LANES)]
     if kind == INT8:
@@ -193,7 +197,9 @@ def unpack_blocks(code: _Code, packed: Any, first: Any, num_blocks: Any, outputs
 
 
 @_instructions
-def packed_by_one(code: _Code, packed: Any, tile: Any, inputs: Any, width: Any, sums: Any, ahead: Any) -> None:
+def packed_by_one(
+    code: _Code, packed: Any, tile: Any, inputs: Any, width: Any, sums: Any, ahead: Any
+) -> None:
     """``tile_by_one`` for whole blocks of a packed tile (first block, blocks of a row, last row)."""
     builder, totals = code.builder, code.sums(TILE_ROWS)
     firsts = [builder.add(tile[0], builder.mul(row, tile[1])) for row in code.clamped(TILE_ROWS, tile[2])]

@@ -18,7 +18,7 @@ from tokenmill.models.parameters import Draw, constant
 from tokenmill.models.rotation import Tables
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.layout import Layout, Placement
-from tokenmill.parallel.parts import equal_part, key_part
+from tokenmill.parallel.parts import Part, divide, equal_part, key_part
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, columns, enter
 
 Attend = Callable[..., Tensor]
@@ -60,8 +60,7 @@ class Attention(nn.Module):
         self._has_window, self._rotates = config.window(layer) > 0, layer not in config.no_rope_layers
         self._has_options = config.has_score_options
         width, qkv_bias = config.hidden_size, config.qkv_bias
-        queries = equal_part(config.num_heads, layout.tp, unit=config.head_dim, what="num_heads")
-        keys = key_part(config.num_kv_heads, config.head_dim, layout.tp)
+        queries, keys = _head_parts(config, layout, config.head_dim)
         self.query = ColumnLinear(width, queries, bias=qkv_bias)
         self.key = ColumnLinear(width, keys, bias=qkv_bias)
         self.value = ColumnLinear(width, keys, bias=qkv_bias)
@@ -72,7 +71,7 @@ class Attention(nn.Module):
             self.query_norm, self.key_norm = (head_norm(config, part, layout) for part in (queries, keys))
         self.sinks: nn.Parameter | None = None
         if config.attention_sinks:
-            heads = equal_part(config.num_heads, layout.tp, what="num_heads")
+            heads, _ = _head_parts(config, layout, 1)
             self.sinks = nn.Parameter(torch.empty(heads.length))
             self.placements = {"sinks": Placement(shape=(heads.size,), offset=(heads.start,))}
             self.draws: dict[str, Draw] = {"sinks": constant(0.0)}
@@ -95,6 +94,17 @@ class Attention(nn.Module):
 
     def _heads(self, x_bsf: Tensor) -> Tensor:
         return x_bsf.view(*x_bsf.shape[:2], -1, self.head_dim).transpose(1, 2)
+
+
+def _head_parts(config: TransformerConfig, layout: Layout, unit: int) -> tuple[Part, Part]:
+    """A rank's heads of queries and of keys, each of so many indices."""
+    number, tp = config.num_kv_heads, layout.tp
+    if not layout.uneven_heads or number < tp.size or config.qk_norm == "all":
+        return equal_part(config.num_heads, tp, unit=unit, what="num_heads"), key_part(number, unit, tp)
+    start, end = divide(number, tp.size, tp.rank)
+    units = unit * config.num_heads // number, unit
+    queries, keys = (Part(size=number * each, start=start * each, end=end * each) for each in units)
+    return queries, keys
 
 
 def times(values: Tensor, factor: float) -> Tensor:

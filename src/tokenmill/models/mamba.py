@@ -19,7 +19,9 @@ what the states before a chunk add to it is added.
 """
 
 import math
+from collections.abc import Sequence
 from dataclasses import replace
+from typing import Protocol, runtime_checkable
 
 import torch
 from torch import Tensor, nn
@@ -27,7 +29,7 @@ from torch.nn import functional
 
 from tokenmill.errors import ConfigError
 from tokenmill.kernels.norm import rms_norm
-from tokenmill.kernels.ssd import ssd, ssd_decay
+from tokenmill.kernels.ssd import ssd, ssd_decay, ssd_reference
 from tokenmill.models.layer_configs import MambaConfig
 from tokenmill.models.norms import norm_over_ranks
 from tokenmill.models.parameter_shapes import EXACT_IN_MAMBA
@@ -37,6 +39,17 @@ from tokenmill.parallel.context_parallel import join_parts
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import Part, Shape, equal_part, group_part
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, enter
+
+MambaState = dict[str, Tensor]
+"""State of the scan and last inputs of the convolutions, [B, …] each; empty before the first token."""
+
+
+@runtime_checkable
+class StateCache(Protocol):
+    """A cache that keeps states of Mamba-2 beside keys and values."""
+
+    def states(self, layer: int, num_positions: int) -> Sequence[tuple[int, MambaState]]:
+        """Length and state of each text, which lie one behind the other in the positions of a call."""
 
 
 class _Convolution(nn.Module):
@@ -106,17 +119,20 @@ class Mamba(nn.Module):
             "dt_bias": _dt_bias(config.min_dt, config.max_dt),
         }
 
-    def forward(self, x_bph: Tensor) -> Tensor:
-        """Map [B, P, H] of the residual stream to the same."""
+    def forward(self, x_bph: Tensor, texts: Sequence[tuple[int, MambaState]] = ()) -> Tensor:
+        """Map [B, P, H] of the residual stream to the same; ``texts`` of a ``StateCache`` are continued."""
         u_bsh = enter(x_bph, self._layout)
-        x_bsf = self._convolve(self.conv_x, self.x(u_bsh))
-        b_bsf = self._convolve(self.conv_b, self.b(u_bsh))
-        c_bsf = self._convolve(self.conv_c, self.c(u_bsh))
+        x_bsf, b_bsf, c_bsf = (
+            _continued(convolution, part, name, texts) if texts else self._convolve(convolution, part)
+            for name, convolution in (("x", self.conv_x), ("b", self.conv_b), ("c", self.conv_c))
+            for part in [getattr(self, name)(u_bsh)]
+        )
         exact = torch.promote_types(u_bsh.dtype, torch.float32)
         dt_bsn = functional.softplus(self.dt(u_bsh).to(exact) + self.get_parameter("dt_bias"))
         x_bsnp = _divided(x_bsf, self._config.head_dim)
         b_bsgd, c_bsgd = (_divided(part, self._config.state_size) for part in (b_bsf, c_bsf))
-        y_bsnp = self._scan(x_bsnp, dt_bsn, b_bsgd, c_bsgd)
+        inputs = x_bsnp, dt_bsn, b_bsgd, c_bsgd
+        y_bsnp = self._scan_on(inputs, texts) if texts else self._scan(*inputs)
         y_bsnp = y_bsnp + (self.get_parameter("d")[:, None] * x_bsnp).to(y_bsnp.dtype)
         gated_bsf = y_bsnp.flatten(2) * functional.silu(self.z(u_bsh))
         per_group = gated_bsf.view(*b_bsgd.shape[:3], -1)
@@ -154,6 +170,17 @@ class Mamba(nn.Module):
         parts = zip(chunks, chunk_ids(self._layout), strict=True)
         return torch.cat([convolution(chunk, before[number]) for chunk, number in parts], dim=1)
 
+    def _scan_on(self, inputs: Sequence[Tensor], texts: Sequence[tuple[int, MambaState]]) -> Tensor:
+        """The scan of each text from its state, which is updated."""
+        a_n, outputs = -self.get_parameter("a_log").exp(), []
+        pieces = (torch.split(each, [length for length, _ in texts], dim=1) for each in inputs)
+        for (length, state), (x, dt, b, c) in zip(texts, zip(*pieces, strict=True), strict=True):
+            y_bsnp, state["scan"] = (ssd if length > 1 else ssd_reference)(
+                x, dt, a_n, b, c, state.get("scan")
+            )
+            outputs.append(y_bsnp)
+        return torch.cat(outputs, dim=1)
+
     def _scan(self, x_bsnp: Tensor, dt_bsn: Tensor, b_bsgd: Tensor, c_bsgd: Tensor) -> Tensor:
         """The scan over the whole sequence, of which this rank has some chunks."""
         a_n = -self.get_parameter("a_log").exp()
@@ -168,6 +195,18 @@ class Mamba(nn.Module):
         for number, (y_bsnp, _), (_, dt, _, c) in zip(chunk_ids(self._layout), found, pieces, strict=True):
             outputs.append(y_bsnp + _from_before(starts[number], dt * a_n, c).to(y_bsnp.dtype))
         return torch.cat(outputs, dim=1)
+
+
+def _continued(
+    convolution: _Convolution, part: Tensor, name: str, texts: Sequence[tuple[int, MambaState]]
+) -> Tensor:
+    """A convolution of each text behind its last inputs, which its state keeps under a name."""
+    nothing, outputs = part.new_zeros(len(part), convolution.weight.shape[2] - 1, part.shape[2]), []
+    for (length, state), piece in zip(texts, torch.split(part, [n for n, _ in texts], dim=1), strict=True):
+        before = state.get(name, nothing)
+        outputs.append(convolution(piece, before))
+        state[name] = torch.cat([before, piece], dim=1)[:, length:].clone()
+    return torch.cat(outputs, dim=1)
 
 
 def _starts(states: Tensor, decays: Tensor) -> Tensor:

@@ -14,6 +14,7 @@ and V are then its own. With sequence parallelism the residual stream holds S / 
 import functools
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from typing import cast
 
 import torch
 from torch import Tensor, nn
@@ -27,7 +28,7 @@ from tokenmill.kernels.swiglu import swiglu
 from tokenmill.models.attention import Attend, Attention, Cache, Call, times
 from tokenmill.models.experts import Experts
 from tokenmill.models.latent_attention import LatentAttention
-from tokenmill.models.mamba import Mamba
+from tokenmill.models.mamba import Mamba, StateCache
 from tokenmill.models.norms import RMSNorm
 from tokenmill.models.parameters import fill_buffers, initialise
 from tokenmill.models.rotation import Tables, all_tables
@@ -88,7 +89,7 @@ class Block(nn.Module):
         self.attention: Attention | LatentAttention | None = None
         self.mamba: Mamba | None = None
         self.mlp: MLP | Experts | None = None
-        self._factor = config.residual_factor
+        self._factor, self._layer = config.residual_factor, layer
         first = config.norms != "after"
         last = config.norms != "before"
         if config.mamba is not None and not config.attends(layer):
@@ -125,7 +126,12 @@ class Block(nn.Module):
         """Output of attention or Mamba-2, [B, P, H]."""
         mixed_bph: Tensor
         if self.mamba is not None:
-            mixed_bph = self.mamba(self.mamba_norm(x_bph))
+            texts = (
+                ()
+                if call.cache is None
+                else cast("StateCache", call.cache).states(self._layer, x_bph.shape[1])
+            )
+            mixed_bph = self.mamba(self.mamba_norm(x_bph), texts)
             return mixed_bph
         assert self.attention is not None
         normed_bph = x_bph if self.attention_norm is None else self.attention_norm(x_bph)
@@ -229,7 +235,7 @@ class Transformer(nn.Module):
             [B, P, H].
 
         Raises:
-            ConfigError: the model has Mamba-2, which knows neither a cache of keys nor a mask.
+            ConfigError: the model has Mamba-2, which knows neither a cache of keys alone nor a mask.
         """
         _check_mamba(self.config, cache, mask)
         assert positions is not None or (cache is None and self.layout.cp.size == 1)
@@ -345,14 +351,14 @@ def _windowed(mask: Tensor | None, positions: Tensor, window: int) -> Tensor | N
 
 
 def _check_mamba(config: TransformerConfig, cache: Cache | None, mask: Tensor | None) -> None:
-    if config.mamba is None or (cache is None and mask is None):
+    if config.mamba is None or (mask is None and (cache is None or isinstance(cache, StateCache))):
         return
     raise ConfigError(
         "Mamba-2 sees all positions before, and keeps no keys",
         where="mamba",
-        expected="neither a cache nor a mask",
-        got="a mask" if cache is None else "a cache",
-        fix="score continuations of one token, or one sequence at a time; generation needs attention",
+        expected="no mask, and no cache but one that keeps its states",
+        got="a cache" if mask is None else "a mask",
+        fix="score continuations of one token, or one sequence at a time",
     )
 
 

@@ -74,6 +74,8 @@ class Layout:
     context_order: str = "zigzag"
     """How sequences are divided over cp: ``zigzag``, a rank having chunks r and 2·cp - 1 - r, which is equal
     work for causal attention, or ``contiguous``."""
+    uneven_heads: bool = False
+    """Tensor parallel ranks may have different numbers of heads; for inference."""
     named: Mapping[str, Group] = field(default_factory=lambda: MappingProxyType({}))
     """Further groups that ``Placement.sums`` may name."""
 

@@ -1,0 +1,80 @@
+"""The check, before a model is loaded, that it fits into the memory of its device."""
+
+import contextlib
+import re
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+
+from tokenmill.errors import ConfigError
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.models.transformer_config import TransformerConfig
+
+_BITS = {"float64": 64, "float32": 32, "bfloat16": 16, "int8": 8.5, "int4": 5, "nf4": 4.5}
+"""Bits of a weight, with the scales of its block."""
+_SMALLER = (
+    ("bfloat16", ""),
+    ("float32", "int8"),
+    ("float32", "int4"),
+    ("bfloat16", "int8"),
+    ("bfloat16", "int4"),
+)
+
+
+def weight_bytes(model: TransformerConfig, config: EngineConfig) -> int:
+    """Bytes of a model's weights in an engine."""
+    if not config.weights:
+        return int(model.num_parameters * _BITS[config.dtype] / 8)
+    table = model.vocab_size * model.hidden_size
+    blocks = model.num_parameters - table * (1 if model.tied_embeddings else 2)
+    return int((blocks * _BITS[config.weights] + table * (_BITS[config.dtype] + _BITS["int8"])) / 8)
+
+
+def check_memory(model: TransformerConfig, config: EngineConfig, *, where: str) -> None:
+    """Refuse a model whose weights alone need more memory than there is.
+
+    Raises:
+        ConfigError: it does not fit; the message names options with which it would.
+    """
+    needed, free = weight_bytes(model, config), free_bytes(torch.device(config.device))
+    if free is None or needed <= free:
+        return
+    fitting = [
+        f"--dtype {dtype}{weights and ' --weights '}{weights} ({size / 1e9:.3g} GB)"
+        for dtype, weights in (_SMALLER[:1] if model.experts or model.mamba else _SMALLER)
+        if (size := weight_bytes(model, replace(config, dtype=dtype, weights=weights))) <= free
+    ]
+    raise ConfigError(
+        f"the model does not fit into the memory of {config.device}",
+        where=where,
+        expected=f"at most {free / 1e9:.3g} GB",
+        got=f"{needed / 1e9:.3g} GB of weights in {config.weights or config.dtype}",
+        fix=", or ".join(fitting[:3]) or "take a smaller model, or a machine or a job with more memory",
+    )
+
+
+def free_bytes(device: torch.device, root: Path = Path("/")) -> int | None:
+    """Memory that this process can get on a device; None if the system does not say."""
+    if device.type == "cuda":
+        return torch.cuda.mem_get_info(device)[0]
+    return min(_limits(root), default=None) if device.type == "cpu" else None
+
+
+def _limits(root: Path) -> Iterator[int]:
+    """Available memory, and limits of control groups, by which SLURM and containers confine: cgroups(7)."""
+    for kibibytes in re.findall(r"MemAvailable: +(\d+)", _text(root / "proc/meminfo")):
+        yield 1024 * int(kibibytes)
+    for controller, group in re.findall(r"(?m)^\d+:(memory|):/(.*)$", _text(root / "proc/self/cgroup")):
+        name = "memory.limit_in_bytes" if controller else "memory.max"
+        for folder in (Path(group), *Path(group).parents):
+            limit = _text(root / "sys/fs/cgroup" / controller / folder / name).strip()
+            if limit.isdigit():
+                yield int(limit)
+
+
+def _text(path: Path) -> str:
+    with contextlib.suppress(OSError):
+        return path.read_text()
+    return ""
