@@ -63,6 +63,7 @@ FAMILIES: Mapping[str, tuple[str, Mapping[str, Any]]] = {
         },
     ),
     "smollm3": ("SmolLM3", {"no_rope_layer_interval": 2}),
+    "smollm3_as_published": ("SmolLM3", {"no_rope_layer_interval": 4, "num_hidden_layers": 5}),
     "granite": (
         "Granite",
         {"embedding_multiplier": 12.0, "residual_multiplier": 0.22, "logits_scaling": 3.0},
@@ -103,7 +104,10 @@ FAMILIES: Mapping[str, tuple[str, Mapping[str, Any]]] = {
 """Family -> class of transformers, and options beside the sizes."""
 
 
-LOST_IN_GGUF: Mapping[str, Mapping[str, Any]] = {"mistral": {"sliding_window": 16}}
+LOST_IN_GGUF: Mapping[str, Mapping[str, Any]] = {
+    "mistral": {"sliding_window": 16},
+    "smollm3": {"no_rope_layers": (1,)},  # llama.cpp b11434 always takes every fourth block
+}
 """Options that llama.cpp does not have, so that its files do not say them."""
 
 
@@ -215,9 +219,9 @@ def compare(peers: Sequence[str], folder: Path, llama_cpp: str = "") -> list[Row
             cells[f"{label}: ids, ends"] = wrong + sum(end != job["end_id"] for end in answers[name]["ends"])
     print("; ".join(dict.fromkeys(versions)))
     columns = sorted(next(iter(table.values())), key=lambda column: column in ACROSS)
-    print("  ".join(["family     ", *columns]))
+    print("  ".join(["family".ljust(20), *columns]))
     for name, cells in table.items():
-        print("  ".join([f"{name:<11}", *(f"{cells[column]:>{len(column)}.2g}" for column in columns)]))
+        print("  ".join([f"{name:<20}", *(f"{cells[column]:>{len(column)}.2g}" for column in columns)]))
     return [
         {"work": f"{name}, {column}", "value": value, "unit": "", "at_most": limit, "ok": value <= limit}
         for name, cells in table.items()

@@ -1,9 +1,11 @@
 """Programs in machine code, beside torch."""
 
+import numpy as np
 import pytest
 import torch
 
 from tokenmill.inference.engine import threads
+from tokenmill.kernels import paged_attention
 from tokenmill.kernels.packed_products import KINDS, pack, unpacked
 from tokenmill.kernels.pass_program import Program
 
@@ -39,3 +41,16 @@ def test_a_step_waits_for_the_steps_before():
         for _ in range(20):
             program.run(2)
     assert torch.equal(one, wanted)
+
+
+def test_attention_equals_the_plain_loops():
+    torch.manual_seed(0)
+    heads, memory = [torch.randn(1, n, 72) for n in (6, 2, 2)], torch.randn(2, 50, 2, 72)
+    turns, slots, last = torch.rand(1, 2, 36).numpy(), torch.randperm(50)[:43].numpy(), np.array([42])
+    copies, kept = tuple(each.numpy().copy() for each in heads), tuple(memory.numpy().copy())
+    wanted, found, program = torch.empty(1, 6, 72), torch.empty(1, 6 * 72), Program()
+    paged_attention.keep(copies, (turns[:, 0], turns[:, 1]), np.array([0]), slots[last], kept)
+    paged_attention.attend(copies[0], kept, slots[None], last, 1, np.empty(43, np.float32), wanted.numpy())
+    program.attend([each.flatten(1) for each in heads], memory, found)
+    program.run(1, [slots], turns)
+    torch.testing.assert_close(found, wanted.flatten(1))

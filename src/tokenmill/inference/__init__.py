@@ -3,6 +3,7 @@
     checkpoint ─ stage ─┐                          (one rank's layers, or all)
                         ├─ engine ─ loglikelihood ──▶ scores of continuations  (requests)
     token ids ──────────┘     └──── generate ───────▶ text                     (decoding, kv_cache, sampling)
+    requests that come and go ─ batching ─ paged_model ─▶ text         (plain_decoder, compiled_decoder)
     served model ─ endpoint ─────── the same, of texts
 
 >>> from tokenmill.inference.engine import Engine, EngineConfig

@@ -6,6 +6,7 @@
 
 What is written out serves CPUs, float64 and torch.compile; Triton's kernels serve GPUs. Where Numba is
 installed, inference on one thread of a CPU takes norm, rope and swiglu in machine code.
+``pass_program`` runs a whole pass of a decoder so, by the kernels of ``pass_steps`` and ``tile_code``.
 
 >>> import torch
 >>> from tokenmill.kernels.norm import rms_norm

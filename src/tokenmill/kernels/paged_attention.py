@@ -1,6 +1,6 @@
 """Attention of new tokens to pages of keys and values, in machine code for one thread of a CPU.
 
-Only ``inference.plain_decoder`` imports this module: it needs Numba, which takes a while to load. All arrays
+``pass_steps`` takes its rotation from here, and has a faster attention. This module needs Numba. All arrays
 of numbers are contiguous float32. Shapes: T new tokens, N heads, KVH heads of keys, D head_dim, P pages of a
 text, K positions. A memory is a pair of arrays, keys and values, [slots, KVH, D] each.
 """

@@ -56,11 +56,8 @@ def multiply(step: Any, first: int, end: int, num_tokens: int, scratch: Floats) 
             _add_tile(step, row, count - 1, column, num_tokens, np.int64(scratch.ctypes.data))
         for token in range(num_tokens):
             added = matrix_at(step.added + token * step.added_stride + 4 * row, 1, count, scratch)
-            for place in range(TILE_ROWS):
-                if place < count:
-                    outputs[token, row + place] = sums[token, place] + (
-                        added[0, place] if step.added else _ZERO
-                    )
+            for place in range(count):
+                outputs[token, row + place] = sums[token, place] + (added[0, place] if step.added else _ZERO)
 
 
 @compiled_lean
