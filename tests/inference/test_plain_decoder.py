@@ -33,7 +33,8 @@ def engine(weights="", **options: object) -> Engine:
     [
         {},
         {"qk_norm": "head", "head_dim": 80},
-        {"qk_norm": "all", "weights": "int4"},
+        {"qk_norm": "all", "weights": "nf4"},
+        {"weights": "int4"},
         {"qkv_bias": True, "tied_embeddings": False, "rope_dim": 4},
         {"rope_scaling": "llama3", "rope_factor": 4.0, "rope_original_seq_len": 32},
         {
@@ -63,7 +64,8 @@ def test_same_scores(options: dict[str, object]) -> None:
         scores += model.read([tree])
         found.append(torch.cat([each.logits for each in scores]))
     assert found[0].shape == (12, 80)
-    torch.testing.assert_close(found[0], found[1], rtol=1e-5, atol=1e-5)
+    # inputs of integer weights, as the output layer has them in any packed model, are rounded to 16 bits
+    torch.testing.assert_close(found[0], found[1], rtol=1e-5, atol=2e-4 if "weights" in options else 1e-5)
 
 
 @pytest.mark.parametrize(

@@ -16,13 +16,18 @@ def test_products_are_the_same_for_any_tokens_and_threads(kind, num_rows, width)
     torch.manual_seed(0)
     inputs, weight, bias = torch.randn(9, width), torch.randn(num_rows, width), torch.randn(num_rows)
     kept = weight if kind == "float32" else pack(weight, kind)
-    wanted = inputs.double() @ (weight if kind == "float32" else unpacked(kept)).double().t() + bias
+    inputs[3] = 0
+    seen = inputs
+    if kind.startswith("int"):
+        scales = inputs.abs().amax(1, keepdim=True) / 32767
+        seen = (inputs / scales).round().nan_to_num().double() * scales
+    wanted = seen.double() @ (weight if kind == "float32" else unpacked(kept)).double().t() + bias
     program, outputs = Program(), torch.empty(9, num_rows)
     program.multiply(inputs, kept, outputs, bias)
     program.run(9)
     whole = outputs.clone()
     torch.testing.assert_close(whole.double(), wanted, rtol=0, atol=1e-4)
-    for num_tokens, num_threads in ((1, 1), (1, 3), (2, 2), (5, 3)):
+    for num_tokens, num_threads in ((1, 1), (1, 3), (2, 2), (3, 1), (5, 3)):
         outputs.zero_()
         with threads(num_threads):
             program.run(num_tokens)

@@ -20,11 +20,11 @@ from torch import Tensor
 from tokenmill.kernels import pass_steps
 from tokenmill.kernels.atomics import add, give_way, load, replace
 from tokenmill.kernels.machine_code import Floats, Places
-from tokenmill.kernels.packed_products import KINDS, PackedWeight
+from tokenmill.kernels.packed_products import BLOCK, KINDS, PackedWeight
 from tokenmill.kernels.tile_code import TILE_KEYS, TILE_ROWS
 from tokenmill.native import compiled_lean
 
-_PRODUCT, _NORM, _GATE, _KEEP, _ATTEND = range(5)
+_PRODUCT, _NORM, _GATE, _KEEP, _ATTEND, _ROUND, _INTEGER_PRODUCT = range(7)
 _TAKEN, _DONE = 0, 1
 _SPINS = 20_000
 """Polls before a waiting thread lets others have its processor."""
@@ -41,7 +41,8 @@ class Program:
         self._steps = np.zeros(0, pass_steps.STEP)
         self._fields: list[dict[str, Any]] = []  # they keep the tensors alive
         self._parts: dict[tuple[int, int], Places] = {}
-        self._group = 0
+        self._group = self._width = 0
+        self._rounded: dict[tuple[int, int], Tensor] = {}
         # compiled now, by a pass without steps: compiling forks, so no other thread may be in Numba
         zeros, floats = np.zeros(2, np.int64), np.zeros((1, 1, 1), np.float32)
         _work(self._steps, np.zeros((0, 4), np.int64), zeros, zeros, zeros, floats, floats[0])
@@ -58,7 +59,23 @@ class Program:
         if added is not None:
             fields |= {"added": added, "added_stride": added[0].nbytes if added.dim() == 2 else 0}
         sizes = {"width": inputs.shape[1], "size": outputs.shape[1], "row_bytes": fields["weight"][0].nbytes}
-        self._add(_PRODUCT, inputs=inputs, outputs=outputs, **sizes, **fields)
+        if isinstance(weight, PackedWeight) and weight.kind != "nf4":
+            fields |= self._round(inputs, fields["kind"])
+            self._add(_INTEGER_PRODUCT, outputs=outputs, **sizes, **fields)
+        else:
+            self._add(_PRODUCT, inputs=inputs, outputs=outputs, **sizes, **fields)
+
+    def _round(self, inputs: Tensor, kind: int) -> dict[str, Any]:
+        """Add the rounding of inputs, unless the last product has them; returns fields for a product."""
+        num_tokens, width = inputs.shape
+        num_blocks = -(-width // BLOCK)
+        stride = 2 * BLOCK * num_blocks + 64 * (num_blocks // 16 + 1)
+        empty = torch.zeros(num_tokens + 1, stride, dtype=torch.uint8)  # three tokens are read as four
+        rounded = self._rounded.setdefault((inputs.data_ptr(), kind), empty)
+        if not self._fields or self._fields[-1]["inputs"] is not rounded:
+            self._add(_ROUND, inputs=inputs, outputs=rounded, width=width, kind=kind, stride=stride)
+        self._width = max(self._width, num_blocks * BLOCK)
+        return {"inputs": rounded, "stride": stride}
 
     def normalise(self, inputs: Tensor, weight: Tensor, eps: float, outputs: Tensor) -> None:
         """Add an RMS norm of every run of as many numbers as the weight has."""
@@ -107,7 +124,11 @@ class Program:
             np.concatenate(seen) if seen else bounds,
             np.empty((0, 2, 0), np.float32) if turns is None else turns,
         )
-        size = max(pass_steps.PANEL + (num_tokens + 1) * TILE_ROWS, self._group * (max(lengths) + TILE_KEYS))
+        size = max(
+            self._width,
+            pass_steps.PANEL + (num_tokens + 1) * TILE_ROWS,
+            self._group * (max(lengths) + TILE_KEYS),
+        )
         scratch = torch.empty(num_threads, 1, size + -size % 16, dtype=torch.float32).numpy()  # it is aligned
         parts, counters = self._parts[num_tokens, num_threads], np.zeros(2, np.int64)
         try:
@@ -121,7 +142,7 @@ class Program:
         parts: list[tuple[int, int, int, int]] = []
         needs, shared = 0, None
         for number, step in enumerate(self._fields):
-            units, count, is_product = num_tokens, 1, step["operation"] == _PRODUCT
+            units, count, is_product = num_tokens, 1, step["operation"] in (_PRODUCT, _INTEGER_PRODUCT)
             if is_product:
                 units = -(-step["size"] // TILE_ROWS)
                 count = num_tokens * step["size"] * step["width"] // (_PART_PRODUCTS * num_threads)
@@ -161,6 +182,11 @@ def _do(
     num_tokens = len(bounds) - 1
     if step.operation == _PRODUCT:
         pass_steps.multiply(step, first, end, num_tokens, scratch)
+    elif step.operation == _INTEGER_PRODUCT:
+        pass_steps.multiply_integers(step, first, end, num_tokens, scratch)
+    elif step.operation == _ROUND:
+        for token in range(first, end):
+            pass_steps.round_inputs(step, token, scratch)
     elif step.operation == _NORM:
         pass_steps.normalise(step, first, end, scratch)
     elif step.operation == _GATE:

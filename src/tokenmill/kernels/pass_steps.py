@@ -1,7 +1,10 @@
 """Steps of a decoder's forward pass in machine code: products, norms, attention.
 
 A step is a record of addresses and sizes; ``pass_program`` makes and runs them. Each kernel here does the
-units ``first … end`` of a step. Numbers are contiguous float32. Shapes: T tokens, K columns and N rows of a
+units ``first … end`` of a step. Numbers are contiguous float32, but those that
+meet weights of int8 or int4 are rounded to 16-bit integers, which halves the instructions of a product.
+
+Shapes: T tokens, K columns and N rows of a
 weight, D head_dim, G heads that share keys.
 """
 
@@ -11,25 +14,27 @@ import numpy as np
 
 from tokenmill.kernels.atomics import matrix_at
 from tokenmill.kernels.machine_code import Floats, Places, exp_of_negative, rms_norm, swiglu
-from tokenmill.kernels.packed_machine_code import BLOCK
+from tokenmill.kernels.packed_machine_code import BLOCK, HALF, INT4
 from tokenmill.kernels.paged_attention import copy_row, rotate_row
 from tokenmill.kernels.tile_code import (
+    AHEAD_BYTES,
     LANES,
     TILE_DIMS,
     TILE_KEYS,
     TILE_ROWS,
+    integer_row_by_four,
+    integer_tile_by_one,
     mix_values,
-    packed_by_one,
     prefetch,
     score_keys,
     tile_by_one,
     tile_by_two,
-    unpack_blocks,
+    unpack_nf4,
 )
 from tokenmill.native import compiled_lean, compiled_numeric
 
 _ANY = ("operation", "inputs", "outputs", "width", "size")
-_PRODUCT = ("weight", "kind", "row_bytes", "scales", "lows", "added", "added_stride")
+_PRODUCT = ("weight", "kind", "row_bytes", "scales", "lows", "added", "added_stride", "stride")
 _ATTENTION = ("new_keys", "new_values", "keys", "values", "group")
 STEP = np.dtype([*((name, np.int64) for name in (*_ANY, *_PRODUCT, *_ATTENTION)), ("eps", np.float64)], True)
 FLOAT32 = -1
@@ -39,7 +44,11 @@ MAX_COLUMNS = 12 * BLOCK
 PANEL = TILE_ROWS * MAX_COLUMNS
 _MIXED_KEYS = 32
 """Values that stay in the first cache while all heads mix them."""
-_AHEAD_BYTES = 2048
+_MAX_INTEGER = np.float32(32767)
+_INT4_ORDER = np.concatenate([np.arange(0, HALF, 2) + start for start in (0, HALF, 1, HALF + 1)]).astype(
+    np.uint8
+)
+"""Columns of a block in the order in which shifts unpack them."""
 _ZERO, _ONE = np.float32(0), np.float32(1)
 
 
@@ -62,23 +71,20 @@ def multiply(step: Any, first: int, end: int, num_tokens: int, scratch: Floats) 
 
 @compiled_lean
 def _add_tile(step: Any, row: int, last: int, column: int, num_tokens: int, panel: int) -> None:
-    """Add the products of one tile to the sums behind the panel, in which packed tiles are unpacked."""
+    """Add the products of one tile to the sums behind the panel, in which tiles of NF4 are unpacked."""
     width, stride = min(MAX_COLUMNS, step.width - column), 4 * step.width
     inputs, sums = step.inputs + 4 * column, panel + 4 * PANEL
     tile = step.weight + row * stride + 4 * column, stride, last
     # rows are too short for the processor to foresee them: the next ones are fetched in order meanwhile
     column_bytes = TILE_ROWS * step.row_bytes // step.width
-    ahead = step.weight + (row + TILE_ROWS) * step.row_bytes + column * column_bytes + _AHEAD_BYTES
+    ahead = step.weight + (row + TILE_ROWS) * step.row_bytes + column * column_bytes + AHEAD_BYTES
     if step.kind != FLOAT32:
-        packed, row_blocks = (step.weight, step.scales, step.lows, step.kind), -(-step.width // BLOCK)
+        packed, row_blocks = (step.weight, step.scales, step.lows), -(-step.width // BLOCK)
         block = row * row_blocks + column // BLOCK
-        if num_tokens == 1 and width % BLOCK == 0:
-            packed_by_one(packed, (block, row_blocks, last), inputs, width, sums, ahead)
-            return
         num_blocks = -(-width // BLOCK)
         tile = panel, 4 * BLOCK * num_blocks, last
         for place in range(last + 1):
-            unpack_blocks(packed, block + place * row_blocks, num_blocks, panel + place * tile[1])
+            unpack_nf4(packed, block + place * row_blocks, num_blocks, panel + place * tile[1])
     pace = -(-LANES * column_bytes // max(num_tokens // 2, 1))
     for pair in range(num_tokens // 2):
         tile_by_two(
@@ -87,6 +93,65 @@ def _add_tile(step: Any, row: int, last: int, column: int, num_tokens: int, pane
         inputs, sums = inputs + 2 * stride, sums + 8 * TILE_ROWS
     if num_tokens % 2:
         tile_by_one(tile, inputs, width, sums, ahead)
+
+
+@compiled_numeric
+def round_inputs(step: Any, token: int, like: Floats) -> None:
+    """Write a token's inputs as 16-bit integers, followed by floats: the sum of each block, and the scale."""
+    num_blocks, start = -(-step.width // BLOCK), step.outputs + token * step.stride
+    inputs = matrix_at(step.inputs + 4 * token * step.width, 1, step.width, like)
+    integers = matrix_at(start, num_blocks, BLOCK, like.view(np.int16))
+    floats = matrix_at(start + 2 * BLOCK * num_blocks, 1, num_blocks + 1, like)
+    bits, top = inputs.view(np.uint32), np.uint32(0)
+    for place in range(step.width):  # as integers, which vector instructions compare, and NaN is the largest
+        top = max(top, np.uint32(bits[0, place] & 0x7FFFFFFF))
+    scale = floats[0, num_blocks] = np.uint32(top).view(np.float32) / _MAX_INTEGER
+    for place in range(step.width):
+        like[0, place] = np.rint(inputs[0, place] / scale) if scale > _ZERO else _ZERO
+    for place in range(step.width, integers.size):
+        like[0, place] = _ZERO
+    rounded = matrix_at(like.ctypes.data, num_blocks, BLOCK, like)
+    for block in range(num_blocks):
+        total = _ZERO
+        for place in range(BLOCK):
+            integers[block, place] = np.int32(rounded[block, place])
+            total += rounded[block, place]
+        for place in range(BLOCK if step.kind == INT4 else 0):
+            integers[block, place] = np.int32(rounded[block, _INT4_ORDER[place]])
+        floats[0, block] = total
+
+
+@compiled_lean
+def multiply_integers(step: Any, first: int, end: int, num_tokens: int, scratch: Floats) -> None:
+    """As ``multiply``, for a weight of int8 or int4 and the outputs of ``round_inputs``."""
+    for row in range(first * TILE_ROWS, end * TILE_ROWS, TILE_ROWS):
+        token = 0
+        while token < num_tokens:
+            count = min(num_tokens - token, 4) if num_tokens - token > 2 else 1
+            _integer_tile(step, row, token, count, scratch)
+            token += count
+
+
+@compiled_lean
+def _integer_tile(step: Any, row: int, token: int, num_tokens: int, sums: Floats) -> None:
+    """Products of one tile and up to four tokens."""
+    num_blocks, count = -(-step.width // BLOCK), min(TILE_ROWS, step.size - row)
+    packed = step.weight, step.scales, step.lows, num_blocks, step.kind
+    inputs, spacing = (step.inputs + token * step.stride, step.stride), 1 if num_tokens == 1 else 4
+    for place in range(4 * TILE_ROWS):
+        sums[0, place] = _ZERO
+    if num_tokens == 1:
+        integer_tile_by_one(packed, row, count - 1, inputs, sums.ctypes.data)
+    else:
+        for place in range(count):
+            integer_row_by_four(packed, row + place, 0, inputs, sums.ctypes.data + 16 * place)
+    for each in range(token, token + num_tokens):
+        scale = matrix_at(step.inputs + each * step.stride + (2 * BLOCK + 4) * num_blocks, 1, 1, sums)[0, 0]
+        outputs = matrix_at(step.outputs + 4 * (each * step.size + row), 1, count, sums)
+        added = matrix_at(step.added + each * step.added_stride + 4 * row, 1, count, sums)
+        for place in range(count):
+            found = sums[0, place * spacing + each - token] * scale
+            outputs[0, place] = found + (added[0, place] if step.added else _ZERO)
 
 
 @compiled_lean

@@ -1,7 +1,7 @@
 """Inner loops of a forward pass on a CPU as vector instructions, for kernels of Numba.
 
-A tile is a few rows of a weight times one or two inputs, with all sums in registers. Every dot product is
-added up in one order, whatever the tile's shape and the weight's format: so a token's result does not depend
+A tile is a few rows of a weight times a few inputs, with all sums in registers. Every dot product is
+added up in one order, whatever the tile's shape: so a token's result does not depend
 on the other tokens of a pass, to the last bit. All arguments are integers: addresses, sizes, and strides in
 bytes.
 """
@@ -11,20 +11,26 @@ import inspect
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from tokenmill.kernels.packed_machine_code import BLOCK, HALF, INT4, INT8, NF4
+from tokenmill.kernels.packed_machine_code import BLOCK, HALF, INT4, INT8
 from tokenmill.kernels.vector_code import cgutils, intrinsic, ir, types
 from tokenmill.native import optional
 
-_FEATURES = optional("numba.core.codegen", "decoding in machine code").get_host_cpu_features()
-LANES = 16 if "+avx512f" in _FEATURES else 8
+_CODEGEN = optional("numba.core.codegen", "decoding in machine code")
+_NAMED = _CODEGEN.config.CPU_FEATURES
+_FEATURES = _CODEGEN.get_host_cpu_features() if _NAMED is None else _NAMED
+LANES = 16 if "+avx512bw" in _FEATURES else 8
+_MULTIPLY_PAIRS = {8: "llvm.x86.avx2.pmadd.wd", 16: "llvm.x86.avx512.pmaddw.d.512"}[LANES]
 TILE_ROWS = 6
 """Rows of a tile: with two inputs its sums and operands fill the 16 registers of AVX2."""
 TILE_KEYS = 8
 TILE_DIMS = 64
 """Dims of values that are mixed at once."""
+AHEAD_BYTES = 2048
+"""Weights are fetched so far beyond the next tile."""
 _LINE_BYTES = 64
 _FLOAT, _BYTE, _INT, _LONG = ir.FloatType(), ir.IntType(8), ir.IntType(32), ir.IntType(64)
-_FLOATS, _BYTES, _INTS = (ir.VectorType(kind, LANES) for kind in (_FLOAT, _BYTE, _INT))
+_FLOATS, _INTS = ir.VectorType(_FLOAT, LANES), ir.VectorType(_INT, LANES)
+_BYTES, _WORDS = ir.VectorType(_BYTE, 2 * LANES), ir.VectorType(ir.IntType(16), 2 * LANES)
 
 
 class _Code:
@@ -69,6 +75,15 @@ class _Code:
 
     def fused(self, one: Any, two: Any, added: Any) -> Any:
         return self.call(f"llvm.fmuladd.v{LANES}f32", _FLOATS, one, two, added)
+
+    def multiply_pairs(self, one: Any, two: Any) -> Any:
+        """Products of 16-bit integers, neighbours added up in 32 bits."""
+        if "+avx2" in _FEATURES:
+            return self.call(_MULTIPLY_PAIRS, _INTS, one, two)
+        wide = self.builder.mul(
+            *(self.builder.sext(each, ir.VectorType(_INT, 2 * LANES)) for each in (one, two))
+        )
+        return self.builder.add(*(self.shuffle(wide, wide, range(odd, 2 * LANES, 2)) for odd in (0, 1)))
 
     def sums(self, count: int) -> list[Any]:
         return [cgutils.alloca_once_value(self.builder, _FLOATS(None)) for _ in range(count)]
@@ -155,65 +170,85 @@ def tile_by_two(code: _Code, tile: Any, inputs: Any, width: Any, sums: Any, ahea
     code.add_lanes(_dots(code, _rows(code, *tile), inputs, width, (*ahead, 1)), sums)
 
 
-def _block(code: _Code, kind: int, packed: Sequence[Any], index: Any) -> list[Any]:
-    """Vectors of a block of a packed weight: values, scales, and lows or the pairs of NF4."""
-    builder, scale = code.builder, code.spread(code.at(packed[1], index, 4))
-    size = BLOCK if kind == INT8 else HALF
-    values = code.at(packed[0], index, size)
-    if kind == NF4:
-        found = [builder.zext(code.load(code.at(values, place), _BYTE), _LONG) for place in range(size)]
-        found = [code.load(code.at(packed[2], byte, 8), ir.VectorType(_FLOAT, 2)) for byte in found]
-        while (count := found[0].type.count) < LANES:
-            found = [
-                code.shuffle(a, b, range(2 * count)) for a, b in zip(found[::2], found[1::2], strict=True)
-            ]
-        return [builder.fmul(each, scale) for each in found]
-    found = [code.load(code.at(values, place), _BYTES) for place in range(0, size, LANES)]
+def _looked_up(code: _Code, pairs: Any, values: Any, count: int) -> Any:
+    """The pairs of floats that some bytes stand for, as one vector."""
+    if count == 1:
+        byte = code.builder.zext(code.load(values, _BYTE), _LONG)
+        return code.load(code.at(pairs, byte, 8), ir.VectorType(_FLOAT, 2))
+    one, two = (_looked_up(code, pairs, code.at(values, start), count // 2) for start in (0, count // 2))
+    return code.shuffle(one, two, range(2 * count))
+
+
+@_instructions
+def unpack_nf4(code: _Code, packed: Any, first: Any, num_blocks: Any, outputs: Any) -> None:
+    """Write blocks of a weight (values, scales, the two floats of each byte) as floats."""
+    with cgutils.for_range(code.builder, num_blocks) as loop:
+        block = code.builder.add(first, loop.index)
+        values, scale = code.at(packed[0], block, HALF), code.spread(code.at(packed[1], block, 4))
+        for place in range(0, BLOCK, LANES):
+            found = _looked_up(code, packed[2], code.at(values, place // 2), LANES // 2)
+            code.store(
+                code.at(code.at(outputs, loop.index, 4 * BLOCK), place, 4), code.builder.fmul(found, scale)
+            )
+
+
+def _words(code: _Code, kind: int, values: Any) -> list[Any]:
+    """A block's integers in 16 bits; of int4 the lowest four bits of every two bytes first, and so on."""
+    places = [range(start, start + 2 * LANES) for start in range(0, BLOCK, 2 * LANES)]
     if kind == INT8:
-        return [builder.fmul(builder.sitofp(each, _FLOATS), scale) for each in found]
-    low, both = code.spread(code.at(packed[2], index, 4)), [builder.zext(each, _INTS) for each in found]
-    found = [builder.and_(each, _INTS([15] * LANES)) for each in both]
-    found += [builder.lshr(each, _INTS([4] * LANES)) for each in both]
-    return [code.fused(builder.sitofp(each, _FLOATS), scale, low) for each in found]
+        return [code.builder.sext(code.load(code.at(values, each[0]), _BYTES), _WORDS) for each in places]
+    words = code.load(values, ir.VectorType(_WORDS.element, 16))
+    words = code.shuffle(words, words, [place % 16 for place in places[0]])
+    shifted = [code.builder.lshr(words, _WORDS([place // 16 * 4 for place in each])) for each in places]
+    return [code.builder.and_(each, _WORDS([15] * 2 * LANES)) for each in shifted]
 
 
-def _each_block(code: _Code, packed: Any, num_blocks: Any, emit: Callable[[int, Any], None]) -> None:
-    """A loop over blocks for each kind of weight, of which that of ``packed`` runs."""
-    for kind in (INT8, INT4, NF4):
-        is_kind = code.builder.icmp_signed("==", packed[3], _LONG(kind))
-        with code.builder.if_then(is_kind), cgutils.for_range(code.builder, num_blocks) as loop:
-            emit(kind, loop.index)
+def _integer_dots(
+    code: _Code, kind: int, packed: Any, rows: Sequence[Any], inputs: Sequence[Any]
+) -> list[Any]:
+    """As ``_dots``, for numbered rows of a weight and rounded inputs; the sum of each block is exact."""
+    builder, (values, scales, lows, num_blocks, _) = code.builder, packed
+    firsts, size = [builder.mul(row, num_blocks) for row in rows], BLOCK if kind == INT8 else HALF
+    if kind == INT4:
+        block_sums = [code.at(each, num_blocks, 2 * BLOCK) for each in inputs]
+        sums = _dots(code, [code.at(lows, first, 4) for first in firsts], block_sums, num_blocks)
+    else:
+        sums = code.sums(len(inputs) * len(rows))
+    ahead = code.at(code.at(code.at(values, firsts[0], size), num_blocks, TILE_ROWS * size), AHEAD_BYTES)
+    with cgutils.for_range(builder, num_blocks) as loop:
+        code.prefetch(code.at(ahead, loop.index, len(rows) * size), -(-len(rows) * size // _LINE_BYTES))
+        for place, first in enumerate(firsts):
+            block = builder.add(first, loop.index)
+            weights, scale = (
+                _words(code, kind, code.at(values, block, size)),
+                code.spread(code.at(scales, block, 4)),
+            )
+            for total, each in zip(sums[place :: len(rows)], inputs, strict=True):
+                start = code.at(each, loop.index, 2 * BLOCK)
+                numbers = [code.load(code.at(start, step, 4 * LANES), _WORDS) for step in range(len(weights))]
+                exact = functools.reduce(builder.add, map(code.multiply_pairs, weights, numbers))
+                code.add(total, builder.sitofp(exact, _FLOATS), scale)
+    return sums
 
 
-@_instructions
-def unpack_blocks(code: _Code, packed: Any, first: Any, num_blocks: Any, outputs: Any) -> None:
-    """Write blocks of a weight (values, scales, lows or pairs, kind) as floats."""
+def _integer_tile(num_rows: int, num_inputs: int) -> Callable[..., None]:
+    """A function that adds products of rows and inputs, rounded by ``pass_steps.round_inputs``, to sums.
 
-    def emit(kind: int, index: Any) -> None:
-        for step, weights in enumerate(_block(code, kind, packed, code.builder.add(first, index))):
-            code.store(code.at(code.at(outputs, index, 4 * BLOCK), step, 4 * LANES), weights)
+    Its arguments: a weight (values, scales, lows, blocks of a row, kind), the first row, the last one counted
+    from there, the inputs (address, stride), and the sums.
+    """
 
-    _each_block(code, packed, num_blocks, emit)
+    def emit(code: _Code, packed: Any, row: Any, last: Any, inputs: Any, sums: Any) -> None:
+        rows = [row, *(code.builder.add(row, each) for each in code.clamped(num_rows, last)[1:])]
+        each_input = [code.at(inputs[0], index, inputs[1]) for index in range(num_inputs)]
+        for kind in (INT8, INT4):
+            with code.builder.if_then(code.builder.icmp_signed("==", packed[4], _LONG(kind))):
+                code.add_lanes(_integer_dots(code, kind, packed, rows, each_input), sums)
+
+    return _instructions(emit)
 
 
-@_instructions
-def packed_by_one(
-    code: _Code, packed: Any, tile: Any, inputs: Any, width: Any, sums: Any, ahead: Any
-) -> None:
-    """``tile_by_one`` for whole blocks of a packed tile (first block, blocks of a row, last row)."""
-    builder, totals = code.builder, code.sums(TILE_ROWS)
-    firsts = [builder.add(tile[0], builder.mul(row, tile[1])) for row in code.clamped(TILE_ROWS, tile[2])]
-
-    def emit(kind: int, index: Any) -> None:
-        num_bytes = TILE_ROWS * (BLOCK if kind == INT8 else HALF)
-        code.prefetch(code.at(ahead, index, num_bytes), num_bytes // _LINE_BYTES)
-        numbers = code.at(inputs, index, 4 * BLOCK)
-        for first, total in zip(firsts, totals, strict=True):
-            for step, weights in enumerate(_block(code, kind, packed, builder.add(first, index))):
-                code.add(total, weights, code.load(code.at(numbers, step, 4 * LANES)))
-
-    _each_block(code, packed, builder.udiv(width, _LONG(BLOCK)), emit)
-    code.add_lanes(totals, sums)
+integer_tile_by_one, integer_row_by_four = _integer_tile(TILE_ROWS, 1), _integer_tile(1, 4)
 
 
 def _slot(code: _Code, memory: Any, slots: Any, index: Any) -> Any:
