@@ -25,7 +25,7 @@ from tokenmill.inference.engine import Engine
 from tokenmill.inference.paged_model import PagedModel, Reading, Scores
 from tokenmill.inference.pages import PAGE_SIZE, Pages, next_key, page_keys
 from tokenmill.inference.sampling import Array, SamplingConfig, distribution
-from tokenmill.inference.speculation import Draws, Guesses, new_tokens
+from tokenmill.inference.speculation import Draws, Guesses, greedy_tokens, new_tokens
 
 MAX_ROWS = 256
 """Texts that grow at once."""
@@ -361,18 +361,22 @@ class Batcher:
         """Choose the next tokens of a text, until it is over."""
         request = text.request
 
-        def model_of(place: int) -> Array:
+        def logits_of(place: int) -> Array:
             found = scores.logits[place].cpu()
             # a conversion by torch would wake its other threads
             logits_v = (found if found.dtype == torch.float32 else found.double()).numpy()
             mask = request.allowed(text.ids) if request.allowed else None
-            return distribution(
-                logits_v if mask is None else np.where(mask, logits_v, -np.inf), request.sampling
-            )
+            return logits_v if mask is None else np.where(mask, logits_v, -np.inf)
 
-        draws = Draws(seed=request.sampling.seed, name=request.name)
-        path, end = list[int](), text.num_tokens
-        for place, token in new_tokens(model_of, guesses, len(text.ids), draws):
+        path, end, sampling = list[int](), text.num_tokens, request.sampling
+        if sampling.temperature:
+            draws = Draws(seed=sampling.seed, name=request.name)
+            tokens = new_tokens(
+                lambda at: distribution(logits_of(at), sampling), guesses, len(text.ids), draws
+            )
+        else:
+            tokens = greedy_tokens(logits_of, guesses)
+        for place, token in tokens:
             path.append(place)
             self._add_token(text, token, scores.logits[place])
             if text.finish_reason:

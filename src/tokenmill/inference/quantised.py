@@ -6,6 +6,7 @@ import torch
 from torch import Tensor, nn
 
 from tokenmill.errors import ConfigError
+from tokenmill.kernels.memory import release_freed_memory
 from tokenmill.kernels.packed_products import PackedWeight, pack, product
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
@@ -25,6 +26,7 @@ class PackedLinear(nn.Module):
         super().__init__()
         self.packed: PackedWeight = pack(weight, kind)
         self.bias = bias
+        release_freed_memory()  # else what rounding leaves behind adds up to the size of the unpacked model
 
     def forward(self, inputs: Tensor) -> Tensor:
         """Map [..., K] to [..., N]."""

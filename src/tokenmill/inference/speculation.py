@@ -95,6 +95,15 @@ def new_tokens(
         place, step = after.get(token), step + 1
 
 
+def greedy_tokens(logits_of: Callable[[int], Array], guesses: Guesses) -> Iterator[tuple[int, int]]:
+    """``new_tokens`` at temperature 0, from scores: it needs no distribution and no draw."""
+    place: int | None = 0
+    while place is not None:
+        token = int(logits_of(place).argmax())
+        yield place, token
+        place = guesses.after(place).get(token)
+
+
 def _typical(model: Array, guesses: Iterable[int]) -> int | None:
     """The likeliest guess x, if p(x) > min(ε, δ e^-H(p)) (arXiv:2401.10774, section 2.3.1)."""
     best = max(guesses, key=lambda token: model[token], default=None)

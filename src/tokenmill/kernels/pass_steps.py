@@ -22,6 +22,7 @@ from tokenmill.kernels.tile_code import (
     TILE_DIMS,
     TILE_KEYS,
     TILE_ROWS,
+    integer_row_by_eight,
     integer_row_by_four,
     integer_tile_by_one,
     mix_values,
@@ -127,21 +128,25 @@ def multiply_integers(step: Any, first: int, end: int, num_tokens: int, scratch:
     for row in range(first * TILE_ROWS, end * TILE_ROWS, TILE_ROWS):
         token = 0
         while token < num_tokens:
-            count = min(num_tokens - token, 4) if num_tokens - token > 2 else 1
+            left = num_tokens - token
+            count = 8 if left >= 8 else min(left, 4) if left > 2 else 1
             _integer_tile(step, row, token, count, scratch)
             token += count
 
 
 @compiled_lean
 def _integer_tile(step: Any, row: int, token: int, num_tokens: int, sums: Floats) -> None:
-    """Products of one tile and up to four tokens."""
+    """Products of one tile and one, three, four or eight tokens."""
     num_blocks, count = -(-step.width // BLOCK), min(TILE_ROWS, step.size - row)
     packed = step.weight, step.scales, step.lows, num_blocks, step.kind
-    inputs, spacing = (step.inputs + token * step.stride, step.stride), 1 if num_tokens == 1 else 4
-    for place in range(4 * TILE_ROWS):
+    inputs, spacing = (step.inputs + token * step.stride, step.stride), 4 if num_tokens == 3 else num_tokens
+    for place in range(8 * TILE_ROWS):
         sums[0, place] = _ZERO
     if num_tokens == 1:
         integer_tile_by_one(packed, row, count - 1, inputs, sums.ctypes.data)
+    elif num_tokens == 8:
+        for place in range(count):
+            integer_row_by_eight(packed, row + place, 0, inputs, sums.ctypes.data + 32 * place)
     else:
         for place in range(count):
             integer_row_by_four(packed, row + place, 0, inputs, sums.ctypes.data + 16 * place)

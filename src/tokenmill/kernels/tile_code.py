@@ -248,7 +248,8 @@ def _integer_tile(num_rows: int, num_inputs: int) -> Callable[..., None]:
     return _instructions(emit)
 
 
-integer_tile_by_one, integer_row_by_four = _integer_tile(TILE_ROWS, 1), _integer_tile(1, 4)
+integer_tile_by_one = _integer_tile(TILE_ROWS, 1)
+integer_row_by_four, integer_row_by_eight = _integer_tile(1, 4), _integer_tile(1, 8)
 
 
 def _slot(code: _Code, memory: Any, slots: Any, index: Any) -> Any:
