@@ -58,27 +58,33 @@ def multiply(step: Any, first: int, end: int, num_tokens: int, scratch: Floats) 
     """Inputs [T, width] by tiles of a weight [size, width], plus a bias or the residual stream."""
     outputs = matrix_at(step.outputs, num_tokens, step.size, scratch)
     sums = matrix_at(scratch.ctypes.data + 4 * PANEL, num_tokens + 1, TILE_ROWS, scratch)
-    for row in range(first * TILE_ROWS, end * TILE_ROWS, TILE_ROWS):
-        count = min(TILE_ROWS, step.size - row)
+    # few tokens wait for memory, which delivers six long runs of rows a fifth faster than one
+    gap = end - first if num_tokens <= 2 and step.kind == FLOAT32 else 1
+    for tile in range(end - first):
+        row = first * TILE_ROWS + (tile if gap > 1 else tile * TILE_ROWS)
+        count = min(TILE_ROWS, -((row - step.size) // gap))
         for place in range(sums.size):
             scratch[0, PANEL + place] = _ZERO
         for column in range(0, step.width, MAX_COLUMNS):
-            _add_tile(step, row, count - 1, column, num_tokens, np.int64(scratch.ctypes.data))
+            _add_tile(step, row, gap, count - 1, column, num_tokens, np.int64(scratch.ctypes.data))
         for token in range(num_tokens):
-            added = matrix_at(step.added + token * step.added_stride + 4 * row, 1, count, scratch)
+            added = matrix_at(step.added + token * step.added_stride + 4 * row, count, gap, scratch)
             for place in range(count):
-                outputs[token, row + place] = sums[token, place] + (added[0, place] if step.added else _ZERO)
+                before = added[place, 0] if step.added else _ZERO
+                outputs[token, row + place * gap] = sums[token, place] + before
 
 
 @compiled_lean
-def _add_tile(step: Any, row: int, last: int, column: int, num_tokens: int, panel: int) -> None:
-    """Add the products of one tile to the sums behind the panel, in which tiles of NF4 are unpacked."""
+def _add_tile(step: Any, row: int, gap: int, last: int, column: int, num_tokens: int, panel: int) -> None:
+    """Add products of a tile, its rows ``gap`` apart, to the sums behind the panel, where NF4 is unpacked."""
     width, stride = min(MAX_COLUMNS, step.width - column), 4 * step.width
     inputs, sums = step.inputs + 4 * column, panel + 4 * PANEL
-    tile = step.weight + row * stride + 4 * column, stride, last
+    tile = step.weight + row * stride + 4 * column, gap * stride, last
     # rows are too short for the processor to foresee them: the next ones are fetched in order meanwhile
     column_bytes = TILE_ROWS * step.row_bytes // step.width
     ahead = step.weight + (row + TILE_ROWS) * step.row_bytes + column * column_bytes + AHEAD_BYTES
+    if gap > 1:
+        ahead = panel  # it does foresee long runs
     if step.kind != FLOAT32:
         packed, row_blocks = (step.weight, step.scales, step.lows), -(-step.width // BLOCK)
         block = row * row_blocks + column // BLOCK
