@@ -75,7 +75,7 @@ def multiply(step: Any, first: int, end: int, num_tokens: int, scratch: Floats) 
 
 
 @compiled_lean
-def _add_tile(step: Any, row: int, gap: int, last: int, column: int, num_tokens: int, panel: int) -> None:
+def _add_tile(step: Any, row: int, gap: int, last: int, column: int, num_tokens: int, panel: Any) -> None:
     """Add products of a tile, its rows ``gap`` apart, to the sums behind the panel, where NF4 is unpacked."""
     width, stride = min(MAX_COLUMNS, step.width - column), 4 * step.width
     inputs, sums = step.inputs + 4 * column, panel + 4 * PANEL
