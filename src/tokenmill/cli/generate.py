@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import sys
 import threading
 from collections.abc import Iterator, Sequence
@@ -14,6 +15,7 @@ import torch
 import typer
 
 from tokenmill.cli.command import Output, command
+from tokenmill.data.formats.text_encoding import form_of
 from tokenmill.errors import ConfigError, InputError, TokenmillError
 from tokenmill.inference.batching import Batcher, Draft, GrowingText, TextRequest
 from tokenmill.inference.configs import EngineConfig
@@ -33,6 +35,7 @@ ModelArgument = Annotated[
 ]
 SMALL_MODEL = 20_000_000
 """Parameters below which threads wait for each other longer than they compute."""
+_HEAD_BYTES = 4096
 _NOTICE_SECONDS = 4
 _HELP = "/reset begins anew, /exit or Ctrl-D ends, Ctrl-C stops an answer"
 
@@ -297,10 +300,27 @@ def _read_prompts(file: str) -> list[str | Conversation]:
         if not text:
             raise InputError("no prompt", expected="PROMPT, --file FILE, or text on standard input")
         return [text.rstrip("\n")]
-    lines = [line for line in Path(file).read_text(encoding="utf-8-sig").splitlines() if line.strip()]
+    lines = [(number, line) for number, line in enumerate(_lines_of(file), start=1) if line.strip()]
     if not lines:
         raise InputError("no prompt in the file", where=file)
-    return [_prompt_of(line, f"{file}:{number}") for number, line in enumerate(lines, start=1)]
+    return [_prompt_of(line, f"{file}:{number}") for number, line in lines]
+
+
+def _lines_of(file: str) -> list[str]:
+    """Lines of a file in any encoding of Unicode; raises InputError."""
+    try:
+        data = Path(file).read_bytes()
+        form = form_of(data[:_HEAD_BYTES])
+        return re.split(r"\r\n?|\n", data[form.mark_bytes :].decode(form.encoding))
+    except OSError as error:
+        raise InputError("the prompts cannot be read", where=file, got=str(error.strerror)) from error
+    except UnicodeDecodeError as error:
+        raise InputError(
+            "prompts that are not Unicode",
+            where=f"{file}, byte {error.start}",
+            expected="UTF-8 or UTF-16",
+            fix="save the file as UTF-8",
+        ) from error
 
 
 def _prompt_of(line: str, where: str) -> str | Conversation:
@@ -308,11 +328,11 @@ def _prompt_of(line: str, where: str) -> str | Conversation:
         return line
     try:
         value: Any = json.loads(line)["prompt"]
-    except (ValueError, KeyError) as error:
+        return value if isinstance(value, str) else tuple(map(dict, value))
+    except (ValueError, KeyError, TypeError) as error:
         raise InputError(
             "a line without a prompt", where=where, expected='{"prompt": …}', got=line[:80]
         ) from error
-    return value if isinstance(value, str) else tuple(value)
 
 
 def _print_all(found: Sequence[dict[str, Any]]) -> None:
