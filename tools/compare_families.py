@@ -49,6 +49,21 @@ _EXPERTS = {"num_experts_per_tok": 2}
 FAMILIES: Mapping[str, tuple[str, Mapping[str, Any]]] = {
     "llama": ("Llama", {}),
     "mistral": ("Mistral", {"sliding_window": 16}),
+    "ministral3": (
+        "Ministral3",
+        {
+            "head_dim": 8,
+            "rope_parameters": {
+                "rope_type": "yarn",
+                "rope_theta": 500.0,
+                "factor": 32.0,
+                "original_max_position_embeddings": 8,
+                "mscale": 1.0,
+                "mscale_all_dim": 1.0,
+                "llama_4_scaling_beta": 0.1,
+            },
+        },
+    ),
     "mixtral": ("Mixtral", {**_EXPERTS, "num_local_experts": 4}),
     "qwen2": ("Qwen2", {"tie_word_embeddings": True}),
     "qwen3": ("Qwen3", {"head_dim": 12}),
@@ -63,7 +78,7 @@ FAMILIES: Mapping[str, tuple[str, Mapping[str, Any]]] = {
         },
     ),
     "smollm3": ("SmolLM3", {"no_rope_layer_interval": 2}),
-    "smollm3_as_published": ("SmolLM3", {"no_rope_layer_interval": 4, "num_hidden_layers": 5}),
+    "smollm3-as-published": ("SmolLM3", {"no_rope_layer_interval": 4, "num_hidden_layers": 5}),
     "granite": (
         "Granite",
         {"embedding_multiplier": 12.0, "residual_multiplier": 0.22, "logits_scaling": 3.0},
@@ -210,6 +225,9 @@ def compare(peers: Sequence[str], folder: Path, llama_cpp: str = "") -> list[Row
         versions.append(version)
         answers = json.loads((folder / "read.json").read_text())
         for name, cells in table.items():
+            if name not in answers:
+                print(f"{version} does not know {name}")
+                continue
             theirs, again = np.load(folder / "theirs" / name / "scores.npz"), np.load(folder / f"{name}.npz")
             label = version.partition(",")[0]
             cells[f"{label}: scores"] = difference(again["logits"], theirs["logits"])
@@ -221,7 +239,11 @@ def compare(peers: Sequence[str], folder: Path, llama_cpp: str = "") -> list[Row
     columns = sorted(next(iter(table.values())), key=lambda column: column in ACROSS)
     print("  ".join(["family".ljust(20), *columns]))
     for name, cells in table.items():
-        print("  ".join([f"{name:<20}", *(f"{cells[column]:>{len(column)}.2g}" for column in columns)]))
+        print(
+            "  ".join(
+                [f"{name:<20}", *(f"{cells.get(column, np.nan):>{len(column)}.2g}" for column in columns)]
+            )
+        )
     return [
         {"work": f"{name}, {column}", "value": value, "unit": "", "at_most": limit, "ok": value <= limit}
         for name, cells in table.items()

@@ -81,6 +81,8 @@ def read(folder: Path, job: Mapping[str, Any]) -> None:
     """Read what was exported, as anybody would."""
     found = {}
     for name in job["families"]:
+        if not hasattr(transformers, f"{job['families'][name][0]}ForCausalLM"):  # a later family
+            continue
         place = folder / "exports" / name
         model = transformers.AutoModelForCausalLM.from_pretrained(place, dtype=torch.float32).eval()
         tokenizer = transformers.AutoTokenizer.from_pretrained(place)

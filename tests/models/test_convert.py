@@ -83,6 +83,21 @@ LONGROPE = {
 }
 CASES: dict[str, tuple[str, dict[str, Any]]] = {
     "llama": ("Llama", {}),
+    "ministral 3": (
+        "Ministral3",
+        {
+            "head_dim": 8,
+            "rope_parameters": {
+                "rope_type": "yarn",
+                "rope_theta": 500.0,
+                "factor": 32.0,
+                "original_max_position_embeddings": 8,
+                "mscale": 1.0,
+                "mscale_all_dim": 1.0,
+                "llama_4_scaling_beta": 0.1,
+            },
+        },
+    ),
     "llama tied": ("Llama", {"tie_word_embeddings": True, "rms_norm_eps": 1e-5}),
     "llama with biases": ("Llama", {"attention_bias": True, "mlp_bias": True}),
     "llama with wide heads": ("Llama", {"head_dim": 12}),
@@ -565,3 +580,17 @@ def test_mamba_2_as_its_authors_publish_it(tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text(json.dumps({**content, "attn_layer_idx": [1]}))
     with pytest.raises(FormatError, match=r"not built here[^$]*attn_layer_idx \[1\]"):
         HfModel(str(tmp_path))
+
+
+@pytest.mark.parametrize(("case", "is_tied"), [("ministral 3", True), ("mistral", False)])
+@torch.no_grad()
+def test_the_decoder_of_mistral_3(case, is_tied, tmp_path):
+    images = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    config = transformers.Mistral3Config(
+        text_config=their_model(case).config, vision_config=images, tie_word_embeddings=is_tied
+    )
+    theirs = transformers.Mistral3ForConditionalGeneration(config).eval()
+    theirs.save_pretrained(tmp_path)
+    (_, ours), ids = read(tmp_path), torch.arange(20, 60)[None]
+    assert ours.config.tied_embeddings == is_tied
+    torch.testing.assert_close(ours.logits(ours(ids)), theirs(ids).logits, rtol=0, atol=1e-6)

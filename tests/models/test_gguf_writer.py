@@ -106,6 +106,7 @@ RELATIVES: dict[str, dict[str, Any]] = {
             EXPERTS, score="sigmoid", shared_intermediate_size=PLAIN.intermediate_size, gate_scale=2.5
         ),
     },
+    "mistral3": {**YARN, "rope_magnitude": 1.0, "query_growth": 0.1},
 }
 
 

@@ -86,7 +86,7 @@ CELLS = [
 def config_of(model: str) -> TransformerConfig:
     if model in KNOWN:
         return KNOWN[model]
-    theirs = transformers.AutoConfig.for_model(model, **options_of(model))
+    theirs = transformers.AutoConfig.for_model(model.partition("-")[0], **options_of(model))
     return read_config(theirs.to_dict(), where=model)[0]
 
 

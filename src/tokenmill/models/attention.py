@@ -48,6 +48,8 @@ class Call:
     wanted: Tensor | None = None
     """[R] int64: positions that go on behind attention, for the last block; None: all. Not with sequence
     parallelism."""
+    query_factors: Tensor | None = None
+    """[B or 1, 1, S, 1]: factors of the rotated queries; None: there are none."""
 
 
 class Attention(nn.Module):
@@ -84,6 +86,8 @@ class Attention(nn.Module):
         q_bnsd, k_bnsd = self._heads(times(q_bsf, self._score_factor)), self._heads(k_bsf)
         if self._rotates:
             q_bnsd, k_bnsd = rotate_heads(q_bnsd, k_bnsd, *call.rope[self._has_window])
+        if call.query_factors is not None:
+            q_bnsd = q_bnsd * call.query_factors
         v_bnsd = self._heads(v_bsf)
         if call.cache is not None:
             k_bnsd, v_bnsd = call.cache.update(self.layer, k_bnsd, v_bnsd)

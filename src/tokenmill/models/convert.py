@@ -22,6 +22,7 @@ from tokenmill.models.packing import Packing, check_packable, is_packed
 from tokenmill.models.parameters import exact_names
 from tokenmill.models.state_spaces import UsualNames, as_transformers, is_state_spaces
 from tokenmill.models.tensor_names import Part
+from tokenmill.models.text_part import TextPart, has_text_part
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.weight_files import INDEX_NAME, ONE_FILE, WeightFiles, Weights
@@ -55,6 +56,9 @@ class HfModel:
         if is_state_spaces(content):
             content = as_transformers(content, where=where)
             weights = UsualNames(WeightFiles(folder_url))
+        elif has_text_part(content):
+            part = TextPart(WeightFiles(folder_url), content)
+            content, weights = part.content, part
         else:
             weights = WeightFiles(folder_url)
         self.config, self.seq_len = read_config(content, where=where)

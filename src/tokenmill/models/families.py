@@ -258,4 +258,7 @@ def _write_rope(config: TransformerConfig) -> dict[str, Any]:
         rope |= {"attention_factor": config.rope_magnitude} if config.rope_magnitude else {}
         rope |= {} if config.rope_truncate else {"truncate": False}
         rope |= {"mscale_all_dim": config.rope_score_mscale} if config.rope_score_mscale else {}
+        if config.query_growth:  # llama.cpp's converter takes the magnitude from mscale_all_dim alone
+            mscale = float(config.rope_magnitude == 1)
+            rope |= {"llama_4_scaling_beta": config.query_growth, "mscale": 1.0, "mscale_all_dim": mscale}
     return {**theta, "rope_scaling": rope, "rope_parameters": {**theta, **rope}}

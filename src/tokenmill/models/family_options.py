@@ -45,11 +45,14 @@ def read_rope(theirs: Mapping[str, Any], family: Family, where: str) -> dict[str
         FormatError: wave lengths are stretched in a way that is not built here.
     """
     rope = dict(theirs.get("rope_parameters") or theirs.get("rope_scaling") or {})
-    in_window = {}
+    more = {}
+    if family.has_query_growth:
+        more = {"query_growth": float(rope.pop("llama_4_scaling_beta", None) or 0)}
+        rope.pop("max_position_embeddings", None)  # a copy that nothing reads
     if family.has_window_theta:
         own = theirs.get("rope_local_base_freq", theirs["rope_theta"])
         near = {"rope_theta": own, **(rope.pop("sliding_attention", None) or {})}
-        in_window = {"window_rope_theta": float(near.pop("rope_theta"))}
+        more = {"window_rope_theta": float(near.pop("rope_theta"))}
         rope = dict(rope.pop("full_attention", None) or rope)
         if near.get("rope_type", "default") != "default":
             raise FormatError(
@@ -77,7 +80,7 @@ def read_rope(theirs: Mapping[str, Any], family: Family, where: str) -> dict[str
         )
     theta = float(rope.get("rope_theta", theirs.get("rope_theta", 10_000.0)))
     part, scaling = _read_part(theirs, rope, family, where), _read_scaling(theirs, rope, kind)
-    return {"rope_theta": theta, **in_window, **part, **scaling}
+    return {"rope_theta": theta, **more, **part, **scaling}
 
 
 def write_window_rope(config: TransformerConfig, rope: Mapping[str, Any]) -> dict[str, Any]:

@@ -97,6 +97,8 @@ class Family:
     """Dim 2i turns with 2i + 1, and not with the one half of the rotating dims further."""
     has_window_theta: bool = False
     """Blocks with the sliding window have a base of rotary wave lengths of their own."""
+    has_query_growth: bool = False
+    """Queries grow with their position, by ``llama_4_scaling_beta`` among the options of the rotation."""
     has_latent: bool = False
     """Keys and values are made of a short vector for each position."""
     has_root_factors: bool = False
@@ -361,6 +363,9 @@ FAMILIES: Mapping[str, Family] = MappingProxyType(
                 choice_bias="mlp.gate.e_score_correction_bias",
                 options={"score": "sigmoid"},
             ),
+        ),
+        "ministral3": Family(
+            architecture="Ministral3ForCausalLM", window="all", scalings=("yarn",), has_query_growth=True
         ),
     }
 )

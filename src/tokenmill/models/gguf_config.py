@@ -291,7 +291,10 @@ def _scaling(metadata: Metadata, where: str, *, has_factors: bool) -> dict[str, 
     if kind == "linear":
         return {"rope_scaling": kind, "rope_factor": shortest(factor)}
     magnitude = 0.0 if sharpening == 1 else sharpening * (0.1 * math.log(factor) + 1)
-    if metadata.has("rope.scaling.yarn_log_multiplier"):  # of DeepSeek-V3, which sharpens scores instead
+    if metadata.architecture == "mistral3":
+        if mscale := metadata.number("rope.scaling.yarn_log_multiplier", 0):
+            magnitude = sharpening * (0.1 * math.log(factor) + 1) / (0.1 * mscale * math.log(factor) + 1)
+    elif metadata.has("rope.scaling.yarn_log_multiplier"):  # of DeepSeek-V3, which sharpens scores instead
         magnitude = 1.0
     return {
         "rope_scaling": kind,

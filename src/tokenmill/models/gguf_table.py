@@ -63,6 +63,7 @@ _CAPS = {"attn_logit_softcapping": "attention_soft_cap", "final_logit_softcappin
 ARCHITECTURES: Mapping[str, Architecture] = MappingProxyType(
     {
         "llama": Architecture(order=_PAIRS),
+        "mistral3": Architecture(order=_PAIRS, keys={"attention.temperature_scale": "query_growth"}),
         "qwen2": Architecture(),
         "qwen3": Architecture(options={"qk_norm": "head"}),
         "qwen3moe": Architecture(options={"qk_norm": "head"}),

@@ -182,6 +182,8 @@ def _metadata(config: TransformerConfig, name: str, seq_len: int) -> dict[str, A
             "rope.scaling.yarn_beta_slow": config.rope_min_turns,
             "rope.scaling.yarn_beta_fast": config.rope_max_turns,
         }
+    if config.query_growth and config.rope_magnitude == 1:
+        values["rope.scaling.yarn_log_multiplier"] = 1.0
     return {"general.architecture": name, **{f"{name}.{key}": value for key, value in values.items()}}
 
 

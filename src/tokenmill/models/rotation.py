@@ -68,6 +68,14 @@ def all_tables(
     return tables, rotary_tables(config, positions, dtype, in_window=True)
 
 
+def query_factors(config: TransformerConfig, positions: Tensor, dtype: torch.dtype) -> Tensor | None:
+    """Factors [B, 1, S, 1] of the queries at positions [B, S], see ``query_growth``; None: there are none."""
+    if not config.query_growth:
+        return None
+    spans = (positions // config.rope_original_seq_len).to(torch.promote_types(dtype, torch.float32))
+    return (1 + config.query_growth * torch.log(1 + spans))[:, None, :, None].to(dtype)
+
+
 def _magnitudes(config: TransformerConfig, frequencies: Tensor) -> float | Tensor:
     """Factors of cosines and sines: dims that do not rotate stay as they are."""
     magnitude = rotary_magnitude(config)

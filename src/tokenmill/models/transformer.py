@@ -31,7 +31,7 @@ from tokenmill.models.latent_attention import LatentAttention
 from tokenmill.models.mamba import Mamba, StateCache
 from tokenmill.models.norms import RMSNorm
 from tokenmill.models.parameters import fill_buffers, initialise
-from tokenmill.models.rotation import Tables, all_tables
+from tokenmill.models.rotation import Tables, all_tables, query_factors
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import Group, World, all_reduce
 from tokenmill.parallel.layout import Layout
@@ -252,6 +252,7 @@ class Transformer(nn.Module):
             rope=rope or all_tables(self.config, positions, x_bph.dtype),
             attend=attend if isinstance(attend, tuple) else (attend, attend),
             cache=cache,
+            query_factors=query_factors(self.config, positions, x_bph.dtype),
         )
         for block in self.layers.values():
             x_bph = block(x_bph, call) if through is None else through(block, x_bph, call)

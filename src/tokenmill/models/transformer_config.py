@@ -8,6 +8,7 @@ from typing import Any, Literal
 from tokenmill.errors import ConfigError
 from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig, MambaConfig
 from tokenmill.parallel.parts import RankOf, equal_part, key_part, vocabulary_part
+from tokenmill.values import added
 
 _MAY_BE_ZERO = (
     "intermediate_size",
@@ -23,6 +24,7 @@ _MAY_BE_ZERO = (
     "attention_soft_cap",
     "logit_soft_cap",
     "rope_score_mscale",
+    "query_growth",
 )
 _LISTS = ("attention_layers", "full_layers", "no_rope_layers", "rope_short_factors", "rope_long_factors")
 
@@ -117,6 +119,8 @@ class TransformerConfig:
     """With yarn the bounds of stretched wave lengths are rounded outwards to whole pairs of dims."""
     rope_score_mscale: float = 0.0
     """m: with yarn, attention's scores times (0.1 m ln(rope_factor) + 1)², as in DeepSeek-V3; 0: not."""
+    query_growth: float = added(0.0)
+    """β: queries at position p times 1 + β ln(1 + ⌊p / rope_original_seq_len⌋), as in Ministral 3; 0: not."""
     experts: ExpertsConfig | None = None
     """A mixture of experts in place of the gated layer."""
     num_dense_layers: int = 0
@@ -310,6 +314,13 @@ class TransformerConfig:
                 where="rope_dim",
                 expected=f"0 or head_dim={self.head_dim}",
                 got=str(self.rope_dim),
+            )
+        if self.query_growth and (self.latent or not self.rope_original_seq_len):
+            raise ConfigError(
+                "queries cannot grow with their position in this model",
+                where="query_growth",
+                expected="0, or a positive rope_original_seq_len and no latent attention",
+                got=str(self.query_growth),
             )
         self._check_factors()
         if self.rope_scaling in ("none", "linear"):
