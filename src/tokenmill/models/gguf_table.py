@@ -63,7 +63,6 @@ _CAPS = {"attn_logit_softcapping": "attention_soft_cap", "final_logit_softcappin
 ARCHITECTURES: Mapping[str, Architecture] = MappingProxyType(
     {
         "llama": Architecture(order=_PAIRS),
-        "mistral3": Architecture(order=_PAIRS, keys={"attention.temperature_scale": "query_growth"}),
         "qwen2": Architecture(),
         "qwen3": Architecture(options={"qk_norm": "head"}),
         "qwen3moe": Architecture(options={"qk_norm": "head"}),
@@ -117,6 +116,7 @@ ARCHITECTURES: Mapping[str, Architecture] = MappingProxyType(
         ),
         "deepseek2": Architecture(order=_PAIRS, rotates_part=True, has_latent=True),
         "mamba2": Architecture(),
+        "mistral3": Architecture(order=_PAIRS, keys={"attention.temperature_scale": "query_growth"}),
     }
 )
 """Name of an architecture, ``general.architecture`` of its files -> names and values."""
