@@ -9,6 +9,7 @@ from trained import TrainedModel
 
 from tokenmill.errors import InputError
 from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.drafts import ModelDraft, load_draft
 from tokenmill.inference.loading import load_model
 from tokenmill.models.convert import hf_files
 from tokenmill.models.gguf_writer import write_gguf
@@ -30,6 +31,7 @@ def test_a_checkpoint_with_its_tokenizer_beside_it_or_named(
     (tmp_path / "checkpoint").symlink_to(checkpoint)
     with pytest.raises(InputError, match=r"without its tokenizer(.|\n)*--tokenizer FILE"):
         load_model(str(tmp_path / "checkpoint"), CONFIG)
+    assert isinstance(load_draft(str(tmp_path / "checkpoint"), 2, found), ModelDraft)
     (tmp_path / "tokenizer").mkdir()
     (tmp_path / "tokenizer" / "tokenizer.json").write_bytes(Path(tokenizer).read_bytes())
     assert load_model(str(tmp_path / "checkpoint"), CONFIG).name == "checkpoint"

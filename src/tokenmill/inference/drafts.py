@@ -53,7 +53,7 @@ def load_draft(name: str, num_tokens: int, model: LoadedModel, *, is_typical: bo
         )
     if name == NGRAM:
         return NgramDraft(num_tokens)
-    draft = load_model(name, replace(model.engine.config, seq_len=0))
+    draft = load_model(name, replace(model.engine.config, seq_len=0), known=model.tokenizer)
     check_vocabulary(model.tokenizer, draft.tokenizer, where=name)
     return ModelDraft(draft.engine, num_tokens)
 

@@ -44,13 +44,16 @@ class LoadedModel:
     """A short name."""
 
 
-def load_model(place: str, config: EngineConfig, *, tokenizer: str = "") -> LoadedModel:
+def load_model(
+    place: str, config: EngineConfig, *, tokenizer: str = "", known: Tokenizer | None = None
+) -> LoadedModel:
     """Load a model.
 
     Args:
         place: a checkpoint, a run folder, ``RUN:job.port``, a folder of Hugging Face or a GGUF file.
         config: engine options.
         tokenizer: its file, its folder or ``RUN:job.port``; empty: the model's own.
+        known: a tokenizer that is taken if a checkpoint was trained with it, which then needs no copy.
 
     Raises:
         ConfigError: the model does not fit into memory.
@@ -63,7 +66,10 @@ def load_model(place: str, config: EngineConfig, *, tokenizer: str = "") -> Load
     names = set(storage.list_names(url))
     given = _tokenizer_at(folder_of(tokenizer, "tokenizer")) if tokenizer else None
     if INDEX_NAME in names:
-        engine = _trained(open_folder(url), config, place)
+        checkpoint = open_folder(url)
+        engine = _trained(checkpoint, config, place)
+        if known is not None and known.sha256 == checkpoint.state.extra.get("tokenizer_sha256"):
+            given = given or known
         found = given or _tokenizer_of_training(url, place)
         engine.check_tokenizer(found)
     elif CONFIG_NAME in names:
