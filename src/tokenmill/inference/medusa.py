@@ -17,7 +17,9 @@ from torch.nn import functional
 from tokenmill.checkpoint import Checkpoint
 from tokenmill.errors import ConfigError
 from tokenmill.inference.batching import Planned
-from tokenmill.inference.engine import Engine
+from tokenmill.inference.engine import Engine, threads
+from tokenmill.inference.paged_cache import PageMemory
+from tokenmill.inference.plain_decoder import plain_decoder
 from tokenmill.inference.speculation import Guesses
 
 PREFIX = "heads."
@@ -83,7 +85,8 @@ class MedusaDraft:
         self, engine: Engine, heads: MedusaHeads, num_tokens: int, *, is_typical: bool = False
     ) -> None:
         self.num_tokens = num_tokens
-        self._engine, self._heads, self._is_typical = engine, heads, is_typical
+        self._heads, self._is_typical = heads, is_typical
+        self._logits = (plain_decoder(engine.model, PageMemory(1), 1) or engine.stage).logits
 
     def begin(self, num_pages: int, vocab_size: int) -> None:
         """Nothing needs to be prepared."""
@@ -98,9 +101,11 @@ class MedusaDraft:
         }
         if not states:
             return found
-        states_nth = self._heads(torch.stack([*states.values()]))
-        logits_ntv = self._engine.stage.logits(states_nth.flatten(0, 1)).view(*states_nth.shape[:2], -1)
-        share_ntk, ids_ntk = logits_ntv.softmax(dim=-1).topk(min(_MAX_BRANCHES, logits_ntv.shape[-1]))
+        with threads(1):  # torch's other threads would go on spinning, beside those of the next pass
+            states_nth = self._heads(torch.stack([*states.values()]))
+        logits_ntv = self._logits(states_nth.flatten(0, 1)).view(*states_nth.shape[:2], -1)
+        with threads(1):
+            share_ntk, ids_ntk = logits_ntv.softmax(dim=-1).topk(min(_MAX_BRANCHES, logits_ntv.shape[-1]))
         for place, shares, ids in zip(
             states, share_ntk.transpose(0, 1).tolist(), ids_ntk.transpose(0, 1).tolist(), strict=True
         ):
