@@ -66,7 +66,8 @@ def load_recipe(path: str, overrides: Sequence[str] = (), *, need_inputs: bool =
             config means the path of that recipe input. An input may be ``RUN:job.port``, the result of a
             job of another run. A relative path that is not here is looked for in the
             home of tokenmill, so that recipes can name what lies beside them in ``configs``. An input
-            that is ``[]`` in the file is optional: jobs see no files of it.
+            that is ``[]`` in the file is optional: jobs see no files of it. ``${jobs.JOB.KEY…}`` is a copy
+            of that value, after the overrides.
         overrides: ``key.key=value``; the value is YAML.
         need_inputs: whether the recipe's inputs must be there; a rehearsal does without.
 
@@ -83,7 +84,9 @@ def load_recipe(path: str, overrides: Sequence[str] = (), *, need_inputs: bool =
     recipe = config.build(_RecipeValues, values.mapping, values.place)
     if not recipe.jobs:
         raise ConfigError("a recipe without jobs", where=url, expected="jobs: {name: {entry: ...}}")
-    own_jobs, own_inputs = with_imports(recipe.jobs, recipe.inputs)
+    own_jobs, own_inputs = with_imports(
+        _linked(recipe.jobs, recipe.jobs, values.place.at("jobs")), recipe.inputs
+    )
     recipe = dataclasses.replace(recipe, jobs=own_jobs, inputs=own_inputs)
     jobs = {
         name: _fill(job, recipe.inputs, values.place.at("jobs", name)) for name, job in recipe.jobs.items()
@@ -184,6 +187,29 @@ def _optional_inputs(mapping: Mapping[str, Any]) -> set[str]:
     """Inputs that are an empty list in the recipe's file."""
     inputs = mapping.get("inputs")
     return {name for name, value in inputs.items() if value == []} if isinstance(inputs, Mapping) else set()
+
+
+def _linked(value: Any, jobs: Mapping[str, Any], place: Place, trail: tuple[str, ...] = ()) -> Any:
+    """The value with ``${jobs.JOB.KEY…}`` replaced by what stands there.
+
+    Raises:
+        ConfigError: nothing stands there, or the references form a cycle.
+    """
+    if isinstance(value, Mapping):
+        return {key: _linked(item, jobs, place.at(key), trail) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_linked(item, jobs, place.at(index), trail) for index, item in enumerate(value)]
+    if not (isinstance(value, str) and (found := re.fullmatch(r"\$\{jobs\.(.*)\}", value))):
+        return value
+    if value in trail:
+        raise ConfigError("values refer to each other", where=str(place), got=" -> ".join([*trail, value]))
+    target: Any = jobs
+    for key in found[1].split("."):
+        known = target if isinstance(target, Mapping) else {}
+        if key not in known:
+            raise config.unknown("key", key, known, f"{place}, {value}")
+        target = known[key]
+    return _linked(target, jobs, place, (*trail, value))
 
 
 def _fill(value: Any, inputs: Mapping[str, object], place: Place) -> Any:

@@ -44,6 +44,9 @@ def results_of(report: Mapping[str, Any]) -> list[dict[str, Any]]:
                 losses.append(found)
             elif figure["title"] == "Generated text":
                 texts.append(found)
+            elif figure["title"] == "Rows" and figure["kind"] == "bars":
+                title = f"Rows of {job['name']}"
+                tables.append({**found, "kind": "table", "title": title, "columns": ["outcome", "rows"]})
             elif figure["kind"] == "table" and (job["is_last"] or figure["title"].startswith(_SCORES)):
                 is_known = any({**table, "job": job["name"]} == found for table in tables)
                 tables += [] if is_known else [found]  # what merges the results of one shard repeats them

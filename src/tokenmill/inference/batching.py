@@ -52,6 +52,8 @@ class TextRequest:
     None: no log-probabilities."""
     allowed: Callable[[Sequence[int]], npt.NDArray[np.bool_] | None] | None = None
     """Mask [V] of the ids that may follow the new tokens so far, one at least; None: all may."""
+    score_temperature: float = 1.0
+    """Divides the logits of which log-probabilities are made."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -393,7 +395,7 @@ class Batcher:
             text.finish_reason = "eos_token"
             return
         if request.num_top is not None:
-            logprobs = logits_v.double().log_softmax(dim=-1)
+            logprobs = (logits_v.double() / request.score_temperature).log_softmax(dim=-1)
             values, places = logprobs.topk(request.num_top)
             top = tuple(zip(places.tolist(), values.tolist(), strict=True))
             text.scores.append(TokenScore(logprob=float(logprobs[token]), top=top))

@@ -208,6 +208,14 @@ class Transformer(nn.Module):
         """Weight of the output layer, [V, H]."""
         return self.embed.weight if self.head is None else self.head.weight
 
+    @property
+    def head_rows(self) -> Rows | None:
+        """This rank's rows of the output layer; None if it has all."""
+        if self.layout.tp.size == 1:
+            return None
+        reduce = functools.partial(_reduce, self.layout.tp)
+        return Rows(first=self._rows.start, vocab_size=self.config.vocab_size, reduce=reduce)
+
     def forward(
         self,
         inputs: Tensor,
@@ -287,16 +295,12 @@ class Transformer(nn.Module):
             Scalar in at least float32, equal on all tensor parallel ranks.
         """
         hidden_bsh = enter(hidden, self.layout)
-        rows = None
-        if self.layout.tp.size > 1:
-            reduce = functools.partial(_reduce, self.layout.tp)
-            rows = Rows(first=self._rows.start, vocab_size=self.config.vocab_size, reduce=reduce)
         return cross_entropy(
             hidden_bsh.flatten(0, 1),
             self.head_weight,
             labels.flatten(),
             z_loss=z_loss,
-            rows=rows,
+            rows=self.head_rows,
             soft_cap=self.config.logit_soft_cap,
         )
 

@@ -41,6 +41,12 @@ def prompt_ids(tokenizer: Tokenizer, prompt: str | Conversation) -> tuple[int, .
     return tuple(_conversations(tokenizer).encode(prompt))
 
 
+def conversation_ids(tokenizer: Tokenizer, messages: Conversation) -> tuple[int, ...]:
+    """Ids of a finished conversation, in which no answer is begun; raises what ``prompt_ids`` raises."""
+    encoder = _conversations(tokenizer)
+    return tuple(encoder.ids(encoder.render(messages, is_prompt=False)))
+
+
 def text_ids(tokenizer: Tokenizer, ids: Sequence[int]) -> tuple[int, ...]:
     """Ids of a text behind those that the model's tokenizer puts before every text."""
     return (*tokenizer.special.begin, *ids)
@@ -93,11 +99,11 @@ class _Conversations:
         """Ids of a conversation, up to where the model answers."""
         return self.ids(self.render(messages))
 
-    def render(self, messages: Conversation) -> str:
+    def render(self, messages: Conversation, *, is_prompt: bool = True) -> str:
         """A conversation as text, in which the template's special tokens have names of their own."""
         if not messages:
             raise ConfigError("a conversation without messages", where="prompts")
-        text = self._templated([self._checked(message) for message in messages])
+        text = self._templated([self._checked(message) for message in messages], is_prompt)
         for place in self._places:
             text = text.replace(self._text_of[place], _enclosed(_MEANT, place))
         for place in self._places:
@@ -127,12 +133,12 @@ class _Conversations:
             text = text.replace(self._text_of[place], _enclosed(_SPOKEN, place))
         return text
 
-    def _templated(self, messages: Sequence[Mapping[str, str]]) -> str:
+    def _templated(self, messages: Sequence[Mapping[str, str]], is_prompt: bool) -> str:
         template = _compiled(self._special.chat_template)
         named = {"bos_token": self._special.begin_id, "eos_token": self._special.end_id}
         known = {name: self._text_of[place] for name, place in named.items() if place in self._text_of}
         try:
-            return str(template.render(messages=messages, add_generation_prompt=True, **known))
+            return str(template.render(messages=messages, add_generation_prompt=is_prompt, **known))
         except Exception as error:  # a template may raise anything
             raise FormatError(
                 "the model's chat template fails on this conversation",

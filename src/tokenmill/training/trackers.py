@@ -1,6 +1,7 @@
 """Trackers of other projects, where they are installed: TensorBoard, Weights & Biases, trackio."""
 
 import importlib
+import textwrap
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
@@ -9,6 +10,7 @@ from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.telemetry import Number, Tracker
 
 TrackerKind = Literal["tensorboard", "wandb", "trackio"]
+Rows = Sequence[Mapping[str, str | Number]]
 
 
 class Trackers:
@@ -21,6 +23,12 @@ class Trackers:
         """Record metrics of one step."""
         for tracker in self._trackers:
             tracker.log(metrics, step=step)
+
+    def log_table(self, name: str, rows: Rows, *, step: int) -> None:
+        """Record rows of texts and numbers, in the trackers that show such."""
+        for tracker in self._trackers:
+            if isinstance(tracker, TensorBoard | Online):
+                tracker.log_table(name, rows, step=step)
 
     def close(self) -> None:
         """Flush and end."""
@@ -55,6 +63,11 @@ class TensorBoard:
         for name, value in metrics.items():
             self._writer.add_scalar(name, value, step)
 
+    def log_table(self, name: str, rows: Rows, *, step: int) -> None:
+        """Record rows as a block of code, in which TensorBoard reads no Markdown."""
+        text = "\n\n".join("\n".join(f"{key}: {value}" for key, value in row.items()) for row in rows)
+        self._writer.add_text(name, textwrap.indent(text, "    "), step)
+
     def close(self) -> None:
         """Flush and end."""
         self._writer.close()
@@ -79,12 +92,17 @@ class Online:
         """Record metrics of one step."""
         self._module.log(dict(metrics), step=step)
 
+    def log_table(self, name: str, rows: Rows, *, step: int) -> None:
+        """Record rows as a table."""
+        table = self._module.Table(columns=list(rows[0]), data=[list(row.values()) for row in rows])
+        self._module.log({name: table}, step=step)
+
     def close(self) -> None:
         """Flush and end."""
         self._module.finish()
 
 
-def open_trackers(kinds: Sequence[TrackerKind], folder: str, *, project: str) -> Tracker:
+def open_trackers(kinds: Sequence[TrackerKind], folder: str, *, project: str) -> Trackers:
     """Trackers by name.
 
     Args:

@@ -34,7 +34,7 @@ def has_text(names: Sequence[str], source: Source) -> bool:
         InputError: none can, and the settings do not say to count.
     """
     key = source.config.text_key
-    if key in names or key.partition(".")[0] in names:
+    if not key or key in names or key.partition(".")[0] in names:
         return True
     if source.config.missing_column == "count":
         return False

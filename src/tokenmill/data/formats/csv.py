@@ -88,8 +88,10 @@ def _header(head: Sequence[str], first: str, config: ReaderConfig) -> _Header:
         config: names the column of the text.
     """
     options = {delimiter: _parsed(head, delimiter) for delimiter in [first, *_DELIMITERS]}
-    found = ((delimiter, place) for delimiter, rows in options.items() for place in _place_of(rows, config))
-    delimiter, place = next(found, (first, 0))
+    found = [(delimiter, place) for delimiter, rows in options.items() for place in _place_of(rows, config)]
+    if not config.text_key:  # no name is known, so the first line is the header
+        found = [each for each in found if each[1] == head[0].startswith("sep=")]
+    delimiter, place = next(iter(found), (first, 0))
     row = options[delimiter][place] if options[delimiter] else []
     return _Header(
         delimiter=delimiter,
@@ -101,10 +103,12 @@ def _header(head: Sequence[str], first: str, config: ReaderConfig) -> _Header:
 
 def _place_of(rows: Sequence[list[str]], config: ReaderConfig) -> Iterator[int]:
     """Number of the row that names the column of the text, below rows of at most one cell."""
+    keys = {config.text_key, config.text_key.partition(".")[0]}
     for place, row in enumerate(rows):
-        if {config.text_key, config.text_key.partition(".")[0]} & {*_names(row, config)}:
+        is_wide = sum(map(bool, row)) > 1
+        if keys & {*_names(row, config)} if config.text_key else is_wide:
             yield place
-        if sum(map(bool, row)) > 1:
+        if is_wide:
             return
 
 
@@ -148,7 +152,7 @@ def _documents(
 ) -> Iterator[Document]:
     config, names = source.config, header.names
     sample = list(itertools.islice(rows, _SAMPLE_ROWS))
-    plain = {config.text_key, config.id_key, config.url_key}
+    plain = {config.text_key, config.id_key, config.url_key} if config.text_key else set(names)
     makers = [
         str
         if name in plain

@@ -29,7 +29,7 @@ class ReaderConfig:
     """auto: by the name of each file."""
     text_key: str = "text"
     """Key or column of the text. ``a.b`` is the key ``b`` of the object ``a`` unless a key is called so; the
-    texts of a list are joined by line ends."""
+    texts of a list are joined by line ends. Empty: records have no text, only metadata."""
     id_key: str = "id"
     """Key or column of the identity; a record without it is named for its file and place."""
     url_key: str = "url"
@@ -138,7 +138,7 @@ class Source:
         if type(value) is not dict:
             self.fault("no_object", f"{place} {position}", f"a {type(value).__name__}")
             return None
-        text = value.pop(config.text_key, _ABSENT)
+        text = value.pop(config.text_key, _ABSENT) if config.text_key else ""
         if text is not None and type(text) is not str:
             text = self._odd_text(value, text, f"{place} {position}")
             if text is None:

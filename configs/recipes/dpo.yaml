@@ -1,0 +1,32 @@
+# Direct preference optimisation (Rafailov et al. 2023, arXiv 2305.18290) and its relatives (docs/alignment.md).
+#
+#     tokenmill run dpo --run-dir runs/dpo --set inputs.preferences=ROWS \
+#         --set inputs.model=runs/sft:sft.checkpoint --set inputs.tokenizer=runs/sft:examples.tokenizer
+#
+# KTO: --set jobs.dpo.config.loss=kto --set jobs.examples.config.kind=labelled
+name: dpo
+
+inputs:
+  model: null          # a folder of Hugging Face, a GGUF file, a checkpoint or RUN:job.checkpoint
+  tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
+  preferences: null    # rows with prompt, chosen and rejected
+
+jobs:
+  examples:
+    entry: tokenmill.alignment.prepare.run
+    inputs: {rows: preferences, tokenizer: tokenizer}
+    config: {kind: preferences, max_tokens: 1024}
+    sharding: {over: rows, target_bytes: 16_000_000}
+  # Other losses and learning rates in the same run folder reuse its result.
+  reference:
+    entry: tokenmill.alignment.reference.run
+    inputs: {checkpoint: model, tokenizer: examples.tokenizer, examples: examples.examples}
+    config: {dtype: "${jobs.dpo.config.dtype}", nf4: "${jobs.dpo.config.nf4}"}
+    sharding: {mode: count, count: 4}
+    resources: {memory_bytes: 4_000_000_000}
+  dpo:
+    entry: tokenmill.alignment.dpo.run
+    inputs: {checkpoint: model, tokenizer: examples.tokenizer, examples: reference.examples}
+    config: {loss: sigmoid, beta: 0.1, batch_size: 32, learning_rate: 1.0e-6, dtype: float32, nf4: false}
+    layout: gang
+    resources: {tasks: 1, memory_bytes: 6_000_000_000}

@@ -1,0 +1,19 @@
+# Adds a LoRA adapter in PEFT's format to a model's weights (docs/alignment.md).
+#
+#     tokenmill run merge-adapter --run-dir runs/merged --set inputs.model=MODEL --set inputs.adapter=FOLDER
+#     tokenmill chat runs/merged
+#
+# An adapter of QLoRA: --set jobs.merge.config.nf4=true
+name: merge-adapter
+
+inputs:
+  model: null          # a folder of Hugging Face, a GGUF file, a checkpoint or RUN:job.checkpoint
+  tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
+  adapter: null        # a folder with adapter_config.json, or RUN:job.adapter
+
+jobs:
+  merge:
+    entry: tokenmill.alignment.adapters.run_merge
+    inputs: {checkpoint: model, tokenizer: tokenizer, adapter: adapter}
+    sharding: {mode: whole}
+    resources: {memory_bytes: 6_000_000_000}

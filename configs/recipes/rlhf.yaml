@@ -1,0 +1,80 @@
+# Learning from human feedback (Ouyang et al. 2022, arXiv 2203.02155): SFT, a reward model, then RLOO or PPO
+# (docs/reinforcement-learning.md).
+#
+#     tokenmill run rlhf --run-dir runs/rlhf --set inputs.model=MODEL \
+#         --set inputs.conversations=ROWS --set inputs.preferences=ROWS
+#
+# PPO: --set jobs.policy.config.method=ppo
+# Sampling by 8 array tasks: --set jobs.policy.config.rollouts.num_parts=8 --set jobs.rollouts.sharding.count=8
+name: rlhf
+
+inputs:
+  model: null          # a folder of Hugging Face, a GGUF file, a checkpoint or RUN:job.checkpoint
+  tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
+  conversations: null  # rows with messages, or with prompt and completion
+  preferences: null    # rows with prompt, chosen and rejected; the policy answers their prompts
+
+jobs:
+  examples:
+    entry: tokenmill.alignment.prepare.run
+    inputs: {rows: conversations, tokenizer: tokenizer}
+    config: {kind: conversations, max_tokens: 1024, heldout_share: 0.05}
+    sharding: {over: rows, target_bytes: 16_000_000}
+  ranked:
+    entry: tokenmill.alignment.prepare.run
+    inputs: {rows: preferences, tokenizer: examples.tokenizer}
+    config: {kind: preferences, max_tokens: 1024, heldout_share: "${jobs.examples.config.heldout_share}"}
+    sharding: {over: rows, target_bytes: 16_000_000}
+  prompts:
+    entry: tokenmill.alignment.prepare.run
+    inputs: {rows: preferences, tokenizer: examples.tokenizer}
+    config: {kind: prompts, max_tokens: 512, heldout_share: "${jobs.examples.config.heldout_share}"}
+    sharding: {over: rows, target_bytes: 16_000_000}
+
+  sft:
+    entry: tokenmill.alignment.sft.run
+    inputs: {checkpoint: model, tokenizer: examples.tokenizer, examples: examples.examples}
+    config: {batch_size: 32, learning_rate: 2.0e-5}
+    layout: gang
+    resources: {tasks: 1, memory_bytes: 6_000_000_000}
+  reward:
+    entry: tokenmill.alignment.reward_model.run
+    inputs: {checkpoint: sft.checkpoint, tokenizer: examples.tokenizer, examples: ranked.examples}
+    config: {batch_size: 32, learning_rate: 1.0e-5}
+    layout: gang
+    resources: {tasks: 1, memory_bytes: 6_000_000_000}
+
+  policy:
+    entry: tokenmill.alignment.on_policy.run
+    inputs: &inputs
+      checkpoint: sft.checkpoint
+      tokenizer: examples.tokenizer
+      examples: prompts.examples
+      reward_model: reward.reward_model
+    config:
+      method: rloo
+      rewards: [{kind: model}, {kind: length}]  # the second takes 1 from an answer that does not end
+      batch_size: 64
+      num_samples: 4
+      max_new_tokens: 256
+      beta: 0.05
+      learning_rate: 1.0e-6
+    layout: gang
+    resources: {tasks: 1, memory_bytes: 8_000_000_000}
+  # Runs beside the policy; ends at once if that samples its own answers.
+  rollouts:
+    entry: tokenmill.alignment.rollouts.run
+    inputs: "${jobs.policy.inputs}"
+    config: {trainer: policy, definition: "${jobs.policy}"}
+    sharding: {mode: count, count: 1}
+    resources: {memory_bytes: 4_000_000_000}
+
+  compare:
+    entry: tokenmill.alignment.comparison.run
+    inputs: {<<: *inputs, policy: policy}
+    config:
+      models: {policy: [policy]}
+      rewards: "${jobs.policy.config.rewards}"
+      max_new_tokens: "${jobs.policy.config.max_new_tokens}"
+    layout: gang
+    resources: {tasks: 1, memory_bytes: 6_000_000_000}

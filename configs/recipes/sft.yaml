@@ -1,0 +1,26 @@
+# Supervised fine-tuning: a model learns to answer from conversations (docs/alignment.md).
+#
+#     tokenmill run sft --run-dir runs/sft --set inputs.model=MODEL --set inputs.conversations=ROWS
+#     tokenmill chat runs/sft
+#
+# A model without a chat template: --set jobs.examples.config.chat_template=plain
+# LoRA: --set jobs.sft.config.lora.rank=16 --set jobs.sft.config.learning_rate=2e-4
+name: sft
+
+inputs:
+  model: null          # a folder of Hugging Face, a GGUF file, a checkpoint or RUN:job.checkpoint
+  tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
+  conversations: null  # rows with messages, or with prompt and completion
+
+jobs:
+  examples:
+    entry: tokenmill.alignment.prepare.run
+    inputs: {rows: conversations, tokenizer: tokenizer}
+    config: {kind: conversations, max_tokens: 2048}
+    sharding: {over: rows, target_bytes: 16_000_000}
+  sft:
+    entry: tokenmill.alignment.sft.run
+    inputs: {checkpoint: model, tokenizer: examples.tokenizer, examples: examples.examples}
+    config: {batch_size: 32, num_epochs: 1, learning_rate: 2.0e-5}
+    layout: gang
+    resources: {tasks: 1, memory_bytes: 6_000_000_000}

@@ -1,0 +1,41 @@
+# Learning from answers that a program can check, with GRPO (Shao et al. 2024, arXiv 2402.03300;
+# docs/reinforcement-learning.md).
+#
+#     tokenmill run verifiable-rewards --run-dir runs/maths --set inputs.model=MODEL --set inputs.problems=ROWS
+#
+# Rows as GSM8K has them: {"question": "What is 17 + 25?", "answer": "42"}. The last number of an answer counts.
+name: verifiable-rewards
+
+inputs:
+  model: null          # a folder of Hugging Face, a GGUF file, a checkpoint or RUN:job.checkpoint
+  tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
+  problems: null       # rows with prompt or question, and answer
+
+jobs:
+  examples:
+    entry: tokenmill.alignment.prepare.run
+    inputs: {rows: problems, tokenizer: tokenizer}
+    config: {kind: prompts, max_tokens: 512, columns: {prompt: question}}
+    sharding: {over: rows, target_bytes: 16_000_000}
+  policy:
+    entry: tokenmill.alignment.on_policy.run
+    inputs: &inputs {checkpoint: model, tokenizer: examples.tokenizer, examples: examples.examples}
+    config:
+      method: grpo
+      rewards: [{kind: checker, checker: number, column: answer}]
+      batch_size: 64
+      num_samples: 8
+      max_new_tokens: 256
+      beta: 0.04
+      learning_rate: 1.0e-6
+    layout: gang
+    resources: {tasks: 1, memory_bytes: 6_000_000_000}
+  compare:
+    entry: tokenmill.alignment.comparison.run
+    inputs: {<<: *inputs, policy: policy}
+    config:
+      models: {policy: [policy]}
+      rewards: "${jobs.policy.config.rewards}"
+      max_new_tokens: "${jobs.policy.config.max_new_tokens}"
+    layout: gang
+    resources: {tasks: 1, memory_bytes: 6_000_000_000}

@@ -1,0 +1,15 @@
+"""Alignment: a pretrained model learns to answer, from conversations, preferences and rewards.
+
+    rows ─ prepare ─▶ examples ─┬─ sft ───────────────────────┬─▶ checkpoint ─ comparison
+                                ├─ reference ─ dpo ───────────┤   adapter
+                                ├─ reward_model ─┐            │
+                                └────────────────┴─ on_policy ┘   (sampling or rollouts, rewards)
+
+Formulas are pure functions in ``preference_losses`` and ``policy_gradients``. Every method trains one kind of
+model (``model``, ``microbatches``, ``lora``) in one loop (``loop``), on the ranks of ``training``.
+
+>>> import torch
+>>> from tokenmill.alignment.policy_gradients import leave_one_out
+>>> leave_one_out(torch.tensor([[1.0, 0.0, 2.0]])).tolist()
+[[0.0, -1.5, 1.5]]
+"""

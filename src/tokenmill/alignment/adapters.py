@@ -1,0 +1,207 @@
+"""Adapters in PEFT's format: written after a training, and merged into a model on demand.
+
+    adapter_config.json, adapter_model.safetensors: base_model.model.MODULE.lora_A.weight, ….lora_B.weight
+
+Where one of their modules holds several of our layers (``qkv_proj``), our adapters become one of a higher
+rank. Source: PEFT's developer guide "PEFT checkpoint format", and its ``LoraConfig``.
+"""
+
+import math
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import safetensors.torch
+import torch
+from torch import Tensor
+
+from tokenmill import checkpoint, storage
+from tokenmill.alignment.configs import LoraConfig
+from tokenmill.alignment.lora import adaptable_layers
+from tokenmill.alignment.prepare import write_tokenizer
+from tokenmill.alignment.weights import adopt_checkpoint, write_weights
+from tokenmill.checkpoint import Box, Checkpoint
+from tokenmill.errors import FormatError, InputError
+from tokenmill.executors.job import Piece, Task
+from tokenmill.executors.ports import Ports, ports
+from tokenmill.kernels.packed_products import pack, unpacked
+from tokenmill.models.convert import assembled, joined, shapes_of, without_factors
+from tokenmill.models.families import tensor_table
+from tokenmill.models.transformer import Transformer
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.collectives import alone
+from tokenmill.tokens.files import load_tokenizer
+from tokenmill.tokens.special import parsed
+from tokenmill.values import unknown
+
+CONFIG_NAME, WEIGHTS_NAME = "adapter_config.json", "adapter_model.safetensors"
+_PREFIX = "base_model.model."
+_VARIANTS = ("use_dora", "use_qalora", "layer_replication", "alora_invocation_tokens", "fan_in_fan_out")
+_OTHER_BASES = ("pissa", "olora", "corda", "loftq")
+"""Initialisations that change the model below the adapter."""
+Factors = dict[str, tuple[Tensor, Tensor]]
+"""Name of one of our matrices -> B and A, whose product is added to it."""
+
+
+def _layer_names(config: TransformerConfig) -> list[str]:
+    with torch.device("meta"):
+        return list(adaptable_layers(Transformer(config)))
+
+
+def check_layers(config: TransformerConfig, lora: LoraConfig) -> None:
+    """Refuse, before a training, adapters that could not be written after it.
+
+    Raises:
+        ConfigError: the model lacks a layer.
+        FormatError: it is of no family that PEFT knows.
+    """
+    known = {name.rpartition(".")[2] for name in _layer_names(config)}
+    for name in set(lora.layers) - known:
+        raise unknown("layer", name, known, "lora.layers")
+    tensor_table(config)
+
+
+def write_adapter(
+    task: Task, config: TransformerConfig, ours: Mapping[str, Tensor], lora: LoraConfig
+) -> None:
+    """Write the port ``adapter``, given the whole factors under our names."""
+    tensors, ranks = {}, {}
+    for module, factor_b, factor_a in _their_factors(config, ours):
+        tensors[f"{_PREFIX}{module}.lora_A.weight"] = factor_a
+        tensors[f"{_PREFIX}{module}.lora_B.weight"] = factor_b.contiguous()
+        ranks[module] = len(factor_a)
+    higher = {module: rank for module, rank in ranks.items() if rank != lora.rank}
+    options = {
+        "peft_type": "LORA",
+        "task_type": "CAUSAL_LM",
+        "r": lora.rank,
+        "lora_alpha": lora.alpha,
+        "target_modules": sorted(ranks if config.experts else {name.rpartition(".")[2] for name in ranks}),
+        "rank_pattern": higher,
+        "alpha_pattern": {module: lora.alpha * rank / lora.rank for module, rank in higher.items()},
+    }
+    weights = safetensors.torch.save(tensors, metadata={"format": "pt"})
+    for name, data in {WEIGHTS_NAME: weights, CONFIG_NAME: storage.dump_json(options, indent=2)}.items():
+        url = storage.join(task.progress_url, "adapter", name)  # PEFT looks for just these names
+        storage.write_atomic(url, data)
+        task.adopt(url, f"adapter/{name}")
+
+
+def _their_factors(
+    config: TransformerConfig, ours: Mapping[str, Tensor]
+) -> Iterator[tuple[str, Tensor, Tensor]]:
+    """Module, B and A."""
+    shapes = shapes_of(config)
+    for theirs, parts in tensor_table(config).items():
+        layers = {part.name: part.name.removesuffix(".weight") for part in parts}
+        adapted = [ours[f"{layer}.lora_a"] for layer in layers.values() if f"{layer}.lora_a" in ours]
+        if adapted:
+            own = {
+                name: ours.get(f"{layer}.lora_b", adapted[0].new_zeros(shapes[name][0], 0))
+                for name, layer in layers.items()
+            }
+            diagonal = torch.block_diag(*own.values())  # type: ignore[no-untyped-call]  # torch's
+            wide = dict(zip(own, torch.split(diagonal, [len(each) for each in own.values()]), strict=True))
+            factor_b = joined(parts, without_factors(config, wide.__getitem__))
+            yield theirs.removesuffix(".weight"), factor_b, torch.cat(adapted)
+
+
+def read_adapter(pieces: Sequence[Piece], config: TransformerConfig) -> Factors:
+    """The changes that an adapter makes to a model.
+
+    Raises:
+        InputError: a file is missing.
+        FormatError: it is damaged, no plain LoRA, or made for another model.
+    """
+    options, tensors, where = _open(pieces)
+    shapes, found = shapes_of(config), {}
+    mup_factor = without_factors(config, lambda _: torch.ones((), dtype=torch.float64))
+    for theirs, parts in tensor_table(config).items():
+        module = theirs.removesuffix(".weight")
+        keys = [f"{_PREFIX}{module}.lora_{side}.weight" for side in "AB"]
+        if not all(key in tensors for key in keys) or tensors[keys[0]].shape[1:] != shapes[parts[0].name][1:]:
+            continue
+        factor_a, factor_b = (tensors.pop(key).double() for key in keys)
+        narrow = {part.name: (shapes[part.name][0], len(factor_a)) for part in parts}
+        scaled = {theirs: factor_b * _scale(options, module, len(factor_a))}
+        for name, own in assembled({theirs: parts}, narrow, scaled.__getitem__, where=where):
+            found[name] = own / mup_factor(name), factor_a
+    if tensors or not found:
+        raise FormatError(
+            "the adapter has tensors that do not fit the model",
+            where=where,
+            expected="lora_A and lora_B of its linear layers",
+            got=", ".join(f"{name} {list(tensors[name].shape)}" for name in sorted(tensors)[:2]) or "none",
+            fix="give the model that it was trained on, or merge it with PEFT's merge_and_unload()",
+        )
+    return found
+
+
+def _open(pieces: Sequence[Piece]) -> tuple[dict[str, Any], dict[str, Tensor], str]:
+    """Options, tensors, and the file of these."""
+    # the top folder wins: a trainer's output has checkpoint-N folders with the same names
+    urls = {piece.url.rpartition("/")[2]: piece.url for piece in sorted(pieces, key=lambda p: -len(p.url))}
+    if CONFIG_NAME not in urls or WEIGHTS_NAME not in urls:
+        raise InputError(
+            "no adapter here",
+            where="input adapter",
+            expected=f"{CONFIG_NAME} and {WEIGHTS_NAME}",
+            got=", ".join(sorted(urls)[:8]) or "no files",
+        )
+    options = parsed(CONFIG_NAME, storage.read_bytes(urls[CONFIG_NAME]), urls[CONFIG_NAME])
+    odd = [name for name in _VARIANTS if options.get(name)]
+    odd += ["peft_type"] * (options.get("peft_type") != "LORA")
+    odd += ["init_lora_weights"] * str(options.get("init_lora_weights")).startswith(_OTHER_BASES)
+    if odd:
+        raise FormatError(
+            "an adapter that is no plain LoRA",
+            where=urls[CONFIG_NAME],
+            got=f"{odd[0]}: {options.get(odd[0])}",
+            fix="merge it with PEFT's merge_and_unload(), and give the merged folder as the model",
+        )
+    try:
+        return options, safetensors.torch.load(storage.read_bytes(urls[WEIGHTS_NAME])), urls[WEIGHTS_NAME]
+    except safetensors.SafetensorError as error:
+        raise FormatError("the adapter is damaged", where=urls[WEIGHTS_NAME], got=str(error)) from error
+
+
+def _scale(options: Mapping[str, Any], module: str, rank: int) -> float:
+    patterns = options.get("alpha_pattern") or {}
+    own = (alpha for pattern, alpha in patterns.items() if re.fullmatch(rf"(.*\.)?({pattern})", module))
+    alpha = float(next(own, options.get("lora_alpha", 8)))
+    return alpha / (math.sqrt(rank) if options.get("use_rslora") else rank)
+
+
+@dataclass(frozen=True, kw_only=True)
+class MergeConfig:
+    """Config of ``run_merge``."""
+
+    nf4: bool = False
+    """Round the model's matrices to NF4 first, as an adapter of QLoRA has seen them."""
+
+
+@ports(lambda _: Ports(needs=("checkpoint", "tokenizer", "adapter"), gives=("checkpoint", "tokenizer")))
+def run_merge(config: MergeConfig, task: Task) -> None:
+    """Entry: add an adapter to a model's weights; raises what ``read_adapter`` raises."""
+    source = checkpoint.open_pieces(task.inputs("checkpoint"))
+    sizes = TransformerConfig(**source.state.model)
+    factors = read_adapter(task.inputs("adapter"), sizes)
+    rounded = {f"{name}.weight" for name in _layer_names(sizes) if config.nf4}
+    folder = storage.join(task.progress_url, "result")
+    state = replace(
+        source.state, extra={key: each for key, each in source.state.extra.items() if key != "gptq"}
+    )
+    write_weights(_merged(source, factors, rounded), folder, state, alone(torch.device("cpu")))
+    adopt_checkpoint(task, folder, "checkpoint")
+    write_tokenizer(task, load_tokenizer(task.inputs("tokenizer")))
+    task.counters.add("merged_matrices", len(factors))
+
+
+def _merged(source: Checkpoint, factors: Factors, rounded: set[str]) -> Iterator[tuple[str, Box]]:
+    for name in [key.removeprefix("model.") for key in source.names if key.startswith("model.")]:
+        stored = source.read(f"model.{name}")
+        weight = unpacked(pack(stored, "nf4")) if name in rounded else stored
+        if name in factors:
+            weight = weight.double().addmm(*factors[name])
+        yield name, Box.whole(weight.to(stored.dtype))

@@ -1,0 +1,185 @@
+"""The job that compares trained models with the one that they began as, on held-out prompts.
+
+inputs   checkpoint, tokenizer, examples, reward_model; and for each training all outputs of its job
+outputs  comparison/table.json, comparison/samples.jsonl
+
+A win is a higher reward than an answer of the first model to the same prompt; a tie counts half. Intervals
+are over prompts, so they do not show how much trainings differ: the win rate of each seed does.
+"""
+
+import functools
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import orjson
+import torch
+from torch import Tensor
+
+from tokenmill import storage
+from tokenmill.alignment.configs import check_ranges
+from tokenmill.alignment.pairs import ScoredSampling
+from tokenmill.alignment.preference_losses import agreement
+from tokenmill.alignment.rewards import Rewards, samples_of
+from tokenmill.alignment.sampling import SampleRequest, sample, with_answers
+from tokenmill.alignment.session import Session, open_session
+from tokenmill.alignment.weights import Role
+from tokenmill.errors import InputError
+from tokenmill.evaluation.uncertainty import students_reach
+from tokenmill.executors.job import Task
+from tokenmill.executors.ports import ports
+
+_START = "checkpoint"
+Records = list[dict[str, Any]]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ComparisonConfig(ScoredSampling):
+    """Config of ``run``."""
+
+    models: Mapping[str, tuple[str, ...]]
+    """Name of a row of the table -> inputs with its trainings, one for each seed."""
+    max_prompts: int = 256
+    """Most held-out prompts."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_ranges(self, positive=("max_prompts",))
+
+    @property
+    def inputs(self) -> list[str]:
+        """Inputs of all trainings."""
+        return [name for names in self.models.values() for name in names]
+
+
+@ports(lambda config: config.ports("comparison", *config.inputs))
+def run(config: ComparisonConfig, task: Task) -> None:
+    """Entry: compare, or resume; sharding whole.
+
+    Raises:
+        InputError: fewer than two held-out prompts have rewards.
+        TaskStopped: the end was announced; finished models are kept.
+    """
+    with open_session(config, task) as session:
+        scorer, samples = _Scorer(config, session), {}
+        for name in (_START, *config.inputs):
+            task.tell(f"answers of {name}, {len(samples) + 1} of {len(config.inputs) + 1}")
+            samples[name] = orjson.loads(
+                session.once(f"{name}.json", functools.partial(scorer.answers, name))
+            )
+    if task.rank:
+        return
+    rows = [
+        {"model": label, **summary([samples[name] for name in names], samples[_START], config.num_samples)}
+        | _costs(task, names)
+        for label, names in [("start", (_START,)), *config.models.items()]
+    ]
+    with task.output("comparison/table.json") as file:
+        file.write(storage.dump_json(rows, indent=1))
+    with task.output("comparison/samples.jsonl") as file:
+        file.writelines(
+            storage.dump_json({"model": name, **each}) for name in samples for each in samples[name]
+        )
+    columns = ["model", "reward", "win rate %", "by seed", "KL", "tokens", "seconds", "GB", "prompts"]
+    task.report.table("Comparison, with 95 % intervals", columns=columns, rows=[_cells(row) for row in rows])
+
+
+class _Scorer:
+    def __init__(self, config: ComparisonConfig, session: Session) -> None:
+        heldout = session.examples("heldout", "prompts")
+        # an interval over prompts must count each once
+        distinct = {tuple(each.prompt): each for each in heldout.spread(10 * config.max_prompts)}
+        self._prompts = list(distinct.values())[: config.max_prompts]
+        _check_count(len(self._prompts))
+        self._config, self._session, self._role = config, session, Role(temperature=config.temperature)
+        self._rewards, self._start = Rewards(config.rewards, session), session.model(self._role)
+
+    def answers(self, name: str) -> bytes:
+        """Records of a model's answers, as JSON."""
+        session = self._session
+        pieces = [piece for piece in session.task.inputs(name) if piece.name.startswith("checkpoint/")]
+        model = self._start if name == _START else session.model(self._role, name, pieces)
+        request = SampleRequest.of(self._config, name, self._prompts, session.tokenizer)
+        examples = with_answers(self._prompts, sample(model, request))
+        own = [sum(answer.logprobs) for example in examples for answer in example.answers]
+        reference = own if name == _START else [float(each.sum()) for each in self._start.outputs(examples)]
+        rewards = self._rewards(examples)[0].flatten().tolist()
+        found = zip(samples_of(examples, session.tokenizer), rewards, own, reference, strict=True)
+        return orjson.dumps(
+            [
+                {
+                    "prompt": each.question,
+                    "answer": each.text,
+                    "length": len(each.ids),
+                    "reward": reward,
+                    "kl": new - old,
+                }
+                for each, reward, new, old in found
+            ]
+        )
+
+
+def summary(seeds: Sequence[Records], start: Records, num_samples: int) -> dict[str, Any]:
+    """Means over the prompts whose answers all have rewards; shapes: S seeds, P prompts, K answers."""
+
+    def table(key: str) -> Tensor:
+        found = [[math.nan if each[key] is None else each[key] for each in own] for own in (start, *seeds)]
+        return torch.tensor(found, dtype=torch.float64).view(len(found), -1, num_samples)
+
+    is_known = table("reward").isfinite().all(dim=2).all(dim=0)
+    _check_count(int(is_known.sum()))
+    start_pk, rewards_spk = table("reward")[0, is_known], table("reward")[1:, is_known]
+    wins_sp = agreement(rewards_spk[..., None] - start_pk[:, None]).mean(dim=(2, 3))
+    return {
+        "reward": _interval(rewards_spk.mean(dim=(0, 2))),
+        "win_rate": _interval(wins_sp.mean(dim=0)),
+        "win_rate_by_seed": wins_sp.mean(dim=1).tolist(),
+        "kl": float(table("kl")[1:].mean()),
+        "length": float(table("length")[1:].mean()),
+        "num_prompts": len(start_pk),
+    }
+
+
+def _interval(values_p: Tensor) -> dict[str, float]:
+    stderr = float(values_p.std()) / math.sqrt(len(values_p))
+    return {"mean": float(values_p.mean()), "margin": students_reach(0.95, len(values_p) - 1) * stderr}
+
+
+def _check_count(num_prompts: int) -> None:
+    if num_prompts < 2:
+        raise InputError(
+            "too few held-out prompts with rewards to compare models on",
+            where="input examples",
+            expected="2 or more",
+            got=str(num_prompts),
+            fix="raise heldout_share in the job that prepares them, or check the rewards",
+        )
+
+
+def _costs(task: Task, names: Sequence[str]) -> dict[str, float]:
+    """Seconds of a training's steps and its peak memory, if the inputs hold metrics."""
+    urls = [piece.url for name in names for piece in task.inputs(name) if piece.name.startswith("metrics/")]
+    records = [orjson.loads(line) for url in urls for line in storage.read_bytes(url).splitlines()]
+    if not records:
+        return {}
+    return {
+        "seconds": sum(each["seconds"] for each in records) / len(urls),
+        "peak_memory_bytes": max(each["peak_memory_bytes"] for each in records),
+    }
+
+
+def _cells(row: Mapping[str, Any]) -> list[str]:
+    costs = (
+        [f"{row['seconds']:.0f}", f"{row['peak_memory_bytes'] / 1e9:.2f}"] if "seconds" in row else ["", ""]
+    )
+    return [
+        row["model"],
+        f"{row['reward']['mean']:.2f} ± {row['reward']['margin']:.2f}",
+        f"{100 * row['win_rate']['mean']:.0f} ± {100 * row['win_rate']['margin']:.0f}",
+        " ".join(f"{100 * rate:.0f}" for rate in row["win_rate_by_seed"]),
+        f"{row['kl']:.1f}",
+        f"{row['length']:.0f}",
+        *costs,
+        str(row["num_prompts"]),
+    ]

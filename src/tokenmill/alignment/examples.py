@@ -1,0 +1,171 @@
+"""Examples: token ids of a prompt and its answers, and the files that hold them.
+
+examples/train-00000.jsonl, examples/heldout-00000.jsonl    a header, then an example a line
+"""
+
+import bisect
+import functools
+import itertools
+from array import array
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+import numpy as np
+import numpy.typing as npt
+import orjson
+
+from tokenmill import storage
+from tokenmill.errors import FormatError, IdentityError, InputError, VersionError
+from tokenmill.executors.job import Piece, Task, TaskOutput
+
+FORMAT_VERSION = 1
+Kind = Literal["conversations", "preferences", "labelled", "prompts"]
+SPLITS = ("train", "heldout")
+
+
+@dataclass(frozen=True)
+class Answer:
+    """Tokens that follow a prompt."""
+
+    ids: Sequence[int]
+    """At least one id."""
+    mask: Sequence[int] = ()
+    """For each id 1 if it is scored, else 0; empty: all are."""
+    logprobs: Sequence[float] = ()
+    """Of each id under the policy that sampled it, if it was sampled."""
+    reference: float | None = None
+    """Log-probability of the answer under the reference model, if it is known."""
+
+    @property
+    def num_scored(self) -> int:
+        """Number of tokens that count."""
+        return sum(self.mask) if self.mask else len(self.ids)
+
+
+@dataclass(frozen=True)
+class Example:
+    """A prompt and its answers."""
+
+    prompt: Sequence[int]
+    """At least one id."""
+    answers: Sequence[Answer] = ()
+    """One of a conversation; chosen and rejected of a preference; own and mismatched of a labelled row."""
+    columns: Mapping[str, Any] = field(default_factory=dict)
+    """Columns of the row that a loss or a reward reads."""
+
+    @classmethod
+    def parse(cls, line: bytes) -> "Example":
+        """The example of a line."""
+        found = orjson.loads(line)
+        return cls(found["prompt"], [Answer(**each) for each in found["answers"]], found["columns"])
+
+    def line(self) -> bytes:
+        """The example as a line of JSON."""
+        return orjson.dumps(self, option=orjson.OPT_APPEND_NEWLINE | orjson.OPT_SORT_KEYS)
+
+
+def open_output(task: Task, split: str, kind: Kind, tokenizer_sha256: str) -> TaskOutput:
+    """Begin a shard's file of examples."""
+    file = task.output(f"examples/{split}-{task.shard_name}.jsonl")
+    header = {"format_version": FORMAT_VERSION, "kind": kind, "tokenizer_sha256": tokenizer_sha256}
+    file.write(storage.dump_json(header))
+    return file
+
+
+class Examples:
+    """The examples of one split, read by number; only their offsets are held in memory.
+
+    Args:
+        pieces: files of all splits.
+        split: train or heldout.
+        kinds: those that the job can use.
+        tokenizer_sha256: of the model's tokenizer.
+
+    Raises:
+        InputError: the files hold examples of another kind, or none to train on.
+        FormatError: they hold no examples.
+        IdentityError: they were made with another tokenizer.
+    """
+
+    def __init__(
+        self, pieces: Sequence[Piece], split: str, kinds: Sequence[Kind], tokenizer_sha256: str
+    ) -> None:
+        self.kind = kinds[0]
+        self._urls = [piece.url for piece in pieces if piece.name.rpartition("/")[2].startswith(split)]
+        self._offsets = []
+        for url in self._urls:
+            with storage.open_input(url) as file:
+                header = file.readline()
+                self.kind = _checked_kind(header, url, kinds, tokenizer_sha256)
+                self._offsets.append(array("q", itertools.accumulate(map(len, file), initial=len(header))))
+        self._starts = [0, *itertools.accumulate(len(offsets) - 1 for offsets in self._offsets)]
+        if split == "train" and not len(self):
+            raise InputError(
+                "no examples to train on",
+                where="input examples",
+                expected="the port examples of a job with the entry tokenmill.alignment.prepare.run",
+                got=", ".join(piece.name for piece in pieces[:4]) or "no files",
+                fix="that job's report says why rows were dropped; raise max_tokens or lower heldout_share",
+            )
+
+    def __len__(self) -> int:
+        return self._starts[-1]
+
+    def read(self, numbers: Iterable[int]) -> list[Example]:
+        """Examples by their numbers."""
+        found = []
+        for number in numbers:
+            place = bisect.bisect_right(self._starts, number) - 1
+            row = number - self._starts[place]
+            start, end = self._offsets[place][row : row + 2]
+            with storage.open_input(self._urls[place]) as file:
+                file.seek(start)
+                found.append(Example.parse(file.read(end - start)))
+        return found
+
+    def spread(self, count: int) -> list[Example]:
+        """Evenly spaced examples, at most so many."""
+        count = min(count, len(self))
+        return self.read(place * len(self) // count for place in range(count))
+
+    def batch(self, step: int, size: int, seed: int) -> list[Example]:
+        """Examples of a step, which counts from 1; every epoch has an order of its own."""
+        places = (divmod(number, len(self)) for number in range((step - 1) * size, step * size))
+        return self.read(int(_order(len(self), seed, epoch)[place]) for epoch, place in places)
+
+
+@functools.lru_cache(maxsize=2)
+def _order(size: int, seed: int, epoch: int) -> npt.NDArray[np.int64]:
+    return np.random.default_rng([seed, epoch]).permutation(size)
+
+
+def _checked_kind(line: bytes, url: str, kinds: Sequence[Kind], tokenizer_sha256: str) -> Kind:
+    try:
+        header = orjson.loads(line)
+        version, kind, sha256 = header["format_version"], header["kind"], header["tokenizer_sha256"]
+    except (ValueError, KeyError, TypeError) as error:
+        raise FormatError(
+            "not a file of examples", where=url, fix="make examples of rows: tokenmill.alignment.prepare.run"
+        ) from error
+    if version != FORMAT_VERSION:
+        raise VersionError(
+            "examples of another version", where=url, expected=str(FORMAT_VERSION), got=str(version)
+        )
+    if kind not in kinds:
+        raise InputError(
+            "examples of another kind than this method learns from",
+            where=url,
+            expected=" or ".join(kinds),
+            got=kind,
+            fix=f"in the job that prepares them: --set jobs.examples.config.kind={kinds[0]}",
+        )
+    if sha256 != tokenizer_sha256:
+        raise IdentityError(
+            "the examples were made with another tokenizer than the model's",
+            where=url,
+            expected=f"sha256 {tokenizer_sha256}",
+            got=f"sha256 {sha256}",
+            fix="give the job that prepares them the tokenizer of this model",
+        )
+    return kinds[kinds.index(kind)]

@@ -1,0 +1,167 @@
+"""Examples packed into microbatches: no padding between them, and none attends to another.
+
+The answers of an example share their prompt, which is computed once. Only its keys are repeated:
+
+    tokens   p p p │ a a │ b b b │ q q │ c c
+    keys     p p p   a a │ p p p   b b b │ q q   c c
+
+An answer begins with the last token of its prompt, so every position has at most one label.
+
+Shapes: B rows, S positions of a row, N heads, D head_dim.
+"""
+
+import heapq
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import Literal
+
+import torch
+from torch import Tensor
+
+from tokenmill.alignment.examples import Answer, Example
+from tokenmill.kernels.attention import ScoreOptions, Spans, attention
+from tokenmill.kernels.cross_entropy import IGNORED
+
+Packing = Literal["shared", "packed", "rows"]
+"""Answers share their prompt; each has a copy of it, all in one row; each has a row of its own."""
+
+
+def num_tokens(example: Example, packing: Packing) -> int:
+    """Positions that an example takes."""
+    copies = 1 if packing == "shared" else len(example.answers)
+    return copies * (len(example.prompt) - 1) + sum(len(answer.ids) for answer in example.answers)
+
+
+def split_large(examples: Sequence[Example], packing: Packing, capacity: int) -> list[Example]:
+    """The same answers in the same order, in examples that fit a microbatch or at most double the least."""
+    found = []
+    for example in examples:
+        answers: list[Answer] = []
+        limit = max(capacity, 2 * len(example.prompt))
+        for answer in example.answers:
+            if answers and num_tokens(replace(example, answers=[*answers, answer]), packing) > limit:
+                found.append(replace(example, answers=answers))
+                answers = []
+            answers.append(answer)
+        found.append(replace(example, answers=answers))
+    return found
+
+
+def balanced(sizes: Sequence[int], capacity: int, multiple: int) -> list[list[int]]:
+    """Numbers of the examples of each microbatch; the longest example goes to the emptiest one.
+
+    Args:
+        sizes: tokens of each example.
+        capacity: tokens of a microbatch on average.
+        multiple: of which the number of microbatches is one; some may be empty.
+
+    >>> balanced([5, 1, 4, 2], 6, 1)
+    [[0, 1], [2, 3]]
+    """
+    count = max(1, min(len(sizes), -(-sum(sizes) // capacity)))
+    count += -count % multiple
+    loads = [(0, place) for place in range(count)]
+    members: list[list[int]] = [[] for _ in loads]
+    for number in sorted(range(len(sizes)), key=lambda number: -sizes[number]):
+        load, place = loads[0]
+        heapq.heapreplace(loads, (load + sizes[number], place))
+        members[place].append(number)
+    return members
+
+
+@dataclass
+class Row:
+    """Texts one behind the other; a text is an answer with its prompt."""
+
+    ids: list[int] = field(default_factory=list)
+    labels: list[int] = field(default_factory=list)
+    positions: list[int] = field(default_factory=list)
+    text_lens: list[int] = field(default_factory=list)
+    ends: list[int] = field(default_factory=list)
+    """For each token the key after its own."""
+    keys: list[int] = field(default_factory=list)
+    """For each key its token."""
+    sizes: list[tuple[int, int]] = field(default_factory=list)
+    """Numbers of tokens and keys of each text."""
+
+    def add(self, ids: Sequence[int], labels: Sequence[int], shared: range = range(0)) -> None:
+        """Add the tokens of a text that follow some ``shared`` tokens of the row."""
+        length = len(shared) + len(ids)
+        self.keys += [*shared, *range(len(self.ids), len(self.ids) + len(ids))]
+        self.ends += range(len(self.keys) - len(ids) + 1, len(self.keys) + 1)
+        self.ids += ids
+        self.labels += labels
+        self.positions += range(len(shared), length)
+        self.text_lens += [length] * len(ids)
+        self.sizes.append((len(ids), length))
+
+
+def rows_of(examples: Sequence[Example], packing: Packing) -> list[Row]:
+    """Rows of a microbatch, at least one."""
+    rows = [Row()]
+    for example in examples:
+        *context, last = example.prompt
+        shared = range(len(rows[-1].ids), len(rows[-1].ids) + len(context))
+        for place, answer in enumerate(example.answers):
+            ids, labels = [last, *answer.ids[:-1]], answer.ids
+            if answer.mask:
+                labels = [
+                    each if counts else IGNORED for each, counts in zip(labels, answer.mask, strict=True)
+                ]
+            if packing == "rows" and rows[-1].ids:
+                rows.append(Row())
+            if packing == "shared" and place:
+                rows[-1].add(ids, labels, shared)
+            else:
+                rows[-1].add([*context, *ids], [*[IGNORED] * len(context), *labels])
+    return rows
+
+
+class Microbatch:
+    """Rows as tensors.
+
+    Args:
+        rows: they are padded in place.
+        shape: B and S, enough for the rows.
+        device: where the model is.
+
+    Attributes:
+        ids: [B, S].
+        labels: [B, S], ``IGNORED`` where nothing is scored.
+        positions: [B, S], within each text.
+        text_lens: [B, S], tokens of each one's text.
+    """
+
+    def __init__(self, rows: Sequence[Row], shape: tuple[int, int], device: torch.device) -> None:
+        rows = [*rows, *(Row() for _ in range(shape[0] - len(rows)))]
+        for row in rows:
+            if missing := shape[1] - len(row.ids):
+                row.add([0] * missing, [IGNORED] * missing)
+        table = [[row.ids, row.labels, row.positions, row.text_lens, row.ends] for row in rows]
+        columns = torch.tensor(table, device=device).unbind(dim=1)
+        self.ids, self.labels, self.positions, self.text_lens, self._ends = columns
+        self._sizes = rows[0].sizes
+        self._keys = torch.tensor(rows[0].keys, device=device) if len(rows[0].keys) > shape[1] else None
+
+    def spans(self, window: int) -> Spans:
+        """Keys of every query, within a sliding window unless that is 0."""
+        seen = (self.positions + 1).clamp(max=window) if window else self.positions + 1
+        return Spans((self._ends - seen).int(), self._ends.int())
+
+    def attend(
+        self, query: Tensor, key: Tensor, value: Tensor, options: ScoreOptions | None = None, *, window: int
+    ) -> Tensor:
+        """Attention of every token to its own text: [B, N, S, D] as the query."""
+        if self._keys is not None:
+            key, value = key.index_select(2, self._keys), value.index_select(2, self._keys)
+        num_queries, num_keys = map(list, zip(*self._sizes, strict=True))
+        if not query.is_cpu or len(query) > 1 or 0 < window < max(num_keys):
+            return attention(query, key, value, self.spans(window), options)
+        # text by text: a CPU would compute all scores that spans leave out
+        parts = (
+            torch.split(query, num_queries, 2),
+            torch.split(key, num_keys, 2),
+            torch.split(value, num_keys, 2),
+        )
+        mixed = [attention(*text, None, options).transpose(1, 2) for text in zip(*parts, strict=True)]
+        return (torch.cat(mixed, dim=1) if mixed[1:] else mixed[0]).transpose(1, 2)

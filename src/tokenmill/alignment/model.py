@@ -1,0 +1,234 @@
+"""A divided model that gives a number for every scored token of some examples, and learns from any loss.
+
+    examples ──▶ microbatches ──▶ pipeline ──▶ log-probabilities or scores, answer by answer ──▶ loss
+
+All ranks get the whole batch and take their part of it. Losses are divided by counts of the whole batch
+beforehand and then summed, so neither ranks nor microbatches change the gradient.
+"""
+
+import contextlib
+import functools
+import itertools
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from tokenmill.alignment.configs import ModelOptions
+from tokenmill.alignment.examples import Example
+from tokenmill.alignment.lora import FrozenLinear
+from tokenmill.alignment.microbatches import Microbatch, Packing, balanced, num_tokens, rows_of, split_large
+from tokenmill.alignment.weights import Role, load_chunk
+from tokenmill.checkpoint import Checkpoint
+from tokenmill.kernels.attention import Spans
+from tokenmill.kernels.cross_entropy import IGNORED
+from tokenmill.kernels.log_probabilities import log_probabilities
+from tokenmill.models.rotation import all_tables
+from tokenmill.models.transformer import Transformer
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.autograd_collectives import sum_out
+from tokenmill.parallel.collectives import World, gather_objects
+from tokenmill.parallel.context_parallel import take_local
+from tokenmill.parallel.data_parallel import finish_step
+from tokenmill.parallel.parts import Chunk
+from tokenmill.parallel.schedule import forward_only
+from tokenmill.parallel.tensor_parallel import enter
+from tokenmill.training.divided import DividedModel
+from tokenmill.training.parallel_config import check
+from tokenmill.values import plain
+
+Terms = Mapping[str, Tensor]
+"""Name -> a scalar that is summed over a batch; ``loss`` is minimised, the others are metrics."""
+Loss = Callable[[int, Sequence[Tensor]], Terms]
+"""Number of an example, and for each of its answers the outputs at the scored tokens -> its terms."""
+_MICROBATCH_TOKENS = {"cpu": 256, "cuda": 8192}
+
+
+class ExampleModel(DividedModel):
+    """One rank's part of a model that begins with a checkpoint's weights.
+
+    Args:
+        source: the checkpoint.
+        world: all ranks; all of them must call every method alike.
+        options: dtype and division.
+        role: output layer, and what learns.
+
+    Raises:
+        ConfigError: the model cannot be divided so.
+
+    Attributes:
+        role: output layer, and what learns.
+        state: that of the checkpoint, with the sizes of this model.
+    """
+
+    def __init__(self, source: Checkpoint, world: World, options: ModelOptions, role: Role) -> None:
+        config, parallel = _sizes(source, role), options.parallel
+        self.role, self.state = role, replace(source.state, model=plain(config))
+        self._load = functools.partial(load_chunk, source=source, options=options, role=role)
+        self._capacity = options.microbatch_tokens or _MICROBATCH_TOKENS[world.device.type]
+        self._unit = (2 * parallel.cp if parallel.cp > 1 else 1) * parallel.tp
+        self._packing: Packing = "packed" if parallel.cp > 1 or config.switch_len else "shared"
+        if config.mamba is not None:  # its state would pass from one text to the next
+            self._packing, self._unit = "rows", self._unit * config.mamba.conv_size
+        check(parallel, config, seq_len=self._unit, num_microbatches=())
+        dtype = getattr(torch, options.dtype)
+        super().__init__(config, world, parallel, microbatch_size=1, seq_len=self._unit, dtype=dtype)
+        del self._load  # which keeps the files of the checkpoint mapped
+        for experts in self.experts():  # their balance would depend on what is packed together
+            experts.loss_scale.value = 0.0
+
+    def _build(self, chunk: Chunk, dtype: torch.dtype, seed: int) -> Transformer:
+        with torch.device("meta"):
+            model = Transformer(self.config, self.layout, chunk)
+        return self._load(model)
+
+    def run(self, examples: Sequence[Example], loss: Loss, *, learn: bool) -> dict[str, float]:
+        """Sums of the terms over all examples; with ``learn``, ``buckets`` then hold the gradient."""
+        found: dict[str, list[Tensor]] = defaultdict(list)
+
+        def add(number: int, outputs: Sequence[Tensor]) -> Tensor:
+            terms = loss(number, outputs)
+            for name, value in terms.items():
+                found[name].append(value.detach().double())
+            return terms["loss"]
+
+        self._passes(examples, add, learn=learn)
+        totals: dict[str, float] = defaultdict(float)
+        for name, total in self._gathered({name: torch.stack(each).sum() for name, each in found.items()}):
+            totals[name] += total
+        return dict(totals)
+
+    def learn_each(
+        self, examples: Sequence[Example], loss: Callable[[int, Tensor], Terms]
+    ) -> dict[str, float]:
+        """As ``run``, for a loss of single answers, numbered through; they need not share a microbatch."""
+        parts = split_large(examples, self._packing, self._capacity)
+        firsts = [0, *itertools.accumulate(len(part.answers) for part in parts)]
+
+        def summed(number: int, outputs: Sequence[Tensor]) -> Terms:
+            terms = [loss(place, each) for place, each in enumerate(outputs, start=firsts[number])]
+            return {name: torch.stack([each[name] for each in terms]).sum() for name in terms[0]}
+
+        return self.run(parts, summed, learn=True)
+
+    def outputs(self, examples: Sequence[Example]) -> list[Tensor]:
+        """For each answer the outputs at its scored tokens: float64 on the CPU, on all ranks."""
+        found = {}
+
+        def keep(number: int, outputs: Sequence[Tensor]) -> Tensor:
+            found.update({(number, place): each for place, each in enumerate(outputs)})
+            return outputs[0].new_zeros(())
+
+        self._passes(split_large(examples, self._packing, self._capacity), keep, learn=False)
+        return [torch.tensor(values, dtype=torch.float64) for _, values in sorted(self._gathered(found))]
+
+    @contextlib.contextmanager
+    def without_adapters(self) -> Iterator[None]:
+        """Be the model of the checkpoint for a while."""
+        modules = [module for chunk in self.chunks for module in chunk.modules()]
+        scales = {module: module.scale for module in modules if isinstance(module, FrozenLinear)}
+        for layer in scales:
+            layer.scale = 0.0
+        try:
+            yield
+        finally:
+            for layer, scale in scales.items():
+                layer.scale = scale
+
+    def _gathered(self, values: Mapping[Any, Tensor]) -> list[tuple[Any, Any]]:
+        """Keys and plain values of all data parallel ranks."""
+        is_first = self.layout.tp.rank == self.layout.cp.rank == 0
+        mine = [(key, value.tolist()) for key, value in values.items() if is_first]
+        return [item for items in gather_objects(mine, self.layout.everyone) for item in items]
+
+    def _passes(
+        self, examples: Sequence[Example], loss: Callable[[int, Sequence[Tensor]], Tensor], *, learn: bool
+    ) -> None:
+        dp, sizes = self.layout.dp, [num_tokens(example, self._packing) for example in examples]
+        members = balanced(sizes, self._capacity, dp.size * self.num_evaluated(1))[dp.rank :: dp.size]
+        batches = self._microbatches([[examples[number] for number in numbers] for numbers in members])
+
+        def forward(chunk: Transformer, received: Tensor | None, place: int) -> Tensor:
+            batch = batches[place]
+            inputs = self._local(batch.ids) if received is None else received
+            hidden: Tensor = chunk(inputs, **self._arguments(batch))
+            if not chunk.chunk.has_head:
+                return hidden
+            outputs = self._head(chunk, hidden, batch.labels)
+            total, end = outputs[:0].sum(), 0  # other ranks wait for the backward pass of an empty batch too
+            for number in members[place]:
+                counts = [answer.num_scored for answer in examples[number].answers]
+                start, end = end, end + sum(counts)
+                total = total + loss(number, torch.split(outputs[start:end].double(), counts))
+            return total
+
+        schedule = self._parallel.schedule(len(batches))
+        passes = [functools.partial(forward, chunk) for chunk in self.chunks]
+        if not learn:
+            self._pipeline.run(forward_only(schedule), passes)
+            return
+        for buckets in self.buckets:
+            buckets.start_step()
+        self._pipeline.run(
+            schedule, passes, before_last_backward=lambda chunk: self.buckets[chunk].start_last_microbatch()
+        )
+        finish_step(self.buckets)
+
+    def _microbatches(self, parts: Sequence[Sequence[Example]]) -> list[Microbatch]:
+        """Microbatches of this rank; those of a pipeline have one shape."""
+        tables = [rows_of(part, self._packing) for part in parts]
+        longest = [max(1, *(len(row.ids) for row in rows)) for rows in tables]
+        shapes = [(len(rows), size + -size % self._unit) for rows, size in zip(tables, longest, strict=True)]
+        if self._parallel.pp * self._parallel.chunks_per_rank > 1:
+            self._microbatch_size, self._seq_len = map(max, zip(*shapes, strict=True))
+            self._pipeline.boundary = self._boundary(self._pipeline.boundary.dtype)
+            shapes = [(self._microbatch_size, self._seq_len)] * len(shapes)
+        return [Microbatch(rows, shape, self.device) for rows, shape in zip(tables, shapes, strict=True)]
+
+    def _local(self, whole_bs: Tensor) -> Tensor:
+        return take_local(whole_bs, self.layout.cp, self.layout.context_order)
+
+    def _arguments(self, batch: Microbatch) -> dict[str, Any]:
+        """Arguments of a forward pass."""
+        windows, positions = (0, self.config.sliding_window), self._local(batch.positions)
+        if self.layout.cp.size == 1:
+            attend = [functools.partial(batch.attend, window=window) for window in windows]
+        else:
+            spans = [Spans(*map(self._local, batch.spans(window))) for window in windows]
+            attend = [functools.partial(self._attend, spans=each) for each in spans]
+        rope = all_tables(self.config, positions, self._pipeline.boundary.dtype, self._local(batch.text_lens))
+        return {"positions": positions, "rope": rope, "attend": tuple(attend), "through": self._through}
+
+    def _head(self, chunk: Transformer, hidden: Tensor, labels_bs: Tensor) -> Tensor:
+        """Outputs at all scored positions, equal on tensor and context parallel ranks."""
+        is_scored_bs = labels_bs != IGNORED
+        is_own = self._local(is_scored_bs)
+        hidden_th = enter(hidden, self.layout)[is_own]
+        if self.role.head == "tokens":
+            own_t = log_probabilities(
+                hidden_th,
+                chunk.head_weight,
+                self._local(labels_bs)[is_own],
+                temperature=self.role.temperature,
+                rows=chunk.head_rows,
+                soft_cap=self.config.logit_soft_cap,
+            )
+        else:
+            own_t = sum_out(chunk.get_submodule("score")(hidden_th), self.layout.tp)
+        if self.layout.cp.size == 1:
+            return own_t
+        places_t = self._local(is_scored_bs.flatten().cumsum(0).view_as(labels_bs) - 1)[is_own]
+        return sum_out(own_t.new_zeros(int(is_scored_bs.sum())).index_put((places_t,), own_t), self.layout.cp)
+
+
+def _sizes(source: Checkpoint, role: Role) -> TransformerConfig:
+    """Sizes of the checkpoint's model; experts drop no tokens, which would tie packed examples together."""
+    config = TransformerConfig(**source.state.model)
+    return replace(
+        config,
+        tied_embeddings=config.tied_embeddings and role.head == "tokens",
+        experts=config.experts and replace(config.experts, capacity_factor=None),
+    )

@@ -1,0 +1,128 @@
+"""Metrics and samples of a training: in its log, its status line, trackers, the report and a file."""
+
+import statistics
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.alignment.configs import TuningConfig
+from tokenmill.alignment.session import Session
+from tokenmill.training.metrics import TimeLeft, finite, peak_memory_bytes
+from tokenmill.training.trackers import open_trackers
+
+PLOTS = {
+    "reward": "Reward",
+    "loss": "Loss of the method",
+    "accuracy": "Share of preferences in the right order",
+    "margin": "Reward of chosen less that of rejected",
+    "kl": "KL to the reference, nats an answer",
+    "entropy": "Entropy, nats a token",
+    "length": "Tokens of an answer",
+    "clipped": "Share of clipped tokens",
+    "value_loss": "Loss of the value model",
+}
+"""Metric -> title."""
+_WARNINGS = {
+    "skipped": "an update was skipped: loss or gradient is not finite",
+    "unscored_prompts": "prompts were left out because an answer has no reward",
+    "flat": "all rewards were equal",
+}
+_MAX_POINTS = 200
+_STATUS_SECONDS = 5.0
+
+
+class Monitor:
+    """Records the steps of a training, on rank 0.
+
+    Args:
+        config: the training.
+        session: this rank.
+        num_steps: length of the training.
+        records: of the steps so far, which checkpoints hold; new ones are appended.
+    """
+
+    def __init__(
+        self, config: TuningConfig, session: Session, num_steps: int, records: list[dict[str, Any]]
+    ) -> None:
+        task = self._task = session.task
+        self._device, self._num_steps, self._records = session.world.device, num_steps, records
+        kinds = () if task.rank else config.trackers
+        self._trackers = open_trackers(kinds, task.progress_url, project=task.job.name)
+        self._time_left, self._next_status = TimeLeft(), 0.0
+
+    def add(self, step: int, metrics: Mapping[str, Any]) -> None:
+        """Record a step: numbers, and perhaps ``samples``."""
+        if self._task.rank:
+            return
+        numbers = {name: value for name, value in metrics.items() if name != "samples"}
+        numbers["peak_memory_bytes"] = peak_memory_bytes(self._device)
+        self._records.append(
+            {"step": step, **metrics, **{name: finite(each) for name, each in numbers.items()}}
+        )
+        self._trackers.log(numbers, step=step)
+        if "samples" in metrics:
+            self._trackers.log_table("samples", metrics["samples"], step=step)
+        names = [*PLOTS, *(f"heldout_{name}" for name in PLOTS)]
+        words = [
+            f"step {step} of {self._num_steps}",
+            *(f"{n} {numbers[n]:.4g}" for n in names if n in numbers),
+        ]
+        self._task.log.info("%s", ", ".join(words))
+        for name in filter(numbers.get, _WARNINGS):
+            self._task.log.warning("step %d: %s", step, _WARNINGS[name])
+        left_seconds = self._time_left.after_step(step, self._num_steps)
+        if time.monotonic() >= self._next_status:
+            self._task.tell(", ".join(words[:2]), left_seconds=left_seconds)
+            self._next_status = time.monotonic() + _STATUS_SECONDS
+
+    def close(self) -> None:
+        """Flush the trackers."""
+        self._trackers.close()
+
+    def hand_over(self) -> None:
+        """Write the port ``metrics`` and the figures of the report."""
+        task, records = self._task, self._records
+        if task.rank:
+            return
+        with task.output("metrics/metrics.jsonl") as file:
+            file.writelines(map(storage.dump_json, records))
+        task.counters.add("train_steps", self._num_steps)
+        self._plot()
+        counts = {what: sum(bool(each.get(name)) for each in records) for name, what in _WARNINGS.items()}
+        if notes := [
+            [f"In {count} of {len(records)} steps {what}."] for what, count in counts.items() if count
+        ]:
+            task.report.table(f"Training of {task.job.name}: warnings", columns=["note"], rows=notes)
+        for record in [
+            each for each in records if each["step"] in (1, self._num_steps) and "samples" in each
+        ]:
+            items = [
+                {"title": each["prompt"], "text": each["answer"], "note": f"reward {each['reward']:.3g}"}
+                for each in record["samples"]
+            ]
+            task.report.texts(f"Samples of step {record['step']}", items=items)
+
+    def _plot(self) -> None:
+        rows = []
+        for name, title in PLOTS.items():
+            own, heldout = (self._points(key) for key in (name, f"heldout_{name}"))
+            if not own:
+                continue
+            lines = {"training": _means(own, _MAX_POINTS)} | ({"held out": heldout} if heldout else {})
+            self._task.report.series(title, x_label="step", y_label=name, lines=lines)
+            tenth = max(1, len(own) // 10)
+            ends = [_means(part, 1)[0][1] for part in (own[:tenth], own[-tenth:], heldout[-1:]) if part]
+            rows.append([name, *(f"{value:.4g}" for value in ends), ""][:4])
+        columns = ["metric", "first tenth", "last tenth", "held out"]
+        self._task.report.table(f"Training of {self._task.job.name}", columns=columns, rows=rows)
+
+    def _points(self, name: str) -> list[tuple[int, float]]:
+        return [(each["step"], each[name]) for each in self._records if each.get(name) is not None]
+
+
+def _means(points: Sequence[tuple[int, float]], count: int) -> list[tuple[int, float]]:
+    """At most so many points, each the mean of neighbours."""
+    size = -(-len(points) // count)
+    parts = [points[start : start + size] for start in range(0, len(points), size)]
+    return [(part[-1][0], statistics.fmean(value for _, value in part)) for part in parts]

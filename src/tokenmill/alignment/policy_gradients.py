@@ -1,0 +1,102 @@
+"""Advantages and losses of on-policy learning, after "Back to Basics" (arXiv:2402.14740, section 2).
+
+    method       action   advantage                                         loss
+    reinforce    answer   R less the mean R of earlier steps                clipped ratio of the answer
+    rloo         answer   R less the mean R of the prompt's other answers   clipped ratio of the answer
+    raft         answer   1 for the prompt's best answer by R, else 0       negative log-likelihood
+    vanilla_pg   token    return less a learned value: GAE with λ = 1       ratio of each token
+    ppo          token    GAE                                               clipped ratio of each token
+    grpo         token    r standardised among the prompt's answers         the same, plus β KL
+
+R = r - β log(π / π_ref) is the reward r less a penalty for leaving the reference. In the first update after
+sampling every ratio π / π_old is 1, and its gradient is that of log π.
+
+Shapes: P prompts, K answers of a prompt, T tokens of an answer.
+"""
+
+from collections.abc import Sequence
+from typing import Literal
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+KlEstimator = Literal["k1", "k2", "k3"]
+
+
+def kl_estimate(logprobs_t: Tensor, reference_t: Tensor, estimator: KlEstimator) -> Tensor:
+    """Estimates of KL(π ‖ π_ref) from tokens that π drew (Schulman, "Approximating KL divergence", 2020).
+
+    The means of k1 and k3 are the KL. Its gradient comes from k1 in a reward and from k2 in a loss; k3 in a
+    loss, as in GRPO's paper, gives the gradient of KL(π_ref ‖ π).
+    """
+    ratio_t = logprobs_t - reference_t
+    if estimator == "k1":
+        return ratio_t
+    return ratio_t.square() / 2 if estimator == "k2" else (-ratio_t).expm1() + ratio_t
+
+
+def kl_loss(
+    logprobs_t: Tensor, reference_t: Tensor, log_ratio_t: Tensor, estimator: KlEstimator | Literal["k3_ratio"]
+) -> Tensor:
+    """The KL as a term of a loss; weighted by π / π_old, k3 has the right value and the right gradient."""
+    if estimator == "k3_ratio":
+        return kl_estimate(logprobs_t, reference_t, "k3") * log_ratio_t.exp()
+    return kl_estimate(logprobs_t, reference_t, estimator)
+
+
+def token_rewards(reward: float, kl_t: Tensor, beta: float) -> Tensor:
+    """-β KL at every token, and the reward at the last one; their sum is R."""
+    rewards_t = -beta * kl_t
+    rewards_t[-1] += reward
+    return rewards_t
+
+
+def leave_one_out(returns_pk: Tensor) -> Tensor:
+    """RLOO: Rᵢ less the mean of the other K - 1 returns."""
+    others_pk = (returns_pk.sum(dim=1, keepdim=True) - returns_pk) / (returns_pk.shape[1] - 1)
+    return returns_pk - others_pk
+
+
+def above_average(returns_pk: Tensor, earlier_mean: float | None) -> Tensor:
+    """REINFORCE: R less the mean of all earlier steps; in the first step, less that of the other answers."""
+    if earlier_mean is None:
+        return leave_one_out(returns_pk.view(1, -1)).nan_to_num().view_as(returns_pk)
+    return returns_pk - earlier_mean
+
+
+def best_of_k(returns_pk: Tensor) -> Tensor:
+    """RAFT (arXiv:2304.06767, section 3.2): 1 for the best answer of each prompt."""
+    return functional.one_hot(returns_pk.argmax(dim=1), returns_pk.shape[1]).to(returns_pk.dtype)
+
+
+def group_relative(rewards_pk: Tensor) -> Tensor:
+    """GRPO (arXiv:2402.03300, section 4.1.2): (r - mean) / deviation among the answers of a prompt."""
+    return (rewards_pk - rewards_pk.mean(dim=1, keepdim=True)) / (rewards_pk.std(dim=1, keepdim=True) + 1e-4)
+
+
+def generalised_advantages(rewards_t: Tensor, values_t: Tensor, gamma: float, lam: float) -> Tensor:
+    """GAE (arXiv:1506.02438, equation 16): Aₜ = Σ (γ λ)ˡ δₜ₊ₗ, δₜ = rₜ + γ Vₜ₊₁ - Vₜ, V = 0 after the end."""
+    sums = (rewards_t + gamma * functional.pad(values_t[1:], (0, 1)) - values_t).tolist()
+    for place in reversed(range(len(sums) - 1)):
+        sums[place] += gamma * lam * sums[place + 1]
+    return rewards_t.new_tensor(sums)
+
+
+def whitened(advantages: Sequence[Tensor]) -> list[Tensor]:
+    """Advantages with mean 0 and variance 1 over all tokens."""
+    variance, mean = torch.var_mean(torch.cat(list(advantages)))
+    return [(each - mean) * (variance + 1e-8).rsqrt() for each in advantages]
+
+
+def clipped_surrogate(log_ratio: Tensor, advantage: Tensor, clip: float) -> tuple[Tensor, Tensor]:
+    """PPO's loss -min(ρ A, clip(ρ, 1 ± ε) A) (arXiv:1707.06347, equation 7), and where it is clipped."""
+    ratio = log_ratio.exp()
+    plain, bounded = -advantage * ratio, -advantage * ratio.clamp(1 - clip, 1 + clip)
+    return torch.maximum(plain, bounded), bounded > plain
+
+
+def value_loss(values_t: Tensor, old_t: Tensor, returns_t: Tensor, clip: float) -> Tensor:
+    """½ (V - return)², or the same of a V within ±clip of the old one if that is more."""
+    near_t = old_t + (values_t - old_t).clamp(-clip, clip)
+    return torch.maximum((values_t - returns_t).square(), (near_t - returns_t).square()) / 2

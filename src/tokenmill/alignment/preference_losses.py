@@ -1,0 +1,104 @@
+"""Losses of one preference. Each takes the chosen answer, the rejected one and the constants.
+
+ρ = log π(y | x) - log π_ref(y | x) is the log-ratio of an answer, and h = ρ_chosen - ρ_rejected.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+from torch.nn.functional import logsigmoid
+
+
+class Side(NamedTuple):
+    """One answer of a preference."""
+
+    logprobs: Tensor
+    """Of its tokens under the policy."""
+    reference: float = 0.0
+    """Of the whole answer under the reference."""
+
+    @property
+    def ratio(self) -> Tensor:
+        """ρ."""
+        return self.logprobs.sum() - self.reference
+
+
+class Constants(NamedTuple):
+    """β; ε, the share of labels that are taken to be wrong; and SimPO's margin γ."""
+
+    beta: float
+    smoothing: float = 0.0
+    gamma: float = 0.0
+
+
+def _logistic(logit: Tensor, smoothing: float) -> Tensor:
+    return -(1 - smoothing) * logsigmoid(logit) - smoothing * logsigmoid(-logit)
+
+
+def sigmoid(chosen: Side, rejected: Side, constants: Constants) -> Tensor:
+    """DPO, -log σ(β h) (arXiv:2305.18290, equation 7); with ε it is conservative DPO."""
+    return _logistic(constants.beta * (chosen.ratio - rejected.ratio), constants.smoothing)
+
+
+def hinge(chosen: Side, rejected: Side, constants: Constants) -> Tensor:
+    """RSO, max(0, 1 - β h) (arXiv:2309.06657)."""
+    return torch.relu(1 - constants.beta * (chosen.ratio - rejected.ratio))
+
+
+def ipo(chosen: Side, rejected: Side, constants: Constants) -> Tensor:
+    """IPO, (h - 1 / 2β)² (arXiv:2310.12036, equation 17), with each ρ a mean over tokens, as in TRL."""
+    gap = chosen.ratio / len(chosen.logprobs) - rejected.ratio / len(rejected.logprobs)
+    return (gap - 0.5 / constants.beta).square()
+
+
+def ipo_sum(chosen: Side, rejected: Side, constants: Constants) -> Tensor:
+    """IPO with each ρ a sum over tokens, as in OpenRLHF."""
+    return (chosen.ratio - rejected.ratio - 0.5 / constants.beta).square()
+
+
+def robust(chosen: Side, rejected: Side, constants: Constants) -> Tensor:
+    """Robust DPO, unbiased when a share ε of the labels is flipped (arXiv:2403.00409)."""
+    logit, flipped = constants.beta * (chosen.ratio - rejected.ratio), constants.smoothing
+    return (flipped * logsigmoid(-logit) - (1 - flipped) * logsigmoid(logit)) / (1 - 2 * flipped)
+
+
+def apo_zero(chosen: Side, rejected: Side, constants: Constants) -> Tensor:
+    """APO-zero, σ(-β ρ_chosen) + σ(β ρ_rejected) (arXiv:2408.06266)."""
+    return (-constants.beta * chosen.ratio).sigmoid() + (constants.beta * rejected.ratio).sigmoid()
+
+
+def simpo(chosen: Side, rejected: Side, constants: Constants) -> Tensor:
+    """SimPO, -log σ(β (mean log π_chosen - mean log π_rejected) - γ) (arXiv:2405.14734, equation 6)."""
+    gap = chosen.logprobs.mean() - rejected.logprobs.mean()
+    return _logistic(constants.beta * gap - constants.gamma, constants.smoothing)
+
+
+def orpo(chosen: Side, rejected: Side, constants: Constants) -> Tensor:
+    """ORPO's term beside the likelihood, -β log σ(log odds ratio) (arXiv:2403.07691, equation 7)."""
+    # a probability that is rounded to 1 has no odds
+    means = torch.stack([chosen.logprobs.mean(), rejected.logprobs.mean()]).clamp(max=-1e-12)
+    log_odds = means - (-means.expm1()).log()
+    return -constants.beta * logsigmoid(log_odds[0] - log_odds[1])
+
+
+LOSSES: Mapping[str, Callable[[Side, Side, Constants], Tensor]] = {
+    loss.__name__: loss for loss in (sigmoid, hinge, ipo, ipo_sum, robust, apo_zero, simpo, orpo)
+}
+
+
+def kto(answer: Side, *, is_desirable: bool, kl: float, beta: float) -> Tensor:
+    """KTO for one answer, 1 - σ(±β (ρ - KL)) (arXiv:2402.01306, section 4.1)."""
+    gain = beta * (answer.ratio - kl)
+    return (-gain if is_desirable else gain).sigmoid()
+
+
+def bradley_terry(chosen: Tensor, rejected: Tensor, margin: float = 0.0) -> Tensor:
+    """Loss of two rewards, -log σ(r_chosen - r_rejected - margin) (arXiv:2307.09288, equation 2)."""
+    return -logsigmoid(chosen - rejected - margin)
+
+
+def agreement(margin: Tensor) -> Tensor:
+    """1 if the chosen answer is ahead, 0 if it is behind, ½ for a tie."""
+    return (margin.sign() + 1) / 2

@@ -1,0 +1,89 @@
+"""The job that adds a reference model's log-probabilities to preferences.
+
+    checkpoint, tokenizer, examples ──run──▶ examples
+
+With ``sharding: {mode: count, count: N}`` it is an array; a model too large for a task takes a gang.
+"""
+
+import contextlib
+import functools
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from tokenmill.alignment.configs import INPUTS, ModelOptions
+from tokenmill.alignment.examples import SPLITS, Example, Examples, Kind, open_output
+from tokenmill.alignment.model import ExampleModel
+from tokenmill.alignment.session import Session, open_session
+from tokenmill.alignment.weights import Role
+from tokenmill.errors import ConfigError, TrainingError
+from tokenmill.executors.job import Task
+from tokenmill.executors.ports import Ports, ports
+from tokenmill.parallel.parts import divide
+
+_PART_EXAMPLES = 256
+"""Examples whose results are saved together."""
+
+
+@ports(lambda _: Ports(needs=INPUTS, gives=("examples",), packages=("torch",)))
+def run(config: ModelOptions, task: Task) -> None:
+    """Entry: score the answers of the shard's examples, or resume.
+
+    Raises:
+        IdentityError: the model has another tokenizer than the examples.
+        TaskStopped: the end was announced.
+    """
+    with open_session(config, task) as session:
+        splits = {split: session.examples(split, "preferences", "labelled") for split in SPLITS}
+        model = session.model(Role())
+        for split, examples in splits.items():
+            rewrite(session, examples, split, examples.kind, lambda batch, _: with_reference(model, batch))
+
+
+def with_reference(model: ExampleModel, examples: Sequence[Example]) -> list[Example]:
+    """The examples with the log-probabilities of their answers; raises TrainingError if one is not finite."""
+    outputs = model.outputs(examples)
+    if not all(each.isfinite().all() for each in outputs):
+        raise TrainingError(
+            "the reference gives log-probabilities that are not finite", where="input checkpoint"
+        )
+    sums = (float(each.sum()) for each in outputs)
+    return [
+        replace(example, answers=[replace(answer, reference=next(sums)) for answer in example.answers])
+        for example in examples
+    ]
+
+
+def rewrite(
+    session: Session,
+    examples: Examples,
+    split: str,
+    kind: Kind,
+    change: Callable[[Sequence[Example], str], Sequence[Example]],
+) -> None:
+    """Write what a function makes of this shard's examples, given a part of them and its name.
+
+    Raises:
+        ConfigError: the job's shards do not get all examples to choose from.
+        TaskStopped: the end was announced; finished parts are kept.
+    """
+    task = session.task
+    if task.num_shards > 1 and task.job.sharding.mode != "count":
+        raise ConfigError(
+            "examples are divided by count", where="sharding", fix="--set jobs.JOB.sharding.mode=count"
+        )
+    first, end = divide(len(examples), task.num_shards, task.shard.index)
+
+    def lines(start: int) -> bytes:
+        part = examples.read(range(start, min(start + _PART_EXAMPLES, end)))
+        return b"".join(example.line() for example in change(part, f"{split}-{start}"))
+
+    output = (
+        contextlib.nullcontext() if task.rank else open_output(task, split, kind, session.tokenizer.sha256)
+    )
+    with output as file:
+        for start in range(first, end, _PART_EXAMPLES):
+            task.tell(f"{split}: {start - first} of {end - first} examples")
+            data = session.once(f"{split}-{start}.jsonl", functools.partial(lines, start))
+            if file is not None:
+                file.write(data)
+                task.counters.add(f"{split}_examples", data.count(b"\n"))

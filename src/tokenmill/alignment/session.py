@@ -1,0 +1,105 @@
+"""The ranks of a job, connected, with its models and examples."""
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import TypeVar
+
+from tokenmill import checkpoint, storage
+from tokenmill.alignment.configs import ModelOptions
+from tokenmill.alignment.examples import Examples, Kind
+from tokenmill.alignment.model import ExampleModel
+from tokenmill.alignment.weights import SCORE, Role
+from tokenmill.errors import IdentityError, InputError
+from tokenmill.executors.job import Piece, Task, TaskStopped
+from tokenmill.parallel.collectives import World, gather_objects
+from tokenmill.tokens.files import load_tokenizer
+from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.training.gang import choose_device, connect
+from tokenmill.training.processor import processor
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Session:
+    """One rank of a job."""
+
+    options: ModelOptions
+    task: Task
+    world: World
+    tokenizer: Tokenizer
+
+    def examples(self, split: str, *kinds: Kind) -> Examples:
+        """A split of the input ``examples``; raises what ``Examples`` raises."""
+        return Examples(self.task.inputs("examples"), split, kinds, self.tokenizer.sha256)
+
+    def model(self, role: Role, name: str = "checkpoint", pieces: Sequence[Piece] = ()) -> ExampleModel:
+        """The model of an input, or of some of its pieces.
+
+        Raises:
+            IdentityError: it has another tokenizer.
+            InputError: a language model stands in the place of a reward model, or the other way round.
+        """
+        source = checkpoint.open_pieces(pieces or self.task.inputs(name))
+        sha256 = source.state.extra.get("tokenizer_sha256", self.tokenizer.sha256)
+        vocab_size = source.state.model["vocab_size"]
+        if sha256 != self.tokenizer.sha256 or vocab_size < self.tokenizer.vocab_size:
+            raise IdentityError(
+                "a model of another tokenizer",
+                where=f"input {name}: {source.url}",
+                expected=f"{self.tokenizer.vocab_size} ids, sha256 {self.tokenizer.sha256}",
+                got=f"{vocab_size} ids, sha256 {sha256}",
+                fix="policy, reference and reward model read the same ids: derive them from one model",
+            )
+        gives_rewards = role.head == "reward" and not role.learns
+        if role.head == "tokens" if SCORE in source.names else gives_rewards:
+            kinds = ["a language model", "a reward model"]
+            raise InputError(
+                "a model of the wrong kind",
+                where=f"input {name}: {source.url}",
+                expected=kinds[gives_rewards],
+                got=kinds[not gives_rewards],
+            )
+        # rounding would change what a reward model has learnt
+        options = replace(self.options, nf4=False) if gives_rewards else self.options
+        return ExampleModel(source, self.world, options, role)
+
+    def stop_requested(self) -> bool:
+        """True on all ranks if the end was announced to any."""
+        return any(gather_objects(self.task.stop_requested(), self.world.everyone))
+
+    def on_first(self, function: Callable[[], T]) -> T:
+        """Rank 0's result of a function, on all ranks: nodes see a new file at different times."""
+        found: T = gather_objects(None if self.task.rank else function(), self.world.everyone)[0]
+        return found
+
+    def once(self, name: str, make: Callable[[], bytes]) -> bytes:
+        """Bytes that all ranks make together, unless an earlier attempt has kept them under this name.
+
+        Raises:
+            TaskStopped: the end was announced.
+        """
+        url = storage.join(self.task.progress_url, "parts", name)
+        if (
+            kept := self.on_first(lambda: storage.read_bytes(url) if storage.exists(url) else None)
+        ) is not None:
+            return kept
+        if self.stop_requested():
+            raise TaskStopped
+        data = make()
+        if self.task.rank == 0:
+            storage.write_atomic(url, data)
+        return data
+
+
+@contextlib.contextmanager
+def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
+    """Connect the ranks; raises what ``gang.connect`` raises."""
+    mesh, device = options.parallel.mesh(task.world_size), choose_device(options.device, task.local_rank)
+    tokenizer = load_tokenizer(task.inputs("tokenizer"))
+    with (
+        processor(device, num_threads=options.num_threads, products="exact"),
+        connect(task, mesh, device, timeout_seconds=options.gang_timeout_seconds) as world,
+    ):
+        yield Session(options, task, world, tokenizer)

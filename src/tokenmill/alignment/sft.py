@@ -1,0 +1,28 @@
+"""Supervised fine-tuning (arXiv:2203.02155, section 3.5): the likelihood of the assistant's tokens.
+
+checkpoint, tokenizer, examples ──run──▶ checkpoint, adapter, metrics
+"""
+
+from collections.abc import Sequence
+
+from tokenmill.alignment.configs import TuningConfig
+from tokenmill.alignment.examples import Example
+from tokenmill.alignment.loop import Offline, train
+from tokenmill.alignment.model import ExampleModel, Loss
+from tokenmill.alignment.session import open_session
+from tokenmill.alignment.weights import Role
+from tokenmill.executors.job import Task
+from tokenmill.executors.ports import ports
+
+
+def objective(_: ExampleModel, batch: Sequence[Example]) -> tuple[Sequence[Example], Loss]:
+    """Mean of -log π over all scored tokens of the batch."""
+    num_tokens = sum(example.answers[0].num_scored for example in batch)
+    return batch, lambda _, logprobs: {"loss": -logprobs[0].sum() / num_tokens}
+
+
+@ports(TuningConfig.ports)
+def run(config: TuningConfig, task: Task) -> None:
+    """Entry: fine-tune on conversations, or resume; raises what ``loop.train`` raises."""
+    with open_session(config, task) as session:
+        train(config, session, Offline(config, session, "conversations", Role(), objective))

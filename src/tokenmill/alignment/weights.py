@@ -1,0 +1,166 @@
+"""A rank's layers with the weights of a checkpoint, and their weights as a checkpoint again."""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from typing import Literal
+
+import torch
+from torch import Tensor, nn
+
+from tokenmill import checkpoint, storage
+from tokenmill.alignment.configs import LoraConfig, ModelOptions
+from tokenmill.alignment.lora import FrozenLinear, adaptable_layers
+from tokenmill.checkpoint import Box, Checkpoint, State
+from tokenmill.executors.job import Task
+from tokenmill.models.parameters import fill_buffers, placements, set_dtype
+from tokenmill.models.transformer import Transformer
+from tokenmill.parallel.collectives import Group, barrier, gather_objects
+from tokenmill.parallel.layout import Layout, Placement
+from tokenmill.parallel.parts import divide
+from tokenmill.training.saving import held_buffers
+
+SCORE = "model.score.weight"
+"""Name of the output layer of a reward model in its checkpoint."""
+MAX_FILE_BYTES = 2_000_000_000
+
+
+@dataclass(frozen=True, kw_only=True)
+class Role:
+    """Use of a model."""
+
+    head: Literal["tokens", "reward", "value"] = "tokens"
+    """Output at a position: the log-probability of the next token, or a score."""
+    learns: bool = False
+    """It is trained."""
+    lora: LoraConfig | None = None
+    """Adapters that learn in place of its weights."""
+    temperature: float = 1.0
+    """Divides the logits."""
+
+
+class ScoreHead(nn.Module):
+    """Output layer of one number, whose inputs tensor parallel ranks divide.
+
+    Args:
+        whole: its weight [1, H].
+        layout: this rank's groups.
+    """
+
+    def __init__(self, whole: Tensor, layout: Layout) -> None:
+        super().__init__()
+        self._part = slice(*divide(whole.shape[1], layout.tp.size, layout.tp.rank))
+        self.weight = nn.Parameter(whole[:, self._part].clone())
+        self.placements = {"weight": Placement(shape=tuple(whole.shape), offset=(0, self._part.start))}
+
+    def forward(self, hidden_th: Tensor) -> Tensor:
+        """This rank's share [T] of the scores."""
+        return hidden_th[:, self._part].to(self.weight.dtype) @ self.weight[0]
+
+
+def load_chunk(model: Transformer, source: Checkpoint, options: ModelOptions, role: Role) -> Transformer:
+    """Give layers on the meta device their weights, adapters and output layer."""
+    device, dtype = model.layout.everyone.device, getattr(torch, options.dtype)
+    if role.head != "tokens":
+        model.head = None
+    fill_buffers(set_dtype(model, dtype), device)
+    frozen = {}
+    if role.lora or options.nf4:
+        for name, layer in adaptable_layers(model).items():
+            frozen[name] = FrozenLinear(layer, name, source, model.layout, nf4=options.nf4)
+            model.set_submodule(name, frozen[name])
+    _read_parameters(model, source)
+    model.requires_grad_(role.learns and not role.lora).share_tied()
+    for name, replaced in frozen.items():
+        if role.lora and (not role.lora.layers or name.rpartition(".")[2] in role.lora.layers):
+            replaced.add_adapter(role.lora, options.seed)
+    if role.head != "tokens" and model.chunk.has_head:
+        weight = _score_weight(source, role, options.seed).to(
+            device, torch.promote_types(dtype, torch.float32)
+        )
+        model.score = ScoreHead(weight, model.layout).requires_grad_(role.learns)
+    return model
+
+
+def _read_parameters(model: Transformer, source: Checkpoint) -> None:
+    values, places = model.state_dict(), placements(model)
+    for name, like in values.items():
+        key = f"model.{model.tied.get(name, name)}"
+        if name in places:
+            found = source.read(key, offset=places[name].offset, shape=tuple(like.shape))
+            values[name] = found.to(model.layout.everyone.device, like.dtype)
+        elif key in source.names:
+            like.copy_(source.read(key))
+    model.load_state_dict(values, assign=True)
+
+
+def _score_weight(source: Checkpoint, role: Role, seed: int) -> Tensor:
+    """That of a reward model; else zeros for values, and for rewards as in arXiv:2009.01325, appendix B.1."""
+    if SCORE in source.names:
+        return source.read(SCORE)
+    width: int = source.state.model["hidden_size"]
+    if role.head == "value":
+        return torch.zeros(1, width)
+    return torch.empty(1, width).normal_(
+        std=(width + 1) ** -0.5, generator=torch.Generator().manual_seed(seed)
+    )
+
+
+def merged_weights(model: Transformer) -> Iterator[tuple[str, Tensor, Placement]]:
+    """Name, values and place of a plain model's weights; only matrices with adapters or in NF4 are copies."""
+    for name, place in placements(model).items():
+        if ".lora_" not in name:
+            yield name, model.get_parameter(name).detach(), place
+    for name, layer in model.named_modules():
+        if isinstance(layer, FrozenLinear):
+            yield f"{name}.weight", layer.merged(), layer.place
+    for held in held_buffers([model], model.layout):
+        yield held.name.removeprefix("model."), held.values, held.placement
+
+
+def adapter_weights(model: Transformer) -> Iterator[tuple[str, Tensor, Placement]]:
+    """Name, values and place of the factors of all adapters."""
+    for name, place in placements(model).items():
+        if ".lora_" in name:
+            yield name, model.get_parameter(name).detach(), place
+
+
+def owned(weights: Iterable[tuple[str, Tensor, Placement]], layout: Layout) -> Iterator[tuple[str, Box]]:
+    """The weights that this rank writes; replicas take turns."""
+    for number, (name, values, place) in enumerate(weights):
+        replicas = layout.expert_data if place.is_expert else layout.data
+        if place.is_owner and number % replicas.size == replicas.rank:
+            yield name, Box(values=values, offset=place.offset, global_shape=place.shape)
+
+
+def write_weights(boxes: Iterable[tuple[str, Box]], folder: str, state: State, everyone: Group) -> None:
+    """Write a checkpoint without an optimizer's state; it is there when all ranks have returned."""
+    if everyone.rank == 0:
+        storage.remove(storage.join(folder, checkpoint.INDEX_NAME))
+    barrier(everyone)
+    mine = [
+        checkpoint.write_shard(folder, number * everyone.size + everyone.rank, part)
+        for number, part in enumerate(_files(boxes))
+    ]
+    shards = [shard for found in gather_objects(mine, everyone) for shard in found]
+    if everyone.rank == 0:
+        checkpoint.write_index(folder, state, shards)
+    barrier(everyone)
+
+
+def _files(boxes: Iterable[tuple[str, Box]]) -> Iterator[dict[str, Box]]:
+    held, num_bytes = {}, 0
+    for name, box in boxes:
+        held[f"model.{name}"] = replace(box, values=box.values.cpu())
+        num_bytes += box.values.nbytes
+        if num_bytes >= MAX_FILE_BYTES:
+            yield held
+            held, num_bytes = {}, 0
+    if held:
+        yield held
+
+
+def adopt_checkpoint(task: Task, folder: str, port: str) -> None:
+    """Make a checkpoint below the job's folder an output."""
+    opened = checkpoint.open_folder(folder)
+    for name, url in opened.files.items():
+        task.adopt(url, f"{port}/{name}", sha256=opened.sha256_of(name))

@@ -1,0 +1,107 @@
+"""Log-probabilities of labels under the output layer, token by token, with gradients.
+
+``cross_entropy`` makes gradients during its forward pass, because all tokens weigh the same. The weight of a
+token in a preference loss is known only afterwards. So one chunk's probabilities are kept, and those of all
+other chunks are computed again in the backward pass.
+
+Shapes: T tokens, H hidden_size, V rows of the output layer on this rank.
+"""
+
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.autograd.function import once_differentiable
+from torch.nn import functional
+
+from tokenmill.kernels.cross_entropy import Rows
+from tokenmill.kernels.jit import apply
+
+CHUNK_VALUES = {"cpu": 1 << 25, "cuda": 1 << 28}
+"""Scores of a chunk: 128 MiB and 1 GiB in float32."""
+
+
+def log_probabilities(
+    hidden: Tensor,
+    weight: Tensor,
+    labels: Tensor,
+    *,
+    temperature: float = 1.0,
+    rows: Rows | None = None,
+    soft_cap: float = 0.0,
+) -> Tensor:
+    """Return log softmax(W h / temperature)[label]: [T] in at least float32, equal on all ranks.
+
+    Args:
+        hidden: [T, H]; with ``rows`` equal on all ranks, and its gradient is this rank's share.
+        weight: [V, H].
+        labels: [T] int64.
+        temperature: divides the scores.
+        rows: which rows of the output layer these are; None: all.
+        soft_cap: as in ``cross_entropy``.
+    """
+    found: Tensor = apply(_LogProbabilities, hidden, weight, labels, _Softmax(temperature, rows, soft_cap))
+    return found
+
+
+@dataclass(frozen=True)
+class _Softmax:
+    temperature: float
+    rows: Rows | None
+    soft_cap: float
+
+    def chunks(self, hidden: Tensor, weight: Tensor) -> list[slice]:
+        """Ranges of tokens, the same on all ranks; the last one, which is kept, is a full one."""
+        vocab_size = self.rows.vocab_size if self.rows else len(weight)
+        size = max(1, CHUNK_VALUES[hidden.device.type] // vocab_size)
+        return [slice(max(0, end - size), end) for end in reversed(range(len(hidden), 0, -size))]
+
+    def reduced(self, values: Tensor, operation: str) -> Tensor:
+        return self.rows.reduce(values, operation) if self.rows else values
+
+    def __call__(self, hidden: Tensor, weight: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
+        """Log-probabilities [T], and their derivatives by the scores [T, V]."""
+        scores = functional.linear(hidden, weight).to(torch.promote_types(hidden.dtype, torch.float32))
+        slopes = None
+        if self.soft_cap:
+            slopes = 1 - scores.div_(self.soft_cap).tanh_().square()
+            scores *= self.soft_cap
+        scores -= self.reduced(scores.amax(dim=-1, keepdim=True), "max")
+        if self.temperature != 1:
+            scores /= self.temperature
+        places = labels[:, None] - (self.rows.first if self.rows else 0)
+        is_here = (places >= 0) & (places < len(weight))
+        places = places.where(is_here, 0)
+        own = [scores.gather(-1, places).where(is_here, 0.0), scores.exp_().sum(dim=-1, keepdim=True)]
+        target, total = self.reduced(torch.stack(own), "sum")
+        scores *= -1 / (total * self.temperature)
+        scores.scatter_add_(-1, places, is_here.to(scores.dtype) / self.temperature)
+        return (target - total.log())[:, 0], scores if slopes is None else scores.mul_(slopes)
+
+
+class _LogProbabilities(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, hidden: Tensor, weight: Tensor, labels: Tensor, softmax: _Softmax) -> Tensor:
+        found = hidden.new_empty(len(hidden), dtype=torch.promote_types(hidden.dtype, torch.float32))
+        for part in softmax.chunks(hidden, weight):
+            found[part], ctx.slopes = softmax(hidden[part], weight, labels[part])
+        ctx.softmax = softmax
+        ctx.save_for_backward(hidden, weight, labels)
+        return found
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor | None, ...]:
+        hidden, weight, labels = ctx.saved_tensors
+        grad_hidden = torch.empty_like(hidden)
+        grad_weight = torch.zeros_like(weight) if ctx.needs_input_grad[1] else None
+        for part in reversed(ctx.softmax.chunks(hidden, weight)):
+            slopes, ctx.slopes = ctx.slopes, None
+            if slopes is None:
+                _, slopes = ctx.softmax(hidden[part], weight, labels[part])
+            slopes = slopes.mul_(grad_outputs[0][part, None]).to(hidden.dtype)
+            grad_hidden[part] = slopes @ weight
+            if grad_weight is not None:
+                grad_weight.addmm_(slopes.T, hidden[part])
+        return grad_hidden, grad_weight, None, None

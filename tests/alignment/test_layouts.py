@@ -1,0 +1,146 @@
+"""Neither ranks nor microbatches change a gradient, and packed examples are computed as if each were alone."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+from alignment_jobs import METHODS, metrics_of, task_of, write_model
+from alignment_ranks import gradients
+from ranks import pool, succeeded
+
+from tokenmill.alignment.configs import ModelOptions
+from tokenmill.alignment.examples import Answer, Example
+from tokenmill.alignment.session import open_session
+from tokenmill.alignment.weights import Role
+from tokenmill.checkpoint import open_pieces
+from tokenmill.kernels.log_probabilities import CHUNK_VALUES
+from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig, MambaConfig
+from tokenmill.models.presets import preset
+from tokenmill.models.transformer import Transformer
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.training.parallel_config import ParallelConfig
+
+PLAIN = preset("test", 320)
+MODELS = {
+    "plain": PLAIN,
+    "deep": replace(PLAIN, num_layers=4, tied_embeddings=False),
+    "one key head, biases": replace(PLAIN, num_kv_heads=1, qkv_bias=True, output_bias=True, mlp_bias=True),
+    "window, caps, sinks": replace(
+        PLAIN,
+        sliding_window=3,
+        full_layers=(1,),
+        attention_soft_cap=1.5,
+        logit_soft_cap=2.0,
+        attention_sinks=True,
+    ),
+    "experts": replace(PLAIN, experts=ExpertsConfig(num_experts=4, num_active=2, intermediate_size=8)),
+    "latent": replace(PLAIN, num_kv_heads=4, rope_dim=4, latent=LatentConfig(rank=12, value_dim=6)),
+    "mamba": replace(PLAIN, intermediate_size=0, mamba=MambaConfig(num_heads=8, head_dim=8, state_size=4)),
+    "longrope": replace(
+        PLAIN,
+        rope_scaling="longrope",
+        rope_factor=4.0,
+        rope_original_seq_len=6,
+        rope_short_factors=(1.0,) * 4,
+        rope_long_factors=(4.0,) * 4,
+    ),
+}
+# Two steps, since the first gives a new adapter or value head no gradient below itself. With a large eps,
+# Adam does not blow up the rounding of the first.
+COMMON = {"dtype": "float64", "num_steps": 2, "batch_size": 6, "heldout_examples": 1, "learning_rate": 0.01}
+COMMON["optimizer"] = {"eps": 0.1}
+LAYOUTS = [{}, {"tp": 2}, {"pp": 2}, {"cp": 2}, {"tp": 2, "sequence_parallel": True, "recompute": "full"}]
+
+
+def compare(method, inputs, folder, layouts, microbatches=(), num_ranks=2):
+    module, _, own = METHODS[method]
+    config = COMMON | own
+    expected = gradients(None, module, config | {"microbatch_tokens": 10_000}, folder / "one", inputs)
+    for size in microbatches:
+        same(
+            expected,
+            [gradients(None, module, config | {"microbatch_tokens": size}, folder / f"m{size}", inputs)],
+        )
+    for place, layout in enumerate(layouts):
+        divided, mesh = (
+            config | {"parallel": layout, "microbatch_tokens": 40},
+            ParallelConfig(**layout).mesh(num_ranks),
+        )
+        same(
+            expected,
+            succeeded(
+                pool(num_ranks).run(gradients, module, divided, folder / str(place), inputs, mesh=mesh)
+            ),
+        )
+
+
+def same(expected, ranks):
+    whole = {(update, name): values for update, name, _, values in expected[0]}
+    assert max(np.abs(values).max() for values in whole.values()) > 1e-3
+    seen = {key: np.zeros(values.shape, bool) for key, values in whole.items()}
+    for update, name, offset, values in [each for found, _ in ranks for each in found]:
+        box = tuple(slice(start, start + size) for start, size in zip(offset, values.shape, strict=True))
+        np.testing.assert_allclose(values, whole[update, name][box], rtol=0, atol=1e-12, err_msg=name)
+        seen[update, name][box] = True
+    assert all(each.all() for each in seen.values())
+    outputs = expected[1], ranks[0][1]
+    weights = [open_pieces(each.get("checkpoint") or each["reward_model"]).tensors() for each in outputs]
+    torch.testing.assert_close(*weights, rtol=0, atol=1e-12)
+    one, other = (metrics_of(each)[-1] for each in outputs)
+    for name in one.keys() - {"seconds", "peak_memory_bytes", "samples", "clipped"}:
+        assert other[name] == pytest.approx(one[name], abs=1e-10), name
+
+
+@pytest.mark.parametrize("method", ["sft", "qlora", "dpo", "kto", "reward model", "rloo", "ppo"])
+def test_gradients_equal_those_of_one_process(method, small, tmp_path):
+    compare(method, small[METHODS[method][1]], tmp_path, LAYOUTS, microbatches=(1, 25))
+
+
+@pytest.mark.parametrize(
+    ("model", "method", "layouts"),
+    [
+        ("experts", "sft", [{"ep": 2}, {"ep": 2, "cp": 2}]),
+        ("experts", "qlora", [{"ep": 2}]),
+        ("experts", "grpo", [{"tp": 2}]),
+        ("deep", "dpo", [{"pp": 2, "chunks_per_rank": 2, "pipeline": "interleaved"}]),
+        ("one key head, biases", "ppo, lora", [{"tp": 2}, {"pp": 2}]),
+        ("window, caps, sinks", "dpo", [{"tp": 2}, {"cp": 2, "context_order": "contiguous"}]),
+        ("latent", "raft", [{"tp": 2}]),
+        ("mamba", "reinforce", [{"pp": 2}, {"cp": 2}]),
+    ],
+)
+def test_other_models(model, method, layouts, small, tmp_path):
+    inputs = small[METHODS[method][1]] | {"checkpoint": write_model(tmp_path, MODELS[model])["checkpoint"]}
+    compare(method, inputs, tmp_path, layouts)
+
+
+@pytest.mark.slow
+def test_two_axes_at_once(small, tmp_path):
+    layouts = [{"tp": 2, "pp": 2}, {"tp": 2, "cp": 2, "sequence_parallel": True}, {"pp": 2}, {"cp": 2}]
+    compare("ppo", small["prompts"], tmp_path, layouts, num_ranks=4)
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_packed_answers_equal_single_ones(name, tmp_path, monkeypatch):
+    monkeypatch.setitem(CHUNK_VALUES, "cpu", 1000)
+    inputs = write_model(tmp_path, MODELS[name])
+    source = open_pieces(inputs["checkpoint"])
+    single = Transformer.from_tensors(TransformerConfig(**source.state.model), source.tensors()).double()
+    examples = [
+        Example([1, 2, 3, 4], [Answer([5, 6]), Answer([7, 8, 9, 10, 11]), Answer([12])]),
+        Example([13], [Answer([14, 15, 16], [1, 0, 1]), Answer([17, 18])]),
+        Example([19, 20], [Answer([21]), Answer([22, 23])]),
+    ]
+    expected = []
+    for example, answer in [(example, answer) for example in examples for answer in example.answers]:
+        ids = torch.tensor([[*example.prompt, *answer.ids]])
+        logprobs = (single.logits(single(ids[:, :-1])) / 0.7).log_softmax(-1).gather(-1, ids[:, 1:, None])
+        expected.append(logprobs[0, -len(answer.ids) :, 0][torch.tensor(answer.mask or answer.ids) > 0])
+    sum(number * each.sin().sum() for number, each in enumerate(expected)).backward()
+    with open_session(ModelOptions(dtype="float64"), task_of(tmp_path, inputs)) as session:
+        model = session.model(Role(learns=True, temperature=0.7))
+        torch.testing.assert_close(model.outputs(examples), expected, rtol=0, atol=1e-12)
+        model.learn_each(examples, lambda number, each: {"loss": number * each.sin().sum()})
+    for key, parameter in single.named_parameters():
+        torch.testing.assert_close(model.buckets[0].gradients[key], parameter.grad, rtol=0, atol=1e-11)
