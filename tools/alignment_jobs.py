@@ -107,6 +107,19 @@ def small_inputs(folder: Path) -> dict[str, dict[str, Files]]:
     return found
 
 
+def small_recipe(name: str, folder: Path, policy: str) -> list[str]:
+    """Arguments of the command that runs a recipe with SFT, a reward model and a policy's job, all small."""
+    write_model(folder)
+    write_rows(folder / "rows.jsonl", ROWS)
+    inputs = {"model": "model", "tokenizer": "tokenizer.json"}
+    inputs |= dict.fromkeys(("conversations", "preferences"), "rows.jsonl")
+    settings = [f"inputs.{key}={folder / path}" for key, path in inputs.items()]
+    settings += ["jobs.examples.config={chat_template: plain, heldout_share: 0.2}"]
+    own = ("num_steps=2", "batch_size=8", "max_new_tokens=4", "learning_rate=0.003")
+    settings += [f"jobs.{policy}.config.{each}" for each in own]
+    return ["run", name, *(f"--set={each}" for each in settings)]
+
+
 _SAMPLING = {"max_new_tokens": 5, "num_samples": 2, "rewards": [{"kind": "model"}, VOWELS]}
 METHODS: Mapping[str, tuple[str, str, dict[str, Any]]] = {
     "sft": ("sft", "conversations", {}),

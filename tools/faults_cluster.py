@@ -1,11 +1,14 @@
 """The cluster of tools/faults: started by slurm/local_cluster/start, and then mistreated."""
 
+import contextlib
 import os
 import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -155,3 +158,17 @@ class Cluster:
             if at_node and int(path.name) not in (self.pid(f"slurmd.{node}"), os.getpid()):
                 found.append(int(path.name))
         return found
+
+
+@contextlib.contextmanager
+def running_cluster() -> Iterator[Cluster]:
+    """A cluster, removed at the end."""
+    folder = Path(tempfile.mkdtemp(prefix="tm-faults-", dir="/tmp"))  # sockets want short paths
+    cluster = Cluster(folder=folder / "lab")
+    try:
+        if problem := cluster.start():
+            sys.exit(f"error: no cluster could be started: {problem}")
+        yield cluster
+    finally:
+        cluster.stop()
+        shutil.rmtree(folder, ignore_errors=True)

@@ -1,4 +1,4 @@
-"""Neither ranks nor microbatches change a gradient, and packed examples are computed as if each were alone."""
+"""Neither ranks nor microbatches change a gradient, and packed examples equal single ones."""
 
 from dataclasses import replace
 
@@ -133,7 +133,7 @@ def test_packed_answers_equal_single_ones(name, tmp_path, monkeypatch):
         Example([19, 20], [Answer([21]), Answer([22, 23])]),
     ]
     expected = []
-    for example, answer in [(example, answer) for example in examples for answer in example.answers]:
+    for example, answer in [(each, own) for each in examples for own in each.answers]:
         ids = torch.tensor([[*example.prompt, *answer.ids]])
         logprobs = (single.logits(single(ids[:, :-1])) / 0.7).log_softmax(-1).gather(-1, ids[:, 1:, None])
         expected.append(logprobs[0, -len(answer.ids) :, 0][torch.tensor(answer.mask or answer.ids) > 0])

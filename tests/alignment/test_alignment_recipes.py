@@ -1,0 +1,71 @@
+"""The recipes, from the command line."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+from alignment_jobs import small_recipe
+
+from tokenmill.errors import ConfigError
+from tokenmill.recipes import load_recipe
+
+
+def tokenmill(*words, text=""):
+    command = [sys.executable, "-m", "tokenmill.cli", *map(str, words)]
+    done = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.mark.parametrize("name", ["sft", "dpo", "verifiable-rewards", "merge-adapter"])
+def test_loads(name):
+    assert load_recipe(name, need_inputs=False).name == name
+
+
+def test_a_value_of_one_job_holds_for_others():
+    jobs = load_recipe("back-to-basics", ["jobs.rloo4.config.beta=0.7"], need_inputs=False).jobs
+    assert [job.config["beta"] for job in jobs if "beta" in job.config] == [0.7] * 16
+    for reference, words in (("ppo.config.beta", "refer to each other"), ("sft.config.beta", "unknown key")):
+        with pytest.raises(ConfigError, match=words):
+            load_recipe(
+                "back-to-basics", [f"jobs.rloo4.config.beta=${{jobs.{reference}}}"], need_inputs=False
+            )
+
+
+def test_all_methods_end_in_a_table(tmp_path):
+    tokenmill(
+        *small_recipe("back-to-basics", tmp_path, "rloo4"),
+        "--run-dir",
+        tmp_path / "run",
+        "--executor",
+        "local",
+    )
+    rows = json.loads(next(tmp_path.glob("run/latest/compare/comparison/table*")).read_text())
+    assert [len(row["win_rate_by_seed"]) for row in rows] == [1] + [2] * 8
+    assert rows[0]["win_rate"] == {"mean": 0.5, "margin": 0.0}
+    assert all(row["seconds"] > 0 and row["kl"] for row in rows[1:])
+
+
+def test_an_array_samples_for_the_trainer(tmp_path):
+    run = [
+        *small_recipe("rlhf", tmp_path, "policy"),
+        "--run-dir",
+        tmp_path / "run",
+        "--set=jobs.policy.config.num_steps=4",
+    ]
+
+    def records():
+        lines = next(tmp_path.glob("run/latest/policy/metrics/*")).read_text().splitlines()
+        return [json.loads(line) for line in lines]
+
+    tokenmill(*run, "--executor", "local")
+    alone = records()
+    # two workers: one task of the array must also do the parts of the other, which cannot start
+    array = ["policy.config.rollouts={num_parts: 3, max_staleness: 2}", "rollouts.sharding.count=2"]
+    array += ["rollouts.config.help_after_seconds=0", "rollouts.resources.tasks=1"]
+    tokenmill(*run, "--executor", "processes", "--workers", "2", *(f"--set=jobs.{each}" for each in array))
+    assert [each["staleness"] for each in records()] == [0, 1, 2, 2]
+    assert records()[0]["samples"] == alone[0]["samples"]
+    assert records()[-1]["log_ratio"] > 1e-3 > alone[-1]["log_ratio"]
+    assert tokenmill("chat", tmp_path / "run", "--max-new-tokens", "4", text="say river\n").strip()

@@ -1,0 +1,183 @@
+"""Losses, gradients and advantages: against frozen numbers of TRL, and against exact expectations."""
+
+import itertools
+import json
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from tokenmill.alignment import dpo, policy_gradients, reward_model, sft
+from tokenmill.alignment.examples import Answer, Example
+from tokenmill.alignment.experience import Experience, advantages_of, policy_loss, value_loss
+from tokenmill.alignment.on_policy_config import OnPolicyConfig
+from tokenmill.alignment.preference_losses import LOSSES, Constants, Side
+from tokenmill.tokens.special import SpecialTokens
+
+TRL = json.loads((Path(__file__).parent / "trl_numbers.json").read_text())
+GIVEN = {name: torch.tensor(each, dtype=torch.float64) for name, each in TRL["inputs"].items()}
+NEW, NEW_VALUES = GIVEN["new"].requires_grad_(), GIVEN["new_values"].requires_grad_()
+LENGTHS = TRL["inputs"]["lengths"]
+ANSWERS = [
+    Answer([1] * size, reference=float(GIVEN["reference"][n, :size].sum())) for n, size in enumerate(LENGTHS)
+]
+PAIRS = [Example([0], ANSWERS[n::4]) for n in range(4)]
+
+
+def cut(table, lengths=LENGTHS):
+    return [row[:length] for row, length in zip(table, lengths, strict=True)]
+
+
+def close(ours, theirs, limit):
+    torch.testing.assert_close(ours, torch.as_tensor(theirs, dtype=torch.float64), rtol=0, atol=limit)
+
+
+def as_trl(name, loss, outputs, by=NEW):
+    total = sum(loss(number, each)["loss"] for number, each in enumerate(outputs))
+    close(total, TRL[name]["loss"], 1e-6)
+    close(torch.autograd.grad(total, by)[0], TRL[name]["gradient"], 1e-6)
+
+
+def test_sft():
+    _, loss = sft.objective(None, [Example([0], [answer]) for answer in ANSWERS])
+    as_trl("sft", loss, [[each] for each in cut(NEW)])
+
+
+def test_reward_model():
+    special = SpecialTokens(end_id=9, stop_ids=(9, 1))
+    read, loss = reward_model.objective(reward_model.RewardModelConfig(margin=0.3), special, None, PAIRS)
+    as_trl("reward model", loss, [NEW[n::4, :1] for n in range(4)])
+    assert read[0].answers[0] == Answer([1, 1, 9, 9], [0, 0, 0, 1])
+
+
+@pytest.mark.parametrize(
+    "name", ["sigmoid", "hinge", "ipo", "robust", "apo_zero", "sigmoid sft", "simpo", "orpo"]
+)
+def test_preferences(name):
+    smoothing = 0.1 * (name in ("robust", "simpo"))
+    config = dpo.DpoConfig(
+        loss=name.split()[0], beta=2.0, label_smoothing=smoothing, sft_weight=float("sft" in name)
+    )
+    as_trl(name, dpo.objective(config, None, PAIRS)[1], [cut(NEW)[n::4] for n in range(4)])
+
+
+def test_orpo_learns_the_prompt_once():
+    [read], _ = dpo.objective(dpo.DpoConfig(loss="orpo"), None, [Example([1, 2], [Answer([3]), Answer([4])])])
+    assert read == Example([1], [Answer([2, 3]), Answer([2, 4], [0, 1])])
+
+
+def test_losses_that_trl_lacks():
+    chosen, rejected = Side(torch.tensor([-1.0, -2.0]), -4.0), Side(torch.tensor([-3.0]), -2.0)  # h = 2
+    assert LOSSES["ipo_sum"](chosen, rejected, Constants(0.1)) == 9
+    assert LOSSES["sigmoid"](chosen, rejected, Constants(0.5, 0.1)) == pytest.approx(0.3132617 + 0.1)
+
+
+def test_kto():
+    others = [Answer([1], reference=float(each)) for each in GIVEN["old"][:, 0] - GIVEN["rewards"].abs()]
+    batch = [Example([0], [ANSWERS[n], others[n]], {"label": n < 4}) for n in range(8)]
+    model = SimpleNamespace(outputs=lambda _: GIVEN["old"][:, :1])
+    _, loss = dpo.objective(dpo.DpoConfig(loss="kto", beta=2.0, desirable_weight=1.5), model, batch)
+    as_trl("kto", loss, [[each] for each in cut(NEW)])
+
+
+@pytest.mark.parametrize("name", ["rloo", "grpo k3", "grpo k3_ratio", "ppo", "vanilla_pg"])
+def test_on_policy(name):
+    method, _, estimator = name.partition(" ")
+    config = OnPolicyConfig(method=method, kl_loss=estimator or "k2", gamma=0.9)
+    lengths = [5] * 8 if config.has_values else LENGTHS
+    tables = (cut(GIVEN[key], lengths) for key in ("old", "reference", "values"))
+    batch = list(map(Experience, GIVEN["rewards"].tolist(), *tables))
+    advantages = advantages_of(config, batch, None)
+    close(torch.stack(advantages), TRL[name]["advantages"], 1e-6)
+    loss = policy_loss(config, batch, advantages)
+    as_trl(name, loss, cut(NEW, lengths))
+    clipped = sum(loss(number, each)["clipped"] for number, each in enumerate(cut(NEW, lengths)))
+    assert clipped == 0 if method == "vanilla_pg" else 0 < clipped < 1
+    if config.has_values:
+        as_trl(f"{name} values", value_loss(config, batch), NEW_VALUES, NEW_VALUES)
+
+
+# A policy over three tokens, of which 0 ends an answer: logits at the beginning, after 1 and after 2.
+LOGITS, REFERENCE = GIVEN["values"][:3, :3].clone().requires_grad_(), GIVEN["values"][3:6, :3]
+TEXTS = [(0,), *itertools.product((1, 2), range(3))]
+BETA = 0.3
+
+
+def logprobs(text, logits=LOGITS):
+    return logits.log_softmax(-1)[[0, *text[:-1]], list(text)]
+
+
+def chance(text):
+    return logprobs(text).sum().exp()
+
+
+def sampled(text):
+    reward, values = float(GIVEN["rewards"][TEXTS.index(text)]), GIVEN["values"][7, [0, *text[:-1]]]
+    return Experience(reward, logprobs(text).detach(), logprobs(text, REFERENCE), values)
+
+
+def gradient(value):
+    return torch.autograd.grad(value, LOGITS)[0]
+
+
+def true_gradient():
+    """Of β KL - E[r]."""
+    kl = sum(chance(text) * (logprobs(text) - logprobs(text, REFERENCE)).sum() for text in TEXTS)
+    return gradient(BETA * kl - sum(chance(text) * sampled(text).reward for text in TEXTS))
+
+
+@pytest.mark.parametrize(
+    ("method", "k", "baseline"),
+    [("rloo", 2, None), ("rloo", 3, None), ("reinforce", 1, 0.7), ("reinforce", 1, None)],
+)
+def test_the_expected_gradient_is_the_true_one(method, k, baseline):
+    config, total = OnPolicyConfig(method=method, num_samples=k, batch_size=max(k, 2), beta=BETA), 0
+    for texts in itertools.product(TEXTS, repeat=config.batch_size):
+        batch = [sampled(text) for text in texts]
+        loss = policy_loss(config, batch, advantages_of(config, batch, baseline))
+        weight = sum(each.old.sum() for each in batch).exp()
+        total += weight * sum(loss(number, logprobs(text))["loss"] for number, text in enumerate(texts))
+    close(gradient(total), true_gradient(), 1e-12)
+
+
+@pytest.mark.parametrize(
+    ("method", "lam", "is_true"), [("vanilla_pg", 0.5, True), ("ppo", 1.0, True), ("ppo", 0.5, False)]
+)
+def test_wrong_values_bias_the_gradient_only_with_lambda(method, lam, is_true):
+    """Without whitening and the mean over tokens, which depend on the batch."""
+    config, total = OnPolicyConfig(method=method, gae_lambda=lam, beta=BETA), 0
+    for text in TEXTS:
+        loss = policy_loss(config, [sampled(text)], [sampled(text).token_advantages(config)])
+        total += chance(text).detach() * len(text) * loss(0, logprobs(text))["loss"]
+    error = (gradient(total) - true_gradient()).abs().max()
+    assert error < 1e-12 if is_true else error > 1e-3
+
+
+@pytest.mark.parametrize(
+    ("estimator", "right"),
+    [
+        ("k1", {"value", "in reward"}),
+        ("k2", {"in loss"}),
+        ("k3", {"value"}),
+        ("k3_ratio", {"value", "in loss"}),
+    ],
+)
+def test_where_an_estimator_of_the_kl_is_right(estimator, right):
+    new, reference = LOGITS[0].log_softmax(-1), REFERENCE[0].log_softmax(-1)
+    kl, estimates = (
+        new.exp() @ (new - reference),
+        policy_gradients.kl_loss(new, reference, new - new.detach(), estimator),
+    )
+    uses = {"in loss": new.exp().detach() @ estimates, "in reward": (new.exp() * estimates).detach() @ new}
+    errors = {use: torch.autograd.grad(each - kl, LOGITS, retain_graph=True)[0] for use, each in uses.items()}
+    errors["value"] = uses["in loss"] - kl
+    assert {use for use, error in errors.items() if error.abs().max() < 1e-12} == right
+
+
+def test_raft_imitates_the_best_answer_after_the_penalty():
+    config, old = OnPolicyConfig(method="raft", num_samples=2, beta=1.0), torch.tensor([-1.0, -3.0])
+    batch = [Experience(2.0, old, old - 1, old), Experience(1.0, old, old, old)]
+    advantages = advantages_of(config, batch, None)
+    assert advantages == [0, 1]
+    assert policy_loss(config, batch[1:], advantages[1:])(0, old)["loss"] == 2

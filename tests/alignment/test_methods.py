@@ -1,0 +1,194 @@
+"""Every method learns, stops and resumes, and says what is wrong with its input."""
+
+import json
+import statistics
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import torch
+from alignment_jobs import (
+    METHODS,
+    ROWS,
+    VOWELS,
+    files,
+    metrics_of,
+    run_job,
+    run_task,
+    task_of,
+    write_model,
+    write_rows,
+)
+
+from tokenmill import checkpoint
+from tokenmill.alignment import reference
+from tokenmill.alignment.comparison import summary
+from tokenmill.errors import ConfigError, FormatError, IdentityError, InputError, JobError, TrainingError
+from tokenmill.executors.job import Sharding, TaskStopped
+from tokenmill.models.presets import preset
+
+ROOT = Path(__file__).parents[2]
+MERGE = "tokenmill.alignment.adapters.run_merge"
+
+
+def trained(method, small, folder, **config):
+    module, kind, own = METHODS[method]
+    return run_job(
+        module, own | {"batch_size": 8, "num_steps": 3, "learning_rate": 0.01} | config, folder, **small[kind]
+    )
+
+
+def weights(outputs):
+    return checkpoint.open_pieces(outputs["checkpoint"]).tensors()
+
+
+@pytest.mark.parametrize("method", ["dpo", "kto", "reward model"])
+def test_preferences_are_learnt(method, small, tmp_path):
+    first, *_, last = metrics_of(trained(method, small, tmp_path, num_steps=10))
+    assert last["heldout_accuracy"] >= 0.9
+    if method == "dpo":  # the policy is the reference
+        assert first["loss"] == pytest.approx(0.693147, abs=1e-5)
+
+
+@pytest.mark.parametrize("method", ["rloo", "reinforce", "raft", "vanilla_pg", "ppo", "grpo"])
+def test_the_reward_rises(method, small, tmp_path):
+    options = {"num_steps": 16, "batch_size": 24, "max_new_tokens": 2, "beta": 0.001, "temperature": 0.8}
+    options["num_samples"] = 4
+    records = metrics_of(
+        trained(method, small, tmp_path, rewards=[VOWELS], learning_rate=0.03, max_kl=20, **options)
+    )
+    assert statistics.fmean(each["reward"] for each in records[-3:]) > records[0]["reward"] + 0.1
+    assert max(each["log_ratio"] for each in records) < 1e-5  # sampling and learning agree
+
+
+def test_bfloat16_has_no_mismatch_either(small, tmp_path):
+    assert {each["log_ratio"] for each in metrics_of(trained("ppo", small, tmp_path, dtype="bfloat16"))} == {
+        0
+    }
+
+
+def test_a_stop_saves_and_the_next_attempt_ends_alike(small, tmp_path):
+    config = METHODS["reinforce"][2] | {"batch_size": 8, "num_steps": 3, "learning_rate": 0.01}
+    task = replace(
+        task_of(tmp_path / "a", small["prompts"]), stop_requested=iter([False, False, True]).__next__
+    )
+    with pytest.raises(TaskStopped):
+        run_task("on_policy", config, task)
+    assert checkpoint.list_steps(task.progress_url) == [2]
+    resumed, whole = (trained("reinforce", small, tmp_path / name) for name in "ab")
+    torch.testing.assert_close(weights(resumed), weights(whole), rtol=0, atol=0)
+    assert [each["step"] for each in metrics_of(resumed)] == [1, 2, 3]
+
+
+def test_kills_at_every_stage():
+    command = [sys.executable, ROOT / "tools/alignment_faults", "--methods", "qlora", "dpo", "ppo"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_shards_of_the_reference_resume_and_add_up(small, tmp_path, monkeypatch):
+    monkeypatch.setattr(reference, "_PART_EXAMPLES", 4)
+    found, whole = [], task_of(tmp_path, small["preferences"])
+    whole.job = replace(whole.job, sharding=Sharding(mode="count", count=3))
+    for index in range(3):
+        task = replace(whole, shard=replace(whole.shard, index=index), num_shards=3)
+        with pytest.raises(TaskStopped):
+            run_task("reference", {}, replace(task, outputs=[], stop_requested=iter([False, True]).__next__))
+        found += run_task("reference", {}, replace(task, outputs=[], attempt="b"))["examples"]
+
+    def scores(pieces):
+        lines = [
+            line
+            for each in sorted(pieces, key=lambda p: p.name)
+            for line in Path(each.url).read_text().splitlines()[1:]
+        ]
+        return [answer["reference"] for line in lines for answer in json.loads(line)["answers"]]
+
+    assert scores(found) == pytest.approx(scores(small["preferences"]["examples"]), abs=1e-4)
+
+
+def test_an_adapter_merged_later_is_the_trained_model(small, tmp_path):
+    outputs, inputs = trained("qlora", small, tmp_path / "sft"), small["conversations"]
+    merged = run_job(MERGE, {"nf4": True}, tmp_path / "merge", adapter=outputs["adapter"], **inputs)
+    torch.testing.assert_close(weights(merged), weights(outputs), rtol=0, atol=1e-6)
+    assert torch.equal(weights(merged)["embed.weight"], weights(inputs)["embed.weight"])
+    other = write_model(tmp_path / "other", replace(preset("test", 320), num_layers=1))
+    with pytest.raises(FormatError, match=r"(?s)do not fit the model.*layers.1"):
+        run_job(MERGE, {}, tmp_path / "wrong", adapter=outputs["adapter"], **other)
+    Path(outputs["adapter"][1].url).write_text('{"peft_type": "LORA", "use_dora": true}')
+    with pytest.raises(FormatError, match="use_dora"):
+        run_job(MERGE, {}, tmp_path / "dora", adapter=outputs["adapter"], **inputs)
+
+
+@pytest.mark.parametrize(
+    ("method", "config", "error", "words"),
+    [
+        ("sft", {"nf4": True}, ConfigError, "lora.rank"),
+        ("sft", {"lora": {"layers": ["q_proj"]}}, ConfigError, "query"),
+        ("sft", {"batch_size": 0}, ConfigError, "more than 0"),
+        ("dpo", {"loss": "kto"}, InputError, "kind=labelled"),
+        ("dpo", {"loss": "hinge", "label_smoothing": 0.1}, ConfigError, "smoothing"),
+        ("rloo", {"num_samples": 1}, ConfigError, "2 or more"),
+        ("rloo", {"num_samples": 3}, ConfigError, "multiple"),
+        ("rloo", {"parallel": {"ep": 2}}, ConfigError, "rollouts.num_parts"),
+        ("rloo", {"rewards": []}, ConfigError, "no reward"),
+        ("rloo", {"rewards": [VOWELS | {"weight": 0}]}, TrainingError, "all rewards are equal"),
+        ("rloo", {"rewards": [{"kind": "checker"}]}, InputError, "checker.column"),
+        ("rloo", {"learning_rate": 1.0, "max_kl": 1.0}, TrainingError, "run away"),
+        ("rloo", {"rollouts": {"num_parts": 2, "timeout_seconds": 0.1}}, JobError, "has not answered"),
+    ],
+)
+def test_refusals(method, config, error, words, small, tmp_path):
+    with pytest.raises(error, match=words):
+        trained(method, small, tmp_path, **config)
+
+
+def test_models_that_do_not_belong(small, tmp_path):
+    inputs, config = small["prompts"], METHODS["rloo"][2]
+    state = checkpoint.open_pieces(inputs["checkpoint"]).state
+    checkpoint.write_index(str(tmp_path / "other"), replace(state, extra={"tokenizer_sha256": "other"}), [])
+    with pytest.raises(IdentityError, match="input reference"):
+        run_job("on_policy", config, tmp_path / "a", reference=files(tmp_path / "other"), **inputs)
+    with pytest.raises(InputError, match="expected: a reward model"):
+        run_job("on_policy", config, tmp_path / "b", **inputs | {"reward_model": inputs["checkpoint"]})
+    bare = run_job(
+        "prepare",
+        {"kind": "preferences"},
+        tmp_path / "c",
+        rows=write_rows(tmp_path / "r.jsonl", ROWS),
+        **inputs,
+    )
+    with pytest.raises(InputError, match=r"reference\.run"):
+        run_job("dpo", {}, tmp_path / "d", **inputs | bare)
+
+
+def test_prompts_without_a_reward_are_left_out_and_counted(small, tmp_path, monkeypatch):
+    monkeypatch.setattr("alignment_jobs.vowels", lambda prompts, **_: [None, *range(1, len(prompts))])
+    last = metrics_of(trained("rloo", small, tmp_path / "a", rewards=[VOWELS]))[-1]
+    assert (last["unscored_prompts"], last["reward"]) == (1, 4.5)
+    monkeypatch.setattr("alignment_jobs.vowels", lambda prompts, **_: [None] * len(prompts))
+    with pytest.raises(TrainingError, match="have no rewards"):
+        trained("rloo", small, tmp_path / "b", rewards=[VOWELS])
+
+
+def test_trackers_get_metrics_and_samples(small, tmp_path, monkeypatch):
+    wandb, board = mock.Mock(), mock.Mock()
+    monkeypatch.setitem(sys.modules, "wandb", wandb)
+    monkeypatch.setitem(sys.modules, "torch.utils.tensorboard", board)
+    trained("ppo", small, tmp_path, trackers=["wandb", "tensorboard"])
+    assert {"reward", "kl", "entropy", "length", "clipped"} <= wandb.log.call_args_list[0].args[0].keys()
+    assert wandb.Table.call_args.kwargs["columns"] == ["prompt", "answer", "reward"]
+    assert board.SummaryWriter().add_text.call_args.args[1].startswith("    prompt: say")
+
+
+def test_win_rates():
+    def records(*rewards):
+        return [{"reward": reward, "kl": 1.0, "length": 2} for reward in rewards]
+
+    found = summary([records(2, 1, 0, 5), records(2, 2, 0, None)], records(1, 1, 1, 1), 1)
+    assert (found["num_prompts"], found["win_rate_by_seed"]) == (3, [0.5, pytest.approx(2 / 3)])
+    margin = 4.3027 * statistics.stdev([1, 0.75, 0]) / 3**0.5
+    assert found["win_rate"] == pytest.approx({"mean": 1.75 / 3, "margin": margin}, rel=0.01)

@@ -1,0 +1,179 @@
+"""Rows become examples whose scored tokens are the assistant's; others are counted or refused."""
+
+import csv
+from dataclasses import replace
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from alignment_jobs import ROWS, files, run_job, run_task, task_of, write_rows
+
+from tokenmill.alignment.examples import Examples
+from tokenmill.alignment.rows import RowEncoder, RowError
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.job import Tolerance
+from tokenmill.tokens.files import load_tokenizer
+from tokenmill.tokens.prompts import prompt_ids
+from tokenmill.tokens.special import TEMPLATE_NAME
+from tokenmill.tokens.tokenizer import Tokenizer, train
+
+BARE = train(["a b c d"], vocab_size=262)
+END = BARE.token(BARE.end_id)
+TEMPLATE = (
+    "{% for m in messages %}{{ m.role[0] }}:{{ TEXT + eos_token }};{% endfor %}"
+    "{{ 'a:' * add_generation_prompt }}"
+)
+
+
+def chat(*texts, roles=("user", "assistant") * 2):
+    return [{"role": role, "content": text} for role, text in zip(roles, texts, strict=False)]
+
+
+def tokenizer_with(text="m.content"):
+    return Tokenizer(BARE.data, files={TEMPLATE_NAME: TEMPLATE.replace("TEXT", text).encode()})
+
+
+def shown(kind, row, text="m.content", as_chat=True):
+    """Every answer with its prompt; scored tokens in brackets, $ for the end token."""
+    found = []
+    for example in getattr(RowEncoder(tokenizer_with(text), as_chat=as_chat, max_tokens=40), kind)(row):
+        for answer in example.answers:
+            words = [
+                "$" if each == BARE.end_id else BARE.decode([each]) for each in (*example.prompt, *answer.ids)
+            ]
+            mask = [0] * len(example.prompt) + list(answer.mask or [1] * len(answer.ids))
+            found.append(
+                "".join(f"[{w}]" if m else w for w, m in zip(words, mask, strict=True)).replace("][", "")
+            )
+    return found
+
+
+@pytest.mark.parametrize(
+    ("row", "expected"),
+    [
+        ({"messages": chat("1", "2", "3", "4")}, "u:1$;a:[2$];u:3$;a:[4$]"),
+        ({"messages": chat("1", "2", "3")}, "u:1$;a:[2$]"),
+        ({"messages": chat("0", "1", "2", roles=("system", "user", "assistant"))}, "s:0$;u:1$;a:[2$]"),
+        ({"messages": chat([{"type": "text", "text": "1"}], "2")}, "u:1$;a:[2$]"),
+        (
+            {"prompt": chat("1", "2", "3"), "completion": chat("4", roles=["assistant"])},
+            "u:1$;a:2$;u:3$;a:[4$]",
+        ),
+        ({"prompt": "1", "completion": 2}, "u:1$;a:[2$]"),
+        ({"prompt": END, "completion": "2"}, f"u:{END}$;a:[2$]"),
+        ({"text": "12"}, "$[12$]"),
+    ],
+)
+def test_the_assistant_alone_is_scored(row, expected):
+    assert shown("conversations", row) == [expected]
+
+
+def test_a_turn_that_the_template_rewrites_later_stands_alone():
+    row, text = {"messages": chat("1", "why?2", "3", "so?4")}, "(m.content if loop.last else m.content[-1])"
+    assert shown("conversations", row, text) == ["u:1$;a:[why?2$]", "u:1$;a:2$;u:3$;a:[so?4$]"]
+
+
+@pytest.mark.parametrize("kind", ["preferences", "labelled"])
+def test_forms_of_a_preference(kind):
+    whole = {"chosen": chat("1", "2"), "rejected": chat("1", "3")}
+    apart = {"prompt": chat("1"), **{name: each[1:] for name, each in whole.items()}}
+    for row in ({"prompt": "1", "chosen": "2", "rejected": "3"}, whole, whole | {"prompt": "1"}, apart):
+        assert shown(kind, row) == ["u:1$;a:[2$]", "u:1$;a:[3$]"]
+    assert shown(kind, {"chosen": "1 2 34", "rejected": "1 2 35"}) == ["1 2[ 34$]", "1 2[ 35$]"]
+    # the space joins the next letter in one token
+    assert shown(kind, {"prompt": "a ", "chosen": "b", "rejected": "1"}, as_chat=False) == [
+        "a[ b$]",
+        "a[ 1$]",
+    ]
+
+
+def test_prompts_are_those_of_a_chat():
+    encoder = RowEncoder(tokenizer_with(), as_chat=True, max_tokens=40)
+    for row in ({"prompt": "1"}, {"messages": chat("1", "2")}, {"chosen": chat("1", "2")}):
+        assert tuple(encoder.prompts(row)[0].prompt) == prompt_ids(tokenizer_with(), chat("1"))
+
+
+@pytest.mark.parametrize(
+    ("kind", "row", "reason"),
+    [
+        ("conversations", {"messages": chat("1", "2", "3", roles=("user", "user", "assistant"))}, "roles"),
+        ("conversations", {"messages": chat("1", roles=["assistant"])}, "roles"),
+        ("conversations", {"messages": chat("1", " ")}, "empty_answer"),
+        ("conversations", {"messages": chat("1")}, "no_labels"),
+        ("conversations", {"messages": chat("1", "2" * 40)}, "too_long"),
+        ("conversations", {"messages": chat("1", "2") * 501}, "too_long"),
+        ("conversations", {"messages": chat("1", "2"), "tools": [{}]}, "tools"),
+        ("conversations", {"messages": [{"from": "human", "value": "1"}]}, "wrong_type"),
+        ("conversations", {"messages": "1"}, "wrong_type"),
+        ("conversations", {"prompt": "1", "completion": "2", "label": False}, "undesirable"),
+        ("preferences", {"prompt": "1", "chosen": "2", "rejected": "2"}, "equal_answers"),
+        ("preferences", {"prompt": "1", "chosen": "2", "rejected": "3", "margin": "nan"}, "wrong_type"),
+        ("preferences", {"prompt": "1", "chosen": "2"}, "no_column"),
+        ("labelled", {"prompt": "1", "completion": "2", "label": "maybe"}, "wrong_type"),
+        ("prompts", {"messages": chat("1", roles=["assistant"])}, "roles"),
+    ],
+)
+def test_rows_without_an_example(kind, row, reason):
+    with pytest.raises(RowError, match=reason):
+        shown(kind, row)
+
+
+def test_a_template_that_masks_everything():
+    with pytest.raises(RowError, match="no_labels"):
+        shown("conversations", {"messages": chat("1", "2")}, "''")
+
+
+def test_formats_give_the_same_examples(small, tmp_path):
+    (tmp_path / "hub").mkdir()
+    (tmp_path / "hub/README.md").write_text("A card")
+    rows = [{"messages": chat(row["prompt"], row["chosen"])} for row in ROWS]
+    pq.write_table(pa.Table.from_pylist(rows), tmp_path / "hub/train.parquet")
+    with (tmp_path / "rows.csv").open("w", encoding="utf-8-sig") as file:
+        csv.writer(file, delimiter=";").writerows(
+            [["ask", "completion", "x"], *([*row.values()] for row in ROWS)]
+        )
+    config, inputs = {"heldout_share": 0.2, "columns": {"prompt": "ask"}}, small["conversations"]
+    for name in ("hub", "rows.csv"):
+        found = run_job("prepare", config, tmp_path / f"of-{name}", rows=files(tmp_path / name), **inputs)
+        one, other = ([Path(each.url).read_bytes() for each in own["examples"]] for own in (found, inputs))
+        assert one == other
+
+
+def test_malformed_rows_stop_the_job_unless_they_are_tolerated(small, tmp_path):
+    rows = write_rows(
+        tmp_path / "rows.jsonl", [*ROWS, {"ask": "1"}, {"prompt": "1", "completion": "2" * 3000}]
+    )
+    inputs = small["conversations"] | {"rows": rows}
+    with pytest.raises(InputError, match=r"(?s)its columns: ask.*1 no_column.*config.columns"):
+        run_job("prepare", {}, tmp_path / "strict", **inputs)
+    task = task_of(tmp_path / "lenient", inputs)
+    task.job = replace(task.job, tolerance=Tolerance(broken_share=1))
+    run_task("prepare", {}, task)
+    assert task.report.figures[-1]["rows"] == [["kept", 40], ["no_column", 1], ["too_long", 1]]
+
+
+def test_a_model_without_a_template(tmp_path):
+    (tmp_path / "tokenizer.json").write_bytes(BARE.data)
+    with pytest.raises(ConfigError, match="chat_template=plain"):
+        run_job("prepare", {}, tmp_path, tokenizer=files(tmp_path / "tokenizer.json"))
+
+
+def test_an_epoch_has_every_example_once_and_none_that_is_held_out(small):
+    sha256 = load_tokenizer(small["prompts"]["tokenizer"]).sha256
+    train = Examples(small["conversations"]["examples"], "train", ["conversations"], sha256)
+    heldout = Examples(small["prompts"]["examples"], "heldout", ["prompts"], sha256).spread(100)
+    first, second = ([tuple(each.prompt) for each in train.batch(step, len(train), 0)] for step in (1, 2))
+    assert first != second
+    assert sorted(first) == sorted(second)
+    assert len({*first, *(tuple(each.prompt) for each in heldout)}) == len(first) + len(heldout) == len(ROWS)
+
+
+def test_the_format_of_examples(tmp_path):
+    answer = {"ids": [2, 3], "logprobs": [], "mask": [0, 1], "reference": -1.5}
+    header = {"format_version": 1, "kind": "labelled", "tokenizer_sha256": "x"}
+    pieces = write_rows(
+        tmp_path / "train.jsonl", [header, {"prompt": [1], "answers": [answer], "columns": {}}]
+    )
+    [example] = Examples(pieces, "train", ["labelled"], "x").read([0])
+    assert (example.prompt, vars(example.answers[0])) == ([1], answer)
