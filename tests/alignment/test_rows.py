@@ -74,13 +74,21 @@ def test_a_turn_that_the_template_rewrites_later_stands_alone():
     assert shown("conversations", row, text) == ["u:1$;a:[why?2$]", "u:1$;a:2$;u:3$;a:[so?4$]"]
 
 
+def test_a_prompt_that_the_template_rewrites_later_is_not_scored():
+    text = "(m.content + '!' * add_generation_prompt)"
+    assert shown("conversations", {"messages": chat("1", "2")}, text) == ["u:1!$;a:[2$]"]
+
+
 @pytest.mark.parametrize("kind", ["preferences", "labelled"])
 def test_forms_of_a_preference(kind):
     whole = {"chosen": chat("1", "2"), "rejected": chat("1", "3")}
     apart = {"prompt": chat("1"), **{name: each[1:] for name, each in whole.items()}}
     for row in ({"prompt": "1", "chosen": "2", "rejected": "3"}, whole, whole | {"prompt": "1"}, apart):
         assert shown(kind, row) == ["u:1$;a:[2$]", "u:1$;a:[3$]"]
-    assert shown(kind, {"chosen": "1 2 34", "rejected": "1 2 35"}) == ["1 2[ 34$]", "1 2[ 35$]"]
+    assert shown(kind, {"chosen": "1 2 34", "rejected": "1 2 35"}, as_chat=False) == [
+        "1 2[ 34$]",
+        "1 2[ 35$]",
+    ]
     # the space joins the next letter in one token
     assert shown(kind, {"prompt": "a ", "chosen": "b", "rejected": "1"}, as_chat=False) == [
         "a[ b$]",
@@ -110,6 +118,8 @@ def test_prompts_are_those_of_a_chat():
         ("preferences", {"prompt": "1", "chosen": "2", "rejected": "2"}, "equal_answers"),
         ("preferences", {"prompt": "1", "chosen": "2", "rejected": "3", "margin": "nan"}, "wrong_type"),
         ("preferences", {"prompt": "1", "chosen": "2"}, "no_column"),
+        ("preferences", {"question": "1", "chosen": "a b", "rejected": "a c"}, "no_column"),
+        ("preferences", {"prompt": "", "chosen": "2", "rejected": "3"}, "empty_prompt"),
         ("labelled", {"prompt": "1", "completion": "2", "label": "maybe"}, "wrong_type"),
         ("prompts", {"messages": chat("1", roles=["assistant"])}, "roles"),
     ],
@@ -131,7 +141,7 @@ def test_formats_give_the_same_examples(small, tmp_path):
     pq.write_table(pa.Table.from_pylist(rows), tmp_path / "hub/train.parquet")
     with (tmp_path / "rows.csv").open("w", encoding="utf-8-sig") as file:
         csv.writer(file, delimiter=";").writerows(
-            [["ask", "completion", "x"], *([*row.values()] for row in ROWS)]
+            [["ask", "Completion", "x"], *([*row.values()] for row in ROWS)]
         )
     config, inputs = {"heldout_share": 0.2, "columns": {"prompt": "ask"}}, small["conversations"]
     for name in ("hub", "rows.csv"):

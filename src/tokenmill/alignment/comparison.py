@@ -62,7 +62,7 @@ def run(config: ComparisonConfig, task: Task) -> None:
         TaskStopped: the end was announced; finished models are kept.
     """
     with open_session(config, task) as session:
-        scorer, samples = _Scorer(config, session), {}
+        scorer, samples = _Scorer(config, session), dict[str, Records]()
         for name in (_START, *config.inputs):
             task.tell(f"answers of {name}, {len(samples) + 1} of {len(config.inputs) + 1}")
             samples[name] = orjson.loads(

@@ -93,7 +93,7 @@ class Monitor:
         if notes := [
             [f"In {count} of {len(records)} steps {what}."] for what, count in counts.items() if count
         ]:
-            task.report.table(f"Training of {task.job.name}: warnings", columns=["note"], rows=notes)
+            task.report.table(f"Warnings of {task.job.name}", columns=["note"], rows=notes)
         for record in [
             each for each in records if each["step"] in (1, self._num_steps) and "samples" in each
         ]:

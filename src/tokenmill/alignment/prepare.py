@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from tokenmill.alignment.configs import check_ranges
 from tokenmill.alignment.examples import Answer, Example, Kind, open_output
-from tokenmill.alignment.rows import RowEncoder, RowError, first_question
+from tokenmill.alignment.rows import COLUMNS, RowEncoder, RowError, first_question
 from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.reading_report import account_of, report_reading
 from tokenmill.errors import ConfigError, InputError
@@ -112,8 +112,10 @@ def _examples(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> Iterat
     """Examples of the shard, each with whether it is held out."""
     encode = getattr(RowEncoder(tokenizer, as_chat=config.as_chat, max_tokens=config.max_tokens), config.kind)
     account, counts, firsts = account_of(task), Counter[str](), dict[str, str]()
-    for document in read_documents(task.inputs("rows"), replace(config.reader, text_key=""), account):
+    reader = replace(config.reader, text_key="", id_key="", url_key="")  # all columns become metadata
+    for document in read_documents(task.inputs("rows"), reader, account):
         row = {"text": document.text} if document.text else document.metadata
+        row = {name.lower() if name.lower() in COLUMNS else name: value for name, value in row.items()}
         row = {usual: row[own] for usual, own in config.columns.items() if own in row} | row
         try:
             found = encode(row)
@@ -121,7 +123,7 @@ def _examples(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> Iterat
         except RowError as error:
             reason, detail = error.args
             counts[reason] += 1
-            firsts.setdefault(reason, f"{document.id}: {detail}")
+            firsts.setdefault(reason, f"row {counts.total()} of the shard ({document.id}): {detail}")
             continue
         counts["kept"] += 1
         is_heldout = int.from_bytes(digest[:8], "big") < config.heldout_share * 2**64

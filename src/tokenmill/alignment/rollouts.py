@@ -96,7 +96,8 @@ class RolloutQueue:
         """Publish the policy and the requests of some steps, but for those of an earlier attempt."""
         folder, url = self._folder, checkpoint.step_folder(self._folder.policies, version)
         new = self._session.on_first(lambda: [step for step in requests if folder.missing(step)])
-        if new and self._session.on_first(lambda: version not in checkpoint.list_steps(folder.policies)):
+        published = self._session.on_first(lambda: checkpoint.list_steps(folder.policies))
+        if new and version not in published:
             write_model(self._session, policy, url, version)
         for step in new if self._is_first else ():
             storage.publish_once(

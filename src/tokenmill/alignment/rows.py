@@ -18,9 +18,12 @@ from tokenmill.tokens.tokenizer import Tokenizer
 Row = Mapping[str, Any]
 Content = str | list[dict[str, str]]
 """Plain text, or messages."""
+COLUMNS = ("messages", "prompt", "completion", "chosen", "rejected", "label", "margin", "text")
 MAX_MESSAGES = 1000
 _MAX_CHARACTERS_PER_TOKEN = 64
 """A text with more is too long without being tokenized."""
+_MAX_OPENING_TOKENS = 4
+"""Last tokens of a prompt that a finished conversation may lack, such as ``<think>``."""
 _LABELS = {"true": True, "1": True, "1.0": True, "false": False, "0": False, "0.0": False}
 
 
@@ -96,10 +99,10 @@ class RowEncoder:
         answer = _column(row, *names)
         if not isinstance(answer, str) and answer[0]["role"] != "assistant":  # a whole conversation
             return answer[:-1], answer[-1:]
-        if row.get("prompt") is None and isinstance(answer, str) and row.get("rejected") is not None:
+        if not self._as_chat and row.get("prompt") is None and isinstance(answer, str) and "rejected" in row:
             shared = answer[: _num_shared(_column(row, "chosen"), _column(row, "rejected"))]
-            cut = max(0, shared.rfind(" "))
-            return answer[:cut], answer[cut:]
+            if (cut := shared.rfind(" ")) > 0:
+                return answer[:cut], answer[cut:]
         return self._as_turn(_column(row, "prompt"), "user"), self._as_turn(answer, "assistant")
 
     def _answered(self, prompt: Content, answer: Content) -> Example:
@@ -108,7 +111,7 @@ class RowEncoder:
         if isinstance(prompt, str) and isinstance(answer, str):
             whole, said = prompt + answer, answer
         elif isinstance(prompt, list) and isinstance(answer, list):
-            whole, said = prompt + answer, answer[-1]["content"]
+            prompt, whole, said = prompt + answer[:-1], prompt + answer, answer[-1]["content"]
         else:
             raise RowError("wrong_type", "plain text beside messages needs as_chat: true")
         if not said.strip():
@@ -116,10 +119,14 @@ class RowEncoder:
         before, ids = self._ids(prompt, is_prompt=True), self._ids(whole, is_prompt=False)
         # a token may span the end of the prompt, and then belongs to the answer
         start, special = _num_shared(before, ids), self._tokenizer.special
+        if (
+            len(before) - start > _MAX_OPENING_TOKENS
+        ):  # Mistral's drops the system's message once it is answered
+            ids, start = [*before, *self._tokenizer.encode(said)], len(before)
         if not start:
             ids, start = [*special.prefix, *ids], len(special.prefix)
         ends = [place for place in range(start, len(ids)) if ids[place] in special.stop_ids]
-        ids = self._fitting(ids[: ends[-1] + 1] if ends else [*ids, special.end_id])
+        ids = self._fitting(ids[: ends[0] + 1] if ends else [*ids, special.end_id])
         if len(ids) - start < 2:
             raise RowError("no_labels", "the chat template leaves nothing of the answer")
         return Example(ids[:start], [Answer(ids[start:])])
@@ -154,6 +161,8 @@ class RowEncoder:
         if isinstance(content, str):
             return self._fitting(prompt_ids(self._tokenizer, content))
         _check_roles([each["role"] for each in content], is_prompt=is_prompt)
+        if not any(each["content"].strip() for each in content):
+            raise RowError("empty_prompt", "a prompt without text")
         try:
             if is_prompt:
                 return self._fitting(prompt_ids(self._tokenizer, content))

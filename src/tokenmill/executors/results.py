@@ -17,6 +17,7 @@ from tokenmill.executors.units import printable
 
 _SCORES = ("Held-out text", "Multiple choice", "Written answers")
 """Beginnings of the titles of an evaluation's tables; a model's name may follow."""
+_ALWAYS = (*_SCORES, "Warnings of ")
 _MAX_CELL = 36
 """Characters shown of a cell."""
 _MAX_TABLE_CELL = 200
@@ -47,7 +48,7 @@ def results_of(report: Mapping[str, Any]) -> list[dict[str, Any]]:
             elif figure["title"] == "Rows" and figure["kind"] == "bars":
                 title = f"Rows of {job['name']}"
                 tables.append({**found, "kind": "table", "title": title, "columns": ["outcome", "rows"]})
-            elif figure["kind"] == "table" and (job["is_last"] or figure["title"].startswith(_SCORES)):
+            elif figure["kind"] == "table" and (job["is_last"] or figure["title"].startswith(_ALWAYS)):
                 is_known = any({**table, "job": job["name"]} == found for table in tables)
                 tables += [] if is_known else [found]  # what merges the results of one shard repeats them
     tables.sort(key=lambda figure: [not figure["title"].startswith(title) for title in _SCORES])
@@ -84,7 +85,10 @@ def print_next(report: Mapping[str, Any], run_dir: str) -> None:
     ]
     print(f"results: {latest}/")
     print(_wrapped(" ".join(ports)))
-    if any(port.endswith("/checkpoint") for port in ports):
+    kinds = {port.partition("/")[2] for port in ports}
+    if {"checkpoint", "examples"} <= kinds:
+        print(f"talk to the model: tokenmill chat {shlex.quote(run_dir)}")
+    elif "checkpoint" in kinds:
         print(f'ask the model: tokenmill generate {shlex.quote(run_dir)} "The first words" --temperature 0.8')
 
 
