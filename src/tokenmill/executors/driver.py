@@ -283,7 +283,8 @@ class Driver:
         if self._has_inputs(node):
             left = len(self._left(node))
         else:  # the plan is made when the parents are complete; tasks without a shard end at once
-            left = node.folder.num_shards() or node.job.resources.tasks or 1
+            counted = node.job.sharding.count if node.job.sharding.mode == "count" else 1
+            left = node.folder.num_shards() or node.job.resources.tasks or counted
         return max(1, self.executor.num_tasks(node.job.resources.tasks_for(left)))
 
     def end_leftovers(self) -> None:
