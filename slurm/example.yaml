@@ -1,10 +1,12 @@
 # A site says what a cluster is like for one group of users, never what a job is. Copy this file, name it after
-# your cluster, and delete what you do not need: every key has a default.
+# your cluster, and delete what you do not need: every key has a default. `tokenmill site --probe NAME` writes a first
+# one (docs/your-cluster.md).
 #
 #   tokenmill plan quickstart --run-dir /scratch/me/quickstart --executor slurm --site example ...
 
 partition: cpu            # where jobs without GPUs run; the cluster's default if left out
 gpu_partition: gpu        # where jobs with GPUs run; `partition` if left out
+gpu_type: ""              # such as a100; any if empty
 account: my_group         # who is charged
 qos: normal
 constraint: ""            # node features that jobs need, as in sbatch --constraint
@@ -22,7 +24,7 @@ python: /scratch/my_group/tokenmill/.venv/bin/python  # the submitting one if le
 
 max_array_size: 0         # 0: ask `scontrol show config`
 max_tasks: 500            # most array tasks that one launch of a job asks for
-flags:                    # further sbatch flags, without dashes
+flags:                    # sbatch flags without dashes, which replace ours; "" removes one
   mail-type: FAIL
 srun_args: []             # further arguments of srun for gangs, such as --cpu-bind=cores
 

@@ -43,6 +43,8 @@ class Cluster:
     """With slurmdbd, so that sacct answers."""
     nodes: int = 4
     """Number of slurmd."""
+    profile: str = "plain"
+    """Its rules, see slurm/local_cluster/layout.py."""
 
     @property
     def environment(self) -> dict[str, str]:
@@ -61,7 +63,7 @@ class Cluster:
             str(self.nodes),
         ]
         words += ["--max-array-size", "11", "--slurmd-timeout", str(SLURMD_TIMEOUT)]
-        words += ["--message-timeout", str(MESSAGE_TIMEOUT)]
+        words += ["--message-timeout", str(MESSAGE_TIMEOUT), "--profile", self.profile]
         words += ["--accounting"] if self.accounting else []
         done = subprocess.run(words, capture_output=True, text=True, check=False, timeout=900)
         return "" if done.returncode == 0 else done.stderr.strip()
@@ -161,10 +163,10 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def running_cluster() -> Iterator[Cluster]:
+def running_cluster(profile: str = "plain") -> Iterator[Cluster]:
     """A cluster, removed at the end."""
     folder = Path(tempfile.mkdtemp(prefix="tm-faults-", dir="/tmp"))  # sockets want short paths
-    cluster = Cluster(folder=folder / "lab")
+    cluster = Cluster(folder=folder / "lab", profile=profile)
     try:
         if problem := cluster.start():
             sys.exit(f"error: no cluster could be started: {problem}")

@@ -6,12 +6,61 @@ All daemons of a cluster listen on loopback, at ports counted from one base, and
 folder, so that several clusters live side by side and nothing in /etc is read or written.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 PORTS_PER_CLUSTER = 200
 MAX_NODES = 180
 _FIRST_NODE_PORT = 10
+
+
+@dataclass(frozen=True, kw_only=True)
+class Profile:
+    """Rules like those of a real site."""
+
+    settings: dict[str, object] = field(default_factory=dict)
+    """Lines of slurm.conf."""
+    partitions: str = ""
+    """Words for every partition."""
+    max_time: str = "INFINITE"
+    """Of the partitions but ``short``."""
+    max_array_tasks: int = 0
+    """Tasks of an array; 0: as MaxArraySize allows."""
+    has_prolog: bool = False
+    """A prolog fails once if the file ``fail-prolog`` is in the cluster's folder, and the job is held."""
+    max_submit_jobs: int = 0
+    """Jobs of a user in the queue; 0: any number."""
+    gpu_type: str = ""
+    """Type of the GPUs."""
+    options: dict[str, object] = field(default_factory=dict)
+    """Options of ``start`` that it implies."""
+
+
+PROFILES = {
+    "plain": Profile(),
+    "campus": Profile(
+        settings={"MaxMemPerCPU": 2000, "EnforcePartLimits": "NO", "JobAcctGatherParams": "OverMemoryKill"},
+        partitions=" Hidden=YES",
+        max_time="240",
+        max_array_tasks=7,
+        has_prolog=True,
+    ),
+    "national": Profile(
+        settings={
+            "MaxMemPerNode": 12000,
+            "EnforcePartLimits": "ALL",
+            "AccountingStorageEnforce": "limits,qos",
+        },
+        max_time="240",
+        max_submit_jobs=20,
+        gpu_type="a100",
+        options={"accounting": True, "gpus": 2},
+    ),
+    "minimal": Profile(
+        settings={"MaxArraySize": 0, "SelectTypeParameters": "CR_CPU", "DefMemPerCPU": 0},
+        options={"memory": 1},
+    ),
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,6 +93,13 @@ class Cluster:
     """Seconds that programs and daemons wait for an answer."""
     gpu_device: str = ""
     """Path prefix of the devices that stand for GPUs; empty: GPUs are only counted."""
+    profile: str = "plain"
+    """Name in PROFILES."""
+
+    @property
+    def rules(self) -> Profile:
+        """Its profile."""
+        return PROFILES[self.profile]
 
     @property
     def socket(self) -> Path:
@@ -102,7 +158,11 @@ def _identity(cluster: Cluster) -> dict[str, object]:
 
 def _behaviour(cluster: Cluster) -> dict[str, object]:
     scheduler = ["batch_sched_delay=0", "sched_min_interval=0", "sched_interval=2", "bf_interval=3"]
-    scheduler += ["default_queue_depth=10000", f"max_array_tasks={cluster.max_array_size}"]
+    scheduler += [
+        "default_queue_depth=10000",
+        f"max_array_tasks={cluster.rules.max_array_tasks or cluster.max_array_size}",
+    ]
+    scheduler += [] if cluster.rules.has_prolog else ["nohold_on_prolog_fail"]
     return {
         # no cgroups: they need root and the host's consent
         "ProctrackType": "proctrack/linuxproc",
@@ -116,7 +176,7 @@ def _behaviour(cluster: Cluster) -> dict[str, object]:
         "MpiDefault": "none",
         "GresTypes": "gpu",
         "SchedulerType": "sched/backfill",
-        "SchedulerParameters": ",".join([*scheduler, "nohold_on_prolog_fail"]),
+        "SchedulerParameters": ",".join(scheduler),
         "PreemptType": "preempt/partition_prio",
         "PreemptMode": "REQUEUE",
         "SlurmctldParameters": "preempt_send_user_signal",
@@ -154,7 +214,11 @@ def _nodes(cluster: Cluster) -> str:
     size = f"CPUs={cluster.cpus} RealMemory={cluster.memory}"
     lines = []
     for i, name in enumerate(cluster.names):
-        gres = f" Gres=gpu:{cluster.gpus}" if i < cluster.gpu_nodes else ""
+        gres = (
+            f" Gres=gpu:{cluster.rules.gpu_type}:{cluster.gpus}".replace("::", ":")
+            if i < cluster.gpu_nodes
+            else ""
+        )
         place = f"NodeHostname={cluster.host} NodeAddr=127.0.0.1 Port={cluster.port_of(name)}"
         lines.append(f"NodeName={name} {place} {size} State=UNKNOWN{gres}\n")
     return "".join(lines)
@@ -170,12 +234,16 @@ def _partitions(cluster: Cluster) -> str:
     ]
     if cluster.gpus:
         rows.append(("gpu", f"n[1-{cluster.gpu_nodes}]", "MaxTime=INFINITE PriorityTier=10 PreemptMode=OFF"))
-    return "".join(f"PartitionName={name} Nodes={nodes} {rest}\n" for name, nodes, rest in rows)
+    lines = (
+        f"PartitionName={name} Nodes={nodes} {rest}{cluster.rules.partitions}\n" for name, nodes, rest in rows
+    )
+    return "".join(lines).replace("INFINITE", cluster.rules.max_time)
 
 
 def slurm_conf(cluster: Cluster) -> str:
     """Text of slurm.conf; sources: slurm.conf(5) of Slurm 22.05."""
-    settings = {**_identity(cluster), **_behaviour(cluster), **_accounting(cluster)}
+    settings = {**_identity(cluster), **_behaviour(cluster), **_accounting(cluster), **cluster.rules.settings}
+    settings |= {"Prolog": cluster.folder / "etc/prolog.sh"} if cluster.rules.has_prolog else {}
     return _lines(settings) + _nodes(cluster) + _partitions(cluster)
 
 
@@ -206,7 +274,8 @@ def gres_conf(cluster: Cluster) -> str:
     if not cluster.gpus:
         return ""
     device = f" File={cluster.gpu_device}[0-{cluster.gpus - 1}]" if cluster.gpu_device else ""
-    return f"NodeName=n[1-{cluster.gpu_nodes}] Name=gpu Count={cluster.gpus}{device}\n"
+    kind = f" Type={cluster.rules.gpu_type}" if cluster.rules.gpu_type else ""
+    return f"NodeName=n[1-{cluster.gpu_nodes}] Name=gpu{kind} Count={cluster.gpus}{device}\n"
 
 
 def env_sh(cluster: Cluster) -> str:
@@ -231,6 +300,8 @@ def files(cluster: Cluster) -> dict[str, str]:
     for node in cluster.names:  # one folder each, as PMIx needs a temporary folder of its own on every node
         out |= {f"etc/{node}/{name}": text for name, text in shared.items()}
         out[f"etc/{node}/mpi.conf"] = f"PMIxCliTmpDirBase={cluster.folder}/spool/{node}.pmix\n"
+    if cluster.rules.has_prolog:
+        out["etc/prolog.sh"] = f"#!/bin/sh\n! /bin/rm {cluster.folder}/fail-prolog\n"
     if cluster.accounting:
         out["etc/slurmdbd.conf"] = slurmdbd_conf(cluster)
     return out | {"env.sh": env_sh(cluster)}

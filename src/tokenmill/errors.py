@@ -9,6 +9,7 @@
     ├── IdentityError      a folder holds something else than what is asked for
     ├── VersionError       a worker or a file is of another version
     ├── SubmissionError    the scheduler refused a submission
+    │   └── QueueFullError because too many jobs are queued; later it may take it
     ├── EndpointError      a served model did not answer
     ├── JobError           a job ended without all its shards
     ├── GangError          ranks of one gang do not agree
@@ -94,6 +95,10 @@ class VersionError(TokenmillError):
 
 class SubmissionError(TokenmillError):
     """The scheduler refused a submission."""
+
+
+class QueueFullError(SubmissionError):
+    """The scheduler takes no more jobs of this user or account for now."""
 
 
 class EndpointError(TokenmillError):

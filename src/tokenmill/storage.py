@@ -114,8 +114,10 @@ def s3_of(pid: int) -> "S3Store":
 def _filesystem(url: str) -> tuple[Any, str]:
     import fsspec  # late: it would be a third of a worker's start, and local files need none of it
 
+    # gcsfs would answer from old listings, which lack what other tasks have written since
+    options = {"use_listings_cache": False} if url.startswith(("gs://", "gcs://")) else {}
     try:
-        return cast("tuple[Any, str]", fsspec.core.url_to_fs(url))
+        return cast("tuple[Any, str]", fsspec.core.url_to_fs(url, **options))
     except ImportError as error:
         protocol = url.split("://", 1)[0]
         raise MissingExtraError.of(f"for {protocol}://", "remote", url) from error
@@ -241,7 +243,9 @@ def _readable(url: str) -> Iterator[None]:
     except IsADirectoryError as error:
         raise InputError("a folder where a file is wanted", where=url, fix="name the file") from error
     except PermissionError as error:
-        raise InputError("file not readable", where=url, fix="check its permissions") from error
+        raise InputError(
+            "file not readable", where=url, got=str(error), fix="check its permissions"
+        ) from error
 
 
 def list_files(url: str) -> list[FileInfo]:
@@ -459,12 +463,12 @@ def abort_upload(upload: Upload) -> None:
 def _publish_remote(url: str, data: bytes) -> bool:
     filesystem, path = _filesystem(url)
     with _memory_lock:
-        if filesystem.protocol == "memory" and filesystem.exists(path):
+        if filesystem.exists(path):
             return False
         try:
             filesystem.pipe_file(path, data, mode="create")
-        except FileExistsError:
-            return False
+        except FileExistsError:  # gcsfs repeats a request whose answer was lost, and meets its own object
+            return bool(filesystem.cat_file(path) == data)
     return True
 
 
@@ -478,6 +482,14 @@ def _publish_local(target: str, data: bytes, durable: bool, sync_name: bool) -> 
         if os.stat(partial).st_nlink != 2:  # else it is done, and only the answer of a file server was lost
             if isinstance(error, FileExistsError):
                 return False
+            if error.errno in (errno.EPERM, errno.ENOTSUP, errno.ENOSYS):  # the partial file could be written
+                raise StorageError(
+                    "the file system has no hard links, by which tasks agree on who does what",
+                    where=os.path.dirname(target),
+                    got=error.strerror or "",
+                    fix="choose a --run-dir on another one (NFS, Lustre, GPFS, a local disk); for a mounted "
+                    "bucket give its s3:// or gs:// address. Inputs may stay here",
+                ) from error
             raise
     finally:
         _unlink(partial)

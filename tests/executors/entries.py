@@ -1,5 +1,6 @@
 """Entries and a recipe for tests of the executors: small, real jobs over text lines."""
 
+import json
 import os
 import signal
 import time
@@ -163,3 +164,24 @@ def numbered(config: CountConfig, task: Task) -> None:
     """Write the number of the shard."""
     with task.output(f"numbers/{task.shard_name}.json") as file:
         file.write(storage.dump_json({"shard": task.shard.index}))
+
+
+@dataclass(frozen=True, kw_only=True)
+class SurveyConfig:
+    """Values of ``survey``."""
+
+    seconds: float = 0.0
+    megabytes: int = 0
+    """Memory that the last rank fills; -1: it raises MemoryError."""
+
+
+def survey(config: SurveyConfig, task: Task) -> None:
+    """Write the task's environment."""
+    if config.megabytes < 0:
+        raise MemoryError
+    held = b"x" * (config.megabytes * 1_000_000 * (task.rank == task.world_size - 1))
+    time.sleep(config.seconds)
+    task.world.barrier()
+    del held
+    with task.output(f"seen/{task.shard_name}-{task.rank}.json") as file:
+        file.write(json.dumps(dict(os.environ)).encode())

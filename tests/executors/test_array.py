@@ -1,5 +1,6 @@
 """Tasks of a launch help each other out: with silent tasks, stragglers, and shards that end their tasks."""
 
+import contextlib
 import os
 import signal
 import threading
@@ -283,3 +284,20 @@ def test_of_many_tasks_a_few_wait(tmp_path: Path) -> None:
     assert sum(stay(3)) == 3
     assert stay(100) == [True] * MOST_HANDS + [False] * (20 - MOST_HANDS)
     assert folder.launch_order() == []
+
+
+def test_a_task_that_leaves_takes_over_the_shards_of_dead_ones(tmp_path: Path) -> None:
+    folder = JobFolder(str(tmp_path))
+    folder.write_job(
+        Job(name="j", entry="entries.numbered", sharding=Sharding(mode="count", count=4)), "0" * 64, {}
+    )
+    with contextlib.ExitStack() as stack:
+        hearts = [stack.enter_context(Heart(folder, "one", task, "here")) for task in range(4)]
+        for task in (1, 2, 3):
+            stack.enter_context(hearts[task].working_on(task))
+            folder.lease("one", task, {"task": task})
+            folder.lease("one.hands", task - 1, {"task": 9})
+        for beat in sorted(tmp_path.glob("*beats/one/*"))[2:]:
+            os.utime(beat, (0, 0))
+        _Sharer(folder, Place(launch="one", num_tasks=MANY_TASKS + 1), Stop(), hearts[0]).run(None)
+    assert folder.done() == {0, 2, 3}

@@ -305,3 +305,16 @@ def test_an_empty_stack() -> None:
     assert "svg" in stack([])
     page = rehearsal_page("r", Scenario(), rehearse(one_job(tasks=2), scenario_of(num_shards=3), {}))
     assert "Core-hours that nothing came of" in page
+
+
+@pytest.mark.parametrize("num_tasks", [2000, pytest.param(20_000, marks=pytest.mark.slow)])
+def test_a_large_launch_makes_up_for_its_dead_tasks(num_tasks: int) -> None:
+    machines = Machines(slots=num_tasks, max_tasks=num_tasks, queue_wait_seconds=300, poll_seconds=15)
+    work = Work(num_shards=5 * num_tasks, durations=Durations(mean_seconds=600, sigma=0.4))
+    calm, struck = (
+        simulate(one_job(tasks=num_tasks), Scenario(machines=machines, default=work, faults=faults))
+        for faults in (Faults(), Faults(kills_per_task_hour=0.065))
+    )
+    print(struck.attempts, calm.makespan_seconds, struck.makespan_seconds)
+    assert struck.attempts["killed"] >= 0.05 * num_tasks
+    assert struck.makespan_seconds <= 1.2 * calm.makespan_seconds

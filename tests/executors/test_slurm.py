@@ -145,7 +145,7 @@ def test_environment_is_passed_by_name_only() -> None:
     launch = launch_of(ARRAY, 1)
     script = slurm.batch_script(launch, slurm.chunks_of(launch, 11)[0], SITE, ())
     exports = next(line for line in script.splitlines() if "--export" in line)
-    assert exports == f"#SBATCH --export={','.join((*slurm.ALLOWED, 'HF_HOME'))}"
+    assert exports == f"#SBATCH --export={','.join((*slurm.ALLOWED, 'MODULESHOME', 'MODULEPATH', 'HF_HOME'))}"
 
 
 def fake(folder: Path, name: str, text: str) -> None:

@@ -53,11 +53,13 @@ def weights(run: Path) -> dict[str, str]:
 
 
 @pytest.mark.slow  # a gang on processes and on SLURM does the same in test_training_gang
+@pytest.mark.parametrize("notice", [signal.SIGTERM, signal.SIGUSR1])
 def test_a_training_stopped_and_started_again_equals_that_of_processes(
     recipe: Recipe,  # noqa: F811
     tmp_path: Path,
+    notice: int,
 ) -> None:
-    path = write(recipe, tmp_path, num_steps=40)
+    path = write(recipe, tmp_path, num_steps=80)
     run_recipe(recipes.load_recipe(str(path)), str(tmp_path / "quiet"), ProcessesExecutor(2))
     first = start(path, tmp_path / "run")
     deadline = time.monotonic() + 120
@@ -65,7 +67,7 @@ def test_a_training_stopped_and_started_again_equals_that_of_processes(
         assert first.poll() is None, first.communicate()[0]
         assert time.monotonic() < deadline
         time.sleep(0.01)
-    first.send_signal(signal.SIGTERM)  # torchrun hands it on to all ranks
+    first.send_signal(notice)  # torchrun hands TERM on to all ranks, and dies of USR1
     said = first.communicate(timeout=120)[0]
     assert {str(record["outcome"]) for record in attempts(tmp_path / "run", "train")} == {"stopped"}, said
     second = start(path, tmp_path / "run")

@@ -13,7 +13,7 @@ FLAGS: dict[str, set[str]] = {
     "scancel": {"me", "quiet", "batch", "full"},
     "srun": {"label", "unbuffered", "exact", "overlap", "kill-on-bad-exit", "exclusive"},
     "sinfo": {"noheader", "Node", "long", "all"},
-    "scontrol": {"oneliner", "quiet"},
+    "scontrol": {"oneliner", "quiet", "all"},
 }
 """Options without a value."""
 VALUES: dict[str, set[str]] = {

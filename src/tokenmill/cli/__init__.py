@@ -35,6 +35,7 @@ VERBS = {
     "generate": ("generate", "let a model go on with texts, or answer them"),
     "chat": ("generate", "talk to a model in the terminal"),
     "serve": ("serve", "serve a model: OpenAI's API, and a page to talk to it"),
+    "site": ("site", "show the values of a SLURM site; --probe writes a first file"),
     "fields": ("describing", "list blocks, or the options of a block or an entry"),
     "explain": ("looking", "explain the state of a job or a shard"),
     "verify": ("keeping", "compare every committed file with its record; --repair"),

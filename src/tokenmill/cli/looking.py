@@ -119,7 +119,7 @@ def attach(
 def _open_shell(folder: JobFolder, attempt: Mapping[str, Any], output: Output) -> None:
     """Open a shell beside an attempt, or say how."""
     scheduler_id = slurm_task(folder, attempt)
-    answer = run_client(["squeue", "--noheader", f"--jobs={scheduler_id}", "--format=%A"])
+    answer = run_client(["squeue", "--all", "--noheader", f"--jobs={scheduler_id}", "--format=%A"])
     words = shell_command(own_id(scheduler_id, answer), attempt)
     line = shlex.join(words)
     output.show({"command": words}, lambda: print(line, flush=True), quiet=line)

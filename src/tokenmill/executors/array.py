@@ -8,6 +8,7 @@
 import functools
 import logging
 import os
+import random
 import time
 from collections.abc import Callable, Iterator, Sequence
 
@@ -31,6 +32,8 @@ MANY_TASKS = 64
 """Tasks of a launch from which on those that wait take numbered places instead of counting each other."""
 SAMPLE = 64
 """Commit records from which the usual time of a shard is taken."""
+NUM_CHECKED = 32
+"""Shards of others that a task of a large launch checks before it leaves."""
 SHORTEST_PAUSE, LONGEST_PAUSE = 0.05, 5.0
 _log = logging.getLogger("tokenmill.worker")
 
@@ -157,6 +160,8 @@ class _Sharer:
         while self._may_begin():
             unfinished = self._unfinished(len(plan))
             if not unfinished or (is_first and self._are_enough(len(unfinished))):
+                if self._rescue(observer, unfinished):
+                    continue
                 return
             is_first = False
             held = observer.held(unfinished)
@@ -169,6 +174,19 @@ class _Sharer:
             else:
                 time.sleep(pause)
                 pause = min(1.5 * pause, LONGEST_PAUSE, max(SHORTEST_PAUSE, self._usual_seconds() / 2))
+
+    def _rescue(self, observer: Observer, unfinished: set[int]) -> bool:
+        """Take over the shard of a dead task, if a sample holds one; False if not.
+
+        The few tasks that wait cannot make up for hundreds of dead ones, but the thousands that leave can.
+        """
+        if self._place.num_tasks <= MANY_TASKS or not unfinished:
+            return False
+        found = observer.abandoned(set(random.sample(list(unfinished), min(NUM_CHECKED, len(unfinished)))))
+        choice = choose(found, float("inf"))
+        if choice is not None:
+            self._take_over(self._folder.ensure_plan()[choice.shard], choice)
+        return choice is not None
 
     def _unfinished(self, num_shards: int) -> set[int]:
         return set(range(num_shards)) - self._folder.done() - set(self._folder.quarantined())

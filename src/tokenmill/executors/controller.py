@@ -12,15 +12,17 @@ time beside them: only one drives.
 import os
 import shlex
 import sys
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 from tokenmill import storage
 from tokenmill.config import unknown
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, QueueFullError
 from tokenmill.executors.launch import Executor, launches_of
-from tokenmill.executors.slurm import ALLOWED, NAME_PREFIX, SlurmExecutor, escaped
-from tokenmill.executors.slurm_client import cancel_jobs, submit
+from tokenmill.executors.site_flags import Flags, exported, header_line, setup_lines, with_site
+from tokenmill.executors.slurm import NAME_PREFIX, SlurmExecutor, escaped
+from tokenmill.executors.slurm_client import cancel_jobs, submit, warn_once
 from tokenmill.executors.status import folders_of
 
 KINDS = ("process", "job", "gate")
@@ -51,36 +53,34 @@ class Controller:
 
 
 def controller_script(controller: Controller, executor: SlurmExecutor, after: Sequence[str]) -> str:
-    """The batch script: a pure function of its arguments.
+    """The batch script.
 
     Args:
         controller: what to start.
         executor: its site says where.
         after: ids of jobs that must have ended, well or not.
     """
-    site = executor.site
-    flags = {
+    site = executor.fitted_site
+    flags: Flags = {
         "job-name": controller.name,
         "comment": f"{NAME_PREFIX}:{controller.token}",
         "output": f"{escaped(controller.url)}/%j.out",
         "open-mode": "append",
-        "time": str(max(1, site.controller_seconds // 60)),
+        "time": str(max(1, executor.controller_seconds // 60)),
         "ntasks": "1",
         "cpus-per-task": "1",
         "mem": "1000M",
-        "export": ",".join(dict.fromkeys((*ALLOWED, *site.environment))),
+        "export": exported(site),
         "signal": f"B:USR1@{NOTICE_SECONDS}",
         "partition": site.partition,
         "account": site.account,
         "qos": site.qos,
         "dependency": f"afterany:{':'.join(after)}" if after else "",
-        **site.flags,
+        "requeue": True,  # a node that fails takes its driver with it: SLURM starts that again
     }
-    header = [f"#SBATCH --{key}={shlex.quote(value)}" for key, value in flags.items() if value]
-    exports = [f"export {name}={shlex.quote(value)}" for name, value in sorted(site.variables.items())]
+    header = [header_line(*flag) for flag in with_site(flags, site, has_gpus=False).items()]
     words = [site.python or sys.executable, "-u", "-m", "tokenmill.cli", "drive", controller.run_url]
-    # a node that fails takes its driver with it: SLURM starts that again
-    lines = ["#!/bin/bash", *header, "#SBATCH --requeue", *site.setup, *exports]
+    lines = ["#!/bin/bash", *header, *setup_lines(site)]
     return "\n".join([*lines, "exec " + shlex.join([*words, "--controller", controller.kind]), ""])
 
 
@@ -104,7 +104,13 @@ def start_controller(run_url: str, kind: str, executor: SlurmExecutor, after: Se
     intent = {"kind": kind, "name": controller.name, "after": list(after)}
     storage.write_atomic(storage.join(controller.url, "intent.json"), storage.dump_json(intent))
     storage.write_atomic(path, controller_script(controller, executor, after).encode())
-    job_id = submit(controller.name, str(storage.local_path(path)), f"{kind} controller")
+    job_id = ""
+    while not job_id:
+        try:
+            job_id = submit(controller.name, str(storage.local_path(path)), f"{kind} controller")
+        except QueueFullError as error:
+            warn_once(f"the controller waits for room in the queue: {error.got}")
+            time.sleep(executor.poll_seconds)
     receipt = {"job_id": job_id, "name": controller.name}
     storage.write_atomic(storage.join(controller.url, "receipt.json"), storage.dump_json(receipt))
     return job_id

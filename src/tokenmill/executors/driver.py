@@ -19,12 +19,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from tokenmill import storage
-from tokenmill.errors import ConfigError, JobError
+from tokenmill.errors import ConfigError, JobError, QueueFullError, SubmissionError
 from tokenmill.executors.changes import is_outdated, renew_plan, tell_changes
 from tokenmill.executors.graph import Node, lay_out, refuse_foreign, write_run
-from tokenmill.executors.job import Recipe
+from tokenmill.executors.job import Recipe, Resources
 from tokenmill.executors.latest import refresh_latest, show_latest
-from tokenmill.executors.launch import Executor, Launch, launches_of, new_token
+from tokenmill.executors.launch import Executor, Launch, Obstacle, Scheduler, launches_of, new_token
 from tokenmill.executors.leases import Vital
 from tokenmill.executors.plan import remaining
 from tokenmill.executors.postmortem import hosts_to_avoid, is_judged, judge, losses, next_resources
@@ -35,6 +35,10 @@ _log = logging.getLogger("tokenmill.driver")
 _MOST_IDLE_LAUNCHES = 3
 """Launches in a row of a job in which no task began an attempt."""
 _LONGEST_BACKOFF_SECONDS = 300.0
+_OBSTACLE_POLLS = 3
+"""Polls in a row that must show the same obstacle: SLURM revises its reasons."""
+_FULL_QUEUE_POLLS = 4
+"""Polls between two tries at a full queue."""
 _FOLD_SECONDS = 30.0
 _LEFTOVER_SECONDS = 5.0
 _LONGEST_REST_SECONDS = 30.0
@@ -59,7 +63,11 @@ class _Progress:
     not_before: float = 0.0
     """No launch before this moment, by this driver's monotonic clock."""
     lost: bool = False
-    """Too many launches came to nothing."""
+    """Too many launches came to nothing, or the scheduler will not run the job."""
+    refusal: SubmissionError | None = None
+    """The scheduler's reason for that."""
+    obstacles: dict[str, tuple[Obstacle | None, int]] = field(default_factory=dict)
+    """Launch -> its obstacle, and the polls in a row that have shown it."""
 
 
 class Driver:
@@ -85,6 +93,7 @@ class Driver:
     ) -> None:
         self.nodes = nodes
         self.executor = executor
+        self._scheduler = executor if isinstance(executor, Scheduler) else None
         self._reign = reign or Reign()
         self._progress = {name: _Progress(launches=launches_of(node.folder)) for name, node in nodes.items()}
         self._complete: dict[str, JobStatus] = {}
@@ -138,6 +147,8 @@ class Driver:
             self.executor.cancel(running)  # as asked; or it waits for a parent that will not come
             return False
         running = [launch for launch in running if self._shows_life(progress, launch)]
+        for launch in running:
+            self._clear_obstacle(progress, launch)
         if running or not self._are_settled(progress, live):
             return True
         self._judge(node, progress, live)
@@ -146,6 +157,34 @@ class Driver:
         # without a free slot, or during a pause, there is more to do
         is_pause = self.executor.free_slots() <= 0 or self._clock() < progress.not_before
         return is_pause or self._launch(node, live)
+
+    def _clear_obstacle(self, progress: _Progress, launch: Launch) -> None:
+        """Cancel a launch that the scheduler holds or can never start; say so if a person has to act."""
+        obstacle = self._scheduler.obstacle(launch) if self._scheduler else None
+        before, count = progress.obstacles.get(launch.token, (None, 0))
+        count = count + 1 if obstacle == before else 1
+        progress.obstacles[launch.token] = obstacle, count
+        if obstacle is None or count != _OBSTACLE_POLLS:
+            return
+        name, asked = launch.folder.job.name, launch.asked
+        if obstacle.action == "wait":
+            _log.warning("job %s waits, perhaps until you or an administrator act: %s", name, obstacle.reason)
+            return
+        self.executor.cancel([launch])
+        if obstacle.action == "relaunch":
+            _log.warning("job %s is held (%s), and is submitted again", name, obstacle.reason)
+            return
+        error = SubmissionError(
+            "the job can never start",
+            where=f"job {name}, with time_seconds={asked.time_seconds}, memory_bytes={asked.memory_bytes}, "
+            f"cpus={asked.cpus}, gpus={asked.gpus}",
+            got=obstacle.reason,
+            fix=f"ask for less: --set jobs.{name}.resources.KEY=VALUE; or name another partition in the site",
+        )
+        _refuse(name, progress, error)
+
+    def _bounded(self, node: Node) -> Resources | None:
+        return self._scheduler.bounded(node.job.resources) if self._scheduler else None
 
     def _dismiss(self, progress: _Progress, running: Sequence[Launch]) -> None:
         """End tasks of a complete job: what they still work on is done by others."""
@@ -188,7 +227,7 @@ class Driver:
             if launch.token in progress.judged or launch.token in live - progress.presumed_dead:
                 continue
             if not is_judged(node.folder, launch.token):
-                lost = judge(node.folder, launch.token, self.executor.ends(launch))
+                lost = judge(node.folder, launch.token, self.executor.ends(launch), self._bounded(node))
                 if lost:
                     words = ", ".join(f"{count} {kind}" for kind, count in sorted(lost.items()))
                     _log.warning("job %s, launch %s: attempts lost: %s", node.job.name, launch.token, words)
@@ -254,12 +293,19 @@ class Driver:
             folder=node.folder,
             num_tasks=self._num_tasks(node),
             after=tuple(parent for parent in parents if parent.token in live),
-            resources=next_resources(node.folder, self._left(node)) if again else None,
+            resources=next_resources(node.folder, self._left(node), self._bounded(node)) if again else None,
             exclude=hosts_to_avoid(node.folder) if again else (),
             epoch=self._reign.epoch,
         )
         began = time.monotonic()
-        self.executor.launch(launch)
+        try:
+            self.executor.launch(launch)
+        except QueueFullError:
+            progress.not_before = self._clock() + _FULL_QUEUE_POLLS * self.executor.poll_seconds
+            return True
+        except SubmissionError as error:
+            _refuse(node.job.name, progress, error)
+            return False
         self.launch_seconds += time.monotonic() - began
         live.add(launch.token)
         progress.launches.append(launch)
@@ -310,6 +356,8 @@ class Driver:
                 if self.nodes[name].job.layout == "gang":  # it has one shard
                     words = status.message.removeprefix("shard 0: ")
                 lines.append(f"{name}: {words}")
+            elif progress.refusal:
+                lines.append(f"{name}: {progress.refusal}")
             elif progress.lost:
                 last = progress.launches[-1]
                 words = last.folder.last_words(last.token) or "nothing was printed"
@@ -320,6 +368,16 @@ class Driver:
             elif _is_cancelled(self.nodes[name]) and status.state != "complete":
                 lines.append(f"{name}: cancelled")
         return lines
+
+    def refusals(self) -> list[SubmissionError]:
+        """Reasons for which the scheduler will not run some jobs."""
+        return [progress.refusal for progress in self._progress.values() if progress.refusal]
+
+
+def _refuse(name: str, progress: _Progress, error: SubmissionError) -> None:
+    """Give up one job and its children; the others go on."""
+    progress.lost, progress.refusal = True, error
+    _log.warning("job %s: %s: %s", name, error.what, error.got)
 
 
 def _backoff(idle: int, poll_seconds: float) -> float:
@@ -363,6 +421,7 @@ def run_recipe(
 
     Raises:
         JobError: a job failed.
+        SubmissionError: the scheduler will not run a job; the others have gone on.
         IdentityError: the folder holds something else.
     """
     run_url = storage.absolute(run_url)
@@ -386,7 +445,11 @@ def run_recipe(
         for name in nodes.keys() - complete:  # attempts that have just ended may have left files
             show_latest(nodes[name].folder.url)
     folder = shlex.quote(run_url)
-    if not (detach and driver.is_queued) and (failures := driver.failures()):
+    # a driver that is a job and leaves must still submit its successor, which tries the job again
+    if (refusals := driver.refusals()) and len(refusals) == len(driver.failures()):
+        if relay is None or not driver.is_queued:
+            raise refusals[0]
+    elif not (detach and driver.is_queued) and (failures := driver.failures()):
         raise JobError(
             "the run is not complete",
             where=run_url,

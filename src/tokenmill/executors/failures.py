@@ -238,9 +238,12 @@ def grown(resources: Resources, records: Iterable[Mapping[str, Any]]) -> Resourc
             memory = max(memory, GROWTH * float(record.get("memory_bytes", resources.memory_bytes)))
         if record.get("class") == "timeout":
             seconds = max(seconds, GROWTH * float(record.get("time_seconds", resources.time_seconds)))
+    granted = min(int(memory), max(most_memory(resources), resources.memory_bytes))
+    factor = granted / resources.memory_bytes if granted > resources.memory_bytes > 0 else 1
     return replace(
         resources,
-        memory_bytes=min(int(memory), max(most_memory(resources), resources.memory_bytes)),
+        memory_bytes=granted,
+        parts=tuple(replace(part, memory_bytes=int(factor * part.memory_bytes)) for part in resources.parts),
         time_seconds=min(int(seconds), max(most_time(resources), resources.time_seconds)),
     )
 

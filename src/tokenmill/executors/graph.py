@@ -6,13 +6,14 @@ from dataclasses import asdict, dataclass
 
 import tokenmill
 from tokenmill import storage
-from tokenmill.errors import IdentityError
+from tokenmill.errors import ConfigError, IdentityError
 from tokenmill.executors.job import Job, Recipe, identity_of
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.sources import Source
 from tokenmill.executors.status import read_run
 
 _FORMAT = 1
+_RUN_STORES = ("s3", "s3a", "gs", "gcs", "memory")
 _OWN = ("driver.json", "drivers", "jobs", "torchrun")
 """What a driver, or a rank of torchrun, writes before run.json: it may have died in between."""
 
@@ -82,7 +83,15 @@ def refuse_foreign(recipe: Recipe, run_url: str) -> None:
 
     Raises:
         IdentityError: it holds a run of another recipe, or something that is no run.
+        ConfigError: its store is not known to create a file only once.
     """
+    if not storage.is_local(run_url) and (protocol := run_url.partition("://")[0]) not in _RUN_STORES:
+        raise ConfigError(
+            f"{protocol}:// cannot hold a run: it is not known to write files whole, and only once",
+            where=run_url,
+            expected="a path, s3:// or gs://",
+            fix="choose another --run-dir; inputs may stay there",
+        )
     if storage.exists(storage.join(run_url, "run.json")):
         old = read_run(run_url)["name"]
         if old != recipe.name:

@@ -5,11 +5,12 @@
 #SBATCH ...part 1...
 """
 
-import shlex
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 from tokenmill.executors.job import Part, Resources
 from tokenmill.executors.site import Site
+from tokenmill.executors.site_flags import Flags, flags_of, header_line, with_site
 
 _OF_THE_WHOLE = ("comment", "dependency", "export", "job-name", "kill-on-invalid-dep", "open-mode", "output")
 """Flags that the first component says for all."""
@@ -43,6 +44,17 @@ def memory_per_cpu(part: Part) -> str:
     return f"{max(1, part.memory_bytes // max(1, part.cpus) // 2**20)}M"
 
 
+def part_flags(common: Mapping[str, str | bool], part: Part, site: Site) -> Flags:
+    """All flags of a part: its size, those of the whole job, and over both the site's."""
+    cpus = str(flags_of(site, has_gpus=part.gpus > 0).get("cpus-per-task", ""))
+    size = {
+        "cpus-per-task": str(part.cpus),
+        "mem-per-cpu": memory_per_cpu(replace(part, cpus=int(cpus)) if cpus.isdigit() else part),
+        "gpus-per-task": f"{site.gpu_type}:{part.gpus}".lstrip(":") if part.gpus else "",
+    }
+    return with_site({**common, **size_flags(part, site), **size}, site, has_gpus=part.gpus > 0)
+
+
 def with_components(
     script: str, flags: Mapping[str, str], parts: Sequence[Part], site: Site, minutes: int
 ) -> str:
@@ -50,7 +62,7 @@ def with_components(
 
     Args:
         script: the script of the first part.
-        flags: its flags.
+        flags: those of the whole job.
         parts: all parts.
         site: the cluster.
         minutes: time limit.
@@ -62,18 +74,10 @@ def with_components(
     end = max(number for number, line in enumerate(lines) if line.startswith("#SBATCH")) + 1
     added: list[str] = []
     for part in parts[1:]:
-        mine = {key: value for key, value in flags.items() if key not in _OF_THE_WHOLE}
-        mine |= size_flags(part, site)
-        mine |= {"cpus-per-task": str(part.cpus), "mem-per-cpu": memory_per_cpu(part), "time": str(minutes)}
-        if part.gpus:
-            mine["gpus-per-task"] = str(part.gpus)
+        mine = part_flags({**flags, "time": str(minutes)}, part, site)
         added.append("#SBATCH hetjob\n")
-        added += [_line(key, value) for key, value in sorted(mine.items()) if value]
+        added += [f"{header_line(key, mine[key])}\n" for key in sorted(mine) if key not in _OF_THE_WHOLE]
     return "".join([*lines[:end], *added, *lines[end:]])
-
-
-def _line(key: str, value: object) -> str:
-    return f"#SBATCH --{key}\n" if value is True else f"#SBATCH --{key}={shlex.quote(str(value))}\n"
 
 
 def srun_words(parts: Sequence[Part], site: Site, worker: Sequence[str]) -> list[str]:
@@ -90,6 +94,14 @@ def srun_words(parts: Sequence[Part], site: Site, worker: Sequence[str]) -> list
     for number, part in enumerate(parts):
         group = [f"--het-group={number}"] if len(parts) > 1 else []
         flags = ["--export=ALL", "--kill-on-bad-exit=1", *group]  # no component takes them from another
-        size = [f"--ntasks={part.ranks}", f"--cpus-per-task={part.cpus}"]
+        asked = part_flags({}, part, site)
+        size = [f"--ntasks={part.ranks}"]
+        if "cpus-per-task" in asked:  # srun 22.05 does not take it from the job
+            size.append(f"--cpus-per-task={asked['cpus-per-task']}")
+        if part.gpus and not any(
+            name in " ".join([*asked, *site.srun_args]) for name in ("gpu-bind", "tres-bind")
+        ):
+            # a rank that is bound to its GPU cannot reach those of its neighbours (NVIDIA/nccl#1066)
+            size.append("--gpu-bind=none")
         words += [*([":"] if number else []), *flags, *size, *site.srun_args, *worker]
     return words

@@ -7,7 +7,7 @@ belongs to it, at the scheduler too, because scheduler ids are used again.
 import os
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
 
 from tokenmill import storage
 from tokenmill.executors.job import Resources
@@ -85,6 +85,24 @@ class Executor(Protocol):
 
     def preview(self, launch: Launch) -> list[str]:
         """What ``launch`` would submit: scripts, or a line for people."""
+
+
+class Obstacle(NamedTuple):
+    """A reason for which a queued launch will not start by itself, and what to do."""
+
+    action: Literal["relaunch", "fail", "wait"]
+    reason: str
+
+
+@runtime_checkable
+class Scheduler(Protocol):
+    """Further methods of an executor whose cluster has rules of its own."""
+
+    def bounded(self, resources: Resources) -> Resources:
+        """The resources, with no more growth after a failure than the cluster grants."""
+
+    def obstacle(self, launch: Launch) -> Obstacle | None:
+        """That of a launch, as of the last call of ``live``."""
 
 
 def new_token() -> str:

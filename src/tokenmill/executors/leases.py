@@ -17,7 +17,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill.errors import TokenmillError
@@ -254,6 +254,7 @@ class Observer:
     clock: Callable[[], float] = time.monotonic
     _seen: dict[int, _Seen] = field(default_factory=dict)
     _held_since: dict[tuple[int, int], float] = field(default_factory=dict)
+    _holders: dict[int, int] = field(default_factory=dict)
     _machine: str = field(default_factory=machine_id)
     _store_ahead: float | None = None
     """The store's clock minus ``clock``; None if the store does not say."""
@@ -281,6 +282,21 @@ class Observer:
             return False
         return now - seen.when > self.lease_seconds
 
+    def abandoned(self, shards: Set[int]) -> list[Held]:
+        """Those of some shards whose holder's last heartbeat is too old by the store's clock; never waits."""
+        found = []
+        for held in self.held(shards):
+            task = self._holders.get(held.shard)
+            written = None if task is None else self.folder.beat_at(self.launch, task)
+            is_old = (
+                written is not None
+                and self._store_ahead is not None
+                and self.clock() + self._store_ahead - written > self.lease_seconds
+            )
+            if held.is_silent or is_old:
+                found.append(replace(held, is_silent=True))
+        return found
+
     def _is_gone(self, beat: Mapping[str, Any]) -> bool:
         mine = beat["machine"] == self._machine
         return bool(mine) and start_time(beat["pid"]) != beat["process_started"]
@@ -295,7 +311,7 @@ class Observer:
         now = self.clock()
         for shard in unfinished & leases.keys():
             generation = leases[shard]
-            task = int(self.folder.holder(self.launch, shard, generation)["task"])
+            task = self._holders[shard] = int(self.folder.holder(self.launch, shard, generation)["task"])
             beat = self.folder.beat(self.launch, task)
             since = self._held_since.setdefault((shard, generation), now)
             said = float(beat["seconds"]) if beat is not None and beat["shard"] == shard else 0.0

@@ -22,7 +22,9 @@ def losses(folder: JobFolder, launch: str) -> int:
     return sum(storage.read_json(url).values()) if storage.exists(url) else 0
 
 
-def judge(folder: JobFolder, launch: str, ends: Mapping[str, str]) -> dict[str, int]:
+def judge(
+    folder: JobFolder, launch: str, ends: Mapping[str, str], bounded: Resources | None = None
+) -> dict[str, int]:
     """Give every attempt of an ended launch that never said how it ended an outcome and a class.
 
     Shards without hope are set aside. Death in between loses nothing: the rest is judged the next time.
@@ -31,6 +33,7 @@ def judge(folder: JobFolder, launch: str, ends: Mapping[str, str]) -> dict[str, 
         folder: the job's folder.
         launch: token of the launch.
         ends: what the scheduler says: its name of a task -> class.
+        bounded: the job's resources within the limits of its cluster.
 
     Returns:
         Class -> number of attempts that this launch lost.
@@ -47,6 +50,9 @@ def judge(folder: JobFolder, launch: str, ends: Mapping[str, str]) -> dict[str, 
     for shard, records in _by_shard(folder, doubtful).items():
         if reason := hopeless(records, folder.job.resources):
             folder.quarantine(shard, reason)
+        elif bounded and (reason := hopeless(records, bounded)):
+            fix = "the site grants no more: choose another partition or other flags, or make shards smaller"
+            folder.quarantine(shard, f"{reason.partition(';')[0]}; {fix}")
     storage.write_atomic(folder.at("submissions", launch, _JUDGED), storage.dump_json(found))
     return found
 
@@ -73,11 +79,11 @@ def _give_class(folder: JobFolder, record: Mapping[str, Any], told: str) -> str:
     return kind
 
 
-def next_resources(folder: JobFolder, shards: Sequence[int]) -> Resources:
+def next_resources(folder: JobFolder, shards: Sequence[int], bounded: Resources | None = None) -> Resources:
     """Resources of the next launch: more than attempts at these shards had that ran out of them."""
     records = [record for found in _by_shard(folder, set(shards)).values() for record in found]
     failed = [record for record in records if record["outcome"] in ("error", "lost")]
-    return grown(folder.job.resources, failed)
+    return grown(bounded or folder.job.resources, failed)
 
 
 def hosts_to_avoid(folder: JobFolder) -> tuple[str, ...]:

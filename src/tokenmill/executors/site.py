@@ -3,6 +3,8 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from tokenmill.errors import ConfigError
+
 
 @dataclass(frozen=True, kw_only=True)
 class Mail:
@@ -28,6 +30,8 @@ class Site:
     """Partition of CPU jobs; the cluster's default if empty."""
     gpu_partition: str = ""
     """Partition of jobs that ask for GPUs; ``partition`` if empty."""
+    gpu_type: str = ""
+    """Type of the GPUs that jobs ask for, such as a100; any if empty."""
     account: str = ""
     """Account to charge."""
     qos: str = ""
@@ -54,8 +58,8 @@ class Site:
     """Most array tasks that one launch of a job asks for."""
     srun_args: tuple[str, ...] = ()
     """Further arguments of ``srun`` for gangs."""
-    flags: Mapping[str, str] = field(default_factory=dict)
-    """Further ``sbatch`` flags, without dashes."""
+    flags: Mapping[str, str | bool] = field(default_factory=dict)
+    """Flags of ``sbatch``, without dashes, which replace ours; true: one without a value; empty: none."""
     signal_seconds: int = 90
     """Notice before the time limit, in seconds."""
     poll_seconds: float = 10.0
@@ -68,3 +72,12 @@ class Site:
     """Price of a core-hour, in any currency."""
     gpu_hour_cost: float = 0.0
     """Price of a GPU-hour, in the same currency."""
+
+    def __post_init__(self) -> None:
+        for flag in {"job-name", "array", "wrap"} & {name.replace("_", "-") for name in self.flags}:
+            raise ConfigError(
+                "a flag that tokenmill needs to start its jobs and find them again",
+                where=f"site {self.name}, flags",
+                got=flag,
+                fix="leave it out; comment labels jobs, max_tasks limits their tasks",
+            )

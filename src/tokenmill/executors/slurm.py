@@ -10,24 +10,27 @@ restarted controller may forget jobs and give their ids to others.
 import logging
 import re
 import shlex
+import shutil
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.errors import ConfigError, SubmissionError
-from tokenmill.executors.failures import state_class
-from tokenmill.executors.hetjob import memory_per_cpu, parts_of, size_flags, srun_words, with_components
-from tokenmill.executors.launch import Launch, record_intent
+from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
+from tokenmill.executors import site_flags, slurm_requests
+from tokenmill.executors.hetjob import part_flags, parts_of, srun_words, with_components
+from tokenmill.executors.job import Resources
+from tokenmill.executors.launch import Launch, Obstacle, record_intent
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.site import Site
-from tokenmill.executors.slurm_client import cancel_jobs, run_client, submit
+from tokenmill.executors.slurm_client import OWN_JOBS, cancel_jobs, run_client, submit, warn_once
+from tokenmill.executors.slurm_limits import ClusterFacts
+from tokenmill.executors.slurm_states import ends_of, obstacle_of, ran_out_of_memory
 
-ALLOWED = ("PATH", "HOME", "USER", "LANG", "LC_ALL", "SHELL", "TMPDIR")
-"""Variables that every job may see; a site allows more. Never ALL: secrets would enter SLURM's database."""
+ALLOWED = site_flags.ALLOWED
 NAME_PREFIX = "tokenmill"
 _DEFAULT_ARRAY_SIZE = 1001
 """MaxArraySize where slurm.conf does not say (its manual page)."""
@@ -46,6 +49,8 @@ class Chunk:
     """Array tasks (array), or ranks (gang)."""
     segment: int = 0
     """Which of a gang's submissions that follow each other."""
+    is_single: bool = False
+    """One task as a plain job, on a cluster without arrays."""
 
 
 def chunks_of(launch: Launch, max_array_size: int) -> list[Chunk]:
@@ -53,6 +58,8 @@ def chunks_of(launch: Launch, max_array_size: int) -> list[Chunk]:
     if launch.folder.job.layout == "gang":
         segments = range(launch.folder.job.resources.segments)
         return [Chunk(number=k, first_task=0, num_tasks=launch.num_tasks, segment=k) for k in segments]
+    if not max_array_size:
+        return [Chunk(number=k, first_task=k, num_tasks=1, is_single=True) for k in range(launch.num_tasks)]
     starts = range(0, launch.num_tasks, max_array_size)
     return [
         Chunk(number=number, first_task=start, num_tasks=min(max_array_size, launch.num_tasks - start))
@@ -83,7 +90,7 @@ def batch_script(
     first, *others = parts_of(launch.asked)
     minutes = max(1, -(-launch.asked.time_seconds // 60))
     flags = _flags(launch, chunk, site, parent_ids, previous)
-    exports = [f"export {name}={shlex.quote(value)}" for name, value in sorted(site.variables.items())]
+    own = part_flags({**flags, "time": str(minutes)}, first if gang else replace(first, ranks=1), site)
     unset: Any = None  # else the header would say --wckey=submitit and, for a gang, --nodes=1
     from submitit.slurm.slurm import _make_sbatch_string as make_sbatch_string
 
@@ -93,18 +100,15 @@ def batch_script(
         wckey=unset,
         nodes=unset if gang else 1,
         job_name=job_name(launch, chunk),
-        time=minutes,
+        time=unset,
         ntasks_per_node=None,
-        cpus_per_task=first.cpus,
-        mem_per_cpu=memory_per_cpu(first),
-        gpus_per_task=first.gpus or None,
         signal_delay_s=site.signal_seconds,
         stderr_to_stdout=True,
         array_parallelism=chunk.num_tasks,
-        map_count=None if gang else chunk.num_tasks,
-        setup=[*site.setup, *exports] or None,
+        map_count=None if gang or chunk.is_single else chunk.num_tasks,
+        setup=site_flags.setup_lines(site) or None,
         use_srun=False,
-        additional_parameters=flags,
+        additional_parameters=own,
     )
     return with_components(script, flags, [first, *others], site, minutes)
 
@@ -114,10 +118,10 @@ def _flags(
 ) -> dict[str, Any]:
     job = launch.folder.job
     gang = job.layout == "gang"
-    output = f"chunk{chunk.number}.{'%j' if gang else '%A_%a'}.out"
+    output = f"chunk{chunk.number}.{'%j' if gang or chunk.is_single else '%A_%a'}.out"
     flags: dict[str, Any] = {
         "comment": f"{NAME_PREFIX}:{launch.token}",
-        "export": ",".join(dict.fromkeys((*ALLOWED, *site.environment))),
+        "export": site_flags.exported(site),
         "open-mode": "append",
         "output": f"{escaped(launch.url)}/{output}",
         # the batch shell of an array task becomes the worker; a gang's srun passes step signals on
@@ -129,17 +133,14 @@ def _flags(
         "account": site.account,
         "qos": site.qos,
         "exclude": ",".join(launch.exclude),
-        **size_flags(parts_of(launch.asked)[0], site),
     }
-    if not gang:
-        flags["ntasks"] = "1"
     # a segment waits for the parents as well: the one before it may never have run
     waits = [f"afterany:{previous}"] if previous else []
     if parent_ids:
         waits.append("afterok:" + ":".join(parent_ids))
         flags["kill-on-invalid-dep"] = "yes"  # else a child of a failed parent waits for ever
     flags["dependency"] = ",".join(waits)
-    return {key: value for key, value in (flags | dict(site.flags)).items() if value}
+    return flags
 
 
 def escaped(path: str) -> str:
@@ -177,10 +178,34 @@ class SlurmExecutor:
         self.site, self._only_look = site, only_look
         self.poll_seconds = site.poll_seconds
         self.settle_seconds = site.settle_seconds
+        self._cluster = ClusterFacts()
+        self._queue: dict[str, list[list[str]]] = {}
+
+    @cached_property
+    def fitted_site(self) -> Site:
+        """The site, with the flags that its cluster needs."""
+        return slurm_requests.without_unknown_memory(self.site, self._cluster)
+
+    @property
+    def controller_seconds(self) -> int:
+        """Time limit of a driver that is a job, within that of the partition."""
+        wanted = Resources(time_seconds=1, max_time_seconds=self.site.controller_seconds)
+        return self.bounded(wanted).max_time_seconds
+
+    def bounded(self, resources: Resources) -> Resources:
+        """As ``Scheduler.bounded``."""
+        return slurm_requests.bounded(resources, self.site, self._cluster)
+
+    def obstacle(self, launch: Launch) -> Obstacle | None:
+        """As ``Scheduler.obstacle``."""
+        return obstacle_of(self._queue.get(launch.token, []))
+
+    def _fitted(self, launch: Launch) -> Launch:
+        return replace(launch, resources=slurm_requests.fitted(launch.asked, self.site, self._cluster))
 
     @cached_property
     def max_array_size(self) -> int:
-        """Tasks in the largest array: the site's value, or the cluster's own.
+        """Tasks in the largest array: the site's value, or the cluster's own; 0: there are no arrays.
 
         Raises:
             SubmissionError: the cluster does not say.
@@ -200,7 +225,7 @@ class SlurmExecutor:
         if self.site.max_array_size:
             return self.site.max_array_size, f"max_array_size of site {self.site.name}"
         try:
-            return _asked_array_size(self.site.name), "MaxArraySize of the cluster"
+            return _asked_array_size(self._cluster, self.site.name)
         except SubmissionError as error:
             if not self._only_look:
                 raise
@@ -224,27 +249,30 @@ class SlurmExecutor:
         parent_ids = [job_id for parent in launch.after for job_id in self.awaited_ids(parent)]
         if chunk.segment and not previous:
             previous = f"ID_OF_{job_name(launch, replace(chunk, number=chunk.number - 1))}"
-        return batch_script(launch, chunk, self.site, parent_ids, previous)
+        return batch_script(self._fitted(launch), chunk, self.fitted_site, parent_ids, previous)
 
     def preview(self, launch: Launch) -> list[str]:
         """The batch scripts, exactly as they would be submitted (parents' ids are known only then)."""
         return [script for _, script in self.scripts(launch)]
 
     def launch(self, launch: Launch) -> None:
-        """Submit every chunk and record its id.
+        """Submit every chunk, or as many tasks as the queue takes: any task can do any shard.
 
         Raises:
+            QueueFullError: it takes none now; nothing is left of the launch.
             SubmissionError: SLURM refused; chunks already submitted are cancelled.
         """
         check_folder(launch.folder)
-        record_intent(launch, self.name)
-        job_id = ""
-        for chunk in chunks_of(launch, self.max_array_size):
-            script = self.script(launch, chunk, previous=job_id if chunk.segment else "")
-            path = storage.local_path(storage.join(launch.url, f"chunk{chunk.number}.sbatch"))
-            storage.write_atomic(str(path), script.encode())
+        chunks, job_id = chunks_of(launch, self.max_array_size), ""
+        record_intent(self._fitted(launch), self.name)
+        for chunk in chunks:
             try:
-                job_id = submit(job_name(launch, chunk), str(path), launch.folder.job.name)
+                job_id = self._submit(launch, chunk, job_id if chunk.segment else "")
+            except QueueFullError:
+                if job_id:
+                    return
+                shutil.rmtree(storage.local_path(launch.url))
+                raise
             except SubmissionError as error:
                 self.cancel([launch])
                 if launch.after and "dependency" in str(error).lower():
@@ -252,10 +280,24 @@ class SlurmExecutor:
                     _log.warning("job %s is not queued now: %s", launch.folder.job.name, error.got)
                     return
                 raise
-            receipt = {"job_id": job_id, "num_tasks": chunk.num_tasks, "name": job_name(launch, chunk)}
-            storage.write_atomic(
-                storage.join(launch.url, f"receipt{chunk.number}.json"), storage.dump_json(receipt)
-            )
+
+    def _submit(self, launch: Launch, chunk: Chunk, previous: str) -> str:
+        """Submit a chunk, halved until the queue takes it, and record its id."""
+        job, name = launch.folder.job, job_name(launch, chunk)
+        path = str(storage.local_path(storage.join(launch.url, f"chunk{chunk.number}.sbatch")))
+        storage.write_atomic(path, self.script(launch, chunk, previous).encode())
+        try:
+            job_id = submit(name, path, job.name)
+        except QueueFullError as error:
+            warn_once(f"job {job.name} gets fewer tasks, or waits for room in the queue: {error.got}")
+            if job.layout == "gang" or chunk.num_tasks == 1:
+                raise
+            return self._submit(launch, replace(chunk, num_tasks=chunk.num_tasks // 2), previous)
+        receipt = {"job_id": job_id, "num_tasks": chunk.num_tasks, "name": name}
+        storage.write_atomic(
+            storage.join(launch.url, f"receipt{chunk.number}.json"), storage.dump_json(receipt)
+        )
+        return job_id
 
     def awaited_ids(self, launch: Launch) -> list[str]:
         """Ids of the chunks that must succeed before a child may start; of a gang's segments the last."""
@@ -273,12 +315,15 @@ class SlurmExecutor:
         if not launches:
             return set()
         try:
-            answer = run_client(["squeue", "--me", "--noheader", "--format=%j|%T"])
+            answer = run_client([*OWN_JOBS, "--format=%j|%T|%r|%P"])
         except SubmissionError:
             return None
-        names = [line.split("|")[0].strip() for line in answer.splitlines()]
-        found = {name.split("-")[-2] for name in names if name.startswith(NAME_PREFIX + "-")}
-        return {launch.token for launch in launches if launch.token in found}
+        self._queue = defaultdict(list)
+        for line in answer.splitlines():
+            name, *facts = [*line.strip().split("|"), "", "", ""][:4]
+            if name.startswith(NAME_PREFIX + "-"):
+                self._queue[name.split("-")[-2]].append(facts)
+        return {launch.token for launch in launches if launch.token in self._queue}
 
     def tasks_left(self, launch: Launch) -> set[int] | None:
         """Array tasks that ``squeue`` still knows; None of a gang, and while it does not answer."""
@@ -287,18 +332,18 @@ class SlurmExecutor:
         first = {
             job_name(launch, chunk): chunk.first_task for chunk in chunks_of(launch, self.max_array_size)
         }
-        command = ["squeue", "--me", "--noheader", "--array", f"--name={','.join(first)}", "--format=%j|%K"]
+        command = [*OWN_JOBS, "--array", f"--name={','.join(first)}", "--format=%j|%K"]
         try:
             answer = run_client(command)
         except SubmissionError:
             return None
-        pairs = [line.strip().split("|") for line in answer.splitlines()]
+        pairs = [line.strip().replace("|N/A", "|0").split("|") for line in answer.splitlines() if "|" in line]
         return {first[name] + int(index) for name, index in pairs if name in first and index.isdigit()}
 
     def pending(self, launches: Sequence[Launch]) -> dict[tuple[str, str], int] | None:
         """Tasks that are queued, by launch and SLURM's reason; None while ``squeue`` does not answer."""
         try:
-            command = ["squeue", "--me", "--noheader", "--array", "--states=PENDING", "--format=%j|%r"]
+            command = [*OWN_JOBS, "--array", "--states=PENDING", "--format=%j|%r"]
             answer = run_client(command)
         except SubmissionError:
             return None
@@ -311,20 +356,19 @@ class SlurmExecutor:
         return dict(found)
 
     def ends(self, launch: Launch) -> dict[str, str]:
-        """What sacct says of the tasks of a launch; empty where there is no accounting, or no answer."""
+        """Failures of the tasks of a launch, by sacct if it answers, and by a gang's logs."""
         ids = self.job_ids(launch)
-        command = ["sacct", "--noheader", "--parsable2", "--allocations", "--starttime=now-30days"]
+        command = ["sacct", "--noheader", "--parsable2", "--starttime=now-30days"]
         command += ["--format=JobID,JobName%200,State,ExitCode", f"--jobs={','.join(ids)}"]
         try:
             answer = run_client(command) if ids else ""
         except SubmissionError:
-            return {}
-        found: dict[str, str] = {}
-        for line in answer.splitlines():
-            job_id, name, state, exit_code = [*line.split("|"), "", "", ""][:4]
-            # ids are used again: only the name tells whose answer this is
-            if launch.token in name and (kind := state_class(state, exit_code)):
-                found[job_id] = kind
+            answer = ""
+        found = ends_of(answer.splitlines(), launch.token)
+        if launch.folder.job.layout == "gang":
+            for log in filter(ran_out_of_memory, storage.local_path(launch.url).glob("chunk*.[0-9]*.out")):
+                leader = int(log.name.split(".")[1])
+                found |= {str(leader + part): "oom" for part in range(len(parts_of(launch.asked)))}
         return found
 
     def nudge(self, launches: Sequence[Launch]) -> None:
@@ -339,16 +383,15 @@ class SlurmExecutor:
             cancel_jobs(names)
 
 
-def _asked_array_size(site: str) -> int:
-    answer = run_client(["scontrol", "show", "config"])
-    match = re.search(r"^MaxArraySize\s*=\s*(\d+)", answer, re.MULTILINE)
-    if match is None:
+def _asked_array_size(cluster: ClusterFacts, site: str) -> tuple[int, str]:
+    found = cluster.array_size()
+    if found is None:
         raise SubmissionError(
             "the cluster does not say its MaxArraySize",
             where="scontrol show config",
             fix=f"set max_array_size in site {site}",
         )
-    return int(match.group(1))
+    return found[0], f"{found[1]} of the cluster"
 
 
 def check_folder(folder: JobFolder) -> None:

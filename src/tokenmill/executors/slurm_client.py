@@ -5,6 +5,7 @@ the work all the same, later. So a failed ``sbatch`` decides nothing: the queue 
 until it answers, and only then is a submission believed to be lost.
 """
 
+import functools
 import logging
 import re
 import shutil
@@ -13,10 +14,12 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
-from tokenmill.errors import SubmissionError
-from tokenmill.executors.worker import environment
+from tokenmill.errors import QueueFullError, SubmissionError
+from tokenmill.executors.worker import environment, variables
 
 PROGRAMS = ("sbatch", "squeue", "scancel", "scontrol")
+OWN_JOBS = ("squeue", "--me", "--all", "--noheader")
+"""Without --all, jobs in hidden partitions and on other clusters of a federation are left out."""
 COMMAND_SECONDS = 60.0
 """Clients block about 20 s while the controller is down, then say so."""
 ANSWER_SECONDS = 1800.0
@@ -29,6 +32,12 @@ _NO_ANSWER = re.compile(
     re.IGNORECASE,
 )
 """Errors after which the job may exist."""
+_QUEUE_FULL = re.compile(r"(QOS|Assoc)?(Max|Grp)SubmitJob\w+")
+_OPTIONS = ("SBATCH_", "SQUEUE_", "SCANCEL_", "SACCT_", "SINFO_", "SCONTROL_", "SLURM_")
+"""Beginnings of variables that act as options of the clients; those of sbatch even win over a script's."""
+_CONNECTION = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_JWT", "SLURM_CLUSTERS")
+_DEFAULTS = ("account", "partition", "qos", "reservation", "constraint", "wckey")
+"""Flags for which clusters ask their users to set SBATCH_…; these count where the site says nothing."""
 _log = logging.getLogger("tokenmill.slurm")
 
 
@@ -41,6 +50,7 @@ def submit(name: str, path: str, job: str) -> str:
         job: what it is for, for messages.
 
     Raises:
+        QueueFullError: a limit on queued jobs is reached.
         SubmissionError: SLURM refused, or does not answer.
     """
     last: SubmissionError | None = None
@@ -49,6 +59,10 @@ def submit(name: str, path: str, job: str) -> str:
             return _id_in(_sbatch(path))
         except SubmissionError as error:
             last = error
+        if limit := _QUEUE_FULL.search(last.got):
+            raise QueueFullError(
+                "SLURM takes no more jobs for now", where=f"job {job}", got=limit[0]
+            ) from last
         if found := _look_up(name):
             return found
         if not _NO_ANSWER.search(str(last)):
@@ -72,8 +86,35 @@ def _sbatch(path: str) -> str:
     named = re.search(r"^#SBATCH --export=(.+)$", script, re.MULTILINE)
     names = named[1].split(",") if named else []
     if not names or {"ALL", "NONE", "NIL"} & set(names) or "=" in "".join(names):
-        return run_client(["sbatch", path])  # somebody asked for something else
-    return run_client(["sbatch", "--export=ALL", path], environment(names))
+        return run_client(["sbatch", path], _for_sbatch(variables(), script))  # the site's own --export
+    return run_client(["sbatch", "--export=ALL", path], _for_sbatch(environment(names), script, names))
+
+
+def _for_sbatch(given: Mapping[str, str], script: str, named: Collection[str] = ()) -> dict[str, str]:
+    """The variables without those that would change a script; says which count and which do not."""
+    kept = _without_options(given)
+    unset = {f"SBATCH_{flag.upper()}" for flag in _DEFAULTS if f"#SBATCH --{flag}=" not in script}
+    for name in sorted(given.keys() - kept.keys() | given.keys() & {"SLURM_CLUSTERS"}):
+        if name in kept or name in unset or (name in named and name.startswith("SLURM_")):
+            kept[name] = given[name]
+            warn_once(
+                f"{name}={given[name]} of your shell applies to jobs for which the site says nothing else"
+            )
+        elif name.startswith("SBATCH_") or "SLURM_JOB_ID" not in given:
+            warn_once(f"{name} of your shell is ignored; options of jobs belong in the site's file")
+    return kept
+
+
+def _without_options(given: Mapping[str, str]) -> dict[str, str]:
+    return {
+        name: value for name, value in given.items() if name in _CONNECTION or not name.startswith(_OPTIONS)
+    }
+
+
+@functools.cache
+def warn_once(text: str) -> None:
+    """Log a warning, unless this process has done so before."""
+    _log.warning("%s", text)
 
 
 def _id_in(answer: str) -> str:
@@ -99,7 +140,7 @@ def _look_up(name: str) -> str:
 
 
 def _ask_patiently(name: str) -> str:
-    command = ["squeue", "--me", "--noheader", "--states=all", f"--name={name}", "--format=%F"]
+    command = [*OWN_JOBS, "--states=all", f"--name={name}", "--format=%F"]
     deadline = time.monotonic() + ANSWER_SECONDS
     while True:
         try:
@@ -115,7 +156,7 @@ def run_client(command: Sequence[str], shown: Mapping[str, str] | None = None) -
 
     Args:
         command: the program and its arguments.
-        shown: all that it sees of the environment; that of this process if None.
+        shown: all that it sees of the environment; None: that of this process, less SLURM's options.
 
     Raises:
         SubmissionError: it failed or did not answer.
@@ -127,7 +168,7 @@ def run_client(command: Sequence[str], shown: Mapping[str, str] | None = None) -
             text=True,
             timeout=COMMAND_SECONDS,
             check=False,
-            env=None if shown is None else dict(shown),
+            env=_without_options(variables()) if shown is None else dict(shown),
         )
     except FileNotFoundError as error:
         raise SubmissionError(
@@ -152,7 +193,7 @@ def cancel_jobs(names: Collection[str]) -> None:
     Raises:
         SubmissionError: the controller does not answer.
     """
-    known = run_client(["squeue", "--me", "--noheader", "--format=%j"]).split()
+    known = run_client([*OWN_JOBS, "--format=%j"]).split()
     for name in sorted(set(names) & set(known)):
         run_client(["scancel", "--me", f"--name={name}"])
 

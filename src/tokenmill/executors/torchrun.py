@@ -35,6 +35,7 @@ from tokenmill.executors.worker import (
 
 _POLL_SECONDS = 0.1
 _HELLO_SECONDS = 1.0
+_SAVE_SECONDS = 600.0
 _FOLDER = "torchrun"
 
 
@@ -44,6 +45,13 @@ def _stop_on_signals() -> Stop:
     signal.signal(signal.SIGTERM, stop.request)
     signal.signal(signal.SIGUSR1, stop.request)
     return stop
+
+
+def _save_and_end() -> None:
+    """End a rank whose torchrun is gone, with time to save: by default USR1 kills torchrun itself."""
+    os.kill(os.getpid(), signal.SIGTERM)
+    time.sleep(_SAVE_SECONDS)
+    os._exit(EXIT_FAILED)
 
 
 def _place(launch: str, mine: TorchrunRank) -> Place:
@@ -196,7 +204,10 @@ def serve_if_rank(run_url: str) -> int | None:
         GangError: torchrun has not started this process, or rank 0 does not open a session in time.
     """
     mine = torchrun_rank()
-    return serve(run_url, mine) if mine.rank else None
+    if mine.rank:
+        return serve(run_url, mine)
+    watch_parent(os.getppid(), _save_and_end)
+    return None
 
 
 def serve(run_url: str, mine: TorchrunRank) -> int:
@@ -209,8 +220,8 @@ def serve(run_url: str, mine: TorchrunRank) -> int:
     Raises:
         GangError: rank 0 does not open a session in time.
     """
-    watch_parent(os.getppid(), lambda: os._exit(EXIT_FAILED))
     stop, number = _stop_on_signals(), 0
+    watch_parent(os.getppid(), _save_and_end)
     session = _join_session(run_url, mine, stop)
     while session:
         url = _order_url(run_url, session, number)

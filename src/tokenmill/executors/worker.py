@@ -6,13 +6,14 @@ The same code runs in every executor. Only this module reads the environment.
 import argparse
 import logging
 import os
+import re
 import signal
 import socket
 import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import tokenmill
 from tokenmill.errors import GangError, TokenmillError, VersionError
@@ -193,6 +194,11 @@ def variable(name: str) -> str:
     return os.environ.get(name, "")
 
 
+def variables() -> dict[str, str]:
+    """All variables of the environment."""
+    return dict(os.environ)
+
+
 def environment(names: Collection[str]) -> dict[str, str]:
     """The variables of these names, and what SLURM's own programs need.
 
@@ -205,7 +211,11 @@ def environment(names: Collection[str]) -> dict[str, str]:
 
 def allocated_tasks() -> int:
     """Tasks of the SLURM allocation that this process runs in; 0 outside of one."""
-    return int(os.environ.get("SLURM_NTASKS", "1")) if "SLURM_JOB_ID" in os.environ else 0
+    if "SLURM_JOB_ID" not in os.environ:
+        return 0
+    # SLURM_NTASKS is set only if a number was asked for; the other has the form 2(x3),1
+    counts = variable("SLURM_NTASKS") or variable("SLURM_TASKS_PER_NODE") or "1"
+    return sum(int(tasks) * int(nodes or 1) for tasks, nodes in re.findall(r"(\d+)(?:\(x(\d+)\))?", counts))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -227,6 +237,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         signal.signal(signal.SIGUSR1, stop.request)
         signal.signal(signal.SIGTERM, stop.request)
         place = slurm_place(options.launch, options.first_task, options.num_tasks, options.segment)
+        if folder.job.layout == "array" and not variable("SLURM_ARRAY_TASK_ID"):  # the cluster has no arrays
+            place = replace(place, index=options.first_task, num_tasks=options.num_tasks)
         return work(folder, place, stop)
     except TokenmillError as error:
         print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)

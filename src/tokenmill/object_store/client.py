@@ -11,6 +11,7 @@ they would hide that an answer was lost, which is what a conditional request has
 """
 
 import asyncio
+import functools
 import random
 import threading
 import time
@@ -37,6 +38,18 @@ _BUSY_CODES = {
     "XAmzContentSHA256Mismatch",
 }
 """Codes of refusals that another try may not meet. Bodies that arrived damaged are among them."""
+_CAUSES_OF_403 = {
+    "InvalidAccessKeyId": "this store does not know the key; check AWS_ACCESS_KEY_ID and AWS_ENDPOINT_URL",
+    "SignatureDoesNotMatch": "the secret does not belong to the key; check AWS_SECRET_ACCESS_KEY",
+    "RequestTimeTooSkewed": "the clock of this machine is wrong",
+    "InvalidObjectState": "the object is archived; restore it first",
+    "Expired": "the credentials have expired; renew them",
+    "kms:": "the key of KMS may not be used; ask for kms:Decrypt and kms:GenerateDataKey",
+    "not authorized to perform": "a policy forbids this action; ask the bucket's owner for it",
+    "": "the store does not say why. Causes are a wrong key, a policy, a missing object where s3:ListBucket "
+    "is not granted, or a bucket whose requester pays (FSSPEC_S3_REQUESTER_PAYS=true)",
+}
+"""Words of an answer -> cause, after Amazon S3's "Error responses" and "Troubleshoot access denied"."""
 _NO_ANSWER = {
     "ConnectionError",  # of botocore: endpoint not reached, connection closed, timeouts
     "HTTPClientError",
@@ -190,7 +203,7 @@ class Client:
             await filesystem.set_session()
             client = await filesystem.get_s3(arguments["Bucket"])
             _send_once(client)
-            answer = await getattr(client, method)(**arguments)
+            answer = await getattr(client, method)(**{**_settings(filesystem, method), **arguments})
             if "Body" in answer:
                 async with answer["Body"] as stream:
                     answer["Body"] = await stream.read()
@@ -238,6 +251,24 @@ def _filesystem(policy: Policy) -> Any:
     )
 
 
+def _settings(filesystem: Any, method: str) -> dict[str, Any]:
+    """Arguments that s3fs would add to a request: who pays, keys of encryption, ACL, storage class."""
+    given = {**filesystem.req_kw, **filesystem.s3_additional_kwargs}
+    return {name: value for name, value in given.items() if name in _parameters(method)}
+
+
+@functools.cache
+def _parameters(method: str) -> frozenset[str]:
+    import botocore.session
+
+    service = botocore.session.get_session().get_service_model("s3")
+    return frozenset(service.operation_model(method.title().replace("_", "")).input_shape.members)
+
+
+def _cause_of_403(text: str) -> str:
+    return next(cause for sign, cause in _CAUSES_OF_403.items() if sign in text)
+
+
 def _send_once(client: Any) -> None:
     """Keep aiohttp from repeating requests, conditional PUTs among them, on connections that were closed.
 
@@ -261,7 +292,7 @@ def _raise_judged(error: Exception, url: str) -> None:
         if status == 404:
             raise FileNotFoundError(code) from error
         if status == 403:
-            raise PermissionError(text) from error
+            raise PermissionError(f"{text}: {_cause_of_403(text)}") from error
         raise RefusedError(url, status, text) from error
     if any(kind.__name__ in _NO_ANSWER for kind in type(error).__mro__):
         raise _LostError(f"{type(error).__name__}: {error}") from error

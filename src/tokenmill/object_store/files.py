@@ -12,6 +12,8 @@ import uuid
 from collections.abc import Iterator, Mapping
 from typing import Any, Protocol
 
+import fsspec
+
 from tokenmill.errors import InputError, StorageError
 from tokenmill.object_store.client import Client, RefusedError
 from tokenmill.object_store.names import bucket_and_key
@@ -23,7 +25,21 @@ SHA256 = "tokenmill-sha256"
 _FIRST_BLOCK_BYTES = 1 << 20
 _MOST_BLOCK_BYTES = 16 << 20
 _PART_BYTES = 8 << 20
-_PARTS_OF_A_SIZE = 1000
+_EQUAL_PARTS, _PARTS_TO_DOUBLE = 8000, 80
+_MAX_PART_BYTES = 5 << 30
+_FIXED_PART_BYTES = 50 << 20
+
+
+def part_bytes(number: int) -> int:
+    """Size of a part of an upload, by its number from 0.
+
+    Cloudflare's R2 takes equal parts only, and no store takes more than 10,000. So parts grow only beyond
+    64 GB, and never with s3fs's setting for R2, ``fixed_upload_size``.
+    """
+    settings = fsspec.config.conf.get("s3", {})
+    if settings.get("fixed_upload_size"):
+        return int(settings.get("default_block_size") or _FIXED_PART_BYTES)
+    return min(_MAX_PART_BYTES, _PART_BYTES << max(0, 1 + (number - _EQUAL_PARTS) // _PARTS_TO_DOUBLE))
 
 
 def md5_of(data: bytes | bytearray) -> str:
@@ -38,7 +54,9 @@ def _as_input(url: str) -> Iterator[None]:
     except FileNotFoundError as error:
         raise InputError("file not found", where=url) from error
     except PermissionError as error:
-        raise InputError("file not readable", where=url, fix="check its permissions") from error
+        raise InputError(
+            "file not readable", where=url, got=str(error), fix="check its permissions"
+        ) from error
 
 
 class S3Reader(io.RawIOBase):
@@ -180,7 +198,7 @@ class S3Writer(io.RawIOBase):
         view = memoryview(data).cast("B")
         self._buffer += view
         self._num_bytes += len(view)
-        while len(self._buffer) >= (size := _PART_BYTES << (len(self._parts) // _PARTS_OF_A_SIZE)):
+        while len(self._buffer) >= (size := part_bytes(len(self._parts))):
             self._send(bytes(self._buffer[:size]))
             del self._buffer[:size]
         return len(view)

@@ -314,7 +314,8 @@ def _contradiction(answer: Mapping[str, Any]) -> str:
     if not _is_whole(answer):
         return ""
     wanted = {}
-    if re.fullmatch(r'"?[0-9a-f]{32}"?', etag := answer.get("ETag", "")):
+    is_encrypted = "kms" in answer.get("ServerSideEncryption", "") or "SSECustomerAlgorithm" in answer
+    if not is_encrypted and re.fullmatch(r'"?[0-9a-f]{32}"?', etag := answer.get("ETag", "")):
         wanted[etag.strip('"')] = hashlib.md5(data, usedforsecurity=False).hexdigest()
     if stored := answer.get("Metadata", {}).get(SHA256):
         wanted[stored] = hashlib.sha256(data).hexdigest()

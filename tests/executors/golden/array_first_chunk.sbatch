@@ -6,7 +6,7 @@
 #SBATCH --comment=tokenmill:00000000
 #SBATCH --cpus-per-task=2
 #SBATCH --exclude=n7
-#SBATCH --export=PATH,HOME,USER,LANG,LC_ALL,SHELL,TMPDIR,HF_HOME
+#SBATCH --export=PATH,HOME,USER,LANG,LC_ALL,SHELL,TMPDIR,MODULESHOME,MODULEPATH,HF_HOME
 #SBATCH --job-name=tokenmill-filter-00000000-c0
 #SBATCH --mem-per-cpu=1907M
 #SBATCH --no-requeue
@@ -19,6 +19,8 @@
 #SBATCH --time=60
 
 # setup
+test -r "$MODULESHOME/init/bash" && . "$MODULESHOME/init/bash"
+type module >/dev/null 2>&1 || { own_path=$PATH; . /etc/profile; PATH=$own_path:$PATH; }
 module load python/3.11
 export NOTE='two words'
 export OMP_NUM_THREADS=1

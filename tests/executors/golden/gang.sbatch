@@ -6,7 +6,7 @@
 #SBATCH --cpus-per-task=8
 #SBATCH --dependency=afterok:43
 #SBATCH --exclude=n7
-#SBATCH --export=PATH,HOME,USER,LANG,LC_ALL,SHELL,TMPDIR,HF_HOME
+#SBATCH --export=PATH,HOME,USER,LANG,LC_ALL,SHELL,TMPDIR,MODULESHOME,MODULEPATH,HF_HOME
 #SBATCH --gpus-per-task=1
 #SBATCH --job-name=tokenmill-train-00000000-c0
 #SBATCH --kill-on-invalid-dep=yes
@@ -20,10 +20,12 @@
 #SBATCH --time=1440
 
 # setup
+test -r "$MODULESHOME/init/bash" && . "$MODULESHOME/init/bash"
+type module >/dev/null 2>&1 || { own_path=$PATH; . /etc/profile; PATH=$own_path:$PATH; }
 module load python/3.11
 export NOTE='two words'
 export OMP_NUM_THREADS=1
 
 # command
 export SUBMITIT_EXECUTOR=slurm
-exec srun --export=ALL --kill-on-bad-exit=1 --ntasks=4 --cpus-per-task=8 --mpi=none /opt/python/bin/python -u -m tokenmill.executors.worker --job-folder '/scratch/run 1/100%/jobs/train-0123456789' --launch 00000000 --first-task 0 --num-tasks 4 --signal-seconds 90 --segment 0
+exec srun --export=ALL --kill-on-bad-exit=1 --ntasks=4 --cpus-per-task=8 --gpu-bind=none --mpi=none /opt/python/bin/python -u -m tokenmill.executors.worker --job-folder '/scratch/run 1/100%/jobs/train-0123456789' --launch 00000000 --first-task 0 --num-tasks 4 --signal-seconds 90 --segment 0

@@ -21,6 +21,7 @@ from tokenmill.executors.array import (
     MANY_TASKS,
     MOST_HANDS,
     MOST_REFUSALS,
+    NUM_CHECKED,
     SAMPLE,
     SHORTEST_PAUSE,
 )
@@ -247,12 +248,31 @@ class SimulatedJob:
         self._touch("look", calls)
         task.watches_since = self.setting.events.now
         if (task.crew.num_hands if many else len(self._hands)) >= wanted:
+            if many and self._rescue(task, num_held):
+                return
             calls_seconds = calls * self.setting.cluster.machines.call_seconds
             self._soon(task, calls_seconds, functools.partial(self._end, task))
             return
         task.crew.num_hands += 1
         self._hands.add(task)
         self._look(task)
+
+    def _rescue(self, task: SimulatedTask, num_held: int) -> bool:
+        """Take over the shard of a dead task, if a sample of those that are held has one."""
+        checked = self.setting.rng.sample(range(num_held), min(NUM_CHECKED, num_held))
+        self._touch("look", 4 * len(checked) + 1)
+        leases, before = (
+            self.folder.taken[task.crew.token],
+            self.setting.events.now - self.job.resources.lease_seconds,
+        )
+        silent = list(self._silent)  # as if these were the first of the shards that are held
+        for shard in (silent[place] for place in checked if place < len(silent)):
+            if self._silent[shard] < before and leases.get(shard, 0) < MOST_TAKEOVERS:
+                del self._silent[shard]
+                task.is_helping = False
+                self._attempt(task, shard, leases.get(shard, 0) + 1)
+                return True
+        return False
 
     def _look(self, task: SimulatedTask) -> None:
         """One look of an idle task at what others hold."""

@@ -1,0 +1,36 @@
+"""The verb site."""
+
+import shlex
+from typing import Annotated
+
+import typer
+import yaml
+
+from tokenmill import recipes, storage, values
+from tokenmill.cli.command import Output, command
+from tokenmill.errors import ConfigError
+from tokenmill.executors.site_probe import site_text
+from tokenmill.executors.slurm_limits import ClusterFacts
+
+
+@command
+def site(
+    name: Annotated[str, typer.Argument(metavar="NAME", help="A name in slurm/, or a file.")],
+    probe: Annotated[
+        bool, typer.Option("--probe", help="Write a first file from what scontrol, sinfo and sacctmgr say.")
+    ] = False,
+    *,
+    output: Output,
+) -> None:
+    """Show all values of a site, or write its file."""
+    if not probe:
+        found = values.plain(recipes.load_site(name))
+        output.show(found, lambda: print(yaml.safe_dump(found, sort_keys=False), end=""), found["name"])
+        return
+    path = name if name.endswith((".yaml", ".yml")) or "/" in name else f"slurm/{name}.yaml"
+    if storage.exists(path):
+        raise ConfigError("the site has a file already", where=path, fix="choose another name, or remove it")
+    text = site_text(ClusterFacts())
+    storage.write_atomic(path, text.encode())
+    note = f"written to {path}; use it with --executor slurm --site {shlex.quote(name)}"
+    output.show(values.plain(recipes.load_site(path)), lambda: print(text, note, sep="\n"), path)

@@ -1,0 +1,159 @@
+"""Limits of a SLURM cluster, from ``scontrol``, ``sinfo`` and ``sacctmgr``; what they do not say is no limit.
+
+Sources: slurm.conf(5), sacctmgr(1), and SLURM's page "Resource Limits".
+"""
+
+import functools
+import getpass
+import math
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from tokenmill.errors import SubmissionError
+from tokenmill.executors.slurm_client import run_client
+
+MEGABYTE = 1 << 20
+Fields = dict[str, str]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Limits:
+    """Most that one task of a partition can get."""
+
+    seconds: float = math.inf
+    memory_bytes: float = math.inf
+    memory_per_cpu_bytes: float = math.inf
+
+    @property
+    def has_memory(self) -> bool:
+        """False if nodes have the default RealMemory of 1, so that any request for memory is refused."""
+        return self.memory_bytes > MEGABYTE
+
+
+def seconds_of(text: str) -> float:
+    """Seconds of a time limit in any of SLURM's forms.
+
+    >>> [seconds_of(text) for text in ("30", "1:30", "02:00:00", "1-12", "UNLIMITED")]
+    [1800, 90, 7200, 129600, inf]
+    """
+    if not (found := re.fullmatch(r"(?:(\d+)-)?(\d+(?::\d+){0,2})", text)):
+        return math.inf
+    numbers = [int(number) for number in found[2].split(":")]
+    units = (3600, 60, 1) if found[1] or len(numbers) == 3 else (60, 1)
+    seconds = sum(number * unit for number, unit in zip(numbers, units, strict=False))
+    return 86_400 * int(found[1] or 0) + seconds or math.inf
+
+
+def _number(text: str) -> float:
+    """A limit; 0 and words such as UNLIMITED mean none."""
+    return int(text) or math.inf if text.isdigit() else math.inf
+
+
+def _lines(*command: str) -> list[str]:
+    try:
+        return run_client(command).splitlines()
+    except SubmissionError:  # no accounting, no such program, or private data
+        return []
+
+
+def _rows(names: str, lines: Iterable[str]) -> list[Fields]:
+    keys = names.split(",")
+    return [
+        dict(zip(keys, line.split("|"), strict=True)) for line in lines if line.count("|") == len(keys) - 1
+    ]
+
+
+class ClusterFacts:
+    """Answers of a cluster, each asked for once."""
+
+    @functools.cached_property
+    def config(self) -> Fields:
+        """``scontrol show config``; raises SubmissionError if the cluster does not answer."""
+        return dict(
+            re.findall(r"^(\w+) *= *(.*?) *$", run_client(["scontrol", "show", "config"]), re.MULTILINE)
+        )
+
+    @functools.cached_property
+    def partitions(self) -> dict[str, Fields]:
+        """Name -> settings, hidden partitions included."""
+        lines = _lines("scontrol", "--all", "--oneliner", "show", "partition")
+        found = [dict(re.findall(r"(\w+)=(\S*)", line)) for line in lines]
+        return {each["PartitionName"]: each for each in found if "PartitionName" in each}
+
+    @functools.cached_property
+    def nodes(self) -> list[Fields]:
+        """Kinds of nodes: partition, cpus, memory in MiB, gres."""
+        lines = _lines("sinfo", "--all", "--exact", "--noheader", "--format=%R|%c|%m|%G")
+        return _rows("partition,cpus,memory,gres", lines)
+
+    @functools.cached_property
+    def associations(self) -> list[Fields]:
+        """Accounts of this user, with their limits."""
+        return self._listed(
+            "account,partition,qos,defaultqos,maxsubmit,maxwall", "assoc", f"user={getpass.getuser()}"
+        )
+
+    @functools.cached_property
+    def qualities(self) -> dict[str, Fields]:
+        """Name of a QOS -> its limits."""
+        return {each["name"]: each for each in self._listed("name,maxsubmitpu,maxwall", "qos")}
+
+    def _listed(self, names: str, *what: str) -> list[Fields]:
+        if self.config.get("AccountingStorageEnforce", "none") == "none":
+            return []
+        return _rows(names, _lines("sacctmgr", "--noheader", "--parsable2", "show", *what, f"format={names}"))
+
+    @property
+    def default_partition(self) -> str:
+        """Its name; empty if there is none."""
+        return next((name for name, each in self.partitions.items() if each.get("Default") == "YES"), "")
+
+    def array_size(self) -> tuple[int, str] | None:
+        """Tasks of the largest array, 0 if there are no arrays, and the setting that says so."""
+        if not self.config.get("MaxArraySize", "").isdigit():
+            return None
+        tasks = re.findall(r"max_array_tasks=(\d+)", self.config.get("SchedulerParameters", ""))
+        return min(
+            [
+                (int(self.config["MaxArraySize"]), "MaxArraySize"),
+                *((int(n), "max_array_tasks") for n in tasks),
+            ]
+        )
+
+    def policy(self, partition: str, account: str, qos: str) -> tuple[float, float]:
+        """Seconds of a job and jobs in the queue: by the partition's QOS, the job's, or the association."""
+        own = [each for each in self.associations if account in ("", each["account"])]
+        association = next((each for each in own if each["partition"] in ("", partition)), {})
+        names = (
+            self.partitions.get(partition, {}).get("QoS", ""),
+            qos or association.get("defaultqos") or "normal",
+        )
+        rules = [*(self.qualities.get(name, {}) for name in names), association]
+        seconds = next(filter(None, (rule.get("maxwall") for rule in rules)), "")
+        jobs = next(filter(None, (rule.get("maxsubmitpu", rule.get("maxsubmit")) for rule in rules)), "")
+        return seconds_of(seconds), _number(jobs)
+
+    def limits(self, partitions: str, account: str = "", qos: str = "") -> Limits:
+        """Limits in the default partition, or in the most generous of some with commas between."""
+        names = [
+            name for name in (partitions or self.default_partition).split(",") if name in self.partitions
+        ]
+        found = [self._limits(name, account, qos) for name in names] or [Limits()]
+        return Limits(
+            seconds=max(each.seconds for each in found),
+            memory_bytes=max(each.memory_bytes for each in found),
+            memory_per_cpu_bytes=min(each.memory_per_cpu_bytes for each in found),
+        )
+
+    def _limits(self, name: str, account: str, qos: str) -> Limits:
+        partition, keys = self.partitions[name], ("MaxMemPerCPU", "MaxMemPerNode")
+        source = partition if any(partition.get(key, "").isdigit() for key in keys) else self.config
+        per_cpu, per_node = (_number(source.get(key, "")) for key in keys)
+        nodes = [each for each in self.nodes if each["partition"] == name]
+        sizes = (min(_number(each["memory"]), per_cpu * _number(each["cpus"])) for each in nodes)
+        return Limits(
+            seconds=min(seconds_of(partition.get("MaxTime", "")), self.policy(name, account, qos)[0]),
+            memory_bytes=MEGABYTE * min(per_node, max(sizes, default=math.inf)),
+            memory_per_cpu_bytes=MEGABYTE * per_cpu,
+        )

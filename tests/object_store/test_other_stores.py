@@ -1,0 +1,91 @@
+"""Stores and file systems with rules of their own: GCS, encrypted buckets, R2, no hard links."""
+
+import errno
+import itertools
+from unittest import mock
+
+import botocore.exceptions
+import fsspec
+import pytest
+from fsspec.implementations.memory import MemoryFileSystem
+
+from tokenmill import storage
+from tokenmill.errors import ConfigError, StorageError
+from tokenmill.executors.graph import refuse_foreign
+from tokenmill.executors.job import Recipe
+from tokenmill.object_store import client
+from tokenmill.object_store.files import part_bytes
+from tokenmill.object_store.s3 import S3Store
+
+
+@pytest.mark.parametrize(("stored", "is_own"), [(b"mine", True), (b"theirs", False)])
+def test_a_write_that_meets_an_object(stored, is_own, tmp_path):
+    write = MemoryFileSystem.pipe_file
+
+    def refused(self, path, *_, **__):
+        write(self, path, stored)
+        raise FileExistsError(path)
+
+    with mock.patch.object(MemoryFileSystem, "pipe_file", refused):
+        assert storage.publish_once(f"memory:/{tmp_path}/record", b"mine") is is_own
+
+
+def test_a_store_without_promises_holds_no_run():
+    with pytest.raises(ConfigError, match="zip:// cannot hold a run"):
+        refuse_foreign(Recipe(name="r", inputs={}, jobs=()), "zip://run")
+
+
+def test_no_hard_links(tmp_path):
+    refusal = OSError(errno.EPERM, "Operation not permitted")
+    with (
+        mock.patch("os.link", side_effect=refusal),
+        pytest.raises(StorageError, match=r"(?s)hard links.*--run-dir"),
+    ):
+        storage.publish_once(str(tmp_path / "record"), b"")
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    "encryption", [{"ServerSideEncryption": "aws:kms"}, {"SSECustomerAlgorithm": "AES256"}]
+)
+def test_the_etag_of_an_encrypted_object_is_no_checksum(encryption):
+    with mock.patch.object(
+        client.Client, "_once", return_value={"Body": b"text", "ETag": "0" * 32, **encryption}
+    ):
+        assert S3Store(client.Client()).read("s3://bucket/key") == b"text"
+
+
+def test_sizes_of_parts(monkeypatch):
+    sizes = [part_bytes(number) for number in range(10_000)]
+    assert sum(itertools.takewhile(sizes[0].__eq__, sizes)) > 64e9
+    assert max(sizes) <= 5 << 30
+    assert sum(sizes) > 5 << 40  # S3's largest part and object
+    monkeypatch.setitem(fsspec.config.conf, "s3", {"fixed_upload_size": True, "default_block_size": 1 << 27})
+    assert set(map(part_bytes, range(10_000))) == {1 << 27}
+
+
+def test_settings_of_s3fs_reach_the_store(s3_base, monkeypatch):
+    keys = {"ServerSideEncryption": "aws:kms", "SSEKMSKeyId": "mine"}
+    monkeypatch.setitem(fsspec.config.conf, "s3", {"requester_pays": True, "s3_additional_kwargs": keys})
+    store = S3Store(client.Client())
+    for size in (1, part_bytes(0) + 1):
+        with store.create(f"{s3_base}/{size}") as file:
+            file.write(bytes(size))
+        assert keys.items() <= store.head(f"{s3_base}/{size}").items()
+        assert store.read(f"{s3_base}/{size}") == bytes(size)
+    assert client._settings(store.client._connected(), "list_objects_v2") == {"RequestPayer": "requester"}
+
+
+@pytest.mark.parametrize(
+    ("code", "message", "cause"),
+    [
+        ("SignatureDoesNotMatch", "", "AWS_SECRET_ACCESS_KEY"),
+        ("RequestTimeTooSkewed", "", "clock"),
+        ("AccessDenied", "is not authorized to perform: kms:Decrypt", "key of KMS"),
+        ("403", "Forbidden", "s3:ListBucket.*requester pays"),
+    ],
+)
+def test_causes_of_a_403(code, message, cause):
+    answer = {"Error": {"Code": code, "Message": message}, "ResponseMetadata": {"HTTPStatusCode": 403}}
+    with pytest.raises(PermissionError, match=cause):
+        client._raise_judged(botocore.exceptions.ClientError(answer, "GetObject"), "s3://bucket/key")
