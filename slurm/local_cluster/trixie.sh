@@ -12,6 +12,8 @@ if [ ! -e "$ROOT/installed" ]; then
         --include=slurmctld,slurmd,slurm-client,slurmdbd,munge,mariadb-server,environment-modules,procps,python3 \
         trixie "$ROOT"
     cp /etc/hosts "$ROOT/etc/hosts"
+    # slurmdbd does not start with MariaDB's client library 11.8.9; that of Debian 12 works
+    for library in /usr/lib/*/libmariadb.so.3; do [ ! -e "$library" ] || cp "$library" "$ROOT$library"; done
     touch "$ROOT/installed"
 fi
 export ROOT SHARED="/proc /dev /sys /tmp /usr/local $PWD ${SHARED:-}"

@@ -315,6 +315,6 @@ def test_a_large_launch_makes_up_for_its_dead_tasks(num_tasks: int) -> None:
         simulate(one_job(tasks=num_tasks), Scenario(machines=machines, default=work, faults=faults))
         for faults in (Faults(), Faults(kills_per_task_hour=0.065))
     )
-    print(struck.attempts, calm.makespan_seconds, struck.makespan_seconds)
+    print(f"{struck.attempts['killed']} killed: {struck.makespan_seconds / calm.makespan_seconds:.2f} times")
     assert struck.attempts["killed"] >= 0.05 * num_tasks
     assert struck.makespan_seconds <= 1.2 * calm.makespan_seconds

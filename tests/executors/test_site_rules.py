@@ -10,7 +10,7 @@ from tokenmill.errors import ConfigError, SubmissionError
 from tokenmill.executors import slurm, slurm_client, slurm_limits
 from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.failures import grown
-from tokenmill.executors.hetjob import part_flags, srun_words
+from tokenmill.executors.hetjob import gpu_lines, part_flags
 from tokenmill.executors.job import Job, Part, Recipe, Resources, Sharding
 from tokenmill.executors.launch import Obstacle
 from tokenmill.executors.site import Site
@@ -88,7 +88,7 @@ def test_flags_of_a_site_replace_ours(flags, changes):
 
 def test_a_site_keeps_its_binding_and_cannot_rename_jobs():
     site = replace(SITE, flags={"gpu-bind": "closest"})
-    assert "--gpu-bind=none" not in srun_words([Part(ranks=2, gpus=1)], site, [])
+    assert not gpu_lines([Part(ranks=2, gpus=1)], site)
     with pytest.raises(ConfigError, match="job-name"):
         replace(SITE, flags={"job_name": "mine"})
 

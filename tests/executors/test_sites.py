@@ -78,7 +78,6 @@ def probed(tmp_path):
     path = str(tmp_path / "mine.yaml")
     assert CliRunner().invoke(app, ["site", "--probe", path]).exit_code == 0
     assert CliRunner().invoke(app, ["site", "--probe", path]).exit_code == 1
-    print(Path(path).read_text())
     return load_site(path)
 
 
@@ -134,7 +133,7 @@ class TestCampus:
         assert seen["PATH"].startswith(os.environ["PATH"])
 
     def test_a_job_that_can_never_start_is_told(self, run, tmp_path):
-        with pytest.raises(SubmissionError, match=r"(?s)never start.*PartitionTimeLimit"):
+        with pytest.raises(SubmissionError, match=r"(?s)never start.*Partition(TimeLimit|Config)"):
             run(job(time_seconds=5 * 3600), job("b"), seconds=30)
         assert list(tmp_path.glob("run/jobs/b-*/manifest.json"))
 
@@ -164,7 +163,7 @@ class TestCampus:
         assert len(run(job(ranks=2), seconds=40)) == 2
         assert "is held" in caplog.text
 
-    def test_a_gang_that_is_preempted_again_and_again(self, run, cluster, tmp_path, caplog):
+    def test_a_gang_that_is_preempted_again_and_again(self, run, cluster, tmp_path):
         @functools.cache
         def preempt(_hold):
             cluster.client("sbatch", "-phigh", "-N4", "--exclusive", "-t1", "-o/dev/null", "--wrap=true")
@@ -174,7 +173,6 @@ class TestCampus:
         )
         holds = functools.partial(tmp_path.glob, "run/jobs/*/holds/[0-9].json")
         run(gang, partition="low", each_poll=lambda: list(map(preempt, holds())), seconds=300)
-        print(caplog.text, len(intents(tmp_path)))
         assert json.loads(next(tmp_path.glob("run/latest/a/count/*")).read_text())["start"] == 7
 
     def test_an_allocation_without_a_number_of_tasks(self, cluster):

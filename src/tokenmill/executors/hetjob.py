@@ -80,6 +80,19 @@ def with_components(
     return "".join([*lines[:end], *added, *lines[end:]])
 
 
+def gpu_lines(parts: Sequence[Part], site: Site) -> list[str]:
+    """Shell lines after which the ranks of a gang see all GPUs of the job on their node.
+
+    srun inherits --gpus-per-task and binds each rank to its GPU, from which NCCL cannot reach the others
+    (NVIDIA/nccl#1066). With --gpu-bind=none, SLURM 22.05 leaves CUDA_VISIBLE_DEVICES unset, so that ranks
+    may take GPUs of other jobs.
+    """
+    asked = " ".join([*flags_of(site, has_gpus=True), *site.srun_args])
+    if "gpu-bind" in asked or "tres-bind" in asked or not any(part.gpus for part in parts):
+        return []
+    return ["unset ${!SLURM_GPUS_PER_TASK*} ${!SLURM_TRES_PER_TASK*} ${!SLURM_TRES_BIND*}"]
+
+
 def srun_words(parts: Sequence[Part], site: Site, worker: Sequence[str]) -> list[str]:
     """The command that starts all ranks of a gang as one step.
 
@@ -98,10 +111,5 @@ def srun_words(parts: Sequence[Part], site: Site, worker: Sequence[str]) -> list
         size = [f"--ntasks={part.ranks}"]
         if "cpus-per-task" in asked:  # srun 22.05 does not take it from the job
             size.append(f"--cpus-per-task={asked['cpus-per-task']}")
-        if part.gpus and not any(
-            name in " ".join([*asked, *site.srun_args]) for name in ("gpu-bind", "tres-bind")
-        ):
-            # a rank that is bound to its GPU cannot reach those of its neighbours (NVIDIA/nccl#1066)
-            size.append("--gpu-bind=none")
         words += [*([":"] if number else []), *flags, *size, *site.srun_args, *worker]
     return words

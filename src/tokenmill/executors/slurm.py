@@ -21,7 +21,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
 from tokenmill.executors import site_flags, slurm_requests
-from tokenmill.executors.hetjob import part_flags, parts_of, srun_words, with_components
+from tokenmill.executors.hetjob import gpu_lines, part_flags, parts_of, srun_words, with_components
 from tokenmill.executors.job import Resources
 from tokenmill.executors.launch import Launch, Obstacle, record_intent
 from tokenmill.executors.ledger import JobFolder
@@ -158,7 +158,8 @@ def _command(launch: Launch, chunk: Chunk, site: Site, gang: bool) -> str:
     if not gang:
         return "exec " + shlex.join(words)
     words += ["--segment", str(chunk.segment)]
-    return "exec " + shlex.join(srun_words(parts_of(launch.asked), site, words))
+    parts = parts_of(launch.asked)
+    return "\n".join([*gpu_lines(parts, site), "exec " + shlex.join(srun_words(parts, site, words))])
 
 
 class SlurmExecutor:

@@ -71,7 +71,7 @@ def submit(name: str, path: str, job: str) -> str:
     raise SubmissionError(
         "SLURM refused a submission",
         where=f"job {job}, {path}",
-        got=str(last).replace("\n", " "),
+        got=f"{last.what}: {last.got}".rstrip(": ") if last else "",
         fix="mend the site's values or the job's resources, then run again",
     ) from last
 

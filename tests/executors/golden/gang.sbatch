@@ -28,4 +28,5 @@ export OMP_NUM_THREADS=1
 
 # command
 export SUBMITIT_EXECUTOR=slurm
-exec srun --export=ALL --kill-on-bad-exit=1 --ntasks=4 --cpus-per-task=8 --gpu-bind=none --mpi=none /opt/python/bin/python -u -m tokenmill.executors.worker --job-folder '/scratch/run 1/100%/jobs/train-0123456789' --launch 00000000 --first-task 0 --num-tasks 4 --signal-seconds 90 --segment 0
+unset ${!SLURM_GPUS_PER_TASK*} ${!SLURM_TRES_PER_TASK*} ${!SLURM_TRES_BIND*}
+exec srun --export=ALL --kill-on-bad-exit=1 --ntasks=4 --cpus-per-task=8 --mpi=none /opt/python/bin/python -u -m tokenmill.executors.worker --job-folder '/scratch/run 1/100%/jobs/train-0123456789' --launch 00000000 --first-task 0 --num-tasks 4 --signal-seconds 90 --segment 0
