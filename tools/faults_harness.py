@@ -374,7 +374,8 @@ class Case:
             line = _read(Path(f"/proc/{pid}/cmdline"))
             if "tokenmill.executors.worker" in line or "spawn_main" in line:
                 env = environment_of(pid)
-                array, index = env.get("SLURM_ARRAY_JOB_ID", ""), env.get("SLURM_ARRAY_TASK_ID", "")
+                array = env.get("SLURM_ARRAY_JOB_ID", env.get("SLURM_JOB_ID", ""))  # some clusters have none
+                index = env.get("SLURM_ARRAY_TASK_ID", "")
                 node = env.get("SLURMD_NODENAME", "")
                 found.append(Worker(pid=pid, node=node, array=array, index=index))
         return sorted(found, key=lambda worker: worker.pid)

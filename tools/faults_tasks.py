@@ -114,10 +114,10 @@ def _start_twice(case: Case) -> None:
     words = [sys.executable, str(TOOLS / "faults_twice.py"), case.job().url, str(case.folder / "meet")]
     if case.world.executor == "slurm":
         script = case.folder / "twice.sh"
-        exports = f"export PYTHONPATH={IMPORTS}\nexec {' '.join(words)} $SLURM_ARRAY_TASK_ID\n"
+        exports = f"export PYTHONPATH={IMPORTS}\nexec {' '.join(words)} $SLURM_PROCID\n"
         script.write_text(f"#!/bin/sh\n{exports}")
-        options = ["--wait", "--array=0-1", "--mem=200", f"--output={case.folder}/twice-%a.out", str(script)]
-        case.world.lab.client("sbatch", *options, seconds=300)
+        options = ["--ntasks=2", "--cpus-per-task=2", f"--output={case.folder}/twice-%t.out"]
+        case.world.lab.client("srun", *options, "sh", str(script), seconds=300)
         return
     pair = [
         subprocess.Popen([*words, str(number)], env=case.environment(), stdout=subprocess.DEVNULL)
@@ -225,7 +225,7 @@ def _scancel(case: Case, num_arrays: int) -> tuple[int, int]:
     index = next(worker for worker in workers if worker.array == found[0])
     hit = {worker.pid for worker in workers if worker.array in chosen} | {index.pid}
     before = {_key(record) for record in _running(case)}
-    case.world.lab.client("scancel", f"{index.array}_{index.index}", *chosen)
+    case.world.lab.client("scancel", f"{index.array}_{index.index}".rstrip("_"), *chosen)
     wait_until(lambda: not hit & {worker.pid for worker in case.workers()}, 30)
     wait_until(lambda: all(_is_over(case, key, hit) for key in before), 30)
     ended = [record for record in case.attempts() if _key(record) in before]
