@@ -254,6 +254,6 @@ def _inside_allocation(world: World, case: Case, path: str) -> str:
     words = [str(program), "run", str(case.recipe), "--run-dir", str(case.run_dir), "--executor", "mpi"]
     script = f"#!/bin/sh\nexport PYTHONPATH={IMPORTS} PATH={path}\nexec {shlex.join(words)}\n"
     (case.folder / "driver.sh").write_text(script)
-    options = ["--wait", "--ntasks=3", "--mem-per-cpu=200", "--time=2", f"--output={out}"]
+    options = ["--wait", "--ntasks=3", "--time=2", f"--output={out}"]
     world.lab.client("sbatch", *options, str(case.folder / "driver.sh"), seconds=120)
     return " ".join(out.read_text().split()) if out.exists() else "nothing was printed"

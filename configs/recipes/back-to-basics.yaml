@@ -4,8 +4,8 @@
 #     tokenmill run back-to-basics --run-dir runs/basics --set inputs.model=MODEL \
 #         --set inputs.conversations=ROWS --set inputs.preferences=ROWS
 #
-# The options that are written out in the job rloo4 hold for all: --set jobs.rloo4.config.num_steps=100. They are the
-# paper's for Anthropic's HH data. Every on-policy method samples the same number of answers.
+# The options that are written out in the job rloo4 hold for all: --set jobs.rloo4.config.num_steps=100. Steps, batches,
+# rate and beta are the paper's for Anthropic's HH data. Every on-policy method samples the same number of answers.
 name: back-to-basics
 
 inputs:

@@ -307,14 +307,21 @@ def test_an_empty_stack() -> None:
     assert "Core-hours that nothing came of" in page
 
 
-@pytest.mark.parametrize("num_tasks", [2000, pytest.param(20_000, marks=pytest.mark.slow)])
-def test_a_large_launch_makes_up_for_its_dead_tasks(num_tasks: int) -> None:
-    machines = Machines(slots=num_tasks, max_tasks=num_tasks, queue_wait_seconds=300, poll_seconds=15)
-    work = Work(num_shards=5 * num_tasks, durations=Durations(mean_seconds=600, sigma=0.4))
-    calm, struck = (
-        simulate(one_job(tasks=num_tasks), Scenario(machines=machines, default=work, faults=faults))
-        for faults in (Faults(), Faults(kills_per_task_hour=0.065))
-    )
-    print(f"{struck.attempts['killed']} killed: {struck.makespan_seconds / calm.makespan_seconds:.2f} times")
-    assert struck.attempts["killed"] >= 0.05 * num_tasks
-    assert struck.makespan_seconds <= 1.2 * calm.makespan_seconds
+@pytest.mark.parametrize(
+    ("num_tasks", "num_seeds"), [(2000, 1), pytest.param(20_000, 5, marks=pytest.mark.slow)]
+)
+def test_a_large_launch_makes_up_for_its_dead_tasks(num_tasks: int, num_seeds: int) -> None:
+    """The mean over seeds counts: a makespan is that of the one shard with the worst luck."""
+    machines = Machines(slots=num_tasks, max_tasks=num_tasks, queue_wait_seconds=300, poll_seconds=60)
+    work, ratios = Work(num_shards=5 * num_tasks, durations=Durations(mean_seconds=600, sigma=0.4)), []
+    for seed in range(num_seeds):
+        calm, struck = (
+            simulate(
+                one_job(tasks=num_tasks), Scenario(machines=machines, default=work, faults=faults, seed=seed)
+            )
+            for faults in (Faults(), Faults(kills_per_task_hour=0.065))
+        )
+        assert struck.attempts["killed"] >= 0.05 * num_tasks
+        ratios.append(struck.makespan_seconds / calm.makespan_seconds)
+    print(np.round(ratios, 2))
+    assert np.mean(ratios) <= 1.2

@@ -62,7 +62,9 @@ def run(tmp_path, cluster):
 
         executor = SlurmExecutor(replace(lab_site(), settle_seconds=1, **site))
         run_recipe(Recipe(name="r", inputs={}, jobs=jobs), str(tmp_path / "run"), executor, on_change=poll)
-        return [json.loads(path.read_text()) for path in sorted(tmp_path.glob("run/latest/*/seen/*"))]
+        folders = folders_of(str(tmp_path / "run")).values()
+        paths = [folder.at(each["path"]) for folder in folders for each in folder.manifest()["outputs"]]
+        return [json.loads(Path(path).read_text()) for path in paths]
 
     yield go
     cluster.client("scancel", "--me")
@@ -172,8 +174,8 @@ class TestCampus:
             job(ranks=1), entry="gang_entries.counting", config={"steps": 8, "holds": list(range(7))}
         )
         holds = functools.partial(tmp_path.glob, "run/jobs/*/holds/[0-9].json")
-        run(gang, partition="low", each_poll=lambda: list(map(preempt, holds())), seconds=300)
-        assert json.loads(next(tmp_path.glob("run/latest/a/count/*")).read_text())["start"] == 7
+        [count] = run(gang, partition="low", each_poll=lambda: list(map(preempt, holds())), seconds=300)
+        assert count["start"] == 7
 
     def test_an_allocation_without_a_number_of_tasks(self, cluster):
         program = "from tokenmill.executors.worker import allocated_tasks; print(allocated_tasks())"

@@ -3,7 +3,7 @@
     adapter_config.json, adapter_model.safetensors: base_model.model.MODULE.lora_A.weight, ….lora_B.weight
 
 Where one of their modules holds several of our layers (``qkv_proj``), our adapters become one of a higher
-rank. Source: PEFT's developer guide "PEFT checkpoint format", and its ``LoraConfig``.
+rank. tools/compare_alignment holds both directions against PEFT.
 """
 
 import math

@@ -1,4 +1,4 @@
-"""The site's part of a batch script: its flags over ours, its variables, its setup. Source: sbatch(1)."""
+"""The site's part of a batch script: its flags over ours, its variables, its setup. See sbatch(1)."""
 
 import re
 import shlex

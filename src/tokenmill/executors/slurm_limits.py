@@ -1,6 +1,6 @@
 """Limits of a SLURM cluster, from ``scontrol``, ``sinfo`` and ``sacctmgr``; what they do not say is no limit.
 
-Sources: slurm.conf(5), sacctmgr(1), and SLURM's page "Resource Limits".
+See slurm.conf(5), sacctmgr(1), and SLURM's page "Resource Limits".
 """
 
 import functools

@@ -1,4 +1,4 @@
-"""The meaning of what ``squeue`` and ``sacct`` say of jobs. Source: SLURM's page "Job Reason Codes"."""
+"""The meaning of what ``squeue`` and ``sacct`` say of jobs. See SLURM's page "Job Reason Codes"."""
 
 import re
 from collections.abc import Iterable, Sequence

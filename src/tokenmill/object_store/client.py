@@ -49,7 +49,7 @@ _CAUSES_OF_403 = {
     "": "the store does not say why. Causes are a wrong key, a policy, a missing object where s3:ListBucket "
     "is not granted, or a bucket whose requester pays (FSSPEC_S3_REQUESTER_PAYS=true)",
 }
-"""Words of an answer -> cause, after Amazon S3's "Error responses" and "Troubleshoot access denied"."""
+"""Words of an answer -> cause; see Amazon S3's "Error responses" and "Troubleshoot access denied"."""
 _NO_ANSWER = {
     "ConnectionError",  # of botocore: endpoint not reached, connection closed, timeouts
     "HTTPClientError",
