@@ -26,6 +26,8 @@ ENTRIES = [
     for name in ENTRY.findall(path.read_text())
 ]
 NEEDED = {
+    "alignment.comparison.run": {"models": {"a": ("first",)}},
+    "alignment.rollouts.run": {"trainer": "policy", "definition": {}},
     "tokens.megatron.run_import": {"vocab_size": 9, "end_id": 0, "tokenizer_sha256": ""},
     "data.dataset_folder.run_folder": {"folder": "x"},
     "inference.writing.run": {"prompts": ("a",)},

@@ -150,15 +150,20 @@ class RolloutsConfig:
     """A task without work of its own for so long takes the parts of others, which may be dead or queued."""
 
 
-@ports(lambda _: Ports(takes=(*INPUTS, MODEL_INPUT, "reference"), packages=("torch",)))
+@ports(lambda _: Ports(needs=INPUTS, takes=(MODEL_INPUT, "reference"), gives=("parts",), packages=("torch",)))
 def run(config: RolloutsConfig, task: Task) -> None:
     """Entry: sample for a trainer until it is done; it has the trainer's inputs, and sharding by count.
+
+    Answers lie in the trainer's folder. The output ``parts`` says which of them are this shard's.
 
     Raises:
         JobError: the trainer has failed, or has asked for nothing for too long.
         TaskStopped: the end was announced.
     """
     training = values.build(OnPolicyConfig, config.definition.get("config", {}), "definition.config")
+    with task.output(f"parts/{task.shard_name}.json") as file:
+        own = range(task.shard.index, training.rollouts.num_parts, task.num_shards)
+        file.write(storage.dump_json({"trainer": config.trainer, "parts": list(own)}))
     if not training.rollouts.num_parts:
         task.log.info("nothing to do: %s samples its own answers", config.trainer)
         return
