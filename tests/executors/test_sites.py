@@ -194,6 +194,15 @@ class TestNational:
         assert len(run(job(shards=30), job("b", shards=12), job("c", ranks=1))) == 43
         assert "QOSMaxSubmitJobPerUserLimit" in caplog.text
 
+    @pytest.mark.parametrize("num_before", [4, 14])
+    def test_a_child_is_not_squeezed_in_beside_its_parent(self, run, tmp_path, num_before):
+        run(
+            job(shards=num_before, config={"seconds": 2}),
+            replace(job("b", shards=17), after=("a",)),
+            seconds=120,
+        )
+        assert intents(tmp_path, "b")[-1]["after"] == []
+
     def test_a_refusal_leaves_other_jobs_alone(self, run, tmp_path):
         with pytest.raises(SubmissionError, match="time limit"):
             run(job(time_seconds=5 * 3600), job("b"))

@@ -180,6 +180,7 @@ class SlurmExecutor:
         self.poll_seconds = site.poll_seconds
         self.settle_seconds = site.settle_seconds
         self._cluster = ClusterFacts()
+        self._deferred: set[str] = set()
         self._queue: dict[str, list[list[str]]] = {}
 
     @cached_property
@@ -259,20 +260,24 @@ class SlurmExecutor:
     def launch(self, launch: Launch) -> None:
         """Submit every chunk, or as many tasks as the queue takes: any task can do any shard.
 
+        A job that still waits for parents is queued whole or after them, when their places are free.
+
         Raises:
-            QueueFullError: it takes none now; nothing is left of the launch.
+            QueueFullError: nothing of the launch is queued for now.
             SubmissionError: SLURM refused; chunks already submitted are cancelled.
         """
         check_folder(launch.folder)
+        if launch.after and launch.folder.url in self._deferred:
+            raise QueueFullError("the job is queued when its parents are complete", where=launch.folder.url)
         chunks, job_id = chunks_of(launch, self.max_array_size), ""
         record_intent(self._fitted(launch), self.name)
         for chunk in chunks:
             try:
                 job_id = self._submit(launch, chunk, job_id if chunk.segment else "")
             except QueueFullError:
-                if job_id:
+                if job_id and not launch.after:
                     return
-                shutil.rmtree(storage.local_path(launch.url))
+                self._withdraw(launch)
                 raise
             except SubmissionError as error:
                 self.cancel([launch])
@@ -281,6 +286,14 @@ class SlurmExecutor:
                     _log.warning("job %s is not queued now: %s", launch.folder.job.name, error.got)
                     return
                 raise
+
+    def _withdraw(self, launch: Launch) -> None:
+        """Take back a launch for which the queue has no room, so that it does not count as a failed one."""
+        self._deferred.add(launch.folder.url)
+        if self.job_ids(launch):
+            self.cancel([launch])
+        else:
+            shutil.rmtree(storage.local_path(launch.url))
 
     def _submit(self, launch: Launch, chunk: Chunk, previous: str) -> str:
         """Submit a chunk, halved until the queue takes it, and record its id."""
@@ -291,7 +304,7 @@ class SlurmExecutor:
             job_id = submit(name, path, job.name)
         except QueueFullError as error:
             warn_once(f"job {job.name} gets fewer tasks, or waits for room in the queue: {error.got}")
-            if job.layout == "gang" or chunk.num_tasks == 1:
+            if job.layout == "gang" or chunk.num_tasks == 1 or launch.after:
                 raise
             return self._submit(launch, replace(chunk, num_tasks=chunk.num_tasks // 2), previous)
         receipt = {"job_id": job_id, "num_tasks": chunk.num_tasks, "name": name}
