@@ -25,7 +25,9 @@ def test_loads_and_its_jobs_read_each_other(name):
     assert recipe.name == name
     ordered = recipe.in_order()
     assert {job.name for job in ordered} == {job.name for job in recipe.jobs}
-    assert set(recipe.inputs) >= {ref for job in recipe.jobs for ref in job.inputs.values() if "." not in ref}
+    for job in recipe.jobs:  # a comparison reads whole jobs: their checkpoint and their metrics
+        whole = recipe.parents(job) if job.entry == "tokenmill.alignment.comparison.run" else ()
+        assert {*recipe.inputs, *whole} >= {ref for ref in job.inputs.values() if "." not in ref}
 
 
 PUBLISHED = [
