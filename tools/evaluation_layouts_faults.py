@@ -16,7 +16,7 @@ from faults_cluster import Cluster, environment_of
 from faults_harness import wait_until
 
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.status import folders_of
+from tokenmill.executors.run_state import folders_of
 
 DISTURBED = Layout(name="disturbed", num_shards=6, num_tasks=6)
 SECONDS, STOP_AFTER = 0.5, 8

@@ -16,7 +16,7 @@ from faults_cluster import Cluster
 from gang_faults_run import SOURCE, TOOLS, write_yaml
 
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.status import folders_of
+from tokenmill.executors.run_state import folders_of
 
 PROCESSES = ("--executor", "processes", "--workers", "2")
 MOST_NATS = 1e-5

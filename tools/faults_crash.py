@@ -17,7 +17,7 @@ from typing import Any
 from faults_harness import LINES
 
 from tokenmill import cli, storage
-from tokenmill.executors.status import folders_of
+from tokenmill.executors.run_state import folders_of
 
 WRITES = ("write_atomic", "publish_once", "create", "remove")
 MOST_WRITES = 500

@@ -32,7 +32,7 @@ from tokenmill.errors import TokenmillError
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.job import Resources
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.status import folders_of
+from tokenmill.executors.run_state import folders_of
 
 TOOLS = Path(__file__).resolve().parent
 IMPORTS = f"{TOOLS}:{Path(tokenmill.__file__).parents[1]}"

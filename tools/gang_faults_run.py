@@ -19,7 +19,7 @@ from faults_cluster import Cluster
 
 import tokenmill
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.status import recipe_status
+from tokenmill.executors.run_state import recipe_status
 
 TOOLS = Path(__file__).resolve().parent
 SOURCE = Path(tokenmill.__file__).parents[1]

@@ -7,11 +7,11 @@ import time
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.funnel import funnel_of
-from tokenmill.executors.job_words import shards_done
-from tokenmill.executors.status import folders_of
-from tokenmill.executors.units import duration
-from tokenmill.executors.watch import Watcher
+from tokenmill.executors.run_state import folders_of
+from tokenmill.html.units import duration
+from tokenmill.operations.funnel import funnel_of
+from tokenmill.operations.job_labels import shards_done
+from tokenmill.operations.watch import Watcher
 
 SECONDS = 5.0
 """Seconds between two lines of a stage."""

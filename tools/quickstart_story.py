@@ -16,8 +16,8 @@ from quickstart_progress import RunProgress
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.results import print_results
 from tokenmill.native.ahead import compile_ahead, sections
+from tokenmill.operations.results import print_results
 
 RECIPE = "configs/recipes/quickstart.yaml"
 SOURCES = "configs/data/quickstart_sources.yaml"

@@ -1,53 +1,105 @@
-"""Public names that have moved: programs that import them from the old module go on working.
+"""Import hook that keeps released names working after they have moved or been renamed.
 
-A module that names have left says ``__getattr__ = moved.names_of(__name__)``. New code uses the new places.
+``moved.txt`` is the one table of old and new names. It has three kinds of rows::
+
+    package.old_module          package.new_module
+    package.module:old_name     package.other_module:new_name
+    package.module:Class.old    package.module:Class.new
+
+An old name gives the very object that the new one does, and its module is imported only on use. Type checkers
+do not see old names, which keeps them out of our own code.
+
+>>> from tokenmill.executors import units
+>>> units.__name__
+'tokenmill.html.units'
 """
 
 import importlib
-from collections.abc import Callable, Mapping
-from types import MappingProxyType
+import os
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import ModuleType
 from typing import Any
 
-_PARTS = "tokenmill.parallel.parts"
-_TRAINING = "tokenmill.training"
+_ROWS = []
+for _name in sorted(os.listdir(os.path.dirname(__file__))):
+    if _name.startswith("moved") and _name.endswith(".txt"):
+        with open(os.path.join(os.path.dirname(__file__), _name), encoding="utf-8") as _table:
+            _ROWS += [[f"tokenmill.{name}" for name in line.split()] for line in _table if line[0].isalpha()]
 
-MOVED: Mapping[str, Mapping[str, str]] = MappingProxyType(
-    {
-        "tokenmill.cli.looking": {"status": "tokenmill.cli.status"},
-        "tokenmill.cli.running": {"plan": "tokenmill.cli.plan"},
-        "tokenmill.evaluation.runner": dict.fromkeys(
-            ("T", "answered", "asker_of", "check_questions", "header_of", "read_items"),
-            "tokenmill.evaluation.asking",
-        ),
-        "tokenmill.executors.progress": dict.fromkeys(
-            ("COLOURS", "bar", "board"), "tokenmill.executors.terminal"
-        ),
-        "tokenmill.inference.engine": {"load_tokenizer": "tokenmill.tokens.files"},
-        "tokenmill.models.gguf": dict.fromkeys(("their_name", "to_pairs"), "tokenmill.models.gguf_table"),
-        "tokenmill.models.transformer": {"check_tensor_parallel": "tokenmill.models.transformer_config"},
-        "tokenmill.parallel.expert_parallel": {"expert_part": _PARTS},
-        "tokenmill.parallel.layout": dict.fromkeys(("Chunk", "divide"), _PARTS),
-        "tokenmill.parallel.tensor_parallel": dict.fromkeys(("equal_part", "key_part"), _PARTS),
-        "tokenmill.training.divided": {"check": f"{_TRAINING}.parallel_config"},
-        "tokenmill.training.optimizer": {"VECTORS_DO_NOT_DECAY": f"{_TRAINING}.optimizer_config"},
-        "tokenmill.training.planned": {"measured": f"{_TRAINING}.measured"},
-        "tokenmill.training.rank_shapes": dict.fromkeys(
-            ("layout_on_paper", "pieces"), "tokenmill.models.module_shapes"
-        ),
-        "tokenmill.training.trainer": dict.fromkeys(
-            ("Opener", "open_pieces", "train"), f"{_TRAINING}.training_loop"
-        ),
-    }
-)
-"""Old module -> name -> module in which it is now."""
+MODULES: Mapping[str, str] = {old: new for old, new in _ROWS if ":" not in old}
+"""Old module -> new module."""
+
+
+def _current(module: str) -> str:
+    return _current(MODULES[module]) if module in MODULES else module
+
+
+def _names_by_module() -> dict[str, dict[str, tuple[str, str]]]:
+    names: dict[str, dict[str, tuple[str, str]]] = {}
+    for old, new in _ROWS:
+        if ":" in old:
+            (module, name), (new_module, new_name) = old.split(":"), new.split(":")
+            names.setdefault(_current(module), {})[name] = _current(new_module), new_name
+    return names
+
+
+NAMES: Mapping[str, Mapping[str, tuple[str, str]]] = _names_by_module()
+"""Module -> old name -> new module and new name."""
+MOVED = {module: {name: new[0] for name, new in names.items()} for module, names in NAMES.items()}
+"""Module -> old name -> new module."""
+
+
+def first_name(entry: str) -> str:
+    """Dotted name under which an entry was first released; a move must not change a job's identity."""
+    module, _, function = entry.rpartition(".")
+    for old, new in _ROWS:
+        if new in (module, f"{module}:{function}"):
+            return first_name(old.replace(":", ".") if ":" in old else f"{old}.{function}")
+    return entry
 
 
 def names_of(module: str) -> Callable[[str], Any]:
     """The ``__getattr__`` of a module that names have left."""
+    module = _current(module)
 
     def find(name: str) -> Any:
-        if name not in MOVED[module]:
+        if name == "__all__":  # for ``import *``
+            names = [*vars(sys.modules[module]), *NAMES[module]]
+            return [name for name in names if name.isidentifier() and not name.startswith("_")]
+        if name not in NAMES[module]:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
-        return getattr(importlib.import_module(MOVED[module][name]), name)
+        new_module, new_name = NAMES[module][name]
+        return getattr(importlib.import_module(new_module), new_name)
 
     return find
+
+
+class _Loader(SourceFileLoader):
+    """Loader of the modules in the table. One that has moved or was split up has no path."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        if self.name in MODULES:
+            sys.modules[self.name] = importlib.import_module(MODULES[self.name])
+            return
+        if self.path:
+            super().exec_module(module)
+        vars(module)["__getattr__"] = names_of(self.name)
+        for old, (_, new) in NAMES[self.name].items():
+            if "." in old:
+                cls, method = new.split(".")
+                setattr(getattr(module, cls), old.split(".")[1], vars(getattr(module, cls))[method])
+
+
+class Finder:
+    """Entry of ``sys.meta_path`` that handles the modules in the table, and no other."""
+
+    @staticmethod
+    def find_spec(name: str, path: Sequence[str] | None, _: ModuleType | None = None) -> ModuleSpec | None:
+        """Spec of a module in the table."""
+        if name not in MODULES and name not in NAMES:
+            return None
+        spec = (None if name in MODULES else PathFinder.find_spec(name, path)) or ModuleSpec(name, None)
+        spec.loader = _Loader(name, spec.origin or "")
+        return spec

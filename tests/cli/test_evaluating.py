@@ -12,7 +12,7 @@ from tokenmill.cli import app
 from tokenmill.evaluation.results import summarise
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Job, Recipe, Sharding
-from tokenmill.executors.status import folders_of
+from tokenmill.executors.run_state import folders_of
 
 NUM_ITEMS = 40
 HELLASWAG = {
@@ -182,7 +182,7 @@ def test_the_evaluations_of_one_run(tmp_path: Path) -> None:
 
 def test_runs_without_an_evaluation_are_left_out(tmp_path: Path) -> None:
     empty = tmp_path / "empty"
-    job = Job(name="say", entry="tokenmill.executors.gc.gc", sharding=Sharding(mode="whole"))
+    job = Job(name="say", entry="tokenmill.operations.gc.gc", sharding=Sharding(mode="whole"))
     recipe = Recipe(name="idle", inputs={}, jobs=(job,))
     write_run(recipe, str(empty), lay_out(recipe, str(empty)))
     weak = write_results(tmp_path / "0.json", "x", 10)

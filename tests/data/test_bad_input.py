@@ -28,7 +28,7 @@ from tokenmill.data.formats.reading import ReaderConfig
 from tokenmill.data.pipeline import BLOCKS, BlockConfig, PipelineConfig, run
 from tokenmill.errors import ConfigError, FormatError, InputError, TokenmillError
 from tokenmill.executors.job import Piece, Task, Tolerance
-from tokenmill.executors.report import collect
+from tokenmill.operations.report import collect
 
 Whole = Callable[..., tuple[Piece, ...]]
 MakeTask = Callable[..., Task]

@@ -12,7 +12,7 @@ from tokenmill.evaluation.compare import CompareConfig, compared, headlines
 from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.job import Job, Recipe, Sharding
 from tokenmill.executors.local import LocalExecutor
-from tokenmill.executors.report import collect
+from tokenmill.operations.report import collect
 
 
 def result(step: int, accuracy: float, bits: float = 2.0, tokens: int | None = None) -> dict[str, Any]:

@@ -22,7 +22,7 @@ from tokenmill.evaluation.signal import (
 from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.job import Job, Recipe, Sharding
 from tokenmill.executors.local import LocalExecutor
-from tokenmill.executors.report import collect
+from tokenmill.operations.report import collect
 
 CHANCE = random.Random(0)
 

@@ -13,7 +13,7 @@ from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.job import Job, Recipe, Sharding
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.local import LocalExecutor
-from tokenmill.executors.status import folders_of
+from tokenmill.executors.run_state import folders_of
 from tokenmill.tokens.tokenizer import train
 
 CHOICE = {

@@ -15,15 +15,15 @@ from test_executors import attempts, outputs, wait_for_workers
 from tokenmill.errors import JobError
 from tokenmill.executors.array import MANY_TASKS, MOST_HANDS, MOST_REFUSALS, _Sharer
 from tokenmill.executors.attempt import Place
-from tokenmill.executors.cancel import cancel_shard
 from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.job import Job, Recipe, Resources, Sharding
 from tokenmill.executors.leases import Heart, Held, Observer, Overtaken, Vital, choose, straggler_seconds
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.local import LocalExecutor
 from tokenmill.executors.processes import ProcessesExecutor
-from tokenmill.executors.status import recipe_status
+from tokenmill.executors.run_state import recipe_status
 from tokenmill.executors.stop import Stop
+from tokenmill.operations.cancel import cancel_shard
 
 
 def only_upper(recipe: Recipe, **resources: Any) -> Recipe:

@@ -8,7 +8,7 @@ import pytest
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors import attach
+from tokenmill.operations import attach
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from tokenmill.executors.changes import changed_inputs
 from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.local import LocalExecutor
-from tokenmill.executors.status import folders_of
+from tokenmill.executors.run_state import folders_of
 
 
 def upper(run: Path) -> JobFolder:

@@ -22,9 +22,9 @@ from tokenmill.executors.controller import (
 from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.local import LocalExecutor
+from tokenmill.executors.run_state import recipe_status
 from tokenmill.executors.site import Site
 from tokenmill.executors.slurm import SlurmExecutor
-from tokenmill.executors.status import recipe_status
 
 SITE = "poll_seconds: 0.2\nsettle_seconds: 0.5\ncontroller_seconds: 3600\nvariables: {PYTHONPATH: %s}\n"
 

@@ -7,8 +7,8 @@ import pytest
 from ledgers import attempt, launch, make_run
 
 from tokenmill import storage
-from tokenmill.executors import cost
-from tokenmill.executors.cost import Account, Prices, usage_of
+from tokenmill.operations import cost
+from tokenmill.operations.cost import Account, Prices, usage_of
 
 
 @pytest.fixture

@@ -18,7 +18,6 @@ from ledgers import make_run
 
 from tokenmill.errors import ConfigError, IdentityError, InputError, JobError
 from tokenmill.executors.attempt import Place
-from tokenmill.executors.cancel import cancel
 from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Job, Recipe, Resources
@@ -27,10 +26,11 @@ from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.local import LocalExecutor
 from tokenmill.executors.mpi import MpiExecutor
 from tokenmill.executors.processes import ProcessesExecutor
+from tokenmill.executors.run_state import recipe_status
 from tokenmill.executors.slurm import SlurmExecutor
-from tokenmill.executors.status import recipe_status
 from tokenmill.executors.stop import Stop
 from tokenmill.executors.worker import EXIT_DONE, EXIT_STOPPED, work
+from tokenmill.operations.cancel import cancel
 
 
 def outputs(run: Path) -> dict[str, str]:

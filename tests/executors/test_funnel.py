@@ -1,5 +1,5 @@
-from tokenmill.executors.funnel import funnel_of, reading_of
-from tokenmill.executors.tables import print_funnel, print_reading
+from tokenmill.operations.funnel import funnel_of, reading_of
+from tokenmill.operations.tables import print_funnel, print_reading
 
 
 def counted(name, came, kept, **dropped):

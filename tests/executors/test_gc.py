@@ -15,13 +15,13 @@ from test_executors import outputs
 from tokenmill import storage
 from tokenmill.errors import IdentityError, StorageError, SubmissionError
 from tokenmill.executors.driver import run_recipe
-from tokenmill.executors.gc import gc, totals
 from tokenmill.executors.leases import start_time
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.local import LocalExecutor
 from tokenmill.executors.processes import ProcessesExecutor
-from tokenmill.executors.status import folders_of
-from tokenmill.executors.verify import repair, verify
+from tokenmill.executors.run_state import folders_of
+from tokenmill.operations.gc import gc, totals
+from tokenmill.operations.verify import repair, verify
 
 
 class Queue(ProcessesExecutor):

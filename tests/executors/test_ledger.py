@@ -17,7 +17,7 @@ from tokenmill.executors.graph import lay_out
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.ledger import JobFolder, Source, input_files
 from tokenmill.executors.local import LocalExecutor
-from tokenmill.executors.status import recipe_status
+from tokenmill.executors.run_state import recipe_status
 
 
 class Killed(BaseException):

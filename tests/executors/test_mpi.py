@@ -23,7 +23,7 @@ from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.local import LocalExecutor
 from tokenmill.executors.mpi import MpiExecutor
 from tokenmill.executors.mpi_start import Starter
-from tokenmill.executors.status import recipe_status
+from tokenmill.executors.run_state import recipe_status
 
 GOLDEN = HERE / "golden" / "mpi_commands.txt"
 JOB = Job(name="filter", entry="x.y", resources=Resources(cpus=2))

@@ -9,10 +9,10 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors import notify
-from tokenmill.executors.notify import Notice, channels, tell
 from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.site import Mail
+from tokenmill.operations import notify
+from tokenmill.operations.notify import Notice, channels, tell
 
 NOTICE = Notice(
     run="/runs/é 1",

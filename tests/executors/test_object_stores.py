@@ -13,11 +13,11 @@ from test_executors import outputs
 from tokenmill import storage
 from tokenmill.executors import attempt as attempts
 from tokenmill.executors.driver import run_recipe
-from tokenmill.executors.gc import gc, totals
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.local import LocalExecutor
-from tokenmill.executors.status import folders_of
+from tokenmill.executors.run_state import folders_of
+from tokenmill.operations.gc import gc, totals
 
 ONE_PART = bytes(9 << 20)
 
@@ -96,7 +96,7 @@ def test_gc_aborts_uploads_that_nobody_completes(
     commit(folder, 0, "dead-3")
     assert swept() == ["data/port/00000.dead-2.bin"]
     assert swept() == []
-    monkeypatch.setattr("tokenmill.executors.gc._OLD_UPLOAD_SECONDS", -1.0)
+    monkeypatch.setattr("tokenmill.operations.gc._OLD_UPLOAD_SECONDS", -1.0)
     assert swept() == ["progress/step-1/weights"]
     assert storage.list_uploads(run) == []
     for writer in writers:

@@ -14,7 +14,7 @@ from tokenmill.executors.local import LocalExecutor
 from tokenmill.executors.plan import InputFile, make_plan
 from tokenmill.executors.plan_file import dump_plan, load_header, load_plan
 from tokenmill.executors.processes import ProcessesExecutor
-from tokenmill.executors.status import recipe_status
+from tokenmill.executors.run_state import recipe_status
 
 FILES = {
     "text": [InputFile(url=f"/x/{n}.jsonl", name=f"{n}.jsonl", num_bytes=100) for n in range(3)],

@@ -8,7 +8,7 @@ from entries import lab_site
 from tokenmill.executors.job import Job, Part, Recipe, Resources, Sharding
 from tokenmill.executors.preview import preview_recipe
 from tokenmill.executors.slurm import SlurmExecutor
-from tokenmill.executors.tables import print_plan
+from tokenmill.operations.tables import print_plan
 
 PARTS = (Part(ranks=1, cpus=4), Part(ranks=3, cpus=2))
 

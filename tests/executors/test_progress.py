@@ -4,11 +4,11 @@ import sys
 
 from rich.console import Console
 
-from tokenmill.executors.cost import Usage
-from tokenmill.executors.progress import progress
-from tokenmill.executors.status import JobStatus
-from tokenmill.executors.terminal import bar, board
-from tokenmill.executors.watch import JobView
+from tokenmill.executors.run_state import JobStatus
+from tokenmill.operations.cost import Usage
+from tokenmill.operations.progress import progress
+from tokenmill.operations.terminal import bar, board
+from tokenmill.operations.watch import JobView
 
 
 def status(state="running", done=0, num_shards=100, **values):
@@ -41,7 +41,7 @@ def test_lines_where_there_is_no_terminal(capsys):
 
 def test_lines_say_how_long_a_training_still_takes(capsys, monkeypatch):
     now = 100.0
-    monkeypatch.setattr("tokenmill.executors.progress.time.monotonic", lambda: now)
+    monkeypatch.setattr("tokenmill.operations.progress.time.monotonic", lambda: now)
     training = status(num_shards=1, running=1, message="step 20 of 400, loss 7.100")
     with progress() as display:
         assert display.wants_views

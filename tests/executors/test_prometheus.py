@@ -5,10 +5,10 @@ import re
 import ledgers
 import pytest
 
-from tokenmill.executors import cost, prometheus
-from tokenmill.executors.cost import Usage
-from tokenmill.executors.status import JobStatus
-from tokenmill.executors.watch import JobView, Watcher
+from tokenmill.executors.run_state import JobStatus
+from tokenmill.operations import cost, prometheus
+from tokenmill.operations.cost import Usage
+from tokenmill.operations.watch import JobView, Watcher
 
 HOSTILE = 'a "quoted"\\ path\nwith a line é'
 LABEL = r'[a-z_]+="(?:[^"\\\n]|\\["\\n])*"'

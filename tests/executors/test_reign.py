@@ -10,12 +10,12 @@ from entries import make_recipe
 
 from tokenmill import storage
 from tokenmill.errors import IdentityError
-from tokenmill.executors import reign as module
+from tokenmill.executors import driver_lock as module
 from tokenmill.executors.driver import Driver, run_recipe
+from tokenmill.executors.driver_lock import Reign, newest_epoch, reign_over
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.local import LocalExecutor
-from tokenmill.executors.reign import Reign, newest_epoch, reign_over
-from tokenmill.executors.status import driver_of
+from tokenmill.executors.run_state import driver_of
 
 
 def test_claims_are_numbered_and_leave_no_driver_behind(tmp_path: Path) -> None:

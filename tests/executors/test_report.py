@@ -10,12 +10,13 @@ import pytest
 
 from tokenmill import storage
 from tokenmill.errors import InputError, JobError
-from tokenmill.executors import cost, page, report, svg, units
 from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Job, Recipe, Resources, Sharding
 from tokenmill.executors.local import LocalExecutor
 from tokenmill.executors.secrets import Redactor
+from tokenmill.html import page, svg, units
+from tokenmill.operations import cost, report
 from tokenmill.telemetry import Report
 
 HOSTILE = "</style><script>alert('x')</script> & \"quotes\" <img src=x onerror=y>"

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tokenmill.executors.results import print_next, print_results, results_of
+from tokenmill.operations.results import print_next, print_results, results_of
 
 REPORT = json.loads((Path(__file__).parent / "golden" / "quickstart_report.json").read_text())
 

@@ -18,20 +18,13 @@ from tokenmill.executors.driver import Driver, run_recipe
 from tokenmill.executors.job import Job, Recipe, Resources
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.local import LocalExecutor
-from tokenmill.executors.simulation import simulate as simulation
-from tokenmill.executors.simulation.compare import rehearse
-from tokenmill.executors.simulation.measured import with_measured
-from tokenmill.executors.simulation.picture import rehearsal_page, stack
-from tokenmill.executors.simulation.scenario import (
-    Compare,
-    Durations,
-    Faults,
-    Machines,
-    Scenario,
-    Work,
-)
-from tokenmill.executors.simulation.simulate import Outcome, narrowed, simulate
-from tokenmill.executors.simulation.tasks import draw_seconds
+from tokenmill.simulation import simulate as simulation
+from tokenmill.simulation.compare import rehearse
+from tokenmill.simulation.measured import with_measured
+from tokenmill.simulation.page import rehearsal_page, stack
+from tokenmill.simulation.scenario import Compare, Durations, Faults, Machines, Scenario, Work
+from tokenmill.simulation.simulate import Outcome, narrowed, simulate
+from tokenmill.simulation.tasks import draw_seconds
 
 QUIET = Machines(slots=64, starts_per_second=1000, start_seconds=0, poll_seconds=5, settle_seconds=0)
 

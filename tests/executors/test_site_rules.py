@@ -14,10 +14,10 @@ from tokenmill.executors.hetjob import gpu_lines, part_flags
 from tokenmill.executors.job import Job, Part, Recipe, Resources, Sharding
 from tokenmill.executors.launch import Obstacle
 from tokenmill.executors.site import Site
-from tokenmill.executors.site_probe import site_text
 from tokenmill.executors.slurm_requests import bounded, fitted
 from tokenmill.executors.slurm_states import ends_of, obstacle_of
 from tokenmill.executors.worker import allocated_tasks
+from tokenmill.operations.site_probe import site_text
 
 MB = 1 << 20
 ANSWERS = {

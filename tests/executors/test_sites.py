@@ -20,8 +20,8 @@ from tokenmill.errors import JobError, SubmissionError
 from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.job import Job, Part, Recipe, Resources, Sharding
 from tokenmill.executors.launch import launches_of
+from tokenmill.executors.run_state import folders_of
 from tokenmill.executors.slurm import SlurmExecutor
-from tokenmill.executors.status import folders_of
 from tokenmill.recipes import load_site
 
 pytestmark = pytest.mark.slow

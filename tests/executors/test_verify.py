@@ -15,16 +15,16 @@ from test_executors import attempts, outputs
 from tokenmill import storage
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.executors.driver import run_recipe
-from tokenmill.executors.gc import gc, totals
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.leases import start_time
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.local import LocalExecutor
 from tokenmill.executors.processes import ProcessesExecutor
+from tokenmill.executors.run_state import folders_of
 from tokenmill.executors.slurm import SlurmExecutor
-from tokenmill.executors.status import folders_of
-from tokenmill.executors.verify import Damage, repair, verify
+from tokenmill.operations.gc import gc, totals
+from tokenmill.operations.verify import Damage, repair, verify
 
 JOBS = ("mark", "again", "count", "grow")
 
@@ -243,7 +243,7 @@ def test_an_unfinished_run_is_verified_too(text_folder: Path, tmp_path: Path) ->
 
 
 def test_repair_leaves_a_living_run_alone(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tokenmill.executors.idle._SETTLE_SECONDS", 0.5)
+    monkeypatch.setattr("tokenmill.operations.idle._SETTLE_SECONDS", 0.5)
     damage = Damage(job="mark", shard=0, file="x", problem="is gone")
     driver = {"host": socket.gethostname(), "pid": os.getpid(), "started": start_time(os.getpid())}
     (run / "driver.json").write_bytes(storage.dump_json(driver))

@@ -7,9 +7,9 @@ import pytest
 
 from tokenmill import storage
 from tokenmill.errors import InputError
-from tokenmill.executors import watch
-from tokenmill.executors.tables import print_views
-from tokenmill.executors.watch import Watcher
+from tokenmill.operations import watch
+from tokenmill.operations.tables import print_views
+from tokenmill.operations.watch import Watcher
 
 
 @pytest.fixture

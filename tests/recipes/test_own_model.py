@@ -13,7 +13,7 @@ from tokenmill import recipes, storage
 from tokenmill.errors import JobError
 from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.local import LocalExecutor
-from tokenmill.executors.report import collect
+from tokenmill.operations.report import collect
 
 ROOT = Path(__file__).parents[2]
 WORDS = [

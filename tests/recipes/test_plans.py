@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from tokenmill import recipes
 from tokenmill.cli import app
 from tokenmill.cli.foreseeing import outlooks
-from tokenmill.executors.outlook import outlook_of
+from tokenmill.executors.estimate import outlook_of
 from tokenmill.training.trainer import run
 
 ROOT = Path(__file__).parents[2]

@@ -11,7 +11,7 @@ import yaml
 from tokenmill import recipes, storage
 from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.local import LocalExecutor
-from tokenmill.executors.report import collect
+from tokenmill.operations.report import collect
 from tokenmill.tokens.shards import TokenDataset, TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer
 

@@ -5,7 +5,7 @@ import time
 import torch
 from data_frame import Stopwatch
 
-from tokenmill.executors.outlook import Hardware
+from tokenmill.executors.estimate import Hardware
 from tokenmill.inference.batching import Batcher, TextRequest
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.loading import load_model

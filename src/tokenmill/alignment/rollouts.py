@@ -29,7 +29,7 @@ from tokenmill.alignment.session import Session
 from tokenmill.errors import GangError, InputError, JobError, TokenmillError
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.status import folders_of
+from tokenmill.executors.run_state import folders_of
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, threads
 from tokenmill.training.gang import choose_device

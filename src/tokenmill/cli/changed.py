@@ -6,7 +6,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.job import Recipe
-from tokenmill.executors.status import read_run
+from tokenmill.executors.run_state import read_run
 
 _MAX_SHOWN = 3
 _NUM_STEPS = "num_steps"

@@ -15,7 +15,7 @@ from tokenmill.config import load_entry, unknown
 from tokenmill.data.filters.custom import find_class
 from tokenmill.data.pipeline import BLOCKS, BlockConfig
 from tokenmill.executors.ports import ports_of
-from tokenmill.executors.tables import print_table
+from tokenmill.operations.tables import print_table
 from tokenmill.values import added
 
 _KIND = "kind"

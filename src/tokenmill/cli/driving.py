@@ -10,7 +10,7 @@ from tokenmill.cli.placement import Placement, make_executor, recalled
 from tokenmill.cli.running import Work, follow, with_secrets
 from tokenmill.cli.telling import Telling, recalled_telling
 from tokenmill.executors.controller import check_kind, hand_over
-from tokenmill.executors.status import read_run
+from tokenmill.executors.run_state import read_run
 
 
 @command

@@ -18,7 +18,7 @@ from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import read_details
 from tokenmill.executors.job import Piece
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.status import folders_of
+from tokenmill.executors.run_state import folders_of
 from tokenmill.values import unknown
 
 

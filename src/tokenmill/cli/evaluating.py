@@ -32,8 +32,8 @@ from tokenmill.evaluation.tasks.asker import OTHERS, Asker
 from tokenmill.evaluation.tasks.formulations import version_of
 from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.evaluation.tasks.suites import SUITES, Ask
-from tokenmill.executors.page import figure_grid, page_section, whole_page
-from tokenmill.executors.tables import print_table
+from tokenmill.html.page import figure_grid, page_section, whole_page
+from tokenmill.operations.tables import print_table
 from tokenmill.telemetry import Report
 from tokenmill.values import Place, T
 

@@ -9,15 +9,15 @@ import typer
 from tokenmill import config, recipes, storage
 from tokenmill.cli.command import Output
 from tokenmill.errors import ConfigError
+from tokenmill.executors.estimate import Hardware, Outlook, Request, outlook_of
 from tokenmill.executors.graph import source_of
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.ledger import input_files
-from tokenmill.executors.outlook import Hardware, Outlook, Request, outlook_of
 from tokenmill.executors.preview import JobPreview, preview_recipe
 from tokenmill.executors.site import Site
 from tokenmill.executors.slurm import SlurmExecutor
-from tokenmill.executors.tables import print_plan, print_table
+from tokenmill.operations.tables import print_plan, print_table
 
 _MEASURED = "this"
 

@@ -12,7 +12,7 @@ from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.data.inspect import page, search
 from tokenmill.errors import ConfigError
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.status import folders_of
+from tokenmill.executors.run_state import folders_of
 
 
 @command

@@ -8,14 +8,14 @@ import typer
 
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.placement import Placement, make_executor, recalled
-from tokenmill.executors import units
-from tokenmill.executors.gc import gc as collect
-from tokenmill.executors.gc import totals
-from tokenmill.executors.progress import reading
-from tokenmill.executors.status import read_run
-from tokenmill.executors.tables import print_table
-from tokenmill.executors.verify import repair as withdraw
-from tokenmill.executors.verify import verify as verify_run
+from tokenmill.executors.run_state import read_run
+from tokenmill.html import units
+from tokenmill.operations.gc import gc as collect
+from tokenmill.operations.gc import totals
+from tokenmill.operations.progress import reading
+from tokenmill.operations.tables import print_table
+from tokenmill.operations.verify import repair as withdraw
+from tokenmill.operations.verify import verify as verify_run
 
 
 @command

@@ -10,20 +10,18 @@ from typing import Annotated, Any
 
 import typer
 
-from tokenmill import moved, storage
+from tokenmill import storage
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.placement import Placement, make_executor, recalled, redactor_of
 from tokenmill.cli.queue import Queue
-from tokenmill.executors import report as reports
-from tokenmill.executors.attach import follow, outcome_of, own_id, running_attempt, shell_command, slurm_task
-from tokenmill.executors.explain import explain as explain_target
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.results import print_results
+from tokenmill.executors.run_state import driver_of, find_shard, folders_of, read_run
 from tokenmill.executors.slurm_client import run_client
-from tokenmill.executors.status import driver_of, find_shard, folders_of, read_run
-from tokenmill.executors.tables import print_table
-
-__getattr__ = moved.names_of(__name__)
+from tokenmill.operations import report as reports
+from tokenmill.operations.attach import follow, outcome_of, own_id, running_attempt, shell_command, slurm_task
+from tokenmill.operations.explain import explain as explain_target
+from tokenmill.operations.results import print_results
+from tokenmill.operations.tables import print_table
 
 
 @command

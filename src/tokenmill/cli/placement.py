@@ -9,7 +9,6 @@ import typer
 from tokenmill import config, recipes, storage
 from tokenmill.errors import ConfigError
 from tokenmill.executors import secrets
-from tokenmill.executors.cost import Prices, record_prices
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.local import LocalExecutor
 from tokenmill.executors.mpi import MpiExecutor
@@ -19,6 +18,7 @@ from tokenmill.executors.slurm import SlurmExecutor
 from tokenmill.executors.slurm_client import check_programs
 from tokenmill.executors.torchrun import TorchrunExecutor
 from tokenmill.executors.worker import redactor
+from tokenmill.operations.cost import Prices, record_prices
 
 _EXECUTORS = ("local", "processes", "mpi", "torchrun", "slurm")
 

@@ -7,8 +7,8 @@ import typer
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.executors import prometheus
-from tokenmill.executors.watch import JobView
+from tokenmill.operations import prometheus
+from tokenmill.operations.watch import JobView
 
 PrometheusOption = Annotated[
     str, typer.Option("--prometheus", metavar="FILE", help="Write metrics for Prometheus to FILE.")

@@ -7,8 +7,8 @@ from tokenmill import storage
 from tokenmill.cli.placement import Placement, make_executor, recalled
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.launch import Launch, launches_of
+from tokenmill.executors.run_state import driver_of, folders_of
 from tokenmill.executors.slurm import SlurmExecutor
-from tokenmill.executors.status import driver_of, folders_of
 
 _LEAST_SECONDS = 1.0
 """Between two questions; a site's ``poll_seconds`` may ask for more."""

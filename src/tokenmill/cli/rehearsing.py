@@ -9,12 +9,12 @@ import typer
 
 from tokenmill import config, recipes, storage
 from tokenmill.cli.command import Output
-from tokenmill.executors.simulation.compare import rehearse
-from tokenmill.executors.simulation.measured import with_measured
-from tokenmill.executors.simulation.picture import rehearsal_page
-from tokenmill.executors.simulation.scenario import Scenario
-from tokenmill.executors.simulation.show import print_rehearsal
-from tokenmill.executors.simulation.simulate import narrowed, plan_bytes
+from tokenmill.simulation.compare import rehearse
+from tokenmill.simulation.measured import with_measured
+from tokenmill.simulation.page import rehearsal_page
+from tokenmill.simulation.scenario import Scenario
+from tokenmill.simulation.simulate import narrowed, plan_bytes
+from tokenmill.simulation.tables import print_rehearsal
 
 
 @dataclass(frozen=True, kw_only=True)

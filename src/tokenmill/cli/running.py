@@ -11,7 +11,7 @@ from typing import Annotated, Any
 
 import typer
 
-from tokenmill import moved, recipes, storage
+from tokenmill import recipes, storage
 from tokenmill.cli.changed import changed_jobs
 from tokenmill.cli.command import (
     ControllerOption,
@@ -27,25 +27,23 @@ from tokenmill.cli.foreseeing import show_plan
 from tokenmill.cli.placement import Placement, make_executor, recalled, remember
 from tokenmill.cli.telling import Teller, Telling, recalled_telling, remember_telling, warn_if_nobody_stays
 from tokenmill.errors import JobError
-from tokenmill.executors import report as reports
 from tokenmill.executors import secrets, worker
-from tokenmill.executors.cancel import cancel as cancel_run
-from tokenmill.executors.cancel import cancel_shard
 from tokenmill.executors.controller import check_kind, hand_over
 from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.progress import Display, Silence, progress
-from tokenmill.executors.results import print_next, print_results, results_of
+from tokenmill.executors.run_state import JobStatus, read_run
 from tokenmill.executors.site import Site
 from tokenmill.executors.slurm import SlurmExecutor
-from tokenmill.executors.status import JobStatus, read_run
-from tokenmill.executors.tables import print_views
 from tokenmill.executors.torchrun import TorchrunExecutor, serve_if_rank
-from tokenmill.executors.watch import JobView, Watcher, plain
 from tokenmill.native.ahead import compile_ahead
-
-__getattr__ = moved.names_of(__name__)
+from tokenmill.operations import report as reports
+from tokenmill.operations.cancel import cancel as cancel_run
+from tokenmill.operations.cancel import cancel_shard
+from tokenmill.operations.progress import Display, Silence, progress
+from tokenmill.operations.results import print_next, print_results, results_of
+from tokenmill.operations.tables import print_views
+from tokenmill.operations.watch import JobView, Watcher, plain
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -20,7 +20,7 @@ from tokenmill.cli.placement import Placement, make_executor, remember
 from tokenmill.cli.running import with_secrets
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.driver import run_recipe
-from tokenmill.executors.status import JobStatus, read_run, recipe_status
+from tokenmill.executors.run_state import JobStatus, read_run, recipe_status
 from tokenmill.serving.job import ADDRESS_NAME, answers
 
 _POLL_SECONDS = 2.0

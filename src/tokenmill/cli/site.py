@@ -9,8 +9,8 @@ import yaml
 from tokenmill import recipes, storage, values
 from tokenmill.cli.command import Output, command
 from tokenmill.errors import ConfigError
-from tokenmill.executors.site_probe import site_text
 from tokenmill.executors.slurm_limits import ClusterFacts
+from tokenmill.operations.site_probe import site_text
 
 
 @command

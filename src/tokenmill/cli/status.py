@@ -9,12 +9,12 @@ import typer
 
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.prometheus import PrometheusOption, write_metrics
-from tokenmill.executors.cost import total
-from tokenmill.executors.progress import progress
-from tokenmill.executors.report import overall_state
-from tokenmill.executors.status import driver_of
-from tokenmill.executors.tables import print_views
-from tokenmill.executors.watch import JobView, Watcher, plain
+from tokenmill.executors.run_state import driver_of
+from tokenmill.operations.cost import total
+from tokenmill.operations.progress import progress
+from tokenmill.operations.report import overall_state
+from tokenmill.operations.tables import print_views
+from tokenmill.operations.watch import JobView, Watcher, plain
 
 _WATCH_SECONDS = 2.0
 

@@ -11,18 +11,18 @@ import typer
 from tokenmill import config, storage
 from tokenmill.cli.prometheus import PrometheusOption, write_metrics
 from tokenmill.errors import ConfigError, JobError
-from tokenmill.executors.cost import total
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.report import overall_state
+from tokenmill.executors.run_state import read_run
 from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.site import Site
 from tokenmill.executors.slurm import SlurmExecutor
-from tokenmill.executors.status import read_run
-from tokenmill.executors.watch import JobView
 from tokenmill.executors.worker import variable
+from tokenmill.operations.cost import total
+from tokenmill.operations.report import overall_state
+from tokenmill.operations.watch import JobView
 
 if TYPE_CHECKING:
-    from tokenmill.executors.notify import Channel
+    from tokenmill.operations.notify import Channel
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,7 +88,7 @@ class Teller:
         is_new = not storage.exists(storage.join(run_dir, "run.json"))
         self._channels: list[Channel] = []
         for target in targets:
-            from tokenmill.executors import notify  # mail and HTTP take a while to import
+            from tokenmill.operations import notify  # mail and HTTP take a while to import
 
             try:
                 self._channels += notify.channels([target], site.mail, variable)
@@ -119,7 +119,7 @@ class Teller:
         self.tick(views)
         if not self._channels:
             return
-        from tokenmill.executors import notify
+        from tokenmill.operations import notify
 
         states = [view.status.state for view in views]
         state = overall_state(states)

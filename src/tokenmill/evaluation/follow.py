@@ -28,7 +28,7 @@ from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.step_results import StepResults
 from tokenmill.executors.job import Piece, Shard, Sharding, Task, TaskStopped
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.status import folders_of
+from tokenmill.executors.run_state import folders_of
 from tokenmill.inference.engine import check_engine
 
 _LONGEST_NAP = 1.0

@@ -23,8 +23,8 @@ from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.step_results import StepResults, scores_of
 from tokenmill.evaluation.team import Panel, Team
+from tokenmill.executors.estimate import outlook
 from tokenmill.executors.job import Task, TaskStopped
-from tokenmill.executors.outlook import outlook
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.inference.engine import Engine, check_engine
 from tokenmill.models.parameters import fill_buffers

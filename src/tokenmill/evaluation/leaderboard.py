@@ -20,8 +20,8 @@ from tokenmill.evaluation.metrics import Estimate, mean_of
 from tokenmill.evaluation.signal import LOWER_IS_BETTER, check_alike
 from tokenmill.evaluation.uncertainty import interval
 from tokenmill.executors.job import Task
-from tokenmill.executors.page import page_section, whole_page
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.html.page import page_section, whole_page
 
 Scores = Mapping[str, Estimate]
 """Benchmark -> score of a model."""

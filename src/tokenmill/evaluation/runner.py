@@ -12,7 +12,7 @@ early is not scored again: ``journal``.
 import json
 from collections.abc import Sequence
 
-from tokenmill import moved, storage
+from tokenmill import storage
 from tokenmill.errors import IdentityError, InputError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig, MergeConfig
 from tokenmill.evaluation.metrics import Record
@@ -24,8 +24,6 @@ from tokenmill.evaluation.tasks.suites import SUITES
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.values import nearest
-
-__getattr__ = moved.names_of(__name__)
 
 
 def ports_of_evaluation(config: EvaluateConfig) -> Ports:

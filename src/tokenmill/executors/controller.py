@@ -20,10 +20,10 @@ from tokenmill import storage
 from tokenmill.config import unknown
 from tokenmill.errors import ConfigError, QueueFullError
 from tokenmill.executors.launch import Executor, launches_of
+from tokenmill.executors.run_state import folders_of
 from tokenmill.executors.site_flags import Flags, exported, header_line, setup_lines, with_site
 from tokenmill.executors.slurm import NAME_PREFIX, SlurmExecutor, escaped
 from tokenmill.executors.slurm_client import cancel_jobs, submit, warn_once
-from tokenmill.executors.status import folders_of
 
 KINDS = ("process", "job", "gate")
 NOTICE_SECONDS = 120

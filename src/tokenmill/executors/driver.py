@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from tokenmill import storage
 from tokenmill.errors import ConfigError, JobError, QueueFullError, SubmissionError
 from tokenmill.executors.changes import is_outdated, renew_plan, tell_changes
+from tokenmill.executors.driver_lock import Reign, reign_over
 from tokenmill.executors.graph import Node, lay_out, refuse_foreign, write_run
 from tokenmill.executors.job import Recipe, Resources
 from tokenmill.executors.latest import refresh_latest, show_latest
@@ -28,8 +29,7 @@ from tokenmill.executors.launch import Executor, Launch, Obstacle, Scheduler, la
 from tokenmill.executors.leases import Vital
 from tokenmill.executors.plan import remaining
 from tokenmill.executors.postmortem import hosts_to_avoid, is_judged, judge, losses, next_resources
-from tokenmill.executors.reign import Reign, reign_over
-from tokenmill.executors.status import JobStatus, job_status
+from tokenmill.executors.run_state import JobStatus, job_status
 
 _log = logging.getLogger("tokenmill.driver")
 _MOST_IDLE_LAUNCHES = 3

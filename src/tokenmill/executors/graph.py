@@ -9,8 +9,8 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, IdentityError
 from tokenmill.executors.job import Job, Recipe, identity_of
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.run_state import read_run
 from tokenmill.executors.sources import Source
-from tokenmill.executors.status import read_run
 
 _FORMAT = 1
 _RUN_STORES = ("s3", "s3a", "gs", "gcs", "memory")

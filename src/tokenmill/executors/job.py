@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from tokenmill import storage
+from tokenmill import moved, storage
 from tokenmill.errors import ConfigError
 from tokenmill.executors.pace import Pace
 from tokenmill.executors.world import World
@@ -343,7 +343,7 @@ def identity_of(job: Job, input_identities: Mapping[str, str]) -> str:
     ranks = job.resources.tasks if job.layout == "gang" else 0  # a gang's size changes rounding
     sharding = dict(vars(job.sharding).items())
     value = {
-        "entry": job.entry,
+        "entry": moved.first_name(job.entry),
         "config": job.config,
         "inputs": dict(input_identities),
         "layout": job.layout,

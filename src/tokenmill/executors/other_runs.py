@@ -14,7 +14,7 @@ from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.executors.job import Result
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.status import driver_of, folders_of
+from tokenmill.executors.run_state import driver_of, folders_of
 
 Spell = Callable[[str], str]
 """Returns the command-line option that replaces the given path by another one."""

@@ -17,7 +17,6 @@ from typing import Self
 import torch
 from torch import Tensor
 
-from tokenmill import moved
 from tokenmill.checkpoint import Checkpoint, State, open_pieces
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.executors.job import Piece
@@ -35,8 +34,6 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.tokens.tokenizer import Tokenizer
-
-__getattr__ = moved.names_of(__name__)
 
 DTYPES = {"float64": torch.float64, "float32": torch.float32, "bfloat16": torch.bfloat16}
 _UNKNOWN_SEQ_LEN = 2048

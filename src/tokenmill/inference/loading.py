@@ -13,7 +13,7 @@ from tokenmill import storage
 from tokenmill.checkpoint import INDEX_NAME, Checkpoint, open_folder
 from tokenmill.errors import InputError
 from tokenmill.executors.job import Piece
-from tokenmill.executors.status import folders_of
+from tokenmill.executors.run_state import folders_of
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import DTYPES, Engine, check_engine
 from tokenmill.inference.memory_check import check_memory

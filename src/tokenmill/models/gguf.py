@@ -12,7 +12,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from tokenmill import moved
 from tokenmill.errors import FormatError
 from tokenmill.models.convert import assembled, check_names, shapes_of
 from tokenmill.models.gguf_config import (
@@ -26,8 +25,6 @@ from tokenmill.models.gguf_config import (
 from tokenmill.models.gguf_file import GgufFile, PackedTensor
 from tokenmill.models.gguf_table import ARCHITECTURES, from_file, tensor_table
 from tokenmill.models.weight_files import LocalCopies
-
-__getattr__ = moved.names_of(__name__)
 
 _HALVES = ("attn_k_b", "attn_v_b")
 """Two tensors that newer files have in the place of ``attn_kv_b``."""

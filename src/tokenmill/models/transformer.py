@@ -20,7 +20,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from tokenmill import moved
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.kernels.attention import ScoreOptions, attention, causal_mask, soft_capped
 from tokenmill.kernels.cross_entropy import Rows, cross_entropy
@@ -45,8 +44,6 @@ from tokenmill.parallel.tensor_parallel import (
     with_key_group,
     with_sharing,
 )
-
-__getattr__ = moved.names_of(__name__)
 
 
 class MLP(nn.Module):

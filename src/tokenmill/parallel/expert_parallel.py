@@ -11,11 +11,8 @@ many rows as they say. Over a group of one rank nothing is sent.
 import torch
 from torch import Tensor
 
-from tokenmill import moved
 from tokenmill.parallel.autograd_collectives import swap_rows
 from tokenmill.parallel.collectives import Group, all_to_all
-
-__getattr__ = moved.names_of(__name__)
 
 
 class Exchange:

@@ -10,12 +10,9 @@ from types import MappingProxyType
 
 import torch
 
-from tokenmill import moved
 from tokenmill.errors import ConfigError
 from tokenmill.parallel.collectives import Group, World, alone
 from tokenmill.parallel.parts import Shape
-
-__getattr__ = moved.names_of(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -18,13 +18,10 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 from torch.nn import functional
 
-from tokenmill import moved
 from tokenmill.parallel.autograd_collectives import copy_in, gather_seq, scatter_seq, sum_out
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import Part, Shape, vocabulary_part
-
-__getattr__ = moved.names_of(__name__)
 
 
 def with_key_group(layout: Layout, world: World, num_kv_heads: int) -> Layout:

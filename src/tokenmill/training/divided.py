@@ -12,7 +12,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tokenmill import moved
 from tokenmill.kernels.attention import (
     ScoreOptions,
     Spans,
@@ -42,8 +41,6 @@ from tokenmill.training.loader import Batch
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.processor import check_compiler
 from tokenmill.training.recompute import through
-
-__getattr__ = moved.names_of(__name__)
 
 
 class DividedModel:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors.outlook import Hardware
+from tokenmill.executors.estimate import Hardware
 from tokenmill.training.memory import Division, StageMemory, memory_of, worst
 from tokenmill.training.parallel_config import ParallelConfig, Recompute, check
 from tokenmill.training.rank_shapes import chunk_states

@@ -7,7 +7,7 @@ from dataclasses import replace
 import torch
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors.outlook import Hardware
+from tokenmill.executors.estimate import Hardware
 
 
 def measured(hardware: Hardware, dtype: str, num_threads: int, *, is_gpu: bool) -> Hardware:

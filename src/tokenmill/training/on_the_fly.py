@@ -14,8 +14,8 @@ from dataclasses import dataclass, field, replace
 from tokenmill.data.text_index import TextShard
 from tokenmill.data.tokenize import load_tokenizer
 from tokenmill.errors import InputError, TokenmillError
+from tokenmill.executors.estimate import outlook
 from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.outlook import outlook
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.tokens.tokenizer import END_TOKEN
 from tokenmill.training.outlook import outlook_of_training

@@ -9,12 +9,9 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
-from tokenmill import moved
 from tokenmill.errors import ConfigError
 from tokenmill.kernels.adamw import Constants, Tensors, Update, choose_update
 from tokenmill.training.optimizer_config import OptimizerConfig, ParameterRule
-
-__getattr__ = moved.names_of(__name__)
 
 
 def rule_for(rules: Sequence[ParameterRule], name: str, num_dims: int) -> ParameterRule:

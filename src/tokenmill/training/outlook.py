@@ -5,7 +5,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors.outlook import Hardware, Outlook, Request, Table
+from tokenmill.executors.estimate import Hardware, Outlook, Request, Table
 from tokenmill.training.layout_plan import Change, Judged, judge, propose, refusal, remedies
 from tokenmill.training.memory import Division, StageMemory, worst
 from tokenmill.training.parallel_config import ParallelConfig

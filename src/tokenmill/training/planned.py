@@ -4,16 +4,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
-from tokenmill import moved
-from tokenmill.executors.outlook import Request
+from tokenmill.executors.estimate import Request
 from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.shards import open_shards
 from tokenmill.training.batch_schedule import BatchSchedule
 from tokenmill.training.mixture_schedule import Share
 from tokenmill.training.parallel_config import ParallelConfig
-
-__getattr__ = moved.names_of(__name__)
 
 MEASURED = "this"
 """Name of the hardware that is measured where the plan is made."""

@@ -11,14 +11,11 @@ import math
 from collections import Counter
 from dataclasses import dataclass
 
-from tokenmill import moved
 from tokenmill.models.dtypes import Dtype, bytes_of, exact_bytes
 from tokenmill.models.parameter_shapes import Piece, block_pieces, end_pieces
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import Chunk, Shape, divide
-
-__getattr__ = moved.names_of(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)

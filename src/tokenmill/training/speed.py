@@ -12,7 +12,7 @@ A message of n bytes among g ranks: a ring sends n (g - 1) / g to gather or scat
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from tokenmill.executors.outlook import Hardware
+from tokenmill.executors.estimate import Hardware
 from tokenmill.models.dtypes import dtype_name
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import ideal_bubble, simulate

@@ -7,16 +7,13 @@ outputs  checkpoint/…  the files of the last checkpoint
          metrics/metrics.jsonl  a line per logged step
 """
 
-from tokenmill import moved
+from tokenmill.executors.estimate import outlook
 from tokenmill.executors.job import Task
-from tokenmill.executors.outlook import outlook
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.training.outlook import outlook_of_training
 from tokenmill.training.sizing import INPUT as SIZE
 from tokenmill.training.sizing import sized
 from tokenmill.training.trainer_config import TrainerConfig
-
-__getattr__ = moved.names_of(__name__)
 
 
 def ports_of_training(config: TrainerConfig) -> Ports:

@@ -8,7 +8,7 @@ import pytest
 from tokenmill.data.dedup.drop import DropDuplicates, domain_of
 from tokenmill.data.dedup.survivors import EARLIER, SURVIVES
 from tokenmill.data.document import Document
-from tokenmill.executors import page
+from tokenmill.html import page
 from tokenmill.telemetry import Report
 
 

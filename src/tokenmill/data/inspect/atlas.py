@@ -27,9 +27,9 @@ from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.reading_report import account_of, report_reading
 from tokenmill.data.stats.groups import domain_of
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors import page
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.html import page
 from tokenmill.native import optional
 
 Vectors = npt.NDArray[np.float32]

@@ -21,11 +21,11 @@ from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.stats.groups import UNKNOWN, domain_of
 from tokenmill.data.warc import Account
 from tokenmill.errors import ConfigError
-from tokenmill.executors import page, units
-from tokenmill.executors.funnel import blocks_of
 from tokenmill.executors.job import Piece
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.status import folders_of
+from tokenmill.executors.run_state import folders_of
+from tokenmill.html import page, units
+from tokenmill.operations.funnel import blocks_of
 
 _EXCERPT = 1200
 _SAMPLES = ("Kept documents", "Dropped documents")

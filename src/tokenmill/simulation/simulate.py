@@ -17,13 +17,13 @@ from tokenmill.executors.graph import Node, lay_out, write_run
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.ledger import input_files
 from tokenmill.executors.plan import make_plan
-from tokenmill.executors.simulation.cluster import Cluster
-from tokenmill.executors.simulation.events import Events
-from tokenmill.executors.simulation.executor import SimulatedExecutor
-from tokenmill.executors.simulation.ledger import SimulatedFolder
-from tokenmill.executors.simulation.scenario import Scenario
-from tokenmill.executors.simulation.tasks import Setting, SimulatedJob, draw_seconds
-from tokenmill.executors.simulation.usage import USEFUL, Usage
+from tokenmill.simulation.cluster import Cluster
+from tokenmill.simulation.events import Events
+from tokenmill.simulation.executor import SimulatedExecutor
+from tokenmill.simulation.ledger import SimulatedFolder
+from tokenmill.simulation.scenario import Scenario
+from tokenmill.simulation.tasks import Setting, SimulatedJob, draw_seconds
+from tokenmill.simulation.usage import USEFUL, Usage
 
 Bytes = npt.NDArray[np.float64]
 

@@ -22,11 +22,11 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import IdentityError, InputError, StorageError
 from tokenmill.executors.commits import merge_commits
-from tokenmill.executors.idle import refuse_live
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.ledger import JobFolder, input_files
+from tokenmill.executors.run_state import folders_of
 from tokenmill.executors.sources import digest_of
-from tokenmill.executors.status import folders_of
+from tokenmill.operations.idle import refuse_live
 
 _BLOCK_BYTES = 1 << 20
 _PLAN, _MANIFEST = "plan.jsonl", "manifest.json"

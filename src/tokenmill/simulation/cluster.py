@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill.executors.array import SHORTEST_PAUSE
-from tokenmill.executors.simulation.events import Events
-from tokenmill.executors.simulation.scenario import Faults, Machines
+from tokenmill.simulation.events import Events
+from tokenmill.simulation.scenario import Faults, Machines
 
 CLASSES = {
     "killed": "killed",

@@ -31,7 +31,7 @@ from typing import Any
 from tokenmill.errors import ConfigError
 from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.site import Mail
-from tokenmill.executors.units import duration, hours, price
+from tokenmill.html.units import duration, hours, price
 
 _PAUSES_SECONDS = (0.0, 1.0, 4.0, 15.0)
 """Before each try; half of it more or less, by chance."""

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 from tokenmill.errors import InputError
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.simulation.scenario import Durations, Scenario
-from tokenmill.executors.status import folders_of
+from tokenmill.executors.run_state import folders_of
+from tokenmill.simulation.scenario import Durations, Scenario
 
 _MOST_SAMPLES = 5000
 

@@ -4,8 +4,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from tokenmill.executors.job import Job, Recipe
-from tokenmill.executors.simulation.scenario import Scenario
-from tokenmill.executors.simulation.simulate import Bytes, Outcome, count_shards, simulate
+from tokenmill.simulation.scenario import Scenario
+from tokenmill.simulation.simulate import Bytes, Outcome, count_shards, simulate
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -19,7 +19,7 @@ from tokenmill.executors.controller import cancel_controllers, controller_names
 from tokenmill.executors.launch import Executor, launches_of
 from tokenmill.executors.leases import BEATS_PER_LEASE
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.status import driver_of, find_shard, folders_of, read_run
+from tokenmill.executors.run_state import driver_of, find_shard, folders_of, read_run
 
 _DRIVER_SECONDS = 30.0
 _POLL_SECONDS = 0.1

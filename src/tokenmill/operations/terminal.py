@@ -12,11 +12,11 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from tokenmill.executors.cost import total
-from tokenmill.executors.job_words import pace_words, shards_done, state_word, task_words
-from tokenmill.executors.status import JobStatus
-from tokenmill.executors.units import duration, hours, price, rate, si
-from tokenmill.executors.watch import JobView
+from tokenmill.executors.run_state import JobStatus
+from tokenmill.html.units import duration, hours, price, rate, si
+from tokenmill.operations.cost import total
+from tokenmill.operations.job_labels import pace_words, shards_done, state_word, task_words
+from tokenmill.operations.watch import JobView
 
 _SHORTEST_BAR, _LONGEST_BAR, _WORDS_WIDTH = 8, 30, 80
 _QUIET = ("complete", "waiting")

@@ -1,8 +1,8 @@
 """The state of a job in words, for lines and tables."""
 
-from tokenmill.executors.status import JobStatus
-from tokenmill.executors.units import duration, rate
-from tokenmill.executors.watch import JobView
+from tokenmill.executors.run_state import JobStatus
+from tokenmill.html.units import duration, rate
+from tokenmill.operations.watch import JobView
 
 
 def shards_done(status: JobStatus) -> str:

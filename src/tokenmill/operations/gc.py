@@ -19,11 +19,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.executors.idle import live_launches
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.postmortem import is_judged
-from tokenmill.executors.status import driver_of, folders_of
+from tokenmill.executors.run_state import driver_of, folders_of
+from tokenmill.operations.idle import live_launches
 
 _ENDED = {"error", "forgiven", "late", "stopped"}
 """Outcomes of attempts that will not commit any more."""

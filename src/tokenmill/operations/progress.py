@@ -6,19 +6,16 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Protocol
 
-from tokenmill import moved
-from tokenmill.executors.job_words import left_words, pace_words, shards_done, state_word, task_words
-from tokenmill.executors.status import JobStatus
-from tokenmill.executors.units import size
-from tokenmill.executors.verify import Verification
-from tokenmill.executors.watch import JobView
+from tokenmill.executors.run_state import JobStatus
+from tokenmill.html.units import size
+from tokenmill.operations.job_labels import left_words, pace_words, shards_done, state_word, task_words
+from tokenmill.operations.verify import Verification
+from tokenmill.operations.watch import JobView
 
 _WORDS_SECONDS, _WORDS_SHARE = 10.0, 0.02
 """Seconds between two lines with a job's own words, or this share of its time, if that is more."""
 _READ_SECONDS = 10.0
 """Seconds between two lines about what was read."""
-
-__getattr__ = moved.names_of(__name__)
 
 
 class Display(Protocol):
@@ -40,7 +37,7 @@ def progress(*, silent: bool = False) -> Iterator[Display]:
     if silent:
         yield Silence()
     elif sys.stderr.isatty():
-        from tokenmill.executors.terminal import live_board  # rich takes a tenth of a second
+        from tokenmill.operations.terminal import live_board  # rich takes a tenth of a second
 
         with live_board() as shown:
             yield shown

@@ -4,9 +4,9 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from tokenmill.executors.launch import Launch, record_intent
-from tokenmill.executors.simulation.cluster import Cluster
-from tokenmill.executors.simulation.tasks import SimulatedJob
 from tokenmill.executors.slurm import chunks_of
+from tokenmill.simulation.cluster import Cluster
+from tokenmill.simulation.tasks import SimulatedJob
 
 
 class SimulatedExecutor:

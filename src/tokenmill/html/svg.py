@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from html import escape
 from typing import Any
 
-from tokenmill.executors import units
+from tokenmill.html import units
 
 _MAX_POINTS = 600
 _NUM_COLOURS = 8

@@ -5,10 +5,10 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tokenmill.executors.job_words import left_words, shards_done
 from tokenmill.executors.preview import JobPreview
-from tokenmill.executors.units import duration, hours, price, printable
-from tokenmill.executors.watch import JobView
+from tokenmill.html.units import duration, hours, price, printable
+from tokenmill.operations.job_labels import left_words, shards_done
+from tokenmill.operations.watch import JobView
 
 _MAX_REASONS = 4
 """Reasons for dropped documents that are shown for each job; the report shows more."""
@@ -19,7 +19,7 @@ _GROUPS = {"broken": "unreadable", "skipped": "passed over", "noted": "odd, but 
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     """Print a table: coloured on a terminal, aligned words elsewhere."""
     if sys.stdout.isatty():
-        from tokenmill.executors import terminal  # rich takes a tenth of a second
+        from tokenmill.operations import terminal  # rich takes a tenth of a second
 
         terminal.print_table(columns, rows)
         return
@@ -61,7 +61,7 @@ def print_heading(text: str) -> None:
     """Print a heading after an empty line; bold on a terminal."""
     print()
     if sys.stdout.isatty():
-        from tokenmill.executors import terminal
+        from tokenmill.operations import terminal
 
         terminal.print_bold(text)
     else:

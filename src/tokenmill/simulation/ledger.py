@@ -11,8 +11,8 @@ from typing import Any
 from tokenmill.executors.commits import PER_SEGMENT
 from tokenmill.executors.ledger import FORMAT, JobFolder
 from tokenmill.executors.plan_file import Plan
-from tokenmill.executors.simulation.cluster import SimulatedTask
-from tokenmill.executors.simulation.events import Events
+from tokenmill.simulation.cluster import SimulatedTask
+from tokenmill.simulation.events import Events
 
 
 class SimulatedFolder(JobFolder):

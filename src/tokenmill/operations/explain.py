@@ -17,9 +17,9 @@ from tokenmill import storage
 from tokenmill.executors.launch import Executor, launches_of
 from tokenmill.executors.leases import start_time
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.run_state import driver_of, find_shard, folders_of, read_run
 from tokenmill.executors.slurm import SlurmExecutor
-from tokenmill.executors.status import driver_of, find_shard, folders_of, read_run
-from tokenmill.executors.units import duration, moment
+from tokenmill.html.units import duration, moment
 
 _MOST = 5
 """Sentences of one kind about a job."""

@@ -14,12 +14,13 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import InputError
-from tokenmill.executors import cost, page
 from tokenmill.executors.commits import merge_commits
-from tokenmill.executors.funnel import funnel_of, reading_of
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.run_state import JobStatus, driver_of, job_status, read_run
 from tokenmill.executors.secrets import Redactor
-from tokenmill.executors.status import JobStatus, driver_of, job_status, read_run
+from tokenmill.html import page
+from tokenmill.operations import cost
+from tokenmill.operations.funnel import funnel_of, reading_of
 from tokenmill.telemetry import Counters
 
 _FORMAT = 1

@@ -28,11 +28,11 @@ from tokenmill.executors.array import (
 from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.leases import BEATS_PER_LEASE, MOST_TAKEOVERS, Held, choose, straggler_seconds
-from tokenmill.executors.simulation.cluster import Cluster, Crew, SimulatedTask
-from tokenmill.executors.simulation.events import Events, Unclaimed
-from tokenmill.executors.simulation.ledger import SimulatedFolder
-from tokenmill.executors.simulation.scenario import Durations, Work
-from tokenmill.executors.simulation.usage import USEFUL, Usage
+from tokenmill.simulation.cluster import Cluster, Crew, SimulatedTask
+from tokenmill.simulation.events import Events, Unclaimed
+from tokenmill.simulation.ledger import SimulatedFolder
+from tokenmill.simulation.scenario import Durations, Work
+from tokenmill.simulation.usage import USEFUL, Usage
 
 _PER_FOLDER = 1000
 

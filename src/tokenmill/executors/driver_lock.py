@@ -19,7 +19,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import IdentityError, TokenmillError
 from tokenmill.executors.leases import machine_id, start_time
-from tokenmill.executors.status import driver_of
+from tokenmill.executors.run_state import driver_of
 
 BEAT_SECONDS = 5.0
 SILENCE_SECONDS = 30.0

@@ -7,7 +7,7 @@ from tokenmill import storage
 from tokenmill.errors import IdentityError, SubmissionError
 from tokenmill.executors.launch import Executor, launches_of
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.status import driver_of
+from tokenmill.executors.run_state import driver_of
 
 _QUEUE = "slurm"
 """Name of the executor whose tasks outlive their driver, in the records of launches."""

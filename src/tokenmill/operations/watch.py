@@ -14,10 +14,10 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
-from tokenmill.executors.cost import Account, Usage, prices_of
 from tokenmill.executors.leases import Observer
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.status import JobStatus, driver_of, folders_of, job_status
+from tokenmill.executors.run_state import JobStatus, driver_of, folders_of, job_status
+from tokenmill.operations.cost import Account, Usage, prices_of
 from tokenmill.telemetry import Counters
 
 _WINDOW_SECONDS = 60.0

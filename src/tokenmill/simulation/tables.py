@@ -2,12 +2,12 @@
 
 from collections.abc import Mapping, Sequence
 
-from tokenmill.executors import units
-from tokenmill.executors.simulation.compare import Variant
-from tokenmill.executors.simulation.scenario import Scenario
-from tokenmill.executors.simulation.simulate import Outcome
-from tokenmill.executors.simulation.usage import USEFUL
-from tokenmill.executors.tables import print_table
+from tokenmill.html import units
+from tokenmill.operations.tables import print_table
+from tokenmill.simulation.compare import Variant
+from tokenmill.simulation.scenario import Scenario
+from tokenmill.simulation.simulate import Outcome
+from tokenmill.simulation.usage import USEFUL
 
 GROUPS: Mapping[str, tuple[str, ...]] = {
     "useful": (USEFUL,),

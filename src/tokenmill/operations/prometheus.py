@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from tokenmill import storage
-from tokenmill.executors.watch import JobView
+from tokenmill.operations.watch import JobView
 
 _STATES = ("waiting", "planned", "running", "complete", "failed", "cancelled")
 Labels = Mapping[str, str]

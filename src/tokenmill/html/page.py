@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from html import escape
 from typing import Any
 
-from tokenmill.executors import svg, units
-from tokenmill.executors.stylesheet import STYLE
+from tokenmill.html import svg, units
+from tokenmill.html.stylesheet import STYLE
 from tokenmill.storage import dump_json
 
 _MOST_ROWS = 60

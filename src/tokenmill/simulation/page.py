@@ -6,11 +6,11 @@ from typing import Any
 
 import tokenmill
 from tokenmill.config import plain
-from tokenmill.executors import page, svg, units
-from tokenmill.executors.simulation import show
-from tokenmill.executors.simulation.compare import Variant
-from tokenmill.executors.simulation.scenario import Scenario
-from tokenmill.executors.simulation.simulate import Outcome
+from tokenmill.html import page, svg, units
+from tokenmill.simulation import tables
+from tokenmill.simulation.compare import Variant
+from tokenmill.simulation.scenario import Scenario
+from tokenmill.simulation.simulate import Outcome
 from tokenmill.storage import dump_json
 
 _ROW = 30.0
@@ -25,8 +25,10 @@ def rehearsal_page(recipe: str, scenario: Scenario, variants: Sequence[Variant])
         page.page_section("The run as planned", page.figure_grid(_run_figures(outcome))),
         page.page_section("Core-hours that nothing came of", stack([_waste(one) for one in variants])),
         page.page_section("Other ways to run it", page.figure_grid(_comparisons(variants))),
-        page.page_section("In numbers", page.table(show.COMPARED, [show.compared(one) for one in variants])),
-        page.page_section("Controller and file system", page.table(["", ""], show.load(outcome))),
+        page.page_section(
+            "In numbers", page.table(tables.COMPARED, [tables.compared(one) for one in variants])
+        ),
+        page.page_section("Controller and file system", page.table(["", ""], tables.load(outcome))),
         page.page_section(
             "What was assumed", f"<pre>{escape(dump_json(plain(scenario), indent=2).decode())}</pre>"
         ),
@@ -108,7 +110,7 @@ def _unit(seconds: float) -> tuple[str, float]:
 
 def _waste(variant: Variant) -> tuple[str, dict[str, float], str]:
     """Name of a variant, its core-hours but the useful ones by group, and a note."""
-    groups = show.grouped(variant.outcome)
+    groups = tables.grouped(variant.outcome)
     useful = groups.pop("useful")
     wasted = sum(groups.values())
     share = 100 * wasted / (wasted + useful) if wasted else 0.0

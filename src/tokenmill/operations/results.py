@@ -12,8 +12,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.executors.tables import print_funnel, print_heading, print_reading, terminal_width
-from tokenmill.executors.units import printable
+from tokenmill.html.units import printable
+from tokenmill.operations.tables import print_funnel, print_heading, print_reading, terminal_width
 
 _SCORES = ("Held-out text", "Multiple choice", "Written answers")
 """Beginnings of the titles of an evaluation's tables; a model's name may follow."""

@@ -1,0 +1,1 @@
+"""Self-contained HTML pages, SVG plots, and numbers formatted with units."""
