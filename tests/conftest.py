@@ -1,4 +1,4 @@
-"""Fixtures for every room: real data, a fake SLURM on PATH, and the real one if a cluster runs."""
+"""Fixtures for every package: real data, a fake SLURM on PATH, and the real one if a cluster runs."""
 
 import contextlib
 import functools
@@ -18,7 +18,7 @@ import pytest
 
 from tokenmill import storage
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tools"))  # for the S3 servers and their proxy
+collect_ignore = ["support"]
 
 # a shell starts what it puts in the background with Ctrl-C ignored, and tests' programs would inherit that
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -207,3 +207,22 @@ def new_bucket() -> str:
     bucket = f"bucket-{uuid.uuid4().hex[:12]}"
     s3fs.S3FileSystem(skip_instance_cache=True).mkdir(bucket)
     return bucket
+
+
+@pytest.fixture
+def text_folder(tmp_path: Path) -> Path:
+    """Three files of 200 lines each; spaces and other letters in the path."""
+    folder = tmp_path / "in put é"
+    folder.mkdir()
+    for number in range(3):
+        lines = "".join(f"line {number} {place:03d}\n" for place in range(200))
+        (folder / f"{number}.jsonl").write_text(lines)
+    return folder
+
+
+@pytest.fixture(scope="session")
+def trained_model(tmp_path_factory):
+    """A small model, its tokenizer and held-out documents; a space in the path."""
+    from trained import make_trained_model  # imports torch
+
+    return make_trained_model(tmp_path_factory.mktemp("trained model"))

@@ -1,14 +1,6 @@
-"""Small inputs, made once; the programs of this folder are importable in spawned ranks."""
-
-import sys
-from pathlib import Path
+"""Small inputs, made once."""
 
 import pytest
-
-HERE = Path(__file__).parent
-for folder in (HERE, HERE.parent / "inference"):
-    if str(folder) not in sys.path:
-        sys.path.insert(0, str(folder))
 
 
 @pytest.fixture(scope="session")

@@ -1,13 +1,7 @@
 """What the queue holds of a run, where it can be asked and where not."""
 
-import sys
-from pathlib import Path
-
-import pytest
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "executors"))
-
 import ledgers
+import pytest
 
 from tokenmill import storage
 from tokenmill.cli import queue

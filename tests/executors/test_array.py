@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from entries import make_recipe
-from test_executors import attempts, outputs, wait_for_workers
+from run_folders import attempts, outputs, wait_for_workers
 
 from tokenmill.errors import JobError
 from tokenmill.executors.array import MANY_TASKS, MOST_HANDS, MOST_REFUSALS, _Sharer

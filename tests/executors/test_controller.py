@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from entries import HERE, make_recipe
-from test_executors import attempts, outputs
+from entries import SUPPORT, make_recipe
+from run_folders import attempts, outputs
 from typer.testing import CliRunner
 
 from tokenmill import storage
@@ -40,7 +40,7 @@ def prepare(folder: Path, run: Path, **recipe: Any) -> Path:
     lines = make_recipe(folder, **recipe)
     write_run(lines, str(run), lay_out(lines, str(run)))
     site = run.parent / "lab.yaml"
-    site.write_text(SITE % HERE)
+    site.write_text(SITE % SUPPORT)
     return site
 
 

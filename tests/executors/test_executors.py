@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from entries import HERE, lab_site, make_recipe
+from entries import SUPPORT, lab_site, make_recipe
 from ledgers import make_run
+from run_folders import attempts, outputs, wait_for_workers
 
 from tokenmill.errors import ConfigError, IdentityError, InputError, JobError
 from tokenmill.executors.attempt import Place
@@ -31,21 +32,6 @@ from tokenmill.executors.slurm import SlurmExecutor
 from tokenmill.executors.stop import Stop
 from tokenmill.executors.worker import EXIT_DONE, EXIT_STOPPED, work
 from tokenmill.operations.cancel import cancel
-
-
-def outputs(run: Path) -> dict[str, str]:
-    """Logical name -> checksum of every output of a run, by job."""
-    found: dict[str, str] = {}
-    for status in recipe_status(str(run)):
-        manifest = JobFolder(status.folder).manifest()
-        assert manifest is not None, status
-        found |= {f"{status.name}/{output['name']}": output["sha256"] for output in manifest["outputs"]}
-    return found
-
-
-def attempts(run: Path, job: str) -> list[dict[str, object]]:
-    folder = next(status.folder for status in recipe_status(str(run)) if status.name == job)
-    return JobFolder(folder).attempts()
 
 
 class Contract:
@@ -204,20 +190,8 @@ def check_tasks_left(executor: SlurmExecutor, folder: Path) -> None:
 
 def start_driver(folder: Path, run: Path, executor: str, **recipe: object) -> subprocess.Popen[bytes]:
     """A driver in a process of its own, so that it can be killed."""
-    words = [sys.executable, str(HERE / "drive.py"), str(folder), str(run), executor, json.dumps(recipe)]
+    words = [sys.executable, str(SUPPORT / "drive.py"), str(folder), str(run), executor, json.dumps(recipe)]
     return subprocess.Popen(words)
-
-
-def wait_for_workers(run: Path, count: int) -> list[int]:
-    """Process ids of attempts that run, once there are enough."""
-    deadline = time.monotonic() + 60
-    while time.monotonic() < deadline:
-        time.sleep(0.05)
-        if (run / "run.json").exists():
-            running = [record for record in attempts(run, "upper") if record["outcome"] == "running"]
-            if len(running) >= count:
-                return [int(str(record["pid"])) for record in running]
-    raise AssertionError("the workers did not start")
 
 
 def test_driver_of_processes_killed_then_resumed(text_folder: Path, tmp_path: Path) -> None:

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from entries import HERE
-from test_executors import attempts, outputs
+from entries import SUPPORT
+from run_folders import attempts, outputs
 
 from tokenmill.errors import JobError
 from tokenmill.executors.attempt import Place, attempt_name
@@ -49,7 +49,7 @@ def site(partition: str = "", **values: Any) -> Site:
         partition=partition,
         poll_seconds=0.2,
         settle_seconds=0.5,
-        variables={"PYTHONPATH": str(HERE)},
+        variables={"PYTHONPATH": str(SUPPORT)},
         **values,
     )
 

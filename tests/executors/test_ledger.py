@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from entries import make_recipe
-from test_executors import outputs
+from run_folders import outputs
 
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError, VersionError

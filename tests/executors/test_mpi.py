@@ -12,7 +12,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from entries import HERE, make_recipe
+from entries import SUPPORT, make_recipe
 
 from tokenmill.errors import GangError, JobError, MissingExtraError, SubmissionError
 from tokenmill.executors import mpi_rank, mpi_start, mpi_world
@@ -25,7 +25,7 @@ from tokenmill.executors.mpi import MpiExecutor
 from tokenmill.executors.mpi_start import Starter
 from tokenmill.executors.run_state import recipe_status
 
-GOLDEN = HERE / "golden" / "mpi_commands.txt"
+GOLDEN = Path(__file__).parent / "golden" / "mpi_commands.txt"
 JOB = Job(name="filter", entry="x.y", resources=Resources(cpus=2))
 STARTERS = {
     "MPICH here": Starter(program="/opt/bin/mpiexec", library="MPICH"),
@@ -224,7 +224,7 @@ def test_ranks_end_with_their_driver(text_folder: Path, tmp_path: Path) -> None:
     recipe = make_recipe(text_folder, shards=12, seconds=0.3)
     run_recipe(recipe, str(tmp_path / "reference"), LocalExecutor())
     run = tmp_path / "run"
-    words = [sys.executable, str(HERE / "drive.py"), str(text_folder), str(run), "mpi", json.dumps(values)]
+    words = [sys.executable, str(SUPPORT / "drive.py"), str(text_folder), str(run), "mpi", json.dumps(values)]
     driver = subprocess.Popen(words)
     until(lambda: len(ranks_at_work(run)) >= 2, "the ranks did not start")
     pids = ranks_at_work(run).values()
@@ -284,8 +284,10 @@ def test_ranks_on_two_nodes_of_an_allocation(text_folder: Path, tmp_path: Path) 
     recipe = make_recipe(text_folder, shards=20)
     run_recipe(recipe, str(tmp_path / "reference"), LocalExecutor())
     run, output = tmp_path / "run", tmp_path / "driver.out"
-    words = [sys.executable, HERE / "drive.py", text_folder, run, "mpi", json.dumps({"shards": 20})]
-    script = f"#!/bin/sh\nexport PYTHONPATH='{HERE}'\nexec " + " ".join(f"'{word}'" for word in words) + "\n"
+    words = [sys.executable, SUPPORT / "drive.py", text_folder, run, "mpi", json.dumps({"shards": 20})]
+    script = (
+        f"#!/bin/sh\nexport PYTHONPATH='{SUPPORT}'\nexec " + " ".join(f"'{word}'" for word in words) + "\n"
+    )
     sbatch = ["sbatch", "--wait", "--nodes=2", "--ntasks=4", "--ntasks-per-node=2", "--time=5"]
     done = subprocess.run(
         [*sbatch, f"--output={output}"],

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from entries import make_recipe
 from ledgers import attempt, commit, launch, make_run
-from test_executors import outputs
+from run_folders import outputs
 
 from tokenmill import storage
 from tokenmill.executors import attempt as attempts

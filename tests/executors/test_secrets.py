@@ -16,7 +16,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors import secrets
 from tokenmill.executors.secrets import Redactor
 
-HERE = Path(__file__).parent
+SUPPORT = Path(__file__).parents[1] / "support"
 CANARY_FILE = 'file canary "quoted\\" é 5f1c'
 CANARY_VARIABLE = "environment-canary-77b0e1"
 
@@ -67,7 +67,7 @@ def test_names_that_tell():
         "db_password": "12345678",
         "HF_TOKEN": "1234567",  # too short
         "TOKENMILL_SHARED": "abcdefghi",
-        "KEY_FILE": str(HERE),
+        "KEY_FILE": str(SUPPORT),
         "EDITOR": "abcdefghi",
     }
     assert secrets.telling(environment) == ["0123456789", "/abcdefghij", "12345678"]
@@ -130,7 +130,7 @@ def recipe(tmp_path) -> Path:
 
 def tokenmill(*words: object) -> subprocess.CompletedProcess[str]:
     program = [sys.executable, "-m", "tokenmill.cli", *map(str, words)]
-    environment = {**os.environ, "PYTHONPATH": str(HERE), "CANARY_API_KEY": CANARY_VARIABLE}
+    environment = {**os.environ, "PYTHONPATH": str(SUPPORT), "CANARY_API_KEY": CANARY_VARIABLE}
     return subprocess.run(program, capture_output=True, text=True, env=environment, timeout=120, check=False)
 
 
@@ -200,7 +200,7 @@ def test_canaries_on_a_fake_cluster(tmp_path, recipe, fake_slurm, monkeypatch):
     site = tmp_path / "site.yaml"
     site.write_text(
         f"environment: [PATH, FAKE_SLURM_STATE, FAKE_SLURM_PYTHON]\npoll_seconds: 0.2\n"
-        f"variables: {{PYTHONPATH: '{HERE}'}}\nsecrets: {{CANARY_FILE: '{path}'}}\n"
+        f"variables: {{PYTHONPATH: '{SUPPORT}'}}\nsecrets: {{CANARY_FILE: '{path}'}}\n"
     )
     run = tmp_path / "run"
     slurm = ("--executor", "slurm", "--site", site)
@@ -220,7 +220,7 @@ def test_canaries_on_a_fake_cluster(tmp_path, recipe, fake_slurm, monkeypatch):
 
 def test_a_secret_in_the_variables_of_a_site_is_refused(tmp_path, recipe, fake_slurm):
     site = tmp_path / "site.yaml"
-    site.write_text(f"variables: {{PYTHONPATH: '{HERE}', HF_TOKEN: {CANARY_VARIABLE}}}\n")
+    site.write_text(f"variables: {{PYTHONPATH: '{SUPPORT}', HF_TOKEN: {CANARY_VARIABLE}}}\n")
     run = tmp_path / "run"
     done = tokenmill("run", recipe, "--run-dir", run, "--executor", "slurm", "--site", site)
     assert done.returncode == 1
@@ -233,7 +233,7 @@ def test_a_secret_that_workers_cannot_read_is_named(tmp_path, recipe, fake_slurm
     site = tmp_path / "site.yaml"
     site.write_text(
         f"environment: [PATH, FAKE_SLURM_STATE, FAKE_SLURM_PYTHON]\npoll_seconds: 0.1\n"
-        f"variables: {{PYTHONPATH: '{HERE}'}}\nsecrets: {{CANARY_FILE: '{tmp_path}/only-on-nodes'}}\n"
+        f"variables: {{PYTHONPATH: '{SUPPORT}'}}\nsecrets: {{CANARY_FILE: '{tmp_path}/only-on-nodes'}}\n"
     )
     run = tmp_path / "run"
     done = tokenmill("run", recipe, "--run-dir", run, "--executor", "slurm", "--site", site)
@@ -242,7 +242,7 @@ def test_a_secret_that_workers_cannot_read_is_named(tmp_path, recipe, fake_slurm
 
 
 def test_mistakes_stop_the_run_before_it_starts(tmp_path, recipe, monkeypatch):
-    monkeypatch.syspath_prepend(str(HERE))
+    monkeypatch.syspath_prepend(str(SUPPORT))
     run = tmp_path / "run"
     words = ["run", str(recipe), "--run-dir", str(run), "--executor", "local"]
     for path, message in (

@@ -10,8 +10,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from test_executors import attempts, outputs
-from test_training_gang import recipe  # noqa: F401 - a fixture
+from run_folders import attempts, outputs
 
 from tokenmill import recipes, storage
 from tokenmill.errors import GangError, WorldError
@@ -26,7 +25,7 @@ from tokenmill.executors.worker import TorchrunRank, torchrun_rank
 VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK")
 
 
-def write(recipe: Recipe, folder: Path, **config: int) -> Path:  # noqa: F811
+def write(recipe: Recipe, folder: Path, **config: int) -> Path:
     """The recipe as a file."""
     job = recipe.jobs[0]
     train = {"entry": job.entry, "inputs": dict(job.inputs), "layout": "gang"}
@@ -55,7 +54,7 @@ def weights(run: Path) -> dict[str, str]:
 @pytest.mark.slow  # a gang on processes and on SLURM does the same in test_training_gang
 @pytest.mark.parametrize("notice", [signal.SIGTERM, signal.SIGUSR1])
 def test_a_training_stopped_and_started_again_equals_that_of_processes(
-    recipe: Recipe,  # noqa: F811
+    recipe: Recipe,
     tmp_path: Path,
     notice: int,
 ) -> None:
@@ -121,7 +120,7 @@ def test_ranks_meet_and_end(environment: pytest.MonkeyPatch, tmp_path: Path) -> 
 
 def test_another_number_of_ranks(
     environment: pytest.MonkeyPatch,
-    recipe: Recipe,  # noqa: F811
+    recipe: Recipe,
     tmp_path: Path,
 ) -> None:
     environment.setenv("WORLD_SIZE", "1")

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 from entries import lab_site
-from test_executors import attempts, outputs
+from run_folders import attempts, outputs
 
 from tokenmill.errors import GangError, JobError
 from tokenmill.executors.driver import run_recipe

@@ -22,7 +22,7 @@ from tokenmill.inference.batching import Batcher, GrowingText, TextRequest
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.sampling import SamplingConfig
 
-PROGRAM = Path(__file__).parent / "batch_program.py"
+PROGRAM = Path(__file__).parents[1] / "support" / "batch_program.py"
 DRAWN = SamplingConfig(temperature=1.0, seed=4)
 ROWS = [{"id": f"r{n}", "text": f"the cat {n}", "who": "a child" if n % 3 else "the dog"} for n in range(30)]
 MakeTask = Callable[..., Task]

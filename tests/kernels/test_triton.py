@@ -17,7 +17,7 @@ from tokenmill.kernels import jit
 MOST_SHARED_BYTES = 227 * 1024
 """Of a program on a Hopper GPU."""
 
-PROGRAM = Path(__file__).with_name("triton_cases.py")
+PROGRAM = Path(__file__).parents[1] / "support" / "triton_cases.py"
 NEEDS_TRITON = pytest.mark.skipif(
     importlib.util.find_spec("triton") is None, reason="Triton is not installed: pip install triton"
 )

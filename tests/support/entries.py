@@ -12,7 +12,7 @@ from tokenmill.errors import InputError
 from tokenmill.executors.job import Job, Recipe, Resources, Sharding, Task
 from tokenmill.executors.site import Site
 
-HERE = Path(__file__).parent
+SUPPORT = Path(__file__).parent
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -124,7 +124,7 @@ def gang(config: GangConfig, task: Task) -> None:
 
 def lab_site() -> Site:
     """The local cluster, with these entries importable by workers."""
-    return Site(name="lab", poll_seconds=0.2, variables={"PYTHONPATH": str(HERE)})
+    return Site(name="lab", poll_seconds=0.2, variables={"PYTHONPATH": str(SUPPORT)})
 
 
 def make_recipe(folder: Path, *, shards: int = 9, tasks: int = 0, **config: object) -> Recipe:

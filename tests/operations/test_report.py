@@ -20,7 +20,7 @@ from tokenmill.operations import cost, report
 from tokenmill.telemetry import Report
 
 HOSTILE = "</style><script>alert('x')</script> & \"quotes\" <img src=x onerror=y>"
-ENTRIES = Path(__file__).parents[1] / "recipes"
+ENTRIES = Path(__file__).parents[1] / "support"
 
 
 @pytest.fixture

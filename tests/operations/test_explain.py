@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from entries import lab_site, make_recipe
 from ledgers import attempt, commit, launch, make_run
-from test_executors import attempts
+from run_folders import attempts
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError

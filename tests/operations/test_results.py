@@ -8,7 +8,7 @@ import pytest
 
 from tokenmill.operations.results import print_next, print_results, results_of
 
-REPORT = json.loads((Path(__file__).parent / "golden" / "quickstart_report.json").read_text())
+REPORT = json.loads((Path(__file__).parents[1] / "executors/golden" / "quickstart_report.json").read_text())
 
 
 @pytest.fixture(autouse=True)

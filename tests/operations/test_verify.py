@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from entries import lab_site, make_recipe
 from repair_jobs import make_chain
-from test_executors import attempts, outputs
+from run_folders import attempts, outputs
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, IdentityError, InputError

@@ -10,7 +10,7 @@ import pytest
 from entries import make_recipe
 from ledgers import attempt, commit, launch, make_run, write
 from repair_jobs import make_chain
-from test_executors import outputs
+from run_folders import outputs
 
 from tokenmill import storage
 from tokenmill.errors import IdentityError, StorageError, SubmissionError
