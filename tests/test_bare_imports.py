@@ -25,7 +25,7 @@ NEEDS_MORE |= dict.fromkeys(
     (
         f"tokenmill.kernels.{n}"
         for n in (
-            *("atomics", "machine_code", "packed_machine_code", "paged_attention", "shared_products"),
+            *("atomics", "numba_ops", "numba_packed", "paged_attention", "shared_products"),
             *("pass_program", "pass_steps", "tile_code", "vector_code"),
         )
     ),
@@ -34,7 +34,7 @@ NEEDS_MORE |= dict.fromkeys(
 NEEDS_MORE |= dict.fromkeys(
     (
         "tokenmill.inference.batch",
-        *(f"tokenmill.inference.batch_{n}" for n in ("body", "config", "models", "rows", "writing")),
+        *(f"tokenmill.inference.batch_{n}" for n in ("body", "config", "backends", "rows", "shard")),
     ),
     "orjson",
 )

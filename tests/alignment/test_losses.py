@@ -12,7 +12,7 @@ from tokenmill.alignment import dpo, policy_gradients, reward_model, sft
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.experience import Experience, advantages_of, policy_loss, value_loss
 from tokenmill.alignment.on_policy_config import OnPolicyConfig
-from tokenmill.alignment.preference_losses import LOSSES, Constants, Side
+from tokenmill.alignment.preference_losses import LOSSES, LossOptions, Side
 from tokenmill.tokens.special import SpecialTokens
 
 TRL = json.loads((Path(__file__).parent / "trl_numbers.json").read_text())
@@ -69,8 +69,8 @@ def test_orpo_learns_the_prompt_once():
 
 def test_losses_that_trl_lacks():
     chosen, rejected = Side(torch.tensor([-1.0, -2.0]), -4.0), Side(torch.tensor([-3.0]), -2.0)  # h = 2
-    assert LOSSES["ipo_sum"](chosen, rejected, Constants(0.1)) == 9
-    assert LOSSES["sigmoid"](chosen, rejected, Constants(0.5, 0.1)) == pytest.approx(0.3132617 + 0.1)
+    assert LOSSES["ipo_sum"](chosen, rejected, LossOptions(0.1)) == 9
+    assert LOSSES["sigmoid"](chosen, rejected, LossOptions(0.5, 0.1)) == pytest.approx(0.3132617 + 0.1)
 
 
 def test_kto():

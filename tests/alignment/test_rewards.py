@@ -7,14 +7,14 @@ import numpy as np
 import pytest
 from served import serving
 
-from tokenmill.alignment.rewards import CheckerReward, FunctionReward, JudgeReward, LengthReward, Sample
+from tokenmill.alignment.rewards import CheckerReward, FunctionReward, JudgeReward, LengthReward, RewardSample
 from tokenmill.errors import ConfigError, EndpointError, TrainingError
 from tokenmill.evaluation.sandbox import SandboxConfig
 from tokenmill.inference.configs import EndpointConfig
 
 
 def sample(text, **columns):
-    return Sample({"prompt": "why?", **columns}, [1] * len(text), text, is_finished=text.endswith("."))
+    return RewardSample({"prompt": "why?", **columns}, [1] * len(text), text, is_finished=text.endswith("."))
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from torch import Tensor
 from tokenmill.kernels import cross_entropy as module
 from tokenmill.kernels.cross_entropy import (
     IGNORED,
-    Rows,
+    VocabularyRows,
     cross_entropy,
     cross_entropy_fused,
     cross_entropy_reference,
@@ -136,7 +136,7 @@ class Ranks:
         hidden, weight, labels = inputs()
         first, end = self.bounds[rank : rank + 2]
         mine = weight.detach()[first:end].clone().requires_grad_()
-        rows = Rows(first=first, vocab_size=31, reduce=functools.partial(self.reduce, rank))
+        rows = VocabularyRows(first=first, vocab_size=31, reduce=functools.partial(self.reduce, rank))
         loss = cross_entropy(hidden, mine, labels, z_loss=z_loss, rows=rows)
         grad_hidden, grad_weight = torch.autograd.grad(loss, (hidden, mine))
         return loss, grad_hidden, grad_weight

@@ -6,7 +6,7 @@ import sys
 import pytest
 import torch
 
-from tokenmill.kernels.jit import divide_up, suits
+from tokenmill.kernels.jit import divide_up, use_triton
 
 PROGRAM = """
 import sys
@@ -36,7 +36,7 @@ def test_without_triton_all_but_its_kernels_works() -> None:
 
 
 def test_a_cpu_takes_what_is_written_out() -> None:
-    assert not suits(torch.ones(1))
+    assert not use_triton(torch.ones(1))
 
 
 def test_blocks_cover_a_size() -> None:

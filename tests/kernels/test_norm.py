@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.nn import functional
 
-from tokenmill.kernels.jit import by_hand
+from tokenmill.kernels.jit import use_manual_backward
 from tokenmill.kernels.norm import (
     add_rms_norm_by_hand,
     add_rms_norm_reference,
@@ -65,10 +65,10 @@ def test_by_hand_equals_the_written_out_version() -> None:
 
 def test_by_hand_is_for_one_exact_dtype() -> None:
     exact, short = torch.ones(2), torch.ones(2, dtype=torch.bfloat16)
-    assert by_hand(exact, exact)
-    assert not by_hand(short, short)
-    assert not by_hand(exact, exact.double())
-    assert not by_hand(exact.to("meta"))
+    assert use_manual_backward(exact, exact)
+    assert not use_manual_backward(short, short)
+    assert not use_manual_backward(exact, exact.double())
+    assert not use_manual_backward(exact.to("meta"))
 
 
 def test_by_hand_rounds_as_the_reference() -> None:

@@ -55,7 +55,7 @@ def test_products(kind: str, num_inputs: int, width: int, monkeypatch: pytest.Mo
     monkeypatch.setattr(packed_products, "_PART_VALUES", 1000)
     monkeypatch.setattr(torch, "get_num_threads", lambda: 3)
     torch.testing.assert_close(product(inputs, packed), wanted, rtol=0, atol=1e-4)
-    monkeypatch.setattr(packed_products, "_machine_code", lambda: None)
+    monkeypatch.setattr(packed_products, "_numba_kernels", lambda: None)
     found = product(inputs.bfloat16()[None], pack(weight, kind))
     torch.testing.assert_close(found[0].float(), wanted, rtol=0, atol=0.3)
 
@@ -66,7 +66,7 @@ def test_threads_that_share_a_product(kind: str) -> None:
     for num_inputs, num_rows, width in ((1, 1537, 576), (5, 700, 130), (1, 1, 64)):
         packed = pack(torch.randn(num_rows, width), kind)
         inputs, one = torch.randn(num_inputs, width), torch.empty(num_inputs, num_rows)
-        packed_products._machine_code().multiply(
+        packed_products._numba_kernels().multiply(
             *(packed.arrays, inputs.numpy(), one.numpy()), numpy.empty((2, 1024), numpy.float32), 0, num_rows
         )
         shared = torch.empty(8, num_inputs, num_rows)

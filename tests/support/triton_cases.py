@@ -24,7 +24,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from tokenmill import kernels
-from tokenmill.kernels.adamw import Constants, Tensors, Update, update_reference, update_triton
+from tokenmill.kernels.adamw import AdamWConstants, Tensors, Update, update_reference, update_triton
 from tokenmill.kernels.attention import (
     Spans,
     attention_reference,
@@ -33,7 +33,7 @@ from tokenmill.kernels.attention import (
     document_spans,
     soft_capped_backward,
 )
-from tokenmill.kernels.cross_entropy import IGNORED, Rows, chunk_reference, chunk_triton
+from tokenmill.kernels.cross_entropy import IGNORED, VocabularyRows, chunk_reference, chunk_triton
 from tokenmill.kernels.flash import flash_backward, flash_forward
 from tokenmill.kernels.grouped_mm import grouped_mm_reference, grouped_mm_triton
 from tokenmill.kernels.norm import (
@@ -260,9 +260,9 @@ def cross_entropy(compare: Comparison) -> None:
     scores = compare.draw(9, 2500) * 5
     labels = torch.randint(0, 2500, (9,), generator=compare.generator)
     labels[2] = IGNORED
-    rows = Rows(first=1000, vocab_size=5000, reduce=_reduced)
+    rows = VocabularyRows(first=1000, vocab_size=5000, reduce=_reduced)
 
-    def over(function: Function, rows: Rows | None) -> Function:
+    def over(function: Function, rows: VocabularyRows | None) -> Function:
         def run(scores: Tensor) -> Tensor | tuple[Tensor, ...]:
             loss, gradient = function(scores.clone(), labels.to(scores.device), 1e-3, rows)
             return loss, gradient.to(scores.dtype)
@@ -315,7 +315,7 @@ def adamw(compare: Comparison) -> None:
             for step, gradient in enumerate(gradients, 1):
                 parts = [list(torch.split(part, sizes)) for part in (*flat, gradient.clone())]
                 biases = {"mean_bias": 1 - 0.9**step, "square_bias": 1 - 0.95**step}
-                update(Tensors(**dict(zip(names, parts, strict=True))), Constants(**constants, **biases))
+                update(Tensors(**dict(zip(names, parts, strict=True))), AdamWConstants(**constants, **biases))
             return tuple(flat)
 
         return run

@@ -122,7 +122,9 @@ class Sizes:
         """The gate, and the output layer's loss, alone and divided among ranks."""
         both_ways(swiglu.swiglu_triton, self.draw(64, 8192), self.draw(64, 8192))
         labels = torch.zeros(8, dtype=torch.int64)
-        rows = cross_entropy.Rows(first=64, vocab_size=128_256, reduce=lambda tensor, _operation: tensor)
+        rows = cross_entropy.VocabularyRows(
+            first=64, vocab_size=128_256, reduce=lambda tensor, _operation: tensor
+        )
         for part in (None, rows):
             cross_entropy.chunk_triton(self.draw(8, 64_128), labels, 1e-4, part)
 
@@ -140,7 +142,7 @@ def update() -> None:
     lists: list[list[Tensor]] = [[torch.zeros(5000)] for _ in range(4)]
     tensors = adamw.Tensors(masters=lists[0], means=lists[1], squares=lists[2], gradients=lists[3])
     constants = {"beta1": 0.9, "beta2": 0.95, "eps": 1e-8, "decay": 0.1, "learning_rate": 0.1, "scale": 1.0}
-    adamw.update_triton(tensors, adamw.Constants(**constants, mean_bias=0.1, square_bias=0.05))
+    adamw.update_triton(tensors, adamw.AdamWConstants(**constants, mean_bias=0.1, square_bias=0.05))
 
 
 def compile_kernels(dtypes: tuple[torch.dtype, ...]) -> None:

@@ -174,7 +174,7 @@ def _scale(options: Mapping[str, Any], module: str, rank: int) -> float:
 
 
 @dataclass(frozen=True, kw_only=True)
-class MergeConfig:
+class AdapterMergeConfig:
     """Config of ``run_merge``."""
 
     nf4: bool = False
@@ -182,7 +182,7 @@ class MergeConfig:
 
 
 @ports(lambda _: Ports(needs=("checkpoint", "tokenizer", "adapter"), gives=("checkpoint", "tokenizer")))
-def run_merge(config: MergeConfig, task: Task) -> None:
+def run_merge(config: AdapterMergeConfig, task: Task) -> None:
     """Entry: add an adapter to a model's weights; raises what ``read_adapter`` raises."""
     source = checkpoint.open_pieces(task.inputs("checkpoint"))
     sizes = TransformerConfig(**source.state.model)

@@ -41,7 +41,7 @@ class ComparisonConfig(ScoredSampling):
     models: Mapping[str, tuple[str, ...]]
     """Name of a row of the table -> inputs with its trainings, one for each seed."""
     max_prompts: int = 256
-    """Most held-out prompts."""
+    """Maximum held-out prompts."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

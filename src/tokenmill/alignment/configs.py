@@ -60,7 +60,7 @@ class ModelOptions:
     parallel: ParallelConfig = field(default_factory=ParallelConfig)
     """Division of the model among the ranks."""
     device: Literal["auto", "cpu", "cuda"] = "auto"
-    """Where to compute."""
+    """Device type; auto: a GPU if there is one."""
     num_threads: int = 1
     """CPU threads per rank; sums depend on it in their last bits."""
     seed: int = 0
@@ -86,7 +86,7 @@ class SamplingOptions(ModelOptions):
     num_samples: int = 4
     """Answers of a prompt."""
     max_new_tokens: int = 256
-    """Most tokens of an answer."""
+    """Maximum tokens of an answer."""
     temperature: float = 1.0
     """Of the policy, in sampling and in its log-probabilities."""
 
@@ -116,7 +116,7 @@ class TuningConfig(ModelOptions):
     lora: LoraConfig | None = None
     """Train adapters; null: all weights."""
     heldout_examples: int = 256
-    """Most held-out examples that are measured."""
+    """Maximum held-out examples that are measured."""
     heldout_every_steps: int = 100
     """Steps between two measurements; the last step is always measured."""
     checkpoint_every_steps: int = 50

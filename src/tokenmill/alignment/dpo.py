@@ -17,7 +17,7 @@ from tokenmill.alignment.configs import TuningConfig, check_ranges
 from tokenmill.alignment.examples import Answer, Example, Kind
 from tokenmill.alignment.loop import Offline, train
 from tokenmill.alignment.model import ExampleModel, Loss, Terms
-from tokenmill.alignment.preference_losses import LOSSES, Constants, Side, agreement, kto
+from tokenmill.alignment.preference_losses import LOSSES, LossOptions, Side, agreement, kto
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import ConfigError, InputError
@@ -66,7 +66,7 @@ def objective(
     """Mean loss of a batch; raises InputError if it needs a reference that the examples lack."""
     if config.loss == "kto":
         return _unpaired(config, model, batch)
-    constants = Constants(config.beta, config.label_smoothing, config.simpo_gamma)
+    constants = LossOptions(config.beta, config.label_smoothing, config.simpo_gamma)
     read = [_with_prompt_scored(example) for example in batch] if config.loss == "orpo" else batch
     sft_weight = (config.sft_weight + (config.loss == "orpo")) / sum(
         each.answers[0].num_scored for each in read

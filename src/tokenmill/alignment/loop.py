@@ -94,7 +94,7 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
 
     Raises:
         TaskStopped: the end was announced; a checkpoint is saved.
-        TrainingError: the training cannot go on.
+        TrainingError: the training cannot continue.
     """
     task, model = session.task, method.updaters[0].model
     if config.lora:

@@ -34,8 +34,8 @@ class FrozenLinear(nn.Module):
         nf4: keep the matrix in four bits.
 
     Attributes:
-        place: where this rank's piece of the matrix lies.
-        placements: parameter name -> where it lies.
+        place: position of this rank's piece in the whole matrix.
+        placements: parameter name -> its placement.
         scale: α / r; 0: there is no adapter, or it is switched off.
     """
 

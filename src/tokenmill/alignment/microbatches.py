@@ -70,7 +70,7 @@ def balanced(sizes: Sequence[int], capacity: int, multiple: int) -> list[list[in
 
 
 @dataclass
-class Row:
+class MicrobatchRow:
     """Texts one behind the other; a text is an answer with its prompt."""
 
     ids: list[int] = field(default_factory=list)
@@ -96,9 +96,9 @@ class Row:
         self.sizes.append((len(ids), length))
 
 
-def rows_of(examples: Sequence[Example], packing: Packing) -> list[Row]:
+def rows_of(examples: Sequence[Example], packing: Packing) -> list[MicrobatchRow]:
     """Rows of a microbatch, at least one."""
-    rows = [Row()]
+    rows = [MicrobatchRow()]
     for example in examples:
         *context, last = example.prompt
         shared = range(len(rows[-1].ids), len(rows[-1].ids) + len(context))
@@ -109,7 +109,7 @@ def rows_of(examples: Sequence[Example], packing: Packing) -> list[Row]:
                     each if counts else IGNORED for each, counts in zip(labels, answer.mask, strict=True)
                 ]
             if packing == "rows" and rows[-1].ids:
-                rows.append(Row())
+                rows.append(MicrobatchRow())
             if packing == "shared" and place:
                 rows[-1].add(ids, labels, shared)
             else:
@@ -132,8 +132,8 @@ class Microbatch:
         text_lens: [B, S], tokens of each one's text.
     """
 
-    def __init__(self, rows: Sequence[Row], shape: tuple[int, int], device: torch.device) -> None:
-        rows = [*rows, *(Row() for _ in range(shape[0] - len(rows)))]
+    def __init__(self, rows: Sequence[MicrobatchRow], shape: tuple[int, int], device: torch.device) -> None:
+        rows = [*rows, *(MicrobatchRow() for _ in range(shape[0] - len(rows)))]
         for row in rows:
             if missing := shape[1] - len(row.ids):
                 row.add([0] * missing, [IGNORED] * missing)

@@ -26,6 +26,7 @@ from tokenmill.checkpoint import Checkpoint
 from tokenmill.kernels.attention import Spans
 from tokenmill.kernels.cross_entropy import IGNORED
 from tokenmill.kernels.log_probabilities import log_probabilities
+from tokenmill.kernels.memory import release_freed_memory
 from tokenmill.models.rotation import all_tables
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
@@ -67,7 +68,8 @@ class ExampleModel(DividedModel):
     def __init__(self, source: Checkpoint, world: World, options: ModelOptions, role: Role) -> None:
         config, parallel = _sizes(source, role), options.parallel
         self.role, self.state = role, replace(source.state, model=plain(config))
-        self._load = functools.partial(load_chunk, source=source, options=options, role=role)
+        self._load = functools.partial(load_chunk, options=options, role=role)
+        self._open = functools.partial(Checkpoint, source.url, source.files)  # an open one maps its files
         self._capacity = options.microbatch_tokens or _MICROBATCH_TOKENS[world.device.type]
         self._unit = (2 * parallel.cp if parallel.cp > 1 else 1) * parallel.tp
         self._packing: Packing = "packed" if parallel.cp > 1 or config.switch_len else "shared"
@@ -76,14 +78,35 @@ class ExampleModel(DividedModel):
         check(parallel, config, seq_len=self._unit, num_microbatches=())
         dtype = getattr(torch, options.dtype)
         super().__init__(config, world, parallel, microbatch_size=1, seq_len=self._unit, dtype=dtype)
-        del self._load  # which keeps the files of the checkpoint mapped
+        if self.chunks[0].tied and self.chunks[0].head is None:
+            self.buckets[0].tied = None
         for experts in self.experts():  # their balance would depend on what is packed together
             experts.loss_scale.value = 0.0
 
     def _build(self, chunk: Chunk, dtype: torch.dtype, seed: int) -> Transformer:
         with torch.device("meta"):
             model = Transformer(self.config, self.layout, chunk)
-        return self._load(model)
+        is_sharded = self._parallel.shard_optimizer and self.layout.data.size > 1
+        if model.tied and chunk.has_embedding and dtype != torch.bfloat16 and not is_sharded:
+            # one gradient for both, added to in place: each temporary would be as large as the embedding
+            model.head, model.embed.sparse = None, True
+        return self._load(model, source=self._open())
+
+    @contextlib.contextmanager
+    def loaded(self) -> Iterator[None]:
+        """Hold the weights for a while, if ``offload`` has dropped them."""
+        if self.chunks:
+            yield
+            return
+        self.chunks = [self._build(chunk, self._pipeline.boundary.dtype, 0) for chunk in self._chunks()]
+        yield
+        self.offload()
+
+    def offload(self) -> None:
+        """Drop the weights of a frozen model; ``loaded`` reads them from the checkpoint again."""
+        assert not self.role.learns
+        self.chunks = []
+        release_freed_memory()
 
     def run(self, examples: Sequence[Example], loss: Loss, *, learn: bool) -> dict[str, float]:
         """Sums of the terms over all examples; with ``learn``, ``buckets`` then hold the gradient."""
@@ -215,6 +238,7 @@ class ExampleModel(DividedModel):
                 temperature=self.role.temperature,
                 rows=chunk.head_rows,
                 soft_cap=self.config.logit_soft_cap,
+                weight_gradient=self.buckets[0].gradients.get("embed.weight") if chunk.head is None else None,
             )
         else:
             own_t = sum_out(chunk.get_submodule("score")(hidden_th), self.layout.tp)

@@ -29,6 +29,7 @@ from tokenmill.alignment.weights import Role
 from tokenmill.errors import TrainingError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import ports
+from tokenmill.kernels.memory import release_freed_memory
 
 MAX_FLAT_STEPS = 20
 """First steps within which some rewards must differ."""
@@ -70,6 +71,8 @@ class OnPolicy:
             self._reference = session.model(role, "reference")
         elif config.beta and not config.lora:
             self._reference = session.model(role)
+        if self._reference and config.offload:
+            self._reference.offload()
         role = replace(role, learns=True, lora=config.lora)
         self._policy = session.model(role)
         self.updaters = [Updater(self._policy, config, self.num_steps)]
@@ -84,6 +87,10 @@ class OnPolicy:
     def step(self, step: int) -> dict[str, Any]:
         """Sample, score and learn."""
         config, task = self._config, self._session.task
+        if config.offload:
+            for buckets in (each for updater in self.updaters for each in updater.model.buckets):
+                buckets.release()
+            release_freed_memory()
         with task.doing("sampling", f"step {step}"):
             examples, staleness = self._sample(step)
         with task.doing("scoring", f"step {step}"):
@@ -160,8 +167,9 @@ class OnPolicy:
             old = [rewards_pk.new_tensor(answer.logprobs) for each in examples for answer in each.answers]
         reference, values = old, [torch.zeros_like(each) for each in old]
         if self._config.beta:
-            with self._policy.without_adapters():
-                reference = (self._reference or self._policy).outputs(examples)
+            model = self._reference or self._policy
+            with self._policy.without_adapters(), model.loaded():
+                reference = model.outputs(examples)
         if self._config.has_values:
             values = self.updaters[1].model.outputs(examples)
         return list(map(Experience, rewards_pk.flatten().tolist(), old, reference, values))

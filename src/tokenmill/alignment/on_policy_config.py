@@ -8,6 +8,7 @@ from tokenmill.alignment.rewards import MODEL_INPUT, ModelReward, Reward, inputs
 from tokenmill.alignment.sampling import check_sampling
 from tokenmill.errors import ConfigError
 from tokenmill.executors.ports import Ports
+from tokenmill.values import added
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,6 +36,9 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
     """Terms of the reward."""
     beta: float = 0.05
     """Weight of the KL to the reference; with 0 no reference is held."""
+    offload: bool = added(False)
+    """Read the reference from its checkpoint in every step, and free gradients between steps, so that the
+    two never take memory together."""
     max_kl: float = 5.0
     """KL in nats a token above which the training ends with an error."""
     kl_loss: Literal["k3_ratio", "k2", "k3"] = "k3_ratio"

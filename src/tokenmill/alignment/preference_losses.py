@@ -25,7 +25,7 @@ class Side(NamedTuple):
         return self.logprobs.sum() - self.reference
 
 
-class Constants(NamedTuple):
+class LossOptions(NamedTuple):
     """β; ε, the share of labels that are taken to be wrong; and SimPO's margin γ."""
 
     beta: float
@@ -37,45 +37,45 @@ def _logistic(logit: Tensor, smoothing: float) -> Tensor:
     return -(1 - smoothing) * logsigmoid(logit) - smoothing * logsigmoid(-logit)
 
 
-def sigmoid(chosen: Side, rejected: Side, constants: Constants) -> Tensor:
+def sigmoid(chosen: Side, rejected: Side, constants: LossOptions) -> Tensor:
     """DPO, -log σ(β h) (arXiv:2305.18290, equation 7); with ε it is conservative DPO."""
     return _logistic(constants.beta * (chosen.ratio - rejected.ratio), constants.smoothing)
 
 
-def hinge(chosen: Side, rejected: Side, constants: Constants) -> Tensor:
+def hinge(chosen: Side, rejected: Side, constants: LossOptions) -> Tensor:
     """RSO, max(0, 1 - β h) (arXiv:2309.06657)."""
     return torch.relu(1 - constants.beta * (chosen.ratio - rejected.ratio))
 
 
-def ipo(chosen: Side, rejected: Side, constants: Constants) -> Tensor:
+def ipo(chosen: Side, rejected: Side, constants: LossOptions) -> Tensor:
     """IPO, (h - 1 / 2β)² (arXiv:2310.12036, equation 17), with each ρ a mean over tokens, as in TRL."""
     gap = chosen.ratio / len(chosen.logprobs) - rejected.ratio / len(rejected.logprobs)
     return (gap - 0.5 / constants.beta).square()
 
 
-def ipo_sum(chosen: Side, rejected: Side, constants: Constants) -> Tensor:
+def ipo_sum(chosen: Side, rejected: Side, constants: LossOptions) -> Tensor:
     """IPO with each ρ a sum over tokens, as in OpenRLHF."""
     return (chosen.ratio - rejected.ratio - 0.5 / constants.beta).square()
 
 
-def robust(chosen: Side, rejected: Side, constants: Constants) -> Tensor:
+def robust(chosen: Side, rejected: Side, constants: LossOptions) -> Tensor:
     """Robust DPO, unbiased when a share ε of the labels is flipped (arXiv:2403.00409)."""
     logit, flipped = constants.beta * (chosen.ratio - rejected.ratio), constants.smoothing
     return (flipped * logsigmoid(-logit) - (1 - flipped) * logsigmoid(logit)) / (1 - 2 * flipped)
 
 
-def apo_zero(chosen: Side, rejected: Side, constants: Constants) -> Tensor:
+def apo_zero(chosen: Side, rejected: Side, constants: LossOptions) -> Tensor:
     """APO-zero, σ(-β ρ_chosen) + σ(β ρ_rejected) (arXiv:2408.06266)."""
     return (-constants.beta * chosen.ratio).sigmoid() + (constants.beta * rejected.ratio).sigmoid()
 
 
-def simpo(chosen: Side, rejected: Side, constants: Constants) -> Tensor:
+def simpo(chosen: Side, rejected: Side, constants: LossOptions) -> Tensor:
     """SimPO, -log σ(β (mean log π_chosen - mean log π_rejected) - γ) (arXiv:2405.14734, equation 6)."""
     gap = chosen.logprobs.mean() - rejected.logprobs.mean()
     return _logistic(constants.beta * gap - constants.gamma, constants.smoothing)
 
 
-def orpo(chosen: Side, rejected: Side, constants: Constants) -> Tensor:
+def orpo(chosen: Side, rejected: Side, constants: LossOptions) -> Tensor:
     """ORPO's term beside the likelihood, -β log σ(log odds ratio) (arXiv:2403.07691, equation 7)."""
     # a probability that is rounded to 1 has no odds
     means = torch.stack([chosen.logprobs.mean(), rejected.logprobs.mean()]).clamp(max=-1e-12)
@@ -83,7 +83,7 @@ def orpo(chosen: Side, rejected: Side, constants: Constants) -> Tensor:
     return -constants.beta * logsigmoid(log_odds[0] - log_odds[1])
 
 
-LOSSES: Mapping[str, Callable[[Side, Side, Constants], Tensor]] = {
+LOSSES: Mapping[str, Callable[[Side, Side, LossOptions], Tensor]] = {
     loss.__name__: loss for loss in (sigmoid, hinge, ipo, ipo_sum, robust, apo_zero, simpo, orpo)
 }
 

@@ -148,7 +148,7 @@ def _report(task: Task, counts: Counter[str], firsts: Mapping[str, str]) -> None
             where=firsts[reason],
             expected=f"at most {share:.3g} of {counts.total():,} rows",
             got=f"{malformed.total():,}, of them {count:,} {reason}",
-            fix=f"{rename if reason == 'no_column' else 'mend them'}; or go on without these rows: "
+            fix=f"{rename if reason == 'no_column' else 'fix them'}; or continue without these rows: "
             "--set jobs.JOB.tolerance.broken_share=1",
         )
 

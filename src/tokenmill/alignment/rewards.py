@@ -33,7 +33,7 @@ Scores = Sequence[float | None]
 """For each answer a number; NaN if it is unknown; None if this reward does not apply to its prompt."""
 
 
-class Sample(NamedTuple):
+class RewardSample(NamedTuple):
     """An answer as rewards read it."""
 
     columns: Mapping[str, Any]
@@ -51,11 +51,11 @@ class Sample(NamedTuple):
         return "\n\n".join(f"{each['role']}: {each['content']}" for each in prompt)
 
 
-def samples_of(examples: Sequence[Example], tokenizer: Tokenizer) -> list[Sample]:
+def samples_of(examples: Sequence[Example], tokenizer: Tokenizer) -> list[RewardSample]:
     """All answers of some examples."""
     stop_ids = tokenizer.special.stop_ids
     return [
-        Sample(example.columns, ids, tokenizer.decode(ids, skip_special=True), ids[-1] in stop_ids)
+        RewardSample(example.columns, ids, tokenizer.decode(ids, skip_special=True), ids[-1] in stop_ids)
         for example in examples
         for ids in (answer.ids for answer in example.answers)
     ]
@@ -80,7 +80,7 @@ class LengthReward:
     target_tokens: int = 0
     """Best length; twice as many tokens give -1. 0: any length."""
 
-    def scores(self, samples: Sequence[Sample]) -> Scores:
+    def scores(self, samples: Sequence[RewardSample]) -> Scores:
         """Rewards of some answers."""
         gaps = [abs(len(each.ids) / (self.target_tokens or len(each.ids)) - 1) for each in samples]
         return [-min(gap, 1.0) if each.is_finished else -1.0 for each, gap in zip(samples, gaps, strict=True)]
@@ -99,7 +99,7 @@ class FunctionReward:
     def __post_init__(self) -> None:
         import_custom(self.function, "function", "function")
 
-    def scores(self, samples: Sequence[Sample]) -> Scores:
+    def scores(self, samples: Sequence[RewardSample]) -> Scores:
         """Rewards of some answers; raises TrainingError if the function raises or gives no numbers."""
         names = {name for each in samples for name in each.columns}
         arguments: dict[str, list[Any]] = {
@@ -122,11 +122,11 @@ class FunctionReward:
                 where=f"{frames[0].filename} line {frames[0].lineno}" if frames else "its call",
                 expected=f"a function that takes {', '.join(sorted(arguments))}, or **columns for the rest",
                 got=str(error),
-                fix="mend it and run the same command again; the training resumes",
+                fix="fix it and run the same command again; the training resumes",
             ) from error
         return self._checked(found.tolist() if hasattr(found, "tolist") else found, samples)
 
-    def _checked(self, found: Any, samples: Sequence[Sample]) -> Scores:
+    def _checked(self, found: Any, samples: Sequence[RewardSample]) -> Scores:
         if not isinstance(found, list | tuple) or len(found) != len(samples):
             raise TrainingError(
                 "a reward function must return a list",
@@ -162,7 +162,7 @@ class CheckerReward:
     def __post_init__(self) -> None:
         check_judge(self.checker, Sandbox(self.sandbox))
 
-    def scores(self, samples: Sequence[Sample]) -> Scores:
+    def scores(self, samples: Sequence[RewardSample]) -> Scores:
         """Rewards of some answers; raises InputError if no row has the column."""
         known = [each for each in samples if self._accepted(each)]
         if not any(self.column in each.columns for each in samples):
@@ -183,7 +183,7 @@ class CheckerReward:
         judged = iter(judge(problems, texts, Sandbox(self.sandbox)))
         return [float(next(judged).right) if self._accepted(each) else math.nan for each in samples]
 
-    def _accepted(self, sample: Sample) -> tuple[str, ...]:
+    def _accepted(self, sample: RewardSample) -> tuple[str, ...]:
         value = sample.columns.get(self.column)
         values = [each for each in (value if isinstance(value, list) else [value]) if each not in (None, "")]
         # tables with gaps store 72 as 72.0
@@ -210,7 +210,7 @@ class JudgeReward:
     rubric: str = RUBRIC
     """The instruction, which asks for a score from 1 to 9."""
 
-    def scores(self, samples: Sequence[Sample]) -> Scores:
+    def scores(self, samples: Sequence[RewardSample]) -> Scores:
         """Rewards of some answers; raises EndpointError if the judge is down."""
         return ratings(self.endpoint, self.rubric, [(each.question, each.text) for each in samples])
 

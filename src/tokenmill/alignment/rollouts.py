@@ -147,14 +147,14 @@ class RolloutsConfig:
     definition: Mapping[str, Any]
     """``${jobs.TRAINER}``: its options, with which this job runs anew whenever the trainer does."""
     help_after_seconds: float = 20.0
-    """A task without work of its own for so long takes the parts of others, which may be dead or queued."""
+    """A task that is idle for so long steals parts from other tasks, which may be dead or queued."""
 
 
 @ports(lambda _: Ports(needs=INPUTS, takes=(MODEL_INPUT, "reference"), gives=("parts",), packages=("torch",)))
 def run(config: RolloutsConfig, task: Task) -> None:
     """Entry: sample for a trainer until it is done; it has the trainer's inputs, and sharding by count.
 
-    Answers lie in the trainer's folder. The output ``parts`` says which of them are this shard's.
+    Answers are stored in the trainer's folder. The output ``parts`` lists those of this shard.
 
     Raises:
         JobError: the trainer has failed, or has asked for nothing for too long.
@@ -201,7 +201,7 @@ class _Sampler:
 
     def _is_over(self, waited_seconds: float) -> bool:
         has_failed = False
-        with contextlib.suppress(InputError):  # no file: the trainer goes on
+        with contextlib.suppress(InputError):  # no file: the trainer is still running
             if not (has_failed := storage.read_json(self._folder.end)["has_failed"]):
                 return True
         if waited_seconds > min(self._timeout_seconds, _FAILED_SECONDS if has_failed else math.inf):

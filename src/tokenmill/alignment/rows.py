@@ -109,12 +109,12 @@ class RowEncoder:
         """An example whose answer ends with the token that ends a turn."""
         whole: Content
         if isinstance(prompt, str) and isinstance(answer, str):
-            whole, said = prompt + answer, answer
+            whole, content = prompt + answer, answer
         elif isinstance(prompt, list) and isinstance(answer, list):
-            prompt, whole, said = prompt + answer[:-1], prompt + answer, answer[-1]["content"]
+            prompt, whole, content = prompt + answer[:-1], prompt + answer, answer[-1]["content"]
         else:
             raise RowError("wrong_type", "plain text beside messages needs as_chat: true")
-        if not said.strip():
+        if not content.strip():
             raise RowError("empty_answer", "an answer without text")
         before, ids = self._ids(prompt, is_prompt=True), self._ids(whole, is_prompt=False)
         # a token may span the end of the prompt, and then belongs to the answer
@@ -122,7 +122,7 @@ class RowEncoder:
         if (
             len(before) - start > _MAX_OPENING_TOKENS
         ):  # Mistral's drops the system's message once it is answered
-            ids, start = [*before, *self._tokenizer.encode(said)], len(before)
+            ids, start = [*before, *self._tokenizer.encode(content)], len(before)
         if not start:
             ids, start = [*special.prefix, *ids], len(special.prefix)
         ends = [place for place in range(start, len(ids)) if ids[place] in special.stop_ids]

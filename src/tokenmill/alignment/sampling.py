@@ -122,6 +122,8 @@ def sample(policy: ExampleModel, request: SampleRequest) -> list[Example]:
     layout = replace(policy.layout, cp=alone(policy.device), sequence_parallel=False)
     with torch.device("meta"):
         view = Transformer(policy.config, layout, chunk.chunk)
+    if chunk.head is None:
+        view.head = None
     fill_buffers(view, policy.device)
     view.load_state_dict({name: values for name, values, _ in merged_weights(chunk)}, assign=True)
     mine = sample_part(view, request, writers.rank, writers.size)

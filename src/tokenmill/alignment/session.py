@@ -39,7 +39,7 @@ class Session:
 
         Raises:
             IdentityError: it has another tokenizer.
-            InputError: a language model stands in the place of a reward model, or the other way round.
+            InputError: a language model was given for a reward model, or the other way round.
         """
         source = checkpoint.open_pieces(pieces or self.task.inputs(name))
         sha256 = source.state.extra.get("tokenizer_sha256", self.tokenizer.sha256)

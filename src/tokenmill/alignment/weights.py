@@ -88,6 +88,7 @@ def _read_parameters(model: Transformer, source: Checkpoint) -> None:
         if name in places:
             found = source.read(key, offset=places[name].offset, shape=tuple(like.shape))
             values[name] = found.to(model.layout.everyone.device, like.dtype)
+            source._opened.clear()  # or the mapped pages would double the resident memory
         elif key in source.names:
             like.copy_(source.read(key))
     model.load_state_dict(values, assign=True)

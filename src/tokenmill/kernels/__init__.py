@@ -2,11 +2,11 @@
 
     rope ──► attention ──► flash      norm      swiglu      cross_entropy      grouped_mm      ssd      adamw
              plain tensors and numbers in, tensors out: no configs, no modules, no state
-                  jit: Triton, where it is installed      one_thread: machine code for a CPU
+                  jit: Triton, where it is installed      one_thread: Numba kernels for a CPU
 
-What is written out serves CPUs, float64 and torch.compile; Triton's kernels serve GPUs. Where Numba is
-installed, inference on one thread of a CPU takes norm, rope and swiglu in machine code.
-``pass_program`` runs a whole pass of a decoder so, by the kernels of ``pass_steps`` and ``tile_code``.
+The reference serves CPUs, float64 and torch.compile; Triton kernels serve GPUs. Where Numba is
+installed, single-threaded CPU inference uses Numba kernels for norm, rope and swiglu.
+``pass_program`` runs a decoder's whole forward pass with the kernels of ``pass_steps`` and ``tile_code``.
 
 >>> import torch
 >>> from tokenmill.kernels.norm import rms_norm
@@ -15,4 +15,4 @@ installed, inference on one thread of a CPU takes norm, rope and swiglu in machi
 """
 
 SSD_CHUNK = 64
-"""Positions that the scan of Mamba-2 takes at once: its memory depends on them, and plans have no torch."""
+"""Chunk length of Mamba-2's scan; defined here because memory estimates need it without importing torch."""

@@ -4,36 +4,32 @@
     w = w - λ η w - η (m / (1-β₁ᵗ)) / (√(v / (1-β₂ᵗ)) + ε)
 
 The Triton version reads and writes every number once, in one launch for all tensors of a list. Tolerance
-against float64: at most twice the error of the written-out version in float32.
+against float64: at most twice the error of the reference in float32.
 """
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
-from tokenmill.kernels.jit import Value, constexpr, jit, suits, tl
+from tokenmill.kernels.jit import Value, constexpr, jit, tl, use_triton
 
 _BLOCK = 2048  # numbers that a program changes
 _CACHED = 1 << 16  # numbers of each kind that stay in a CPU's cache
 
 
 @dataclass(frozen=True, kw_only=True)
-class Constants:
-    """Numbers of one update of some tensors."""
+class AdamWConstants:
+    """Hyperparameters of one update."""
 
     beta1: float
-    """Memory of the mean."""
     beta2: float
-    """Memory of the mean square."""
     eps: float
-    """Added to the root."""
     decay: float
-    """λ η: share of the weights taken away."""
+    """λ η: fraction by which the weights shrink."""
     learning_rate: float
-    """η."""
     scale: float
     """Factor for the gradients."""
     mean_bias: float
@@ -56,12 +52,12 @@ class Tensors:
     """Gradients, in the masters' dtype; they may be overwritten."""
 
 
-Update = Callable[[Tensors, Constants], None]
+Update = Callable[[Tensors, AdamWConstants], None]
 """Changes masters, means and squares in place."""
 
 
-def update_reference(tensors: Tensors, constants: Constants) -> None:
-    """AdamW written out, one parameter after the other.
+def update_reference(tensors: Tensors, constants: AdamWConstants) -> None:
+    """Reference AdamW, one parameter at a time.
 
     √(v / b) + ε = (√v + ε √b) / √b, with b = 1-β₂ᵗ: a division less.
     """
@@ -77,39 +73,35 @@ def update_reference(tensors: Tensors, constants: Constants) -> None:
         master.addcdiv_(mean, root, value=-rate)
 
 
-def update_together(tensors: Tensors, constants: Constants) -> None:
-    """What ``update_reference`` does, every line for many parameters at once: few launches on a GPU.
+def update_together(tensors: Tensors, constants: AdamWConstants) -> None:
+    """AdamW with foreach operations, which need few kernel launches on a GPU.
 
-    On a CPU for as many as its cache holds. No number depends on its neighbours.
+    A CPU updates as many values at a time as fit into its cache; this does not change the result.
     """
     device = tensors.masters[0].device if tensors.masters else None
     if device is None or device.type != "cpu":
         _update_some(tensors, constants)
         return
-    for start, end in _batches([master.numel() for master in tensors.masters]):
-        part = slice(start, end)
-        some = Tensors(
-            masters=tensors.masters[part],
-            means=tensors.means[part],
-            squares=tensors.squares[part],
-            gradients=tensors.gradients[part],
-        )
-        _update_some(some, constants)
+    for batch in _batches(tensors):
+        masters, means, squares, gradients = map(list, zip(*batch, strict=True))
+        _update_some(Tensors(masters=masters, means=means, squares=squares, gradients=gradients), constants)
 
 
-def _batches(sizes: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """Ranges of tensors that fit into a cache together; a larger one stands alone."""
-    start, total = 0, 0
-    for index, size in enumerate(sizes):
-        if total and total + size > _CACHED:
-            yield start, index
-            start, total = index, 0
-        total += size
-    if start < len(sizes):
-        yield start, len(sizes)
+def _batches(tensors: Tensors) -> Iterator[list[tuple[Tensor, ...]]]:
+    """Master, mean, square and gradient of as many parameters, or rows of one, as fit into the cache."""
+    batch, total = list[tuple[Tensor, ...]](), 0
+    for state in zip(tensors.masters, tensors.means, tensors.squares, tensors.gradients, strict=True):
+        count = state[0].numel() // _CACHED
+        for rows in zip(*(each.chunk(count) for each in state), strict=True) if count > 1 else [state]:
+            if batch and total + rows[0].numel() > _CACHED:
+                yield batch
+                batch, total = [], 0
+            batch.append(rows)
+            total += rows[0].numel()
+    yield batch
 
 
-def _update_some(tensors: Tensors, constants: Constants) -> None:
+def _update_some(tensors: Tensors, constants: AdamWConstants) -> None:
     gradients, squares = tensors.gradients, tensors.squares
     if constants.scale != 1:
         torch._foreach_mul_(gradients, constants.scale)
@@ -125,8 +117,8 @@ def _update_some(tensors: Tensors, constants: Constants) -> None:
     torch._foreach_addcdiv_(tensors.masters, tensors.means, roots, value=-rate)
 
 
-def update_triton(tensors: Tensors, constants: Constants) -> None:
-    """What ``update_reference`` does, in one kernel; dense tensors in float32. It leaves gradients alone."""
+def update_triton(tensors: Tensors, constants: AdamWConstants) -> None:
+    """AdamW in one kernel, for contiguous float32 tensors. It does not modify the gradients."""
     device = tensors.masters[0].device
     sizes = torch.tensor([master.numel() for master in tensors.masters])
     blocks = (sizes + _BLOCK - 1) // _BLOCK
@@ -178,4 +170,4 @@ def choose_update(tensors: Tensors) -> Update:
 
 
 def _is_plain(tensor: Tensor) -> bool:
-    return suits(tensor) and tensor.dtype == torch.float32 and tensor.is_contiguous()
+    return use_triton(tensor) and tensor.dtype == torch.float32 and tensor.is_contiguous()

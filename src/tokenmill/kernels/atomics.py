@@ -1,4 +1,4 @@
-"""Atomic operations on arrays of int64 in kernels of Numba, by which threads meet without the interpreter."""
+"""Atomic operations on int64 arrays in Numba kernels, to synchronise threads without the interpreter."""
 
 import time
 from collections.abc import Callable
@@ -17,7 +17,7 @@ _ORDER = "seq_cst"
 
 @intrinsic
 def load(context: Any, array: Any, index: Any) -> Any:
-    """An item, as other threads have left it."""
+    """Load an item atomically."""
 
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         return builder.load_atomic(_item(context, builder, signature, arguments), _ORDER, 8)
@@ -27,7 +27,7 @@ def load(context: Any, array: Any, index: Any) -> Any:
 
 @intrinsic
 def store(context: Any, array: Any, index: Any, value: Any) -> Any:
-    """Set an item; whoever sees it sees everything that was written before."""
+    """Store an item; a thread that sees it also sees all earlier writes."""
 
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         builder.store_atomic(arguments[2], _item(context, builder, signature, arguments), _ORDER, 8)
@@ -38,7 +38,7 @@ def store(context: Any, array: Any, index: Any, value: Any) -> Any:
 
 @intrinsic
 def add(context: Any, array: Any, index: Any, value: Any) -> Any:
-    """Add to an item; gives what it was before."""
+    """Add to an item; returns its previous value."""
 
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         place = _item(context, builder, signature, arguments)
@@ -49,7 +49,7 @@ def add(context: Any, array: Any, index: Any, value: Any) -> Any:
 
 @intrinsic
 def replace(context: Any, array: Any, index: Any, expected: Any, value: Any) -> Any:
-    """Set an item if it is what is expected; gives whether it was."""
+    """Compare and swap; returns whether the item had the expected value."""
 
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         place = _item(context, builder, signature, arguments)
@@ -60,8 +60,8 @@ def replace(context: Any, array: Any, index: Any, expected: Any, value: Any) -> 
 
 
 @intrinsic
-def give_way(context: Any) -> Any:
-    """Let another thread have the processor, if one waits for it."""
+def sched_yield(context: Any) -> Any:
+    """Yield the processor to another thread."""
 
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         kind = ir.FunctionType(ir.IntType(32), [])
@@ -73,7 +73,7 @@ def give_way(context: Any) -> Any:
 
 @intrinsic
 def nanoseconds(context: Any, array: Any, index: Any) -> Any:
-    """Time of a clock that only goes forward; two items from an index on are memory for it."""
+    """Monotonic time; two items from the index on serve as scratch memory."""
 
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         place, number = _item(context, builder, signature, arguments), ir.IntType(64)
@@ -88,7 +88,7 @@ def nanoseconds(context: Any, array: Any, index: Any) -> Any:
 
 @intrinsic
 def matrix_at(context: Any, address: Any, num_rows: Any, num_columns: Any, like: Any) -> Any:
-    """The array [rows, columns] at an address, of the same kind as another."""
+    """The array [rows, columns] at an address, with the dtype of another."""
 
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         kind = signature.return_type

@@ -1,11 +1,11 @@
 """Scaled dot-product attention with grouped key and value heads, over whole sequences or over documents.
 
 Papers: Attention Is All You Need (arXiv:1706.03762), section 3.2.1; grouped heads: GQA (arXiv:2305.13245).
-The Triton version, whose kernels stand in ``flash``: FlashAttention-2 (arXiv:2307.08691), algorithms 1 and 2.
+The Triton kernels are in ``flash``: FlashAttention-2 (arXiv:2307.08691), algorithms 1 and 2.
 
-The choice: torch's fused kernel, which on a GPU is the vendor's own. On a GPU Triton's for what that lacks,
-the log-sum-exp and documents without a mask of S × K. On a CPU the log-sum-exp comes from torch's kernel as
-well, unless it is to be more exact than the inputs; products that are rounded there are written out.
+The default is torch's fused kernel. On a GPU, Triton supplies what that lacks: the log-sum-exp, and document
+boundaries without an S × K mask. On a CPU the log-sum-exp comes from torch's kernel too, unless it must be
+more precise than the inputs; at reduced matmul precision a CPU uses plain matrix products.
 """
 
 from collections.abc import Callable
@@ -17,13 +17,13 @@ from torch.autograd.function import once_differentiable
 from torch.nn import functional
 
 from tokenmill.kernels.flash import flash_attention, flash_backward, flash_forward
-from tokenmill.kernels.jit import apply, suits
+from tokenmill.kernels.jit import apply, use_triton
 
-_MOST_KEYS = 1024  # up to which all weights of attention are kept on a CPU
+_MAX_KEYS = 1024  # up to which all weights of attention are kept on a CPU
 
 
 class Spans(NamedTuple):
-    """The keys that each query attends to, one run of them. Neither bound ever decreases along a sequence."""
+    """The contiguous range of keys that each query attends to. Neither bound decreases along a sequence."""
 
     first: Tensor
     """[B, S] int32: the first key of each query."""
@@ -41,7 +41,7 @@ def document_spans(documents: Tensor, *, causal: bool = True) -> Spans:
     """Every token attends to its own document alone.
 
     Args:
-        documents: [B, S] integers, equal within a document, whose tokens stand together.
+        documents: [B, S] integers, equal within a document, whose tokens are contiguous.
         causal: no token attends to a later one.
     """
     changes = documents[:, 1:] != documents[:, :-1]
@@ -56,7 +56,7 @@ def document_spans(documents: Tensor, *, causal: bool = True) -> Spans:
 
 
 def length_spans(cu_seqlens: Tensor, *, causal: bool = True) -> Spans:
-    """Spans [1, T] of sequences that lie one behind the other in a single row.
+    """Spans [1, T] of sequences that are packed into a single row.
 
     Args:
         cu_seqlens: [N + 1] integers: 0, then the ends of all sequences, T last.
@@ -67,7 +67,7 @@ def length_spans(cu_seqlens: Tensor, *, causal: bool = True) -> Spans:
 
 
 def causal_mask(num_queries: int, num_keys: int, device: torch.device) -> Tensor:
-    """Mask of a causal model whose last query stands at the last key.
+    """Causal mask that aligns the last query with the last key.
 
     Args:
         num_queries: queries S.
@@ -99,7 +99,7 @@ def attention_reference(
     mask: Tensor | None = None,
     options: ScoreOptions | None = None,
 ) -> Tensor:
-    """Attention written out, softmax in at least float32; arguments as in ``attention``."""
+    """Reference attention, softmax in at least float32; arguments as in ``attention``."""
     key, value = _repeat_heads(query, key), _repeat_heads(query, value)
     exact = torch.promote_types(query.dtype, torch.float32)
     scores = (query.to(exact) @ key.to(exact).transpose(-1, -2)) * query.shape[-1] ** -0.5
@@ -148,13 +148,13 @@ def attention_with_lse(
     """Attention and the log-sum-exp of its scores, by which parts over other keys can be merged.
 
     Over two sets of keys: lse = log(e^lse₁ + e^lse₂), out = out₁ e^(lse₁ - lse) + out₂ e^(lse₂ - lse).
-    No gradients pass; ``attention_backward`` makes them. Any floating dtype.
+    Not differentiable: see ``attention_backward``. Any floating dtype.
 
     Args:
         query: [B, H, S, D].
         key: [B, KVH, K, D], H a multiple of KVH.
         value: [B, KVH, K, D].
-        causal: the last query stands at the last key, and none attends to a key after its own.
+        causal: the last query is aligned with the last key, and none attends to a key after its own.
         mask: bool, broadcast to [B, H, S, K], True where a query may attend, or spans; not together with
             ``causal``.
         soft_cap: as in ``ScoreOptions``.
@@ -163,7 +163,7 @@ def attention_with_lse(
         out [B, H, S, D] in the dtype of the query and lse [B, H, S] in at least float32. A query that attends
         to no key has zeros and -∞.
     """
-    if suits(query, key, value) and not isinstance(mask, Tensor):
+    if use_triton(query, key, value) and not isinstance(mask, Tensor):
         return flash_forward(query, key, value, mask, causal=causal, soft_cap=soft_cap)
     if query.is_cpu and query.dtype in (torch.float32, torch.float64) and not soft_cap:
         return _fused_with_lse(query, key, value, causal, mask)
@@ -200,7 +200,7 @@ def attention_backward(
     causal: bool = False,
     mask: Tensor | Spans | None = None,
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """Gradients of attention, the weights made again from the log-sum-exp.
+    """Gradients of attention, with the weights recomputed from the log-sum-exp.
 
         P = e^(Q Kᵀ / √D - lse)      dS = P ∘ (dO Vᵀ - Σ dO ∘ O)
         dV = Pᵀ dO      dQ = dS K / √D      dK = dSᵀ Q / √D
@@ -236,7 +236,7 @@ def soft_capped_backward(soft_cap: float) -> Callable[..., tuple[Tensor, Tensor,
         causal: bool = False,
         mask: Tensor | Spans | None = None,
     ) -> tuple[Tensor, Tensor, Tensor]:
-        if suits(query, key, value) and not isinstance(mask, Tensor):
+        if use_triton(query, key, value) and not isinstance(mask, Tensor):
             inputs, dtype = (query, key, value), torch.float32
             return flash_backward(
                 grad_out, inputs, result, mask, causal=causal, dtype=dtype, soft_cap=soft_cap
@@ -247,7 +247,7 @@ def soft_capped_backward(soft_cap: float) -> Callable[..., tuple[Tensor, Tensor,
         weights, grad = _weights(scores, lse.to(exact)), grad_out.to(exact)
         delta = (grad * out.to(exact)).sum(dim=-1, keepdim=True)
         grad_scores = weights * (grad @ _repeat_heads(query, value).to(exact).transpose(-1, -2) - delta)
-        if soft_cap:  # a masked score has no weight, and must not make one that is no number
+        if soft_cap:  # a masked score has no weight, and must not produce NaN
             grad_scores = grad_scores * (1 - (scores / soft_cap).clamp(min=-1).square())
         grad_scores = grad_scores * query.shape[-1] ** -0.5
         grad_query = grad_scores @ _repeat_heads(query, key).to(exact)
@@ -310,7 +310,7 @@ def attention(
         value: [B, KVH, K, D].
         mask: bool, broadcast to [B, H, S, K], True where a query may attend, or spans of keys; None: causal,
             the last query at the last key. A row of a mask without any True is undefined.
-        options: what is done with the scores beside; None: nothing.
+        options: soft cap and sinks; None: neither.
 
     Returns:
         [B, H, S, D].
@@ -318,7 +318,7 @@ def attention(
     if options is not None:
         return attention_with_options(query, key, value, mask, options)
     if isinstance(mask, Spans):
-        if suits(query, key, value):
+        if use_triton(query, key, value):
             return attention_triton(query, key, value, mask)
         mask = mask.mask(key.shape[-2])
     if mask is None and _suits_by_hand(query, key):
@@ -327,12 +327,12 @@ def attention(
 
 
 def _suits_by_hand(query: Tensor, key: Tensor) -> bool:
-    """Whether torch's kernel is the slower one: compiled, or where products are rounded, as it makes many."""
+    """Whether torch's fused kernel is slower: under torch.compile, or at reduced matmul precision."""
     if not query.is_cpu:
         return False
     if not torch.compiler.is_compiling() and torch.get_float32_matmul_precision() == "highest":
         return False  # in this order: asking for the precision would cut a compiled graph in two
-    same = query.shape[-2] == key.shape[-2] <= _MOST_KEYS and query.dtype == key.dtype
+    same = query.shape[-2] == key.shape[-2] <= _MAX_KEYS and query.dtype == key.dtype
     return same and query.dtype == torch.float32
 
 

@@ -1,13 +1,13 @@
 """Cross-entropy of the output layer, summed over valid labels.
 
-The fused version never holds the scores of all tokens: for a large vocabulary they are the largest tensor
+The fused version never holds the logits of all tokens: for a large vocabulary they are the largest tensor
 of a step. As in Liger Kernel (arXiv:2410.10989, section 3.2) the gradients of a chunk are made right after
-its forward pass, because they need the same scores.
+its forward pass, because they need the same logits.
 
 Ranks may hold a part of the output layer's rows each. They then agree per chunk on the largest score and, in
 one message, on Σ exp and the score of the label (arXiv:1909.08053, section 3).
 
-Tolerances of the Triton version against float64: at most twice the error of the written-out version in the
+Tolerances of the Triton version against float64: at most twice the error of the reference in the
 same dtype, losses and gradients.
 """
 
@@ -19,19 +19,19 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, suits, tl
+from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, tl, use_triton
 
 IGNORED = -100
 """Label of a position that does not count."""
 
 _CHUNK_VALUES = 1 << 22  # scores held at a time: 16 MiB in float32
 _GPU_CHUNK_VALUES = 1 << 29  # 1 GiB in bfloat16: products of some thousand tokens
-_BLOCK = 2048  # scores that a kernel looks at together
+_BLOCK = 2048  # logits that a kernel loads at once
 
 
 @dataclass(frozen=True, kw_only=True)
-class Rows:
-    """Which rows of the output layer a rank holds."""
+class VocabularyRows:
+    """The rows of the output layer that a rank holds."""
 
     first: int
     """Id of the first row here."""
@@ -60,11 +60,11 @@ def cross_entropy_fused(
     labels: Tensor,
     *,
     z_loss: float = 0.0,
-    rows: Rows | None = None,
+    rows: VocabularyRows | None = None,
     soft_cap: float = 0.0,
 ) -> Tensor:
     """Scores in chunks of tokens; arguments as in ``cross_entropy``."""
-    if not torch.is_grad_enabled():  # which the function below is not told
+    if not torch.is_grad_enabled():  # the autograd function cannot detect this
         hidden, weight = hidden.detach(), weight.detach()
     loss: Tensor = apply(_ChunkedCrossEntropy, hidden, weight, labels, z_loss, rows, soft_cap)
     return loss
@@ -76,7 +76,7 @@ def cross_entropy(
     labels: Tensor,
     *,
     z_loss: float = 0.0,
-    rows: Rows | None = None,
+    rows: VocabularyRows | None = None,
     soft_cap: float = 0.0,
 ) -> Tensor:
     """Sum over valid labels of -log softmax(W h)[label] + z (log Σ exp(W h))².
@@ -86,7 +86,7 @@ def cross_entropy(
         weight: [V, H], or this rank's rows of it.
         labels: [T] int64; ``IGNORED`` where a position does not count.
         z_loss: z, which keeps the normaliser near one (PaLM, arXiv:2204.02311, section 5).
-        rows: which rows these are; None: all.
+        rows: this rank's part of the vocabulary; None: all.
         soft_cap: c: a score s becomes c tanh(s / c); 0: it stays.
 
     Returns:
@@ -106,7 +106,7 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
         weight: Tensor,
         labels: Tensor,
         z_loss: float,
-        rows: Rows | None,
+        rows: VocabularyRows | None,
         soft_cap: float,
     ) -> Tensor:
         exact = torch.promote_types(hidden.dtype, torch.float32)
@@ -143,16 +143,18 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
         return *grads, None, None, None, None
 
 
-def _chunk(scores: Tensor, labels: Tensor, z_loss: float, rows: Rows | None) -> tuple[Tensor, Tensor]:
-    if suits(scores):
+def _chunk(
+    scores: Tensor, labels: Tensor, z_loss: float, rows: VocabularyRows | None
+) -> tuple[Tensor, Tensor]:
+    if use_triton(scores):
         return chunk_triton(scores, labels, z_loss, rows)
     return chunk_reference(scores, labels, z_loss, rows)
 
 
 def chunk_reference(
-    scores: Tensor, labels: Tensor, z_loss: float, rows: Rows | None
+    scores: Tensor, labels: Tensor, z_loss: float, rows: VocabularyRows | None
 ) -> tuple[Tensor, Tensor]:
-    """Summed loss of some tokens and its gradient by their scores here, which may be overwritten.
+    """Summed loss of some tokens and its gradient with respect to their logits, which may be overwritten.
 
     Args:
         scores: [T, V].
@@ -181,7 +183,9 @@ def chunk_reference(
     return losses.sum(), gradient * valid
 
 
-def chunk_triton(scores: Tensor, labels: Tensor, z_loss: float, rows: Rows | None) -> tuple[Tensor, Tensor]:
+def chunk_triton(
+    scores: Tensor, labels: Tensor, z_loss: float, rows: VocabularyRows | None
+) -> tuple[Tensor, Tensor]:
     """The same in two kernels; the gradient takes the place of the scores, in their dtype."""
     assert scores.is_contiguous()
     num_tokens, width = scores.shape

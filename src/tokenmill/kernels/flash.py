@@ -2,9 +2,9 @@
 
 The backward pass has two kernels, one that gathers dK and dV of a block of keys and one that gathers dQ of a
 block of queries: nothing is added up in global memory, so results do not depend on the order of programs.
-``attention`` holds what they compute written out, and the choice.
+``attention`` has the reference, and chooses between the versions.
 
-Tolerances against float64: at most twice the error of the written-out version in the same dtype, outputs and
+Tolerances against float64: at most twice the error of the reference in the same dtype, outputs and
 gradients.
 """
 
@@ -73,7 +73,7 @@ def _bounds(
     first: Value, end: Value, rows: Value, num_rows: Value, num_others: Value, CAUSAL: constexpr,
     SPANS: constexpr, OF_KEYS: constexpr,
 ) -> Any:  # fmt: skip
-    """Of queries the keys that they see, or of keys the queries that see them: first and end for each."""
+    """First and end of the keys that each query sees, or of the queries that see each key."""
     low, high = rows * 0, rows * 0 + num_others
     if SPANS:
         low = tl.maximum(tl.load(first + rows, mask=rows < num_rows, other=0), 0)
@@ -201,7 +201,7 @@ def _gather_keys(
     stop: Value, low: Value, high: Value, num_queries: Value, stride: Value, scale: Value, cap: Value,
     CAPPED: constexpr, MASKED: constexpr, HEAD: constexpr, WIDTH: constexpr, BLOCK_M: constexpr,
 ) -> Any:  # fmt: skip
-    """Add the part of some blocks of queries to dK and dV; tiles lie keys by queries."""
+    """Add the contribution of some blocks of queries to dK and dV; tiles are [keys, queries]."""
     grad_key, grad_value = state
     for place in range(start, stop, BLOCK_M):
         rows = place + tl.arange(0, BLOCK_M)
@@ -394,7 +394,7 @@ def _sizes(query: Tensor, key: Tensor, soft_cap: float) -> tuple[int, int, int, 
 
 def _shape(query: Tensor, spans: Span | None, causal: bool, soft_cap: float) -> dict[str, int]:
     head_dim = query.shape[-1]
-    width = max(16, power_of_two(head_dim))  # the least side of a product
+    width = max(16, power_of_two(head_dim))  # the smallest size that tl.dot accepts
     return {
         "CAUSAL": causal and spans is None,
         "SPANS": spans is not None,

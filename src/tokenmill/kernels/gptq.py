@@ -1,4 +1,4 @@
-"""GPTQ (arXiv:2210.17323, section 3): a weight rounded column by column, later ones making errors good.
+"""GPTQ (arXiv:2210.17323, section 3): quantise column by column; later columns compensate for the errors.
 
 Shapes: N rows of a weight, K columns, G groups of neighbouring columns with a scale for each row.
 """
@@ -9,15 +9,15 @@ import torch
 from torch import Tensor
 
 _COLUMNS = 128
-"""Columns whose errors reach the columns behind them at once."""
+"""Columns whose errors are propagated to later columns in one update."""
 _MIN_SCALE = 2.0**-14
-"""The least normal number of float16, in which scales are kept."""
+"""The smallest normal float16, the dtype in which scales are stored."""
 _SHARES = tuple(1 - step / 20 for step in range(11))
-"""Shares of the largest value that the range of a group may reach."""
+"""Candidates for a group's range, as fractions of its largest value."""
 
 
 class Rounded(NamedTuple):
-    """A weight on a grid of few integers."""
+    """A quantised weight."""
 
     weight: Tensor
     """[N, K] float32: integers · scale."""
@@ -71,7 +71,7 @@ def gptq(
     scales = scales_of(weight, bits=bits, group_size=group_size)
     diagonal = hessian.diagonal()
     order = diagonal.argsort(descending=True, stable=True) if by_size else torch.arange(len(diagonal))
-    # columns lie side by side as rows, for all that follows is done to whole columns
+    # transposed, because all that follows works on whole columns
     left_kn = weight.float().t()[order]
     scales_kn = scales.repeat_interleave(group_size, 1).t()[order]
     factor = _factor(hessian[order][:, order], damping)
@@ -90,7 +90,7 @@ def gptq(
 
 
 def _factor(hessian: Tensor, damping: float) -> Tensor:
-    """Upper triangle U with H⁻¹ = Uᵀ U; inputs that are always zero stand apart.
+    """Upper triangle U with H⁻¹ = Uᵀ U; inputs that are always zero are decoupled.
 
     It is the inverse of the Cholesky factor of H with all columns and rows in the opposite order.
     """

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, power_of_two, suits, tl, tuned
+from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, power_of_two, tl, tuned, use_triton
 
 _CONFIGS = (
     {"BLOCK_M": 32, "BLOCK_N": 32, "BLOCK_K": 32, "num_warps": 4, "num_stages": 2},
@@ -57,7 +57,7 @@ def grouped_mm(inputs: Tensor, weight: Tensor, ends: Tensor) -> Tensor:
         return grouped_mm_reference(inputs, weight, ends)
     if _torch_holds(inputs, weight):
         return grouped_mm_torch(inputs, weight, ends)
-    if suits(inputs, weight):
+    if use_triton(inputs, weight):
         return grouped_mm_triton(inputs, weight, ends)
     return grouped_mm_reference(inputs, weight, ends)
 

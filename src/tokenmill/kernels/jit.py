@@ -1,11 +1,11 @@
-"""Triton where torch is built for a GPU, which brings it.
+"""Optional import of Triton, which GPU builds of torch include.
 
 Kernels are defined either way; only starting one needs Triton. Other builds leave an installed Triton alone:
 importing it takes a third of a second, and workers start by the thousand. A program that imports it before
 this module has it all the same: with ``TRITON_INTERPRET=1`` kernels then run on CPU tensors, which is how
 they are tested without a GPU.
 
-Arguments of kernels are of type ``Value`` or ``constexpr``: Triton looks annotations up, and takes no others.
+Kernel arguments are annotated ``Value`` or ``constexpr``: Triton resolves annotations and accepts no others.
 """
 
 import contextlib
@@ -40,7 +40,7 @@ Grid = Sequence[int] | Callable[[Mapping[str, int]], Sequence[int]]
 
 
 class Kernel(Protocol):
-    """A function of Triton: started over a grid, or called by another one."""
+    """A Triton function: launched over a grid, or called by another one."""
 
     def __getitem__(self, grid: Grid) -> Callable[..., object]:
         """The kernel over a grid of programs."""
@@ -58,7 +58,7 @@ class _Missing:
 
 
 def jit(function: Callable[..., Any]) -> Kernel:
-    """Make a kernel of a function; without Triton one that says so when it is started."""
+    """Make a function a kernel; without Triton, one that raises when it is launched."""
     kernel: Kernel = _Missing() if triton is None else triton.jit(function)
     return kernel
 
@@ -98,19 +98,19 @@ def _fewer(configs: list[Any], arguments: Mapping[str, Any], **more: Any) -> lis
     return configs[:1] if {**arguments, **more}["EXACT"] else configs
 
 
-def suits(*tensors: Tensor) -> bool:
-    """Whether Triton's version of a kernel is the one to take.
+def use_triton(*tensors: Tensor) -> bool:
+    """Whether to use the Triton version of a kernel.
 
-    Not in float64, which it does not compute in, and not within torch.compile, which fuses the written-out
-    version with what stands around it.
+    Not for float64, and not within torch.compile, which fuses the reference
+    with the surrounding operations.
     """
     if triton is None or torch.compiler.is_compiling():
         return False
     return all(t.is_cuda and t.dtype in (torch.float32, torch.bfloat16, torch.float16) for t in tensors)
 
 
-def by_hand(*tensors: Tensor) -> bool:
-    """Whether a backward pass written by hand is the one to take: on a CPU, where every operation costs.
+def use_manual_backward(*tensors: Tensor) -> bool:
+    """Whether to use a manual backward pass, which saves operations on a CPU.
 
     In one dtype of at least float32, and not within torch.compile, which has its own.
     """

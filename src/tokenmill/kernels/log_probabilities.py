@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 from torch.nn import functional
 
-from tokenmill.kernels.cross_entropy import Rows
+from tokenmill.kernels.cross_entropy import VocabularyRows
 from tokenmill.kernels.jit import apply
 
 CHUNK_VALUES = {"cpu": 1 << 25, "cuda": 1 << 28}
@@ -28,8 +28,9 @@ def log_probabilities(
     labels: Tensor,
     *,
     temperature: float = 1.0,
-    rows: Rows | None = None,
+    rows: VocabularyRows | None = None,
     soft_cap: float = 0.0,
+    weight_gradient: Tensor | None = None,
 ) -> Tensor:
     """Return log softmax(W h / temperature)[label]: [T] in at least float32, equal on all ranks.
 
@@ -40,16 +41,20 @@ def log_probabilities(
         temperature: divides the scores.
         rows: which rows of the output layer these are; None: all.
         soft_cap: as in ``cross_entropy``.
+        weight_gradient: [V, H] to which the backward pass adds the weight's gradient, bypassing autograd.
     """
-    found: Tensor = apply(_LogProbabilities, hidden, weight, labels, _Softmax(temperature, rows, soft_cap))
-    return found
+    softmax = _Softmax(temperature, rows, soft_cap, weight_gradient)
+    weight = weight if weight_gradient is None else weight.detach()
+    result: Tensor = apply(_LogProbabilities, hidden, weight, labels, softmax)
+    return result
 
 
 @dataclass(frozen=True)
 class _Softmax:
     temperature: float
-    rows: Rows | None
+    rows: VocabularyRows | None
     soft_cap: float
+    weight_gradient: Tensor | None
 
     def chunks(self, hidden: Tensor, weight: Tensor) -> list[slice]:
         """Ranges of tokens, the same on all ranks; the last one, which is kept, is a full one."""
@@ -95,7 +100,7 @@ class _LogProbabilities(torch.autograd.Function):
     def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor | None, ...]:
         hidden, weight, labels = ctx.saved_tensors
         grad_hidden = torch.empty_like(hidden)
-        grad_weight = torch.zeros_like(weight) if ctx.needs_input_grad[1] else None
+        grad_weight = torch.zeros_like(weight) if ctx.needs_input_grad[1] else ctx.softmax.weight_gradient
         for part in reversed(ctx.softmax.chunks(hidden, weight)):
             slopes, ctx.slopes = ctx.slopes, None
             if slopes is None:
@@ -104,4 +109,4 @@ class _LogProbabilities(torch.autograd.Function):
             grad_hidden[part] = slopes @ weight
             if grad_weight is not None:
                 grad_weight.addmm_(slopes.T, hidden[part])
-        return grad_hidden, grad_weight, None, None
+        return grad_hidden, grad_weight if ctx.needs_input_grad[1] else None, None, None

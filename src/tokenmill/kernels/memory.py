@@ -9,10 +9,10 @@ _LARGE_BYTES = 1 << 30
 
 
 def keep_freed_memory() -> bool:
-    """Let the C library keep what the process frees, up to blocks of a gigabyte; gives whether it can.
+    """Make malloc keep freed blocks of up to a gigabyte; returns whether it can.
 
-    Otherwise activations are given back to the system and fetched again in the next pass, page by page and
-    each one cleared: a fifth of the time of a small model, trained or asked. Without glibc's mallopt nothing
+    Otherwise activations are returned to the system and faulted in again in the next pass, which takes
+    a fifth of a small model's time in training and inference. Without glibc's mallopt nothing
     changes. See mallopt(3).
     """
     if not sys.platform.startswith("linux"):

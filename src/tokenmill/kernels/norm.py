@@ -1,6 +1,6 @@
-"""Root mean square normalisation (arXiv:1910.07467, section 4), alone and behind a residual sum.
+"""Root mean square normalisation (arXiv:1910.07467, section 4), alone and fused with a residual sum.
 
-Tolerances of the Triton version against float64: at most twice the error of the written-out version in the
+Tolerances of the Triton version against float64: at most twice the error of the reference in the
 same dtype, outputs and gradients.
 """
 
@@ -10,22 +10,31 @@ import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 
-from tokenmill.kernels.jit import Value, apply, by_hand, constexpr, jit, power_of_two, suits, tl
-from tokenmill.kernels.one_thread import machine_code, rows_of
+from tokenmill.kernels.jit import (
+    Value,
+    apply,
+    constexpr,
+    jit,
+    power_of_two,
+    tl,
+    use_manual_backward,
+    use_triton,
+)
+from tokenmill.kernels.one_thread import numba_kernels, rows_of
 
-_MOST_COLUMNS = 16_384  # a row is held in registers
+_MAX_COLUMNS = 16_384  # a row is held in registers
 _PROGRAMS = 512  # of the backward pass: each adds up its rows' gradient of the weight
 
 
 def rms_norm_reference(inputs: Tensor, weight: Tensor, eps: float) -> Tensor:
-    """Normalisation written out; arguments as in ``rms_norm``."""
+    """Reference normalisation; arguments as in ``rms_norm``."""
     exact = inputs.to(torch.promote_types(inputs.dtype, torch.float32))
     scale = torch.rsqrt(exact.square().mean(dim=-1, keepdim=True) + eps)
     return weight * (exact * scale).to(inputs.dtype)
 
 
 def rms_norm_by_hand(inputs: Tensor, weight: Tensor, eps: float) -> Tensor:
-    """Normalisation whose backward pass is written out as well, in few operations; as in ``rms_norm``."""
+    """Normalisation with a manual backward pass of few operations; arguments as in ``rms_norm``."""
     normed: Tensor = apply(_RMSNormByHand, inputs, weight, eps)
     return normed
 
@@ -49,11 +58,11 @@ def rms_norm(inputs: Tensor, weight: Tensor, eps: float) -> Tensor:
     """
     if _fits(inputs, weight):
         return rms_norm_triton(inputs, weight, eps)
-    if kernels := machine_code(inputs, weight):
+    if kernels := numba_kernels(inputs, weight):
         outputs = torch.empty_like(inputs)
         kernels.rms_norm(rows_of(inputs), weight.detach().numpy(), eps, rows_of(outputs))
         return outputs
-    if by_hand(inputs, weight):
+    if use_manual_backward(inputs, weight):
         return rms_norm_by_hand(inputs, weight, eps)
     return rms_norm_reference(inputs, weight, eps)
 
@@ -61,7 +70,7 @@ def rms_norm(inputs: Tensor, weight: Tensor, eps: float) -> Tensor:
 def add_rms_norm_reference(
     inputs: Tensor, residual: Tensor, weight: Tensor, eps: float
 ) -> tuple[Tensor, Tensor]:
-    """Sum and normalisation written out; arguments as in ``add_rms_norm``."""
+    """Reference sum and normalisation; arguments as in ``add_rms_norm``."""
     summed = inputs + residual
     return rms_norm_reference(summed, weight, eps), summed
 
@@ -86,7 +95,7 @@ def add_rms_norm(inputs: Tensor, residual: Tensor, weight: Tensor, eps: float) -
     """Add to the residual stream and normalise the sum.
 
     Args:
-        inputs: [..., H], what a layer gave.
+        inputs: [..., H], the output of a layer.
         residual: [..., H], the stream before it.
         weight: [H].
         eps: as in ``rms_norm``.
@@ -96,18 +105,18 @@ def add_rms_norm(inputs: Tensor, residual: Tensor, weight: Tensor, eps: float) -
     """
     if _fits(inputs, weight) and residual.dtype == inputs.dtype:
         return add_rms_norm_triton(inputs, residual, weight, eps)
-    if kernels := machine_code(inputs, residual, weight):
+    if kernels := numba_kernels(inputs, residual, weight):
         outputs, sums = torch.empty_like(inputs), torch.empty_like(inputs)
         arrays = rows_of(inputs), rows_of(residual), weight.detach().numpy()
         kernels.add_rms_norm(*arrays, eps, rows_of(outputs), rows_of(sums))
         return outputs, sums
-    if by_hand(inputs, residual, weight):
+    if use_manual_backward(inputs, residual, weight):
         return add_rms_norm_by_hand(inputs, residual, weight, eps)
     return add_rms_norm_reference(inputs, residual, weight, eps)
 
 
 def _fits(inputs: Tensor, weight: Tensor) -> bool:
-    return suits(inputs, weight) and inputs.dtype == weight.dtype and inputs.shape[-1] <= _MOST_COLUMNS
+    return use_triton(inputs, weight) and inputs.dtype == weight.dtype and inputs.shape[-1] <= _MAX_COLUMNS
 
 
 def _scales(inputs: Tensor, eps: float) -> Tensor:
@@ -116,7 +125,7 @@ def _scales(inputs: Tensor, eps: float) -> Tensor:
 
 
 def _gradients(ctx: Any, grad: Tensor) -> tuple[Tensor, Tensor]:
-    """Of the sum and of the weight: s (g w - u mean(g w u)) and Σ g u, where u = x s is the unit."""
+    """Gradients of the sum and the weight: s (g w - u mean(g w u)) and Σ g u, where u = x s."""
     summed, weight, scales = ctx.saved_tensors
     units = summed * scales
     products = grad * units

@@ -1,4 +1,4 @@
-"""The choice of kernels in machine code, which one thread of a CPU takes instead of torch's operations."""
+"""Dispatch to the Numba kernels that replace torch's operations on a single CPU thread."""
 
 import functools
 import importlib
@@ -10,26 +10,26 @@ from torch import Tensor
 from tokenmill.errors import MissingExtraError
 
 
-def machine_code(*tensors: Tensor) -> Any:
-    """The kernels in machine code, if they are the ones to take: for one thread of a CPU, in float32.
+def numba_kernels(*tensors: Tensor) -> Any:
+    """The Numba kernels, if they apply: on one CPU thread, in float32.
 
     Several threads share torch's operations instead. Only in inference mode, for these kernels round in their
     own way: what a training computes once without and once with gradients must stay equal.
 
     Returns:
-        The module ``machine_code``, or None, also where Numba is not installed.
+        The module ``numba_ops``, or None, also where Numba is not installed.
     """
     if torch.compiler.is_compiling() or not torch.is_inference_mode_enabled() or torch.get_num_threads() > 1:
         return None
     if not all(t.is_cpu and t.dtype == torch.float32 and t.is_contiguous() for t in tensors):
         return None
-    return _machine_code()
+    return _numba_kernels()
 
 
 @functools.cache
-def _machine_code() -> Any:
+def _numba_kernels() -> Any:
     try:
-        return importlib.import_module("tokenmill.kernels.machine_code")
+        return importlib.import_module("tokenmill.kernels.numba_ops")
     except MissingExtraError:
         return None
 

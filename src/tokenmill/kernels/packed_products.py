@@ -4,7 +4,7 @@
     int4   integer · scale + least value of the block
     nf4    one of 16 values that divide a normal distribution evenly · scale (arXiv:2305.14314, section 3)
 
-Inputs keep their precision. Few inputs at a time are multiplied by machine code on a CPU and by Triton on a
+Inputs keep their precision. Few inputs at a time are multiplied by Numba kernels on a CPU and by Triton on a
 GPU, which read a quarter or less of the bytes that float32 needs; for more the weight is unpacked in parts.
 
 Shapes: N rows of a weight, K columns, B blocks of a row, T inputs.
@@ -24,7 +24,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from tokenmill.errors import MissingExtraError
-from tokenmill.kernels.jit import Value, constexpr, divide_up, jit, suits, tl
+from tokenmill.kernels.jit import Value, constexpr, divide_up, jit, tl, use_triton
 
 KINDS = ("int8", "int4", "nf4")
 BLOCK = 64
@@ -36,13 +36,13 @@ NF4 = (
 )
 """Values of a block, over the largest of it."""
 _MAX_INPUTS = 16
-"""Inputs that meet a packed weight; more are faster with an unpacked one."""
+"""Limit of inputs for the packed kernels; more are faster with an unpacked weight."""
 _GPU_ROWS, _GPU_BLOCKS = 8, 8
 """Rows of a program of Triton, and blocks of each that it reads at once."""
 _PART_VALUES = 1 << 21
 """Values of a weight that are unpacked at once."""
 _THREAD_PRODUCTS = 1 << 22
-"""Products of two numbers that are worth a thread."""
+"""Multiplications that are worth a thread."""
 
 
 @dataclass(frozen=True)
@@ -62,8 +62,8 @@ class PackedWeight:
 
     @functools.cached_property
     def arrays(self) -> Any:
-        """The weight as machine code takes it, in the same memory; None without Numba or off the CPU."""
-        kernels = _machine_code() if self.values.is_cpu else None
+        """Views of the weight for Numba kernels; None without Numba or off the CPU."""
+        kernels = _numba_kernels() if self.values.is_cpu else None
         if kernels is None:
             return None
         parts = (part.numpy() for part in (self.values, self.scales, self.lows))
@@ -72,7 +72,7 @@ class PackedWeight:
 
 
 def nf4_places(values: Tensor) -> Tensor:
-    """Places in ``NF4`` of values from -1 to 1, uint8: the nearest, the lower one of two."""
+    """Indices into ``NF4``, uint8, of values from -1 to 1: the nearest, the lower one on a tie."""
     table = _nf4_table(values.device)
     return torch.bucketize(values, (table[1:] + table[:-1]) / 2).to(torch.uint8)
 
@@ -131,7 +131,7 @@ def product(inputs: Tensor, packed: PackedWeight) -> Tensor:
         found: Tensor = _product_in_graph(inputs, packed.kind, packed.values, packed.scales, packed.lows)
         return found
     is_few = inputs.numel() <= _MAX_INPUTS * packed.num_columns
-    if is_few and suits(inputs):
+    if is_few and use_triton(inputs):
         return product_triton(inputs, packed)
     if is_few and packed.arrays is not None:
         outputs = torch.empty(*inputs.shape[:-1], num_rows)
@@ -221,7 +221,7 @@ def _nf4_table(device: torch.device) -> Tensor:
 
 
 def multiply(inputs: Tensor, packed: PackedWeight, outputs: Tensor) -> None:
-    """``product`` of a few inputs in machine code, written to memory that is there.
+    """``product`` of a few inputs by a Numba kernel, into existing outputs.
 
     Args:
         inputs: [..., K] float32, contiguous.
@@ -239,17 +239,17 @@ def multiply_rows(arrays: Any, inputs: Any, outputs: Any) -> None:
     if num_helpers == 0 or not _helpers(num_helpers).multiply(arrays, inputs, outputs):
         num_rows, num_blocks = arrays.scales.shape
         pair = np.empty((2, num_blocks * BLOCK), np.float32)
-        _machine_code().multiply(arrays, inputs, outputs, pair, 0, num_rows)
+        _numba_kernels().multiply(arrays, inputs, outputs, pair, 0, num_rows)
 
 
 def _part(packed: PackedWeight, first: int, end: int) -> Tensor:
-    """As ``unpacked``, in machine code if there is any."""
+    """As ``unpacked``, with Numba if it is installed."""
     if packed.arrays is None:
         return unpacked(packed, first, end)
     weight = np.empty((end - first, packed.scales.shape[1] * BLOCK), np.float32)
 
     def unpack(start: int, stop: int) -> None:
-        _machine_code().unpack(packed.arrays, first + start, weight[start:stop])
+        _numba_kernels().unpack(packed.arrays, first + start, weight[start:stop])
 
     _divided(unpack, *weight.shape)
     return torch.from_numpy(weight)[:, : packed.num_columns]
@@ -282,8 +282,8 @@ def _helpers(number: int) -> Any:
 
 
 @functools.cache
-def _machine_code() -> Any:
+def _numba_kernels() -> Any:
     try:
-        return importlib.import_module("tokenmill.kernels.packed_machine_code")
+        return importlib.import_module("tokenmill.kernels.numba_packed")
     except MissingExtraError:
         return None

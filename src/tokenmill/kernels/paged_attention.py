@@ -1,4 +1,4 @@
-"""Attention of new tokens to pages of keys and values, in machine code for one thread of a CPU.
+"""Attention of new tokens to a paged KV cache: Numba kernels for one CPU thread.
 
 ``pass_steps`` takes its rotation from here, and has a faster attention. This module needs Numba. All arrays
 of numbers are contiguous float32. Shapes: T new tokens, N heads, KVH heads of keys, D head_dim, P pages of a
@@ -8,14 +8,14 @@ text, K positions. A memory is a pair of arrays, keys and values, [slots, KVH, D
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.kernels.machine_code import exp_of_negative
+from tokenmill.kernels.numba_ops import exp_of_negative
 from tokenmill.native import compiled_numeric
 
 Floats = npt.NDArray[np.float32]
 Places = npt.NDArray[np.int64]
 Pair = tuple[Floats, Floats]
 
-# numbers of Python would turn a kernel's float32 into float64
+# Python floats would promote a kernel's float32 to float64
 _ZERO, _ONE = np.float32(0), np.float32(1)
 
 
@@ -38,7 +38,7 @@ def keep(heads: tuple[Floats, ...], tables: Pair, places: Places, slots: Places,
         heads: queries [T, N, D], keys and values [T, KVH, D].
         tables: cosines and sines of all positions, [S, D / 2].
         places: [T], the tokens' positions.
-        slots: [T], where they lie in the memory.
+        slots: [T], their indices in the memory.
         memory: keys and values.
     """
     query, key, value = heads
@@ -71,7 +71,7 @@ def attend(
         pages: [T, P], pages of each token's text.
         places: [T], the tokens' positions.
         page_size: slots of a page.
-        scores: [K], room for the scores of a head.
+        scores: [K], scratch memory for the scores of a head.
         mixed: [T, N, D], the result.
     """
     num_shared = query.shape[1] // memory[0].shape[1]

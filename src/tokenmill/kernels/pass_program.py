@@ -1,9 +1,9 @@
-"""A whole forward pass on a CPU as one call of machine code, shared by threads.
+"""A whole forward pass on a CPU as one compiled call, shared by threads.
 
     steps ──divided──▶ parts, in order ──▶ each thread takes the next part whose inputs are ready
 
 A product takes some ten microseconds, less than the interpreter needs to start a thread, so threads are
-started once a pass and meet at two counters. Nobody waits for a thread that has not begun: on a busy machine
+started once a pass and synchronise on two counters. No thread waits for another to start: on a busy machine
 the caller does all parts. Results do not depend on the number of threads.
 """
 
@@ -18,8 +18,8 @@ import torch
 from torch import Tensor
 
 from tokenmill.kernels import pass_steps
-from tokenmill.kernels.atomics import add, give_way, load, replace
-from tokenmill.kernels.machine_code import Floats, Places
+from tokenmill.kernels.atomics import add, load, replace, sched_yield
+from tokenmill.kernels.numba_ops import Floats, Places
 from tokenmill.kernels.packed_products import BLOCK, KINDS, PackedWeight
 from tokenmill.kernels.tile_code import TILE_KEYS, TILE_ROWS
 from tokenmill.native import compiled_lean
@@ -27,15 +27,15 @@ from tokenmill.native import compiled_lean
 _PRODUCT, _NORM, _GATE, _KEEP, _ATTEND, _ROUND, _INTEGER_PRODUCT = range(7)
 _TAKEN, _DONE = 0, 1
 _SPINS = 20_000
-"""Polls before a waiting thread lets others have its processor."""
+"""Polls before a waiting thread yields its processor."""
 _PART_PRODUCTS = 1 << 20
-"""Products of two numbers in a part of a large step."""
+"""Multiplications in a part of a large step."""
 _MAX_PARTS = 16
 """Parts of a step for each thread."""
 
 
 class Program:
-    """Steps over buffers [most tokens, …] that stay in their place; all tensors are contiguous float32."""
+    """Steps over buffers [max tokens, …] at fixed addresses; all tensors are contiguous float32."""
 
     def __init__(self) -> None:
         self._steps = np.zeros(0, pass_steps.STEP)
@@ -172,7 +172,7 @@ def _work(
             num_polls = 0
         num_polls += 1
         if num_polls > _SPINS:
-            give_way()
+            sched_yield()
 
 
 @compiled_lean

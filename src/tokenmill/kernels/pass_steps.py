@@ -1,11 +1,10 @@
-"""Steps of a decoder's forward pass in machine code: products, norms, attention.
+"""Numba kernels for the steps of a decoder's forward pass: matrix products, norms, attention.
 
 A step is a record of addresses and sizes; ``pass_program`` makes and runs them. Each kernel here does the
-units ``first … end`` of a step. Numbers are contiguous float32, but those that
-meet weights of int8 or int4 are rounded to 16-bit integers, which halves the instructions of a product.
+units ``first … end`` of a step. Activations are contiguous float32; for int8 or int4 weights they are rounded
+to 16-bit integers, which halves the instructions of a product.
 
-Shapes: T tokens, K columns and N rows of a
-weight, D head_dim, G heads that share keys.
+Shapes: T tokens, K columns and N rows of a weight, D head_dim, G heads that share keys.
 """
 
 from typing import Any
@@ -13,8 +12,8 @@ from typing import Any
 import numpy as np
 
 from tokenmill.kernels.atomics import matrix_at
-from tokenmill.kernels.machine_code import Floats, Places, exp_of_negative, rms_norm, swiglu
-from tokenmill.kernels.packed_machine_code import BLOCK, HALF, INT4
+from tokenmill.kernels.numba_ops import Floats, Places, exp_of_negative, rms_norm, swiglu
+from tokenmill.kernels.numba_packed import BLOCK, HALF, INT4
 from tokenmill.kernels.paged_attention import copy_row, rotate_row
 from tokenmill.kernels.tile_code import (
     AHEAD_BYTES,
@@ -41,10 +40,10 @@ STEP = np.dtype([*((name, np.int64) for name in (*_ANY, *_PRODUCT, *_ATTENTION))
 FLOAT32 = -1
 """Kind of a weight that is not packed."""
 MAX_COLUMNS = 12 * BLOCK
-"""Columns of a tile, which stays in the first cache while all inputs meet it."""
+"""Columns of a tile, which stays in the L1 cache while it is multiplied by all inputs."""
 PANEL = TILE_ROWS * MAX_COLUMNS
 _MIXED_KEYS = 32
-"""Values that stay in the first cache while all heads mix them."""
+"""Values that stay in the L1 cache while all heads mix them."""
 _MAX_INTEGER = np.float32(32767)
 _INT4_ORDER = np.concatenate([np.arange(0, HALF, 2) + start for start in (0, HALF, 1, HALF + 1)]).astype(
     np.uint8
@@ -80,11 +79,11 @@ def _add_tile(step: Any, row: int, gap: int, last: int, column: int, num_tokens:
     width, stride = min(MAX_COLUMNS, step.width - column), 4 * step.width
     inputs, sums = step.inputs + 4 * column, panel + 4 * PANEL
     tile = step.weight + row * stride + 4 * column, gap * stride, last
-    # rows are too short for the processor to foresee them: the next ones are fetched in order meanwhile
+    # rows are too short for the hardware prefetcher, so the next ones are prefetched explicitly
     column_bytes = TILE_ROWS * step.row_bytes // step.width
     ahead = step.weight + (row + TILE_ROWS) * step.row_bytes + column * column_bytes + AHEAD_BYTES
     if gap > 1:
-        ahead = panel  # it does foresee long runs
+        ahead = panel  # the hardware does prefetch long runs
     if step.kind != FLOAT32:
         packed, row_blocks = (step.weight, step.scales, step.lows), -(-step.width // BLOCK)
         block = row * row_blocks + column // BLOCK

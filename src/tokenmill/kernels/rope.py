@@ -1,6 +1,6 @@
 """Rotary position embedding (RoFormer, arXiv:2104.09864, section 3.2.2).
 
-Tolerances of the Triton version against float64: at most twice the error of the written-out version in the
+Tolerances of the Triton version against float64: at most twice the error of the reference in the
 same dtype.
 """
 
@@ -10,8 +10,17 @@ import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 
-from tokenmill.kernels.jit import Value, apply, by_hand, constexpr, jit, power_of_two, suits, tl
-from tokenmill.kernels.one_thread import machine_code, rows_of
+from tokenmill.kernels.jit import (
+    Value,
+    apply,
+    constexpr,
+    jit,
+    power_of_two,
+    tl,
+    use_manual_backward,
+    use_triton,
+)
+from tokenmill.kernels.one_thread import numba_kernels, rows_of
 
 
 def rope_frequencies(head_dim: int, theta: float, dtype: torch.dtype, device: torch.device) -> Tensor:
@@ -63,7 +72,7 @@ def rope_tables(positions: Tensor, head_dim: int, theta: float, dtype: torch.dty
 
 
 def apply_rope_reference(inputs: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
-    """Rotation written out; arguments as in ``apply_rope``."""
+    """Reference rotation; arguments as in ``apply_rope``."""
     first, second = inputs.chunk(2, dim=-1)
     return inputs * cos + torch.cat([-second, first], dim=-1) * sin
 
@@ -88,7 +97,7 @@ def apply_rope(inputs: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
     Returns:
         [B, H, S, D].
     """
-    if suits(inputs, cos, sin):
+    if use_triton(inputs, cos, sin):
         return apply_rope_triton(inputs, cos, sin)
     return apply_rope_reference(inputs, cos, sin)
 
@@ -105,18 +114,18 @@ def rotate_heads(query: Tensor, key: Tensor, cos: Tensor, sin: Tensor) -> tuple[
     Returns:
         Both rotated.
     """
-    if kernels := machine_code(query.transpose(1, 2), key.transpose(1, 2), cos, sin):
+    if kernels := numba_kernels(query.transpose(1, 2), key.transpose(1, 2), cos, sin):
         tables = rows_of(cos), rows_of(sin)
         query, key = (_rotated(kernels, heads.transpose(1, 2), tables) for heads in (query, key))
         return query, key
-    if not by_hand(query, key, cos, sin):
+    if not use_manual_backward(query, key, cos, sin):
         return apply_rope(query, cos, sin), apply_rope(key, cos, sin)
     query, key = apply(_RotationByHand, query, key, cos, sin)
     return query, key
 
 
 def _rotated(kernels: Any, heads: Tensor, tables: tuple[Any, Any]) -> Tensor:
-    """Heads [B, S, H, D] rotated in machine code, [B, H, S, D]."""
+    """Heads [B, S, H, D] rotated by a Numba kernel, [B, H, S, D]."""
     turned = torch.empty_like(heads)
     shape = heads.shape[2:]
     kernels.rotate(rows_of(heads, *shape), *tables, rows_of(turned, *shape))
@@ -179,7 +188,7 @@ def _wide(table: Tensor, heads: Tensor) -> Tensor:
 
     Args:
         table: cosines or sines.
-        heads: what it turns, [B, H, S, D].
+        heads: the tensor to rotate, [B, H, S, D].
     """
     turned = table.transpose(1, 2)
     num_rows, num_heads = heads.shape[:2]

@@ -1,11 +1,11 @@
 """Products with packed weights that several threads share, a few rows at a time.
 
 A product takes some ten microseconds, less than the interpreter needs to start a thread. So helping threads
-wait for work in machine code, where they look at a board in memory:
+wait for work in a Numba kernel, where they poll a shared array, the board:
 
-    post a product ──► ticket: its number, parts that nobody has taken ──► take one, compute, count it as done
+    post a product ──► ticket: its number, unclaimed parts ──► take one, compute, count it as done
 
-Whoever posts it takes parts as well, and all of them if nobody helps: on a busy machine a thread that does
+The posting thread takes parts as well, all of them if no other helps: on a busy machine a thread that does
 not run delays nothing but the part that it has. Helpers that find no work for a while sleep until they are
 woken.
 """
@@ -16,19 +16,19 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.kernels.atomics import add, give_way, load, matrix_at, nanoseconds, replace, store
-from tokenmill.kernels.packed_machine_code import BLOCK, Floats, Packed, multiply
+from tokenmill.kernels.atomics import add, load, matrix_at, nanoseconds, replace, sched_yield, store
+from tokenmill.kernels.numba_packed import BLOCK, Floats, PackedArrays, multiply
 from tokenmill.native import compiled_numeric
 
 MAX_WIDTH = 1 << 17
 """Longest row of a weight, for helpers have memory for two."""
 _TICKET, _DONE, _AWAKE, _JOB, _CLOCK = 0, 8, 16, 24, 48
-"""Places of the board, on cache lines of their own."""
+"""Indices into the board, on cache lines of their own."""
 _LEFT = (1 << 32) - 1
 _PART_PRODUCTS = 1 << 16
-"""Products of two numbers in a part: a few microseconds."""
+"""Multiplications in a part: a few microseconds."""
 _SPINS, _YIELDS = 2_000, 5_000
-"""How often a helper looks for work at once, and how often when others may run in between: about 2 ms."""
+"""Polls of a helper while it spins, and while it yields in between: about 2 ms."""
 _MAX_WAIT = 300_000
 """Nanoseconds for another thread's last part: no part takes as long, unless its thread has no processor."""
 _MIN_PAUSE, _MAX_PAUSE = 100, 3_200
@@ -38,7 +38,7 @@ Board = npt.NDArray[np.int64]
 
 @compiled_numeric
 def take_parts(board: Board, pair: Floats) -> int:
-    """Compute parts of the posted product until none is left; how many."""
+    """Compute parts of the posted product until none is left; returns their number."""
     num_taken, bytes_ = 0, pair.view(np.uint8)
     while True:
         ticket = load(board, _TICKET)
@@ -50,7 +50,7 @@ def take_parts(board: Board, pair: Floats) -> int:
         # nothing of the job changes before this part is done
         kind, num_rows, num_blocks, row_bytes, num_lows, num_inputs, width, step = board[_JOB : _JOB + 8]
         places = board[_JOB + 8 : _JOB + 14]
-        packed = Packed(
+        packed = PackedArrays(
             kind,
             matrix_at(places[0], num_rows, row_bytes, bytes_),
             matrix_at(places[1], num_rows, num_blocks, pair),
@@ -66,7 +66,7 @@ def take_parts(board: Board, pair: Floats) -> int:
 
 
 @compiled_numeric
-def share(board: Board, packed: Packed, inputs: Floats, outputs: Floats, pair: Floats) -> int:
+def share(board: Board, packed: PackedArrays, inputs: Floats, outputs: Floats, pair: Floats) -> int:
     """Post a product, take parts of it, and wait for the others.
 
     Returns:
@@ -88,11 +88,11 @@ def share(board: Board, packed: Packed, inputs: Floats, outputs: Floats, pair: F
     store(board, _TICKET, (number & _LEFT >> 1) << 32 | num_parts)
     take_parts(board, pair)
     started = nanoseconds(board, _CLOCK)
-    num_looks = 0
+    num_polls = 0
     while load(board, _DONE) < num_parts:
-        num_looks += 1
-        if num_looks > _SPINS:
-            give_way()
+        num_polls += 1
+        if num_polls > _SPINS:
+            sched_yield()
     if nanoseconds(board, _CLOCK) - started > _MAX_WAIT:
         return -1
     num_awake: int = load(board, _AWAKE)
@@ -103,14 +103,14 @@ def share(board: Board, packed: Packed, inputs: Floats, outputs: Floats, pair: F
 def help_out(board: Board, pair: Floats) -> None:
     """Take parts of what is posted, until nothing has been for a while."""
     add(board, _AWAKE, 1)
-    num_looks = 0
-    while num_looks < _SPINS + _YIELDS:
-        num_looks += 1
+    num_polls = 0
+    while num_polls < _SPINS + _YIELDS:
+        num_polls += 1
         if load(board, _TICKET) & _LEFT:
             take_parts(board, pair)
-            num_looks = 0
-        elif num_looks > _SPINS:
-            give_way()
+            num_polls = 0
+        elif num_polls > _SPINS:
+            sched_yield()
     add(board, _AWAKE, -1)
 
 
@@ -130,7 +130,7 @@ class Helpers:
         for call in self._calls:
             threading.Thread(target=self._serve, args=[call], name="products", daemon=True).start()
 
-    def multiply(self, packed: Packed, inputs: Floats, outputs: Floats) -> bool:
+    def multiply(self, packed: PackedArrays, inputs: Floats, outputs: Floats) -> bool:
         """Inputs [T, K] by a weight into outputs [T, N].
 
         Returns:

@@ -4,8 +4,8 @@
 
 One state h [P, D] per head, in at least float32. Three versions: the recurrence, token by token; the scan
 over chunks (section 6, listing 1), a product within each chunk and a recurrence between chunks; and that
-scan with Triton kernels for the products of the forward pass, whose gradients are made from the written-out
-scan again. Tolerances of the Triton version against float64: at most twice the error of the scan written out
+scan with Triton kernels for the products of the forward pass, whose backward pass reruns the plain
+scan. Tolerances of the Triton version against float64: at most twice the error of the plain scan
 in the same dtype, outputs and gradients.
 
 Shape letters:
@@ -20,12 +20,12 @@ import torch
 from torch import Tensor
 
 from tokenmill.kernels import SSD_CHUNK
-from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, power_of_two, suits, tl
+from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, power_of_two, tl, use_triton
 
 CHUNK = SSD_CHUNK
 """Positions of a chunk: the work within chunks grows with it, that between them shrinks."""
 
-_BLOCK = 32  # positions that a kernel looks at together; divides a chunk
+_BLOCK = 32  # positions that a kernel loads at once; divides a chunk
 
 
 def ssd_reference(
@@ -48,7 +48,7 @@ def ssd_reference(
 def ssd_chunked(
     x: Tensor, dt: Tensor, a: Tensor, b: Tensor, c: Tensor, initial_state: Tensor | None = None
 ) -> tuple[Tensor, Tensor]:
-    """The scan over chunks, written out; arguments as in ``ssd``."""
+    """The chunked scan in plain torch; arguments as in ``ssd``."""
     exact, num_places = torch.promote_types(x.dtype, torch.float32), x.shape[1]
     num_groups = b.shape[2]
     x_bzlgrp = _grouped(_chunks(x.to(exact)), num_groups)
@@ -96,13 +96,13 @@ def ssd(
         y [B, S, N, P] in the dtype of x, and the state after the last position [B, N, P, D] in at least
         float32.
     """
-    if suits(x, b, c) and x.dtype == b.dtype == c.dtype:
+    if use_triton(x, b, c) and x.dtype == b.dtype == c.dtype:
         return ssd_triton(x, dt, a, b, c, initial_state)
     return ssd_chunked(x, dt, a, b, c, initial_state)
 
 
 def ssd_decay(dt: Tensor, a: Tensor) -> Tensor:
-    """What is left of a state after some positions, [B, N]: a rank adds it times what it gets to its own."""
+    """Decay of a state over some positions, [B, N]: the factor of a state that a rank receives."""
     exact = torch.promote_types(dt.dtype, torch.float32)
     decay: Tensor = (dt.to(exact).sum(dim=1) * a.to(exact)).exp()
     return decay
@@ -153,7 +153,7 @@ def _states_kernel(
     num_groups: Value, head_dim: Value, state_dim: Value, CHUNK: constexpr, BLOCK: constexpr,
     HEAD: constexpr, STATE: constexpr,
 ) -> None:  # fmt: skip
-    """What a chunk adds to the state of a head: Σ exp(log_last - log_l) Δ_l x_l B_lᵀ."""
+    """A chunk's contribution to the state of a head: Σ exp(log_last - log_l) Δ_l x_l B_lᵀ."""
     num_chunks = (num_places + CHUNK - 1) // CHUNK
     batch, chunk = (tl.program_id(0) // num_chunks).to(tl.int64), tl.program_id(0) % num_chunks
     head = tl.program_id(1)
@@ -183,7 +183,7 @@ def _scan_kernel(
     num_heads: Value, num_groups: Value, head_dim: Value, state_dim: Value, CHUNK: constexpr,
     BLOCK: constexpr, HEAD: constexpr, STATE: constexpr,
 ) -> None:  # fmt: skip
-    """Some positions of a chunk: what the state before it gives them, and what earlier positions do."""
+    """Outputs at some positions of a chunk, from the state before it and from its earlier positions."""
     num_chunks = (num_places + CHUNK - 1) // CHUNK
     batch, chunk = (tl.program_id(0) // num_chunks).to(tl.int64), tl.program_id(0) % num_chunks
     head = tl.program_id(1)
@@ -239,7 +239,7 @@ def _forward(x: Tensor, dt: Tensor, a: Tensor, b: Tensor, c: Tensor, state: Tens
 
 
 class _Scan(torch.autograd.Function):
-    """Its gradients are those of the scan written out, which is run again."""
+    """The Triton scan; its backward pass reruns the plain scan."""
 
     @staticmethod
     def forward(

@@ -1,6 +1,6 @@
 """Gated linear unit with the SiLU gate (arXiv:2002.05202, section 2).
 
-Tolerances of the Triton version against float64: at most twice the error of the written-out version in the
+Tolerances of the Triton version against float64: at most twice the error of the reference in the
 same dtype, outputs and gradients.
 """
 
@@ -11,19 +11,19 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 from torch.nn import functional
 
-from tokenmill.kernels.jit import Value, apply, by_hand, constexpr, divide_up, jit, suits, tl
-from tokenmill.kernels.one_thread import machine_code, rows_of
+from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, tl, use_manual_backward, use_triton
+from tokenmill.kernels.one_thread import numba_kernels, rows_of
 
 _BLOCK = 1024
 
 
 def swiglu_reference(gate: Tensor, up: Tensor) -> Tensor:
-    """Gate written out; arguments as in ``swiglu``."""
+    """Reference gate; arguments as in ``swiglu``."""
     return functional.silu(gate) * up
 
 
 def swiglu_by_hand(gate: Tensor, up: Tensor) -> Tensor:
-    """Gate whose backward pass is written out as well, in few operations; arguments as in ``swiglu``."""
+    """Gate with a manual backward pass of few operations; arguments as in ``swiglu``."""
     if not torch.is_grad_enabled():
         return functional.silu(gate).mul_(up)
     gated: Tensor = apply(_SwiGLUByHand, gate, up)
@@ -46,12 +46,12 @@ def swiglu(gate: Tensor, up: Tensor) -> Tensor:
     Returns:
         [..., F].
     """
-    if suits(gate, up) and gate.dtype == up.dtype:
+    if use_triton(gate, up) and gate.dtype == up.dtype:
         return swiglu_triton(gate, up)
-    if kernels := machine_code(gate, up):
+    if kernels := numba_kernels(gate, up):
         kernels.swiglu(rows_of(gate), rows_of(up))
         return gate
-    if by_hand(gate, up):
+    if use_manual_backward(gate, up):
         return swiglu_by_hand(gate, up)
     return swiglu_reference(gate, up)
 

@@ -1,4 +1,4 @@
-"""Inner loops of a forward pass on a CPU as vector instructions, for kernels of Numba.
+"""Inner loops of a forward pass on a CPU as vector instructions, for Numba kernels.
 
 A tile is a few rows of a weight times a few inputs, with all sums in registers. Every dot product is
 added up in one order, whatever the tile's shape: so a token's result does not depend
@@ -11,11 +11,11 @@ import inspect
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from tokenmill.kernels.packed_machine_code import BLOCK, HALF, INT4, INT8
+from tokenmill.kernels.numba_packed import BLOCK, HALF, INT4, INT8
 from tokenmill.kernels.vector_code import cgutils, intrinsic, ir, types
 from tokenmill.native import optional
 
-_CODEGEN = optional("numba.core.codegen", "decoding in machine code")
+_CODEGEN = optional("numba.core.codegen", "decoding on a CPU")
 _NAMED = _CODEGEN.config.CPU_FEATURES
 _FEATURES = _CODEGEN.get_host_cpu_features() if _NAMED is None else _NAMED
 LANES = 16 if "+avx512bw" in _FEATURES else 8
@@ -166,16 +166,16 @@ def tile_by_one(code: _Code, tile: Any, inputs: Any, width: Any, sums: Any, ahea
 
 @_instructions
 def tile_by_two(code: _Code, tile: Any, inputs: Any, width: Any, sums: Any, ahead: Any) -> None:
-    """As ``tile_by_one``, for a pair of inputs; ``ahead`` is an address and the bytes to go on by a step."""
+    """As ``tile_by_one``, for a pair of inputs; ``ahead`` is a prefetch address and its stride in bytes."""
     code.add_lanes(_dots(code, _rows(code, *tile), inputs, width, (*ahead, 1)), sums)
 
 
-def _looked_up(code: _Code, pairs: Any, values: Any, count: int) -> Any:
+def _gather_pairs(code: _Code, pairs: Any, values: Any, count: int) -> Any:
     """The pairs of floats that some bytes stand for, as one vector."""
     if count == 1:
         byte = code.builder.zext(code.load(values, _BYTE), _LONG)
         return code.load(code.at(pairs, byte, 8), ir.VectorType(_FLOAT, 2))
-    one, two = (_looked_up(code, pairs, code.at(values, start), count // 2) for start in (0, count // 2))
+    one, two = (_gather_pairs(code, pairs, code.at(values, start), count // 2) for start in (0, count // 2))
     return code.shuffle(one, two, range(2 * count))
 
 
@@ -186,7 +186,7 @@ def unpack_nf4(code: _Code, packed: Any, first: Any, num_blocks: Any, outputs: A
         block = code.builder.add(first, loop.index)
         values, scale = code.at(packed[0], block, HALF), code.spread(code.at(packed[1], block, 4))
         for place in range(0, BLOCK, LANES):
-            found = _looked_up(code, packed[2], code.at(values, place // 2), LANES // 2)
+            found = _gather_pairs(code, packed[2], code.at(values, place // 2), LANES // 2)
             code.store(
                 code.at(code.at(outputs, loop.index, 4 * BLOCK), place, 4), code.builder.fmul(found, scale)
             )

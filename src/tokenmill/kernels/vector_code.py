@@ -1,6 +1,6 @@
-"""Dot products written as vector instructions, for kernels of Numba.
+"""Dot products written as vector instructions, for Numba kernels.
 
-What the compiler makes of a loop over numbers of few bits takes several times as long: it adds up the lanes
+An auto-vectorised loop over quantised values takes several times as long: it adds up the lanes
 after every block. Here they are added up once a row. LLVM fits the vectors to the processor.
 """
 
@@ -9,7 +9,7 @@ from typing import Any
 
 from tokenmill.native import optional
 
-_PURPOSE = "packed weights in machine code"
+_PURPOSE = "packed weights on a CPU"
 types, ir = optional("numba.core.types", _PURPOSE), optional("llvmlite.ir", _PURPOSE)
 cgutils = optional("numba.core.cgutils", _PURPOSE)
 intrinsic: Callable[[Callable[..., Any]], Callable[..., Any]] = optional(

@@ -1,7 +1,7 @@
 """Data parallelism: gradients added up in flat buckets and summed over a group, optimizers' rows divided.
 
     backward of a microbatch ──► parameter.grad ──► added to its part of a bucket, then freed
-    last microbatch of a step ──► a bucket that is full ──► summed over the group, while backward goes on
+    last microbatch of a step ──► a full bucket ──► summed over the group, overlapped with backward
     all buckets summed ──► sums that placements ask for ──► tied embedding + head ──► ``gradients``
 
 A bucket is laid out as [part][parameter][rows]: one part, or with ``shard`` one for every rank of the group,
@@ -34,11 +34,11 @@ from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import divide
 
 BUCKET_BYTES_PER_RANK = 40_000_000
-MOST_BUCKET_BYTES = 200_000_000
+MAX_BUCKET_BYTES = 200_000_000
 
 
 @dataclass(frozen=True, kw_only=True)
-class Rows:
+class ParameterRows:
     """The rows of a parameter that this rank updates, and of which it keeps the optimizer's state."""
 
     stored_name: str
@@ -46,23 +46,23 @@ class Rows:
     values: Tensor
     """[R, ...]: a view of the parameter, the dim that is divided in front."""
     dim: int
-    """Where that dim belongs."""
+    """Index of that dim in the parameter."""
     placement: Placement
-    """Where they lie in the whole parameter, all dims in their places."""
+    """Position of the rows in the whole parameter, with dims in their original order."""
     replicas: Group
     """Ranks that update the same rows."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class _Slot:
-    """Where a parameter lies in a bucket."""
+    """Position of a parameter in a bucket."""
 
     parameter: nn.Parameter
     offset: int
     """First number in every part."""
     dim: int
     """The dim that is divided; its indices are the rows."""
-    most_rows: int
+    max_rows: int
     """Rows of the largest part; smaller ones leave one free."""
     start: int
     """First row of this rank's part."""
@@ -81,14 +81,14 @@ class _Slot:
     def pairs(self, flat: Tensor, whole: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
         """Places in a bucket [parts, ...] with the rows of a whole tensor that belong there, as views."""
         rows = whole.movedim(self.dim, 0)
-        shape = (len(flat), self.most_rows, *rows.shape[1:])
+        shape = (len(flat), self.max_rows, *rows.shape[1:])
         region = flat[:, self.offset : self.offset + math.prod(shape[1:])].view(shape)
         larger = len(rows) % len(flat) or len(flat)  # ``divide`` gives the first ranks one more
-        split = larger * self.most_rows
-        yield region[:larger], torch.unflatten(rows[:split], 0, (larger, self.most_rows))
+        split = larger * self.max_rows
+        yield region[:larger], torch.unflatten(rows[:split], 0, (larger, self.max_rows))
         if larger < len(flat):
-            sizes = (len(flat) - larger, self.most_rows - 1)
-            yield region[larger:, : self.most_rows - 1], torch.unflatten(rows[split:], 0, sizes)
+            sizes = (len(flat) - larger, self.max_rows - 1)
+            yield region[larger:, : self.max_rows - 1], torch.unflatten(rows[split:], 0, sizes)
 
 
 @dataclass(kw_only=True)
@@ -136,7 +136,7 @@ class GradientBuckets:
 
     Args:
         parameters: name -> parameter, in order of the forward pass; equal on all ranks of a group.
-        placements: name -> where the parameter lies in the whole one.
+        placements: name -> position of this rank's piece in the whole parameter.
         layout: this rank's groups; gradients are summed over ``data``, those of experts over ``expert_data``.
         shard: every rank of a group updates only some rows of each parameter (ZeRO-1).
         tied: names of embedding and output layer if they are one weight: two leaves whose gradients are
@@ -145,11 +145,11 @@ class GradientBuckets:
             40 MB for each rank of the group, 200 MB at most.
 
     Attributes:
-        gradients: name -> summed gradient of the rows that this rank updates, shaped as ``Rows.values``; a
+        gradients: name -> summed gradient of the rows that this rank updates, shaped as in ``rows``; a
             view of its bucket.
         rows: name -> the rows that this rank updates.
         parameters: name -> parameter that learns.
-        placements: name -> where a parameter lies.
+        placements: name -> placement of a parameter.
     """
 
     def __init__(
@@ -180,9 +180,16 @@ class GradientBuckets:
         """Set all gradients to zero."""
         self._is_last, self._next = False, 0
         for bucket in self._buckets:
+            if not (memory := bucket.flat.untyped_storage()).nbytes():
+                memory.resize_(bucket.flat.nbytes)
             bucket.flat.zero_()
             bucket.arrived.clear()
             bucket.pending = None
+
+    def release(self) -> None:
+        """Free the buckets' memory; ``gradients`` must not be read before the next ``start_step``."""
+        for bucket in self._buckets:
+            bucket.flat.untyped_storage().resize_(0)
 
     def start_last_microbatch(self) -> None:
         """Say that the next backward pass is the step's last, so that full buckets may be sent."""
@@ -192,8 +199,10 @@ class GradientBuckets:
         """Take over the gradient that backward has just finished; called by the parameter's hook."""
         assert parameter.grad is not None
         bucket = self._bucket_of[name]
-        if len(bucket.flat) == 1:
-            self.gradients[name].add_(parameter.grad)
+        if len(bucket.flat) == 1:  # a GPU would add the repeated rows of a sparse gradient in any order
+            self.gradients[name].add_(
+                parameter.grad.coalesce() if parameter.grad.is_sparse else parameter.grad
+            )
         else:
             for region, rows in bucket.slots[name].pairs(bucket.flat, parameter.grad):
                 region.add_(rows)
@@ -261,17 +270,17 @@ class GradientBuckets:
         return replace(placement, is_owner=False) if is_second else placement
 
     def _is_alias(self, name: str) -> bool:
-        """Whether a parameter lies in the memory of the embedding that it is tied to."""
+        """Whether a parameter shares the memory of the embedding that it is tied to."""
         if self.tied is None or name != self.tied[1] or self.tied[0] not in self.parameters:
             return False
         return self.parameters[name].data_ptr() == self.parameters[self.tied[0]].data_ptr()
 
-    def _rows(self, name: str) -> Rows:
+    def _rows(self, name: str) -> ParameterRows:
         group, (start, end) = self.group(name), self._range(name)
         stored_name = self.tied[0] if self.tied is not None and name == self.tied[1] else name
         dim, whole = self._dim(name) if self._shard else 0, self.placements[name]
         offset = (first + start * (each == dim) for each, first in enumerate(whole.offset))
-        return Rows(
+        return ParameterRows(
             stored_name=stored_name,
             values=self.parameters[name].detach().movedim(dim, 0)[start:end],
             dim=dim,
@@ -312,7 +321,7 @@ class GradientBuckets:
     def _limit(self, name: str) -> int:
         if self._bytes is not None:
             return self._bytes
-        return min(BUCKET_BYTES_PER_RANK * self.group(name).size, MOST_BUCKET_BYTES)
+        return min(BUCKET_BYTES_PER_RANK * self.group(name).size, MAX_BUCKET_BYTES)
 
     def _bucket(self, names: Sequence[str]) -> _Bucket:
         group = self.group(names[0])
@@ -321,11 +330,11 @@ class GradientBuckets:
         for name in names:
             parameter, (start, end) = self.parameters[name], self._range(name)
             dim = self._dim(name) if self._shard else 0
-            most = -(-parameter.shape[dim] // num_parts)
+            max_rows = -(-parameter.shape[dim] // num_parts)
             slots[name] = _Slot(
-                parameter=parameter, offset=offset, dim=dim, most_rows=most, start=start, end=end
+                parameter=parameter, offset=offset, dim=dim, max_rows=max_rows, start=start, end=end
             )
-            offset += most * (parameter.numel() // parameter.shape[dim])
+            offset += max_rows * (parameter.numel() // parameter.shape[dim])
         first = self.parameters[names[0]]
         flat = torch.zeros(num_parts, offset, dtype=_exact(first), device=first.device)
         own = flat[0] if num_parts == 1 else torch.zeros_like(flat[0])

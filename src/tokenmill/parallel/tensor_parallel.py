@@ -6,7 +6,7 @@
 outputs on the way there, or with sequence parallelism (arXiv:2205.05198, section 4.2.2) a gather and a
 scatter each way. Between layers every rank holds all tokens, or with sequence parallelism seq_len / tp.
 
-The layers draw no values; ``placements`` says where their pieces lie in the whole parameters.
+The layers do not initialise weights; ``placements`` gives the position of each piece in its whole parameter.
 """
 
 from collections.abc import Sequence
@@ -77,7 +77,7 @@ class ColumnLinear(nn.Module):
         bias: with a bias.
 
     Attributes:
-        placements: parameter name -> where it lies.
+        placements: parameter name -> its placement.
     """
 
     def __init__(self, in_features: int, part: Part, *, bias: bool = False) -> None:
@@ -97,7 +97,7 @@ class ColumnLinear(nn.Module):
 
 
 def columns(inputs: Tensor, layers: Sequence[ColumnLinear]) -> tuple[Tensor, ...]:
-    """What several column parallel layers make of the same inputs.
+    """Outputs of several column parallel layers for the same inputs.
 
     Their gradients by the inputs are added up within the products, in the order of the layers.
 
@@ -150,7 +150,7 @@ class RowLinear(nn.Module):
         bias: with a bias, added once, after the sum.
 
     Attributes:
-        placements: parameter name -> where it lies.
+        placements: parameter name -> its placement.
     """
 
     def __init__(self, part: Part, out_features: int, layout: Layout, *, bias: bool = False) -> None:
@@ -179,8 +179,11 @@ class VocabularyEmbedding(nn.Module):
         layout: the ranks.
 
     Attributes:
-        placements: parameter name -> where it lies.
+        placements: parameter name -> its placement.
+        sparse: the gradient holds only the rows that were used.
     """
+
+    sparse = False
 
     def __init__(self, vocab_size: int, hidden_size: int, layout: Layout) -> None:
         super().__init__()
@@ -191,8 +194,8 @@ class VocabularyEmbedding(nn.Module):
     def forward(self, ids: Tensor) -> Tensor:
         """Look up [B, S] and give [B, S or S / tp, H]."""
         if self._layout.tp.size == 1:
-            return functional.embedding(ids, self.weight)
+            return functional.embedding(ids, self.weight, sparse=self.sparse)
         outside = (ids < self._part.start) | (ids >= self._part.end)
         rows = (ids - self._part.start).masked_fill(outside, 0)
-        found = functional.embedding(rows, self.weight).masked_fill(outside[..., None], 0.0)
-        return leave(found, self._layout)
+        vectors = functional.embedding(rows, self.weight, sparse=self.sparse)
+        return leave(vectors.masked_fill(outside[..., None], 0.0), self._layout)

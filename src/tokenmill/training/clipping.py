@@ -8,6 +8,9 @@ from torch import Tensor
 
 from tokenmill.parallel.collectives import Group, all_reduce, gather_objects
 
+_MAX_CPU_VALUES = 1 << 20
+"""Values of which a CPU takes the norm at once: it copies them to float64 first."""
+
 
 def all_names(names: Iterable[str], everyone: Group) -> list[str]:
     """Names of the parameters of all ranks, in one order; raises GangError if a rank is gone."""
@@ -39,13 +42,19 @@ def gradient_norm(
     place = {name: index for index, name in enumerate(order)}
     total = torch.zeros(len(order), dtype=torch.float64, device=everyone.device)
     if counted:
-        norms = torch._foreach_norm(list(counted.values()), 2, dtype=torch.float64)
-        total[[place[name] for name in counted]] = torch.stack(norms).square()
+        total[[place[name] for name in counted]] = _norms(list(counted.values())).square()
     squares = all_reduce(total, everyone).tolist()
     try:
         return math.sqrt(math.fsum(squares))
     except OverflowError:
         return math.inf
+
+
+def _norms(tensors: list[Tensor]) -> Tensor:
+    for index, tensor in enumerate(tensors):
+        if tensor.is_cpu and tensor.numel() > _MAX_CPU_VALUES:  # the norm of its parts' norms
+            tensors[index] = _norms(list(torch.split(tensor.flatten(), _MAX_CPU_VALUES)))
+    return torch.stack(torch._foreach_norm(tensors, 2, dtype=torch.float64))
 
 
 def clip_scale(norm: float, max_norm: float) -> float:

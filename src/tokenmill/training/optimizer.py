@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from tokenmill.errors import ConfigError
-from tokenmill.kernels.adamw import Constants, Tensors, Update, choose_update
+from tokenmill.kernels.adamw import AdamWConstants, Tensors, Update, choose_update
 from tokenmill.training.optimizer_config import OptimizerConfig, ParameterRule
 
 
@@ -96,7 +96,7 @@ class AdamW:
         decay = learning_rate * (config.weight_decay if weight_decay is None else weight_decay)
         self.num_updates += 1
         for (rule, *_), names in self._groups.items():
-            constants = Constants(
+            constants = AdamWConstants(
                 beta1=config.beta1,
                 beta2=config.beta2,
                 eps=config.eps * rule.eps_factor,

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from tokenmill.kernels import machine_code, norm, one_thread, rope
+from tokenmill.kernels import norm, numba_ops, one_thread, rope
 from tokenmill.kernels.swiglu import swiglu
 
 KERNELS = {
@@ -51,9 +51,9 @@ def taken(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     class Seen:
         def __getattr__(self, name: str) -> object:
             names.append(name)
-            return getattr(machine_code, name)
+            return getattr(numba_ops, name)
 
-    monkeypatch.setattr(one_thread, "_machine_code", Seen)
+    monkeypatch.setattr(one_thread, "_numba_kernels", Seen)
     return names
 
 
@@ -83,11 +83,11 @@ def test_one_table_for_all_sequences(taken: list[str]) -> None:
 
 def test_the_exponential() -> None:
     exponents = np.linspace(-41, 0, 4001, dtype=np.float32)
-    got = np.array([machine_code.exp_of_negative(value) for value in exponents], np.float64)
+    got = np.array([numba_ops.exp_of_negative(value) for value in exponents], np.float64)
     want = np.exp(exponents.astype(np.float64))
     assert np.abs(got - want).max() < 1.5e-7
     assert np.abs(got / want - 1).max() < 5e-6
-    assert 0 <= machine_code.exp_of_negative(np.float32(-1e30)) < 2e-18
+    assert 0 <= numba_ops.exp_of_negative(np.float32(-1e30)) < 2e-18
 
 
 @pytest.mark.usefixtures("alone")
@@ -118,7 +118,7 @@ def test_a_text_is_merged() -> None:
     text, mixed = torch.randn(6, 3, 8, generator=generator), torch.randn(9, 3, 8, generator=generator)
     shares, places = torch.rand(9, 3, generator=generator), torch.tensor([8, 0, 3, 3, 5, 1])
     want = text * shares[places][..., None] + mixed[places]
-    machine_code.add_shares(text.numpy(), shares.numpy(), mixed.numpy(), places.numpy())
+    numba_ops.add_shares(text.numpy(), shares.numpy(), mixed.numpy(), places.numpy())
     torch.testing.assert_close(text, want)
 
 
@@ -145,12 +145,12 @@ def test_only_for_one_thread_in_inference_and_float32(taken: list[str]) -> None:
 @pytest.mark.usefixtures("alone")
 def test_without_numba_torch_serves(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "numba", None)
-    monkeypatch.delitem(sys.modules, "tokenmill.kernels.machine_code")
-    one_thread._machine_code.cache_clear()
+    monkeypatch.delitem(sys.modules, "tokenmill.kernels.numba_ops")
+    one_thread._numba_kernels.cache_clear()
     try:
         with torch.inference_mode():
             got = KERNELS["rms_norm"](*inputs(torch.float32))
-        assert one_thread._machine_code() is None
+        assert one_thread._numba_kernels() is None
     finally:
-        one_thread._machine_code.cache_clear()
+        one_thread._numba_kernels.cache_clear()
     torch.testing.assert_close(got, KERNELS["rms_norm"](*inputs(torch.float32)))

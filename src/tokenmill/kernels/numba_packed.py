@@ -1,6 +1,6 @@
-"""Products with packed weights in machine code, on a CPU.
+"""Numba kernels for matrix products with packed weights.
 
-A row of the weight is unpacked into a processor's cache, where all inputs meet it. Only ``packed_products``
+A row of the weight is unpacked into the CPU's cache and multiplied by all inputs. Only ``packed_products``
 imports this module: it needs Numba, which takes a while to load.
 """
 
@@ -18,8 +18,8 @@ BLOCK, HALF = 64, 32
 _ZERO, _LOW, _FOUR = np.float32(0), np.uint8(15), np.uint8(4)
 
 
-class Packed(NamedTuple):
-    """A packed weight [N, K], as ``packed_products.PackedWeight`` has it."""
+class PackedArrays(NamedTuple):
+    """The arrays of a ``packed_products.PackedWeight`` [N, K]."""
 
     kind: int
     values: npt.NDArray[np.uint8]
@@ -30,7 +30,7 @@ class Packed(NamedTuple):
 
 
 @compiled_numeric
-def unpack_row(packed: Packed, row: int, weight: Floats) -> None:
+def unpack_row(packed: PackedArrays, row: int, weight: Floats) -> None:
     """One row of a weight, whose length is a multiple of a block."""
     values, scales, lows, pairs = packed.values, packed.scales, packed.lows, packed.pairs
     for block in range(scales.shape[1]):
@@ -55,14 +55,16 @@ def unpack_row(packed: Packed, row: int, weight: Floats) -> None:
 
 
 @compiled_numeric
-def unpack(packed: Packed, first: int, weights: Floats) -> None:
+def unpack(packed: PackedArrays, first: int, weights: Floats) -> None:
     """Rows of a weight from one on, [rows, K padded to blocks]."""
     for row in range(weights.shape[0]):
         unpack_row(packed, first + row, weights[row])
 
 
 @compiled_numeric
-def multiply(packed: Packed, inputs: Floats, outputs: Floats, pair: Floats, first: int, end: int) -> None:
+def multiply(
+    packed: PackedArrays, inputs: Floats, outputs: Floats, pair: Floats, first: int, end: int
+) -> None:
     """Inputs [T, K] by some rows of a weight, into those columns of the outputs [T, N].
 
     ``pair`` is memory for two rows; the last of an odd number is made twice.
@@ -82,7 +84,7 @@ def multiply(packed: Packed, inputs: Floats, outputs: Floats, pair: Floats, firs
 
 
 @compiled_numeric
-def _one_by_int8(packed: Packed, x: Floats, outputs: Floats, first: int, end: int) -> None:
+def _one_by_int8(packed: PackedArrays, x: Floats, outputs: Floats, first: int, end: int) -> None:
     """One input of whole blocks [K] by rows that need not be unpacked for it."""
     num_blocks = packed.scales.shape[1]
     for row in range(first, end):
@@ -90,7 +92,9 @@ def _one_by_int8(packed: Packed, x: Floats, outputs: Floats, first: int, end: in
 
 
 @compiled_numeric
-def _one_by_int4(packed: Packed, x: Floats, outputs: Floats, sums: Floats, first: int, end: int) -> None:
+def _one_by_int4(
+    packed: PackedArrays, x: Floats, outputs: Floats, sums: Floats, first: int, end: int
+) -> None:
     """As ``_one_by_int8``; ``sums`` is memory for the sum of each block of the input."""
     num_blocks, lows = packed.scales.shape[1], packed.lows
     for block in range(num_blocks):

@@ -1,4 +1,4 @@
-"""Kernels in machine code for one thread of a CPU: one pass over memory, where torch makes several.
+"""Numba kernels for one CPU thread: one pass over memory, where torch makes several.
 
 Only ``one_thread`` imports this module: it needs Numba, which takes a while to load. All arrays are
 contiguous float32, T rows of them. What is undefined stays undefined: a NaN gives NaNs.
@@ -15,14 +15,14 @@ from tokenmill.native import compiled_numeric
 Floats = npt.NDArray[np.float32]
 Places = npt.NDArray[np.int64]
 
-# numbers of Python would turn a kernel's float32 into float64
+# Python floats would promote a kernel's float32 to float64
 _ZERO, _HALF, _ONE = np.float32(0), np.float32(0.5), np.float32(1)
 _HALF_LOG2_E = np.float32(0.5 / math.log(2))
 _LOG_2 = np.float32(math.log(2))
 _2, _3, _4, _5, _6, _7 = (np.float32(1 / math.factorial(n)) for n in range(2, 8))
 _BITS, _UNIT = np.int32(30), np.int32(1)
 _OF_BITS = np.float32(2.0**-30)
-_LEAST = np.float32(-41)
+_MIN_EXPONENT = np.float32(-41)
 
 
 @compiled_numeric
@@ -32,7 +32,7 @@ def exp_of_negative(x: np.float32) -> Any:
     It is the square of half the exponent's, 2ʷ eʳ with |r| ≤ log(2) / 2, for w then fits the shift of an
     integer, which vector instructions make.
     """
-    x = _LEAST if x < _LEAST else x
+    x = _MIN_EXPONENT if x < _MIN_EXPONENT else x
     w = np.floor(x * _HALF_LOG2_E + _HALF)
     r = x * _HALF - w * _LOG_2
     series = ((((((_7 * r + _6) * r + _5) * r + _4) * r + _3) * r + _2) * r + _ONE) * r + _ONE
