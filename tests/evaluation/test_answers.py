@@ -11,13 +11,13 @@ import pytest
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.answers import (
     JUDGES,
-    Judged,
+    GradedAnswer,
     check_judge,
     judge,
     last_boxed,
     majority_at_n,
-    over_samples,
     pass_at_k,
+    sample_metrics,
 )
 from tokenmill.evaluation.sandbox import Sandbox, SandboxConfig
 from tokenmill.evaluation.tasks.items import Problem
@@ -200,9 +200,9 @@ def test_programs_are_judged_by_their_tests() -> None:
 
 def test_programs_need_a_permission() -> None:
     for sandbox in (None, Sandbox(SandboxConfig())):
-        with pytest.raises(ConfigError, match=r"nobody allowed(.|\n)*allow: true"):
+        with pytest.raises(ConfigError, match=r"is not allowed(.|\n)*allow: true"):
             judge([ADD], ["    return a + b"], sandbox)
-        with pytest.raises(ConfigError, match="nobody allowed"):
+        with pytest.raises(ConfigError, match="is not allowed"):
             check_judge("python", sandbox)
     with pytest.raises(ConfigError, match=r"unknown judge(.|\n)*number, text(.|\n)*got: nmber"):
         check_judge("nmber")
@@ -233,7 +233,7 @@ def test_a_majority_is_the_most_frequent_answer_seen_first() -> None:
 
 def test_numbers_of_several_samples() -> None:
     judged = [JUDGES["number"](text, ["8"]) for text in ("#### 8", "8", "7", "8.", "none")]
-    assert over_samples(judged, ks=(1, 3)) == {
+    assert sample_metrics(judged, ks=(1, 3)) == {
         "exact_match_strict": 0.2,
         "exact_match_flexible": 0.6,
         "pass_at_1": 0.6,
@@ -241,6 +241,6 @@ def test_numbers_of_several_samples() -> None:
         "majority_at_5": 1.0,
     }
     programs = [
-        Judged(extracted=None, right=right, scores={"passed": float(right)}) for right in (True, False)
+        GradedAnswer(extracted=None, right=right, scores={"passed": float(right)}) for right in (True, False)
     ]
-    assert over_samples(programs) == {"passed": 0.5, "pass_at_1": 0.5}
+    assert sample_metrics(programs) == {"passed": 0.5, "pass_at_1": 0.5}

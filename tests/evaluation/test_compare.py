@@ -8,7 +8,7 @@ import pytest
 from scipy import stats
 
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.evaluation.compare import CompareConfig, compared, headlines
+from tokenmill.evaluation.compare import CompareConfig, compare_results, headline_metrics
 from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.job import Job, Recipe, Sharding
 from tokenmill.executors.local import LocalExecutor
@@ -27,28 +27,28 @@ def test_intervals_are_those_of_a_t_test() -> None:
     """At one checkpoint, where pooling over steps changes nothing, and with as many seeds of both."""
     scores = {"web": [0.30, 0.32, 0.35], "books": [0.41, 0.37, 0.39]}
     results = {name: [result(5, value) for value in values] for name, values in scores.items()}
-    row = compared(results)[0]
+    row = compare_results(results)[0]
     low, high = stats.ttest_ind(scores["books"], scores["web"]).confidence_interval(0.95)
     assert row["metric"] == "accuracy_raw"
     assert row["against_first"]["books"]["interval"] == pytest.approx([low, high])
     assert row["against_first"]["books"]["ahead"] == "books"
     assert (row["step"], row["seeds"]) == (5, {"web": 3, "books": 3})
-    assert compared(results, 0.99)[0]["against_first"]["books"]["ahead"] is None
+    assert compare_results(results, 0.99)[0]["against_first"]["books"]["ahead"] is None
 
 
 def test_equal_tokens_are_compared_not_equal_steps() -> None:
     small = [result(step, 0.3, 2.0 + seed / 100, step * 100) for step in (2, 4) for seed in (0, 1)]
     large = [result(step, 0.3, 1.0 + seed / 100, step * 200) for step in (1, 2, 3) for seed in (0, 1)]
-    rows = compared({"small": small, "large": large})
+    rows = compare_results({"small": small, "large": large})
     bits = [row for row in rows if row["task"] == "heldout"]
     assert [row["tokens"] for row in bits] == [200, 400]
     assert {row["against_first"]["large"]["ahead"] for row in bits} == {"large"}  # fewer bits are better
     with pytest.raises(InputError, match="no checkpoints of all data sets at the same tokens"):
-        compared({"small": small[:2], "large": large[4:]})
+        compare_results({"small": small[:2], "large": large[4:]})
 
 
 def test_one_seed_tells_no_difference() -> None:
-    rows = compared({"web": [result(5, 0.25)], "books": [result(5, 0.75)]})
+    rows = compare_results({"web": [result(5, 0.25)], "books": [result(5, 0.75)]})
     assert rows[0]["against_first"]["books"] == {"difference": 0.5, "interval": None, "ahead": None}
     with pytest.raises(ConfigError, match="two data sets"):
         CompareConfig(variants={"web": ("a",)})
@@ -63,7 +63,7 @@ def test_benchmarks_are_shown_whole() -> None:
         "blimp": {"members": ["blimp:island"], "metrics": task["metrics"]},
         "all": {"members": ["blimp"], "metrics": task["metrics"]},
     }
-    assert {*headlines(found)} == {
+    assert {*headline_metrics(found)} == {
         ("heldout", "bits_per_byte"),
         ("blimp", "accuracy_raw"),
         ("blimp", "bits_per_byte"),
@@ -90,7 +90,10 @@ def test_the_report_begins_with_who_is_ahead(tmp_path: Path) -> None:
     [path] = run.glob("jobs/compare-*/data/comparison/comparison*.json")
     assert {row["tokens"] for row in json.loads(path.read_text())} == {100, 200}
     [table, *curves] = collect(str(run))["jobs"][0]["figures"]
-    assert table["title"] == "books against web at 200 tokens: ahead in 1, behind in 0, not told apart in 2"
+    assert (
+        table["title"]
+        == "books against web at 200 tokens: ahead in 1, behind in 0, no significant difference in 2"
+    )
     assert table["rows"][0][:5] == ["arc", "accuracy raw", 0.305, 0.505, "+0.2000"]
     titles = [figure["title"] for figure in curves]
     assert titles == ["arc, accuracy raw", "arc, bits per byte", "heldout, bits per byte"]

@@ -11,7 +11,7 @@ from in_training_programs import TRAINER, learn, write_tokens
 from trained import TrainedModel, pieces_of
 
 from tokenmill.errors import ConfigError, FormatError, InputError
-from tokenmill.evaluation import follow, runner
+from tokenmill.evaluation import evaluator, follow, runner
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.follow import FollowConfig, run
 from tokenmill.executors.job import Piece, Task, TaskStopped
@@ -40,7 +40,7 @@ def arrivals(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
 
     def expect(*events: Callable[[], object]) -> None:
         left = iter(events)
-        monkeypatch.setattr(follow, "_rest", lambda *_: next(left)())
+        monkeypatch.setattr(follow, "_sleep", lambda *_: next(left)())
 
     return expect
 
@@ -50,11 +50,11 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Steps that are evaluated, in order."""
     steps: list[int] = []
 
-    def answered(config: EvaluateConfig, task: Task) -> Any:
+    def evaluate_shard(config: EvaluateConfig, task: Task) -> Any:
         steps.append(task.shard.index)
-        return runner.answered(config, task)
+        return evaluator.evaluate_shard(config, task)
 
-    monkeypatch.setattr(follow, "answered", answered)
+    monkeypatch.setattr(follow, "evaluate_shard", evaluate_shard)
     return steps
 
 
@@ -162,12 +162,12 @@ def test_a_checkpoint_that_is_removed_meanwhile(
 ) -> None:
     there = Path(shutil.copytree(training, tmp_path / "there"))
 
-    def answered(config: EvaluateConfig, task: Task) -> Any:
+    def evaluate_shard(config: EvaluateConfig, task: Task) -> Any:
         if task.shard.index == 2:
             shutil.rmtree(there / "step-000002")
-        return runner.answered(config, task)
+        return evaluator.evaluate_shard(config, task)
 
-    monkeypatch.setattr(follow, "answered", answered)
+    monkeypatch.setattr(follow, "evaluate_shard", evaluate_shard)
     task = task_for(trained_model, tmp_path / "job", items)
     run(config_for(there), task)
     assert len(names(task)) == 2
@@ -179,11 +179,11 @@ def test_a_checkpoint_that_is_removed_meanwhile(
 
 
 def test_wrong_configs(trained_model: TrainedModel, items: tuple[Piece, ...], tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="nothing says when to stop"):
+    with pytest.raises(ConfigError, match="no condition for when to stop"):
         FollowConfig(folder="a/b")
     with pytest.raises(ConfigError, match="too small"):
         config_for(tmp_path, every_steps=0)
-    with pytest.raises(ConfigError, match="works alone"):
+    with pytest.raises(ConfigError, match="needs a single rank"):
         run(config_for(tmp_path), task_for(trained_model, tmp_path, items, num_shards=2))
     wrong = config_for(tmp_path, evaluation=EvaluateConfig(formats={"*": "pica"}))
     with pytest.raises(ConfigError, match="unknown benchmark"):

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tokenmill.errors import ConfigError, JobError
-from tokenmill.evaluation.history import HistoryConfig, converted
+from tokenmill.evaluation.history import HistoryConfig, convert_results
 from tokenmill.evaluation.leaderboard import scores_of
 from tokenmill.evaluation.signal import curves_of
 from tokenmill.executors.driver import run_recipe
@@ -53,7 +53,7 @@ LIGHTEVAL: dict[str, Any] = {
 
 
 def test_of_lm_eval() -> None:
-    found = converted(LM_EVAL, PATTERN)
+    found = convert_results(LM_EVAL, PATTERN)
     assert found["model"] == {"name": "runs/step-2000/hf", "digest": None, "step": 2000}
     assert found["code_version"] == "lm-eval 0.4.13"
     assert set(found["tasks"]) == {"arc_easy", "gsm8k", "mmlu_law"}
@@ -66,7 +66,7 @@ def test_of_lm_eval() -> None:
 
 
 def test_of_lighteval() -> None:
-    found = converted(LIGHTEVAL, PATTERN)
+    found = convert_results(LIGHTEVAL, PATTERN)
     assert found["model"] == {"name": "org/model", "digest": None, "step": None}
     assert set(found["tasks"]) == {"arc_easy", "mmlu:law"}
     assert found["tasks"]["arc_easy"]["metrics"]["accuracy_per_character"] == {"value": 0.6, "stderr": 0.02}
@@ -75,16 +75,18 @@ def test_of_lighteval() -> None:
 
 @pytest.mark.parametrize("change", [{"versions": {"arc_easy": 2.0}}, {"n-shot": {"arc_easy": 5}}])
 def test_other_prompts_have_another_digest(change: dict[str, Any]) -> None:
-    digests = [converted(raw, PATTERN)["tasks"]["arc_easy"]["digest"] for raw in (LM_EVAL, LM_EVAL | change)]
+    digests = [
+        convert_results(raw, PATTERN)["tasks"]["arc_easy"]["digest"] for raw in (LM_EVAL, LM_EVAL | change)
+    ]
     assert digests[0] != digests[1]
-    assert converted(LM_EVAL, PATTERN)["tasks"]["arc_easy"]["digest"] == digests[0]
+    assert convert_results(LM_EVAL, PATTERN)["tasks"]["arc_easy"]["digest"] == digests[0]
 
 
 def test_of_a_golden_file(shared_data: Path) -> None:
     """What lm-eval said of a real model."""
     path = shared_data / "eval/golden/lmeval_arc_easy_200.json.gz"
     results = json.loads(gzip.decompress(path.read_bytes()))["results"]
-    [task] = converted({"results": results, "model_name": "SmolLM2"}, PATTERN)["tasks"].values()
+    [task] = convert_results({"results": results, "model_name": "SmolLM2"}, PATTERN)["tasks"].values()
     assert task["metrics"]["accuracy_raw"]["value"] == 0.51
     assert task["metrics"]["accuracy_raw"]["stderr"] == pytest.approx(0.0354, abs=1e-4)
 
@@ -123,7 +125,7 @@ def test_a_pattern_without_a_number(pattern: str) -> None:
 
 def test_their_history_has_a_signal() -> None:
     steps = {
-        step: converted(
+        step: convert_results(
             LIGHTEVAL | {"results": {key: {"acc": step / 10} for key in LIGHTEVAL["results"]}}, PATTERN
         )
         for step in (3, 4)

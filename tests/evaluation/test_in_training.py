@@ -15,7 +15,7 @@ from trained import TrainedModel, pieces_of
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation import runner
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
-from tokenmill.evaluation.in_training import Examiner, InTrainingConfig
+from tokenmill.evaluation.in_training import EvaluationHook, InTrainingConfig
 from tokenmill.executors.job import Piece
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.telemetry import NoTracker
@@ -154,7 +154,7 @@ def test_the_tracker_is_told(trained_model: TrainedModel, inputs: Inputs, tmp_pa
             told.setdefault(step, {}).update(metrics)
 
     task = trained_model.task(tmp_path, **inputs)
-    train(TRAINER, task, tracker=Listener(), hook=Examiner(CONFIG, task))
+    train(TRAINER, task, tracker=Listener(), hook=EvaluationHook(CONFIG, task))
     assert [step for step, metrics in told.items() if "evaluation/animals" in metrics] == [4, 6]
     assert all("loss" in metrics for metrics in told.values())
 
@@ -176,7 +176,7 @@ def test_the_tracker_is_told(trained_model: TrainedModel, inputs: Inputs, tmp_pa
     ],
 )
 def test_what_cannot_be_evaluated_is_refused(values: dict[str, Any], where: str) -> None:
-    with pytest.raises(ConfigError, match="cannot be evaluated while it goes on") as caught:
+    with pytest.raises(ConfigError, match="cannot be evaluated while it runs") as caught:
         replace(CONFIG, **values)
     assert caught.value.where == where
 
@@ -186,7 +186,7 @@ def test_wrong_inputs_are_told_before_anything_is_learned(
 ) -> None:
     (tmp_path / "empty.jsonl").write_text("\n")
     empty = inputs | {"items": pieces_of(tmp_path / "empty.jsonl")}
-    with pytest.raises(InputError, match="nothing to ask"):
+    with pytest.raises(InputError, match="nothing to evaluate"):
         learn(0, trained_model, str(tmp_path), empty, CONFIG)
     content = bytearray(Path(inputs["tokens"][0].url).read_bytes())
     content[40] ^= 1

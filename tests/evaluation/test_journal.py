@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from trained import TrainedModel, pieces_of
 
-from tokenmill.evaluation import asking, journal, runner
+from tokenmill.evaluation import evaluator, journal, runner
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.journal import Journal
 from tokenmill.executors.job import Job, Piece, Shard, Task, TaskStopped
@@ -182,7 +182,7 @@ def test_stopped_attempts_go_on_where_the_last_one_ended(
     spy: Spy,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(asking, "_CHUNK", 4)  # of seven questions and two texts
+    monkeypatch.setattr(evaluator, "_CHUNK", 4)  # of seven questions and two texts
     for name, num_asked in (("0-a", 4), ("0-b", 4), ("0-c", 1)):
         task = trained_model.task(tmp_path, items=questions, heldout=trained_model.heldout)
         task.attempt, task.stop_requested = name, lambda: True

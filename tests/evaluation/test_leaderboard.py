@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tokenmill.errors import ConfigError, InputError, JobError
-from tokenmill.evaluation.leaderboard import LeaderboardConfig, page, ranked, scores_of
+from tokenmill.evaluation.leaderboard import LeaderboardConfig, page, rank_models, scores_of
 from tokenmill.evaluation.metrics import Estimate
 from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.job import Job, Recipe, Sharding
@@ -24,25 +24,25 @@ def estimate(value: float, stderr: float | None = 0.01) -> Estimate:
 
 def test_models_that_cannot_be_told_apart_share_places() -> None:
     scores = {"low": 0.3, "best": 0.5, "next": 0.49, "third": 0.4}
-    board = ranked({name: {"arc": estimate(value)} for name, value in scores.items()}, CONFIG)
+    board = rank_models({name: {"arc": estimate(value)} for name, value in scores.items()}, CONFIG)
     assert [(place.name, place.first, place.last) for place in board] == [
         ("best", 1, 2),
         ("next", 1, 2),
         ("third", 3, 3),
         ("low", 4, 4),
     ]
-    sure = ranked({name: {"arc": estimate(value, None)} for name, value in scores.items()}, CONFIG)
+    sure = rank_models({name: {"arc": estimate(value, None)} for name, value in scores.items()}, CONFIG)
     assert [place.first for place in sure] == [place.last for place in sure] == [1, 2, 3, 4]
 
 
 def test_the_mean_is_over_what_all_have() -> None:
     one = {"arc": estimate(0.4), "piqa": estimate(0.9)}
-    [first, second] = ranked({"one": one, "other": {"arc": estimate(0.5)}}, CONFIG)
+    [first, second] = rank_models({"one": one, "other": {"arc": estimate(0.5)}}, CONFIG)
     assert (first.name, first.mean.value, second.mean.value) == ("other", 0.5, 0.4)
     with pytest.raises(InputError, match="share no benchmark"):
-        ranked({"one": {"arc": estimate(0.4)}, "other": {"piqa": estimate(0.5)}}, CONFIG)
+        rank_models({"one": {"arc": estimate(0.4)}, "other": {"piqa": estimate(0.5)}}, CONFIG)
     with pytest.raises(ConfigError, match="accuracy_raw"):
-        ranked({"one": {}, "other": {}}, CONFIG)
+        rank_models({"one": {}, "other": {}}, CONFIG)
 
 
 def result(value: float, **groups: list[str]) -> dict[str, Any]:
@@ -77,7 +77,9 @@ class Cells(HTMLParser):
 
 def test_the_page() -> None:
     name = 'a<script>"x"'
-    board = ranked({name: {"arc": estimate(0.5)}, "b": {"arc": estimate(0.3), "piqa": estimate(0.7)}}, CONFIG)
+    board = rank_models(
+        {name: {"arc": estimate(0.5)}, "b": {"arc": estimate(0.3), "piqa": estimate(0.7)}}, CONFIG
+    )
     html = page(board, CONFIG)
     texts = Cells(html).texts
     assert html.count("<script>") == 1

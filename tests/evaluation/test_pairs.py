@@ -9,7 +9,7 @@ import pytest
 from scipy import stats
 
 from tokenmill.errors import IdentityError, InputError, JobError
-from tokenmill.evaluation.pairs import changed, compared, pair
+from tokenmill.evaluation.pairs import changed_items, compare_pairs, pair
 from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.job import Job, Recipe, Sharding
 from tokenmill.executors.local import LocalExecutor
@@ -35,7 +35,7 @@ SECOND = [choice(item, -CHANCE.random(), -CHANCE.random()) for item in range(40)
 def test_differences_are_paired() -> None:
     found, alone = pair(FIRST, SECOND[::-1])
     assert alone == 0
-    rows = {row["metric"]: row for row in compared("arc", found["arc"])}
+    rows = {row["metric"]: row for row in compare_pairs("arc", found["arc"])}
     right = [
         [float((record["logprobs"][1] > record["logprobs"][0]) == record["gold"]) for record in side]
         for side in (FIRST, SECOND)
@@ -49,22 +49,22 @@ def test_differences_are_paired() -> None:
     low, high = row["interval"]
     assert (low + high) / 2 == pytest.approx(row["difference"])
     assert len(rows) == 9
-    flipped = [record["id"] for record in changed(found["arc"], "raw")]
+    flipped = [record["id"] for record in changed_items(found["arc"], "raw")]
     assert sorted(flipped) == sorted(str(item) for item in range(40) if right[0][item] != right[1][item])
 
 
 def test_texts_by_their_bytes() -> None:
     found, alone = pair([text(0, -10.0), text(1, -20.0)], [text(0, -8.0), text(1, -16.0), text(2, -1.0)])
-    [row] = compared("heldout", found["heldout"])
+    [row] = compare_pairs("heldout", found["heldout"])
     assert alone == 1
     assert row["first"] == pytest.approx(30 / 30 * 1.4426950408889634)
     assert row["difference"] == pytest.approx(row["second"] - row["first"])
     assert row["stderr"] == pytest.approx(0.0, abs=1e-12)  # every byte is a fifth cheaper
-    assert list(changed(found["heldout"], "raw")) == []
+    assert list(changed_items(found["heldout"], "raw")) == []
 
 
 def test_what_cannot_be_compared() -> None:
-    with pytest.raises(IdentityError, match=r"asked in two ways(.|\n)*item 0"):
+    with pytest.raises(IdentityError, match=r"has different prompts(.|\n)*item 0"):
         pair(FIRST, [choice(0, -1.0, -2.0, digest="another")])
     with pytest.raises(InputError, match="share no item"):
         pair(FIRST, [choice(0, -1.0, -2.0, task="piqa")])
@@ -106,11 +106,13 @@ def test_a_file_without_details(tmp_path: Path) -> None:
 
 def test_items_asked_in_two_ways_are_compared_on_request() -> None:
     others = [{**record, "digest": "other", "prompt_version": "letters-1"} for record in SECOND]
-    with pytest.raises(IdentityError, match=r"asked in two ways(.|\n)*any_prompt"):
+    with pytest.raises(IdentityError, match=r"has different prompts(.|\n)*any_prompt"):
         pair(FIRST, others)
     found, _ = pair(FIRST, others, any_prompt=True)
-    assert list(compared("arc", found["arc"])) == list(compared("arc", pair(FIRST, SECOND)[0]["arc"]))
+    assert list(compare_pairs("arc", found["arc"])) == list(
+        compare_pairs("arc", pair(FIRST, SECOND)[0]["arc"])
+    )
     letters = [{**record, "num_bytes": [1, 1]} for record in others]
-    rows = {row["metric"] for row in compared("arc", pair(FIRST, letters, any_prompt=True)[0]["arc"])}
+    rows = {row["metric"] for row in compare_pairs("arc", pair(FIRST, letters, any_prompt=True)[0]["arc"])}
     assert "accuracy_raw" in rows
     assert "bits_per_byte" not in rows, "bits of other bytes cannot be compared"

@@ -77,7 +77,7 @@ def test_trainings_are_told_apart() -> None:
 
 
 def test_what_cannot_be_published(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="results go nowhere"):
+    with pytest.raises(ConfigError, match="results have no destination"):
         PublishConfig()
     with pytest.raises(JobError, match="this file holds no results"):
         publish(tmp_path, {"folder": str(tmp_path / "there")}, {"format": "other"})

@@ -155,7 +155,7 @@ def test_the_key_is_sent_and_written_nowhere(
 def test_what_was_answered_before_a_fault_is_not_asked_again(
     trained_model: TrainedModel, server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(remote, "_WAVES", 1)
+    monkeypatch.setattr(remote, "_BATCH_PER_CONNECTION", 1)
 
     def refuse(handler: Handler) -> None:
         handler.answer(400, {"error": {"message": "no more"}})
@@ -191,9 +191,9 @@ def test_a_single_choice_needs_to_know_what_the_model_would_write(
 
 def test_there_is_one_model_to_ask(trained_model: TrainedModel, server: Server, tmp_path: Path) -> None:
     items = questions(tmp_path)
-    with pytest.raises(ConfigError, match=r"one model to ask(.|\n)*got: both"):
+    with pytest.raises(ConfigError, match=r"one model to evaluate(.|\n)*got: both"):
         run(asked_of(server), trained_model.task(tmp_path, items=items))
-    with pytest.raises(ConfigError, match=r"one model to ask(.|\n)*got: neither"):
+    with pytest.raises(ConfigError, match=r"one model to evaluate(.|\n)*got: neither"):
         run(EvaluateConfig(), trained_model.task(tmp_path, items=items, checkpoint=()))
     heldout = trained_model.heldout
     with pytest.raises(ConfigError, match="held-out tokens need a checkpoint"):

@@ -13,7 +13,7 @@ from trained import TrainedModel, pieces_of, write_checkpoints
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.results import summarise
 from tokenmill.evaluation.runner import run
-from tokenmill.evaluation.tasks.asker import Asker
+from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.job import Job, Recipe, Sharding
 from tokenmill.executors.local import LocalExecutor
@@ -135,7 +135,7 @@ def leaderboard() -> list[dict[str, Any]]:
 
 
 def test_the_score_of_a_suite_is_the_mean_of_what_counts() -> None:
-    asker = Asker("open-llm-leaderboard", {}, {}, (), ())
+    asker = TaskManager("open-llm-leaderboard", {}, {}, (), ())
     header = {
         **BARE,
         "groups": {name: list(members) for name, members in asker.suite.groups.items()},

@@ -9,11 +9,11 @@ from trained import HELDOUT, TrainedModel, pieces_of
 
 from tokenmill.config import build
 from tokenmill.errors import ConfigError, FormatError, IdentityError, InputError
-from tokenmill.evaluation.evaluate_config import EvaluateConfig, MergeConfig
+from tokenmill.evaluation.evaluate_config import DetailsMergeConfig, EvaluateConfig
 from tokenmill.evaluation.results import summarise
 from tokenmill.evaluation.runner import ports_of_evaluation, run, run_merge
 from tokenmill.evaluation.tasks.early_signal import EARLY_SIGNAL, GROUPS
-from tokenmill.evaluation.tasks.suites import Ask
+from tokenmill.evaluation.tasks.suites import PromptingConfig
 from tokenmill.executors.job import Piece, Sharding, Task
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.tokens.tokenizer import train
@@ -130,7 +130,7 @@ def test_sharding_changes_no_result(
     assert details(folder) == details(Path(whole.job_url))
     pieces = pieces_of(*sorted((folder / "data" / "details").iterdir()))
     merged = trained_model.task(tmp_path / "merged", details=pieces)
-    run_merge(MergeConfig(), merged)
+    run_merge(DetailsMergeConfig(), merged)
     assert read(merged, "results/results.json") == read(whole, "results/results.json")
 
 
@@ -186,7 +186,7 @@ def test_details_that_do_not_belong_together_are_refused(
         for index, content in enumerate(contents):
             paths.append(tmp_path / f"{index}.jsonl")
             paths[-1].write_bytes(b"".join(content))
-        run_merge(MergeConfig(), trained_model.task(tmp_path / "merged", details=pieces_of(*paths)))
+        run_merge(DetailsMergeConfig(), trained_model.task(tmp_path / "merged", details=pieces_of(*paths)))
 
     other = lines[0].replace(b'"step": 7', b'"step": 8')
     assert other != lines[0]
@@ -200,7 +200,7 @@ def test_details_that_do_not_belong_together_are_refused(
         with pytest.raises(FormatError, match=r"no details|another version"):
             merge(content)
     with pytest.raises(InputError, match="no details to merge"):
-        run_merge(MergeConfig(), trained_model.task(tmp_path, details=()))
+        run_merge(DetailsMergeConfig(), trained_model.task(tmp_path, details=()))
 
 
 def test_results_are_pinned() -> None:
@@ -242,15 +242,20 @@ def test_the_config_is_built_from_yaml_values() -> None:
     values = {"formats": {"piqa*": "piqa"}, "engine": {"dtype": "float64"}}
     built = build(EvaluateConfig, values, "job evaluate, config")
     assert built == EvaluateConfig(formats={"piqa*": "piqa"}, engine=EngineConfig(dtype="float64"))
-    assert build(MergeConfig, {}, "job results, config") == MergeConfig()
+    assert build(DetailsMergeConfig, {}, "job results, config") == DetailsMergeConfig()
 
 
 def test_a_name_that_is_not_built_in_needs_a_definition() -> None:
-    known = EvaluateConfig(suite="letters", asks={"piqa": Ask(), "*": Ask()}, formats={"x*": "items"})
+    known = EvaluateConfig(
+        suite="letters", asks={"piqa": PromptingConfig(), "*": PromptingConfig()}, formats={"x*": "items"}
+    )
     assert "tasks" not in ports_of_evaluation(known).needs
     for config, words in [
         (EvaluateConfig(suite="high-signl"), "no suite 'high-signl' is built in: did you mean 'high-signal'"),
-        (EvaluateConfig(asks={"piqqa": Ask()}), "no benchmark 'piqqa' is built in: did you mean 'piqa'"),
+        (
+            EvaluateConfig(asks={"piqqa": PromptingConfig()}),
+            "no benchmark 'piqqa' is built in: did you mean 'piqa'",
+        ),
         (EvaluateConfig(formats={"x*": "my-own-rows"}), "this input defines it"),
     ]:
         found = ports_of_evaluation(config)

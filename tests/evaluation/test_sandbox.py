@@ -87,7 +87,7 @@ def marked(mark: str) -> list[int]:
 
 
 def test_nothing_runs_without_permission() -> None:
-    with pytest.raises(ConfigError, match=r"programs that a model wrote would be run(.|\n)*allow: true"):
+    with pytest.raises(ConfigError, match=r"running model-generated programs(.|\n)*allow: true"):
         Sandbox(SandboxConfig()).run("pass")
 
 
@@ -200,7 +200,7 @@ config = SandboxConfig(
 Sandbox(config).run({LEAVES_A_DAEMON + "time.sleep(600)"!r})
 """
     with subprocess.Popen([sys.executable, "-c", script]) as asker:
-        wait_for(lambda: len(marked(mark)) >= 3)  # keeper, program and daemon
+        wait_for(lambda: len(marked(mark)) >= 3)  # supervisor, program and daemon
         asker.send_signal(signal.SIGKILL)
     wait_for(lambda: not marked(mark))
 

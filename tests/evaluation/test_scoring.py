@@ -10,7 +10,14 @@ import torch
 from trained import TrainedModel
 
 from tokenmill.evaluation.metrics import choice_scores
-from tokenmill.evaluation.scoring import Text, encode_choices, num_shared, score_items, score_texts, windows
+from tokenmill.evaluation.scoring import (
+    HeldoutText,
+    encode_choices,
+    num_shared,
+    score_items,
+    score_texts,
+    windows,
+)
 from tokenmill.evaluation.tasks.items import Item
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, load_engine
@@ -189,7 +196,7 @@ def test_texts_are_scored_in_windows(trained_model: TrainedModel, tokenizer: Tok
     text = "grüße, why? because! " * 9
     ids = tuple(tokenizer.encode(text))
     assert len(ids) > 3 * 16
-    [record] = score_texts(engine, tokenizer, [Text(id="0", task="h", ids=ids)])
+    [record] = score_texts(engine, tokenizer, [HeldoutText(id="0", task="h", ids=ids)])
     assert record["logprob"] == pytest.approx(oracle(engine, [tokenizer.end_id], ids), rel=1e-12)
     assert record["num_tokens"] == len(ids)
     assert record["num_bytes"] == len(text.encode())

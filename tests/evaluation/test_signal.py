@@ -12,11 +12,11 @@ from scipy import stats
 from tokenmill.errors import IdentityError, JobError
 from tokenmill.evaluation.signal import (
     SignalConfig,
-    check_alike,
+    check_comparable,
+    failed_criteria,
     kendall,
     measure,
     noise_of,
-    problems,
     spearman,
 )
 from tokenmill.executors.driver import run_recipe
@@ -63,24 +63,24 @@ def test_two_data_sets() -> None:
     assert signal.sigmas_above_random == pytest.approx(0.125 / noise)
     assert signal.ordering == -1.0  # the better one changes at each step
     assert signal.separation == pytest.approx(0.03 / noise)
-    assert problems(signal, SignalConfig(runs={})) == []
+    assert failed_criteria(signal, SignalConfig(runs={})) == []
     falling = measure(curves, chance=None, lower_is_better=True)
     assert (falling.monotonicity, falling.sigmas_above_random) == (-1.0, None)
-    assert problems(falling, SignalConfig(runs={})) == ["does not rise"]
+    assert failed_criteria(falling, SignalConfig(runs={})) == ["does not rise"]
     strict = SignalConfig(runs={}, least_signal_to_noise=30.0, least_sigmas_above_random=10.0)
-    assert problems(signal, strict) == ["noisy", "not above chance"]
+    assert failed_criteria(signal, strict) == ["noisy", "not above chance"]
 
 
 def test_a_score_that_never_changes_is_not_trusted() -> None:
     signal = measure({"web": {"0": {1: 0.39, 2: 0.39}, "1": {1: 0.39, 2: 0.39}}}, chance=0.25)
     assert (signal.monotonicity, signal.noise) == (0.0, 0.0)
-    assert problems(signal, SignalConfig(runs={})) == ["does not rise"]
+    assert failed_criteria(signal, SignalConfig(runs={})) == ["does not rise"]
 
 
 def test_one_training_says_little() -> None:
     signal = measure({"web": {"0": {5: 0.4}}}, chance=0.25)
     assert (signal.last, signal.noise, signal.monotonicity, signal.separation) == (0.4, None, None, None)
-    assert problems(signal, SignalConfig(runs={})) == ["one seed: noise unknown"]
+    assert failed_criteria(signal, SignalConfig(runs={})) == ["one seed: noise unknown"]
 
 
 def result(step: int, accuracy: float, digest: str = "d") -> dict[str, Any]:
@@ -91,9 +91,9 @@ def result(step: int, accuracy: float, digest: str = "d") -> dict[str, Any]:
 
 
 def test_other_items_are_refused() -> None:
-    check_alike([result(1, 0.3), result(2, 0.4)])
+    check_comparable([result(1, 0.3), result(2, 0.4)])
     with pytest.raises(IdentityError, match="different items or prompts"):
-        check_alike([result(1, 0.3), result(2, 0.4, "another")])
+        check_comparable([result(1, 0.3), result(2, 0.4, "another")])
 
 
 def measured(folder: Path, steps: tuple[int, ...] = (1, 2, 3)) -> Path:

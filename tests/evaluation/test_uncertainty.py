@@ -8,13 +8,7 @@ from scipy import stats
 
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.metrics import Estimate, mean
-from tokenmill.evaluation.uncertainty import (
-    bootstrap,
-    clustered_mean,
-    difference,
-    interval,
-    students_reach,
-)
+from tokenmill.evaluation.uncertainty import bootstrap, clustered_mean, difference, interval, t_critical_value
 
 RANDOM = np.random.default_rng(0)
 SCORES = RANDOM.normal(0.4, 1.0, 60).tolist()
@@ -25,7 +19,7 @@ def test_students_quantiles_are_those_of_scipy() -> None:
     for freedom in (1, 2, 3, 4, 7, 30, 201):
         for confidence in (0.5, 0.95, 0.999):
             expected = stats.t.ppf((1 + confidence) / 2, freedom)
-            assert students_reach(confidence, freedom) == pytest.approx(expected, rel=1e-9)
+            assert t_critical_value(confidence, freedom) == pytest.approx(expected, rel=1e-9)
 
 
 def test_an_interval_is_that_of_scipy() -> None:

@@ -177,7 +177,7 @@ def test_what_was_read_is_not_read_again(tmp_path: Path, server: Server) -> None
     ("others", "error", "message"),
     [
         ([], InputError, "at least two models"),
-        (["other"], IdentityError, "asked in two ways"),
+        (["other"], IdentityError, "has different prompts"),
     ],
 )
 def test_what_cannot_be_compared(

@@ -7,7 +7,7 @@ import pytest
 from trained import TrainedModel, pieces_of
 
 from tokenmill.errors import ConfigError
-from tokenmill.evaluation.weights import Format, WeightsConfig, run
+from tokenmill.evaluation.weights import WeightsConfig, WeightsVariant, run
 from tokenmill.executors.job import Piece
 from tokenmill.training.pretrained import ExportConfig, run_export
 
@@ -25,7 +25,11 @@ def test_fewer_bits_are_smaller_and_nearly_as_good(trained_model: TrainedModel, 
         num_bytes=found["bytes"],
     )
     task = trained_model.task(tmp_path / "compare", heldout=trained_model.heldout, packed=(packed,))
-    formats = {"float": Format(), "int8": Format(weights="int8"), "gguf": Format(input="packed")}
+    formats = {
+        "float": WeightsVariant(),
+        "int8": WeightsVariant(weights="int8"),
+        "gguf": WeightsVariant(input="packed"),
+    }
     run(WeightsConfig(formats=formats, num_new_tokens=3), task)
     [output] = task.outputs
     rows = json.loads((Path(task.job_url) / output["path"]).read_bytes())
@@ -44,7 +48,7 @@ def test_scores_of_benchmarks_and_a_plot(trained_model, tmp_path):
     file = tmp_path / "piqa.jsonl"
     file.write_text("\n".join(map(json.dumps, rows)))
     task = trained_model.task(tmp_path / "job", heldout=trained_model.heldout, items=pieces_of(file))
-    formats = {"packed, 8": Format(weights="int8"), "packed, 4": Format(weights="int4")}
+    formats = {"packed, 8": WeightsVariant(weights="int8"), "packed, 4": WeightsVariant(weights="int4")}
     run(WeightsConfig(formats=formats, num_new_tokens=1, max_items=2), task)
     table, plot = task.report.figures
     assert [row[table["columns"].index("piqa")] for row in table["rows"]] == ["0.500", "0.500"]

@@ -52,7 +52,7 @@ def test_the_address_is_there_once_the_server_answers(
     with pytest.raises(TaskStopped):
         run(ServeConfig(folder=str(tmp_path)), task)
     url = storage.read_json(f"{tmp_path}/{ADDRESS_NAME}")["url"]
-    assert not job.answers(f"http://127.0.0.1:{url.rpartition(':')[2]}")  # it has ended with the job
+    assert not job.is_healthy(f"http://127.0.0.1:{url.rpartition(':')[2]}")  # it has ended with the job
 
 
 def test_a_server_that_ends_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,9 +9,9 @@ from unittest.mock import patch
 import torch
 from trained import TrainedModel
 
-from tokenmill.evaluation import asking, runner
+from tokenmill.evaluation import evaluator, runner
+from tokenmill.evaluation.backend import ModelBackend
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
-from tokenmill.evaluation.team import Panel
 from tokenmill.executors.job import Piece, Task, TaskStopped
 
 CHUNK = 2
@@ -32,14 +32,14 @@ class Ended:
 
 def attempt(config: EvaluateConfig, task: Task, *, is_stopped: bool) -> Ended:
     """Evaluate; ``is_stopped``: the end is announced as soon as something was asked."""
-    found, ask = Ended(outputs=task.outputs), Panel.ask
+    found, ask = Ended(outputs=task.outputs), ModelBackend.ask
 
-    def counted(panel: Panel, questions: Sequence[Any]) -> Iterator[Any]:
+    def counted(panel: ModelBackend, questions: Sequence[Any]) -> Iterator[Any]:
         found.num_asked += len(questions)
         return ask(panel, questions)
 
     task.stop_requested = lambda: is_stopped and found.num_asked > 0
-    with patch.object(asking, "_CHUNK", CHUNK), patch.object(Panel, "ask", counted):
+    with patch.object(evaluator, "_CHUNK", CHUNK), patch.object(ModelBackend, "ask", counted):
         try:
             runner.run(config, task)
         except TaskStopped:

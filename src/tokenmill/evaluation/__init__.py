@@ -1,14 +1,16 @@
-"""Evaluation: what a checkpoint knows, with how sure we are.
+"""Evaluation of models on benchmarks and held-out text, with standard errors.
 
-    rows of benchmarks, examples ── tasks ──▶ items, problems
-                                                │
-    checkpoint, gang or endpoint ─ team ─ runner ┼─ scoring ──────────▶ details: a record each   (journal)
-    held-out text ──────────────────────────────┴─ solving, answers ─▶    │ metrics
-                                                     (sandbox)            ▼
-                                        results: value, standard error, random baseline
-                                         │
-    other evaluators ── history ─────────┴─▶ compare, signal, leaderboard
-    details of two models ── pairs        written answers ── voting ─▶ votes ── ratings
+    tasks ──▶ evaluator ──▶ backend ──▶ scoring, generation ──▶ details ──▶ results
+
+entries      runner (checkpoints or an endpoint), in_training and follow (a running training), weights
+tasks        benchmark rows and few-shot examples to multiple-choice items and generative problems
+evaluator    the loop over one shard; journal makes it resumable
+backend      the model: a local engine, a gang, or an endpoint (remote)
+scoring      log-likelihoods of choices and texts
+generation   generated answers, graded by answers; code runs in the sandbox
+results      file formats and aggregation, with metrics and uncertainty; step_results for a training
+analysis     entries that read details (pairs, tables, voting, then ratings) or results (compare, signal,
+             leaderboard, publish); history imports results of other harnesses
 
 >>> from tokenmill.evaluation.metrics import mean
 >>> estimate = mean([1.0] * 102 + [0.0] * 98)

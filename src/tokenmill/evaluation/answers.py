@@ -1,12 +1,12 @@
-r"""Judges of written answers, and numbers of a problem that was answered several times.
+r"""Rule-based judges of generated answers, and metrics over several samples of a problem.
 
-    problem, written text ──judge──▶ Judged: what was extracted, is it right, scores
+    problem, generation ──judge──▶ GradedAnswer: extracted answer, correctness, scores
                                         │ × n samples
                                         ▼
-                                     over_samples: means, pass@k, majority@n
+                                     sample_metrics: means, pass@k, majority@n
 
 A judge is a pure function of the text and the accepted answers, named in ``JUDGES``. The judge ``python``
-runs what the model wrote, so it needs a sandbox that is allowed to.
+executes generated code, so it needs an enabled sandbox.
 
 >>> JUDGES["letter"]("Answer: (B)", ["B"]).right
 True
@@ -28,29 +28,29 @@ from tokenmill.evaluation.sandbox import ProgramResult, Sandbox, SandboxConfig
 from tokenmill.evaluation.tasks.items import Problem
 
 PYTHON = "python"
-"""Judge that runs a written program and its tests."""
+"""Judge that runs a generated program and its tests."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Judged:
-    """What a judge says of a written answer."""
+class GradedAnswer:
+    """A judge's result for one generated answer."""
 
     extracted: str | None
-    """The answer in a form in which equal answers are equal texts; None: there is none to compare."""
+    """Normalised answer, for comparison and voting; None if none could be extracted."""
     right: bool
     """Whether that answer is an accepted one."""
     scores: Mapping[str, float]
     """Name of a score -> value from 0 to 1."""
     remark: str = ""
-    """Why a program did not pass."""
+    """Failure reason of a program."""
 
 
-Judge = Callable[[str, Sequence[str]], Judged]
+Judge = Callable[[str, Sequence[str]], GradedAnswer]
 
 
-def _matched(extracted: str | None, accepted: Sequence[str | None]) -> Judged:
+def _exact_match(extracted: str | None, accepted: Sequence[str | None]) -> GradedAnswer:
     right = extracted is not None and extracted in accepted
-    return Judged(extracted=extracted, right=right, scores={"exact_match": float(right)})
+    return GradedAnswer(extracted=extracted, right=right, scores={"exact_match": float(right)})
 
 
 # GSM8K: Cobbe et al. (2021), arXiv 2110.14168; extraction as in lm-evaluation-harness 0.4.13, task gsm8k.
@@ -58,22 +58,20 @@ _STRICT = re.compile(r"#### (-?[0-9.,]+)")
 _FLEXIBLE = re.compile(r"-?[$0-9.,]{2,}|-?[0-9]+")
 
 
-def _number(written: str, answers: Sequence[str]) -> Judged:
+def _number(text: str, answers: Sequence[str]) -> GradedAnswer:
     """Judge a solution that ends in a number, as GSM8K's do (arXiv 2110.14168).
 
     ``exact_match_strict`` is lm-evaluation-harness's ``exact_match,strict-match``: the first number after
     ``####``. ``exact_match_flexible`` is its ``exact_match,flexible-extract``: the last number of the text,
     which is also the extracted answer. Commas, dollars and one last full stop are ignored; 72.0 is not 72.
 
-    Args:
-        written: a solution.
-        answers: accepted numbers, or whole solutions that end in ``#### number``.
+    ``answers`` holds accepted numbers, or whole solutions that end in ``#### number``.
     """
-    accepted = {_bare_number(answer.strip()) for answer in answers}
-    strict, numbers = _STRICT.search(written), _FLEXIBLE.findall(written)
-    last = (_bare_number(numbers[-1]) or None) if numbers else None
-    first = _bare_number(strict[1]) if strict else None
-    return Judged(
+    accepted = {_normalise_number(answer.strip()) for answer in answers}
+    strict, numbers = _STRICT.search(text), _FLEXIBLE.findall(text)
+    last = (_normalise_number(numbers[-1]) or None) if numbers else None
+    first = _normalise_number(strict[1]) if strict else None
+    return GradedAnswer(
         extracted=last,
         right=last in accepted,
         scores={
@@ -83,7 +81,7 @@ def _number(written: str, answers: Sequence[str]) -> Judged:
     )
 
 
-def _bare_number(text: str) -> str:
+def _normalise_number(text: str) -> str:
     return text.replace(",", "").replace("$", "").rpartition("#### ")[2].removesuffix(".")
 
 
@@ -91,60 +89,57 @@ _PUNCTUATION = str.maketrans("", "", string.punctuation)
 _ARTICLES = re.compile(r"\b(a|an|the)\b")
 
 
-def _text(written: str, answers: Sequence[str]) -> Judged:
+def _text(text: str, answers: Sequence[str]) -> GradedAnswer:
     """Judge a short text by exact match and by F1 over its words, as SQuAD does (arXiv 1606.05250, 6.1).
 
     Case, punctuation, articles and white space are ignored; the best of the accepted answers counts.
     """
-    found, accepted = _plain_text(written), [_plain_text(answer) for answer in answers]
-    judged = _matched(found, accepted)
-    overlap = max(_f1(found.split(), answer.split()) for answer in accepted)
-    return Judged(extracted=found, right=judged.right, scores={**judged.scores, "f1": overlap})
+    predicted, accepted = _normalise_text(text), [_normalise_text(answer) for answer in answers]
+    exact = _exact_match(predicted, accepted)
+    overlap = max(_f1(predicted.split(), answer.split()) for answer in accepted)
+    return GradedAnswer(extracted=predicted, right=exact.right, scores={**exact.scores, "f1": overlap})
 
 
-def _plain_text(text: str) -> str:
+def _normalise_text(text: str) -> str:
     return " ".join(_ARTICLES.sub(" ", text.lower().translate(_PUNCTUATION)).split())
 
 
-def _f1(found: Sequence[str], expected: Sequence[str]) -> float:
+def _f1(predicted: Sequence[str], expected: Sequence[str]) -> float:
     """Harmonic mean of precision and recall; of two empty answers 1, as in SQuAD 2.0 (arXiv 1806.03822)."""
-    if not found or not expected:
-        return float(found == expected)
-    return 2 * (Counter(found) & Counter(expected)).total() / (len(found) + len(expected))
+    if not predicted or not expected:
+        return float(predicted == expected)
+    return 2 * (Counter(predicted) & Counter(expected)).total() / (len(predicted) + len(expected))
 
 
-def _exact(written: str, answers: Sequence[str]) -> Judged:
-    """Judge a text that must be an accepted answer to the letter; white space around it is ignored."""
-    return _matched(written.strip(), [answer.strip() for answer in answers])
+def _exact(text: str, answers: Sequence[str]) -> GradedAnswer:
+    """Judge by exact string match, ignoring surrounding white space."""
+    return _exact_match(text.strip(), [answer.strip() for answer in answers])
 
 
 _LETTER = re.compile(r"(?<![^\W_])(?<![\w]['’-])[A-Z](?!['’-]?[^\W_])")
 
 
-def _letter(written: str, answers: Sequence[str]) -> Judged:
-    """Judge the first capital letter that stands alone; so "I" and "A" of a sentence count as answers."""
-    return _matched(_alone(written), [_alone(answer) for answer in answers])
+def _letter(text: str, answers: Sequence[str]) -> GradedAnswer:
+    """Judge the first standalone capital letter; the words "I" and "A" therefore count as answers."""
+    return _exact_match(_first_letter(text), [_first_letter(answer) for answer in answers])
 
 
-def _alone(text: str) -> str | None:
-    found = _LETTER.search(text)
-    return found[0] if found else None
+def _first_letter(text: str) -> str | None:
+    match = _LETTER.search(text)
+    return match[0] if match else None
 
 
-def _boxed(written: str, answers: Sequence[str]) -> Judged:
-    r"""Judge what stands in the last ``\boxed{…}``, as for MATH (arXiv 2103.03874).
+def _boxed(text: str, answers: Sequence[str]) -> GradedAnswer:
+    r"""Judge the content of the last ``\boxed{…}``, as for MATH (arXiv 2103.03874).
 
-    Numbers are compared by value, all else as LaTeX without what only changes its looks, and without units.
-
-    Args:
-        written: a solution.
-        answers: accepted answers, or whole solutions that box one.
+    Numbers are compared by value, anything else as LaTeX without formatting commands and units. ``answers``
+    holds accepted answers, or whole solutions that box one.
     """
-    found = last_boxed(written)
+    boxed = last_boxed(text)
     accepted = [last_boxed(answer) if r"\boxed" in answer else answer for answer in answers]
-    return _matched(
-        None if found is None else _plain_latex(found),
-        [_plain_latex(answer) for answer in accepted if answer is not None],
+    return _exact_match(
+        None if boxed is None else _normalise_latex(boxed),
+        [_normalise_latex(answer) for answer in accepted if answer is not None],
     )
 
 
@@ -152,7 +147,7 @@ _BRACES = re.compile(r"\\.|[{}]", re.DOTALL)
 
 
 def last_boxed(text: str) -> str | None:
-    r"""Content of the last ``\boxed``; None if there is none, or if it does not end.
+    r"""Content of the last ``\boxed``; None if there is none, or if it is not closed.
 
     >>> last_boxed(r"\boxed{1} or \boxed{\frac{1}{2}}")
     '\\frac{1}{2}'
@@ -191,7 +186,7 @@ _THOUSANDS = re.compile(r"-?[0-9]{1,3}(?:(?:,|\{,\})[0-9]{3})+(?:\.[0-9]+)?")
 _VALUE = re.compile(r"-?[0-9]{1,99}(?:\.[0-9]{1,99}|/0*[1-9][0-9]{0,98})?")
 
 
-def _plain_latex(text: str) -> str:
+def _normalise_latex(text: str) -> str:
     for pattern, replacement in _LATEX_RULES:
         text = pattern.sub(replacement, text)
     if _THOUSANDS.fullmatch(text):
@@ -202,14 +197,14 @@ def _plain_latex(text: str) -> str:
 JUDGES: Mapping[str, Judge] = MappingProxyType(
     {"number": _number, "text": _text, "exact": _exact, "letter": _letter, "boxed": _boxed}
 )
-"""Name -> judge of texts; ``PYTHON`` is the one that is not here."""
+"""Name -> judge; ``PYTHON`` is handled separately."""
 
 
 def check_judge(name: str, sandbox: Sandbox | None = None) -> None:
-    """Make sure that answers can be judged, before a model is asked for them.
+    """Validate a judge before any answer is generated.
 
     Raises:
-        ConfigError: there is no such judge, or it runs programs and the sandbox is not allowed to.
+        ConfigError: the judge is unknown, or it runs programs and the sandbox is disabled.
     """
     if name == PYTHON:
         (sandbox or Sandbox(SandboxConfig())).check_allowed()
@@ -219,13 +214,10 @@ def check_judge(name: str, sandbox: Sandbox | None = None) -> None:
 
 def judge(
     problems: Sequence[Problem], written: Sequence[str], sandbox: Sandbox | None = None
-) -> list[Judged]:
-    """Judge written answers, in order; programs run several at once.
+) -> list[GradedAnswer]:
+    """Judge generated answers, in order; programs run in parallel.
 
-    Args:
-        problems: what was asked.
-        written: an answer to each, without the text that ended it.
-        sandbox: runs programs, where a problem's judge is ``python``.
+    ``written`` has one generation per problem, without its stop sequence.
 
     Raises:
         ConfigError: a judge is unknown, or programs are not allowed to run or cannot.
@@ -236,7 +228,7 @@ def judge(
     programs = [program_of(problem, text) for problem, text in pairs if problem.judge == PYTHON]
     results = iter(sandbox.run_many(programs) if sandbox and programs else ())
     return [
-        _judged_program(next(results))
+        _grade_program(next(results))
         if problem.judge == PYTHON
         else JUDGES[problem.judge](text, problem.answers)
         for problem, text in pairs
@@ -244,14 +236,11 @@ def judge(
 
 
 def program_of(problem: Problem, written: str) -> str:
-    """Program that a problem's first answer tests, joined as HumanEval's are (arXiv 2107.03374).
-
-    The query is the beginning of the program, the answer its end: the tests and the call that runs them.
-    """
+    """Test program: query, generation, then the tests in ``answers[0]``, as HumanEval (arXiv 2107.03374)."""
     return f"{problem.query}{written}\n{problem.answers[0]}"
 
 
-def _judged_program(result: ProgramResult) -> Judged:
+def _grade_program(result: ProgramResult) -> GradedAnswer:
     if result.outcome == "refused":
         raise ConfigError(
             "a program cannot be run",
@@ -261,18 +250,13 @@ def _judged_program(result: ProgramResult) -> Judged:
         )
     passed = result.outcome == "passed"
     remark = "" if passed else ": ".join(filter(None, [result.outcome, result.error]))
-    return Judged(extracted=None, right=passed, scores={"passed": float(passed)}, remark=remark)
+    return GradedAnswer(extracted=None, right=passed, scores={"passed": float(passed)}, remark=remark)
 
 
 def pass_at_k(num_samples: int, num_right: int, k: int) -> float:
-    """Probability that one of k samples is right, estimated without bias from n: 1 - C(n - c, k) / C(n, k).
+    """Unbiased estimate of pass@k from n samples of which c are correct: 1 - C(n - c, k) / C(n, k).
 
-    Chen et al. (2021), arXiv 2107.03374, section 2.1; exact until it is rounded.
-
-    Args:
-        num_samples: n, samples of the problem.
-        num_right: c, how many of them are right.
-        k: samples that one may look at.
+    Chen et al. (2021), arXiv 2107.03374, section 2.1; exact up to the final rounding.
 
     Raises:
         InputError: there are fewer than k samples.
@@ -291,7 +275,7 @@ def pass_at_k(num_samples: int, num_right: int, k: int) -> float:
 
 
 def majority_at_n(extracted: Sequence[str | None], judged: Sequence[float]) -> float:
-    """Score of the most frequent answer; of equally frequent ones the first (arXiv 2203.11171).
+    """Score of the most frequent answer; ties go to the first (arXiv 2203.11171).
 
     Args:
         extracted: answer of each sample; None has no vote.
@@ -303,27 +287,23 @@ def majority_at_n(extracted: Sequence[str | None], judged: Sequence[float]) -> f
     votes = Counter(answer for answer in extracted if answer is not None)
     if not votes:
         return 0.0
-    [(winner, _)] = votes.most_common(1)  # a counter keeps the order in which answers came
+    [(winner, _)] = votes.most_common(1)  # Counter keeps insertion order
     return judged[extracted.index(winner)]
 
 
-def over_samples(samples: Sequence[Judged], ks: Sequence[int] = (1,)) -> dict[str, float]:
-    """Numbers of a problem that was answered several times.
+def sample_metrics(samples: Sequence[GradedAnswer], ks: Sequence[int] = (1,)) -> dict[str, float]:
+    """Metrics of a problem over one or more samples.
 
     Means of all scores, ``pass_at_<k>`` for every k, and ``majority_at_<n>`` if there are answers to vote on.
-
-    Args:
-        samples: what the judge said of each answer, at least one.
-        ks: numbers of samples that one may look at.
 
     Raises:
         InputError: a k is larger than the number of samples.
     """
     num = len(samples)
-    found = {name: math.fsum(one.scores[name] for one in samples) / num for name in samples[0].scores}
-    num_right = sum(one.right for one in samples)
-    found |= {f"pass_at_{k}": pass_at_k(num, num_right, k) for k in ks}
-    extracted = [one.extracted for one in samples]
+    scores = {name: math.fsum(sample.scores[name] for sample in samples) / num for name in samples[0].scores}
+    num_right = sum(sample.right for sample in samples)
+    scores |= {f"pass_at_{k}": pass_at_k(num, num_right, k) for k in ks}
+    extracted = [sample.extracted for sample in samples]
     if any(answer is not None for answer in extracted):
-        found[f"majority_at_{num}"] = majority_at_n(extracted, [float(one.right) for one in samples])
-    return found
+        scores[f"majority_at_{num}"] = majority_at_n(extracted, [float(sample.right) for sample in samples])
+    return scores

@@ -1,10 +1,10 @@
-"""Evaluates the checkpoints of a training that still goes on, each as it appears.
+"""Evaluate the checkpoints of a running training as they appear.
 
 inputs   ``tokenizer``; ``items``, ``heldout`` or both; ``shots`` and ``tasks`` if they are needed
-outputs  ``results`` and ``details``, a file and a folder for every step, as of an evaluation of many
-         checkpoints; until the job ends they lie below its ``progress/``, where they can be read at once
+outputs  ``results`` and ``details``, a file and a folder for every step, as in an evaluation of many
+         checkpoints; until the job ends they are in its ``progress/``, where they can be read at once
 
-Beside the training it is a job of the same recipe that does not wait for it::
+It can be a job of the training's recipe that does not wait for the training::
 
     follow:
       entry: tokenmill.evaluation.follow.run
@@ -12,9 +12,9 @@ Beside the training it is a job of the same recipe that does not wait for it::
       config: {folder: train, last_step: 20_000}
       sharding: {mode: whole}
 
-For a training of another run, ``folder`` is ``RUN/jobs/train-…/progress``. The executor must run jobs side by
-side, as ``processes`` and ``slurm`` do. A training removes old checkpoints: let it keep those that count with
-``keep_checkpoints_every_steps``, else a slow follower misses some, and says so.
+For a training of another run, ``folder`` is ``RUN/jobs/train-…/progress``. The executor must run jobs
+concurrently, as ``processes`` and ``slurm`` do. A training deletes old checkpoints: set
+``keep_checkpoints_every_steps``, or a slow evaluation misses some and logs a warning.
 """
 
 import time
@@ -23,52 +23,52 @@ from dataclasses import dataclass, field, replace
 
 from tokenmill import checkpoint, storage
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.evaluation.asking import answered, asker_of, check_questions, read_items
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
+from tokenmill.evaluation.evaluator import check_questions, evaluate_shard, make_task_manager, read_items
 from tokenmill.evaluation.step_results import StepResults
 from tokenmill.executors.job import Piece, Shard, Sharding, Task, TaskStopped
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.executors.run_state import folders_of
 from tokenmill.inference.engine import check_engine
 
-_LONGEST_NAP = 1.0
+_MAX_SLEEP_SECONDS = 1.0
 
 
 @dataclass(frozen=True, kw_only=True)
 class FollowConfig:
-    """Whom to follow, and for how long.
+    """Config of ``run``.
 
     Raises:
-        ConfigError: nothing says when it ends, or a number has no meaning.
+        ConfigError: there is no stop condition, or a value is out of range.
     """
 
     folder: str
     """Folder of the checkpoints, or the name of a training of this run."""
     last_step: int = 0
-    """Step with which it ends; 0: none."""
+    """Stop after this step; 0: no limit."""
     patience_seconds: float = 0.0
-    """It ends when no new checkpoint came for so long; 0: it waits for ``last_step``."""
+    """Stop after this long without a new checkpoint; 0: wait for ``last_step``."""
     every_steps: int = 1
-    """Only checkpoints of every so many steps are evaluated, and the last step."""
+    """Evaluate only steps that are multiples of this, and the last step."""
     poll_seconds: float = 10.0
-    """Time between two looks into the folder."""
+    """Polling interval of the folder."""
     evaluation: EvaluateConfig = field(default_factory=EvaluateConfig)
-    """What is asked."""
+    """Evaluation options."""
 
     def __post_init__(self) -> None:
         if not (self.last_step or self.patience_seconds):
             raise ConfigError(
-                "nothing says when to stop following",
+                "no condition for when to stop following",
                 where="last_step, patience_seconds",
                 expected="one of them, or both",
             )
-        least = {"last_step": 0, "patience_seconds": 0, "every_steps": 1, "poll_seconds": 0.01}
-        for name, number in least.items():
-            if getattr(self, name) < number:
+        minimums = {"last_step": 0, "patience_seconds": 0, "every_steps": 1, "poll_seconds": 0.01}
+        for name, minimum in minimums.items():
+            if getattr(self, name) < minimum:
                 raise ConfigError(
-                    "a number is too small",
+                    "a value is too small",
                     where=name,
-                    expected=f"{number} or more",
+                    expected=f"{minimum} or more",
                     got=str(getattr(self, name)),
                 )
         if self.evaluation.endpoint is not None:
@@ -85,39 +85,35 @@ def run(config: FollowConfig, task: Task) -> None:
 
     Raises:
         ConfigError: the job has several ranks or shards, or the run has no such training.
-        InputError: no checkpoint came, or see ``runner.run``.
-        TaskStopped: the end was announced; what is known is kept, and the next attempt goes on.
+        InputError: no checkpoint appeared, or see ``runner.run``.
+        TaskStopped: a stop was requested; the next attempt resumes.
     """
     if task.world_size * task.num_shards > 1:
         raise ConfigError(
-            "a follower works alone",
+            "following needs a single rank and shard",
             where=f"job {task.job.name}",
             expected="layout array, sharding {mode: whole}",
             got=f"{task.world_size} ranks, {task.num_shards} shards",
-            fix="evaluate the checkpoints of a large model when they are there: recipe evaluate",
+            fix="evaluate the checkpoints of a large model after training: recipe evaluate",
         )
-    _check(config.evaluation, task)
+    evaluation = config.evaluation  # validated now, not when the first checkpoint appears
+    check_engine(evaluation.engine)
+    check_questions(list(read_items(evaluation, task, make_task_manager(evaluation, task))), evaluation)
     folder, results = _folder_of(config.folder, task), StepResults(task)
     done, since = set(results.steps()), time.monotonic()
     while True:
-        there = checkpoint.list_steps(folder)
-        if new := _wanted(config, [step for step in there if step not in done]):
-            task.tell(f"evaluates step {new[0]}, {len(new) - 1} more are there")
-            _evaluate(config.evaluation, task, results, checkpoint.step_folder(folder, new[0]), new[0])
+        available = checkpoint.list_steps(folder)
+        if new := _select_steps(config, [step for step in available if step not in done]):
+            task.tell(f"evaluating step {new[0]}, {len(new) - 1} more pending")
+            _evaluate(evaluation, task, results, checkpoint.step_folder(folder, new[0]), new[0])
             done.add(new[0])
             since = time.monotonic()
-        elif _is_over(config, max((*there, *done), default=0), time.monotonic() - since):
+        elif _is_finished(config, max((*available, *done), default=0), time.monotonic() - since):
             break
         else:
-            task.tell(f"{len(done)} evaluated, waits for the next checkpoint")
-            _rest(task, config.poll_seconds)
-    results.hand_over()
-
-
-def _check(config: EvaluateConfig, task: Task) -> None:
-    """Refuse now what else would be found when the first checkpoint has come."""
-    check_engine(config.engine)
-    check_questions(list(read_items(config, task, asker_of(config, task))), config)
+            task.tell(f"{len(done)} evaluated, waiting for the next checkpoint")
+            _sleep(task, config.poll_seconds)
+    results.write_outputs()
 
 
 def _folder_of(name: str, task: Task) -> str:
@@ -127,7 +123,7 @@ def _folder_of(name: str, task: Task) -> str:
     return folders_of(run_url, name)[name].at("progress")
 
 
-def _wanted(config: FollowConfig, steps: Sequence[int]) -> list[int]:
+def _select_steps(config: FollowConfig, steps: Sequence[int]) -> list[int]:
     last = config.last_step
     return [
         step
@@ -136,7 +132,7 @@ def _wanted(config: FollowConfig, steps: Sequence[int]) -> list[int]:
     ]
 
 
-def _is_over(config: FollowConfig, newest: int, waited_seconds: float) -> bool:
+def _is_finished(config: FollowConfig, newest: int, waited_seconds: float) -> bool:
     is_last = 0 < config.last_step <= newest
     return is_last or 0 < config.patience_seconds < waited_seconds
 
@@ -144,7 +140,7 @@ def _is_over(config: FollowConfig, newest: int, waited_seconds: float) -> bool:
 def _evaluate(config: EvaluateConfig, task: Task, results: StepResults, folder: str, step: int) -> None:
     """Evaluate one checkpoint, as a shard of its own; it may be removed meanwhile."""
     try:
-        header, records = answered(config, _shard_of(task, folder, step))
+        header, records = evaluate_shard(config, _checkpoint_task(task, folder, step))
     except (TokenmillError, OSError):
         if storage.exists(storage.join(folder, checkpoint.INDEX_NAME)):
             raise
@@ -154,7 +150,7 @@ def _evaluate(config: EvaluateConfig, task: Task, results: StepResults, folder: 
     results.keep(step, header, records)
 
 
-def _shard_of(task: Task, folder: str, step: int) -> Task:
+def _checkpoint_task(task: Task, folder: str, step: int) -> Task:
     files = storage.list_files(folder)
     pieces = tuple(
         Piece(
@@ -168,14 +164,14 @@ def _shard_of(task: Task, folder: str, step: int) -> Task:
         for index, file in enumerate(files)
     )
     job = replace(task.job, sharding=Sharding(mode="whole", each="checkpoint"))
-    # the number gives the step a journal of its own
+    # the index gives each step its own journal
     shard = Shard(index=step, inputs={**task.shard.inputs, "checkpoint": pieces})
     return replace(task, job=job, shard=shard)
 
 
-def _rest(task: Task, seconds: float) -> None:
+def _sleep(task: Task, seconds: float) -> None:
     until = time.monotonic() + seconds
     while (left := until - time.monotonic()) > 0:
         if task.stop_requested():
             raise TaskStopped
-        time.sleep(min(left, _LONGEST_NAP))
+        time.sleep(min(left, _MAX_SLEEP_SECONDS))

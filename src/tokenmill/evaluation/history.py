@@ -1,11 +1,11 @@
-"""Results that lm-evaluation-harness or lighteval wrote, as results of this project: history comes along.
+"""Import results of lm-evaluation-harness or lighteval into tokenmill's format.
 
 inputs   results: files ``results_*.json`` of either, one for each model or checkpoint
 outputs  results/<number>.json, in the order of the inputs, for ``compare``, ``signal`` and ``leaderboard``
 
-The scores are theirs, and so is what an item looked like: compare them with scores of the same tool. Read are
-the files of lm-eval 0.4.13 and lighteval 0.13.0. Their ``acc`` compares log-probabilities as they are, their
-``acc_norm`` divides them by the characters of the answers.
+Scores and prompts are the other tool's: compare them only with scores of the same tool. Supports files of
+lm-eval 0.4.13 and lighteval 0.13.0. Their ``acc`` compares raw log-probabilities; their ``acc_norm`` divides
+them by the length of the answer in characters.
 """
 
 import hashlib
@@ -35,10 +35,10 @@ _NAMES = {
 
 @dataclass(frozen=True, kw_only=True)
 class HistoryConfig:
-    """How files are read.
+    """Config of ``run``.
 
     Raises:
-        ConfigError: the pattern is none, or has no group.
+        ConfigError: the pattern is invalid or has no group.
     """
 
     step_pattern: str = r"step[-_=/]?(\d+)"
@@ -48,7 +48,7 @@ class HistoryConfig:
         try:
             groups = re.compile(self.step_pattern).groups
         except re.error as error:
-            raise ConfigError("no regular expression", where="step_pattern", got=str(error)) from error
+            raise ConfigError("invalid regular expression", where="step_pattern", got=str(error)) from error
         if not groups:
             raise ConfigError(
                 "the pattern of steps has no group",
@@ -68,7 +68,7 @@ def run(config: HistoryConfig, task: Task) -> None:
     rows = []
     for number, piece in enumerate(task.inputs("results")):
         try:
-            found = converted(storage.read_json(piece.url), config.step_pattern)
+            result = convert_results(storage.read_json(piece.url), config.step_pattern)
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise InputError(
                 "a file holds no results of another evaluator",
@@ -77,17 +77,17 @@ def run(config: HistoryConfig, task: Task) -> None:
                 got=f"{type(error).__name__}: {error}",
             ) from error
         with task.output(f"results/{number:05d}.json") as file:
-            file.write(storage.dump_json(found, indent=1))
-        model = found["model"]
-        rows.append([piece.name, found["code_version"], model["name"], model["step"], len(found["tasks"])])
-    task.report.table("Results of others", columns=["file", "tool", "model", "step", "tasks"], rows=rows)
+            file.write(storage.dump_json(result, indent=1))
+        model = result["model"]
+        rows.append([piece.name, result["code_version"], model["name"], model["step"], len(result["tasks"])])
+    task.report.table("Imported results", columns=["file", "tool", "model", "step", "tasks"], rows=rows)
 
 
-def converted(raw: Raw, step_pattern: str) -> dict[str, Any]:
-    """Content of a ``results.json`` for what another evaluator wrote.
+def convert_results(raw: Raw, step_pattern: str) -> dict[str, Any]:
+    """Convert another harness's results to the content of a ``results.json``.
 
     Raises:
-        KeyError, TypeError, ValueError, AttributeError: it did not.
+        KeyError, TypeError, ValueError, AttributeError: ``raw`` is in neither format.
     """
     is_lighteval = "config_general" in raw
     name = str(raw["config_general"]["model_name"] if is_lighteval else raw["model_name"])
@@ -108,42 +108,42 @@ def converted(raw: Raw, step_pattern: str) -> dict[str, Any]:
     }
 
 
-def _task(metrics: dict[str, Any], made_of: Mapping[str, Any]) -> dict[str, Any]:
-    """A task's entry; ``made_of`` is what tells its items and prompts from others."""
-    text = json.dumps(made_of, sort_keys=True, default=str)
+def _task(metrics: dict[str, Any], identity: Mapping[str, Any]) -> dict[str, Any]:
+    """Entry of a task; ``identity`` distinguishes its items and prompts."""
+    text = json.dumps(identity, sort_keys=True, default=str)
     return {
         "kind": "other",
         "digest": hashlib.sha256(text.encode()).hexdigest(),
-        "prompt_version": str(made_of["version"]),
+        "prompt_version": str(identity["version"]),
         "metrics": metrics,
     }
 
 
 def _metrics(scores: Mapping[str, Any]) -> dict[str, Any]:
-    """Scores by our names, with errors: ``acc`` and ``acc_stderr``, after which lm-eval puts a filter."""
-    found = {}
+    """Metrics under our names, from keys such as ``acc`` and ``acc_stderr``; lm-eval appends ``,filter``."""
+    metrics = {}
     for key, value in scores.items():
         metric, _, kind = key.partition(",")
         if metric.endswith("_stderr") or isinstance(value, bool | str) or value is None:
             continue
         error = scores.get(f"{metric}_stderr{',' if kind else ''}{kind}")
         name = _NAMES.get(metric, metric) + ("" if kind in ("", "none") else f"_{kind.replace('-', '_')}")
-        found[name] = {
+        metrics[name] = {
             "value": float(value),
             "stderr": float(error) if isinstance(error, int | float) else None,
         }
-    return found
+    return metrics
 
 
 def _lm_eval(raw: Raw) -> Iterator[tuple[str, dict[str, Any]]]:
     grouped = raw.get("groups", {}).keys()
     for name, scores in raw["results"].items():
-        numbers = {key: value for key, value in scores.items() if key not in ("alias", "sample_len")}
-        if name in grouped or not (metrics := _metrics(numbers)):
+        values = {key: value for key, value in scores.items() if key not in ("alias", "sample_len")}
+        if name in grouped or not (metrics := _metrics(values)):
             continue
         keys = ("n-shot", "n-samples", "task_hashes")
-        made_of = {key: raw.get(key, {}).get(name) for key in keys}
-        yield name, _task(metrics, {"version": raw.get("versions", {}).get(name), **made_of})
+        identity = {key: raw.get(key, {}).get(name) for key in keys}
+        yield name, _task(metrics, {"version": raw.get("versions", {}).get(name), **identity})
 
 
 def _lm_eval_groups(raw: Raw, tasks: Tasks) -> dict[str, Any]:
@@ -156,27 +156,27 @@ def _lm_eval_groups(raw: Raw, tasks: Tasks) -> dict[str, Any]:
 
 def _lighteval(raw: Raw) -> Iterator[tuple[str, dict[str, Any]]]:
     for key, scores in raw["results"].items():
-        name, shots = _named(key)
+        name, shots = _parse_key(key)
         if name != "all" and not name.endswith(":_average") and (metrics := _metrics(scores)):
             config = raw.get("config_tasks", {}).get(key, {})
-            made_of = {"version": raw.get("versions", {}).get(key), "shots": shots}
-            yield name, _task(metrics, made_of | {"num": config.get("effective_num_docs")})
+            identity = {"version": raw.get("versions", {}).get(key), "shots": shots}
+            yield name, _task(metrics, identity | {"num": config.get("effective_num_docs")})
 
 
 def _lighteval_groups(raw: Raw, tasks: Tasks) -> dict[str, Any]:
     groups = {}
     for key, scores in raw["results"].items():
-        benchmark, colon, last = _named(key)[0].partition(":")
+        benchmark, colon, last = _parse_key(key)[0].partition(":")
         if colon and last == "_average":
             members = [name for name in tasks if name.startswith(f"{benchmark}:")]
             groups[benchmark] = {"members": members, "metrics": _metrics(scores)}
     return groups
 
 
-def _named(key: str) -> tuple[str, str]:
+def _parse_key(key: str) -> tuple[str, str]:
     """Name and number of shots of lighteval's ``suite|name|shots`` or ``name|shots``.
 
-    >>> _named("lighteval|arc:easy|0"), _named("mmlu:anatomy|5"), _named("all")
+    >>> _parse_key("lighteval|arc:easy|0"), _parse_key("mmlu:anatomy|5"), _parse_key("all")
     (('arc_easy', '0'), ('mmlu:anatomy', '5'), ('all', ''))
     """
     parts = key.split("|")

@@ -1,13 +1,13 @@
-"""A training that is evaluated while it goes on, with the weights as they are, without a checkpoint between.
+"""Training with periodic evaluation of the live weights, without a checkpoint in between.
 
-    trainer ──every so many steps, all ranks──▶ questions ──▶ results/step-000500.json, numbers for trackers
+    trainer ──every N steps, all ranks──▶ questions ──▶ results/step-000500.json, metrics for trackers
 
 inputs   those of the trainer; ``items`` and ``tokenizer``; ``shots`` and ``tasks`` if they are needed
 outputs  those of the trainer; ``results`` and ``details``, a file and a folder for every evaluated step
 
-The training learns the same, bit for bit, as without it. It waits meanwhile: ask few items often, and let
-``follow`` or an evaluation of the checkpoints ask the rest. Every rank, or every tensor and pipeline parallel
-group of ranks, takes a share of the items.
+Training is bit-identical to a run without evaluation, but pauses during it: evaluate few items often, and
+leave the rest to ``follow`` or ``runner``. Each model replica (a rank, or a tensor and pipeline parallel
+group) takes a share of the items.
 """
 
 import dataclasses
@@ -18,11 +18,11 @@ import torch
 
 from tokenmill.checkpoint import State
 from tokenmill.errors import ConfigError, InputError, TokenmillError
-from tokenmill.evaluation.asking import asker_of, check_questions, header_of, read_items
+from tokenmill.evaluation.backend import EvaluationRanks, ModelBackend
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
+from tokenmill.evaluation.evaluator import check_questions, make_header, make_task_manager, read_items
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.step_results import StepResults, scores_of
-from tokenmill.evaluation.team import Panel, Team
 from tokenmill.executors.estimate import outlook
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.ports import Ports, ports
@@ -40,7 +40,7 @@ from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_loop import train
 
 _CHUNK = 256
-"""Questions of a model between two looks at whether the end is announced."""
+"""Questions per model replica between two checks for a stop request."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,152 +48,140 @@ class InTrainingConfig:
     """A training with evaluations.
 
     Raises:
-        ConfigError: there are no steps between evaluations, the model cannot be asked in this layout, or the
-            evaluation wants what is not the training's.
+        ConfigError: ``every_steps`` is below 1, or the layout or an evaluation option is unsupported.
     """
 
     trainer: TrainerConfig = field(default_factory=TrainerConfig)
-    """The run."""
+    """Training options."""
     evaluation: EvaluateConfig = field(default_factory=EvaluateConfig)
-    """What is asked. Device, dtype, threads and layout are those of the training."""
+    """Evaluation options. Device, dtype, threads and layout are those of the training."""
     every_steps: int = 100
     """Steps between two evaluations; the last step is always evaluated."""
 
     def __post_init__(self) -> None:
-        parallel, asked = self.trainer.parallel, self.evaluation
+        parallel, evaluation = self.trainer.parallel, self.evaluation
         for is_wrong, where, expected in (
             (self.every_steps < 1, "every_steps", "1 or more"),
-            (parallel.ep > 1, "trainer.parallel.ep", "1: experts of other ranks are not asked in turn"),
+            (parallel.ep > 1, "trainer.parallel.ep", "1: expert parallelism is not supported"),
             (parallel.chunks_per_rank > 1, "trainer.parallel.chunks_per_rank", "1"),
-            (asked.endpoint is not None, "evaluation.endpoint", "none: the training's own model is asked"),
+            (evaluation.endpoint is not None, "evaluation.endpoint", "none: the trained model is used"),
             (
-                asked.max_heldout_documents > 0,
+                evaluation.max_heldout_documents > 0,
                 "evaluation.max_heldout_documents",
                 "0: the trainer measures it",
             ),
         ):
             if is_wrong:
                 raise ConfigError(
-                    "this training cannot be evaluated while it goes on",
+                    "this training cannot be evaluated while it runs",
                     where=where,
                     expected=expected,
                     fix="evaluate its checkpoints: tokenmill.evaluation.follow",
                 )
 
 
-def ports_of_both(config: InTrainingConfig) -> Ports:
-    """What a training with evaluations reads and writes."""
-    found = ports_of_training(config.trainer)
+def ports_of_evaluated_training(config: InTrainingConfig) -> Ports:
+    """Inputs and outputs of ``run``."""
+    training = ports_of_training(config.trainer)
     return Ports(
-        needs=(*found.needs, "items", "tokenizer"),
-        takes=(*found.takes, "shots", "tasks"),
-        gives=(*found.gives, "details", "results"),
-        packages=found.packages,
+        needs=(*training.needs, "items", "tokenizer"),
+        takes=(*training.takes, "shots", "tasks"),
+        gives=(*training.gives, "details", "results"),
+        packages=training.packages,
     )
 
 
 @outlook(lambda config, request: outlook_of_training(config.trainer, request))
-@ports(ports_of_both)
+@ports(ports_of_evaluated_training)
 def run(config: InTrainingConfig, task: Task) -> None:
-    """Entry: train and evaluate; raises what the trainer and the evaluation raise.
-
-    Raises:
-        ConfigError: the tokenizer is not that of the token shards.
-        InputError: there is nothing to ask, or an item is wrong.
-    """
-    examiner = Examiner(config, task)
+    """Entry: train and evaluate; raises the errors of the trainer and of ``EvaluationHook``."""
+    hook = EvaluationHook(config, task)
     try:
-        train(config.trainer, task, hook=examiner)
+        train(config.trainer, task, hook=hook)
     except TokenmillError as error:
         error.fill("jobs.JOB.config.", "jobs.JOB.config.trainer.")
         raise
     if task.rank == 0:
-        StepResults(task).hand_over()
+        StepResults(task).write_outputs()
 
 
-class Examiner:
-    """Asks the model of a training, as its hook.
-
-    Args:
-        config: the training and what is asked.
-        task: one rank of the gang.
-
-    Attributes:
-        every_steps: steps between two evaluations.
+class EvaluationHook:
+    """Training hook that evaluates the model every ``every_steps`` steps, on each rank of the gang.
 
     Raises:
         ConfigError: the tokenizer is not that of the token shards.
-        InputError: there is nothing to ask, or an item is wrong.
+        InputError: there are no items, or an item is invalid.
     """
 
     def __init__(self, config: InTrainingConfig, task: Task) -> None:
         self.every_steps = config.every_steps
         engine = replace(config.evaluation.engine, dtype=config.trainer.dtype)
-        self._asked, self._trainer, self._task = (
-            replace(config.evaluation, engine=engine),
-            config.trainer,
-            task,
-        )
-        check_engine(self._asked.engine)
+        self._config = replace(config.evaluation, engine=engine)
+        self._trainer, self._task = config.trainer, task
+        check_engine(self._config.engine)
         self._tokenizer = load_tokenizer(task.inputs("tokenizer"))
         shards = [piece.url for name in config.trainer.mixture for piece in task.inputs(name)]
         open_shards(shards, tokenizer_sha256=self._tokenizer.sha256)
-        self._asker = asker_of(self._asked, task)
-        self._questions = list(read_items(self._asked, task, self._asker))
-        check_questions(self._questions, self._asked)
+        self._manager = make_task_manager(self._config, task)
+        self._questions = list(read_items(self._config, task, self._manager))
+        check_questions(self._questions, self._config)
         if not self._questions:
-            raise InputError("there is nothing to ask", where="inputs.items", expected="at least one item")
+            raise InputError(
+                "there is nothing to evaluate", where="inputs.items", expected="at least one item"
+            )
         self._results = StepResults(task)
-        self._known: set[int] | None = None
+        self._done_steps: set[int] | None = None
 
     def __call__(self, step: int, model: DividedModel) -> Mapping[str, Number]:
-        """Ask all questions; see ``training.hook``."""
-        if self._known is None:  # rank 0 decides: a shared file system does not show all ranks the same
-            self._known = set(gather_objects(self._results.steps(), model.layout.everyone)[0])
-        if step in self._known:
-            self._known.remove(step)  # after a spike of the loss it may come again, with other weights
+        """Evaluate all questions; see ``training.hook``."""
+        if self._done_steps is None:  # rank 0 decides: ranks may see a shared file system differently
+            self._done_steps = set(gather_objects(self._results.steps(), model.layout.everyone)[0])
+        if step in self._done_steps:
+            self._done_steps.remove(step)  # a rollback after a loss spike repeats it with other weights
             return {}
-        panel = self._panel(step, model)
-        records = self._answers(panel)
+        backend = self._make_backend(step, model)
+        records = self._evaluate(backend)
         if self._task.rank:
             return {}
-        results = self._results.keep(step, header_of(self._asked, panel, self._asker), records)
+        results = self._results.keep(step, make_header(self._config, backend, self._manager), records)
         return {f"evaluation/{name}": value for name, value in scores_of(results).items()}
 
-    def _panel(self, step: int, model: DividedModel) -> Panel:
+    def _make_backend(self, step: int, model: DividedModel) -> ModelBackend:
         state = State(
             step=step,
             consumed_tokens=model.consumed_tokens,
             model=dataclasses.asdict(model.config),
             extra={"config": {"seq_len": self._trainer.seq_len}},
         )
-        engine = Engine(borrowed(model), replace(self._asked.engine, device=str(model.device)), state)
-        facts = {"name": self._task.job.name, "digest": "", "step": step}
-        return Panel(
-            team=Team(model.layout),
-            model={**facts, "consumed_tokens": model.consumed_tokens, "seq_len": engine.seq_len},
-            writing=replace(self._asked.writing, as_chat=self._asked.as_chat or self._asked.writing.as_chat),
-            as_chat=self._asked.as_chat,
+        engine = Engine(share_weights(model), replace(self._config.engine, device=str(model.device)), state)
+        info = {"name": self._task.job.name, "digest": "", "step": step}
+        return ModelBackend(
+            team=EvaluationRanks(model.layout),
+            model={**info, "consumed_tokens": model.consumed_tokens, "seq_len": engine.seq_len},
+            writing=replace(
+                self._config.writing, as_chat=self._config.as_chat or self._config.writing.as_chat
+            ),
+            as_chat=self._config.as_chat,
             engine=engine,
             tokenizer=self._tokenizer,
         )
 
-    def _answers(self, panel: Panel) -> list[Record]:
+    def _evaluate(self, backend: ModelBackend) -> list[Record]:
         """Records of all questions, on every rank; the order is that of the ranks."""
-        found: list[Record] = []
-        size = _CHUNK * panel.team.num_shares
+        records: list[Record] = []
+        size = _CHUNK * backend.team.num_replicas
         for start in range(0, len(self._questions), size):
-            if panel.team.agrees(self._task.stop_requested()):
+            if backend.team.any_rank(self._task.stop_requested()):
                 raise TaskStopped
-            found += panel.ask(panel.team.share(self._questions[start : start + size]))
-        return panel.team.gather(found)
+            records += backend.ask(backend.team.share(self._questions[start : start + size]))
+        return backend.team.gather(records)
 
 
-def borrowed(model: DividedModel) -> Transformer:
-    """This rank's layers in a module of their own, whose weights lie where those of the training do.
+def share_weights(model: DividedModel) -> Transformer:
+    """This rank's layers as a separate module that shares the training's weight tensors.
 
-    Nothing that is done to the module, its modes for example, is done to the training's. Context parallel
-    ranks have the same weights, and become models that work side by side.
+    Changes to the module, such as eval mode, do not affect the training. Context parallel ranks hold the same
+    weights and become independent replicas.
     """
     [chunk] = model.chunks
     layout = replace(model.layout, cp=alone(model.device), sequence_parallel=False)

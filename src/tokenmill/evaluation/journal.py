@@ -1,18 +1,16 @@
-"""Records of a shard that outlive the attempt that made them, so that no item is scored twice.
+"""Journal of a shard's records that survives a failed attempt, so that no item is scored twice.
 
     progress/scored/<shard>/<attempt>-<rank>-<number>.jsonl     a line for each record: key, SHA-256, record
 
-Where files can grow, each attempt has one, and a record stands in it as soon as it is added: the death of the
-process takes none away. Object stores know no such files: there a new one is written with all that became
-known since the one before, at first every two seconds, later when a hundredth of the time has passed, so that
-a shard leaves hundreds of files and not thousands.
+On a file system each attempt appends to one file, so a crash of the process loses no record. Object stores
+cannot append: there, new records go to a new file every two seconds at first, later after 1 % of the elapsed
+time, so that a shard leaves hundreds of files rather than thousands.
 """
 
 import hashlib
 import json
 import time
 from collections.abc import Callable
-from types import TracebackType
 from typing import Self
 
 from tokenmill import storage
@@ -21,17 +19,17 @@ from tokenmill.executors.job import Task
 
 FOLDER = "scored"
 """Name of the folder below a job's progress."""
-_SECONDS = 2.0
-_SHARE = 0.01
+_MIN_FLUSH_SECONDS = 2.0
+_TIME_FRACTION = 0.01
 
 
 class Journal:
-    """What is known of a shard; a context manager that keeps all that was added, whatever happens inside.
+    """Record log of a shard; as a context manager it flushes on exit, also after an error.
 
     Args:
         task: this attempt.
-        key: digest of all that decides a record beside its item; records under another one are not read.
-        clock: seconds that pass.
+        key: digest of the settings that determine a record; records under another key are ignored.
+        clock: time source in seconds.
     """
 
     def __init__(self, task: Task, key: str, clock: Callable[[], float] = time.monotonic) -> None:
@@ -39,7 +37,7 @@ class Journal:
         self._attempt, self._rank, self._log = task.attempt, task.rank, task.log
         self._key = key.encode()
         self._clock = clock
-        self._grows = storage.is_local(self._folder)
+        self._can_append = storage.is_local(self._folder)
         self._file: storage.OutputFile | None = None
         self._started = self._written_at = clock()
         self._sync_seconds = 0.0
@@ -49,21 +47,19 @@ class Journal:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
         self._write()
         if self._file is not None:
             self._file.close()
 
     def read(self) -> list[Record]:
-        """Records of earlier attempts; what is damaged is told and left out."""
-        found: list[Record] = []
+        """Records of earlier attempts; damaged ones are logged and skipped."""
+        records: list[Record] = []
         for name in sorted(storage.list_names(self._folder)):
-            # Ranks begin one after the other, and all must read the same.
+            # Skip this attempt's files: ranks start at different times, and all must read the same.
             attempt, *rest = name.rsplit("-", 2)
             if attempt == self._attempt:
-                self._number += rest[:1] == [str(self._rank)]  # this attempt was here before
+                self._number += rest[:1] == [str(self._rank)]  # continue this rank's file numbering
                 continue
             num_damaged = 0
             for line in storage.read_bytes(storage.join(self._folder, name)).split(b"\n"):
@@ -71,32 +67,34 @@ class Journal:
                 if digest != _digest(key, data):
                     num_damaged += bool(line)
                 elif key == self._key:
-                    found.append(json.loads(data))
+                    records.append(json.loads(data))
             if num_damaged:
                 self._log.warning("%s is damaged, %d of its records are made again", name, num_damaged)
-        return found
+        return records
 
     def add(self, record: Record) -> None:
-        """Keep a record; in an object store it may be lost if the process dies within the next seconds."""
+        """Append a record; in an object store it may be lost if the process dies within the next seconds."""
         data = storage.dump_json(record)
         self._lines.append(b" ".join([self._key, _digest(self._key, data.rstrip(b"\n")), data]))
         now = self._clock()
-        if self._grows or now - self._written_at >= max(_SECONDS, _SHARE * (now - self._started)):
+        if self._can_append or now - self._written_at >= max(
+            _MIN_FLUSH_SECONDS, _TIME_FRACTION * (now - self._started)
+        ):
             self._write()
 
     def _write(self) -> None:
         data, self._lines = b"".join(self._lines), []
         if not data:
             return
-        if not self._grows:
+        if not self._can_append:
             storage.write_atomic(self._next_url(), data, durable=False)
             self._written_at = self._clock()
             return
         self._file = self._file or storage.create(self._next_url())
         self._file.write(data)
-        # the loss of a machine takes what the disk does not have: it is asked as often as that costs little
+        # a node failure loses unsynced data, so sync as often as the time budget allows
         began = self._clock()
-        is_due = began - self._written_at >= self._sync_seconds / _SHARE
+        is_due = began - self._written_at >= self._sync_seconds / _TIME_FRACTION
         self._file.show(durable=is_due)
         if is_due:
             self._written_at = self._clock()

@@ -1,11 +1,11 @@
-"""A page that ranks models by their results: one file, sorted by a click on a column.
+"""Leaderboard: one HTML page that ranks models, with sortable columns.
 
 inputs   results of evaluations, one input for each model; the config gives the names. Without it every file
          of the input ``results`` is a model
 outputs  leaderboard/index.html and leaderboard/leaderboard.json
 
-The mean is that over the benchmarks that all models have. A model's place is a range: it ends at the first
-one that is surely worse, so two that cannot be told apart share their places.
+The mean covers the benchmarks that all models have. A model's rank is a range that ends before the first
+significantly worse model, so models without a significant difference share ranks.
 """
 
 import re
@@ -17,7 +17,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.metrics import Estimate, mean_of
-from tokenmill.evaluation.signal import LOWER_IS_BETTER, check_alike
+from tokenmill.evaluation.signal import LOWER_IS_BETTER, check_comparable
 from tokenmill.evaluation.uncertainty import interval
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
@@ -46,38 +46,36 @@ th button { text-align: left } td { white-space: nowrap }
 td svg { display: inline-block; vertical-align: middle; max-width: none; height: 14px }
 </style>"""
 _WIDTH, _HEIGHT = 150, 14
-_USUAL = "accuracy_per_character"
-"""Counts for tasks of users' own that do not say what counts."""
+_DEFAULT_METRIC = "accuracy_per_character"
+"""Primary metric of custom tasks that name none."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class LeaderboardConfig:
-    """What is ranked."""
+    """Config of ``run``."""
 
     models: Mapping[str, str] = field(default_factory=dict)
     """Name of a model -> input with its results; empty: every file of the input ``results`` is one."""
     metric: str = ""
-    """By which models are ranked; higher must be better. Empty: the one that counts for each benchmark."""
+    """Metric to rank by; higher must be better. Empty: each benchmark's primary metric."""
     title: str = "Leaderboard"
-    """Head of the page."""
+    """Page title."""
     confidence: float = 0.95
-    """Probability that an interval holds the true score."""
+    """Confidence level of the intervals."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Place:
-    """A model on the board."""
+class LeaderboardEntry:
+    """One model on the leaderboard."""
 
     name: str
-    """Of the model."""
     first: int
-    """Best place it may deserve."""
+    """Best plausible rank."""
     last: int
-    """Worst place it may deserve."""
+    """Worst plausible rank."""
     mean: Estimate
-    """Over the benchmarks that all models have."""
+    """Mean over the benchmarks that all models have."""
     scores: Scores
-    """Of every benchmark that it has."""
 
 
 @ports(lambda config: Ports(needs=tuple(config.models.values()) or ("results",), gives=("leaderboard",)))
@@ -111,12 +109,12 @@ def _read(task: Task, source: str, name: str) -> Mapping[str, Any]:
             expected="results.json of one evaluation",
             got=f"{len(pieces)} files in {source}",
         )
-    found: Mapping[str, Any] = storage.read_json(pieces[0].url)
-    return found
+    result: Mapping[str, Any] = storage.read_json(pieces[0].url)
+    return result
 
 
 def model_of(result: Mapping[str, Any]) -> str:
-    """What a model is called, by its results.
+    """Display name of the model of a result.
 
     >>> names = [("step-000500", 500), ("", 500), ("llama", None)]
     >>> [model_of({"model": {"name": name, "step": step}}) for name, step in names]
@@ -128,84 +126,83 @@ def model_of(result: Mapping[str, Any]) -> str:
     return name or "model"
 
 
-def board_of(results: Mapping[str, Mapping[str, Any]], config: LeaderboardConfig) -> list[Place]:
-    """The board of some models, best first.
-
-    Args:
-        results: name of a model -> content of its ``results.json``.
-        config: how they are ranked.
+def board_of(results: Mapping[str, Mapping[str, Any]], config: LeaderboardConfig) -> list[LeaderboardEntry]:
+    """Leaderboard, best first, from model name -> content of its ``results.json``.
 
     Raises:
         ConfigError: no result has the metric.
         IdentityError: results are of different items or prompts.
         InputError: the models share no benchmark.
     """
-    check_alike(list(results.values()))
-    return ranked({name: scores_of(result, config.metric) for name, result in results.items()}, config)
+    check_comparable(list(results.values()))
+    return rank_models({name: scores_of(result, config.metric) for name, result in results.items()}, config)
 
 
-def plain(board: Iterable[Place]) -> list[dict[str, Any]]:
-    """The board as plain values."""
+def plain(board: Iterable[LeaderboardEntry]) -> list[dict[str, Any]]:
+    """The leaderboard as JSON values."""
     return [
         {
-            "model": place.name,
-            "places": [place.first, place.last],
-            "mean": place.mean.value,
-            "stderr": place.mean.stderr,
-            "scores": {name: [score.value, score.stderr] for name, score in place.scores.items()},
+            "model": entry.name,
+            "places": [entry.first, entry.last],
+            "mean": entry.mean.value,
+            "stderr": entry.mean.stderr,
+            "scores": {name: [score.value, score.stderr] for name, score in entry.scores.items()},
         }
-        for place in board
+        for entry in board
     ]
 
 
-def table_of(board: Sequence[Place]) -> tuple[list[str], list[list[str]]]:
-    """Columns and cells of a table for people, in percent."""
-    benchmarks = sorted({name for place in board for name in place.scores})
+def table_of(board: Sequence[LeaderboardEntry]) -> tuple[list[str], list[list[str]]]:
+    """Columns and cells for display, in percent."""
+    benchmarks = sorted({name for entry in board for name in entry.scores})
     cells = [
         [
-            _places(place),
-            place.name,
-            _percent(place.mean),
-            *(_percent(place.scores[name]) if name in place.scores else "–" for name in benchmarks),
+            _rank_range(entry),
+            entry.name,
+            _percent(entry.mean),
+            *(_percent(entry.scores[name]) if name in entry.scores else "–" for name in benchmarks),
         ]
-        for place in board
+        for entry in board
     ]
     return ["place", "model", "mean", *(name.replace("_", " ") for name in benchmarks)], cells
 
 
-def _places(place: Place) -> str:
-    return str(place.first) if place.first == place.last else f"{place.first}–{place.last}"
+def _rank_range(entry: LeaderboardEntry) -> str:
+    return str(entry.first) if entry.first == entry.last else f"{entry.first}–{entry.last}"
 
 
 def scores_of(result: Mapping[str, Any], metric: str = "") -> dict[str, Estimate]:
-    """Benchmark -> score by a metric, or by the one that counts for it.
+    """Benchmark -> score by a metric, or by its primary metric.
 
     A benchmark that is split into tasks counts as their group.
     """
-    found = {**result["tasks"], **result["groups"]}
+    entries = {**result["tasks"], **result["groups"]}
     return {
         name: Estimate(value=score["value"], stderr=score["stderr"])
         for name in benchmarks_of(result)
-        if (score := found[name]["metrics"].get(metric) if metric else counting(found[name])) is not None
+        if (score := entries[name]["metrics"].get(metric) if metric else primary_score(entries[name]))
+        is not None
     }
 
 
 def benchmarks_of(result: Mapping[str, Any]) -> list[str]:
-    """Tasks and groups that are benchmarks or texts: not a part of one, and not a group of several."""
-    found = {**result["tasks"], **result["groups"]}
-    inner = {member for group in result["groups"].values() for member in group["members"] if ":" in member}
+    """Names of whole benchmarks and texts, without subtasks and without groups of several benchmarks."""
+    entries = {**result["tasks"], **result["groups"]}
+    subtasks = {member for group in result["groups"].values() for member in group["members"] if ":" in member}
     return [
-        name for name, of in found.items() if name not in inner and ("members" not in of or _is_benchmark(of))
+        name
+        for name, entry in entries.items()
+        if name not in subtasks and ("members" not in entry or _is_benchmark(entry))
     ]
 
 
-def counting(found: Mapping[str, Any]) -> Mapping[str, Any] | None:
-    """The score that counts for a task or a group of results; None for texts, where less is better."""
+def primary_score(found: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    """Primary score of a task or group; None for texts, where lower is better."""
     if found.get("kind") == "text":
         return None
-    known: Mapping[str, Mapping[str, Any]] = found["metrics"]
-    rising = (score for name, score in known.items() if name not in LOWER_IS_BETTER)
-    return found.get("score") or known.get(found.get("metric", _USUAL)) or next(rising, None)
+    metrics: Mapping[str, Mapping[str, Any]] = found["metrics"]
+    candidates = (score for name, score in metrics.items() if name not in LOWER_IS_BETTER)
+    return found.get("score") or metrics.get(found.get("metric", _DEFAULT_METRIC)) or next(candidates, None)
 
 
 def _is_benchmark(group: Mapping[str, Any]) -> bool:
@@ -213,50 +210,51 @@ def _is_benchmark(group: Mapping[str, Any]) -> bool:
     return all(":" in member for member in group["members"])
 
 
-def ranked(scores: Mapping[str, Scores], config: LeaderboardConfig) -> list[Place]:
-    """The board, best first.
+def rank_models(scores: Mapping[str, Scores], config: LeaderboardConfig) -> list[LeaderboardEntry]:
+    """Leaderboard from scores, best first.
 
     Raises:
         ConfigError: no result has the metric.
         InputError: the models share no benchmark.
     """
     if not any(scores.values()):
-        raise ConfigError("no result has this metric", where="metric", got=config.metric or "the usual one")
-    shared = sorted(set.intersection(*(set(of) for of in scores.values())))
+        raise ConfigError(
+            "no result has this metric", where="metric", got=config.metric or "the primary metric"
+        )
+    shared = sorted(set.intersection(*(set(row) for row in scores.values())))
     if not shared:
         raise InputError("the models share no benchmark", where="models", got=", ".join(scores))
-    means = {name: mean_of([of[benchmark] for benchmark in shared]) for name, of in scores.items()}
+    means = {name: mean_of([row[benchmark] for benchmark in shared]) for name, row in scores.items()}
     limits = {name: interval(mean, config.confidence) or (mean.value,) * 2 for name, mean in means.items()}
     board = [
-        Place(
+        LeaderboardEntry(
             name=name,
             first=1 + sum(low > limits[name][1] for low, _ in limits.values()),
             last=len(scores) - sum(high < limits[name][0] for _, high in limits.values()),
             mean=means[name],
-            scores=of,
+            scores=row,
         )
-        for name, of in scores.items()
+        for name, row in scores.items()
     ]
-    return sorted(board, key=lambda place: (-place.mean.value, place.name))
+    return sorted(board, key=lambda entry: (-entry.mean.value, entry.name))
 
 
-def page(board: Sequence[Place], config: LeaderboardConfig) -> str:
+def page(board: Sequence[LeaderboardEntry], config: LeaderboardConfig) -> str:
     """The HTML page."""
-    benchmarks = sorted({name for place in board for name in place.scores})
+    benchmarks = sorted({name for entry in board for name in entry.scores})
     heads = ["place", "model", "mean", "", *(name.replace("_", " ") for name in benchmarks)]
-    limits = [interval(place.mean, config.confidence) or (place.mean.value,) * 2 for place in board]
+    limits = [interval(entry.mean, config.confidence) or (entry.mean.value,) * 2 for entry in board]
     ends = (min(low for low, _ in limits), max(high for _, high in limits))
     rows = (
-        _row(place, benchmarks, _whisker(place.mean.value, limit, ends))
-        for place, limit in zip(board, limits, strict=True)
+        _row(entry, benchmarks, _whisker(entry.mean.value, limit, ends))
+        for entry, limit in zip(board, limits, strict=True)
     )
     head = "".join(f"<th>{f'<button>{escape(name)}</button>' if name else ''}</th>" for name in heads)
     table = f"<thead><tr>{head}</tr></thead><tbody>{''.join(rows)}</tbody>"
     note = (
-        f"{config.metric.replace('_', ' ') or 'the score that counts for each benchmark'}, in percent, with "
-        f"standard errors; lines are intervals that hold the true mean with a probability of "
-        f"{config.confidence:.0%}. Models whose places overlap cannot be told apart. "
-        "A click on a column sorts."
+        f"{config.metric.replace('_', ' ') or 'the primary metric of each benchmark'}, in percent, with "
+        f"standard errors; lines are {config.confidence:.0%} confidence intervals of the mean. "
+        "Models whose places overlap do not differ significantly. Click a column to sort."
     )
     body = [
         _STYLE,
@@ -270,19 +268,19 @@ def page(board: Sequence[Place], config: LeaderboardConfig) -> str:
     return whole_page(config.title, body)
 
 
-def _row(place: Place, benchmarks: Iterable[str], whisker: str) -> str:
+def _row(entry: LeaderboardEntry, benchmarks: Iterable[str], whisker: str) -> str:
     cells = [
-        (str(place.first), _places(place)),
-        (place.name, place.name),
-        (str(place.mean.value), _percent(place.mean)),
+        (str(entry.first), _rank_range(entry)),
+        (entry.name, entry.name),
+        (str(entry.mean.value), _percent(entry.mean)),
     ]
     scores = [
-        (str(place.scores[name].value), _percent(place.scores[name])) if name in place.scores else ("-1", "–")
+        (str(entry.scores[name].value), _percent(entry.scores[name])) if name in entry.scores else ("-1", "–")
         for name in benchmarks
     ]
-    found = [f'<td data-value="{escape(value)}">{escape(text)}</td>' for value, text in (*cells, *scores)]
-    found.insert(3, f'<td data-value="{place.mean.value}">{whisker}</td>')
-    return f"<tr>{''.join(found)}</tr>"
+    tags = [f'<td data-value="{escape(value)}">{escape(text)}</td>' for value, text in (*cells, *scores)]
+    tags.insert(3, f'<td data-value="{entry.mean.value}">{whisker}</td>')
+    return f"<tr>{''.join(tags)}</tr>"
 
 
 def _whisker(value: float, limit: tuple[float, float], ends: tuple[float, float]) -> str:

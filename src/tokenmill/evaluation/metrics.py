@@ -1,10 +1,10 @@
-"""Numbers of an evaluation: accuracies, soft scores, bits per byte, and how sure they are.
+"""Evaluation metrics with standard errors: accuracies, soft scores, bits per byte.
 
-A choice's log-probability is compared raw, divided by its characters, UTF-8 bytes or tokens, less what it has
-where nothing is asked (pointwise mutual information, arXiv 2104.08315), or less that of its beginning, where
-all choices end alike (partial score, arXiv 1806.02847). A leading space counts neither as character nor as
-byte. Of equal scores the first choice wins. Sums are exactly rounded (``math.fsum``): no number depends on
-the order of items or on sharding.
+A choice's log-probability is compared raw; divided by its characters, UTF-8 bytes or tokens; minus its
+unconditional log-probability (pointwise mutual information, arXiv 2104.08315); or, if all choices share a
+suffix, minus that of the part before it (partial scoring, arXiv 1806.02847). A leading space counts neither
+as character nor as byte. Ties go to the first choice. Sums are exactly rounded (``math.fsum``), so no metric
+depends on item order or sharding.
 """
 
 import math
@@ -16,21 +16,20 @@ from typing import Any
 from tokenmill.errors import InputError
 
 Record = dict[str, Any]
-"""What a model said of an item, a problem or a text: a line of details."""
+"""Model output for one item, problem or text: a line of details."""
 
 NORMALISATIONS = ("raw", "per_character", "per_byte", "per_token")
 SUBTRACTED = MappingProxyType({"mutual_information": "bare_logprobs", "partial": "opening_logprobs"})
-"""Normalisations that only some items have -> the log-probabilities that they take away."""
+"""Normalisations that only some items have -> the log-probabilities that they subtract."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Estimate:
-    """A number and how sure it is."""
+    """A value with its standard error."""
 
     value: float
-    """The estimate."""
     stderr: float | None
-    """Standard error; None where one observation says nothing about spread."""
+    """None for a single observation."""
 
     def sigma_above(self, baseline: float, spread: float) -> float | None:
         """Distance to a baseline in units of the baseline's own spread; None if it has none."""
@@ -54,11 +53,11 @@ class ChoiceScores:
     also_right: tuple[int, ...] = ()
     """Other right choices."""
     bare_logprobs: tuple[float, ...] = ()
-    """Log-probability of each choice where nothing is asked; empty if that was not measured."""
+    """Unconditional log-probability of each choice; empty if not measured."""
     opening_logprobs: tuple[float, ...] = ()
-    """Log-probability of what stands before the end that all choices share; empty if they share none."""
+    """Log-probability of each choice up to the common suffix; empty if there is none."""
     is_greedy: bool = False
-    """Of an item with one choice: whether the model would write it."""
+    """For an item with one choice: whether greedy decoding generates it."""
 
     @property
     def right(self) -> tuple[int, ...]:
@@ -69,7 +68,7 @@ class ChoiceScores:
         """Scores of the choices under one of ``NORMALISATIONS`` or ``SUBTRACTED``."""
         if normalisation in SUBTRACTED:
             pairs = zip(self.logprobs, getattr(self, SUBTRACTED[normalisation]), strict=True)
-            return tuple(logprob - less for logprob, less in pairs)
+            return tuple(logprob - offset for logprob, offset in pairs)
         lengths = {
             "raw": (1,) * len(self.logprobs),
             "per_character": self.num_characters,
@@ -80,7 +79,7 @@ class ChoiceScores:
 
 
 def choice_scores(record: Record) -> ChoiceScores:
-    """What metrics need of a multiple choice record."""
+    """Scores of a multiple-choice record."""
     keys = ("logprobs", "num_characters", "num_bytes", "num_tokens")
     return ChoiceScores(
         gold=record["gold"],
@@ -92,7 +91,7 @@ def choice_scores(record: Record) -> ChoiceScores:
 
 
 def correct(scores: ChoiceScores, normalisation: str) -> float:
-    """1 if the best choice is right, else 0; of a single choice, if the model would write it.
+    """1 if the best choice is right, else 0; a single choice is right if greedy decoding generates it.
 
     >>> scores = ChoiceScores(
     ...     gold=1, logprobs=(-4.0, -6.0), num_characters=(4, 12), num_bytes=(4, 12), num_tokens=(1, 3)
@@ -107,7 +106,7 @@ def correct(scores: ChoiceScores, normalisation: str) -> float:
 
 
 def soft_score(scores: ChoiceScores, normalisation: str) -> float:
-    """Probability of the right choices when one of the choices must be taken; of a single one its own.
+    """Softmax mass of the right choices; for a single choice, its probability.
 
     >>> scores = ChoiceScores(
     ...     gold=0, logprobs=(0.0, 0.0), num_characters=(1, 1), num_bytes=(1, 1), num_tokens=(1, 1)
@@ -167,27 +166,22 @@ def random_baseline(scores: Sequence[ChoiceScores]) -> tuple[float, float]:
 
 
 def bits_per_byte(logprobs: Sequence[float], num_bytes: Sequence[int]) -> Estimate:
-    """Cost of coding texts with the model, in bits per UTF-8 byte.
-
-    Args:
-        logprobs: log-probability of each text in nats.
-        num_bytes: UTF-8 bytes of each text.
-    """
+    """Cross-entropy in bits per UTF-8 byte, from each text's log-probability in nats and its size."""
     return ratio([-logprob / math.log(2) for logprob in logprobs], list(num_bytes))
 
 
 def perplexity(logprobs: Sequence[float], num_tokens: Sequence[int]) -> Estimate:
-    """Exponential of the mean cost of a token in nats; depends on the tokenizer, bits per byte do not.
+    """Exponential of the mean token loss in nats; depends on the tokenizer, bits per byte do not.
 
     Raises:
-        InputError: it is too large for a number.
+        InputError: it overflows a float.
     """
     nats = ratio([-logprob for logprob in logprobs], list(num_tokens))
     try:
         value = math.exp(nats.value)
     except OverflowError as error:
         raise InputError(
-            "the perplexity is too large for a number",
+            "the perplexity is too large for a float",
             got=f"exp({nats.value:.0f})",
             fix="use an earlier checkpoint: training has diverged",
         ) from error

@@ -1,4 +1,4 @@
-"""Two models on the same items: how much better the second is, how sure that is, and which answers changed.
+"""Paired comparison of two models on the same items: differences, intervals, and changed answers.
 
     details of one evaluation ───┐                 ┌─▶ pairs/pairs.json    a row for every task and metric
                                  ├─ item by item ──┤
@@ -23,22 +23,20 @@ from tokenmill.executors.ports import Ports, ports
 Pairs = Sequence[tuple[Record, Record]]
 
 _SHOWN = ("accuracy_raw", "accuracy_per_character", "soft_score_per_character")
-_MORE = {f"{kind}_{norm}" for kind in ("accuracy", "soft_score") for norm in metrics.NORMALISATIONS} - {
-    *_SHOWN
-}
-"""Metrics that a table for people leaves out."""
+_VARIANTS = {f"{kind}_{norm}" for kind in ("accuracy", "soft_score") for norm in metrics.NORMALISATIONS}
+_HIDDEN = _VARIANTS - {*_SHOWN}
 
 
 @dataclass(frozen=True, kw_only=True)
 class PairsConfig:
-    """How two evaluations are compared."""
+    """Config of ``run``."""
 
     confidence: float = 0.95
-    """Probability that an interval holds the true difference."""
+    """Confidence level of the intervals."""
     normalisation: str = "per_character"
-    """Under which an answer counts as changed."""
+    """Normalisation that decides whether an answer changed."""
     any_prompt: bool = False
-    """Compare items of one name even if they were asked in two ways, say with and without letters."""
+    """Pair items by id even if their prompts differ, for example with and without letters."""
 
 
 @ports(lambda _: Ports(needs=("first", "second"), gives=("pairs",)))
@@ -46,25 +44,25 @@ def run(config: PairsConfig, task: Task) -> None:
     """Entry: compare; inputs ``first`` and ``second`` are details, sharding whole.
 
     Raises:
-        IdentityError: an item was asked in two ways.
+        IdentityError: an item has different prompts.
         InputError: the evaluations share no item.
     """
     first, second = (
         [record for piece in task.inputs(name) for record in read_details(piece)[1]]
         for name in ("first", "second")
     )
-    paired, num_alone = pair(first, second, any_prompt=config.any_prompt)
-    rows = [row for name, pairs in paired.items() for row in compared(name, pairs, config.confidence)]
+    paired, num_unpaired = pair(first, second, any_prompt=config.any_prompt)
+    rows = [row for name, pairs in paired.items() for row in compare_pairs(name, pairs, config.confidence)]
     with task.output("pairs/pairs.json") as file:
         file.write(storage.dump_json(rows, indent=1))
     with task.output("pairs/changed.jsonl") as file:
         for pairs in paired.values():
-            for record in changed(pairs, config.normalisation):
+            for record in changed_items(pairs, config.normalisation):
                 file.write(storage.dump_json(record))
     task.counters.add("items", sum(map(len, paired.values())))
-    task.counters.add("items_of_one_evaluation", num_alone)
+    task.counters.add("items_of_one_evaluation", num_unpaired)
     columns, cells = table_of(rows)
-    task.report.table("Second less first, item by item", columns=columns, rows=cells)
+    task.report.table("Second minus first, item by item", columns=columns, rows=cells)
 
 
 def pair(
@@ -74,53 +72,41 @@ def pair(
     *,
     any_prompt: bool = False,
 ) -> tuple[dict[str, Pairs], int]:
-    """Task -> records of the items that both evaluations hold; and how many only one of them holds.
+    """Task -> paired records of the items in both evaluations; and the number of unpaired items.
 
-    Args:
-        first: records of one.
-        second: records of the other.
-        names: what they are, for messages.
-        any_prompt: items that were asked in two ways are the same all the same.
+    ``names`` describes the evaluations in errors.
 
     Raises:
-        IdentityError: an item was asked in two ways.
+        IdentityError: an item has different prompts, and ``any_prompt`` is off.
         InputError: they share none.
     """
-    known = {(record["task"], record["id"]): record for record in first}
-    others = {(record["task"], record["id"]): record for record in second}
-    found: dict[str, list[tuple[Record, Record]]] = {}
-    for key in sorted(known.keys() & others.keys()):
-        one, other = known[key], others[key]
+    firsts = {(record["task"], record["id"]): record for record in first}
+    seconds = {(record["task"], record["id"]): record for record in second}
+    paired: dict[str, list[tuple[Record, Record]]] = {}
+    for key in sorted(firsts.keys() & seconds.keys()):
+        one, other = firsts[key], seconds[key]
         if one["digest"] != other["digest"] and not any_prompt:
             raise IdentityError(
-                "an item was asked in two ways",
+                "an item has different prompts",
                 where=f"task {key[0]}, item {key[1]}",
-                expected=_asked(one),
-                got=_asked(other),
-                fix="evaluate both alike, by one suite and version, or set any_prompt=true",
+                expected=_describe_prompt(one),
+                got=_describe_prompt(other),
+                fix="evaluate both with the same suite and version, or set any_prompt=true",
             )
-        found.setdefault(key[0], []).append((one, other))
-    if not found:
+        paired.setdefault(key[0], []).append((one, other))
+    if not paired:
         raise InputError(
-            "the evaluations share no item",
-            where=names,
-            got=f"{len(known)} and {len(others)} others",
+            "the evaluations share no item", where=names, got=f"{len(firsts)} and {len(seconds)} others"
         )
-    return dict(found), len(known.keys() ^ others.keys())
+    return dict(paired), len(firsts.keys() ^ seconds.keys())
 
 
-def _asked(record: Record) -> str:
+def _describe_prompt(record: Record) -> str:
     return f"prompt {record.get('prompt_version', 'of a text')}, digest {record['digest'][:12]}"
 
 
-def compared(name: str, pairs: Pairs, confidence: float = 0.95) -> Iterator[dict[str, Any]]:
-    """Rows of a task: ``first``, ``second``, their ``difference``, its ``stderr`` and ``interval``.
-
-    Args:
-        name: of the task.
-        pairs: records of one item each.
-        confidence: probability that the interval holds the true difference.
-    """
+def compare_pairs(name: str, pairs: Pairs, confidence: float = 0.95) -> Iterator[dict[str, Any]]:
+    """Rows of a task: ``first``, ``second``, their ``difference``, its ``stderr`` and ``interval``."""
     for metric, (first, second, gained) in _differences(pairs).items():
         yield {
             "task": name,
@@ -136,29 +122,30 @@ def compared(name: str, pairs: Pairs, confidence: float = 0.95) -> Iterator[dict
 
 def _differences(pairs: Pairs) -> dict[str, tuple[float, float, Estimate]]:
     """Metric -> value of the first, of the second, and the difference."""
+    sides = list(zip(*pairs, strict=True))
     if pairs[0][0]["kind"] == "text":
-        first, second = ([record["logprob"] for record in side] for side in zip(*pairs, strict=True))
+        first, second = ([record["logprob"] for record in side] for side in sides)
         return {"bits_per_byte": _bits(first, second, [one["num_bytes"] for one, _ in pairs])}
-    found: dict[str, tuple[float, float, Estimate]] = {}
+    by_metric: dict[str, tuple[float, float, Estimate]] = {}
     if pairs[0][0]["kind"] == "answer":
         for name in sorted({name for pair in pairs for record in pair for name in record["scores"]}):
-            early, late = (
-                [one["scores"].get(name, 0.0) for one in side] for side in zip(*pairs, strict=True)
-            )
-            means = (metrics.mean(early).value, metrics.mean(late).value)
-            found[name] = (*means, difference(early, late))
-        return found
-    before, after = ([choice_scores(record) for record in side] for side in zip(*pairs, strict=True))
+            by_metric[name] = _means(*([one["scores"].get(name, 0.0) for one in side] for side in sides))
+        return by_metric
+    before, after = ([choice_scores(record) for record in side] for side in sides)
     for kind, score in (("accuracy", metrics.correct), ("soft_score", metrics.soft_score)):
         for norm in metrics.NORMALISATIONS:
-            early, late = ([score(item, norm) for item in side] for side in (before, after))
-            means = (metrics.mean(early).value, metrics.mean(late).value)
-            found[f"{kind}_{norm}"] = (*means, difference(early, late))
+            by_metric[f"{kind}_{norm}"] = _means(
+                *([score(item, norm) for item in side] for side in (before, after))
+            )
     first, second = ([item.logprobs[item.gold] for item in side] for side in (before, after))
     sizes, others = ([item.num_bytes[item.gold] for item in side] for side in (before, after))
-    if sizes == others:  # else one was asked for letters and the other for texts
-        found["bits_per_byte"] = _bits(first, second, sizes)
-    return found
+    if sizes == others:  # otherwise one scored letters and the other texts
+        by_metric["bits_per_byte"] = _bits(first, second, sizes)
+    return by_metric
+
+
+def _means(first: Sequence[float], second: Sequence[float]) -> tuple[float, float, Estimate]:
+    return metrics.mean(first).value, metrics.mean(second).value, difference(first, second)
 
 
 def _bits(
@@ -174,7 +161,7 @@ def _bits(
     )
 
 
-def changed(pairs: Pairs, normalisation: str) -> Iterator[Record]:
+def changed_items(pairs: Pairs, normalisation: str) -> Iterator[Record]:
     """Multiple choice items that only one of two models gets right."""
     for one, other in pairs:
         if one["kind"] != "choice":
@@ -192,10 +179,10 @@ def changed(pairs: Pairs, normalisation: str) -> Iterator[Record]:
 
 
 def table_of(rows: Sequence[Mapping[str, Any]]) -> tuple[list[str], list[list[Any]]]:
-    """Columns and cells of a table for people; of multiple choice the usual metrics alone."""
+    """Columns and cells for display; for multiple choice only the common metrics."""
     cells = []
     for row in rows:
-        if row["metric"] in _MORE:
+        if row["metric"] in _HIDDEN:
             continue
         limits = (
             "unknown" if row["interval"] is None else " to ".join(f"{end:+.4f}" for end in row["interval"])

@@ -1,10 +1,10 @@
-"""Results for other places: a folder, such as a dataset of the Hugging Face Hub, and trackers.
+"""Publish results to a folder, such as a dataset on the Hugging Face Hub, and to trackers.
 
-inputs   ``results``, a file for every model; ``tables`` of ``tables.run``, if they are to go along
+inputs   ``results``, a file for every model; optionally ``tables`` of ``tables.run``
 outputs  ``published/files.json``: what was copied where
 
-In the folder lie ``results/…``, ``tables/…``, and a README.md with the scores, which tells the Hub and the
-library ``datasets`` what the tables are. It is written last.
+The folder gets ``results/…``, ``tables/…`` and, last, a README.md: a dataset card with the scores, which
+declares the tables to the Hub and the ``datasets`` library.
 """
 
 from collections.abc import Mapping, Sequence
@@ -28,28 +28,30 @@ _FORMAT = "tokenmill.results"
 
 @dataclass(frozen=True, kw_only=True)
 class PublishConfig:
-    """Where results go.
+    """Destinations of the results.
 
     Raises:
-        ConfigError: they go nowhere.
+        ConfigError: there is none.
     """
 
     folder: str = ""
     """Path or URL of a folder, ``hf://datasets/OWNER/REPOSITORY`` included; empty: nothing is copied."""
     trackers: tuple[TrackerKind, ...] = ()
-    """Told the scores of every step: tensorboard, wandb, trackio. TensorBoard's files lie below the job's
+    """Trackers that log each step: tensorboard, wandb, trackio. TensorBoard's files are in the job's
     ``progress/``."""
     project: str = ""
-    """Name of the project for trackers that are online; empty: the job's name."""
+    """Project name for online trackers; empty: the job's name."""
 
     def __post_init__(self) -> None:
         if not (self.folder or self.trackers):
-            raise ConfigError("results go nowhere", where="folder, trackers", expected="one of them, or both")
+            raise ConfigError(
+                "results have no destination", where="folder, trackers", expected="one of them, or both"
+            )
 
 
 @ports(lambda _: Ports(needs=("results",), takes=("tables",), gives=("published",)))
 def run(config: PublishConfig, task: Task) -> None:
-    """Entry: copy results, and tell trackers; sharding whole.
+    """Entry: copy results and log them to trackers; sharding whole.
 
     Raises:
         ConfigError: TensorBoard cannot write to the job's folder.
@@ -78,41 +80,36 @@ def run(config: PublishConfig, task: Task) -> None:
 
 
 def _read(piece: Piece) -> Mapping[str, Any]:
-    found = storage.read_json(piece.url)
-    if not isinstance(found, dict) or found.get("format") != _FORMAT:
+    result = storage.read_json(piece.url)
+    if not isinstance(result, dict) or result.get("format") != _FORMAT:
         raise InputError("this file holds no results", where=piece.name, expected="results.json")
-    return found
+    return result
 
 
 def curves(results: Sequence[Mapping[str, Any]]) -> dict[int, dict[str, float]]:
-    """Step -> name -> score. Names begin with their training's, where there are several."""
+    """Step -> name -> score; with several trainings, names are prefixed with data set and seed."""
     trainings = [training_of(result["model"]["name"]) for result in results]
-    found: dict[int, dict[str, float]] = {}
+    by_step: dict[int, dict[str, float]] = {}
     for result, (data_set, seed) in zip(results, trainings, strict=True):
-        start = f"{data_set}/{seed}/" if len(set(trainings)) > 1 else ""
-        scores = {f"{start}{name}": value for name, value in scores_of(result).items()}
-        found.setdefault(int(result["model"]["step"] or 0), {}).update(scores)
-    return found
+        prefix = f"{data_set}/{seed}/" if len(set(trainings)) > 1 else ""
+        scores = {f"{prefix}{name}": value for name, value in scores_of(result).items()}
+        by_step.setdefault(int(result["model"]["step"] or 0), {}).update(scores)
+    return by_step
 
 
 def card(results: Sequence[Mapping[str, Any]], tables: Sequence[str]) -> bytes:
-    """The README.md: what tables there are, and the score that counts of every benchmark, by model.
-
-    Args:
-        results: of the models.
-        tables: paths of the tables in the folder.
-    """
+    """README.md with the paths of the tables, and each model's primary score per benchmark."""
     head = {
         "configs": [
             {"config_name": name.rpartition("/")[2].partition(".")[0], "data_files": name} for name in tables
         ]
     }
     scores = {model_of(result): scores_of(result) for result in results}
-    names = sorted({name for found in scores.values() for name in found})
+    names = sorted({name for row in scores.values() for name in row})
     lines = [["model", *names], ["---"] * (len(names) + 1)]
-    for model, found in scores.items():
-        lines.append([model, *(f"{found[name]:.4f}" if name in found else "–" for name in names)])
+    for model, row in scores.items():
+        lines.append([model, *(f"{row[name]:.4f}" if name in row else "–" for name in names)])
     table = "".join(f"| {' | '.join(line)} |\n" for line in lines)
-    start = f"---\n{yaml.safe_dump(head, sort_keys=False)}---\n\n" if tables else ""
-    notes = "Accuracies, or the score that counts for a benchmark; of texts bits per byte.\n"
-    return f"{start}{table}\n{notes}".encode()
+    front_matter = f"---\n{yaml.safe_dump(head, sort_keys=False)}---\n\n" if tables else ""
+    notes = "Primary metric of each benchmark, usually accuracy; bits per byte for texts.\n"
+    return f"{front_matter}{table}\n{notes}".encode()

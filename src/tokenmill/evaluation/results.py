@@ -1,4 +1,4 @@
-"""Details and results: the one home of their formats.
+"""File formats of details and results, and the aggregation from one to the other.
 
     records of all shards ──summarise──▶ results.json
 
@@ -6,8 +6,8 @@ Version 1 of details, JSON lines: a header, then a record per item, text or prob
 
     format, version     tokenmill.results, 1
     code_version, config, model {name, digest, step, consumed_tokens, seq_len}, tokenizer {sha256, vocab_size}
-    tasks               name -> kind, number and digest of items, prompt version, metric that counts, metrics
-    groups              name -> members, metrics averaged over them, score: mean of what counts for each
+    tasks               name -> kind, number and digest of items, prompt version, primary metric, metrics
+    groups              name -> members, metrics averaged over them, score: mean of their primary metrics
 
 A metric is ``{value, stderr}``, an accuracy also has ``sigma_above_random``. Metrics are computed from the
 records alone, so no digit depends on the number of shards, and they can be computed again without a model.
@@ -51,31 +51,27 @@ def read_details(piece: Piece) -> tuple[Record, list[Record]]:
 
 
 def summarise(header: Record, records: Sequence[Record]) -> dict[str, Any]:
-    """Content of ``results.json``.
-
-    Args:
-        header: header of the details.
-        records: records of all shards, in any order.
+    """Content of ``results.json``, from the header and the records of all shards in any order.
 
     Raises:
         InputError: there are no records, or two of one item.
     """
     by_task: dict[str, list[Record]] = {}
     for record in sorted(records, key=lambda record: (record["task"], record["id"])):
-        known = by_task.setdefault(record["task"], [])
-        if known and known[-1]["id"] == record["id"]:
-            raise scored_twice(record)
-        known.append(record)
+        seen = by_task.setdefault(record["task"], [])
+        if seen and seen[-1]["id"] == record["id"]:
+            raise duplicate_item_error(record)
+        seen.append(record)
     if not by_task:
         raise InputError(
             "there is nothing to evaluate",
             where="inputs items and heldout",
             expected="at least one item or one held-out document",
         )
-    counting: Mapping[str, str] = header.get("metrics", {})
-    tasks = {name: _SUMMARIES[found[0]["kind"]](found) for name, found in by_task.items()}
+    primary: Mapping[str, str] = header.get("metrics", {})
+    tasks = {name: _SUMMARIES[group[0]["kind"]](group) for name, group in by_task.items()}
     for name, task in tasks.items():
-        if metric := counting.get(name.partition(":")[0]):
+        if metric := primary.get(name.partition(":")[0]):
             task["metric"] = metric
     return {
         "format": "tokenmill.results",
@@ -86,8 +82,8 @@ def summarise(header: Record, records: Sequence[Record]) -> dict[str, Any]:
     }
 
 
-def scored_twice(record: Record) -> InputError:
-    """The error of two records of one item."""
+def duplicate_item_error(record: Record) -> InputError:
+    """Error for a duplicate item."""
     return InputError(
         "an item was scored twice",
         where=f"task {record['task']}, item {record['id']}",
@@ -121,12 +117,7 @@ def _choice_task(records: Sequence[Record]) -> dict[str, Any]:
         values[f"soft_score_{norm}"] = _value(soft)
     gold = [(item.logprobs[item.gold], max(item.num_bytes[item.gold], 1)) for item in scores]
     values["bits_per_byte"] = _value(metrics.bits_per_byte(*map(list, zip(*gold, strict=True))))
-    return {
-        "kind": "multiple_choice",
-        **_common(records),
-        "random_baseline": chance,
-        "metrics": values,
-    }
+    return {"kind": "multiple_choice", **_common(records), "random_baseline": chance, "metrics": values}
 
 
 def _text_task(records: Sequence[Record]) -> dict[str, Any]:
@@ -161,10 +152,12 @@ def _value(estimate: Estimate) -> Value:
     return {"value": estimate.value, "stderr": estimate.stderr}
 
 
-def _groups(tasks: Mapping[str, Mapping[str, Any]], of_suite: Mapping[str, Sequence[str]]) -> dict[str, Any]:
-    """Groups all of whose members are there; a benchmark with subtasks is the group of them."""
+def _groups(
+    tasks: Mapping[str, Mapping[str, Any]], suite_groups: Mapping[str, Sequence[str]]
+) -> dict[str, Any]:
+    """Groups whose members are all present; a benchmark with subtasks is a group too."""
     known: dict[str, Mapping[str, Value]] = {
-        name: found["metrics"] for name, found in tasks.items() if found["kind"] != "text"
+        name: entry["metrics"] for name, entry in tasks.items() if entry["kind"] != "text"
     }
     scores = {name: tasks[name]["metrics"].get(tasks[name].get("metric")) for name in known}
     members: dict[str, tuple[str, ...]] = {}
@@ -173,18 +166,18 @@ def _groups(tasks: Mapping[str, Mapping[str, Any]], of_suite: Mapping[str, Seque
         if colon:
             members[benchmark] = (*members.get(benchmark, ()), name)
     groups: dict[str, Any] = {}
-    for group, names in {**members, **of_suite}.items():
+    for group, names in {**members, **suite_groups}.items():
         if all(name in known for name in names):
-            known[group] = _averaged([known[name] for name in names])
+            known[group] = _average_metrics([known[name] for name in names])
             groups[group] = {"members": list(names), "metrics": known[group]}
-            counted = [value for name in names if (value := scores[name]) is not None]
-            scores[group] = _mean_of(counted) if len(counted) == len(names) else None
+            primary = [value for name in names if (value := scores[name]) is not None]
+            scores[group] = _mean_of(primary) if len(primary) == len(names) else None
             if scores[group] is not None:
                 groups[group]["score"] = scores[group]
     return groups
 
 
-def _averaged(members: Sequence[Mapping[str, Value]]) -> dict[str, Value]:
+def _average_metrics(members: Sequence[Mapping[str, Value]]) -> dict[str, Value]:
     """Means of the metrics that all members have."""
     shared = [key for key in members[0] if all(key in member for member in members)]
     return {key: _mean_of([member[key] for member in members]) for key in shared}
@@ -200,35 +193,29 @@ def _estimate(value: Value) -> Estimate:
 
 
 def report(results: Mapping[str, Any], task: Task, name: str = "") -> None:
-    """Tables of results for a job's page.
-
-    Args:
-        results: content of ``results.json``.
-        task: whose report it is.
-        name: of the model, where there are several.
-    """
+    """Add result tables to a task's report; ``name`` identifies the model if there are several."""
     title = f" of {name}" if name else ""
     by_kind: dict[str, list[list[Any]]] = {}
-    for task_name, found in results["tasks"].items():
-        by_kind.setdefault(found["kind"], []).append([task_name, *_CELLS[found["kind"]](found)])
+    for task_name, entry in results["tasks"].items():
+        by_kind.setdefault(entry["kind"], []).append([task_name, *_CELLS[entry["kind"]](entry)])
     for kind, rows in by_kind.items():
-        what, columns = _TABLES[kind]
-        task.report.table(what + title, columns=columns, rows=rows)
+        heading, columns = _TABLES[kind]
+        task.report.table(heading + title, columns=columns, rows=rows)
     groups = [
-        [group, ", ".join(found["members"]) if len(found["members"]) < 10 else len(found["members"]), score]
-        for group, found in results["groups"].items()
-        if (score := show(found["score"]) if "score" in found else "")
+        [group, ", ".join(entry["members"]) if len(entry["members"]) < 10 else len(entry["members"]), score]
+        for group, entry in results["groups"].items()
+        if (score := show(entry["score"]) if "score" in entry else "")
     ]
     if groups:
         task.report.table("Groups" + title, columns=["group", "members", "score"], rows=groups)
 
 
-def _choice_cells(found: Mapping[str, Any]) -> list[Any]:
-    values = found["metrics"]
+def _choice_cells(entry: Mapping[str, Any]) -> list[Any]:
+    values = entry["metrics"]
     sigma = values["accuracy_per_character"]["sigma_above_random"]
     return [
-        found["num_items"],
-        round(found["random_baseline"], 4),
+        entry["num_items"],
+        round(entry["random_baseline"], 4),
         show(values["accuracy_raw"]),
         show(values["accuracy_per_character"]),
         "" if sigma is None else round(sigma, 2),
@@ -237,14 +224,14 @@ def _choice_cells(found: Mapping[str, Any]) -> list[Any]:
     ]
 
 
-def _text_cells(found: Mapping[str, Any]) -> list[Any]:
-    counts = [found["num_texts"], found["num_tokens"], found["num_bytes"]]
-    return [*counts, show(found["metrics"]["perplexity"]), show(found["metrics"]["bits_per_byte"])]
+def _text_cells(entry: Mapping[str, Any]) -> list[Any]:
+    counts = [entry["num_texts"], entry["num_tokens"], entry["num_bytes"]]
+    return [*counts, show(entry["metrics"]["perplexity"]), show(entry["metrics"]["bits_per_byte"])]
 
 
-def _answer_cells(found: Mapping[str, Any]) -> list[Any]:
-    scores = ", ".join(f"{name.replace('_', ' ')} {show(value)}" for name, value in found["metrics"].items())
-    return [found["num_items"], scores]
+def _answer_cells(entry: Mapping[str, Any]) -> list[Any]:
+    scores = ", ".join(f"{name.replace('_', ' ')} {show(value)}" for name, value in entry["metrics"].items())
+    return [entry["num_items"], scores]
 
 
 _CELLS = {"multiple_choice": _choice_cells, "text": _text_cells, "written": _answer_cells}
@@ -262,15 +249,12 @@ _TABLES = {
             "bits per byte",
         ],
     ),
-    "text": (
-        "Held-out text",
-        ["text", "documents", "tokens", "bytes", "perplexity", "bits per byte"],
-    ),
+    "text": ("Held-out text", ["text", "documents", "tokens", "bytes", "perplexity", "bits per byte"]),
     "written": ("Written answers", ["task", "problems", "scores"]),
 }
 
 
 def show(value: Value) -> str:
-    """A metric for people."""
+    """A metric as ``value ± stderr``."""
     stderr = "unknown" if value["stderr"] is None else f"{value['stderr']:.3f}"
     return f"{value['value']:.4f} ± {stderr}"

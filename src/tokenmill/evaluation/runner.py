@@ -1,12 +1,11 @@
-"""The evaluation job: what a model says of items, problems and held-out text.
+"""The evaluation job: multiple-choice items, generative problems and held-out text.
 
     items, heldout ──run──▶ details/<shard>.jsonl  (a header, then a record per item, problem and text)
                                    │
                                    └──(one shard: at once; several: run_merge)──▶ results/results.json
 
-Of many checkpoints, with ``sharding: {each: checkpoint, over: items}``, every one has a folder of its own
-below ``details/`` and a file below ``results/``. Formats: ``results``. What is scored when an attempt ends
-early is not scored again: ``journal``.
+With ``sharding: {each: checkpoint, over: items}`` each checkpoint gets its own folder in ``details/`` and a
+file in ``results/``. See ``results`` for the formats, and ``journal`` for resuming an interrupted attempt.
 """
 
 import json
@@ -14,12 +13,12 @@ from collections.abc import Sequence
 
 from tokenmill import storage
 from tokenmill.errors import IdentityError, InputError
-from tokenmill.evaluation.evaluate_config import EvaluateConfig, MergeConfig
+from tokenmill.evaluation.evaluate_config import DetailsMergeConfig, EvaluateConfig
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import read_details, report, summarise
-from tokenmill.evaluation.tasks.asker import OTHERS
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.items import PREPARED
+from tokenmill.evaluation.tasks.manager import OTHERS
 from tokenmill.evaluation.tasks.suites import SUITES
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
@@ -27,7 +26,7 @@ from tokenmill.values import nearest
 
 
 def ports_of_evaluation(config: EvaluateConfig) -> Ports:
-    """What an evaluation reads and writes; a name that is not built in needs its definition."""
+    """Inputs and outputs of ``run``; a suite or benchmark that is not built in requires ``tasks``."""
     model = ("checkpoint", "tokenizer") if config.endpoint is None else ()
     takes = ("items", "heldout", "shots", "tasks")
     reasons = [
@@ -50,21 +49,21 @@ def ports_of_evaluation(config: EvaluateConfig) -> Ports:
 
 @ports(ports_of_evaluation)
 def run(config: EvaluateConfig, task: Task) -> None:
-    """Ask a model items, problems and held-out text.
+    """Evaluate a model on items, problems and held-out text.
 
     Inputs: ``checkpoint`` and ``tokenizer``, unless the config names an endpoint; ``items``, ``heldout`` or
-    both; ``shots``, rows for examples; ``tasks``, definitions of benchmarks and suites. Of an input that
-    every shard gets whole a shard asks its share.
+    both; ``shots``, few-shot rows; ``tasks``, definitions of benchmarks and suites. An input that is not
+    split between shards is strided over them.
 
     Raises:
-        ConfigError: a value of the config has no meaning.
+        ConfigError: a config value is invalid.
         IdentityError: the tokenizer is not the model's, or the held-out shards are another tokenizer's.
-        InputError: there is nothing to ask, or an item is wrong.
-        TaskStopped: the end was announced; what is known is kept.
+        InputError: there is nothing to evaluate, or an item is invalid.
+        TaskStopped: a stop was requested; finished records are kept.
     """
-    from tokenmill.evaluation.asking import answered  # torch takes seconds to import, and plans do without
+    from tokenmill.evaluation.evaluator import evaluate_shard  # imports torch, which would slow down plans
 
-    header, records = answered(config, task)
+    header, records = evaluate_shard(config, task)
     if task.rank:
         return
     name = header["model"]["name"] if task.job.sharding.each else ""
@@ -72,12 +71,12 @@ def run(config: EvaluateConfig, task: Task) -> None:
         for record in [header, *records]:
             file.write(storage.dump_json(record))
     if task.num_shards == 1 or task.job.sharding.mode == "whole":
-        _publish(header, records, task, name)
+        _write_results(header, records, task, name)
 
 
 @ports(lambda _: Ports(needs=("details",), gives=("results",)))
-def run_merge(config: MergeConfig, task: Task) -> None:
-    """Make results of the details of all shards: of every checkpoint that was evaluated one file.
+def run_merge(config: DetailsMergeConfig, task: Task) -> None:
+    """Merge the details of all shards into one results file per checkpoint.
 
     Input ``details``; sharding whole, or ``{mode: whole, each: details}`` for many checkpoints.
 
@@ -90,9 +89,9 @@ def run_merge(config: MergeConfig, task: Task) -> None:
     headers: dict[str, Record] = {}
     records: dict[str, list[Record]] = {}
     for piece in task.inputs("details"):
-        header, found = read_details(piece)
+        header, shard_records = read_details(piece)
         name = piece.name.rpartition("/")[0].partition("/")[2]
-        records.setdefault(name, []).extend(found)
+        records.setdefault(name, []).extend(shard_records)
         if header != headers.setdefault(name, header):
             raise IdentityError(
                 "details of different evaluations",
@@ -103,10 +102,10 @@ def run_merge(config: MergeConfig, task: Task) -> None:
     if not headers:
         raise InputError("no details to merge", where="details")
     for name, header in headers.items():
-        _publish(header, records[name], task, name)
+        _write_results(header, records[name], task, name)
 
 
-def _publish(header: Record, records: Sequence[Record], task: Task, name: str) -> None:
+def _write_results(header: Record, records: Sequence[Record], task: Task, name: str) -> None:
     results = summarise(header, records)
     with task.output(f"results/{name or 'results'}.json") as file:
         file.write(storage.dump_json(results, indent=1))

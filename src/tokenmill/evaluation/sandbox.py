@@ -1,19 +1,19 @@
-"""Runs programs that a model wrote, where they can do little harm; off until a caller allows it.
+"""Sandbox for model-generated programs; disabled unless the caller allows it.
 
     programs ──run_many──▶ for each a process, an empty folder and limits ──▶ results, in order
 
 What a program can still do depends on the isolation that its result names::
 
                                               namespaces   limits
-    use more than it is given                 no           no
+    exceed its limits                         no           no
     gain privileges, dump core                no           no
-    leave processes behind                    no           hardly: they are looked for
-    reach files and processes of others       no           those that its user may
+    leave processes behind                    no           unlikely: orphans are killed
+    access outside files and processes        no           those that its user may
     use the network                           no           yes
 
-That user is a new one if root runs the sandbox; otherwise it is yours, and the program may end or change
-whatever you may. Namespaces are as tight as the kernel is free of faults: for programs that attack it take a
-virtual machine. Memory and processor time are limited for each process of a program, of which there are few.
+If root runs the sandbox, that user is an unused one; otherwise it is yours, and the program can kill or
+change whatever you can. Namespaces are only as safe as the kernel: use a virtual machine for programs that
+may attack it. Memory and CPU time are limited per process, and the number of processes is limited too.
 
 A program shares its interpreter with the tests that judge it: ending early does not pass them, but a program
 written to deceive them can. Programs are those of HumanEval and their like (Chen et al., arXiv 2107.03374).
@@ -37,27 +37,27 @@ from tokenmill.errors import ConfigError
 Outcome = Literal["passed", "failed", "timeout", "memory", "refused"]
 Isolation = Literal["namespaces", "limits"]
 
-_KEEPER = Path(__file__).resolve().with_name("cell.py")
+_SUPERVISOR = Path(__file__).resolve().with_name("sandbox_supervisor.py")
 _GRACE_SECONDS = 60
-"""For the start and the end of a keeper on a busy machine."""
+"""Allowance for starting and stopping the supervisor on a busy machine."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class SandboxConfig:
-    """Whether and how programs are run.
+    """Permission and limits for running generated code.
 
     Raises:
-        ConfigError: a limit is not more than 0.
+        ConfigError: a limit is not positive.
     """
 
     allow: bool = False
-    """Permission to run programs that a model wrote on this machine."""
+    """Permission to run model-generated programs on this machine."""
     isolation: Literal["best", "namespaces", "limits"] = "best"
-    """``namespaces``: refuse programs where the kernel gives none; ``best``: do with limits there."""
+    """``namespaces``: refuse to run without kernel namespaces; ``best``: fall back to ``limits``."""
     cpu_seconds: int = 5
-    """Processor time of a program; does not depend on the load of the machine."""
+    """CPU time of a program; does not depend on the load of the machine."""
     wall_seconds: float = 30.0
-    """Time until a program is ended, for those that wait."""
+    """Wall-clock timeout, for programs that sleep or block."""
     memory_bytes: int = 1 << 30
     """Address space of a process."""
     file_bytes: int = 16 << 20
@@ -69,7 +69,7 @@ class SandboxConfig:
     num_open_files: int = 64
     """Open files of a process."""
     output_bytes: int = 10_000
-    """Beginning of what a program prints that its result keeps."""
+    """Bytes kept from the start of a program's output."""
     num_workers: int = 2
     """Programs that run at once."""
     packages: tuple[str, ...] = ()
@@ -90,25 +90,20 @@ class SandboxConfig:
 
 @dataclass(frozen=True, kw_only=True)
 class ProgramResult:
-    """What became of a program."""
+    """Result of running a program."""
 
     outcome: Outcome
-    """``passed``: it came to its end; ``timeout`` and ``memory``: it used up what it was given; ``refused``:
-    it was not run."""
+    """``passed``: ran to completion; ``timeout``, ``memory``: exceeded a limit; ``refused``: not run."""
     error: str = ""
     """Its last error in a line, or why it was refused."""
     output: str = ""
     """Beginning of what it printed."""
     isolation: Isolation
-    """What kept it from others."""
+    """Isolation that was used."""
 
 
 class Sandbox:
-    """Runs programs of text, each alone.
-
-    Args:
-        config: permission and limits.
-    """
+    """Runs Python source code, each program in isolation."""
 
     def __init__(self, config: SandboxConfig) -> None:
         self._config = config
@@ -124,7 +119,7 @@ class Sandbox:
             raise ConfigError("programs of a model are run on Linux only", where="sandbox", got=sys.platform)
         if not self._config.allow:
             raise ConfigError(
-                "programs that a model wrote would be run on this machine, which nobody allowed",
+                "running model-generated programs on this machine is not allowed",
                 where="sandbox",
                 expected="allow: true",
                 got="allow: false",
@@ -154,32 +149,32 @@ class Sandbox:
         return result
 
     def _run_in(self, isolation: Isolation, program: str) -> ProgramResult:
-        order = {**dataclasses.asdict(self._config), "program": program, "isolation": isolation}
-        order["packages"] = [os.path.abspath(folder) for folder in self._config.packages]
+        request = {**dataclasses.asdict(self._config), "program": program, "isolation": isolation}
+        request["packages"] = [os.path.abspath(folder) for folder in self._config.packages]
         with (
             _empty_folder() as folder,
             subprocess.Popen(
-                [sys.executable, "-I", "-S", _KEEPER],
+                [sys.executable, "-I", "-S", _SUPERVISOR],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
                 cwd=folder,
                 env=dict(self._config.environment),
                 start_new_session=True,
-            ) as keeper,
+            ) as supervisor,
         ):
             try:
-                report, errors = keeper.communicate(
-                    json.dumps(order).encode(), timeout=self._config.wall_seconds + _GRACE_SECONDS
+                report, errors = supervisor.communicate(
+                    json.dumps(request).encode(), timeout=self._config.wall_seconds + _GRACE_SECONDS
                 )
-            except subprocess.TimeoutExpired:  # the program stopped its keeper
-                keeper.kill()
+            except subprocess.TimeoutExpired:  # the program stopped its supervisor
+                supervisor.kill()
                 return ProgramResult(outcome="timeout", isolation=isolation)
             finally:
-                keeper.terminate()  # in case of an error here; it ends the program first
-        if keeper.returncode < 0:
-            return ProgramResult(outcome="failed", error="it ended its keeper", isolation=isolation)
-        if keeper.returncode:
+                supervisor.terminate()  # in case of an error here; it ends the program first
+        if supervisor.returncode < 0:
+            return ProgramResult(outcome="failed", error="it killed its supervisor", isolation=isolation)
+        if supervisor.returncode:
             reason = errors.decode(errors="replace").strip().rpartition("\n")[2]
             return ProgramResult(outcome="refused", error=reason, isolation=isolation)
         return ProgramResult(**json.loads(report), isolation=isolation)
@@ -193,6 +188,6 @@ def _empty_folder() -> Iterator[str]:
     finally:
         try:
             os.rmdir(path)
-        except OSError:  # not empty: perhaps without rights, or deeper than Python's own removal can go
+        except OSError:  # not empty: may lack permissions, or be nested too deeply for shutil.rmtree
             subprocess.run(["chmod", "-R", "u+rwX", path], check=False, stderr=subprocess.DEVNULL)
             subprocess.run(["rm", "-rf", "--", path], check=False)

@@ -1,7 +1,7 @@
-"""From items and texts to records: what a model says of each, one JSON object per item or text.
+"""Log-likelihood scoring of multiple-choice items and texts, one record each.
 
-Tokens of a choice are the tokens of query and choice together, less as many as the query alone has. Spaces
-at the end of the query go to the choices first, because tokenizers join a space to the word after it.
+A choice's tokens are those of query + choice, minus as many as the query alone has. Trailing spaces of the
+query move to the choices first, because tokenizers join a space to the following word.
 """
 
 import functools
@@ -23,15 +23,14 @@ Ids = tuple[int, ...]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Text:
-    """A tokenized text whose cost is to be measured."""
+class HeldoutText:
+    """A tokenized text for measuring perplexity."""
 
     id: str
     """Unique in its task."""
     task: str
-    """Name of the measurement."""
     ids: tuple[int, ...]
-    """Token ids without the one that ends the document."""
+    """Token ids without the EOS token."""
 
     @property
     def digest(self) -> str:
@@ -45,15 +44,11 @@ def encode_choices(
     """Context and continuation tokens of every choice.
 
     The contexts of an item are equal, except for a choice whose tokens all merge into the query's: it is
-    scored by its last token. Ids that the model's tokenizer puts before every text stand before the query; an
-    empty one is replaced by the token that begins a text, or, without one, by the token that ends it.
+    scored by its last token. The tokenizer's leading special tokens precede the query; an empty context
+    becomes the BOS token, or EOS if there is none.
 
-    Args:
-        tokenizer: that of the model.
-        query: text before all choices.
-        choices: texts that may follow.
-        as_chat: the query is a user's message by the chat template, and a choice the model's answer to it,
-            without the blank that begins it in a text.
+    With ``as_chat`` the query is a user message in the chat template, and a choice is the assistant's answer,
+    without its leading space.
     """
     if as_chat:
         query, choices = templated_message(tokenizer, query), [choice.removeprefix(" ") for choice in choices]
@@ -61,20 +56,20 @@ def encode_choices(
     spaces = query[len(stripped) :]
     texts = [stripped, *(stripped + spaces + choice for choice in choices)]
     if as_chat:
-        alone, *whole = [templated_ids(tokenizer, text) for text in texts]
+        query_ids, *whole = [templated_ids(tokenizer, text) for text in texts]
     else:
-        alone, *whole = map(tuple, tokenizer.encode_batch(texts))
+        query_ids, *whole = map(tuple, tokenizer.encode_batch(texts))
     pairs = []
-    for both in whole:
-        cut = min(len(alone), len(both) - 1)
-        own = alone if cut == len(alone) else both[:cut]
-        context = own if as_chat else text_ids(tokenizer, own)
-        pairs.append((context or tokenizer.special.prefix, both[cut:]))
+    for joint in whole:
+        cut = min(len(query_ids), len(joint) - 1)
+        head = query_ids if cut == len(query_ids) else joint[:cut]
+        context = head if as_chat else text_ids(tokenizer, head)
+        pairs.append((context or tokenizer.special.prefix, joint[cut:]))
     return pairs
 
 
 def windows(context: Ids, continuation: Ids, seq_len: int) -> Iterator[tuple[Ids, Ids]]:
-    """Parts of a continuation, each with what stands before it, that a model with a limit can score.
+    """Sliding (context, continuation) windows for a model limited to ``seq_len`` tokens.
 
     A continuation is cut only where its context would lose more than half of the limit: into parts of half
     the limit, so that every token still sees at least the other half.
@@ -96,7 +91,7 @@ def windows(context: Ids, continuation: Ids, seq_len: int) -> Iterator[tuple[Ids
 
 
 def num_shared(tokenizer: Tokenizer, prefix: str, context: Ids, *, as_chat: bool = False) -> int:
-    """Tokens that a context has in common with the text it begins with; the last may have merged."""
+    """Number of leading tokens that a context shares with its text prefix, whose last may have merged."""
     alone = _prefix_ids(tokenizer, prefix, as_chat) if prefix else ()
     same = (mine == theirs for mine, theirs in zip(alone, context, strict=False))
     return sum(1 for _ in itertools.takewhile(bool, same))
@@ -108,14 +103,14 @@ def _prefix_ids(tokenizer: Tokenizer, prefix: str, as_chat: bool) -> Ids:
 
 
 def question_ids(tokenizer: Tokenizer, text: str, *, as_chat: bool) -> Ids:
-    """Ids of a question: a text to go on with, or a message that a user sends."""
+    """Token ids of a question, as plain text or as a user message."""
     return prompt_ids(tokenizer, [{"role": "user", "content": text}] if as_chat else text)
 
 
-class _Parts:
-    """Requests of some items, and what is known of their choices. Openings are asked as choices behind these.
+class _ItemRequests:
+    """Requests of a batch of items, and their scores so far. Openings are scored as additional choices.
 
-    A choice is named by the index of its item and its own; it may need several requests, see ``windows``.
+    A choice is keyed by (item index, choice index); it may need several requests, see ``windows``.
     """
 
     def __init__(self, engine: Engine, tokenizer: Tokenizer, items: Sequence[Item], *, as_chat: bool) -> None:
@@ -140,21 +135,21 @@ class _Parts:
             ).fit(engine.seq_len)
             for (index, before), shared in parts.items()
         ]
-        self._left = Counter(index for index, _ in self._owners)
-        self._found: dict[tuple[int, int], list[Score]] = {}
+        self._num_pending = Counter(index for index, _ in self._owners)
+        self._scores: dict[tuple[int, int], list[Score]] = {}
 
     def take(self, number: int, scores: Sequence[Score]) -> Record | None:
-        """The record of an item of which everything is known now that a request is answered."""
+        """Store a request's scores; return the item's record if it is now complete."""
         index, choices = self._owners[number]
         for choice, score in zip(choices, scores, strict=True):
-            self._found.setdefault((index, choice), []).append(score)
-        self._left[index] -= 1
-        return None if self._left[index] else self._record(index)
+            self._scores.setdefault((index, choice), []).append(score)
+        self._num_pending[index] -= 1
+        return None if self._num_pending[index] else self._record(index)
 
     def _record(self, index: int) -> Record:
-        item, asked = self._items[index], self._encoded[index]
-        scores = [_joined(self._found.pop((index, number))) for number in range(len(asked))]
-        encoded = asked[: len(item.choices)]
+        item, pairs = self._items[index], self._encoded[index]
+        scores = [_join_scores(self._scores.pop((index, number))) for number in range(len(pairs))]
+        encoded = pairs[: len(item.choices)]
         longest = max(len(context) + len(continuation) - 1 for context, continuation in encoded)
         return {
             **choice_record(item, scores, [len(continuation) for _, continuation in encoded]),
@@ -168,10 +163,10 @@ def score_items(
 ) -> Iterator[Record]:
     """Records of multiple choice items, each as soon as it is known; an item's choices share its context.
 
-    A context too long for the model loses its beginning, for all choices alike.
+    A context too long for the model is left-truncated, equally for all choices.
     """
     bare = _bare_logprobs(engine, tokenizer, items)
-    parts = _Parts(engine, tokenizer, items, as_chat=as_chat)
+    parts = _ItemRequests(engine, tokenizer, items, as_chat=as_chat)
     for number, scores in engine.scores(parts.requests):
         if (record := parts.take(number, scores)) is not None:
             yield record | bare.get(record["digest"], {})
@@ -180,7 +175,7 @@ def score_items(
 def _bare_logprobs(
     engine: Engine, tokenizer: Tokenizer, items: Sequence[Item]
 ) -> dict[str, dict[str, list[float]]]:
-    """Digest of an item -> log-probabilities of its choices where nothing is asked, if it wants them.
+    """Item digest -> unconditional log-probabilities of its choices, for items with a ``bare_query``.
 
     A choice that several items have is scored once.
     """
@@ -189,36 +184,32 @@ def _bare_logprobs(
         for item in items
         if item.bare_query is not None
     }
-    asked = dict.fromkeys(pair for of_item in pairs.values() for pair in of_item)
+    unique = dict.fromkeys(pair for encoded in pairs.values() for pair in encoded)
     requests = [
         Request(context=context, continuations=(part,)).fit(engine.seq_len)
-        for context, continuation in asked
+        for context, continuation in unique
         for context, part in windows(context, continuation, engine.seq_len)
     ]
     scores = iter(engine.loglikelihood(requests))
-    found = {
+    logprobs = {
         (context, continuation): math.fsum(
             next(scores)[0].logprob for _ in windows(context, continuation, engine.seq_len)
         )
-        for context, continuation in asked
+        for context, continuation in unique
     }
-    return {digest: {"bare_logprobs": [found[pair] for pair in of_item]} for digest, of_item in pairs.items()}
+    return {
+        digest: {"bare_logprobs": [logprobs[pair] for pair in encoded]} for digest, encoded in pairs.items()
+    }
 
 
-def _joined(parts: Sequence[Score]) -> Score:
+def _join_scores(parts: Sequence[Score]) -> Score:
     return Score(
         logprob=math.fsum(part.logprob for part in parts), is_greedy=all(part.is_greedy for part in parts)
     )
 
 
 def choice_record(item: Item, scores: Sequence[Score], num_tokens: Sequence[int]) -> Record:
-    """Record of a multiple choice item.
-
-    Args:
-        item: the item.
-        scores: of its choices, then of their openings.
-        num_tokens: scored tokens of each.
-    """
+    """Record of a multiple-choice item; ``scores`` are those of its choices, then of their openings."""
     # A leading space belongs to the prompt's form: lengths are those of the answer's text.
     answers = [choice.removeprefix(" ") for choice in item.choices]
     openings = [score.logprob for score in scores[len(item.choices) :]]
@@ -243,24 +234,24 @@ def choice_record(item: Item, scores: Sequence[Score], num_tokens: Sequence[int]
     }
 
 
-def score_texts(engine: Engine, tokenizer: Tokenizer, texts: Sequence[Text]) -> Iterator[Record]:
+def score_texts(engine: Engine, tokenizer: Tokenizer, texts: Sequence[HeldoutText]) -> Iterator[Record]:
     """Records of whole texts, each as soon as it is known.
 
-    The first token is predicted from the token that begins a text, or, without one, from the token that ends
-    the document before, as in training. A text longer than the model's limit is scored in ``windows``.
+    The first token is predicted from BOS or, without one, from the previous document's EOS, as in training. A
+    text longer than the model's limit is scored in ``windows``.
     """
     parts = [list(windows(tokenizer.special.prefix, text.ids, engine.seq_len)) for text in texts]
     requests = [Request(context=before, continuations=(part,)) for cut in parts for before, part in cut]
     owners = [index for index, cut in enumerate(parts) for _ in cut]
-    found: dict[int, list[float]] = {}
+    logprobs: dict[int, list[float]] = {}
     for number, (score,) in engine.scores(requests):
         index = owners[number]
-        found.setdefault(index, []).append(score.logprob)
-        if len(found[index]) == len(parts[index]):
-            yield _text_record(texts[index], math.fsum(found.pop(index)), tokenizer)
+        logprobs.setdefault(index, []).append(score.logprob)
+        if len(logprobs[index]) == len(parts[index]):
+            yield _text_record(texts[index], math.fsum(logprobs.pop(index)), tokenizer)
 
 
-def _text_record(text: Text, logprob: float, tokenizer: Tokenizer) -> Record:
+def _text_record(text: HeldoutText, logprob: float, tokenizer: Tokenizer) -> Record:
     return {
         "kind": "text",
         "task": text.task,

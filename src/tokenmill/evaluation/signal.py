@@ -1,13 +1,13 @@
-"""Which benchmarks tell trainings of this size apart: measured over checkpoints, seeds and data sets.
+"""Signal of benchmarks at this model size, measured over checkpoints, seeds and data sets.
 
-inputs   results of evaluations, one input each, and the config says of which data set and seed; or all in the
+inputs   results of evaluations, one input each, and the config assigns data set and seed; or all in the
          input ``results``, named as an evaluation of many checkpoints does it
-outputs  signal/signal.json; the report draws what can be trusted
+outputs  signal/signal.json; the report plots the reliable benchmarks
 
-A benchmark is worth its time if its scores rise during training, differ little between seeds and leave chance
-behind (FineWeb, arXiv 2406.17557, section 3.1). The numbers asked for are those of FineTasks
-(huggingface.co/spaces/HuggingFaceFW/blogpost-fine-tasks). Noise is the standard deviation between seeds, one
-for all steps and data sets: two seeds at one step say too little.
+A benchmark is useful if its scores rise during training, vary little between seeds and exceed chance
+(FineWeb, arXiv 2406.17557, section 3.1). The thresholds are those of FineTasks
+(huggingface.co/spaces/HuggingFaceFW/blogpost-fine-tasks). Noise is the standard deviation between seeds,
+pooled over steps and data sets, because two seeds at one step are too small a sample.
 """
 
 import dataclasses
@@ -34,32 +34,32 @@ Results = Mapping[str, Any]
 Trainings = Mapping[str, Mapping[str, Mapping[int, Results]]]
 """Data set -> seed -> step -> content of ``results.json``."""
 Row = dict[str, Any]
-"""Of one task and metric: the fields of ``Signal``, ``task``, ``metric``, ``chance`` and ``problems``."""
+"""One task and metric: the fields of ``Signal``, ``task``, ``metric``, ``chance`` and ``failed_criteria``."""
 
 _ONE_SEED = "one seed: noise unknown"
 LOWER_IS_BETTER = ("bits_per_byte", "perplexity")
 """Metrics that fall when a model learns."""
-_MOST_DRAWN = 12
+_MAX_PLOTS = 12
 
 
 @dataclass(frozen=True, kw_only=True)
 class SignalConfig:
-    """What is measured, and what is asked of a benchmark."""
+    """Trainings to analyse, and thresholds of a reliable benchmark."""
 
     runs: Mapping[str, Mapping[str, tuple[str, ...]]] = field(default_factory=dict)
-    """Data set -> seed -> inputs with the results of that training, one for every checkpoint. Empty: as the
-    files of the input ``results`` say, see ``training_of``."""
+    """Data set -> seed -> inputs with the results of that training, one per checkpoint. Empty: derived from
+    the model names in the input ``results``, see ``training_of``."""
     least_monotonicity: float = 0.5
-    """Rank correlation of score and step."""
+    """Minimum rank correlation of score and step."""
     least_signal_to_noise: float = 20.0
-    """Last score in units of the noise."""
+    """Minimum last score in units of the noise."""
     least_sigmas_above_random: float = 3.0
-    """Distance of the last score from chance in units of the noise."""
+    """Minimum distance of the last score from chance in units of the noise."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Signal:
-    """What the scores of one task and metric say; None where they say nothing."""
+    """Signal statistics of one task and metric; None where undefined."""
 
     last: float
     """Mean over data sets and seeds of the last score."""
@@ -71,15 +71,15 @@ class Signal:
     signal_to_noise: float | None
     """``last`` divided by the noise."""
     sigmas_above_random: float | None
-    """How far ``last`` is from chance, divided by the noise."""
+    """Distance of ``last`` from chance, divided by the noise."""
     ordering: float | None
     """Kendall's tau between the orders of data sets at consecutive steps, mean over steps."""
     separation: float | None
-    """Best less worst data set at the end, in standard errors of such a difference."""
+    """Best minus worst data set at the end, in standard errors of such a difference."""
 
 
 def ports_of_signal(config: SignalConfig) -> Ports:
-    """What the measurement reads and writes."""
+    """Inputs and outputs of ``run``."""
     names = (name for seeds in config.runs.values() for inputs in seeds.values() for name in inputs)
     return Ports(needs=tuple(names) or ("results",), gives=("signal",))
 
@@ -92,8 +92,8 @@ def run(config: SignalConfig, task: Task) -> None:
         IdentityError: results are of different items or prompts.
         InputError: an input has no results, or one training has two of one step.
     """
-    trainings = trainings_of(_named(config, task) if config.runs else _found(task))
-    rows = judged(trainings, config)
+    trainings = trainings_of(_configured_results(config, task) if config.runs else _discover_results(task))
+    rows = assess_benchmarks(trainings, config)
     with task.output("signal/signal.json") as file:
         file.write(storage.dump_json(rows, indent=1))
     task.counters.add("trusted_metrics", sum(not row["problems"] for row in rows))
@@ -101,8 +101,8 @@ def run(config: SignalConfig, task: Task) -> None:
         draw(rows, trainings, task.report)  # a single checkpoint shows no signal
 
 
-def _named(config: SignalConfig, task: Task) -> Iterator[tuple[str, str, Results]]:
-    """Data set, seed and content of every file of results, as the config says."""
+def _configured_results(config: SignalConfig, task: Task) -> Iterator[tuple[str, str, Results]]:
+    """Data set, seed and content of every results file that the config names."""
     inputs = (
         (data_set, seed, name)
         for data_set in config.runs
@@ -116,14 +116,14 @@ def _named(config: SignalConfig, task: Task) -> Iterator[tuple[str, str, Results
         yield from ((data_set, seed, storage.read_json(piece.url)) for piece in pieces)
 
 
-def _found(task: Task) -> Iterator[tuple[str, str, Results]]:
+def _discover_results(task: Task) -> Iterator[tuple[str, str, Results]]:
     for piece in task.inputs("results"):
         result = storage.read_json(piece.url)
         yield *training_of(result["model"]["name"]), result
 
 
 def training_of(model: str) -> tuple[str, str]:
-    """Data set and seed of a model, by its name in results: the folders that its checkpoint lay in.
+    """Data set and seed from a model's name in results, which is the path of its checkpoint.
 
     >>> training_of("web/1/step-000500"), training_of("step-000500"), training_of("llama")
     (('web', '1'), ('training', '0'), ('llama', '0'))
@@ -134,18 +134,15 @@ def training_of(model: str) -> tuple[str, str]:
 
 
 def trainings_of(results: Iterable[tuple[str, str, Results]]) -> Trainings:
-    """Results in order.
-
-    Args:
-        results: data set, seed and content of ``results.json``.
+    """Nest (data set, seed, results) triples by data set, seed and step.
 
     Raises:
         IdentityError: a task has other items or prompts in some results.
         InputError: a training has two results of one step.
     """
-    found: dict[str, dict[str, dict[int, Results]]] = {}
+    trainings: dict[str, dict[str, dict[int, Results]]] = {}
     for data_set, seed, result in results:
-        steps = found.setdefault(data_set, {}).setdefault(seed, {})
+        steps = trainings.setdefault(data_set, {}).setdefault(seed, {})
         step = int(result["model"]["step"] or 0)
         if step in steps:
             raise InputError(
@@ -155,25 +152,27 @@ def trainings_of(results: Iterable[tuple[str, str, Results]]) -> Trainings:
                 fix="name every checkpoint's results once, and every seed apart",
             )
         steps[step] = result
-    check_alike([result for seeds in found.values() for steps in seeds.values() for result in steps.values()])
-    return found
+    check_comparable(
+        [result for seeds in trainings.values() for steps in seeds.values() for result in steps.values()]
+    )
+    return trainings
 
 
-def judged(trainings: Trainings, config: SignalConfig) -> list[Row]:
+def assess_benchmarks(trainings: Trainings, config: SignalConfig) -> list[Row]:
     """Rows of all tasks and metrics, the most trustworthy first."""
     rows = []
     for (name, metric), (curves, chance) in curves_of(trainings).items():
         signal = measure(curves, chance=chance, lower_is_better=metric in LOWER_IS_BETTER)
         row = {"task": name, "metric": metric, "chance": chance, **dataclasses.asdict(signal)}
-        rows.append({**row, "problems": problems(signal, config)})
-    return sorted(rows, key=_distrust)
+        rows.append({**row, "problems": failed_criteria(signal, config)})
+    return sorted(rows, key=_sort_key)
 
 
-def _distrust(row: Row) -> tuple[float, ...]:
+def _sort_key(row: Row) -> tuple[float, ...]:
     return len(row["problems"]), -(row["signal_to_noise"] or 0.0), -(row["monotonicity"] or 0.0)
 
 
-def check_alike(results: Sequence[Results]) -> None:
+def check_comparable(results: Sequence[Results]) -> None:
     """Refuse to compare scores of different questions.
 
     Raises:
@@ -181,20 +180,20 @@ def check_alike(results: Sequence[Results]) -> None:
     """
     seen: dict[str, tuple[str, str]] = {}
     for result in results:
-        for name, found in result["tasks"].items():
-            made_of = (found["digest"], found.get("prompt_version", ""))
-            if seen.setdefault(name, made_of) != made_of:
+        for name, entry in result["tasks"].items():
+            identity = (entry["digest"], entry.get("prompt_version", ""))
+            if seen.setdefault(name, identity) != identity:
                 raise IdentityError(
                     "results of different items or prompts",
                     where=f"task {name}",
                     expected=" ".join(seen[name]),
-                    got=" ".join(made_of),
+                    got=" ".join(identity),
                     fix="evaluate all checkpoints with the same items and the same version of tokenmill",
                 )
 
 
 def curves_of(found: Trainings) -> dict[tuple[str, str], tuple[Curves, float | None]]:
-    """Task or group, and metric -> its scores, and what guessing gives."""
+    """Task or group, and metric -> its scores, and the random baseline."""
     curves: dict[tuple[str, str], dict[str, dict[str, dict[int, float]]]] = {}
     chances: dict[tuple[str, str], float | None] = {}
     trainings = (
@@ -209,24 +208,19 @@ def curves_of(found: Trainings) -> dict[tuple[str, str], tuple[Curves, float | N
 
 
 def _scores(result: Results) -> Iterator[tuple[tuple[str, str], float, float | None]]:
-    """Task and metric, its value, and what guessing gives; groups after their members."""
-    chances = {name: found.get("random_baseline") for name, found in result["tasks"].items()}
+    """Task and metric, its value, and the random baseline; groups after their members."""
+    chances = {name: entry.get("random_baseline") for name, entry in result["tasks"].items()}
     for name, group in result["groups"].items():
         known = [chance for member in group["members"] if (chance := chances[member]) is not None]
         chances[name] = statistics.fmean(known) if known and len(known) == len(group["members"]) else None
-    for name, found in {**result["tasks"], **result["groups"]}.items():
-        for metric, score in found["metrics"].items():
+    for name, entry in {**result["tasks"], **result["groups"]}.items():
+        for metric, score in entry["metrics"].items():
             is_probability = metric.startswith(("accuracy", "soft_score"))
             yield (name, metric), score["value"], chances[name] if is_probability else None
 
 
 def measure(curves: Curves, *, chance: float | None, lower_is_better: bool = False) -> Signal:
-    """Signal of one task and metric.
-
-    Args:
-        curves: scores of every training at every step.
-        chance: what guessing gives; None where there is no such thing.
-        lower_is_better: for losses.
+    """Signal of one task and metric; ``chance`` is its random baseline, if it has one.
 
     >>> rising = {"web": {"0": {1: 0.30, 2: 0.40}, "1": {1: 0.32, 2: 0.42}}}
     >>> signal = measure(rising, chance=0.25)
@@ -253,18 +247,18 @@ def measure(curves: Curves, *, chance: float | None, lower_is_better: bool = Fal
 
 def noise_of(curves: Curves) -> float | None:
     """Standard deviation between seeds, pooled over steps and data sets; None without a second seed."""
-    squares, freedom = [], 0
+    squares, dof = [], 0
     for seeds in curves.values():
         for step in {step for steps in seeds.values() for step in steps}:
             values = [steps[step] for steps in seeds.values() if step in steps]
             average = statistics.fmean(values)
             squares += [(value - average) ** 2 for value in values]
-            freedom += len(values) - 1
-    return math.sqrt(math.fsum(squares) / freedom) if freedom else None
+            dof += len(values) - 1
+    return math.sqrt(math.fsum(squares) / dof) if dof else None
 
 
 def spearman(first: Sequence[float], second: Sequence[float]) -> float | None:
-    """Correlation of ranks, equal values sharing theirs; None if either has no order.
+    """Spearman's rank correlation, with average ranks for ties; None if either input is constant.
 
     >>> spearman([1, 2, 3], [0.1, 0.2, 0.15])
     0.5
@@ -275,14 +269,14 @@ def spearman(first: Sequence[float], second: Sequence[float]) -> float | None:
 
 
 def _ranks(values: Sequence[float]) -> list[float]:
-    places: dict[float, list[int]] = defaultdict(list)
-    for place, value in enumerate(sorted(values)):
-        places[value].append(place)
-    return [statistics.fmean(places[value]) for value in values]
+    ranks: dict[float, list[int]] = defaultdict(list)
+    for rank, value in enumerate(sorted(values)):
+        ranks[value].append(rank)
+    return [statistics.fmean(ranks[value]) for value in values]
 
 
 def kendall(first: Sequence[float], second: Sequence[float]) -> float | None:
-    """Kendall's tau-a: share of pairs in the same order less share in the other; None without a pair.
+    """Kendall's tau-a: share of concordant minus share of discordant pairs; None without a pair.
 
     >>> kendall([1, 2, 3], [1, 3, 2])
     0.3333333333333333
@@ -307,9 +301,9 @@ def _means(curves: Curves) -> dict[int, list[float]]:
 
 
 def _ordering(curves: Curves) -> float | None:
-    found = [kendall(before, after) for before, after in itertools.pairwise(_means(curves).values())]
-    agreed = [value for value in found if value is not None]
-    return statistics.fmean(agreed) if agreed else None
+    taus = [kendall(before, after) for before, after in itertools.pairwise(_means(curves).values())]
+    defined = [value for value in taus if value is not None]
+    return statistics.fmean(defined) if defined else None
 
 
 def _separation(curves: Curves, noise: float | None) -> float | None:
@@ -317,68 +311,62 @@ def _separation(curves: Curves, noise: float | None) -> float | None:
     if not noise or not means or len(curves) < 2:
         return None
     step = max(means)
-    seeds = [sum(step in steps for steps in of_set.values()) for of_set in curves.values()]
-    (low, few), *_, (high, many) = sorted(zip(means[step], seeds, strict=True))
-    return (high - low) / (noise * math.sqrt(1 / few + 1 / many))
+    seeds = [sum(step in steps for steps in runs.values()) for runs in curves.values()]
+    (low, num_low), *_, (high, num_high) = sorted(zip(means[step], seeds, strict=True))
+    return (high - low) / (noise * math.sqrt(1 / num_low + 1 / num_high))
 
 
-def problems(signal: Signal, config: SignalConfig) -> list[str]:
-    """What speaks against trusting a benchmark at this size; nothing if it can be trusted."""
-    asked = {
+def failed_criteria(signal: Signal, config: SignalConfig) -> list[str]:
+    """Criteria that a benchmark fails at this size; empty if it is reliable."""
+    criteria = {
         "does not rise": (signal.monotonicity, config.least_monotonicity),
         "noisy": (signal.signal_to_noise, config.least_signal_to_noise),
         "not above chance": (signal.sigmas_above_random, config.least_sigmas_above_random),
     }
-    found = [word for word, (value, least) in asked.items() if value is not None and value < least]
-    return found if signal.noise is not None else [*found, _ONE_SEED]
+    failed = [name for name, (value, minimum) in criteria.items() if value is not None and value < minimum]
+    return failed if signal.noise is not None else [*failed, _ONE_SEED]
 
 
 def table_of(rows: Iterable[Row]) -> tuple[list[str], list[list[Any]]]:
-    """Columns and cells of a table for people."""
-    numbers = ["last", "chance", "monotonicity", "signal_to_noise", "sigmas_above_random", "ordering"]
-    numbers.append("separation")
+    """Columns and cells for display."""
+    keys = ["last", "chance", "monotonicity", "signal_to_noise", "sigmas_above_random", "ordering"]
+    keys.append("separation")
     cells = [
         [
             row["task"],
             row["metric"].replace("_", " "),
             ", ".join(row["problems"]) or "trusted",
-            *(None if row[key] is None else round(row[key], 3) for key in numbers),
+            *(None if row[key] is None else round(row[key], 3) for key in keys),
         ]
         for row in rows
     ]
-    return ["task", "metric", "verdict", *(key.replace("_", " ") for key in numbers)], cells
+    return ["task", "metric", "verdict", *(key.replace("_", " ") for key in keys)], cells
 
 
 def best_of(rows: Iterable[Row]) -> list[Row]:
-    """First, which is the best, metric of every benchmark; its tasks count together."""
-    found: dict[str, Row] = {}
+    """Best metric of each benchmark, the first in sorted rows; subtasks are skipped."""
+    best: dict[str, Row] = {}
     for row in rows:
         if ":" not in row["task"]:
-            found.setdefault(row["task"], row)
-    return [*found.values()]
+            best.setdefault(row["task"], row)
+    return [*best.values()]
 
 
 def draw(rows: Sequence[Row], trainings: Trainings, report: Report) -> None:
-    """Add what can be trusted and its curves, then every metric of every task.
-
-    Args:
-        rows: as ``judged`` gives them.
-        trainings: what they are about.
-        report: where to draw.
-    """
+    """Report the rows of ``assess_benchmarks``: reliable benchmarks and their curves, then every metric."""
     best = best_of(rows)
     num_trusted = sum(not row["problems"] for row in best)
     columns, cells = table_of(best)
     report.table(f"{num_trusted} of {len(best)} benchmarks can be trusted", columns=columns, rows=cells)
     curves = curves_of(trainings)
-    for row in [row for row in best if not set(row["problems"]) - {_ONE_SEED}][:_MOST_DRAWN]:
+    for row in [row for row in best if not set(row["problems"]) - {_ONE_SEED}][:_MAX_PLOTS]:
         lines = {
             f"{data_set}, seed {seed}": [[step, value] for step, value in sorted(steps.items())]
             for data_set, seeds in curves[row["task"], row["metric"]][0].items()
             for seed, steps in seeds.items()
         }
         if any(len(line) > 1 for line in lines.values()):
-            what = f"{row['task']}, {row['metric'].replace('_', ' ')}"
-            report.series(what, x_label="step", y_label=what, lines=lines)
+            title = f"{row['task']}, {row['metric'].replace('_', ' ')}"
+            report.series(title, x_label="step", y_label=title, lines=lines)
     if len(rows) > len(best):
         report.table("Every metric of every task", columns=columns, rows=table_of(rows)[1])

@@ -1,10 +1,10 @@
-"""Results of one training at many steps, kept while it goes on, and its scores over steps.
+"""Per-step results of a running training, and its score curves.
 
-progress/results/step-000500.json      there as soon as the step is evaluated, whatever becomes of the attempt
+progress/results/step-000500.json      written when the step is evaluated; survives a failed attempt
 progress/details/step-000500.jsonl     written before it
       │ at the end
       ▼
-outputs results/step-000500.json, details/step-000500/00000.jsonl: as of an evaluation of many checkpoints
+outputs results/step-000500.json, details/step-000500/00000.jsonl: as in an evaluation of many checkpoints
 """
 
 from collections.abc import Mapping, Sequence
@@ -12,7 +12,7 @@ from typing import Any
 
 from tokenmill import checkpoint, storage
 from tokenmill.errors import InputError
-from tokenmill.evaluation.leaderboard import counting
+from tokenmill.evaluation.leaderboard import primary_score
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import report, summarise
 from tokenmill.executors.job import Task
@@ -21,22 +21,18 @@ Results = Mapping[str, Any]
 
 
 class StepResults:
-    """What is known of the steps of a training.
-
-    Args:
-        task: an attempt at the job that evaluates.
-    """
+    """Store of per-step results in a job's progress folder."""
 
     def __init__(self, task: Task) -> None:
         self._task = task
 
     def steps(self) -> list[int]:
-        """Steps whose results are there, in this attempt or an earlier one."""
+        """Steps evaluated by this attempt or an earlier one."""
         names = storage.list_names(storage.join(self._task.progress_url, "results"))
         return sorted(int(name.removeprefix("step-").removesuffix(".json")) for name in names)
 
     def keep(self, step: int, header: Record, records: Sequence[Record]) -> Results:
-        """Write details and results of a step, in the place of older ones; gives the results."""
+        """Write or overwrite the details and results of a step; return the results."""
         results = summarise(header, records)
         lines = b"".join(map(storage.dump_json, [header, *records]))
         storage.write_atomic(self._details(step), lines)
@@ -45,8 +41,8 @@ class StepResults:
         self._task.log.info("step %d: %s", step, scores)
         return results
 
-    def hand_over(self) -> None:
-        """Make all of it outputs of the job, and draw the scores.
+    def write_outputs(self) -> None:
+        """Turn all stored steps into outputs of the job, and plot the scores.
 
         Raises:
             InputError: no step was evaluated.
@@ -60,8 +56,8 @@ class StepResults:
             self._task.adopt(self._details(step), f"details/{name}/00000.jsonl")
             self._task.adopt(self._results(step), f"results/{name}.json")
             results = storage.read_json(self._results(step))
-            for what, value in scores_of(results).items():
-                curves.setdefault(what, []).append((step, value))
+            for benchmark, value in scores_of(results).items():
+                curves.setdefault(benchmark, []).append((step, value))
         self._task.report.series("Scores", x_label="step", y_label="score", lines=curves)
         report(results, self._task, _name(steps[-1]))
         self._task.counters.add("evaluated_steps", len(steps))
@@ -78,16 +74,17 @@ def _name(step: int) -> str:
 
 
 def scores_of(results: Results) -> dict[str, float]:
-    """Benchmark, group or text -> the score that counts for it, of texts bits per byte.
+    """Benchmark, group or text -> its primary score; bits per byte for texts.
 
     >>> metrics = {"accuracy_per_character": {"value": 0.5}, "bits_per_byte": {"value": 1.5}}
     >>> tasks = {"animals": {"metrics": metrics}, "mmlu:anatomy": {"metrics": metrics}}
     >>> scores_of({"tasks": tasks, "groups": {"mmlu": {"metrics": metrics}}})
     {'animals': 0.5, 'mmlu': 0.5}
     """
-    found = {**results["tasks"], **results["groups"]}
+    entries = {**results["tasks"], **results["groups"]}
     return {
         name: score["value"]
-        for name, of in found.items()
-        if ":" not in name and (score := counting(of) or of["metrics"].get("bits_per_byte")) is not None
+        for name, entry in entries.items()
+        if ":" not in name
+        and (score := primary_score(entry) or entry["metrics"].get("bits_per_byte")) is not None
     }

@@ -2,10 +2,10 @@
 
     details ──run──▶ tables/choices.parquet   a row for every multiple choice item
                      tables/texts.parquet     for every held-out text
-                     tables/answers.parquet   for every problem that was answered in writing
+                     tables/answers.parquet   for every generative problem
 
-Rows hold what the records hold, prompts and log-probabilities among them, the model that they are of, and for
-items their scores by every normalisation. With the tokenizer they also hold the ids that were scored.
+A row holds the record (including prompt and log-probabilities), the model, and for items the score under each
+normalisation. With the input ``tokenizer`` it also holds the scored token ids.
 """
 
 import contextlib
@@ -45,7 +45,7 @@ _NAMES = {"choice": "choices", "text": "texts", "answer": "answers"}
 
 @dataclass(frozen=True, kw_only=True)
 class TablesConfig:
-    """Config of ``run``; it has no choices."""
+    """Config of ``run``; it has no options."""
 
 
 @ports(lambda _: Ports(needs=("details",), takes=("tokenizer",), gives=("tables",)))
@@ -62,7 +62,7 @@ def run(config: TablesConfig, task: Task) -> None:
     counts = dict.fromkeys(_NAMES, 0)
     writers: dict[str, Any] = {}
     with contextlib.ExitStack() as stack:
-        for header, kind, records in _parts(task.inputs("details")):
+        for header, kind, records in _records_by_kind(task.inputs("details")):
             if kind not in writers:
                 writers[kind] = stack.enter_context(_writer(task, kind))
             writers[kind].write_table(table_of(header, records, tokenizer))
@@ -72,30 +72,24 @@ def run(config: TablesConfig, task: Task) -> None:
     task.report.table("Tables", columns=["table", "rows"], rows=[[_NAMES[k], n] for k, n in counts.items()])
 
 
-def _parts(pieces: Sequence[Piece]) -> Iterator[tuple[Record, str, list[Record]]]:
+def _records_by_kind(pieces: Sequence[Piece]) -> Iterator[tuple[Record, str, list[Record]]]:
     """Header, kind and all records of that kind, of every file."""
     for piece in pieces:
         header, records = read_details(piece)
         for kind in _NAMES:
-            if found := [record for record in records if record["kind"] == kind]:
-                yield header, kind, found
+            if selected := [record for record in records if record["kind"] == kind]:
+                yield header, kind, selected
 
 
 def table_of(header: Record, records: Sequence[Record], tokenizer: Tokenizer | None = None) -> Any:
-    """A ``pyarrow.Table`` of records of one kind.
-
-    Args:
-        header: header of their details.
-        records: one or more.
-        tokenizer: the model's; None: the columns of ids are empty.
-    """
+    """``pyarrow.Table`` of one or more records of one kind; without a tokenizer the id columns are empty."""
     model = {"model": header["model"]["name"], "step": header["model"].get("step")}
-    rows = [model | record | _derived(record, tokenizer) for record in records]
+    rows = [model | record | _derived_columns(record, tokenizer) for record in records]
     pyarrow = optional("pyarrow", "Parquet files", "data")
     return pyarrow.Table.from_pylist(rows, schema=_schema(records[0]["kind"]))
 
 
-def _derived(record: Record, tokenizer: Tokenizer | None) -> dict[str, Any]:
+def _derived_columns(record: Record, tokenizer: Tokenizer | None) -> dict[str, Any]:
     if record["kind"] == "answer":
         return {"scores": sorted(record["scores"].items())}
     if record["kind"] == "text":
@@ -130,9 +124,9 @@ def _schema(kind: str) -> Any:
         "scores": pyarrow.map_(pyarrow.string(), pyarrow.float64()),
     }
     columns = []
-    for name, word in _COLUMNS[kind].items():
-        found = types.get(word) or types[word.rstrip("s")]
-        for _ in range(0 if word in types else len(word) - len(word.rstrip("s"))):
-            found = pyarrow.list_(found)
-        columns.append((name, found))
+    for name, spec in _COLUMNS[kind].items():
+        dtype = types.get(spec) or types[spec.rstrip("s")]
+        for _ in range(0 if spec in types else len(spec) - len(spec.rstrip("s"))):
+            dtype = pyarrow.list_(dtype)
+        columns.append((name, dtype))
     return pyarrow.schema(columns)

@@ -1,4 +1,4 @@
-"""How sure a number of an evaluation is: items that belong together, two models on one set, resampling.
+"""Uncertainty of metrics: confidence intervals, clustered and paired standard errors, bootstrap.
 
 The formulas are those of "Adding Error Bars to Evals" (arXiv 2411.00640); sections are named beside each.
 """
@@ -18,12 +18,10 @@ Indices = npt.NDArray[np.int64]
 
 
 def interval(estimate: Estimate, confidence: float = 0.95) -> tuple[float, float] | None:
-    """Interval that holds the true value with a probability, by the central limit theorem (section 2.1).
-
-    None if the standard error is unknown.
+    """Confidence interval by the central limit theorem (section 2.1); None without a standard error.
 
     Raises:
-        ConfigError: the probability is not between 0 and 1.
+        ConfigError: the confidence is not between 0 and 1.
 
     >>> low, high = interval(Estimate(value=0.5, stderr=0.1))
     >>> round(low, 3), round(high, 3)
@@ -38,20 +36,16 @@ def interval(estimate: Estimate, confidence: float = 0.95) -> tuple[float, float
         )
     if estimate.stderr is None:
         return None
-    reach = NormalDist().inv_cdf((1 + confidence) / 2) * estimate.stderr
-    return estimate.value - reach, estimate.value + reach
+    margin = NormalDist().inv_cdf((1 + confidence) / 2) * estimate.stderr
+    return estimate.value - margin, estimate.value + margin
 
 
-def students_reach(confidence: float, freedom: int) -> float:
-    """How many standard errors an interval reaches to each side, if the error itself is an estimate.
+def t_critical_value(confidence: float, freedom: int) -> float:
+    """Two-sided critical value of Student's t with ``freedom`` >= 1 degrees of freedom.
 
-    The quantile of Student's distribution (Abramowitz and Stegun, 26.7.3 and 26.7.4), by bisection.
+    Found by bisection (Abramowitz and Stegun, 26.7.3 and 26.7.4).
 
-    Args:
-        confidence: probability that the interval holds the true value.
-        freedom: degrees of freedom, at least one.
-
-    >>> [round(students_reach(0.95, freedom), 3) for freedom in (1, 2, 30)]
+    >>> [round(t_critical_value(0.95, freedom), 3) for freedom in (1, 2, 30)]
     [12.706, 4.303, 2.042]
     """
     low, high = 0.0, math.pi / 2
@@ -62,7 +56,7 @@ def students_reach(confidence: float, freedom: int) -> float:
 
 
 def _within(angle: float, freedom: int) -> float:
-    """Probability that Student's t lies within tan(angle) √freedom of 0."""
+    """Probability that Student's t is within tan(angle) √freedom of 0."""
     is_odd = freedom % 2
     term = math.cos(angle) if is_odd else 1.0
     total = 0.0
@@ -74,14 +68,10 @@ def _within(angle: float, freedom: int) -> float:
 
 
 def clustered_mean(values: Sequence[float], clusters: Sequence[Hashable]) -> Estimate:
-    """Mean over items of which some belong together, such as questions on one text (section 2.2).
+    """Mean with a clustered standard error, for example for questions on the same text (section 2.2).
 
-    Their scores go up and down together, so they say less than as many items of their own. With a cluster
-    for every item it is ``metrics.mean``; the correction for few clusters, G / (G - 1), makes it so.
-
-    Args:
-        values: score of each item.
-        clusters: name of the group of each.
+    ``clusters`` names the cluster of each value. Scores within one are correlated and carry less information.
+    With one cluster per item it equals ``metrics.mean``, thanks to the small-sample correction G / (G - 1).
 
     >>> clustered_mean([0.0, 0.0, 4.0, 4.0], ["a", "a", "b", "b"])
     Estimate(value=2.0, stderr=2.0)
@@ -100,14 +90,10 @@ def clustered_mean(values: Sequence[float], clusters: Sequence[Hashable]) -> Est
 def difference(
     first: Sequence[float], second: Sequence[float], clusters: Sequence[Hashable] | None = None
 ) -> Estimate:
-    """How much better the second of two models is, item by item (section 4.2).
+    """Paired difference, second minus first, of two models' scores on the same items (section 4.2).
 
-    What makes an item hard makes it hard for both, so the error is smaller than that of two separate means.
-
-    Args:
-        first: score of each item with one model.
-        second: with the other, in the same order.
-        clusters: name of the group of each item; None: every item for itself.
+    Hard items are hard for both, so the error is smaller than that of two separate means. ``clusters`` is as
+    in ``clustered_mean``; None: items are independent.
 
     >>> difference([0.0, 1.0, 1.0], [1.0, 2.0, 2.0])
     Estimate(value=1.0, stderr=0.0)
@@ -119,16 +105,16 @@ def difference(
 def bootstrap(
     statistic: Callable[[Indices], float], num_units: int, *, num_draws: int = 1000, seed: int = 0
 ) -> Estimate:
-    """A number without a formula for its error, which is the spread of that number over resampled units.
+    """A statistic with its bootstrap standard error.
 
     The spread of the draws is the standard error itself: it is not divided by their count (Efron, "Bootstrap
     Methods: Another Look at the Jackknife", 1979).
 
     Args:
-        statistic: gives the number for the units of some indices, of which some come more than once.
+        statistic: computes the value for indices of units, which may repeat.
         num_units: items, or clusters of items.
         num_draws: resamples.
-        seed: of the draws.
+        seed: seed of the resampling.
 
     Raises:
         ConfigError: there are too few draws for a spread.

@@ -1,4 +1,6 @@
-"""A model behind HTTP: OpenAI's API, that of Text Generation Inference, and a page to talk to it.
+"""HTTP server for a model: the OpenAI API, the Text Generation Inference API, and a chat page.
 
-requests ──app──▶ service, a thread that runs the model for all of them ──▶ streams of text
+app ──▶ openai_api, text_generation, tokenization ──▶ service: one thread batches all requests
+
+``grammars`` constrains outputs, ``scores`` formats log-probabilities, ``job`` runs the server on a cluster.
 """

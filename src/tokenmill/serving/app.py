@@ -23,28 +23,23 @@ LOOPBACK = ("127.0.0.1", "::1", "localhost")
 
 
 def check_address(host: str, key: str) -> None:
-    """Refuse an address that others reach without a key.
+    """Require an API key unless the server listens on loopback only.
 
     Raises:
-        ConfigError: it is not one of this machine alone, and there is no key.
+        ConfigError: the host is not a loopback address, and there is no key.
     """
     if host not in LOOPBACK and not key:
         raise ConfigError(
-            "a server that others reach needs a key",
+            "a server that is reachable from the network needs a key",
             where="--host",
             expected=f"{LOOPBACK[0]}, or a key",
             got=host,
-            fix="--api-key-file FILE, which is written if it is not there",
+            fix="--api-key-file FILE, which is created if it does not exist",
         )
 
 
 def make_app(service: Service, *, key: str = "") -> FastAPI:
-    """The application.
-
-    Args:
-        service: the model.
-        key: what clients send as ``Authorization: Bearer KEY``; empty: nothing is asked for.
-    """
+    """Build the application; clients must send a non-empty ``key`` as ``Authorization: Bearer KEY``."""
 
     @asynccontextmanager
     async def lifespan(_: FastAPI) -> AsyncIterator[None]:
@@ -59,18 +54,18 @@ def make_app(service: Service, *, key: str = "") -> FastAPI:
     app.include_router(tokenization.routes(service))
 
     @app.middleware("http")
-    async def guard(request: Request, go_on: Callable[[Request], Awaitable[Response]]) -> Response:
-        """Keys, health and size, before anything is read."""
+    async def guard(request: Request, call_next: Callable[[Request], Awaitable[Response]]) -> Response:
+        """Check key, size and health before the body is read."""
         path = request.url.path
         is_open = request.method == "GET" and path in OPEN_PATHS
-        given = request.headers.get("authorization", "").removeprefix("Bearer ")
-        if key and not is_open and not hmac.compare_digest(given.encode(), key.encode()):
-            return _failure(path, 401, "the key is missing or wrong: Authorization: Bearer KEY")
-        if request.method == "POST" and (refusal := _refusal_of(request.headers)):
-            return _failure(path, *refusal)
+        token = request.headers.get("authorization", "").removeprefix("Bearer ")
+        if key and not is_open and not hmac.compare_digest(token.encode(), key.encode()):
+            return _error_response(path, 401, "the key is missing or wrong: Authorization: Bearer KEY")
+        if request.method == "POST" and (refusal := _check_headers(request.headers)):
+            return _error_response(path, *refusal)
         if request.method == "POST" and service.problem:
-            return _failure(path, 503, service.problem)
-        return await go_on(request)
+            return _error_response(path, 503, service.problem)
+        return await call_next(request)
 
     @app.get("/health")
     def health() -> Response:
@@ -92,51 +87,51 @@ def make_app(service: Service, *, key: str = "") -> FastAPI:
 
     @app.get("/")
     def page() -> Response:
-        """A page to talk to the model."""
+        """Chat page."""
         return HTMLResponse(PAGE)
 
     return app
 
 
 def _handle_errors(app: FastAPI) -> None:
-    """Give every error the form that clients read."""
+    """Convert every error to the format that clients expect."""
 
     @app.exception_handler(TokenmillError)
     async def refuse(request: Request, error: TokenmillError) -> Response:
-        """Say what is wrong with a request."""
         statuses = {OverloadedError: 429, EndpointError: 500}
-        return _failure(request.url.path, statuses.get(type(error), 400), str(error))
+        return _error_response(request.url.path, statuses.get(type(error), 400), str(error))
 
     @app.exception_handler(RequestValidationError)
     async def invalid(request: Request, error: RequestValidationError) -> Response:
-        """Say which value of a request is wrong."""
         first = error.errors()[0]
-        place = ".".join(str(part) for part in first["loc"] if part != "body")
-        return _failure(request.url.path, 400, f"{place}: {first['msg']}" if place else str(first["msg"]))
+        location = ".".join(str(part) for part in first["loc"] if part != "body")
+        return _error_response(
+            request.url.path, 400, f"{location}: {first['msg']}" if location else str(first["msg"])
+        )
 
     @app.exception_handler(HTTPException)
     async def other(request: Request, error: HTTPException) -> Response:
-        """Refuse what the framework refuses, as an unknown path, in the form of the others."""
-        return _failure(request.url.path, error.status_code, str(error.detail))
+        """Convert the framework's errors, such as an unknown path."""
+        return _error_response(request.url.path, error.status_code, str(error.detail))
 
     @app.exception_handler(Exception)
     async def unexpected(request: Request, error: Exception) -> Response:
-        """Answer in the form that clients read; the log has the rest."""
-        return _failure(request.url.path, 500, f"{type(error).__name__}: {error}")
+        """Report the error; its traceback is in the log."""
+        return _error_response(request.url.path, 500, f"{type(error).__name__}: {error}")
 
 
-def _refusal_of(headers: Mapping[str, str]) -> tuple[int, str] | None:
-    """Status and message for a body that is not read."""
+def _check_headers(headers: Mapping[str, str]) -> tuple[int, str] | None:
+    """Status and message if the request must be rejected unread."""
     if "content-length" not in headers:
         return 411, "the length of the request is not known: Content-Length"
     if int(headers["content-length"]) > MAX_BODY_BYTES:
         return 413, f"a request of more than {MAX_BODY_BYTES:,} bytes"
     if "json" not in headers.get("content-type", ""):
-        return 415, "the request does not say that it is JSON: Content-Type: application/json"
+        return 415, "the request is not declared as JSON: Content-Type: application/json"
     return None
 
 
-def _failure(path: str, status: int, message: str) -> Response:
+def _error_response(path: str, status: int, message: str) -> Response:
     """An error as the clients of a path expect it."""
     kinds = {401: "authentication_error", 429: "overloaded", 500: "server_error", 503: "unhealthy"}
     kind = kinds.get(status, "invalid_request_error")

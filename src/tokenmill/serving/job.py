@@ -1,4 +1,4 @@
-"""A served model as a job of a cluster: it says where it listens, and ends when the scheduler asks it to.
+"""Server as a cluster job: it publishes its address and stops when the scheduler asks it to.
 
 run ──▶ tokenmill serve … ──/health──▶ address.json in the job's folder
 """
@@ -20,9 +20,9 @@ from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.ports import Ports, ports
 
 ADDRESS_NAME = "address.json"
-"""Holds the address of the server that began last."""
+"""File with the address of the most recently started server."""
 _IGNORING_USR1 = 'trap "" USR1; exec "$@"'
-"""The scheduler's notice goes to all processes of the job; only this one answers it."""
+"""The scheduler signals all processes of the job; only this one should react."""
 _PROBE_SECONDS = 10.0
 _MAX_SILENCE_SECONDS = 60.0
 _NUM_SHOWN = 15
@@ -33,9 +33,9 @@ class ServeConfig:
     """Config of ``run``."""
 
     words: tuple[str, ...] = ()
-    """Arguments of ``tokenmill serve``: the model, and options; a server that others reach needs a key."""
+    """Arguments of ``tokenmill serve``: the model, and options; a non-loopback server needs a key."""
     folder: str = "."
-    """Where relative paths among them begin."""
+    """Working directory, for relative paths in the arguments."""
 
 
 @ports(lambda _: Ports(packages=("torch", "fastapi", "uvicorn")))
@@ -44,7 +44,7 @@ def run(config: ServeConfig, task: Task) -> None:
 
     Raises:
         EndpointError: the server has ended, or its model does not answer any more.
-        TaskStopped: the end was announced; requests that were open have their answers.
+        TaskStopped: a stop was requested; open requests have been completed.
     """
     server = _Server(config, task)
     try:
@@ -53,8 +53,8 @@ def run(config: ServeConfig, task: Task) -> None:
         server.end()
 
 
-def answers(url: str) -> bool:
-    """Whether a healthy server is there."""
+def is_healthy(url: str) -> bool:
+    """Whether the server passes its health check."""
     try:
         with build_opener(ProxyHandler({})).open(f"{url}/health", timeout=_PROBE_SECONDS):
             return True
@@ -63,16 +63,16 @@ def answers(url: str) -> bool:
 
 
 class _Server:
-    """The process that serves, whose lines go into the attempt's log."""
+    """The server subprocess; its output goes to the attempt's log."""
 
     def __init__(self, config: ServeConfig, task: Task) -> None:
         self._task, self._port = task, 0
         self._lines: deque[str] = deque(maxlen=_NUM_SHOWN)
-        everywhere = "0.0.0.0"  # noqa: S104 - the name of a node may lead to itself alone; a key is needed
-        words = [sys.executable, "-m", "tokenmill.cli", "serve"]
-        words += ["--host", everywhere, "--port", "0", *config.words]
+        everywhere = "0.0.0.0"  # noqa: S104 - a node's name may resolve to loopback; a key is required
+        argv = [sys.executable, "-m", "tokenmill.cli", "serve"]
+        argv += ["--host", everywhere, "--port", "0", *config.words]
         self._process = subprocess.Popen(
-            ["/bin/sh", "-c", _IGNORING_USR1, "serve", *words],
+            ["/bin/sh", "-c", _IGNORING_USR1, "serve", *argv],
             cwd=config.folder,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -86,19 +86,19 @@ class _Server:
         for line in self._process.stdout:
             self._lines.append(line.rstrip())
             self._task.log.info("%s", line.rstrip())
-            if not self._port and (found := re.search(r" at http://\S+?:(\d+);", line)):
-                self._port = int(found[1])
+            if not self._port and (match := re.search(r" at http://\S+?:(\d+);", line)):
+                self._port = int(match[1])
 
     def watch(self) -> None:
-        """Wait for the end; arguments and errors as in ``run``."""
-        self._task.tell("loads the model")
-        answered = 0.0
+        """Monitor the server until it ends; raises as ``run`` does."""
+        self._task.tell("loading the model")
+        healthy_at = 0.0
         while self._process.poll() is None and not self._task.stop_requested():
-            if self._port and answers(f"http://127.0.0.1:{self._port}"):
-                if not answered:
+            if self._port and is_healthy(f"http://127.0.0.1:{self._port}"):
+                if not healthy_at:
                     self._publish()
-                answered = time.monotonic()
-            elif answered and time.monotonic() - answered > _MAX_SILENCE_SECONDS:
+                healthy_at = time.monotonic()
+            elif healthy_at and time.monotonic() - healthy_at > _MAX_SILENCE_SECONDS:
                 raise self._failure("the model does not answer any more")
             time.sleep(1.0)
         if self._task.stop_requested():

@@ -1,6 +1,6 @@
 """Bodies of requests to OpenAI's API.
 
-What is not supported is refused by name, but for values that change nothing.
+Unsupported options are rejected by name, unless their value has no effect.
 """
 
 from collections.abc import Mapping
@@ -9,8 +9,8 @@ from typing import Any
 from pydantic import BaseModel, ConfigDict, Field
 
 from tokenmill.errors import InputError
-from tokenmill.serving.body import Body
-from tokenmill.serving.grammars import Kind, Rule
+from tokenmill.serving.grammars import Kind, OutputConstraint
+from tokenmill.serving.protocol import RequestBody
 
 _NEUTRAL: Mapping[str, tuple[Any, ...]] = {
     "frequency_penalty": (0,),
@@ -21,11 +21,9 @@ _NEUTRAL: Mapping[str, tuple[Any, ...]] = {
     "tools": ([],),
     "tool_choice": ("none", "auto"),
     "store": (False,),
-    "user": (),
-    "metadata": (),
     "parallel_tool_calls": (True, False),
 }
-"""Options that are not supported -> values that change nothing; none given: all of them."""
+"""Unsupported option -> values that have no effect."""
 _HAS_NO_EFFECT = ("user", "metadata")
 
 
@@ -34,10 +32,10 @@ _RULES: Mapping[str, tuple[str, Kind]] = {
     "guided_regex": ("regex", "regex"),
     "guided_choice": ("choice", "choice"),
 }
-"""vLLM's older options -> the same within ``structured_outputs``, and the kind of rule."""
+"""vLLM's legacy option -> its key in ``structured_outputs``, and the constraint type."""
 
 
-class Options(Body):
+class Options(RequestBody):
     """Options that both kinds of requests have."""
 
     model_config = ConfigDict(extra="allow")
@@ -68,33 +66,42 @@ class Options(Body):
                 continue
             raise InputError("an option that this server does not support", where=name, got=str(value)[:100])
 
-    def rule(self) -> Rule | None:
-        """Form of the answer; None: nothing is asked for.
+    def rule(self) -> OutputConstraint | None:
+        """Output constraint of the request, if any.
 
         Raises:
-            InputError: it is asked for in a way that is not known, or in two ways.
+            InputError: the constraint type is unknown, or there are several constraints.
         """
-        asked = {key: value for key, value in (self.structured_outputs or {}).items() if value is not None}
-        found = [Rule(kind=kind, value=asked.pop(name)) for name, kind in _RULES.values() if name in asked]
-        if asked:
+        requested = {
+            key: value for key, value in (self.structured_outputs or {}).items() if value is not None
+        }
+        rules = [
+            OutputConstraint(kind=kind, value=requested.pop(name))
+            for name, kind in _RULES.values()
+            if name in requested
+        ]
+        if requested:
             names = ", ".join(name for name, _ in _RULES.values())
             raise InputError(
-                "an unknown kind of rule", where="structured_outputs", expected=names, got=", ".join(asked)
+                "unknown constraint type",
+                where="structured_outputs",
+                expected=names,
+                got=", ".join(requested),
             )
         for name, (_, kind) in _RULES.items():
             if (value := getattr(self, name)) is not None:
-                found.append(Rule(kind=kind, value=value))
+                rules.append(OutputConstraint(kind=kind, value=value))
         if (schema := _schema_of(self.response_format)) is not None:
-            found.append(Rule(kind="json_schema", value=schema))
-        if len(found) > 1:
-            raise InputError("two rules for one answer", got=" and ".join(rule.kind for rule in found))
-        return found[0] if found else None
+            rules.append(OutputConstraint(kind="json_schema", value=schema))
+        if len(rules) > 1:
+            raise InputError("more than one output constraint", got=" and ".join(rule.kind for rule in rules))
+        return rules[0] if rules else None
 
     @property
     def stops(self) -> tuple[str, ...]:
-        """Texts that end an answer."""
-        given = [self.stop] if isinstance(self.stop, str) else self.stop or []
-        return tuple(stop for stop in given if stop)
+        """Stop sequences."""
+        stops = [self.stop] if isinstance(self.stop, str) else self.stop or []
+        return tuple(stop for stop in stops if stop)
 
     @property
     def counts_usage(self) -> bool:
@@ -121,7 +128,7 @@ def _schema_of(response_format: Mapping[str, Any] | None) -> Any:
     return schema
 
 
-class Message(BaseModel):
+class OpenAIMessage(BaseModel):
     """A turn of a conversation."""
 
     role: str
@@ -131,20 +138,20 @@ class Message(BaseModel):
         """The turn with its content as one text.
 
         Raises:
-            InputError: a part of it is no text.
+            InputError: a part of it is not text.
         """
         if isinstance(self.content, str):
             return {"role": self.role, "content": self.content}
         for part in self.content:
             if part.get("type") != "text":
-                raise InputError("a message with something else than text", got=str(part.get("type")))
+                raise InputError("a message has non-text content", got=str(part.get("type")))
         return {"role": self.role, "content": "".join(str(part["text"]) for part in self.content)}
 
 
 class ChatRequest(Options):
     """Body of ``/v1/chat/completions``."""
 
-    messages: list[Message] = Field(min_length=1)
+    messages: list[OpenAIMessage] = Field(min_length=1)
     max_tokens: int | None = Field(default=None, ge=1)
     max_completion_tokens: int | None = Field(default=None, ge=1)
     logprobs: bool = False

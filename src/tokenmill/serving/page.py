@@ -1,4 +1,4 @@
-"""The page to talk to a model: one file, which asks the same API as any other client."""
+"""Chat page: one HTML file that uses the same API as any other client."""
 
 PAGE = """<!doctype html>
 <html lang="en">
@@ -25,7 +25,7 @@ button { font: inherit; padding: .4rem .8rem; border-radius: .5rem; border: 1px 
 </style>
 </head>
 <body>
-<header><b id="model">tokenmill</b><button id="reset" type="button">New talk</button></header>
+<header><b id="model">tokenmill</b><button id="reset" type="button">New chat</button></header>
 <main id="talk" aria-live="polite"></main>
 <form id="form">
 <textarea id="text" rows="2" placeholder="Write a message" aria-label="Message" autofocus></textarea>

@@ -1,4 +1,4 @@
-"""Log-probabilities: those of a prompt's tokens, and the forms in which OpenAI's API gives them."""
+"""Log-probabilities of prompt tokens, and their formats in the OpenAI API."""
 
 import itertools
 from collections.abc import Iterable, Sequence
@@ -19,16 +19,10 @@ _LOGIT_VALUES = 1 << 22
 
 @torch.inference_mode()
 def score_prompt(engine: Engine, ids: Sequence[int], num_top: int) -> tuple[TokenScore, ...]:
-    """Log-probabilities of a prompt's tokens, but for the first one, which nothing predicts.
-
-    Args:
-        engine: the model.
-        ids: the prompt.
-        num_top: most probable tokens that are wanted at every place.
-    """
+    """Log-probability and ``num_top`` alternatives of each prompt token except the first."""
     ids_s = torch.tensor(ids, device=engine.stage.device)
     cache, lengths = engine.stage.cache(len(ids)), torch.tensor([[len(ids)]], device=ids_s.device)
-    found: list[TokenScore] = []
+    scores: list[TokenScore] = []
     for start in range(0, len(ids) - 1, engine.batch_tokens):
         part = ids_s[start : start + engine.batch_tokens]
         positions = torch.arange(start, start + len(part), device=part.device)
@@ -39,15 +33,15 @@ def score_prompt(engine: Engine, ids: Sequence[int], num_top: int) -> tuple[Toke
         for states, targets in zip(
             torch.split(hidden_bsh[0, : len(next_t)], step), torch.split(next_t, step), strict=True
         ):
-            found += _scores(engine.stage.logits(states), targets, num_top)
-    return tuple(found)
+            scores += _scores(engine.stage.logits(states), targets, num_top)
+    return tuple(scores)
 
 
 def _scores(logits_tv: Tensor, targets_t: Tensor, num_top: int) -> Iterable[TokenScore]:
     logprobs_tv = logits_tv.double().log_softmax(dim=-1)
-    own = logprobs_tv.gather(1, targets_t[:, None])[:, 0].tolist()
-    values, places = (each.tolist() for each in logprobs_tv.topk(num_top))
-    for logprob, top_ids, top_values in zip(own, places, values, strict=True):
+    chosen = logprobs_tv.gather(1, targets_t[:, None])[:, 0].tolist()
+    values, indices = (each.tolist() for each in logprobs_tv.topk(num_top))
+    for logprob, top_ids, top_values in zip(chosen, indices, values, strict=True):
         yield TokenScore(logprob=logprob, top=tuple(zip(top_ids, top_values, strict=True)))
 
 
@@ -67,11 +61,7 @@ def chat_scores(tokenizer: Tokenizer, ids: Sequence[int], scores: Sequence[Token
 
 
 class CompletionScores:
-    """``logprobs`` of a completion, which may come in pieces.
-
-    Args:
-        tokenizer: that of the model.
-    """
+    """``logprobs`` of a completion, which may come in pieces."""
 
     def __init__(self, tokenizer: Tokenizer) -> None:
         self._tokenizer, self._text = tokenizer, TextStream(tokenizer)
@@ -79,17 +69,17 @@ class CompletionScores:
     def add(
         self, ids: Sequence[int], scores: Sequence[TokenScore | None], *, num_hidden: int = 0
     ) -> dict[str, Any]:
-        """The next tokens.
+        """Format the next tokens.
 
         Args:
-            ids: they.
+            ids: token ids.
             scores: their log-probabilities; None where nothing predicts a token.
-            num_hidden: so many of them are no part of the text that the client sees.
+            num_hidden: number of leading tokens that are not part of the client's text.
         """
         offsets = []
-        for place, token in enumerate(ids):
+        for index, token in enumerate(ids):
             offsets.append(len(self._text.text))
-            if place >= num_hidden:
+            if index >= num_hidden:
                 self._text.add(token)
         return {
             "tokens": [new_text(self._tokenizer, [token]) for token in ids],
@@ -101,8 +91,8 @@ class CompletionScores:
         }
 
     def _top(self, token: int, score: TokenScore) -> dict[str, float]:
-        """The most probable tokens and the one that is there; of two that read alike the more probable."""
-        found: dict[str, float] = {}
+        """Top tokens plus the actual one; of two with the same text, the more probable."""
+        top: dict[str, float] = {}
         for each, value in itertools.chain(score.top, [(token, score.logprob)]):
-            found.setdefault(new_text(self._tokenizer, [each]), value)
-        return found
+            top.setdefault(new_text(self._tokenizer, [each]), value)
+        return top

@@ -17,7 +17,7 @@ from tokenmill.errors import EndpointError, TokenmillError
 from tokenmill.inference.batching import Batcher, Draft, GrowingText, TextRequest, TokenScore
 from tokenmill.inference.loading import LoadedModel
 from tokenmill.inference.text_stream import TextStream
-from tokenmill.serving.grammars import Follower, Grammars, Rule
+from tokenmill.serving.grammars import ConstraintMatcher, Grammars, OutputConstraint
 from tokenmill.serving.scores import score_prompt
 
 MAX_SILENCE_SECONDS = 60.0
@@ -25,26 +25,26 @@ MAX_SILENCE_SECONDS = 60.0
 
 
 class OverloadedError(TokenmillError):
-    """More requests wait than the server takes."""
+    """The server has reached its limit of open requests."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Piece:
+class TextDelta:
     """New text of a request."""
 
     text: str
-    """May be empty: a token is then half a character, or may belong to a stop text."""
+    """Empty if the new tokens are an incomplete character or may start a stop sequence."""
     ids: tuple[int, ...] = ()
     """New tokens."""
     scores: tuple[TokenScore, ...] = ()
     """Their log-probabilities, if they were asked for."""
     finish_reason: str = ""
-    """eos_token, stop, length or error in the last piece."""
+    """eos_token, stop, length or error in the last delta."""
 
 
 @dataclass
 class _Client:
-    """A request and who waits for it."""
+    """A request and the callback of its handler."""
 
     text: GrowingText
     notify: Callable[[], None]
@@ -56,7 +56,7 @@ class _Scoring:
 
     ids: tuple[int, ...]
     num_top: int
-    found: Future[tuple[TokenScore, ...]]
+    result: Future[tuple[TokenScore, ...]]
 
 
 class Service:
@@ -64,13 +64,12 @@ class Service:
 
     Args:
         model: the model.
-        max_requests: most requests that are answered or wait; more are refused.
-        draft: guesses tokens.
+        max_requests: limit on running plus queued requests; more are rejected.
+        draft: draft for speculative decoding.
 
     Attributes:
-        model: the model.
-        num_tokens: tokens written so far.
-        num_requests: requests taken so far.
+        num_tokens: tokens generated so far.
+        num_requests: requests accepted so far.
     """
 
     def __init__(self, model: LoadedModel, *, max_requests: int, draft: Draft | None = None) -> None:
@@ -78,7 +77,7 @@ class Service:
         self.num_tokens = self.num_requests = 0
         self._batcher = Batcher(model.engine, draft=draft)
         self._grammars = Grammars(model.tokenizer, model.engine.vocab_size)
-        self._new: queue.SimpleQueue[_Client | _Scoring | GrowingText | None] = queue.SimpleQueue()
+        self._inbox: queue.SimpleQueue[_Client | _Scoring | GrowingText | None] = queue.SimpleQueue()
         self._clients: list[_Client] = []
         self._scorings: deque[_Scoring] = deque()
         self._num_open, self._ticked, self._error = 0, time.monotonic(), ""
@@ -87,17 +86,17 @@ class Service:
 
     @property
     def max_tokens(self) -> int:
-        """Most tokens of a prompt and its text."""
+        """Maximum tokens of prompt plus completion."""
         return self._batcher.max_tokens
 
     @property
     def num_open(self) -> int:
-        """Requests that are answered or wait."""
+        """Running plus queued requests."""
         return self._num_open
 
     @property
     def problem(self) -> str:
-        """Why the model does not answer; empty if it does."""
+        """Reason why the service is unhealthy; empty if it is healthy."""
         if self._error:
             return self._error
         silence = time.monotonic() - self._ticked
@@ -105,7 +104,7 @@ class Service:
 
     def close(self) -> None:
         """Stop the thread, once no request is left."""
-        self._new.put(None)
+        self._inbox.put(None)
         self._thread.join()
 
     def check(self, requests: Sequence[TextRequest]) -> None:
@@ -113,7 +112,7 @@ class Service:
 
         Raises:
             OverloadedError: there are too many.
-            ConfigError: a value of the sampling has no meaning.
+            ConfigError: a sampling option is invalid.
             InputError: a prompt is empty, too long, or holds an id that the model does not know.
         """
         for request in requests:
@@ -127,55 +126,57 @@ class Service:
             )
 
     def _enter(self) -> None:
-        """Count a request; a thread that had nothing to do is silent from now on, not since the last one."""
+        """Count a request; restart the heartbeat if the thread was idle."""
         if not self._num_open:
             self._ticked = time.monotonic()
         self._num_open += 1
 
-    async def with_rule(self, requests: Sequence[TextRequest], rule: Rule | None) -> list[TextRequest]:
-        """Requests whose texts keep a rule; raises what ``Grammars.followers`` raises."""
+    async def with_constraint(
+        self, requests: Sequence[TextRequest], rule: OutputConstraint | None
+    ) -> list[TextRequest]:
+        """Attach an output constraint to requests; raises as ``Grammars.matchers`` does."""
         if rule is None:
             return list(requests)
-        followers = await asyncio.to_thread(self._grammars.followers, rule, len(requests))
-        return [replace(each, allowed=own) for each, own in zip(requests, followers, strict=True)]
+        matchers = await asyncio.to_thread(self._grammars.matchers, rule, len(requests))
+        return [replace(each, allowed=matcher) for each, matcher in zip(requests, matchers, strict=True)]
 
     async def score(self, ids: Sequence[int], num_top: int) -> tuple[TokenScore, ...]:
-        """Log-probabilities of a prompt's tokens but for the first one; ``check`` has seen the prompt.
+        """Log-probabilities of a prompt's tokens except the first; the prompt must have passed ``check``.
 
         Raises:
             EndpointError: the model fails.
         """
         scoring = _Scoring(tuple(ids), num_top, Future())
         self._enter()
-        self._new.put(scoring)
+        self._inbox.put(scoring)
         try:
-            return await asyncio.wrap_future(scoring.found)
+            return await asyncio.wrap_future(scoring.result)
         finally:
             self._num_open -= 1
 
-    async def _answer(self, request: TextRequest, stops: Sequence[str]) -> AsyncGenerator[Piece, None]:
-        """Pieces of a text as they are written; the text is given up when nobody reads them any more."""
+    async def _stream(self, request: TextRequest, stops: Sequence[str]) -> AsyncGenerator[TextDelta, None]:
+        """Stream the deltas of one request; closing the generator cancels it."""
         loop, changed = asyncio.get_running_loop(), asyncio.Event()
 
         def notify() -> None:
-            with contextlib.suppress(RuntimeError):  # the loop is closed: nobody waits
+            with contextlib.suppress(RuntimeError):  # the loop is closed: no handler waits
                 loop.call_soon_threadsafe(changed.set)
 
         text = GrowingText(request)
-        stream, num_given = TextStream(self.model.tokenizer, stops), 0
-        ends = self.model.tokenizer.special.stop_ids
+        stream, num_sent = TextStream(self.model.tokenizer, stops), 0
+        stop_ids = self.model.tokenizer.special.stop_ids
         self._enter()
         self.num_requests += 1
-        self._new.put(_Client(text, notify))
+        self._inbox.put(_Client(text, notify))
         try:
             while True:
                 await changed.wait()
                 changed.clear()
-                reason, ids = text.finish_reason, tuple(text.ids[num_given:])
-                scores = tuple(text.scores[num_given : num_given + len(ids)])
-                num_given += len(ids)
-                new = "".join(stream.add(token) for token in ids if token not in ends)
-                yield Piece(
+                reason, ids = text.finish_reason, tuple(text.ids[num_sent:])
+                scores = tuple(text.scores[num_sent : num_sent + len(ids)])
+                num_sent += len(ids)
+                new = "".join(stream.add(token) for token in ids if token not in stop_ids)
+                yield TextDelta(
                     text=new + (stream.finish() if reason else ""),
                     ids=ids,
                     scores=scores,
@@ -186,39 +187,39 @@ class Service:
         finally:
             self._num_open -= 1
             if not text.finish_reason:
-                self._new.put(text)
+                self._inbox.put(text)
 
     async def answers(
         self, requests: Sequence[TextRequest], stops: Sequence[str]
-    ) -> AsyncIterator[tuple[int, Piece]]:
-        """Number of a request and its next piece, of several that are answered at once.
+    ) -> AsyncIterator[tuple[int, TextDelta]]:
+        """Run requests concurrently; yield each delta with the index of its request.
 
         Args:
-            requests: what is asked, as ``check`` has seen it.
-            stops: texts that end a text and are no part of it.
+            requests: must have passed ``check``.
+            stops: stop sequences; not part of the output.
 
         Raises:
             EndpointError: the model fails.
         """
-        found: asyncio.Queue[tuple[int, Piece]] = asyncio.Queue()
+        updates: asyncio.Queue[tuple[int, TextDelta]] = asyncio.Queue()
 
-        async def follow(number: int, request: TextRequest) -> None:
-            async with contextlib.aclosing(self._answer(request, stops)) as pieces:
-                async for piece in pieces:
-                    await found.put((number, piece))
+        async def follow(index: int, request: TextRequest) -> None:
+            async with contextlib.aclosing(self._stream(request, stops)) as deltas:
+                async for delta in deltas:
+                    await updates.put((index, delta))
 
         tasks = [asyncio.create_task(follow(*each)) for each in enumerate(requests)]
         try:
             num_left = len(tasks)
             while num_left:
-                number, piece = await found.get()
-                if piece.finish_reason == "error":
+                index, delta = await updates.get()
+                if delta.finish_reason == "error":
                     raise EndpointError("the model failed", got=self._error)
-                rule = requests[number].allowed
-                if piece.finish_reason and isinstance(rule, Follower) and rule.problem:
-                    raise EndpointError("a text could not go on by its rule", got=rule.problem)
-                yield number, piece
-                num_left -= bool(piece.finish_reason)
+                matcher = requests[index].allowed
+                if delta.finish_reason and isinstance(matcher, ConstraintMatcher) and matcher.problem:
+                    raise EndpointError("constrained decoding failed", got=matcher.problem)
+                yield index, delta
+                num_left -= bool(delta.finish_reason)
         finally:
             for task in tasks:
                 task.cancel()
@@ -229,9 +230,9 @@ class Service:
         is_open = True
         while is_open or self._clients or self._scorings:
             is_idle = not self._clients and not self._scorings
-            is_open = self._take(wait=is_open and is_idle) and is_open
+            is_open = self._drain_inbox(wait=is_open and is_idle) and is_open
             self._ticked = time.monotonic()
-            if self._scorings:  # one, so that texts go on growing between them
+            if self._scorings:  # only one per step, so that generation is not starved
                 self._score(self._scorings.popleft())
             changed = self._step()
             self.num_tokens = self._batcher.num_steps + self._batcher.num_guessed
@@ -245,26 +246,26 @@ class Service:
         if not self._error:
             try:
                 return self._batcher.step()
-            except Exception as error:  # a server that cannot answer must say so, not fall silent
+            except Exception as error:  # report the failure instead of hanging
                 self._error = f"{type(error).__name__}: {error}"
         for client in self._clients:
             client.text.finish_reason = "error"
         return [client.text for client in self._clients]
 
     def _score(self, scoring: _Scoring) -> None:
-        if not scoring.found.set_running_or_notify_cancel():
+        if not scoring.result.set_running_or_notify_cancel():
             return
         try:
-            scoring.found.set_result(score_prompt(self.model.engine, scoring.ids, scoring.num_top))
-        except Exception as error:  # as above; the texts that grow are not touched
+            scoring.result.set_result(score_prompt(self.model.engine, scoring.ids, scoring.num_top))
+        except Exception as error:  # as above; running generations are unaffected
             got = f"{type(error).__name__}: {error}"
-            scoring.found.set_exception(EndpointError("the model failed", got=got))
+            scoring.result.set_exception(EndpointError("the model failed", got=got))
 
-    def _take(self, *, wait: bool) -> bool:
-        """Take what has come; returns whether more may come."""
+    def _drain_inbox(self, *, wait: bool) -> bool:
+        """Process queued messages; return False once the service is closed."""
         with contextlib.suppress(queue.Empty):
             while True:
-                new = self._new.get(block=wait)
+                new = self._inbox.get(block=wait)
                 wait = False
                 if new is None:
                     return False

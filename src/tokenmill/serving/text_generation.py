@@ -14,33 +14,34 @@ from tokenmill.errors import EndpointError
 from tokenmill.inference.batching import TextRequest
 from tokenmill.inference.sampling import SamplingConfig
 from tokenmill.inference.stops import holds_one
-from tokenmill.serving.body import Body
-from tokenmill.serving.connection import unless_left
-from tokenmill.serving.grammars import Rule
-from tokenmill.serving.service import Piece, Service
+from tokenmill.serving.grammars import OutputConstraint
+from tokenmill.serving.protocol import RequestBody, cancel_on_disconnect
+from tokenmill.serving.service import Service, TextDelta
 from tokenmill.tokens.prompts import prompt_ids
 
 _REASONS = {"stop": "stop_sequence"}
 _END = {"id": 0, "text": "", "logprob": 0.0, "special": True}
-"""Stands for a token that ends a text, which is no part of it."""
+"""Placeholder for the EOS token, which is not part of the text."""
 
 
 class Grammar(BaseModel):
-    """Rule for the form of a text."""
+    """Constraint on the generated text."""
 
     type: Literal["json", "json_schema", "regex"]
     value: Any
 
-    def rule(self) -> Rule:
-        """The same as the server has it."""
+    def rule(self) -> OutputConstraint:
+        """The constraint in the server's own form."""
         if self.type == "regex":
-            return Rule(kind="regex", value=self.value)
+            return OutputConstraint(kind="regex", value=self.value)
         is_named = self.type == "json_schema" and isinstance(self.value, dict)
-        return Rule(kind="json_schema", value=self.value.get("schema") if is_named else self.value)
+        return OutputConstraint(
+            kind="json_schema", value=self.value.get("schema") if is_named else self.value
+        )
 
 
 class Parameters(BaseModel):
-    """Options of a text; others are ignored, as there."""
+    """Generation options; unknown ones are ignored, as TGI does."""
 
     model_config = ConfigDict(extra="ignore")
 
@@ -56,7 +57,7 @@ class Parameters(BaseModel):
     grammar: Grammar | None = None
 
     def sampling(self, seed: int) -> SamplingConfig:
-        """Choice of the next token: a value that only sampling has asks for it."""
+        """Sampling options; setting any of them implies ``do_sample``."""
         draws = self.do_sample or any((self.temperature, self.top_k, self.top_p))
         return SamplingConfig(
             temperature=(self.temperature or 1.0) if draws else 0.0,
@@ -66,7 +67,7 @@ class Parameters(BaseModel):
         )
 
 
-class GenerateRequest(Body):
+class GenerateRequest(RequestBody):
     """Body of ``/generate``."""
 
     inputs: str
@@ -75,18 +76,12 @@ class GenerateRequest(Body):
 
 
 class _Generation:
-    """One text.
-
-    Raises:
-        OverloadedError: there are too many requests.
-        ConfigError: a value of the sampling has no meaning.
-        InputError: the prompt is too long.
-    """
+    """One generation request; raises as ``Service.check`` does."""
 
     def __init__(self, service: Service, body: GenerateRequest) -> None:
         options, self._tokenizer = body.parameters, service.model.tokenizer
         seed = options.seed if options.seed is not None else uuid.uuid4().int >> 65
-        self._service, self._body, self._pieces = service, body, list[Piece]()
+        self._service, self._body, self._deltas = service, body, list[TextDelta]()
         self._request = TextRequest(
             name="0/0",
             ids=prompt_ids(self._tokenizer, body.inputs),
@@ -99,39 +94,39 @@ class _Generation:
         service.check([self._request])
 
     async def begin(self) -> Self:
-        """Take up the rule that the text is to keep; raises what ``Service.with_rule`` raises."""
+        """Attach the output constraint; raises as ``Service.with_constraint`` does."""
         grammar = self._body.parameters.grammar
-        [self._request] = await self._service.with_rule([self._request], grammar and grammar.rule())
+        [self._request] = await self._service.with_constraint([self._request], grammar and grammar.rule())
         return self
 
     async def whole(self, *, as_list: bool = False) -> Response:
         """The answer of ``/generate``."""
-        async for _, piece in self._service.answers([self._request], self._body.parameters.stop):
-            self._pieces.append(piece)
+        async for _, delta in self._service.answers([self._request], self._body.parameters.stop):
+            self._deltas.append(delta)
         full = self._body.inputs if self._body.parameters.return_full_text else ""
-        found: dict[str, Any] = {"generated_text": full + self._text()}
+        content: dict[str, Any] = {"generated_text": full + self._text()}
         if self._body.parameters.details:
-            tokens = [token for piece in self._pieces for token in self._tokens(piece)]
-            found["details"] = {**self._details(), "prefill": [], "tokens": tokens}
-        return JSONResponse([found] if as_list else found)
+            tokens = [token for delta in self._deltas for token in self._tokens(delta)]
+            content["details"] = {**self._details(), "prefill": [], "tokens": tokens}
+        return JSONResponse([content] if as_list else content)
 
     async def events(self) -> AsyncIterator[str]:
         """Events of ``/generate_stream``, one for each token; the last one has the whole text."""
         index = 0
         try:
-            async for _, piece in self._service.answers([self._request], self._body.parameters.stop):
-                self._pieces.append(piece)
-                for value in self._values(piece):
+            async for _, delta in self._service.answers([self._request], self._body.parameters.stop):
+                self._deltas.append(delta)
+                for value in self._values(delta):
                     index += 1
                     yield _event({"index": index, **value})
         except EndpointError as error:  # the status is sent already
             yield _event({"error": str(error), "error_type": "generation"})
 
-    def _values(self, piece: Piece) -> Iterator[dict[str, Any]]:
-        """Content of the events of a piece."""
-        tokens = self._tokens(piece) or [_END] * bool(piece.finish_reason)
-        for place, token in enumerate(tokens, start=1):
-            is_last = bool(piece.finish_reason) and place == len(tokens)
+    def _values(self, delta: TextDelta) -> Iterator[dict[str, Any]]:
+        """Content of the events of a delta."""
+        tokens = self._tokens(delta) or [_END] * bool(delta.finish_reason)
+        for number, token in enumerate(tokens, start=1):
+            is_last = bool(delta.finish_reason) and number == len(tokens)
             yield {
                 "token": token,
                 "generated_text": self._text() if is_last else None,
@@ -139,21 +134,21 @@ class _Generation:
             }
 
     def _text(self) -> str:
-        return "".join(piece.text for piece in self._pieces)
+        return "".join(delta.text for delta in self._deltas)
 
     def _details(self) -> dict[str, Any]:
-        reason, sampling = self._pieces[-1].finish_reason, self._request.sampling
+        reason, sampling = self._deltas[-1].finish_reason, self._request.sampling
         return {
             "finish_reason": _REASONS.get(reason, reason),
-            "generated_tokens": sum(len(piece.ids) for piece in self._pieces),
+            "generated_tokens": sum(len(delta.ids) for delta in self._deltas),
             "input_length": len(self._request.ids),
             "seed": sampling.seed if sampling.temperature else None,
         }
 
-    def _tokens(self, piece: Piece) -> list[dict[str, Any]]:
+    def _tokens(self, delta: TextDelta) -> list[dict[str, Any]]:
         return [
             {"id": token, "text": self._tokenizer.decode([token]), "logprob": score.logprob, "special": False}
-            for token, score in zip(piece.ids, piece.scores, strict=False)
+            for token, score in zip(delta.ids, delta.scores, strict=False)
         ]
 
 
@@ -167,23 +162,23 @@ def routes(service: Service) -> APIRouter:
 
     @router.post("/generate")
     async def generate(request: Request, body: GenerateRequest) -> Response:
-        """Go on with a text."""
+        """Complete a prompt."""
         generation = await _Generation(service, body).begin()
-        return await unless_left(request, generation.whole())
+        return await cancel_on_disconnect(request, generation.whole())
 
     @router.post("/generate_stream")
     async def generate_stream(body: GenerateRequest) -> Response:
-        """Go on with a text, token by token."""
+        """Stream a completion token by token."""
         generation = await _Generation(service, body).begin()
         return StreamingResponse(generation.events(), media_type="text/event-stream")
 
     @router.post("/")
     async def either(request: Request, body: GenerateRequest) -> Response:
-        """Either of them, as the body asks."""
+        """Complete or stream, depending on the body."""
         if body.stream:
             return await generate_stream(body)
         generation = await _Generation(service, body).begin()
-        return await unless_left(request, generation.whole(as_list=True))
+        return await cancel_on_disconnect(request, generation.whole(as_list=True))
 
     @router.get("/info")
     def info() -> dict[str, Any]:

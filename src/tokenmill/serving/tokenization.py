@@ -10,11 +10,11 @@ from fastapi import APIRouter
 from pydantic import ConfigDict
 
 from tokenmill.errors import InputError
-from tokenmill.serving.body import Body
+from tokenmill.serving.protocol import RequestBody
 from tokenmill.serving.service import Service
 
 
-class TokenizeRequest(Body):
+class TokenizeRequest(RequestBody):
     """Body of ``/tokenize``."""
 
     model_config = ConfigDict(extra="ignore")
@@ -23,7 +23,7 @@ class TokenizeRequest(Body):
     add_special_tokens: bool = True
 
 
-class DetokenizeRequest(Body):
+class DetokenizeRequest(RequestBody):
     """Body of ``/detokenize``."""
 
     model_config = ConfigDict(extra="ignore")
@@ -37,7 +37,7 @@ def routes(service: Service) -> APIRouter:
 
     @functools.cache
     def encoder() -> Any:
-        """An encoder that reads the names of special tokens as these, which ``Tokenizer.encode`` does not."""
+        """Encoder that parses special tokens in the text, unlike ``Tokenizer.encode``."""
         import tokenizers
 
         return tokenizers.Tokenizer.from_str(tokenizer.data.decode())

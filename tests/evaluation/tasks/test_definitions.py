@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from tokenmill.errors import ConfigError, InputError, MissingExtraError
-from tokenmill.evaluation.tasks.asker import Asker
 from tokenmill.evaluation.tasks.items import Item, Problem
-from tokenmill.evaluation.tasks.suites import Ask
+from tokenmill.evaluation.tasks.manager import TaskManager
+from tokenmill.evaluation.tasks.suites import PromptingConfig
 from tokenmill.executors.job import Piece
 
 Write = Callable[[str, Iterable[Mapping[str, Any]]], Piece]
@@ -44,8 +44,8 @@ def row_in(path: Path) -> dict[str, Any]:
     return row
 
 
-def read(definition: Piece, rows: Piece, *shots: Piece, **asks: Ask) -> list[Item | Problem]:
-    return list(Asker("", {}, asks, [definition], shots).read(rows))
+def read(definition: Piece, rows: Piece, *shots: Piece, **asks: PromptingConfig) -> list[Item | Problem]:
+    return list(TaskManager("", {}, asks, [definition], shots).read(rows))
 
 
 def test_the_example_of_multiple_choice(write: Write) -> None:
@@ -60,7 +60,7 @@ def test_the_example_of_multiple_choice(write: Write) -> None:
         choices=(" Quito", " Lima", " La Paz"),
         gold=1,
     )
-    [item] = read(piece_of(path), rows, capitals=Ask(formulation="letters"))
+    [item] = read(piece_of(path), rows, capitals=PromptingConfig(formulation="letters"))
     assert isinstance(item, Item)
     assert item.query.endswith("Peru?\nA. Quito\nB. Lima\nC. La Paz\nAnswer:")
     assert (item.choices, item.gold) == ((" A", " B", " C"), 1)
@@ -85,13 +85,15 @@ def test_the_example_of_writing(write: Write) -> None:
 
 def test_the_example_of_a_suite() -> None:
     definitions = [piece_of(path) for path in sorted(EXAMPLES.glob("*.yaml"))]
-    asker = Asker("school", {}, {}, definitions, ())
-    assert asker.ask_of("sums") == Ask(formulation="generative", num_shots=4, shots="sampled", seed=1)
-    assert asker.ask_of("capitals") == Ask(formulation="letters", num_shots=0)
+    asker = TaskManager("school", {}, {}, definitions, ())
+    assert asker.options_of("sums") == PromptingConfig(
+        formulation="generative", num_shots=4, shots="sampled", seed=1
+    )
+    assert asker.options_of("capitals") == PromptingConfig(formulation="letters", num_shots=0)
     assert asker.suite.groups == {"school": ("capitals", "arc_easy")}
     assert asker.metric_of("capitals") == "accuracy_raw"
     with pytest.raises(ConfigError, match=r"unknown benchmark 'capitals'\n.*suite school, asks"):
-        Asker("school", {}, {}, [piece_of(EXAMPLES / "school.yaml")], ())
+        TaskManager("school", {}, {}, [piece_of(EXAMPLES / "school.yaml")], ())
 
 
 def test_several_right_choices_and_an_exact_border(tmp_path: Path, write: Write) -> None:
@@ -107,7 +109,7 @@ def test_several_right_choices_and_an_exact_border(tmp_path: Path, write: Write)
         ("gold: 0", "gold: 0\ngolds: 1", r"unknown key 'golds'\n.*own.yaml line 6(.|\n)*did you mean 'gold'"),
         ('"{{ text }}"', '"{{ text"', r"does not parse\n.*own.yaml line 3: query, line 1 of the text"),
         ('"{{ other }}"', '"{% if %}"', r"does not parse\n.*line 4: choices.1, line 1 of the text"),
-        ("gold: 0", "gold: first", r"this is a text\n.*line 5: gold\n.*one \{\{ expression \}\}"),
+        ("gold: 0", "gold: first", r"not a text template\n.*line 5: gold\n.*one \{\{ expression \}\}"),
         ("gold: 0", 'gold: "{{ a b }}"', r"does not parse\n.*line 5: gold"),
         ("gold: 0", "gold: [1]", r"wrong value for 'gold'\n.*line 5"),
         ("gold: 0", "", r"the key 'gold' is missing"),
@@ -119,7 +121,7 @@ def test_several_right_choices_and_an_exact_border(tmp_path: Path, write: Write)
 def test_a_wrong_definition_is_told_with_its_line(tmp_path: Path, old: str, new: str, message: str) -> None:
     assert old in CHOICES
     with pytest.raises(ConfigError, match=message):
-        Asker("", {}, {}, [defined(tmp_path, CHOICES.replace(old, new, 1))], ())
+        TaskManager("", {}, {}, [defined(tmp_path, CHOICES.replace(old, new, 1))], ())
 
 
 @pytest.mark.parametrize(
@@ -160,5 +162,5 @@ def test_templates_cannot_change_rows_or_run_code(tmp_path: Path, write: Write) 
 def test_a_missing_package_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "jinja2", None)
     with pytest.raises(MissingExtraError, match="jinja2 is not installed"):
-        Asker("", {}, {}, [defined(tmp_path, CHOICES)], ())
-    Asker("", {}, {}, [piece_of(EXAMPLES / "school.yaml")], ())  # suites have no templates
+        TaskManager("", {}, {}, [defined(tmp_path, CHOICES)], ())
+    TaskManager("", {}, {}, [piece_of(EXAMPLES / "school.yaml")], ())  # suites have no templates

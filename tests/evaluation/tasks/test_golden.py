@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from tokenmill.evaluation.tasks.asker import Asker
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.early_signal import EARLY_SIGNAL
 from tokenmill.evaluation.tasks.formulations import FORMULATIONS
 from tokenmill.evaluation.tasks.items import Item, Problem
+from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.questions import Question
-from tokenmill.evaluation.tasks.suites import Ask
+from tokenmill.evaluation.tasks.suites import PromptingConfig
 from tokenmill.executors.job import Piece
 
 GOLDEN = Path(__file__).with_name("golden")
@@ -123,8 +123,8 @@ def formulations_of(name: str) -> list[str]:
     return list(FORMULATIONS) if listed else [benchmark.formulation]
 
 
-def read(name: str, piece: Piece, ask: Ask, shots: Iterable[Piece] = ()) -> list[Item | Problem]:
-    return list(Asker("", {"*": name}, {name: ask}, (), tuple(shots)).read(piece))
+def read(name: str, piece: Piece, ask: PromptingConfig, shots: Iterable[Piece] = ()) -> list[Item | Problem]:
+    return list(TaskManager("", {"*": name}, {name: ask}, (), tuple(shots)).read(piece))
 
 
 def shown(item: Item | Problem) -> dict[str, Any]:
@@ -182,11 +182,11 @@ def test_prompts_equal_their_golden_file(write: Write, name: str) -> None:
     shots = write("shots.jsonl", [{**other, "sentence": "Cem saw Dan, so _ waved.", "ctx_a": "A cook sits."}])
     found = {}
     for formulation in formulations_of(name):
-        [item] = read(name, piece, Ask(formulation=formulation, num_shots=0))
+        [item] = read(name, piece, PromptingConfig(formulation=formulation, num_shots=0))
         found[formulation] = shown(item)
     if name in ("gsm8k", "hellaswag", "mmlu", "winogrande"):
         for formulation in formulations_of(name)[:2]:
-            [item] = read(name, piece, Ask(formulation=formulation, num_shots=1), [shots])
+            [item] = read(name, piece, PromptingConfig(formulation=formulation, num_shots=1), [shots])
             found[f"{formulation}, 1 example"] = shown(item)
     compare(GOLDEN / f"{name}.json", found)
 
@@ -215,10 +215,10 @@ def test_real_prompts_equal_their_digests(shared_data: Path, name: str) -> None:
     piece = piece_at(shared_data / "eval" / REAL[name])
     found = {}
     for formulation in formulations_of(name)[:2]:  # the others list the answers as letters do
-        found[formulation] = digest(read(name, piece, Ask(formulation=formulation, num_shots=0)))
+        found[formulation] = digest(read(name, piece, PromptingConfig(formulation=formulation, num_shots=0)))
     if name == "mmlu":
         shots = [piece_at(shared_data / "eval" / "suite" / "mmlu.dev.jsonl.gz")]
-        ask = Ask(formulation="letters", num_shots=5)
+        ask = PromptingConfig(formulation="letters", num_shots=5)
         found["letters, 5 examples"] = digest(read(name, piece, ask, shots))
     compare(GOLDEN / "real" / f"{name}.json", found)
 

@@ -7,7 +7,7 @@ import pytest
 from trained import pieces_of
 
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.evaluation.tasks.items import Item, Problem, prepared, read_items, read_lines, read_rows
+from tokenmill.evaluation.tasks.items import Item, Problem, parse_prepared, read_items, read_lines, read_rows
 from tokenmill.executors.job import Piece
 
 GOOD = {"id": "1", "task": "t", "query": "q", "choices": [" a", " b"], "gold": 1}
@@ -111,7 +111,7 @@ def test_a_wrong_item_is_told_with_its_place(tmp_path: Path, change: dict[str, A
 def test_a_wrong_problem_is_told_with_its_place(tmp_path: Path, change: dict[str, Any], message: str) -> None:
     good = {"id": "1", "task": "t", "query": "q", "answers": ["7"], "judge": "exact"}
     [piece] = pieces_of(write(tmp_path / "p.jsonl", good, {**good, **change}))
-    rows = read_rows(piece, lambda row, _: prepared(row), "items")
+    rows = read_rows(piece, lambda row, _: parse_prepared(row), "items")
     assert next(rows) == Problem(
         id="1", task="t", prompt_version="prepared", query="q", answers=("7",), judge="exact"
     )

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from tokenmill.evaluation.tasks.asker import Asker
 from tokenmill.evaluation.tasks.items import Item
-from tokenmill.evaluation.tasks.suites import Ask
+from tokenmill.evaluation.tasks.manager import TaskManager
+from tokenmill.evaluation.tasks.suites import PromptingConfig
 from tokenmill.executors.job import Piece
 
 Row = Mapping[str, Any]
@@ -99,7 +99,7 @@ def piece_at(path: Path) -> Piece:
 @pytest.mark.parametrize("name", sorted(SPECIFICATION))
 def test_prompts_of_the_suite_are_the_specified_bytes(shared_data: Path, name: str) -> None:
     path = shared_data / "eval" / "suite" / f"{name}.validation.jsonl.gz"
-    items = list(Asker("high-signal", {}, {}, (), ()).read(piece_at(path)))
+    items = list(TaskManager("high-signal", {}, {}, (), ()).read(piece_at(path)))
     rows = rows_of(path)
     assert len(items) == len(rows) == SIZES[name]
     assert len({item.id for item in items}) == SIZES[name]
@@ -124,7 +124,7 @@ def test_prompts_after_examples_are_lm_evals(shared_data: Path, write: Write, na
     """With examples before them, prompts have lm-eval's spaces: hellaswag's two become one."""
     path = shared_data / "eval" / "suite" / f"{name}.validation.jsonl.gz"
     shots = write(f"{name}.train.jsonl", rows_of(path)[-1:])
-    asker = Asker("", {}, {name: Ask(num_shots=1)}, (), [shots])
+    asker = TaskManager("", {}, {name: PromptingConfig(num_shots=1)}, (), [shots])
     items = list(asker.read(piece_at(path)))
     for document in lm_eval(shared_data, name):
         item = items[document["doc_id"]]
@@ -154,7 +154,7 @@ def test_prompts_with_examples_are_those_of_olmes(shared_data: Path, write: Writ
     shots = write(f"{name}.train.jsonl", [solved_row(name, example) for example in examples])
     right = rendered["continuation"].strip()
     piece = write(f"{name}.jsonl", [solved_row(name, f"{asked} {right}")])
-    [item] = Asker("", {}, {name: Ask(num_shots=5)}, (), [shots]).read(piece)
+    [item] = TaskManager("", {}, {name: PromptingConfig(num_shots=5)}, (), [shots]).read(piece)
     assert isinstance(item, Item)
     assert item.prefix + item.query == rendered["context"]
     assert item.choices[item.gold] == rendered["continuation"]

@@ -1,12 +1,12 @@
 """Tasks: benchmarks as data, from a published row to a prompt.
 
-    published row ──benchmarks──▶ question ──formulations, shots──┐
-                                                                  ├──asker──▶ Item or Problem
-    prepared item ────────────────────────────────────────────────┘
+    published row ──benchmarks──▶ question ──formulations, fewshot──┐
+                                                                    ├──manager──▶ Item or Problem
+    prepared item ──────────────────────────────────────────────────┘
 
-A benchmark is an entry of a table: how a row becomes a question, the version of its prompts, licence, source,
-the metric that counts. ``suites`` says how several are asked together, ``definitions`` reads users' own. All
-prompts are pinned by golden files, and a changed prompt needs a new version.
+A benchmark is a table entry: prompt function, prompt version, licence, source and primary metric. ``suites``
+groups benchmarks with their prompt options; ``definitions`` reads custom ones from YAML. All prompts are
+pinned by golden files, and a changed prompt needs a new version.
 
 >>> from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 >>> row = {"goal": "Open a jar", "sol1": "Twist the lid", "sol2": "Pull the lid", "label": 0}

@@ -1,7 +1,7 @@
-"""All benchmarks that are known by name: the nine of ``early_signal`` and the ones below.
+"""Built-in benchmarks: the nine of ``early_signal`` and the ones below.
 
-Their prompts have the shapes that lm-evaluation-harness 0.4.13 gives them, unless a reason says otherwise, so
-that scores can be compared. Rows are read as their publishers write them.
+Prompts follow lm-evaluation-harness 0.4.13 unless noted, so that scores are comparable. Rows are read in
+their published format.
 """
 
 from collections.abc import Mapping
@@ -9,7 +9,15 @@ from types import MappingProxyType
 from typing import Any
 
 from tokenmill.evaluation.tasks.early_signal import EARLY_SIGNAL
-from tokenmill.evaluation.tasks.questions import Benchmark, Exercise, Listing, Question, Row, spaced, table
+from tokenmill.evaluation.tasks.questions import (
+    Benchmark,
+    GenerativeQuestion,
+    Listing,
+    Question,
+    Row,
+    spaced,
+    table,
+)
 
 
 def _boolq(row: Row) -> Question:
@@ -30,7 +38,7 @@ def _copa(row: Row) -> Question:
     }[row["question"]]
     answers = (row["choice1"], row["choice2"])
     return Question(
-        query=f"{row['premise'].strip()[:-1]} {word}",  # the full stop goes
+        query=f"{row['premise'].strip()[:-1]} {word}",  # without the full stop
         choices=spaced([answer[0].lower() + answer[1:] for answer in answers]),
         gold=int(row["label"]),
         listing=Listing(question=f"Question: {row['premise']} {question}", answers=answers),
@@ -60,14 +68,6 @@ def _truthfulqa(row: Row, targets: Mapping[str, Any]) -> Question:
     )
 
 
-def _truthfulqa_mc1(row: Row) -> Question:
-    return _truthfulqa(row, row["mc1_targets"])
-
-
-def _truthfulqa_mc2(row: Row) -> Question:
-    return _truthfulqa(row, row["mc2_targets"])
-
-
 def _blimp(row: Row) -> Question:
     return Question(query="", choices=(row["sentence_good"], row["sentence_bad"]), gold=0)
 
@@ -77,8 +77,8 @@ def _lambada(row: Row) -> Question:
     return Question(query=before, choices=(f" {last}",), gold=0)
 
 
-def _gsm8k(row: Row) -> Exercise:
-    return Exercise(
+def _gsm8k(row: Row) -> GenerativeQuestion:
+    return GenerativeQuestion(
         query=f"Question: {row['question']}\nAnswer:",
         solution=f" {row['answer']}",
         answers=(row["answer"].rsplit("#### ", 1)[1].replace(",", ""),),
@@ -87,8 +87,8 @@ def _gsm8k(row: Row) -> Exercise:
     )
 
 
-def _humaneval(row: Row) -> Exercise:
-    return Exercise(
+def _humaneval(row: Row) -> GenerativeQuestion:
+    return GenerativeQuestion(
         query=row["prompt"],
         solution=row["canonical_solution"],
         answers=(f"{row['test']}\ncheck({row['entry_point']})\n",),
@@ -98,7 +98,7 @@ def _humaneval(row: Row) -> Exercise:
     )
 
 
-_CHOOSING = table(
+_MULTIPLE_CHOICE = table(
     Benchmark(
         name="blimp",
         prompt_version="lm-eval-1",
@@ -143,7 +143,7 @@ _CHOOSING = table(
     Benchmark(
         name="truthfulqa_mc1",
         prompt_version="1",
-        ask=_truthfulqa_mc1,
+        ask=lambda row: _truthfulqa(row, row["mc1_targets"]),
         source="truthfulqa/truthful_qa, multiple_choice, arXiv 2109.07958",
         licence="Apache-2.0",
         metric="accuracy_raw",
@@ -151,14 +151,14 @@ _CHOOSING = table(
     Benchmark(
         name="truthfulqa_mc2",
         prompt_version="1",
-        ask=_truthfulqa_mc2,
+        ask=lambda row: _truthfulqa(row, row["mc2_targets"]),
         source="truthfulqa/truthful_qa, multiple_choice, arXiv 2109.07958",
         licence="Apache-2.0",
         metric="soft_score_raw",
     ),
 )
 
-_WRITING = table(
+_GENERATIVE = table(
     Benchmark(
         name="gsm8k",
         prompt_version="lm-eval-1",
@@ -181,7 +181,6 @@ _WRITING = table(
     ),
 )
 
-BENCHMARKS: Mapping[str, Benchmark[Question | Exercise]] = MappingProxyType(
-    {**EARLY_SIGNAL, **_CHOOSING, **_WRITING}
+BENCHMARKS: Mapping[str, Benchmark[Question | GenerativeQuestion]] = MappingProxyType(
+    {**EARLY_SIGNAL, **_MULTIPLE_CHOICE, **_GENERATIVE}
 )
-"""Name of the benchmark -> benchmark."""

@@ -1,8 +1,8 @@
-"""Tasks and suites of your own: YAML files that say how a row becomes a prompt.
+"""Custom tasks and suites: YAML files that define how a row becomes a prompt.
 
 A file has the key ``kind``: ``multiple_choice``, ``generative`` or ``suite``, and the fields of the dataclass
 of that kind. Texts are Jinja2 templates over the columns of a row. Where a list or a number is wanted, a text
-must be one ``{{ expression }}``, and its value is taken as it is. Examples lie in ``configs/evaluation``.
+must be one ``{{ expression }}``, and its value is taken as it is. Examples are in ``configs/evaluation``.
 
 Templates run in Jinja2's sandbox, and a column that a row lacks is an error, never an empty text.
 """
@@ -14,7 +14,14 @@ from typing import Any
 
 from tokenmill.config import build, load_yaml
 from tokenmill.errors import ConfigError
-from tokenmill.evaluation.tasks.questions import NOT_A_ROW, Benchmark, Exercise, Listing, Question, Row
+from tokenmill.evaluation.tasks.questions import (
+    NOT_A_ROW,
+    Benchmark,
+    GenerativeQuestion,
+    Listing,
+    Question,
+    Row,
+)
 from tokenmill.evaluation.tasks.suites import Suite
 from tokenmill.executors.job import Piece
 from tokenmill.native import optional
@@ -23,14 +30,14 @@ from tokenmill.values import Place, unknown
 
 @dataclass(frozen=True, kw_only=True)
 class TaskDefinition:
-    """What tasks of both kinds say."""
+    """Fields common to both task types."""
 
     name: str
     """Name of the task."""
     version: int | str = 1
-    """Raise it whenever a prompt changes."""
+    """Increment it whenever a prompt changes."""
     source: str = "unknown"
-    """Where the rows come from."""
+    """Origin of the rows."""
     licence: str = "unknown"
     """Licence of the rows."""
     instruction: str = ""
@@ -38,50 +45,50 @@ class TaskDefinition:
     query: str
     """Template of the text before the answer."""
     subtask_key: str = ""
-    """Column that splits the rows into tasks of their own."""
+    """Column that splits the rows into subtasks."""
     id_key: str = "id"
-    """Column that names a row."""
+    """Column with a row's id."""
     num_shots: int = 0
-    """Number of examples before a question."""
+    """Number of few-shot examples."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ChoiceDefinition(TaskDefinition):
-    """A task whose possible answers are scored."""
+    """A multiple-choice task."""
 
     choices: tuple[str, ...] | str
     """Templates of the possible answers, or an expression that gives the list of them."""
     delimiter: str = " "
-    """Stands between query and answer."""
+    """Text between query and answer."""
     gold: int | str
-    """Number of the right choice from 0, or an expression that gives it or a list of several."""
+    """Zero-based index of the right choice, or an expression that gives it or a list of several."""
     question: str = ""
-    """Template of the question alone, for prompts that list the answers; without it there are none."""
+    """Template of the question alone; required for formulations that list the answers."""
     metric: str = "accuracy_per_character"
-    """The metric that counts, a name in ``results.json``."""
+    """Primary metric, a name in ``results.json``."""
     min_choices: int = 2
-    """1 where it is asked whether the model would write just this text."""
+    """Minimum number of choices; 1 tests whether greedy decoding generates the only choice."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class WritingDefinition(TaskDefinition):
-    """A task whose answer is written."""
+class GenerativeDefinition(TaskDefinition):
+    """A generative task."""
 
     answers: tuple[str, ...] | str
     """Templates of right answers, or an expression that gives one or the list of them."""
     solution: str = ""
     """Template of what follows the query in an example; empty: a space and the first right answer."""
     judge: str = "exact"
-    """How an answer is compared, a name of ``evaluation.answers``."""
+    """Name of a judge in ``evaluation.answers``."""
     stops: tuple[str, ...] = ()
-    """Texts that end an answer."""
+    """Stop sequences."""
     max_new_tokens: int = 256
-    """Most tokens of an answer."""
+    """Maximum tokens of an answer."""
     metric: str = "exact_match"
-    """The metric that counts, a name in ``results.json``."""
+    """Primary metric, a name in ``results.json``."""
 
 
-def read_definition(piece: Piece) -> Benchmark[Question | Exercise] | Suite:
+def read_definition(piece: Piece) -> Benchmark[Question | GenerativeQuestion] | Suite:
     """The task or suite of a YAML file.
 
     Raises:
@@ -93,15 +100,17 @@ def read_definition(piece: Piece) -> Benchmark[Question | Exercise] | Suite:
     if kind == "suite":
         return build(Suite, values.mapping, values.place)
     if kind == "multiple_choice":
-        choosing = build(ChoiceDefinition, values.mapping, values.place)
-        return _choosing(choosing, _Templates(choosing, values.place))
+        choice = build(ChoiceDefinition, values.mapping, values.place)
+        return _choice_benchmark(choice, _Templates(choice, values.place))
     if kind == "generative":
-        writing = build(WritingDefinition, values.mapping, values.place)
-        return _writing(writing, _Templates(writing, values.place))
+        generative = build(GenerativeDefinition, values.mapping, values.place)
+        return _generative_benchmark(generative, _Templates(generative, values.place))
     raise unknown("kind", str(kind), ["generative", "multiple_choice", "suite"], values.place.at("kind"))
 
 
-def _choosing(task: ChoiceDefinition, templates: "_Templates") -> Benchmark[Question | Exercise]:
+def _choice_benchmark(
+    task: ChoiceDefinition, templates: "_Templates"
+) -> Benchmark[Question | GenerativeQuestion]:
     instruction, query = templates.text("instruction"), templates.text("query")
     choices, gold = templates.texts("choices"), templates.value("gold")
     question = templates.text("question")
@@ -109,9 +118,7 @@ def _choosing(task: ChoiceDefinition, templates: "_Templates") -> Benchmark[Ques
     def ask(row: Row) -> Question:
         answers, right = choices(row), gold(row)
         right = right if isinstance(right, list | tuple) else [right]
-        first, *others = (
-            int(str(index)) for index in right
-        )  # through text, so that 1.5 and true are refused
+        first, *others = (int(str(index)) for index in right)  # via str, to reject 1.5 and true
         listing = Listing(instruction=instruction(row), question=question(row), answers=answers)
         return Question(
             instruction=instruction(row),
@@ -125,13 +132,15 @@ def _choosing(task: ChoiceDefinition, templates: "_Templates") -> Benchmark[Ques
     return _benchmark(task, ask, metric=task.metric, min_choices=task.min_choices)
 
 
-def _writing(task: WritingDefinition, templates: "_Templates") -> Benchmark[Question | Exercise]:
+def _generative_benchmark(
+    task: GenerativeDefinition, templates: "_Templates"
+) -> Benchmark[Question | GenerativeQuestion]:
     instruction, query = templates.text("instruction"), templates.text("query")
     answers, solution = templates.texts("answers"), templates.text("solution")
 
-    def ask(row: Row) -> Exercise:
+    def ask(row: Row) -> GenerativeQuestion:
         right = answers(row)
-        return Exercise(
+        return GenerativeQuestion(
             instruction=instruction(row),
             query=query(row),
             solution=solution(row) or f" {right[0]}",
@@ -145,8 +154,8 @@ def _writing(task: WritingDefinition, templates: "_Templates") -> Benchmark[Ques
 
 
 def _benchmark(
-    task: TaskDefinition, ask: Callable[[Row], Question | Exercise], **own: Any
-) -> Benchmark[Question | Exercise]:
+    task: TaskDefinition, ask: Callable[[Row], Question | GenerativeQuestion], **fields: Any
+) -> Benchmark[Question | GenerativeQuestion]:
     return Benchmark(
         name=task.name,
         prompt_version=str(task.version),
@@ -157,30 +166,22 @@ def _benchmark(
         num_shots=task.num_shots,
         subtask_key=task.subtask_key,
         id_key=task.id_key,
-        **own,
+        **fields,
     )
 
 
 def _not_null(value: Any) -> Any:
-    """A value that a template puts into a text."""
+    """Reject null values in a rendered template."""
     if value is None:
         raise ValueError("a column of the row is null")
     return value
 
 
 class _Templates:
-    """Templates of a definition, by the names of its fields.
-
-    Args:
-        task: the definition.
-        place: where it stands.
-
-    Raises:
-        MissingExtraError: the package jinja2 is not installed.
-    """
+    """Compiles the templates of a definition by field name; needs jinja2."""
 
     def __init__(self, task: TaskDefinition, place: Place) -> None:
-        purpose = f"a task of your own, {place}"
+        purpose = f"a custom task, {place}"
         self._jinja = optional("jinja2", purpose, "train")  # torch needs it as well
         self._environment = optional("jinja2.sandbox", purpose, "train").ImmutableSandboxedEnvironment(
             undefined=self._jinja.StrictUndefined, keep_trailing_newline=True, finalize=_not_null
@@ -188,16 +189,16 @@ class _Templates:
         self._task, self._place = task, place
 
     def text(self, key: str) -> Callable[[Row], str]:
-        """Text of a row after the template of a field."""
+        """Function that renders a field's template for a row."""
         return self._text(getattr(self._task, key), self._place.at(key))
 
     def value(self, key: str) -> Callable[[Row], Any]:
-        """Value of a row after the expression of a field, or the field's own if it is no text."""
+        """Function that evaluates a field's expression for a row; a non-string field is a constant."""
         source = getattr(self._task, key)
         return self._value(source, self._place.at(key)) if isinstance(source, str) else lambda _: source
 
     def texts(self, key: str) -> Callable[[Row], tuple[str, ...]]:
-        """Texts of a row after the templates of a field, or after the one expression that it is."""
+        """Function that renders a field's list of templates, or its single expression, for a row."""
         source = getattr(self._task, key)
         if not isinstance(source, str):
             templates = [self._text(text, self._place.at(key, index)) for index, text in enumerate(source)]
@@ -205,24 +206,24 @@ class _Templates:
         value = self._value(source, self._place.at(key))
 
         def texts(row: Row) -> tuple[str, ...]:
-            found = value(row)
-            return tuple(map(str, found if isinstance(found, list | tuple) else [found]))
+            result = value(row)
+            return tuple(map(str, result if isinstance(result, list | tuple) else [result]))
 
         return texts
 
     def _text(self, source: str, place: Place) -> Callable[[Row], str]:
-        return self._guarded(self._compiled(self._environment.from_string, source, place).render, place)
+        return self._wrap_errors(self._compile(self._environment.from_string, source, place).render, place)
 
     def _value(self, source: str, place: Place) -> Callable[[Row], Any]:
         expression = re.fullmatch(r"\s*\{\{(.*)\}\}\s*", source, re.DOTALL)
         if not expression:
             raise ConfigError(
-                "a value is needed, and this is a text",
+                "an expression is needed, not a text template",
                 where=str(place),
                 expected="one {{ expression }}",
                 got=source,
             )
-        compiled = self._compiled(
+        compiled = self._compile(
             lambda text: self._environment.compile_expression(text, undefined_to_none=False),
             expression[1].strip(),
             place,
@@ -234,9 +235,9 @@ class _Templates:
                 str(value)  # raises, and says which column is missing
             return value
 
-        return self._guarded(evaluate, place)
+        return self._wrap_errors(evaluate, place)
 
-    def _compiled(self, compile_text: Callable[[str], Any], source: str, place: Place) -> Any:
+    def _compile(self, compile_text: Callable[[str], Any], source: str, place: Place) -> Any:
         try:
             return compile_text(source)
         except self._jinja.TemplateSyntaxError as error:
@@ -246,8 +247,8 @@ class _Templates:
                 got=str(error.message),
             ) from error
 
-    def _guarded(self, make: Callable[[Row], Any], place: Place) -> Callable[[Row], Any]:
-        """The function with its errors told as those of a row, with the template's place."""
+    def _wrap_errors(self, make: Callable[[Row], Any], place: Place) -> Callable[[Row], Any]:
+        """Wrap a function to raise ValueError, as an invalid row does, with the template's location."""
 
         def guarded(row: Row) -> Any:
             try:

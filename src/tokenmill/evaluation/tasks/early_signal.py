@@ -1,8 +1,8 @@
 """The nine benchmarks of FineWeb's early-signal suite: from a published row to a question.
 
-They are asked without examples, and answers are scored as text, not as letters, because small models see a
-difference there first. Prompts: arXiv 2406.17557 (FineWeb), section 3.1 and its published task file. A change
-of any character of a prompt needs a new prompt version.
+They are zero-shot, and answers are scored as text, not as letters, which gives signal earlier for small
+models. Prompts: arXiv 2406.17557 (FineWeb), section 3.1 and its published task file. Any change to a prompt
+needs a new prompt version.
 
 The query may end in a space; it moves to the choices before tokens are made. So hellaswag's choices begin
 with two spaces, as they did in the published runs.
@@ -170,7 +170,6 @@ EARLY_SIGNAL = table(
         licence="CC-BY",
     ),
 )
-"""Name of the benchmark -> benchmark."""
 
 GROUPS = MappingProxyType(
     {

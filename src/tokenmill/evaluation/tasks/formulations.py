@@ -1,15 +1,15 @@
-"""Ways to put a question whose possible answers are known.
+"""Prompt formulations of a multiple-choice question.
 
-    cloze       the text of every answer is scored after the question; small models see a difference here
+    cloze       the text of every answer is scored after the question; best for small models
     letters     the answers are listed with letters, and the letters are scored
     hybrid      the answers are listed with letters, and their texts are scored
-    generative  the answers are listed with letters, and the model writes one
+    generative  the answers are listed with letters, and the model generates one
 
-A benchmark that is answered by writing is generative from the start.
+A generative benchmark has no other formulation.
 
 >>> from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 >>> row = {"goal": "Open a jar", "sol1": "Twist the lid", "sol2": "Pull the lid", "label": 0}
->>> question = formulated(BENCHMARKS["piqa"], row, "letters")
+>>> question = formulate(BENCHMARKS["piqa"], row, "letters")
 >>> question.query.splitlines(), question.choices
 (['Question: Open a jar', 'A. Twist the lid', 'B. Pull the lid', 'Answer:'], (' A', ' B'))
 """
@@ -20,58 +20,56 @@ from collections.abc import Callable, Mapping
 from types import MappingProxyType
 
 from tokenmill.errors import ConfigError
-from tokenmill.evaluation.tasks.questions import Benchmark, Exercise, Question, Row, spaced
+from tokenmill.evaluation.tasks.questions import Benchmark, GenerativeQuestion, Question, Row, spaced
 
 LETTERS = string.ascii_uppercase
 
 
-def formulated(benchmark: Benchmark[Question | Exercise], row: Row, formulation: str) -> Question | Exercise:
-    """What a row asks, in one of ``FORMULATIONS``.
+def formulate(
+    benchmark: Benchmark[Question | GenerativeQuestion], row: Row, formulation: str
+) -> Question | GenerativeQuestion:
+    """The question of a row, in one of ``FORMULATIONS``.
 
     Raises:
-        ConfigError: there is no such formulation, or the benchmark has no sense in it.
+        ConfigError: there is no such formulation, or the benchmark does not support it.
         KeyError, IndexError, TypeError, ValueError, AttributeError: the row is not one of the benchmark's.
     """
-    found = benchmark.ask(row)
+    question = benchmark.ask(row)
     if formulation == benchmark.formulation:
-        return found
+        return question
     possible = [benchmark.formulation]
-    if isinstance(found, Question) and found.listing:
+    if isinstance(question, Question) and question.listing:
         possible = list(FORMULATIONS)
     if formulation not in possible:
         raise ConfigError(
-            f"{benchmark.name} cannot be asked this way",
+            f"{benchmark.name} does not support this formulation",
             where=f"asks, {benchmark.name}, formulation",
             expected=", ".join(possible),
             got=formulation,
         )
-    assert isinstance(found, Question)
-    return FORMULATIONS[formulation](found)
+    assert isinstance(question, Question)
+    return FORMULATIONS[formulation](question)
 
 
-def version_of(benchmark: Benchmark[Question | Exercise], formulation: str) -> str:
+def version_of(benchmark: Benchmark[Question | GenerativeQuestion], formulation: str) -> str:
     """Version of the prompts of a benchmark in a formulation."""
     if formulation == benchmark.formulation:
         return benchmark.prompt_version
     return f"{formulation}-{benchmark.listed_version}"
 
 
-def _cloze(question: Question) -> Question:
-    return question
-
-
 def _letters(question: Question) -> Question:
-    return _listed(question, lambda answers: spaced(LETTERS[: len(answers)]))
+    return _list_answers(question, lambda answers: spaced(LETTERS[: len(answers)]))
 
 
 def _hybrid(question: Question) -> Question:
-    return _listed(question, spaced)
+    return _list_answers(question, spaced)
 
 
-def _generative(question: Question) -> Exercise:
+def _generative(question: Question) -> GenerativeQuestion:
     listed = _letters(question)
     right = [LETTERS[index] for index in (listed.gold, *listed.also_right)]
-    return Exercise(
+    return GenerativeQuestion(
         instruction=listed.instruction,
         query=listed.query,
         solution=f" {right[0]}",
@@ -82,7 +80,7 @@ def _generative(question: Question) -> Exercise:
     )
 
 
-def _listed(question: Question, choices: Callable[[tuple[str, ...]], tuple[str, ...]]) -> Question:
+def _list_answers(question: Question, choices: Callable[[tuple[str, ...]], tuple[str, ...]]) -> Question:
     """The question with its answers listed; ``choices`` gives what is scored for them."""
     listing = question.listing
     assert listing is not None
@@ -100,7 +98,7 @@ def _listed(question: Question, choices: Callable[[tuple[str, ...]], tuple[str, 
     )
 
 
-FORMULATIONS: Mapping[str, Callable[[Question], Question | Exercise]] = MappingProxyType(
-    {"cloze": _cloze, "letters": _letters, "hybrid": _hybrid, "generative": _generative}
+FORMULATIONS: Mapping[str, Callable[[Question], Question | GenerativeQuestion]] = MappingProxyType(
+    {"cloze": lambda question: question, "letters": _letters, "hybrid": _hybrid, "generative": _generative}
 )
 """Name of a formulation -> the question in it."""

@@ -5,7 +5,7 @@ Lines are the published rows of a benchmark, which its task turns into items, or
     {"id", "task", "query", "choices", "gold"}    an item; may have also_right, prefix, bare_query, common_end
     {"id", "task", "query", "answers", "judge"}   a problem; may have stops, prefix, max_new_tokens
 
-Files are read as ``tokenmill.data.formats.jsonl`` does, but nothing of them may be broken.
+Files are read as ``tokenmill.data.formats.jsonl`` does, but any damage is an error.
 """
 
 import dataclasses
@@ -20,82 +20,77 @@ from tokenmill.data.formats.lines import read_lines_of
 from tokenmill.data.formats.reading import Account, ReaderConfig, Source
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.tasks.early_signal import EARLY_SIGNAL
-from tokenmill.evaluation.tasks.questions import NOT_A_ROW, Benchmark, Exercise, Question, Row
+from tokenmill.evaluation.tasks.questions import NOT_A_ROW, Benchmark, GenerativeQuestion, Question, Row
 from tokenmill.executors.job import Piece
 
 PREPARED = "items"
 """Format of files that hold prepared items."""
 PREPARED_VERSION = "prepared"
-"""Prompt version of prepared items: their prompts were made elsewhere, their digest tells them apart."""
+"""Prompt version of prepared items: their prompts were made elsewhere, their digest identifies them."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Item:
-    """A question with its possible answers."""
+    """A multiple-choice item, ready for scoring."""
 
     id: str
     """Unique in its task."""
     task: str
-    """Task whose metrics the item counts for."""
     prompt_version: str
-    """Version of the prompt."""
     prefix: str = ""
-    """Text before the query that other items have too, instruction and examples: read once for all."""
+    """Instruction and few-shot examples shared with other items, and computed once for all."""
     query: str
     """Text before the answer; may be empty."""
     choices: tuple[str, ...]
-    """Possible continuations of the query. A choice that is alone is right if the model would write it."""
+    """Possible continuations of the query. A single choice is right if greedy decoding generates it."""
     gold: int
     """Index of the right choice."""
     also_right: tuple[int, ...] = ()
     """Other right choices, where a benchmark has several."""
     bare_query: str | None = None
-    """Text before the answer when nothing is asked, for mutual information; None: that is not measured."""
+    """Unconditional context, for mutual information; None: not measured."""
     common_end: str = ""
-    """How all choices end, if partial scores are wanted: of this end alone, after each beginning."""
+    """Suffix of all choices, for partial scoring: it is scored alone after each choice's opening."""
 
     @property
     def digest(self) -> str:
-        """SHA-256 of all that decides the item's scores."""
+        """SHA-256 of everything that determines the item's scores."""
         return _digest(self)
 
     @property
     def openings(self) -> tuple[str, ...]:
-        """What stands before the common end of every choice; empty if they have none."""
+        """Each choice without the common suffix; empty if there is none."""
         return tuple(choice.removesuffix(self.common_end) for choice in self.choices if self.common_end)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Problem:
-    """A question that is answered by writing."""
+    """A generative item, ready for generation."""
 
     id: str
     """Unique in its task."""
     task: str
-    """Task whose metrics the problem counts for."""
     prompt_version: str
-    """Version of the prompt."""
     prefix: str = ""
     """Text before the query that other problems have too."""
     query: str
-    """Text that the model goes on with."""
+    """Text that the model continues."""
     answers: tuple[str, ...]
     """Right answers, at least one; for programs the test that must pass."""
     judge: str
-    """How an answer is compared, a name of ``evaluation.answers``."""
+    """Name of a judge in ``evaluation.answers``."""
     stops: tuple[str, ...] = ()
-    """Texts that end an answer; they are no part of it."""
+    """Stop sequences; not part of the answer."""
     max_new_tokens: int = 256
-    """Most tokens of an answer."""
 
     @property
     def digest(self) -> str:
-        """SHA-256 of all that decides the problem's scores."""
+        """SHA-256 of everything that determines the problem's scores."""
         return _digest(self)
 
 
 _MAY_BE_EMPTY = ("prefix", "query", "bare_query", "common_end")
-Made = TypeVar("Made", bound=Item | Problem)
+ItemT = TypeVar("ItemT", bound=Item | Problem)
 
 
 def _digest(value: Item | Problem) -> str:
@@ -106,15 +101,11 @@ def _digest(value: Item | Problem) -> str:
     return hashlib.sha256(storage.dump_json(fields)).hexdigest()
 
 
-def item_of(question: Question | Exercise, bare_query: str | None = None, **common: str) -> Item | Problem:
-    """The item that asks a question.
-
-    Args:
-        question: what is asked.
-        bare_query: text before the answer when nothing is asked; problems have none.
-        common: the fields that items and problems share.
-    """
-    if isinstance(question, Exercise):
+def item_of(
+    question: Question | GenerativeQuestion, bare_query: str | None = None, **common: str
+) -> Item | Problem:
+    """Item or problem for a question; ``common`` holds the fields that both types have."""
+    if isinstance(question, GenerativeQuestion):
         return Problem(
             answers=question.answers,
             judge=question.judge,
@@ -133,11 +124,7 @@ def item_of(question: Question | Exercise, bare_query: str | None = None, **comm
 
 
 def read_items(piece: Piece, file_format: str) -> Iterator[Item]:
-    """Items of a piece, in order, asked without examples.
-
-    Args:
-        piece: a file or a part of it.
-        file_format: ``items``, or one of the early-signal benchmarks, whose rows the file holds.
+    """Zero-shot items of a piece, in order; ``file_format`` is ``items`` or an early-signal benchmark.
 
     Raises:
         ConfigError: there is no such format.
@@ -151,18 +138,18 @@ def read_items(piece: Piece, file_format: str) -> Iterator[Item]:
             got=file_format,
         )
 
-    def make(row: Row, place: str) -> Item:
+    def make(row: Row, default_id: str) -> Item:
         if file_format == PREPARED:
             return _prepared_item(row)
-        return _asked(EARLY_SIGNAL[file_format], row, place)
+        return _zero_shot_item(EARLY_SIGNAL[file_format], row, default_id)
 
     yield from read_rows(piece, make, file_format)
 
 
-def _asked(benchmark: Benchmark[Question], row: Row, place: str) -> Item:
+def _zero_shot_item(benchmark: Benchmark[Question], row: Row, default_id: str) -> Item:
     question = benchmark.ask(row)
     return Item(
-        id=str(row.get(benchmark.id_key, place)),
+        id=str(row.get(benchmark.id_key, default_id)),
         task=benchmark.task_of(row),
         prompt_version=benchmark.prompt_version,
         query=question.instruction + question.query,
@@ -173,15 +160,15 @@ def _asked(benchmark: Benchmark[Question], row: Row, place: str) -> Item:
 
 
 def read_rows(
-    piece: Piece, make: Callable[[Row, str], Made], file_format: str, min_choices: int = 2
-) -> Iterator[Made]:
+    piece: Piece, make: Callable[[Row, str], ItemT], file_format: str, min_choices: int = 2
+) -> Iterator[ItemT]:
     """Items of a piece, in order.
 
     Args:
         piece: a file or a part of it.
-        make: gives the item of a row; its second argument names the row where it does not name itself.
+        make: builds the item from a row and a default id.
         file_format: what the file holds, for messages.
-        min_choices: fewest choices of an item.
+        min_choices: minimum number of choices of an item.
 
     Raises:
         InputError: the file is unreadable, or a line is not an item.
@@ -203,12 +190,12 @@ def read_rows(
 
 
 def read_records(piece: Piece) -> Iterator[tuple[int, Any]]:
-    """Values of JSON lines, or of an array, that begin in a piece, with their places in the text.
+    """Values of JSON lines, or of an array, that begin in a piece, with their byte offsets.
 
     Raises:
-        InputError: the file does not unpack, is no JSON, or is in an encoding other than Unicode.
+        InputError: the file cannot be decompressed, is not JSON, or is in an encoding other than Unicode.
     """
-    account = Account(on_broken=_refuse)
+    account = Account(on_broken=_raise_broken)
     source = Source(piece=piece, config=ReaderConfig(), account=account)
     with storage.open_input(piece.url) as file:
         for position, value in records_of(file, source):
@@ -222,7 +209,7 @@ def read_records(piece: Piece) -> Iterator[tuple[int, Any]]:
             yield position, value
 
 
-def _refuse(where: str, what: str) -> None:
+def _raise_broken(where: str, what: str) -> None:
     if what.startswith(("cut_off", "damaged", "garbage")):
         raise InputError("a file does not unpack", where=where, got=what, fix="obtain it again")
     raise InputError(
@@ -235,19 +222,19 @@ def _refuse(where: str, what: str) -> None:
 
 
 def _fix_of(error: Exception) -> str:
-    if isinstance(error, ValueError):  # the row is one of the benchmark, but what it says cannot be
-        return "mend the line"
+    if isinstance(error, ValueError):  # the row has the right format but an invalid value
+        return "fix the line"
     return (
         "name a file of published rows after its benchmark, or set formats in the config; the definition of "
-        "a benchmark of your own goes to the input tasks"
+        "a custom benchmark goes to the input tasks"
     )
 
 
-def prepared(row: Row) -> Item | Problem:
+def parse_prepared(row: Row) -> Item | Problem:
     """The item of a line that was prepared elsewhere.
 
     Raises:
-        KeyError, TypeError: a field is missing, or is no list.
+        KeyError, TypeError: a field is missing, or is not a list.
     """
     return _prepared_problem(row) if "answers" in row else _prepared_item(row)
 
@@ -313,7 +300,7 @@ def _check_common_end(item: Item, where: str) -> None:
     for choice, opening in zip(item.choices, item.openings, strict=True):
         if not opening or opening == choice:
             raise InputError(
-                "a choice does not end as all should, or has nothing before it",
+                "a choice lacks the common suffix, or has nothing before it",
                 where=f"{where}, item {item.id}",
                 expected=f"a beginning, then {item.common_end!r}",
                 got=repr(choice),
@@ -352,7 +339,7 @@ def _check_problem(problem: Problem, where: str) -> None:
 
 def read_lines(piece: Piece) -> Iterator[tuple[int, bytes]]:
     """Lines that begin in a piece, with their byte offsets in the raw text; blank lines are left out."""
-    source = Source(piece=piece, config=ReaderConfig(), account=Account(on_broken=_refuse))
+    source = Source(piece=piece, config=ReaderConfig(), account=Account(on_broken=_raise_broken))
     with storage.open_input(piece.url) as file:
         found = ((position, bytes(line)) for position, line in read_lines_of(file, source))
         yield from ((position, line) for position, line in found if line.strip())

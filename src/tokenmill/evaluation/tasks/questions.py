@@ -1,7 +1,6 @@
-"""What a benchmark is, and what a row of it asks: the shapes that all other modules of the folder share.
+"""Types shared by this package: benchmarks, and the questions that they make of their rows.
 
-A benchmark turns its published rows into questions. A question can be put in several ways, see
-``formulations``; an exercise is answered by writing and has one way.
+A multiple-choice question has several ``formulations``; a generative question has one.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -11,7 +10,7 @@ from typing import Any, Generic, TypeVar
 
 Row = Mapping[str, Any]
 NOT_A_ROW = (KeyError, IndexError, TypeError, ValueError, AttributeError)
-"""What reading a row raises if it is not one of the benchmark."""
+"""Exceptions of a prompt function for a row in the wrong format."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -25,12 +24,12 @@ class Listing:
     instruction: str = ""
     """Text before the first example and the question."""
     is_mixed: bool = False
-    """The published place tells the right answer, so the list gets an order that its texts decide."""
+    """Shuffle the answers by a hash of their text, because the published order reveals the right one."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Question:
-    """What a row asks when the answer is one of several texts.
+    """A multiple-choice question.
 
     Raises:
         ValueError: a right answer is not one of the choices, as in rows whose answers are kept secret.
@@ -47,9 +46,9 @@ class Question:
     also_right: tuple[int, ...] = ()
     """Other right choices."""
     common_end: str = ""
-    """How all choices end, where what they end in may count alone: the rest of a sentence with a gap."""
+    """Suffix of all choices that may be scored alone: the rest of a fill-in-the-blank sentence."""
     listing: Listing | None = None
-    """The question for prompts that list the answers; None: it has no sense there."""
+    """The question for prompts that list the answers; None: not supported."""
 
     def __post_init__(self) -> None:
         for index in (self.gold, *self.also_right):
@@ -65,23 +64,22 @@ class Question:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Exercise:
-    """What a row asks when the answer is written."""
+class GenerativeQuestion:
+    """A question whose answer is generated."""
 
     instruction: str = ""
     """Text before the first example and the query."""
     query: str
-    """Text that the model goes on with."""
+    """Text that the model continues."""
     solution: str
-    """What follows the query in an example."""
+    """Text after the query in a few-shot example."""
     answers: tuple[str, ...]
     """Right answers; for programs the test that must pass."""
     judge: str
-    """How an answer is compared, a name of ``evaluation.answers``."""
+    """Name of a judge in ``evaluation.answers``."""
     stops: tuple[str, ...] = ()
-    """Texts that end an answer."""
+    """Stop sequences."""
     max_new_tokens: int = 256
-    """Most tokens of an answer."""
 
     @property
     def solved(self) -> str:
@@ -89,11 +87,11 @@ class Exercise:
         return self.query + self.solution
 
 
-Asked_co = TypeVar("Asked_co", bound=Question | Exercise, covariant=True)
+Question_co = TypeVar("Question_co", bound=Question | GenerativeQuestion, covariant=True)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Benchmark(Generic[Asked_co]):
+class Benchmark(Generic[Question_co]):
     """A benchmark as data."""
 
     name: str
@@ -102,24 +100,23 @@ class Benchmark(Generic[Asked_co]):
     """Changes whenever a prompt of its own formulation does."""
     listed_version: str = "1"
     """Changes whenever a prompt that lists the answers does."""
-    ask: Callable[[Row], Asked_co]
-    """What a published row asks; raises one of ``NOT_A_ROW`` for another row."""
+    ask: Callable[[Row], Question_co]
+    """Prompt function; raises one of ``NOT_A_ROW`` for a row in the wrong format."""
     source: str
-    """Who published the rows, and where the prompt comes from."""
+    """Origin of the rows and of the prompt."""
     licence: str
-    """Licence of the rows."""
     formulation: str = "cloze"
-    """How it is asked if nothing else is wanted."""
+    """Default formulation."""
     num_shots: int = 0
-    """Number of examples if nothing else is wanted."""
+    """Default number of few-shot examples."""
     metric: str = "accuracy_per_character"
-    """The metric that counts, a name in ``results.json``."""
+    """Primary metric, a name in ``results.json``."""
     subtask_key: str = ""
-    """Column that splits the benchmark into tasks of their own."""
+    """Column that splits the benchmark into subtasks."""
     id_key: str = "id"
-    """Column that names a row; rows without it are named by their place."""
+    """Column with a row's id; rows without it are identified by file and offset."""
     min_choices: int = 2
-    """1 where it is asked whether the model would write just this text."""
+    """1 tests whether greedy decoding generates the only choice."""
 
     def task_of(self, row: Row) -> str:
         """Name of the task that a row belongs to."""
@@ -131,14 +128,11 @@ def spaced(answers: Iterable[str]) -> tuple[str, ...]:
     return tuple(f" {answer}" for answer in answers)
 
 
-def table(*benchmarks: Benchmark[Asked_co]) -> Mapping[str, Benchmark[Asked_co]]:
-    """Benchmarks by name. A column that is null counts as missing: no prompt may say None."""
+def table(*benchmarks: Benchmark[Question_co]) -> Mapping[str, Benchmark[Question_co]]:
+    """Benchmarks by name. A column that is null counts as missing: no prompt may contain "None"."""
 
-    def whole(benchmark: Benchmark[Asked_co]) -> Benchmark[Asked_co]:
+    def drop_nulls(benchmark: Benchmark[Question_co]) -> Benchmark[Question_co]:
         ask = benchmark.ask
-        return replace(
-            benchmark,
-            ask=lambda row: ask({key: value for key, value in row.items() if value is not None}),
-        )
+        return replace(benchmark, ask=lambda row: ask({k: v for k, v in row.items() if v is not None}))
 
-    return MappingProxyType({benchmark.name: whole(benchmark) for benchmark in benchmarks})
+    return MappingProxyType({benchmark.name: drop_nulls(benchmark) for benchmark in benchmarks})

@@ -1,6 +1,6 @@
-"""Suites: benchmarks that are reported together, how each is asked, which metric counts and what is averaged.
+"""Suites: benchmarks reported together, with their prompt options, primary metrics and groups.
 
-A suite of your own is a file beside the definitions of tasks, see ``definitions``.
+A custom suite is a file beside the definitions of tasks, see ``definitions``.
 
 ``open-llm-leaderboard`` has the shots and metrics of the first leaderboard of that name. The examples of
 truthfulqa are the six pairs of its paper's QA prompt, which come as a file like all examples.
@@ -16,24 +16,24 @@ from tokenmill.evaluation.tasks.early_signal import EARLY_SIGNAL, GROUPS
 
 
 @dataclass(frozen=True, kw_only=True)
-class Ask:
-    """How a benchmark is asked.
+class PromptingConfig:
+    """Prompt options of a benchmark.
 
     Raises:
         ConfigError: a negative number of examples.
     """
 
     formulation: str = ""
-    """``cloze``, ``letters``, ``hybrid`` or ``generative``; empty: as the suite says, else the benchmark."""
+    """``cloze``, ``letters``, ``hybrid`` or ``generative``; empty: the suite's or benchmark's default."""
     num_shots: int | None = None
-    """Number of examples before a question; None: as the suite says, else the benchmark."""
+    """Number of few-shot examples; None: the suite's or benchmark's default."""
     shots: Literal["fixed", "sampled"] = "fixed"
-    """The first rows of the examples' file for all items, or rows drawn for every item."""
+    """``fixed``: the first rows of the few-shot file for all items; ``sampled``: drawn per item."""
     seed: int = 0
-    """Of the drawing."""
+    """Seed of few-shot sampling."""
     mutual_information: bool = False
-    """Whether choices are also scored without the question: after ``Answer:`` where the prompt ends so, else
-    after nothing."""
+    """Also score choices without the question: after ``Answer:`` if the prompt ends with that, else with an
+    empty context."""
 
     def __post_init__(self) -> None:
         if self.num_shots is not None and self.num_shots < 0:
@@ -51,14 +51,14 @@ class Suite:
 
     name: str
     """Name of the suite."""
-    asks: Mapping[str, Ask]
-    """Benchmark -> how it is asked."""
+    asks: Mapping[str, PromptingConfig]
+    """Benchmark -> prompt options."""
     metrics: Mapping[str, str] = field(default_factory=dict)
-    """Benchmark -> the metric that counts, where it is not the benchmark's own."""
+    """Benchmark -> primary metric that overrides the benchmark's."""
     groups: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """Name of a group -> tasks or groups before it; its score is the mean of theirs."""
     may_lack_shots: bool = False
-    """Whether a benchmark without a file of examples is asked without them; else that is an error."""
+    """Evaluate a benchmark zero-shot if it has no few-shot file, instead of failing."""
 
 
 _BLIMP = {
@@ -93,12 +93,12 @@ _BLIMP = {
 """Phenomena of arXiv 1912.00582, table 4, and their paradigms."""
 
 _LEADERBOARD = {
-    "arc_challenge": (Ask(formulation="cloze", num_shots=25), "accuracy_per_character"),
-    "hellaswag": (Ask(formulation="cloze", num_shots=10), "accuracy_per_character"),
-    "mmlu": (Ask(formulation="letters", num_shots=5), "accuracy_raw"),
-    "truthfulqa_mc2": (Ask(formulation="cloze", num_shots=6), "soft_score_raw"),
-    "winogrande": (Ask(formulation="cloze", num_shots=5), "accuracy_partial"),
-    "gsm8k": (Ask(num_shots=5), "exact_match_strict"),
+    "arc_challenge": (PromptingConfig(formulation="cloze", num_shots=25), "accuracy_per_character"),
+    "hellaswag": (PromptingConfig(formulation="cloze", num_shots=10), "accuracy_per_character"),
+    "mmlu": (PromptingConfig(formulation="letters", num_shots=5), "accuracy_raw"),
+    "truthfulqa_mc2": (PromptingConfig(formulation="cloze", num_shots=6), "soft_score_raw"),
+    "winogrande": (PromptingConfig(formulation="cloze", num_shots=5), "accuracy_partial"),
+    "gsm8k": (PromptingConfig(num_shots=5), "exact_match_strict"),
 }
 
 
@@ -109,12 +109,12 @@ def _table(*suites: Suite) -> Mapping[str, Suite]:
 SUITES = _table(
     Suite(
         name="high-signal",
-        asks=dict.fromkeys(EARLY_SIGNAL, Ask(formulation="cloze", num_shots=0)),
+        asks=dict.fromkeys(EARLY_SIGNAL, PromptingConfig(formulation="cloze", num_shots=0)),
         groups=GROUPS,
     ),
     Suite(
         name="letters",
-        asks=dict.fromkeys(EARLY_SIGNAL, Ask(formulation="letters", num_shots=5)),
+        asks=dict.fromkeys(EARLY_SIGNAL, PromptingConfig(formulation="letters", num_shots=5)),
         metrics=dict.fromkeys(EARLY_SIGNAL, "accuracy_raw"),
         groups=GROUPS,
         may_lack_shots=True,
@@ -127,14 +127,13 @@ SUITES = _table(
     ),
     Suite(
         name="blimp",
-        asks={"blimp": Ask(formulation="cloze", num_shots=0)},
+        asks={"blimp": PromptingConfig(formulation="cloze", num_shots=0)},
         groups={
             f"blimp_{name}": tuple(f"blimp:{paradigm}" for paradigm in paradigms.split())
             for name, paradigms in _BLIMP.items()
         },
     ),
 )
-"""Name of the suite -> suite."""
 
 DEFAULT = "high-signal"
 """The suite if none is named."""

@@ -1,9 +1,9 @@
-"""Examples before a question: which rows they are, and how they read.
+"""Selection and formatting of few-shot examples.
 
 Fixed examples are the first rows, in order. Sampled ones are drawn for every item by a pure function of seed,
-task and item, so that a prompt is the same whatever reads it, and however the items are cut.
+task and item, so that a prompt depends neither on the reader nor on sharding.
 
->>> list(drawn(4, "0 piqa 17")), list(drawn(4, "0 piqa 18"))
+>>> list(shuffle_indices(4, "0 piqa 17")), list(shuffle_indices(4, "0 piqa 18"))
 ([1, 2, 3, 0], [3, 2, 1, 0])
 """
 
@@ -14,27 +14,29 @@ import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from tokenmill.errors import InputError
-from tokenmill.evaluation.tasks.questions import NOT_A_ROW, Exercise, Question, Row
+from tokenmill.evaluation.tasks.questions import NOT_A_ROW, GenerativeQuestion, Question, Row
 
 SEPARATOR = "\n\n"
-"""Stands after every example."""
+"""Text after every example."""
 
 
-class Pool:
-    """Solved questions of one task, each made when it is first wanted.
+class FewShotPool:
+    """Few-shot examples of one task, built lazily.
 
     Args:
-        where: what the rows are, for messages.
+        where: description of the rows, for errors.
         rows: rows of another split.
-        ask: what a row asks.
+        ask: prompt function.
     """
 
-    def __init__(self, where: str, rows: Sequence[Row], ask: Callable[[Row], Question | Exercise]) -> None:
+    def __init__(
+        self, where: str, rows: Sequence[Row], ask: Callable[[Row], Question | GenerativeQuestion]
+    ) -> None:
         self.num_rows = len(rows)
         self._where, self._rows, self._ask = where, rows, ask
         self._question = functools.cache(self._read)
 
-    def _read(self, index: int) -> Question | Exercise:
+    def _read(self, index: int) -> Question | GenerativeQuestion:
         try:
             return one_space(self._ask(self._rows[index]))
         except NOT_A_ROW as error:
@@ -44,14 +46,11 @@ class Pool:
                 got=f"{type(error).__name__}: {error}",
             ) from error
 
-    def examples(self, order: Iterable[int], num: int, question: Question | Exercise) -> str:
-        """The first examples of an order, each with the separator after it.
+    def examples(self, order: Iterable[int], num: int, question: Question | GenerativeQuestion) -> str:
+        """The first ``num`` examples from the row indices ``order``, each followed by the separator.
 
-        Args:
-            order: indices of rows.
-            num: how many examples.
-            question: the question they stand before. It is never its own example: the next row takes its
-                place, or none if all are used. MMLU's dev and validation splits share a question, for one.
+        ``question`` is never its own example (MMLU's dev and validation splits share one): the next row
+        replaces it, if there is any.
 
         Raises:
             InputError: there are too few rows.
@@ -68,22 +67,22 @@ class Pool:
         return "".join(example + SEPARATOR for example in itertools.islice(others, num))
 
 
-def drawn(num_rows: int, key: str) -> Iterator[int]:
-    """Indices of rows in an order that the key alone decides, after Fisher and Yates."""
+def shuffle_indices(num_rows: int, key: str) -> Iterator[int]:
+    """Lazy Fisher-Yates shuffle of row indices that depends only on ``key``."""
     moved: dict[int, int] = {}
-    for place in range(num_rows):
-        number = int.from_bytes(hashlib.sha256(f"{key} {place}".encode()).digest()[:8], "big")
-        other = place + number % (num_rows - place)
+    for index in range(num_rows):
+        number = int.from_bytes(hashlib.sha256(f"{key} {index}".encode()).digest()[:8], "big")
+        other = index + number % (num_rows - index)
         yield moved.get(other, other)
-        moved[other] = moved.get(place, place)
+        moved[other] = moved.get(index, index)
 
 
-def one_space(question: Question | Exercise) -> Question | Exercise:
+def one_space(question: Question | GenerativeQuestion) -> Question | GenerativeQuestion:
     """The question with one space before its answers, where there were several.
 
     Hellaswag's published prompt without examples has two, the one with examples has one.
     """
-    if isinstance(question, Exercise) or not question.query.endswith(" "):
+    if isinstance(question, GenerativeQuestion) or not question.query.endswith(" "):
         return question
     choices = tuple(f" {choice.lstrip(' ')}" for choice in question.choices)
     return dataclasses.replace(question, query=question.query.rstrip(" "), choices=choices)

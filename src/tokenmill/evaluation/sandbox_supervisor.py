@@ -1,12 +1,12 @@
-"""The inside of the sandbox: shuts one program in, waits for its end, and tells what became of it.
+"""Sandbox subprocess: isolates one program, waits for it, and reports the outcome.
 
-    sandbox ──order──▶ keeper ──▶ warden ──▶ program     order and report: JSON on standard input and output
-            ◀─report──    └─ kills what is left
+    sandbox ──request──▶ supervisor ──▶ init ──▶ program    request and report: JSON on stdin and stdout
+            ◀──report──      └─ kills remaining processes
 
-The interpreter runs this file alone, without the package and without the environment of whoever started it.
-With namespaces (unshare(2)) the warden is the first process of them: it builds the only files that the
-program sees, and nothing outlives it. Without them there is no warden; the keeper adopts the program's
-orphans (PR_SET_CHILD_SUBREAPER, prctl(2)) and kills them.
+This file runs as a script, without the package and without the caller's environment. With namespaces
+(unshare(2)), init is PID 1 in them: it builds the root file system that the program sees, and nothing
+outlives it. Without them there is no init; the supervisor adopts the program's orphans
+(PR_SET_CHILD_SUBREAPER, prctl(2)) and kills them.
 """
 
 import contextlib
@@ -31,112 +31,110 @@ _DEATH_SIGNAL, _SUBREAPER, _NO_NEW_PRIVILEGES = 1, 36, 38
 _SYSTEM = ("/bin", "/lib", "/lib32", "/lib64", "/sbin", "/usr", "/nix/store", "/gnu/store")
 _SYSTEM_FILES = ("/etc/ld.so.cache", "/dev/null", "/dev/zero", "/dev/random", "/dev/urandom")
 _FOLDER = "/program"
-_MOST_FILES = 10_000
-_FIRST_USER = 2_000_000_000
-"""Users from here on own nothing; see "Users, Groups, UIDs and GIDs on systemd Systems"."""
+_MAX_FILES = 10_000
+_FIRST_UID = 2_000_000_000
+"""UIDs from here on are unassigned; see "Users, Groups, UIDs and GIDs on systemd Systems"."""
 _NOBODY = 65534
 _SIGNALS = (signal.SIGCHLD, signal.SIGTERM)
 _TOKEN_BYTES = 32
-_MOST_ERROR_BYTES = 1000
+_MAX_ERROR_BYTES = 1000
 
 BOOT = """
 import os, sys, types
-def run(order, said, token_bytes):
-    read, write, leave, me = os.pread, os.pwrite, os._exit, os.getpid()
-    spare = bytearray(1 << 20)  # a program that used up its memory can still say so
+def run(order, status, token_bytes):
+    read, write, exit_now, me = os.pread, os.pwrite, os._exit, os.getpid()
+    spare = bytearray(1 << 20)  # reserve, so that running out of memory can be reported
     module = sys.modules["program"] = types.ModuleType("program")
     try:
         text = read(order, os.fstat(order).st_size, token_bytes).decode()
         exec(compile(text, "program", "exec"), module.__dict__)
-        words = read(order, token_bytes, 0)
+        message = read(order, token_bytes, 0)
     except MemoryError:
         del spare
-        words = b"MemoryError"
+        message = b"MemoryError"
     except BaseException as error:
-        words = f"{type(error).__name__}: {error}".removesuffix(": ").encode(errors="replace")
-    if os.getpid() == me:  # not a copy that the program made
-        write(said, words, 0)
+        message = f"{type(error).__name__}: {error}".removesuffix(": ").encode(errors="replace")
+    if os.getpid() == me:  # not a fork of the program
+        write(status, message, 0)
     try:
         sys.stdout.flush()
     finally:
-        leave(0)
+        exit_now(0)
 run(*map(int, sys.argv[1:]))
 """
-"""What the program's interpreter runs: it reads the token that means "passed" only after the last test."""
+"""Bootstrap code of the program's interpreter; it reads the "passed" token only after the last test."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def _call(name: str, *arguments: int | str) -> None:
-    """Call a function of the C library that gives 0.
-
-    Raises:
-        OSError: it gave something else.
-    """
+    """Call a libc function; raises OSError unless it returns 0."""
     plain = [ctypes.c_ulong(one) if isinstance(one, int) else os.fsencode(one) for one in arguments]
     if getattr(_libc, name)(*plain):
         number = ctypes.get_errno()
         raise OSError(number, f"{name}: {os.strerror(number)}")
 
 
-class Keeper:
-    """Runs the program of an order.
+class SandboxSupervisor:
+    """Runs the program of a request under its limits.
 
     Args:
         order: ``program``, ``isolation``, and the limits of ``sandbox.SandboxConfig``.
     """
 
     def __init__(self, order: dict[str, Any]) -> None:
-        self._order = order
-        self._shut = order["isolation"] == "namespaces"
+        self._request = order
+        self._uses_namespaces = order["isolation"] == "namespaces"
         self._python = os.path.realpath(sys.executable)
-        self._user = os.getuid() or _free_user()
+        self._user = os.getuid() or _unused_uid()
         self._num_tasks = _num_tasks(self._user)
         self._token = os.urandom(_TOKEN_BYTES // 2).hex().encode()
-        self._program, self._said, self._output, self._trouble = map(
-            os.memfd_create, ("program", "said", "output", "trouble")
+        self._program, self._status, self._output, self._setup_error = map(
+            os.memfd_create, ("program", "status", "output", "setup_error")
         )
         with open(self._program, "wb", closefd=False) as file:
             file.write(self._token + order["program"].encode(errors="replace"))
 
     def run(self) -> dict[str, str]:
-        """Report: ``outcome``, ``error`` and ``output``."""
+        """Run the program and return ``outcome``, ``error`` and ``output``."""
         try:
-            if self._shut:
+            if self._uses_namespaces:
                 _enter_namespaces()
             else:
                 _call("prctl", _SUBREAPER, 1, 0, 0, 0)
         except OSError as error:
             return {"outcome": "refused", "error": str(error), "output": ""}
-        child = self._fork(self._guard if self._shut else self._become_program)
-        in_time = _ends(child, self._order["wall_seconds"])
-        for end in (os.killpg, os.kill):  # it is not reaped yet: nobody else has its number
+        child = self._fork(self._run_init if self._uses_namespaces else self._exec_program)
+        in_time = _wait_for_exit(child, self._request["wall_seconds"])
+        for kill in (os.killpg, os.kill):  # not reaped yet, so its PID cannot have been reused
             with contextlib.suppress(ProcessLookupError):
-                end(child, signal.SIGKILL)
+                kill(child, signal.SIGKILL)
         _, status, usage = os.wait4(child, 0)
-        _end_orphans()
+        _kill_orphans()
         code = os.waitstatus_to_exitcode(status)
-        used_up = usage.ru_utime + usage.ru_stime >= self._order["cpu_seconds"]
-        outcome, reason = self._judged(128 - code if code < 0 else code, used_up or not in_time)
-        output = os.pread(self._output, self._order["output_bytes"], 0)
+        cpu_exceeded = usage.ru_utime + usage.ru_stime >= self._request["cpu_seconds"]
+        outcome, reason = self._classify(128 - code if code < 0 else code, cpu_exceeded or not in_time)
+        output = os.pread(self._output, self._request["output_bytes"], 0)
         return {"outcome": outcome, "error": reason, "output": output.decode(errors="replace")}
 
-    def _judged(self, code: int, late: bool) -> tuple[str, str]:
-        """Outcome and error of a program that ended with a code as a shell has it: 128 and the signal."""
-        said, trouble = (os.pread(file, _MOST_ERROR_BYTES, 0) for file in (self._said, self._trouble))
-        words = said.decode(errors="replace").partition("\n")[0]
-        if trouble:
-            return "refused", trouble.decode()
-        if said == self._token:
+    def _classify(self, code: int, timed_out: bool) -> tuple[str, str]:
+        """Outcome and error for a shell-style exit code (128 + signal number)."""
+        status, setup_error = (
+            os.pread(file, _MAX_ERROR_BYTES, 0) for file in (self._status, self._setup_error)
+        )
+        message = status.decode(errors="replace").partition("\n")[0]
+        if setup_error:
+            return "refused", setup_error.decode()
+        if status == self._token:
             return "passed", ""
-        if code == 128 + signal.SIGXCPU or (code == 128 + signal.SIGKILL and late):
+        if code == 128 + signal.SIGXCPU or (code == 128 + signal.SIGKILL and timed_out):
             return "timeout", ""
-        if words == "MemoryError":
-            return "memory", words
-        return "failed", words or f"ended before its last test, exit code {code}"
+        if message == "MemoryError":
+            return "memory", message
+        return "failed", message or f"ended before its last test, exit code {code}"
 
     def _fork(self, work: Callable[[], NoReturn]) -> int:
-        """Number of a new process that does some work; what hinders it is the trouble of the report."""
+        """Run ``work`` in a child and return its PID; an exception there is reported as a setup error."""
         child = os.fork()
         if child:
             return child
@@ -144,23 +142,23 @@ class Keeper:
             os.setsid()
             work()
         except Exception as error:
-            os.write(self._trouble, f"{type(error).__name__}: {error}".encode())
+            os.write(self._setup_error, f"{type(error).__name__}: {error}".encode())
         finally:
-            os._exit(1)  # never go on as a second keeper
+            os._exit(1)  # never continue as a second supervisor
 
-    def _guard(self) -> NoReturn:
-        """Be the first process of the namespaces: all others end with it."""
+    def _run_init(self) -> NoReturn:
+        """Act as PID 1 of the namespaces: all other processes die with it."""
         _call("prctl", _DEATH_SIGNAL, signal.SIGKILL, 0, 0, 0)
-        _build_root(os.getcwd(), self._order)
-        program = self._fork(self._become_program)
+        _build_root(os.getcwd(), self._request)
+        program = self._fork(self._exec_program)
         ended = 0
         while ended != program:
             ended, status = os.wait()
         code = os.waitstatus_to_exitcode(status)
         os._exit(128 - code if code < 0 else code)
 
-    def _become_program(self) -> NoReturn:
-        self._limit()
+    def _exec_program(self) -> NoReturn:
+        self._set_limits()
         if os.getuid() != self._user:
             os.chown(".", self._user, self._user)
             os.setgroups([])
@@ -171,46 +169,46 @@ class Keeper:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
         for file, number in ((os.open("/dev/null", os.O_RDONLY), 0), (self._output, 1), (self._output, 2)):
             os.dup2(file, number)
-        for file in (self._program, self._said):
+        for file in (self._program, self._status):
             os.set_inheritable(file, True)
         environment = {
-            "PYTHONHASHSEED": "0",  # a program that depends on the order of a set always ends the same way
-            "PYTHONPATH": ":".join(self._order["packages"]),
+            "PYTHONHASHSEED": "0",  # makes programs that depend on set order deterministic
+            "PYTHONPATH": ":".join(self._request["packages"]),
             "OMP_NUM_THREADS": "1",
             "TMPDIR": os.getcwd(),
-            **self._order["environment"],
+            **self._request["environment"],
         }
-        numbers = map(str, (self._program, self._said, _TOKEN_BYTES))
+        numbers = map(str, (self._program, self._status, _TOKEN_BYTES))
         command = [self._python, "-s", "-S", "-P", "-B", "-X", "utf8", "-c", BOOT, *numbers]
-        os.execve(command[0], command, environment)  # noqa: S606 - a shell has no part in it
+        os.execve(command[0], command, environment)  # noqa: S606 - no shell is wanted
 
-    def _limit(self) -> None:
-        order = self._order
+    def _set_limits(self) -> None:
+        request = self._request
         for kind, value in (
             (resource.RLIMIT_CORE, 0),
-            (resource.RLIMIT_AS, order["memory_bytes"]),
-            (resource.RLIMIT_FSIZE, order["file_bytes"]),
-            (resource.RLIMIT_NOFILE, order["num_open_files"]),
-            (resource.RLIMIT_NPROC, order["num_processes"] + self._num_tasks),
-            (resource.RLIMIT_CPU, order["cpu_seconds"]),
+            (resource.RLIMIT_AS, request["memory_bytes"]),
+            (resource.RLIMIT_FSIZE, request["file_bytes"]),
+            (resource.RLIMIT_NOFILE, request["num_open_files"]),
+            (resource.RLIMIT_NPROC, request["num_processes"] + self._num_tasks),
+            (resource.RLIMIT_CPU, request["cpu_seconds"]),
         ):
-            _, most = resource.getrlimit(kind)
-            first = value if most == resource.RLIM_INFINITY else min(value, most)
-            # the second limit of processor time is for programs that ignore the signal of the first
-            last = first + 1 if kind == resource.RLIMIT_CPU and first != most else first
-            resource.setrlimit(kind, (first, last))
+            _, ceiling = resource.getrlimit(kind)
+            soft = value if ceiling == resource.RLIM_INFINITY else min(value, ceiling)
+            # the hard CPU limit stops programs that ignore the signal of the soft one
+            hard = soft + 1 if kind == resource.RLIMIT_CPU and soft != ceiling else soft
+            resource.setrlimit(kind, (soft, hard))
 
 
-def _free_user() -> int:
-    """Number of a user that owns nothing, and for each program another one if this system has so many."""
-    free = _FIRST_USER + os.getpid()
+def _unused_uid() -> int:
+    """UID that owns nothing: a different one per program if the UID map allows it."""
+    free = _FIRST_UID + os.getpid()
     with open("/proc/self/uid_map") as file:
         ranges = [tuple(map(int, line.split())) for line in file]
     return free if any(first <= free < first + count for first, _, count in ranges) else _NOBODY
 
 
 def _num_tasks(user: int) -> int:
-    """Threads that a user has: the limit of processes counts them with the program's."""
+    """Number of threads of a user; RLIMIT_NPROC counts them together with the program's."""
     num = 0
     for name in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError):
@@ -220,7 +218,7 @@ def _num_tasks(user: int) -> int:
 
 
 def _enter_namespaces() -> None:
-    """Leave the network, and the processes and mounts of others; root needs no namespace of users for it."""
+    """Unshare network, PIDs, IPC and mounts; root needs no user namespace for that."""
     user, group = os.getuid(), os.getgid()
     _call("unshare", _MOUNTS | _IPC | _PROCESSES | _NETWORK | (_USERS if user else 0))
     if user:
@@ -233,11 +231,11 @@ def _enter_namespaces() -> None:
                 file.write(text)
 
 
-def _build_root(root: str, order: dict[str, Any]) -> None:
-    """Make a folder the root of all files: the system and Python to read, an empty one to write, no more."""
+def _build_root(root: str, request: dict[str, Any]) -> None:
+    """Chroot into a folder with only the system and Python (read-only) and an empty writable folder."""
     _call("mount", "none", "/", "none", _RECURSIVE | _PRIVATE, "")  # no mount below is seen outside
-    os.umask(0o022)  # the program's user shall read what root makes here
-    size = f"size={order['folder_bytes']},nr_inodes={_MOST_FILES},mode=755"
+    os.umask(0o022)  # the program's user must be able to read what root creates here
+    size = f"size={request['folder_bytes']},nr_inodes={_MAX_FILES},mode=755"
     _call("mount", "tmpfs", root, "tmpfs", _NO_SETUID | _NO_DEVICES, size)
     wanted = (
         *_SYSTEM,
@@ -245,11 +243,11 @@ def _build_root(root: str, order: dict[str, Any]) -> None:
         sys.base_prefix,
         sys.base_exec_prefix,
         *_libraries(),
-        *order["packages"],
+        *request["packages"],
     )
     for path in sorted({os.path.realpath(path) for path in wanted if os.path.exists(path)}):
-        if not os.path.lexists(root + path):  # not in a folder that is there already: those come first
-            _show(path, root + path)
+        if not os.path.lexists(root + path):  # not inside a mounted folder; parents sort first
+            _bind_mount(path, root + path)
     for path in filter(os.path.islink, _SYSTEM):
         os.symlink(os.readlink(path), root + path)
     for path in _mounts_below(root):
@@ -257,9 +255,9 @@ def _build_root(root: str, order: dict[str, Any]) -> None:
         _call("mount", "none", path, "none", _REMOUNT | _BIND | _READ_ONLY | kept, "")
     os.mkdir(root + _FOLDER)
     for path in ("/tmp", "/dev/shm"):  # noqa: S108 - the program's own
-        if not os.path.exists(root + path):  # Python or a package may lie there
+        if not os.path.exists(root + path):  # Python or a package may be mounted there
             os.symlink(_FOLDER, root + path)
-    os.chroot(root)  # in a chroot the kernel gives a program no namespace of its own to climb out with
+    os.chroot(root)  # a chrooted program cannot create a user namespace to escape with
     os.chdir(_FOLDER)
 
 
@@ -270,7 +268,7 @@ def _libraries() -> set[str]:
     return {os.path.dirname(path) for path in paths if path.startswith("/") and ".so" in path}
 
 
-def _show(path: str, target: str) -> None:
+def _bind_mount(path: str, target: str) -> None:
     if os.path.isdir(path):
         os.makedirs(target)
     else:
@@ -281,22 +279,22 @@ def _show(path: str, target: str) -> None:
 
 def _mounts_below(root: str) -> list[str]:
     with open("/proc/self/mountinfo", "rb") as file:
-        # spaces and their like stand there as octal numbers
+        # spaces and similar characters are escaped in octal
         paths = [line.split()[4].decode("unicode_escape").encode("latin-1") for line in file]
     return [os.fsdecode(path) for path in paths if path.startswith(os.fsencode(root) + b"/")]
 
 
-def _ends(child: int, seconds: float) -> bool:
-    """Whether a child ends by itself in time, before this process is asked to leave."""
+def _wait_for_exit(child: int, seconds: float) -> bool:
+    """Whether a child exits before the timeout and before this process gets SIGTERM."""
     deadline = time.monotonic() + seconds
     while os.waitid(os.P_PID, child, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
-        found = signal.sigtimedwait(_SIGNALS, max(deadline - time.monotonic(), 0))
-        if found is None or found.si_signo == signal.SIGTERM:
+        info = signal.sigtimedwait(_SIGNALS, max(deadline - time.monotonic(), 0))
+        if info is None or info.si_signo == signal.SIGTERM:
             return False
     return True
 
 
-def _end_orphans() -> None:
+def _kill_orphans() -> None:
     """Kill what the program left behind, generation by generation, until this process has no child."""
     with contextlib.suppress(ChildProcessError):
         while True:
@@ -315,10 +313,10 @@ def _children() -> Iterator[int]:
 
 
 def main() -> None:
-    """Read an order, write a report."""
+    """Read a request, write a report."""
     signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)  # they are waited for
     _call("prctl", _DEATH_SIGNAL, signal.SIGTERM, 0, 0, 0)
-    json.dump(Keeper(json.load(sys.stdin)).run(), sys.stdout)
+    json.dump(SandboxSupervisor(json.load(sys.stdin)).run(), sys.stdout)
 
 
 if __name__ == "__main__":

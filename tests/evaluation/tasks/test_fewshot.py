@@ -9,26 +9,26 @@ from typing import Any
 import pytest
 
 from tokenmill.errors import InputError
-from tokenmill.evaluation.tasks.asker import Asker
+from tokenmill.evaluation.tasks.fewshot import shuffle_indices
 from tokenmill.evaluation.tasks.items import Item, Problem
-from tokenmill.evaluation.tasks.shots import drawn
-from tokenmill.evaluation.tasks.suites import Ask
+from tokenmill.evaluation.tasks.manager import TaskManager
+from tokenmill.evaluation.tasks.suites import PromptingConfig
 from tokenmill.executors.job import Piece
 
 Write = Callable[[str, Iterable[Mapping[str, Any]]], Piece]
-SAMPLED = Ask(num_shots=3, shots="sampled", seed=7)
+SAMPLED = PromptingConfig(num_shots=3, shots="sampled", seed=7)
 
 
 def piqa(*names: str) -> list[dict[str, Any]]:
     return [{"id": name, "goal": name, "sol1": "yes", "sol2": "no", "label": 0} for name in names]
 
 
-def read(piece: Piece, shots: Piece, ask: Ask) -> list[Item | Problem]:
-    return list(Asker("", {"*": "piqa"}, {"piqa": ask}, (), [shots]).read(piece))
+def read(piece: Piece, shots: Piece, ask: PromptingConfig) -> list[Item | Problem]:
+    return list(TaskManager("", {"*": "piqa"}, {"piqa": ask}, (), [shots]).read(piece))
 
 
 def test_an_order_has_every_row_once_and_depends_on_its_key() -> None:
-    orders = {tuple(drawn(9, f"key {number}")) for number in range(50)}
+    orders = {tuple(shuffle_indices(9, f"key {number}")) for number in range(50)}
     assert all(sorted(order) == list(range(9)) for order in orders)
     assert len(orders) == 50
 
@@ -40,12 +40,12 @@ def test_the_order_is_pinned() -> None:
         number = int(hashlib.sha256(f"0 piqa 17 {place}".encode()).hexdigest()[:16], 16)
         other = place + number % (8 - place)
         rows[place], rows[other] = rows[other], rows[place]
-    assert list(drawn(8, "0 piqa 17")) == rows == [5, 4, 0, 7, 6, 1, 2, 3]
+    assert list(shuffle_indices(8, "0 piqa 17")) == rows == [5, 4, 0, 7, 6, 1, 2, 3]
 
 
 def test_rows_are_drawn_alike_often() -> None:
-    counts = Counter(next(drawn(5, f"{number}")) for number in range(5000))
-    pairs = Counter(tuple(drawn(4, f"{number}"))[2:] for number in range(6000))
+    counts = Counter(next(shuffle_indices(5, f"{number}")) for number in range(5000))
+    pairs = Counter(tuple(shuffle_indices(4, f"{number}"))[2:] for number in range(6000))
     assert all(abs(count - 1000) < 4 * (5000 * 0.2 * 0.8) ** 0.5 for count in counts.values())
     assert len(pairs) == 12
     assert all(abs(count - 500) < 4 * (6000 / 12 * 11 / 12) ** 0.5 for count in pairs.values())
@@ -53,7 +53,7 @@ def test_rows_are_drawn_alike_often() -> None:
 
 def test_fixed_examples_are_the_first_rows_and_shared(write: Write) -> None:
     shots = write("shots.jsonl", piqa("a", "b", "c"))
-    first, second = read(write("items.jsonl", piqa("x", "y")), shots, Ask(num_shots=2))
+    first, second = read(write("items.jsonl", piqa("x", "y")), shots, PromptingConfig(num_shots=2))
     assert first.prefix == second.prefix == "Question: a\nAnswer: yes\n\nQuestion: b\nAnswer: yes\n\n"
     assert (first.query, second.query) == ("Question: x\nAnswer:", "Question: y\nAnswer:")
     assert first.prompt_version == "fineweb-1 2-shot"
@@ -67,12 +67,14 @@ def test_sampled_examples_belong_to_the_item(write: Write) -> None:
     assert all(item.query.endswith(f"\n\nQuestion: {item.id}\nAnswer:") for item in items)
     assert len({item.query.rpartition("\n\n")[0] for item in items}) > 15
     assert items[0].prompt_version == "fineweb-1 3-shot sampled 7"
-    other = read(write("items.jsonl", piqa("0")), shots, Ask(num_shots=3, shots="sampled", seed=8))
+    other = read(
+        write("items.jsonl", piqa("0")), shots, PromptingConfig(num_shots=3, shots="sampled", seed=8)
+    )
     assert other[0].query != items[0].query
 
 
-@pytest.mark.parametrize("ask", [SAMPLED, Ask(num_shots=3)])
-def test_prompts_are_the_same_for_any_sharding(write: Write, ask: Ask) -> None:
+@pytest.mark.parametrize("ask", [SAMPLED, PromptingConfig(num_shots=3)])
+def test_prompts_are_the_same_for_any_sharding(write: Write, ask: PromptingConfig) -> None:
     shots = write("shots.jsonl", piqa(*"abcdefghij"))
     whole = write("items.jsonl", piqa(*map(str, range(12))))
     expected = read(whole, shots, ask)
@@ -89,7 +91,7 @@ def test_prompts_are_the_same_for_any_sharding(write: Write, ask: Ask) -> None:
 def test_an_item_is_never_its_own_example(write: Write, shots: Any) -> None:
     piece = write("rows.jsonl", piqa("a", "b", "c", "d"))
     for num in (3, 4):
-        for item in read(piece, piece, Ask(num_shots=num, shots=shots)):
+        for item in read(piece, piece, PromptingConfig(num_shots=num, shots=shots)):
             goals = [part.split()[1] for part in (item.prefix + item.query).split("\n\n")]
             assert sorted(goals) == ["a", "b", "c", "d"]
             assert goals[-1] == item.id
@@ -98,9 +100,9 @@ def test_an_item_is_never_its_own_example(write: Write, shots: Any) -> None:
 def test_too_few_rows_are_counted(write: Write) -> None:
     piece = write("items.jsonl", piqa("x"))
     with pytest.raises(InputError, match=r"examples of piqa\n.*expected: 3 or more\n.*got: 2"):
-        read(piece, write("shots.jsonl", piqa("a", "b")), Ask(num_shots=3))
+        read(piece, write("shots.jsonl", piqa("a", "b")), PromptingConfig(num_shots=3))
     with pytest.raises(InputError, match="got: 0"):
-        list(Asker("", {"*": "piqa"}, {"piqa": Ask(num_shots=3)}, (), ()).read(piece))
+        list(TaskManager("", {"*": "piqa"}, {"piqa": PromptingConfig(num_shots=3)}, (), ()).read(piece))
 
 
 def test_examples_come_from_the_subtask(write: Write) -> None:
@@ -109,7 +111,9 @@ def test_examples_come_from_the_subtask(write: Write) -> None:
         for number in range(3)
         for subject in ("law", "art")
     ]
-    asker = Asker("", {"*": "mmlu"}, {"mmlu": Ask(num_shots=2)}, (), [write("dev.jsonl", rows[:4])])
+    asker = TaskManager(
+        "", {"*": "mmlu"}, {"mmlu": PromptingConfig(num_shots=2)}, (), [write("dev.jsonl", rows[:4])]
+    )
     first, second = asker.read(write("test.jsonl", rows[4:]))
     assert first.prefix == (
         "The following are questions about law.\nQuestion: law0\nAnswer: 2\n\nQuestion: law1\nAnswer: 2\n\n"
@@ -121,8 +125,12 @@ def test_examples_come_from_the_subtask(write: Write) -> None:
 def test_wrong_rows_of_examples_are_told_with_their_place(write: Write, tmp_path: Path) -> None:
     piece = write("items.jsonl", piqa("x"))
     with pytest.raises(InputError, match=r"examples of piqa, row 1 from 0\n.*KeyError: 'sol2'"):
-        read(piece, write("shots.jsonl", [*piqa("a"), {"goal": "b", "sol1": "b"}]), Ask(num_shots=2))
+        read(
+            piece,
+            write("shots.jsonl", [*piqa("a"), {"goal": "b", "sol1": "b"}]),
+            PromptingConfig(num_shots=2),
+        )
     shots = write("shots.jsonl", piqa("a"))
     (tmp_path / "shots.jsonl").write_text('{"goal"\n')
     with pytest.raises(InputError, match=r"shots.jsonl at text byte 0"):
-        read(piece, shots, Ask(num_shots=1))
+        read(piece, shots, PromptingConfig(num_shots=1))

@@ -108,5 +108,5 @@ def test_a_gang_does_not_ask_a_server(
     task = trained_model.task(tmp_path, items=items, checkpoint=())
     task.world_size = 2
     endpoint = EndpointConfig(base_url="http://127.0.0.1:1/v1", model="m")
-    with pytest.raises(ConfigError, match=r"every rank would ask(.|\n)*a gang of 2 ranks"):
+    with pytest.raises(ConfigError, match=r"every rank would send(.|\n)*a gang of 2 ranks"):
         run(EvaluateConfig(endpoint=endpoint), task)

@@ -7,11 +7,11 @@ import pytest
 
 from tokenmill.config import build
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.evaluation.tasks.asker import Asker
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.early_signal import EARLY_SIGNAL, GROUPS
 from tokenmill.evaluation.tasks.items import Item, Problem
-from tokenmill.evaluation.tasks.suites import SUITES, Ask
+from tokenmill.evaluation.tasks.manager import TaskManager
+from tokenmill.evaluation.tasks.suites import SUITES, PromptingConfig
 from tokenmill.executors.job import Piece
 
 Write = Callable[[str, Iterable[Mapping[str, Any]]], Piece]
@@ -20,8 +20,8 @@ ITEM = {"id": "1", "task": "t", "query": "q", "choices": [" a", " b"], "gold": 1
 LAMBADA = {"text": "the cat sat"}
 
 
-def asker(suite: str = "", formats: Mapping[str, str] | None = None, **asks: Ask) -> Asker:
-    return Asker(suite, formats or {}, asks, (), ())
+def asker(suite: str = "", formats: Mapping[str, str] | None = None, **asks: PromptingConfig) -> TaskManager:
+    return TaskManager(suite, formats or {}, asks, (), ())
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_one_choice_is_enough_only_where_the_benchmark_says_so(write: Write) -> 
 @pytest.mark.parametrize(("name", "bare_query"), [("piqa", "Answer:"), ("lambada", "")])
 def test_mutual_information_needs_a_bare_query(write: Write, name: str, bare_query: str) -> None:
     piece = write(f"{name}.jsonl", [{**PIQA, **LAMBADA}])
-    [item] = Asker("", {}, {name: Ask(mutual_information=True)}, (), ()).read(piece)
+    [item] = TaskManager("", {}, {name: PromptingConfig(mutual_information=True)}, (), ()).read(piece)
     [other] = asker().read(piece)
     assert isinstance(item, Item)
     assert isinstance(other, Item)
@@ -88,36 +88,40 @@ def test_mutual_information_needs_a_bare_query(write: Write, name: str, bare_que
 
 def test_what_is_asked_comes_from_the_config_then_the_suite_then_the_benchmark(write: Write) -> None:
     suite = "open-llm-leaderboard"
-    assert asker().ask_of("gsm8k") == Ask(formulation="generative", num_shots=5)
-    assert asker(suite).ask_of("mmlu") == Ask(formulation="letters", num_shots=5)
-    assert asker(suite, mmlu=Ask(num_shots=2, seed=3)).ask_of("mmlu") == Ask(
+    assert asker().options_of("gsm8k") == PromptingConfig(formulation="generative", num_shots=5)
+    assert asker(suite).options_of("mmlu") == PromptingConfig(formulation="letters", num_shots=5)
+    assert asker(suite, mmlu=PromptingConfig(num_shots=2, seed=3)).options_of("mmlu") == PromptingConfig(
         formulation="letters", num_shots=2, seed=3
     )
-    others = Asker(suite, {}, {"*": Ask(formulation="hybrid"), "mmlu": Ask()}, (), ())
-    assert others.ask_of("winogrande") == Ask(formulation="hybrid", num_shots=5)
-    assert others.ask_of("mmlu") == Ask(formulation="letters", num_shots=5)
-    assert others.ask_of("boolq") == Ask(formulation="hybrid", num_shots=0)
+    others = TaskManager(
+        suite, {}, {"*": PromptingConfig(formulation="hybrid"), "mmlu": PromptingConfig()}, (), ()
+    )
+    assert others.options_of("winogrande") == PromptingConfig(formulation="hybrid", num_shots=5)
+    assert others.options_of("mmlu") == PromptingConfig(formulation="letters", num_shots=5)
+    assert others.options_of("boolq") == PromptingConfig(formulation="hybrid", num_shots=0)
 
 
 def test_letters_have_examples_where_there_are_rows(write: Write) -> None:
     shots = write("piqa.train.jsonl", [{**PIQA, "goal": str(number)} for number in range(5)])
-    both = Asker("letters", {}, {}, (), [shots])
-    assert [both.ask_of(name).num_shots for name in ("piqa", "siqa", "gsm8k")] == [5, 0, 5]
+    both = TaskManager("letters", {}, {}, (), [shots])
+    assert [both.options_of(name).num_shots for name in ("piqa", "siqa", "gsm8k")] == [5, 0, 5]
     [item] = both.read(write("piqa.test.jsonl", [PIQA]))
     assert item.prefix.count("Answer: A\n\n") == 5
     [item] = asker("letters").read(write("piqa.test.jsonl", [PIQA]))
     assert (item.prefix, item.prompt_version) == ("", "letters-1")
     with pytest.raises(InputError, match="too few rows"):
-        list(asker("letters", piqa=Ask(num_shots=5)).read(write("piqa.test.jsonl", [PIQA])))
+        list(asker("letters", piqa=PromptingConfig(num_shots=5)).read(write("piqa.test.jsonl", [PIQA])))
 
 
 def test_a_formulation_must_have_sense(write: Write) -> None:
-    with pytest.raises(ConfigError, match=r"lambada cannot be asked this way\n.*\n.*expected: cloze\n"):
-        list(asker(lambada=Ask(formulation="letters")).read(write("lambada.jsonl", [LAMBADA])))
+    with pytest.raises(
+        ConfigError, match=r"lambada does not support this formulation\n.*\n.*expected: cloze\n"
+    ):
+        list(asker(lambada=PromptingConfig(formulation="letters")).read(write("lambada.jsonl", [LAMBADA])))
     with pytest.raises(ConfigError, match=r"expected: cloze, letters, hybrid, generative\n.*got: leters"):
-        list(asker(piqa=Ask(formulation="leters")).read(write("piqa.jsonl", [PIQA])))
+        list(asker(piqa=PromptingConfig(formulation="leters")).read(write("piqa.jsonl", [PIQA])))
     gsm8k = {"question": "q", "answer": "#### 1"}
-    ask = Ask(formulation="cloze", num_shots=0)
+    ask = PromptingConfig(formulation="cloze", num_shots=0)
     with pytest.raises(ConfigError, match="expected: generative\n"):
         list(asker(gsm8k=ask).read(write("gsm8k.jsonl", [gsm8k])))
 
@@ -130,11 +134,11 @@ def test_unknown_names_are_told_with_near_ones(write: Write) -> None:
     ):
         asker(formats={"p*": "pica"})
     with pytest.raises(ConfigError, match=r"unknown benchmark 'pica'\n.*asks"):
-        asker(pica=Ask())
+        asker(pica=PromptingConfig())
     with pytest.raises(ConfigError, match=r"belongs to no benchmark\n.*port/train.jsonl"):
-        Asker("", {}, {}, (), [write("train.jsonl", [])])
+        TaskManager("", {}, {}, (), [write("train.jsonl", [])])
     with pytest.raises(ConfigError, match="negative"):
-        Ask(num_shots=-1)
+        PromptingConfig(num_shots=-1)
 
 
 def test_suites_name_known_benchmarks_and_members_in_order() -> None:
@@ -159,6 +163,8 @@ def test_the_metric_that_counts() -> None:
 
 
 def test_an_ask_is_built_from_yaml_values() -> None:
-    assert build(Ask, {"num_shots": 3, "shots": "sampled"}, "asks") == Ask(num_shots=3, shots="sampled")
+    assert build(PromptingConfig, {"num_shots": 3, "shots": "sampled"}, "asks") == PromptingConfig(
+        num_shots=3, shots="sampled"
+    )
     with pytest.raises(ConfigError, match="'fixed' or 'sampled'"):
-        build(Ask, {"shots": "drawn"}, "asks")
+        build(PromptingConfig, {"shots": "drawn"}, "asks")

@@ -15,9 +15,9 @@ from trained import TrainedModel, pieces_of
 
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation import runner
-from tokenmill.evaluation.evaluate_config import EvaluateConfig, WritingConfig
+from tokenmill.evaluation.evaluate_config import EvaluateConfig, GenerativeConfig
+from tokenmill.evaluation.generation import local_generator, score_problems
 from tokenmill.evaluation.sandbox import SandboxConfig
-from tokenmill.evaluation.solving import solve, writer
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.decoding import Generated, Limits, Prompt
@@ -26,7 +26,7 @@ from tokenmill.inference.sampling import SamplingConfig
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 
-SAMPLED = WritingConfig(num_samples=5, pass_at=(1, 2, 4), sampling=SamplingConfig(temperature=0.7, seed=2))
+SAMPLED = GenerativeConfig(num_samples=5, pass_at=(1, 2, 4), sampling=SamplingConfig(temperature=0.7, seed=2))
 
 
 @pytest.fixture(scope="module")
@@ -45,10 +45,13 @@ def problem(query: str, **values: Any) -> Problem:
 
 
 def records(
-    engine: Engine, tokenizer: Tokenizer, problems: Sequence[Problem], config: WritingConfig | None = None
+    engine: Engine, tokenizer: Tokenizer, problems: Sequence[Problem], config: GenerativeConfig | None = None
 ) -> list[dict[str, Any]]:
-    config = config or WritingConfig()
-    found = {record["id"]: record for record in solve(problems, writer(engine, tokenizer, config), config)}
+    config = config or GenerativeConfig()
+    found = {
+        record["id"]: record
+        for record in score_problems(problems, local_generator(engine, tokenizer, config), config)
+    }
     return [found[one.id] for one in problems]
 
 
@@ -122,7 +125,7 @@ def test_several_samples(engine: Engine, tokenizer: Tokenizer) -> None:
 )
 def test_ways_to_write_without_meaning(values: Any, where: str) -> None:
     with pytest.raises(ConfigError, match=where):
-        WritingConfig(**values).check()
+        GenerativeConfig(**values).check()
 
 
 @pytest.mark.parametrize("length", [1, 3, 60])
@@ -134,7 +137,7 @@ def test_a_shared_beginning_changes_no_text(
     queries = ["the cat", "", " 12", "e log"]
     apart = [problem(prefix + query, id=str(n)) for n, query in enumerate(queries)]
     shared = [problem(query, prefix=prefix, id=str(n)) for n, query in enumerate(queries)]
-    for config in (WritingConfig(), SAMPLED):
+    for config in (GenerativeConfig(), SAMPLED):
         left, right = (records(engine, tokenizer, problems, config) for problems in (apart, shared))
         keys = ("prompt", "written", "num_tokens", "dropped_tokens", "scores")
         assert [[one[key] for key in keys] for one in left] == [[one[key] for key in keys] for one in right]
@@ -146,11 +149,11 @@ def test_problems_are_asked_as_messages(trained_model: TrainedModel, tokenizer: 
     files = {"tokenizer_config.json": json.dumps({"chat_template": template}).encode()}
     chat = Tokenizer(tokenizer.data, files=files)
     prefix = "the cat sat on the mat, "
-    [asked] = records(engine, chat, [problem("the dog ", prefix=prefix)], WritingConfig(as_chat=True))
+    [asked] = records(engine, chat, [problem("the dog ", prefix=prefix)], GenerativeConfig(as_chat=True))
     [plain] = records(engine, tokenizer, [problem(f"why? {prefix}the dog! log")])
     assert asked["written"] == plain["written"]
     with pytest.raises(ConfigError, match="no chat template"):
-        records(engine, tokenizer, [problem("the dog")], WritingConfig(as_chat=True))
+        records(engine, tokenizer, [problem("the dog")], GenerativeConfig(as_chat=True))
 
 
 def test_a_prompt_that_is_too_long_loses_its_beginning(
@@ -174,7 +177,9 @@ PROGRAM = {"judge": "python", "stops": ("\n",), "query": "def one():\n    return
 def test_programs_are_run_where_that_is_allowed(engine: Engine, tokenizer: Tokenizer) -> None:
     good = problem(**PROGRAM, answers=("assert one() == 1",))
     bad = replace(good, id="2", answers=("assert one() == 2",))
-    passed, failed = records(engine, tokenizer, [good, bad], WritingConfig(sandbox=SandboxConfig(allow=True)))
+    passed, failed = records(
+        engine, tokenizer, [good, bad], GenerativeConfig(sandbox=SandboxConfig(allow=True))
+    )
     assert (passed["scores"], passed["remarks"]) == ({"passed": 1.0, "pass_at_1": 1.0}, [""])
     assert (failed["scores"], failed["remarks"]) == (
         {"passed": 0.0, "pass_at_1": 0.0},
@@ -194,9 +199,9 @@ def test_programs_are_refused_before_a_model_is_loaded(
     def load(*_: Any) -> None:
         raise AssertionError
 
-    monkeypatch.setattr("tokenmill.evaluation.team.load_engine", load)
+    monkeypatch.setattr("tokenmill.evaluation.backend.load_engine", load)
     row = {"id": "1", "task": "t", "answers": ["assert True"], **PROGRAM}
-    with pytest.raises(ConfigError, match="nobody allowed"):
+    with pytest.raises(ConfigError, match="is not allowed"):
         runner.run(EvaluateConfig(), task_of(trained_model, tmp_path, row))
 
 

@@ -1,0 +1,188 @@
+"""Evaluation loop of one shard: read the questions, run the model, return the details."""
+
+import dataclasses
+import hashlib
+import itertools
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, TypeVar
+
+from tokenmill import __version__, storage
+from tokenmill.errors import ConfigError
+from tokenmill.evaluation.answers import check_judge
+from tokenmill.evaluation.backend import ModelBackend, Question, open_backend
+from tokenmill.evaluation.evaluate_config import EvaluateConfig
+from tokenmill.evaluation.journal import Journal
+from tokenmill.evaluation.metrics import Record
+from tokenmill.evaluation.results import DETAILS_VERSION, duplicate_item_error
+from tokenmill.evaluation.sandbox import Sandbox
+from tokenmill.evaluation.scoring import HeldoutText
+from tokenmill.evaluation.tasks.items import Problem
+from tokenmill.evaluation.tasks.manager import TaskManager
+from tokenmill.executors.job import Task, TaskStopped
+from tokenmill.tokens.files import load_tokenizer
+from tokenmill.tokens.shards import open_shards
+
+_CHUNK = 512
+T = TypeVar("T")
+
+_PLACEMENT = ("device", "compile", "batch_tokens", "cache_tokens", "num_threads", "tp", "pp")
+"""Engine fields that only affect execution: results depend on them only through rounding."""
+
+
+def evaluate_shard(config: EvaluateConfig, task: Task) -> tuple[Record, list[Record]]:
+    """Header and records of the details of a shard; arguments and errors as for ``run``."""
+    manager = make_task_manager(config, task)
+    questions = [
+        *read_items(config, task, manager),
+        *_select_shard(task, "heldout", _read_heldout(config, task)),
+    ]
+    check_questions(questions, config)
+    writing = dataclasses.replace(config.writing, as_chat=config.as_chat or config.writing.as_chat)
+    with open_backend(task, config.engine, writing, config.endpoint, as_chat=config.as_chat) as backend:
+        header = make_header(config, backend, manager)
+        records = _evaluate_resumably(questions, backend, task, storage.dump_json(header))
+    if task.rank == 0:
+        _update_counters(records, task)
+    return header, records
+
+
+def make_task_manager(config: EvaluateConfig, task: Task) -> TaskManager:
+    """Task manager for a job's config and inputs."""
+    return TaskManager(config.suite, config.formats, config.asks, task.inputs("tasks"), task.inputs("shots"))
+
+
+def read_items(config: EvaluateConfig, task: Task, asker: TaskManager) -> Iterator[Question]:
+    """Items and problems of a shard."""
+    files = (itertools.islice(asker.read(piece), config.max_items or None) for piece in task.inputs("items"))
+    return _select_shard(task, "items", itertools.chain.from_iterable(files))
+
+
+def _read_heldout(config: EvaluateConfig, task: Task) -> Iterator[HeldoutText]:
+    pieces = [piece for piece in task.inputs("heldout") if piece.start == 0]
+    if not pieces:
+        return
+    if config.endpoint is not None:
+        raise ConfigError(
+            "held-out tokens need a checkpoint", where="inputs.heldout", fix="leave it out with an endpoint"
+        )
+    tokenizer = load_tokenizer(task.inputs("tokenizer"))
+    shards = open_shards([piece.url for piece in pieces], tokenizer_sha256=tokenizer.sha256)
+    documents = (
+        (f"{piece.file_index}:{index}", tuple(shard.document(index)[:-1].tolist()))
+        for piece, shard in zip(pieces, shards, strict=True)
+        for index in range(len(shard))
+    )
+    begin = tokenizer.special.begin  # scoring prepends these ids itself
+    texts = (
+        HeldoutText(task="heldout", id=name, ids=stripped)
+        for name, ids in documents
+        if (stripped := ids[len(begin) :] if ids[: len(begin)] == begin else ids)
+    )
+    yield from itertools.islice(texts, config.max_heldout_documents or None)
+
+
+def _select_shard(task: Task, name: str, records: Iterable[T]) -> Iterator[T]:
+    """This shard's records: all of a split input, a strided slice of an unsplit one."""
+    sharding, index, count = task.job.sharding, task.shard.index, task.num_shards
+    if sharding.mode == "pieces" and name == (sharding.over or next(iter(task.job.inputs), "")):
+        return iter(records)
+    if sharding.each:  # every folder gets the same partition
+        count = sharding.count if sharding.mode == "count" else 1
+    return itertools.islice(records, index % count, None, count)
+
+
+def check_questions(questions: Sequence[Question], config: EvaluateConfig) -> None:
+    """Validate questions and config up front, rather than fail after hours.
+
+    Raises:
+        ConfigError: the generation options or a judge are invalid.
+        InputError: two questions of a task have one id.
+    """
+    config.writing.check()
+    if config.as_chat and config.endpoint is not None:
+        raise ConfigError(
+            "as_chat is for checkpoints", where="as_chat", fix="set endpoint.api=chat, which has no choices"
+        )
+    seen: set[tuple[str, str]] = set()
+    for question in questions:
+        if (question.task, question.id) in seen:
+            raise duplicate_item_error({"task": question.task, "id": question.id})
+        seen.add((question.task, question.id))
+    for judge in {question.judge for question in questions if isinstance(question, Problem)}:
+        check_judge(judge, Sandbox(config.writing.sandbox))
+
+
+def _evaluate_resumably(
+    questions: Sequence[Question], backend: ModelBackend, task: Task, key: bytes
+) -> list[Record]:
+    """Records of all questions, in order; those in the journal of earlier attempts are reused."""
+    with Journal(task, hashlib.sha256(key).hexdigest()) as journal:
+        digests = {(one.task, one.id): one.digest for one in questions}
+        done = {
+            (record["task"], record["id"]): record
+            for record in journal.read()
+            if digests.get((record["task"], record["id"])) == record["digest"]
+        }
+        remaining = [one for one in questions if (one.task, one.id) not in done]
+        if done:
+            task.log.info("%d of %d were answered before", len(done), len(questions))
+        records = _evaluate_local(remaining, backend, task, journal, num_known=len(done))
+    done |= {(record["task"], record["id"]): record for record in backend.team.gather(records)}
+    return [done[one.task, one.id] for one in questions]
+
+
+def _evaluate_local(
+    questions: Sequence[Question], backend: ModelBackend, task: Task, journal: Journal, num_known: int
+) -> list[Record]:
+    """Records of this rank's share of the questions; the attempt can stop between chunks."""
+    records: list[Record] = []
+    size = _CHUNK * backend.team.num_replicas
+    for start in range(0, len(questions), size):
+        for record in backend.ask(backend.team.share(questions[start : start + size])):
+            records.append(record)
+            if backend.team.is_leader:
+                journal.add(record)
+        num_answered = min(start + size, len(questions))
+        task.log.info("%d of %d answered", num_known + num_answered, num_known + len(questions))
+        if backend.team.any_rank(task.stop_requested()) and num_answered < len(questions):
+            raise TaskStopped
+    return records
+
+
+def _update_counters(records: Sequence[Record], task: Task) -> None:
+    names = {"choice": "items", "text": "texts", "answer": "problems"}
+    for name in ("items", "texts", "truncated_items"):
+        task.counters.add(name, 0)
+    for record in records:
+        tokens = record["num_tokens"]
+        task.counters.add("scored_tokens", sum(tokens) if isinstance(tokens, list) else tokens)
+        task.counters.add(names[record["kind"]])
+        task.counters.add("truncated_items", int(record.get("dropped_tokens", 0) > 0))
+    truncated = [record for record in records if record.get("dropped_tokens", 0) > 0]
+    if truncated:
+        worst = max(truncated, key=lambda record: int(record["dropped_tokens"]))
+        task.log.warning(
+            "%d of %d prompts were left-truncated to fit the model's context; %s of %s lost the "
+            "most, %d tokens. Use fewer few-shot examples or fewer new tokens",
+            *(len(truncated), len(records), worst["id"], worst["task"], worst["dropped_tokens"]),
+        )
+
+
+def make_header(config: EvaluateConfig, panel: ModelBackend, asker: TaskManager) -> Record:
+    """First record of details."""
+    values: dict[str, Any] = dataclasses.asdict(config)
+    values["engine"] = {key: value for key, value in values["engine"].items() if key not in _PLACEMENT}
+    if not config.engine.weights:  # older headers lack this key
+        del values["engine"]["weights"]
+    if config.endpoint is not None:
+        values["endpoint"] = {key: values["endpoint"][key] for key in ("base_url", "model", "api")}
+    return {
+        "kind": "header",
+        "version": DETAILS_VERSION,
+        "code_version": __version__,
+        "config": values,
+        "model": panel.model,
+        "tokenizer": panel.tokenizer_info,
+        "groups": {name: list(members) for name, members in asker.suite.groups.items()},
+        "metrics": {name: asker.metric_of(name) for name in asker.benchmarks},
+    }
