@@ -1,4 +1,4 @@
-# What tools/quickstart obtains from the Python package index: every archive with its version, checksum and licence.
+# Archives that tools/quickstart downloads from PyPI, each with its version, checksum and licence.
 # The pages are real documentation. Two releases of one project are natural near-duplicates, and so are
 # pygame and pygame-ce. `url` is where the project publishes the same pages.
 

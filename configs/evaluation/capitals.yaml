@@ -1,4 +1,4 @@
-# A task of your own whose possible answers are scored. A row of its file, say capitals.jsonl:
+# A custom multiple-choice task. A row of its file, for example capitals.jsonl:
 #
 #     {"id": "peru", "country": "Peru", "cities": ["Quito", "Lima", "La Paz"], "capital": "Lima"}
 #
@@ -6,7 +6,7 @@
 # columns of a row; a text that is one {{ expression }} gives its value, so `cities` stays a list.
 kind: multiple_choice
 name: capitals
-version: 1                          # raise it whenever a prompt changes
+version: 1                          # increment it whenever a prompt changes
 source: written for this example
 licence: CC0-1.0
 query: "Question: What is the capital of {{ country }}?\nAnswer:"

@@ -1,4 +1,4 @@
-# A suite of your own: how its benchmarks are asked, which metric counts, what is averaged. Name it in the
+# A custom suite: prompt options of its benchmarks, primary metrics, and groups to average. Name it in the
 # evaluation's config as `suite: school`, and give this file and those of its tasks as the input `tasks`.
 kind: suite
 name: school

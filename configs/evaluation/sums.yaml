@@ -1,11 +1,11 @@
-# A task of your own that is answered by writing. A row of its file, say sums.jsonl:
+# A custom generative task. A row of its file, for example sums.jsonl:
 #
 #     {"id": "s1", "numbers": [17, 25]}
 #
-# Examples before a question are the first rows of a file of `shots` whose name begins with the task's.
+# Few-shot examples are the first rows of a file of `shots` whose name begins with the task's.
 kind: generative
 name: sums
-version: 1                          # raise it whenever a prompt changes
+version: 1                          # increment it whenever a prompt changes
 source: written for this example
 licence: CC0-1.0
 instruction: "Add the numbers.\n\n"

@@ -9,7 +9,7 @@ memory_bytes: 85_200_000_000
 reserved_bytes: 4_000_000_000
 memory_bandwidth: 2.04e+12
 devices_per_node: 8
-node_bandwidth: 240.0e+9     # NVLink 3: 300 GB/s a direction, four fifths of it
-network_bandwidth: 20.0e+9   # one port of 200 Gb/s for each GPU, four fifths of it
+node_bandwidth: 240.0e+9     # NVLink 3: 300 GB/s per direction, 80 % usable
+network_bandwidth: 20.0e+9   # one port of 200 Gb/s for each GPU, 80 % usable
 latency_seconds: 2.0e-5
 launch_seconds: 6.0e-6

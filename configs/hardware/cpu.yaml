@@ -1,5 +1,5 @@
-# Processes of one machine that talk over gloo. Speed is not known: `--hardware this` measures products and memory of
-# the machine that plans. Gloo between two processes: a small sum takes 0.7 ms, one of 4 MiB 6.7 ms.
+# Processes of one machine that communicate over gloo. Speed is unknown: `--hardware this` measures matmuls and memory
+# of the local machine. Gloo between two processes: a small all-reduce takes 0.7 ms, one of 4 MiB 6.7 ms.
 name: cpu
 node_bandwidth: 0.6e+9
 network_bandwidth: 0.1e+9

@@ -3,15 +3,15 @@
 name: h100
 device_name: NVIDIA H100 80GB HBM3
 peak_flops: {bfloat16: 989.0e+12, float16: 989.0e+12, float32: 67.0e+12, float64: 34.0e+12}  # dense, no sparsity
-# Not of the data sheet: fitted to published speeds of whole trainings (tools/plan_check shows how near they come),
-# so that they hold all that a training loses beside what is counted. Large products alone reach 0.6 to 0.7.
+# Not from the data sheet: fitted to published end-to-end training speeds (tools/plan_check shows the error), so they
+# include all overhead that is not modelled. Large matmuls alone reach 0.6 to 0.7.
 efficiency: 0.53
 attention_efficiency: 0.32
-memory_bytes: 85_520_000_000    # 81,559 MiB, as the driver tells it
-reserved_bytes: 4_000_000_000   # context, NCCL's buffers, gaps of the allocator
+memory_bytes: 85_520_000_000    # 81,559 MiB, as the driver reports it
+reserved_bytes: 4_000_000_000   # context, NCCL's buffers, allocator fragmentation
 memory_bandwidth: 3.35e+12
 devices_per_node: 8
-node_bandwidth: 360.0e+9     # NVLink 4: 450 GB/s a direction, of which NCCL's rings reach about four fifths
-network_bandwidth: 40.0e+9   # one port of 400 Gb/s for each GPU, four fifths of it
+node_bandwidth: 360.0e+9     # NVLink 4: 450 GB/s per direction, of which NCCL's rings reach about four fifths
+network_bandwidth: 40.0e+9   # one port of 400 Gb/s for each GPU, 80 % usable
 latency_seconds: 2.0e-5
 launch_seconds: 6.0e-6

@@ -1,13 +1,13 @@
-# Which of two sets of documents is better to learn from: small models, two seeds, evaluated as they learn (as in FineWeb,
-# arXiv 2406.17557, section 3.1). All see one tokenizer and the same items and held-out text; after the warm-up the rate
-# stays, so that every checkpoint is a training of its own length. The last jobs say by numbers which set is ahead, and
-# which benchmarks can tell at this size.
+# Data ablation: small models on two sets of documents, two seeds each, evaluated during training (as in FineWeb, arXiv
+# 2406.17557, section 3.1). All share the tokenizer, items and held-out text. The learning rate is constant after
+# warm-up, so every checkpoint equals a training of that length. The last jobs report which set is ahead, and which
+# benchmarks give signal at this size.
 name: ablation
 
 inputs:
   first: null      # documents
   second: null     # documents
-  heldout: null    # documents to measure on, of neither
+  heldout: null    # validation documents, from neither set
   items: null      # multiple choice items, JSON lines: prepared ones, or rows of benchmarks named after them
   tokenizer: null  # a tokenizer.json
 

@@ -4,12 +4,12 @@
 #     tokenmill run back-to-basics --run-dir runs/basics --set inputs.model=MODEL \
 #         --set inputs.conversations=ROWS --set inputs.preferences=ROWS
 #
-# The options that are written out in the job rloo4 hold for all: --set jobs.rloo4.config.num_steps=100. Steps, batches,
-# rate and beta are the paper's for Anthropic's HH data. Every on-policy method samples the same number of answers.
+# Options written in the job rloo4 apply to all: --set jobs.rloo4.config.num_steps=100. Steps, batches, learning rate
+# and beta are the paper's for Anthropic's HH data. Every on-policy method samples the same number of answers.
 name: back-to-basics
 
 inputs:
-  model: null          # a folder of Hugging Face, a GGUF file, a checkpoint or RUN:job.checkpoint
+  model: null          # a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
   conversations: null  # rows with messages, or with prompt and completion
   preferences: null    # rows with prompt, chosen and rejected; the policy answers their prompts

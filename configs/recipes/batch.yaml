@@ -1,4 +1,4 @@
-# Lets a model answer the rows of any documents: JSON lines, CSV, Parquet, text files.
+# Batch inference over the rows of any documents: JSON lines, CSV, Parquet, text files.
 #
 #     tokenmill run batch --run-dir RUN --set inputs.documents=ROWS --set inputs.model=FOLDER_OR_GGUF \
 #         --set "jobs.answer.config.prompt=Explain {text} to a child."
@@ -6,7 +6,7 @@ name: batch
 
 inputs:
   documents: null  # rows with a text: a path, a glob or a list
-  model: null      # a folder of Hugging Face, a GGUF file, or a checkpoint
+  model: null      # a Hugging Face folder, a GGUF file, or a checkpoint
   tokenizer: null  # only for a checkpoint: its tokenizer.json; other models bring theirs
 
 jobs:

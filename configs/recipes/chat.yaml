@@ -1,4 +1,4 @@
-# Imports a chat model and lets it answer conversations by its own chat template, until it ends by itself.
+# Imports a chat model and generates answers to conversations with its chat template, up to the EOS token.
 #
 #     tokenmill run chat --run-dir RUN --set inputs.model=FOLDER_OR_GGUF
 #

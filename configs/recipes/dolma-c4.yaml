@@ -1,7 +1,7 @@
-# The web half of Dolma: Common Crawl cleaned with CCNet's steps, Gopher's rules and C4's of punctuation (job
+# The web half of Dolma: Common Crawl cleaned with CCNet's steps, Gopher's rules and C4's punctuation rule (job
 # documents), and C4 made of the same pages by its own rules (job c4). Soldaini et al. 2024, "Dolma", arXiv 2402.00159,
 # section 5: 5.1 acquisition, 5.2 quality, 5.3 content, 5.4 deduplication; order as in 5.5: CCNet, URLs, documents,
-# quality, content, paragraphs. Numbers that the paper leaves out are those of the configurations of its version 1.5
+# quality, content, paragraphs. Values that the paper leaves out are those of the configurations of its version 1.5
 # (github.com/allenai/dolma, configs/dolma-v1_5: mixing/cc-head, doc_dedupe, para_dedupe). CCNet: Wenzek et al. 2020,
 # arXiv 1911.00359. C4: Raffel et al. 2020, JMLR 21(140), section 2.2. Dolma's content filters are two fastText models
 # of toxic text, which take out sentences that score above 0.4; without those models that step is left out here: add a
@@ -13,7 +13,7 @@ inputs:
   language_model: null  # lid.176.ftz of fastText
 
 jobs:
-  # CCNet: text, English at 0.5; then paragraphs seen before within a group of files go.
+  # CCNet: text, English at 0.5; then paragraphs seen before within a group of files are removed.
   extract:
     entry: tokenmill.data.pipeline.run
     inputs: {source: crawl}
@@ -40,9 +40,8 @@ jobs:
     sharding: {over: documents, target_bytes: 200_000}
     resources: {tasks: 4}
 
-  # One document of each URL, then one of each text: a Bloom filter, the first shard fills for the second and so on. A
-  # filter of a crawl needs memory: 29 bits for each expected document. Dolma uses one for URLs as well, and expects
-  # 30,000,000,000 documents.
+  # Deduplication by URL, then by text: a Bloom filter that each shard passes on to the next. For a crawl it needs 29
+  # bits of memory per expected document. Dolma uses one for URLs as well, and expects 30,000,000,000 documents.
   urls:
     entry: tokenmill.data.dedup.exact.run_hashes
     inputs: {documents: paragraphs.documents}
@@ -104,7 +103,7 @@ jobs:
     sharding: {target_bytes: 100_000}
     resources: {tasks: 16}
 
-  # Content: documents with more than five pieces of personal data go, in the others marks stand for them.
+  # Content: documents with more than five PII matches are dropped; in the others, placeholders replace them.
   content:
     entry: tokenmill.data.pipeline.run
     inputs: {source: quality.documents}
@@ -136,8 +135,8 @@ jobs:
     sharding: {over: documents, target_bytes: 300_000}
     resources: {tasks: 4}
 
-  # C4: its rules for lines and pages, and of any three sentences that occur again all but the first. English stands for
-  # langdetect's 0.99 at fastText's 0.5, as in Dolma's replication of C4 (configs/c4-replication there). The list of bad
+  # C4: its line and page rules, and removal of repeated three-sentence spans except the first. fastText's English at
+  # 0.5 replaces langdetect's 0.99, as in Dolma's replication of C4 (configs/c4-replication there). The list of bad
   # words is not shipped: with yours, add {kind: c4_bad_words, lists: {en: PATH}}.
   c4_pages:
     entry: tokenmill.data.pipeline.run
@@ -158,7 +157,7 @@ jobs:
     inputs: {spans: c4_spans.spans}
     sharding: {mode: count, count: 4}
     resources: {tasks: 4}
-  # The fewest words and sentences of what is left are datatrove's; the paper names none.
+  # The minimum numbers of remaining words and sentences are datatrove's; the paper names none.
   c4:
     entry: tokenmill.data.dedup.sentences.run_filter
     inputs: {documents: c4_pages.documents, repeats: c4_repeats.repeats}

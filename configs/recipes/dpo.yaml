@@ -7,7 +7,7 @@
 name: dpo
 
 inputs:
-  model: null          # a folder of Hugging Face, a GGUF file, a checkpoint or RUN:job.checkpoint
+  model: null          # a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
   preferences: null    # rows with prompt, chosen and rejected
 

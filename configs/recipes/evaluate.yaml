@@ -3,7 +3,7 @@
 #     tokenmill run evaluate --run-dir RUN --set inputs.checkpoints=TRAINING:train.checkpoints \
 #         --set inputs.tokenizer=TRAINING:tokenizer.tokenizer --set inputs.items=benchmarks/
 #
-# TRAINING is the run folder of a training with keep_checkpoints_every_steps; of others, train.checkpoint is the last.
+# TRAINING is the run folder of a training with keep_checkpoints_every_steps; without it, use train.checkpoint.
 #
 # A file whose name begins with a benchmark's holds rows as they were published: hellaswag.validation.jsonl.gz. See
 # `tokenmill evaluate tasks` for their names, and with --row for the prompts.
@@ -13,17 +13,17 @@ inputs:
   checkpoints: null  # folders with an index.json: one, a glob, a list
   tokenizer: null    # tokenizer.json of the model
   items: null        # rows of benchmarks or prepared items, JSON lines: a folder, a glob, a list
-  shots: []          # rows for examples before a question, named as the files of items are
-  tasks: []          # definitions of tasks and suites of your own, as in configs/evaluation
+  shots: []          # few-shot rows, named like the item files
+  tasks: []          # definitions of custom tasks and suites, as in configs/evaluation
 
 jobs:
-  # Every checkpoint meets every part of the items.
+  # One shard per checkpoint and part of the items.
   evaluate:
     entry: tokenmill.evaluation.runner.run
     inputs: {checkpoint: checkpoints, tokenizer: tokenizer, items: items, shots: shots, tasks: tasks}
     config:
       suite: high-signal  # or letters for models of a billion parameters and more, open-llm-leaderboard, blimp
-      max_items: 0        # of every file the first ones; 0: all
+      max_items: 0        # first N of each file; 0: all
     sharding: {each: checkpoint, over: items, target_bytes: 2_000_000}
     resources: {memory_bytes: 4_000_000_000}
   results:
@@ -35,7 +35,7 @@ jobs:
     inputs: {details: evaluate.details, tokenizer: tokenizer}
     sharding: {mode: whole}
 
-  # Folders of several trainings that are named DATA/SEED/step-N tell noise from signal.
+  # Name the folders of several trainings DATA/SEED/step-N to separate noise from signal.
   signal:
     entry: tokenmill.evaluation.signal.run
     inputs: {results: results.results}

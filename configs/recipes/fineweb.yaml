@@ -8,10 +8,10 @@ name: fineweb
 inputs:
   crawl: null           # WARC files of one dump: a path, a glob or a list
   language_model: null  # lid.176.ftz of fastText
-  # Lists of unwanted domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
+  # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
   # the University of Toulouse, unpacked: --set inputs.url_lists=blacklists
   url_lists: configs/data/url_lists
-  # Optional, JSON lines: documents that share a run of words with an item leave. FineWeb does not do this.
+  # Optional, JSON lines: documents that share an n-gram with an item are dropped. FineWeb does not do this.
   evaluation_sets: []
 
 jobs:
@@ -88,7 +88,7 @@ jobs:
     sharding: {over: documents, target_bytes: 200_000}
     resources: {tasks: 4}
 
-  # What the data is like, by domain and suffix.
+  # Statistics by domain and suffix.
   measures:
     entry: tokenmill.data.stats.collect.run
     inputs: {documents: decontaminate.documents, tokenizer: tokenizer.tokenizer}
@@ -100,7 +100,7 @@ jobs:
     inputs: {tallies: measures.tallies}
     sharding: {mode: whole}
 
-  # Token shards. FineWeb uses the tokenizer of GPT-2; here one of the data, as in the quickstart.
+  # Token shards. FineWeb uses the tokenizer of GPT-2; here one is trained on the data, as in the quickstart.
   tokenizer:
     entry: tokenmill.data.tokenize.run_train
     inputs: {documents: decontaminate.documents}

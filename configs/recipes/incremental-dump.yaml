@@ -1,4 +1,4 @@
-# A new dump beside one that is done: what the first kept is compared to the second, and never changes.
+# Incremental deduplication: a new dump is compared with the output of an earlier one, which never changes.
 # Two runs in one, so that it runs on a sample. In practice the first dump's jobs are a run of last month: give its
 # index (jobs/first_index-*/data/index) as a recipe input and keep the jobs of the second dump.
 # Order of one dump as in FineWeb (arXiv 2406.17557, section 3); comparison across dumps as in RefinedWeb
@@ -9,7 +9,7 @@ inputs:
   first: null           # WARC files of the earlier dump
   second: null          # WARC files of the new dump
   language_model: null  # lid.176.ftz of fastText
-  # Lists of unwanted domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
+  # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
   # the University of Toulouse, unpacked: --set inputs.url_lists=blacklists
   url_lists: configs/data/url_lists
 

@@ -1,11 +1,11 @@
-# A Llama of 1.24 billion parameters on one node of eight GPUs: the shape of Llama 3.2 1B (its config.json). Rate and
-# batch are after OLMo 2 (arXiv 2501.00656; the 1B of its repository): 4e-4, cosine, 2,000 steps of warm-up, two million
-# tokens a step. 12,000 steps are 25 billion tokens, twenty for each parameter (arXiv 2203.15556).
+# A Llama of 1.24 billion parameters on one node of eight GPUs: the shape of Llama 3.2 1B (its config.json). Learning
+# rate and batch follow OLMo 2 (arXiv 2501.00656; the 1B of its repository): 4e-4, cosine, 2,000 warm-up steps, two
+# million tokens per step. 12,000 steps are 25 billion tokens, twenty per parameter (arXiv 2203.15556).
 name: llama-1.2b
 
 inputs:
-  tokens: null   # token shards of 128,256 ids
-  heldout: null  # token shards to measure on
+  tokens: null   # token shards, vocabulary of 128,256
+  heldout: null  # validation token shards
 
 jobs:
   train:

@@ -1,9 +1,9 @@
 # A Llama of ten million parameters on a CPU, from documents: tokenizer, token shards, training on two ranks.
-# 2 ranks share the batch; --set jobs.train.config.parallel.tp=2 or pp=2 computes the same.
+# Data parallel over 2 ranks; --set jobs.train.config.parallel.tp=2 or pp=2 computes the same.
 name: llama-10m
 
 inputs:
-  documents: null  # documents files: the output of any recipe, JSON lines, Parquet
+  documents: null  # document files: the output of any recipe, JSON lines, Parquet
 
 jobs:
   tokenizer:

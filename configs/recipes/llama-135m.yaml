@@ -1,11 +1,11 @@
-# A Llama of 135 million parameters on one node of eight GPUs: the shape of SmolLM2-135M and its rate, warm-up, stable
-# and decay with a peak of 3e-3 and a fifth of decay (arXiv 2502.02737). A million tokens a step and 2,000 steps of
-# warm-up are ours. 20,000 steps are 21 billion tokens, of its 2,000 billion: set num_steps for more.
+# A Llama of 135 million parameters on one node of eight GPUs: the shape of SmolLM2-135M and its warmup-stable-decay
+# schedule, with a peak of 3e-3 and 20 % decay (arXiv 2502.02737). A million tokens per step and 2,000 warm-up steps are
+# our choice. 20,000 steps are 21 billion tokens, of its 2,000 billion: set num_steps for more.
 name: llama-135m
 
 inputs:
-  tokens: null   # token shards of 49,152 ids
-  heldout: null  # token shards to measure on
+  tokens: null   # token shards, vocabulary of 49,152
+  heldout: null  # validation token shards
 
 jobs:
   train:

@@ -1,12 +1,13 @@
-# A Llama of 70 billion parameters on 64 nodes of eight GPUs: shape and peak rate of Llama 3 70B (arXiv 2407.21783,
-# table 3), warm-up of 8,000 steps and sequences of 8,192 tokens as section 3.4.1 has them for the largest; when the
-# batch grows from four to eight million tokens, and a last rate of a tenth, are ours. A node shares heads and channels,
-# four nodes the layers, in four chunks each (arXiv 2104.04473); the output layer costs the last stage about a layer.
+# A Llama of 70 billion parameters on 64 nodes of eight GPUs: shape and peak learning rate of Llama 3 70B (arXiv
+# 2407.21783, table 3); 8,000 warm-up steps and sequences of 8,192 tokens as for the largest model in section 3.4.1. The
+# point where the batch grows from four to eight million tokens, and the decay to 10 %, are our choice. Tensor parallel
+# within a node, pipeline parallel over four nodes with four interleaved chunks each (arXiv 2104.04473); the output
+# layer costs the last stage about one layer.
 name: llama-70b
 
 inputs:
-  tokens: null   # token shards of 128,256 ids
-  heldout: null  # token shards to measure on
+  tokens: null   # token shards, vocabulary of 128,256
+  heldout: null  # validation token shards
 
 jobs:
   train:

@@ -1,12 +1,12 @@
-# A Llama of 8 billion parameters on eight nodes of eight GPUs: shape and peak rate of Llama 3 8B (arXiv 2407.21783,
-# table 3), warm-up of 8,000 steps and sequences of 8,192 tokens as section 3.4.1 has them for the largest; four million
-# tokens a step and a last rate of a tenth are ours. Pairs of GPUs share heads and channels. 38,000 steps are 160 billion
-# tokens, twenty for each parameter (arXiv 2203.15556). `tokenmill plan` shows what else fits.
+# A Llama of 8 billion parameters on eight nodes of eight GPUs: shape and peak learning rate of Llama 3 8B (arXiv
+# 2407.21783, table 3); 8,000 warm-up steps and sequences of 8,192 tokens as for the largest model in section 3.4.1.
+# Four million tokens per step and the decay to 10 % are our choice. Tensor parallel over pairs of GPUs. 38,000 steps
+# are 160 billion tokens, twenty per parameter (arXiv 2203.15556). `tokenmill plan` shows what else fits.
 name: llama-8b
 
 inputs:
-  tokens: null   # token shards of 128,256 ids
-  heldout: null  # token shards to measure on
+  tokens: null   # token shards, vocabulary of 128,256
+  heldout: null  # validation token shards
 
 jobs:
   train:

@@ -1,11 +1,11 @@
-# Long sequences for a model that was trained on short ones: sequences are divided over four ranks (ring attention,
-# arXiv 2310.01889, in zigzag order), rotary waves are longer (arXiv 2309.16039, section 2), activations are
-# computed twice. For one node of eight GPUs: 32,768 tokens a sequence, half a million a step.
+# Context extension of a model trained on short sequences: context parallelism over four ranks (zigzag ring attention,
+# arXiv 2310.01889), a larger RoPE base (arXiv 2309.16039, section 2), and activation recomputation. For one node of
+# eight GPUs: 32,768 tokens per sequence, half a million per step.
 name: long-context
 
 inputs:
   tokens: null      # token shards of long documents
-  heldout: null     # token shards to measure on
+  heldout: null     # validation token shards
   checkpoint: null  # of the model, from the recipe pretrained or another training
 
 jobs:

@@ -1,9 +1,9 @@
-# Mamba-2 (arXiv 2405.21060) in the place of attention, in a size for CPUs.
+# Mamba-2 (arXiv 2405.21060) instead of attention, in a size for CPUs.
 # On a GPU: --set jobs.train.config.preset=mamba2-130m, with longer sequences and larger batches.
 name: mamba-2
 
 inputs:
-  documents: null  # documents files: the output of any recipe, JSON lines, Parquet
+  documents: null  # document files: the output of any recipe, JSON lines, Parquet
 
 jobs:
   tokenizer:

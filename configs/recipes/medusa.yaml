@@ -1,11 +1,11 @@
-# Trains Medusa heads on a model, which guess its next tokens, so that it writes several of them in one pass.
-# Cai et al. 2024, "Medusa", arXiv 2401.10774: the model stays as it is (Medusa-1, section 2.2.1).
+# Trains Medusa heads for speculative decoding, so that a model generates several tokens per forward pass.
+# Cai et al. 2024, "Medusa", arXiv 2401.10774: the model is frozen (Medusa-1, section 2.2.1).
 #
 #     tokenmill run medusa --run-dir runs/heads --set inputs.checkpoint=MODEL --set "inputs.documents=texts/*.jsonl"
 #     tokenmill generate MODEL --draft runs/heads "Once upon a time"
 #
-# MODEL: a checkpoint, RUN:train.checkpoint, a folder of Hugging Face or a GGUF file. The heads guess best in texts such
-# as those that they were trained on: for a chat model take its own answers.
+# MODEL: a checkpoint, RUN:train.checkpoint, a Hugging Face folder or a GGUF file. The heads predict best on text like
+# their training data: for a chat model use its own answers.
 name: medusa
 
 inputs:

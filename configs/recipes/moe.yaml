@@ -1,9 +1,9 @@
-# A mixture of experts: eight in every block, two for a token (as Mixtral, arXiv 2401.04088), divided over two ranks.
-# On GPUs: --set jobs.train.config.preset=mixtral-8x, and as many tasks and ep as experts divide into.
+# Mixture of experts: eight per block, top-2 routing (as Mixtral, arXiv 2401.04088), expert parallel over two ranks.
+# On GPUs: --set jobs.train.config.preset=mixtral-8x, and set tasks and ep to a divisor of the number of experts.
 name: moe
 
 inputs:
-  documents: null  # documents files: the output of any recipe, JSON lines, Parquet
+  documents: null  # document files: the output of any recipe, JSON lines, Parquet
 
 jobs:
   tokenizer:

@@ -1,11 +1,11 @@
 # The learning rate of a wide model, found on a narrow one: muP (arXiv 2203.03466). Five rates at width 128, and the
 # same five at width 256, where the best should be the same. tools/coordinate_check shows why. The job sweep
-# draws the held-out losses; a rate is changed by --set jobs.wide-3.config.schedule.peak_learning_rate=…
+# plots the held-out losses; a rate is changed by --set jobs.wide-3.config.schedule.peak_learning_rate=…
 name: mup-sweep
 
 inputs:
-  tokens: null   # token shards of 4,096 ids, as llama-10m makes them
-  heldout: null  # token shards to measure on
+  tokens: null   # token shards, vocabulary of 4,096, as llama-10m makes them
+  heldout: null  # validation token shards
 
 jobs:
   narrow-1:

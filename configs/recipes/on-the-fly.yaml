@@ -4,7 +4,7 @@
 name: on-the-fly
 
 inputs:
-  documents: null  # documents files or JSON lines: what can be entered in the middle
+  documents: null  # document files or JSON lines: seekable formats only
   tokenizer: null  # a tokenizer.json
 
 jobs:

@@ -63,7 +63,7 @@ jobs:
     config: {heldout_share: 0.1}
     sharding: {over: documents, target_bytes: 16_000_000}
 
-  # Measures this machine for some seconds, and chooses model, batch and steps by that and the number of tokens.
+  # Benchmarks this machine for a few seconds, and chooses model, batch and steps from that and the token count.
   size:
     entry: tokenmill.training.sizing.run
     inputs: {tokens: tokens.train, heldout: tokens.heldout}

@@ -1,16 +1,16 @@
-# Pages by their perplexity under a language model of good text, as in CCNet.
+# Buckets pages by their perplexity under a language model of good text, as in CCNet.
 # Wenzek et al. 2020, "CCNet", arXiv 1911.00359, sections 3.3 and 4: 5-grams with modified Kneser-Ney smoothing, trained
-# on Wikipedia, and pages dealt into head, middle and tail. CCNet's limits are thirds of its own crawl; those here are
-# for a model of a few hundred documents, in whose eyes all other text is odd: see the perplexities in the metadata of
-# the job scored, then set yours. CCNet cuts into pieces of a SentencePiece model, ours into words unless
-# sentencepiece_path is set. Needs KenLM's programs: tools/build_kenlm.
+# on Wikipedia, and pages split into head, middle and tail. CCNet's thresholds are the terciles of its own crawl; those
+# here suit a model of a few hundred documents, which gives all other text a high perplexity: check the metadata of the
+# job scored, then set yours. CCNet tokenizes with SentencePiece; we use words unless sentencepiece_path is set. Needs
+# KenLM's programs: tools/build_kenlm.
 name: perplexity
 
 inputs:
-  good: null            # documents that are good: JSON lines with a text, for example of Wikipedia
+  good: null            # high-quality documents: JSON lines with a text, for example of Wikipedia
   crawl: null           # WARC files: the pages to score
   language_model: null  # lid.176.ftz of fastText
-  # Lists of unwanted domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
+  # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
   # the University of Toulouse, unpacked: --set inputs.url_lists=blacklists
   url_lists: configs/data/url_lists
 

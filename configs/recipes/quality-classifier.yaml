@@ -1,4 +1,4 @@
-# A classifier of quality: trained on documents known to be good against pages as they come, then used to choose pages.
+# Quality classifier: trained on curated documents against raw pages, then used to filter pages.
 # Brown et al. 2020, "Language Models are Few-Shot Learners", arXiv 2005.14165, appendix A: curated text against raw
 # pages, and a page stays if a draw from Pareto (alpha 9) exceeds 1 - score, so that some of low score stay. Model as in
 # DataComp-LM (Li et al. 2024, arXiv 2406.11794, section 4.4): fastText with pairs of words; it keeps the best tenth
@@ -6,10 +6,10 @@
 name: quality-classifier
 
 inputs:
-  good: null            # documents that are good: JSON lines with a text, for example of Wikipedia
-  crawl: null           # WARC files: the pages to choose from, and the examples of what is not chosen
+  good: null            # high-quality documents: JSON lines with a text, for example of Wikipedia
+  crawl: null           # WARC files: the pages to filter, and the negative examples
   language_model: null  # lid.176.ftz of fastText
-  # Lists of unwanted domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
+  # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
   # the University of Toulouse, unpacked: --set inputs.url_lists=blacklists
   url_lists: configs/data/url_lists
 

@@ -2,8 +2,8 @@
 #
 #     tokenmill run quantize --run-dir runs/bits --set inputs.checkpoint=MODEL --set "inputs.documents=texts/*.jsonl"
 #
-# MODEL: a checkpoint, RUN:train.checkpoint, a folder of Hugging Face or a GGUF file. GPTQ learns from nine documents in
-# ten, the others are measured. The packed models are outputs of the jobs that bear their names.
+# MODEL: a checkpoint, RUN:train.checkpoint, a Hugging Face folder or a GGUF file. GPTQ calibrates on 90 % of the
+# documents; the rest is held out. Each quantized model is the output of the job named after it.
 name: quantize
 
 inputs:

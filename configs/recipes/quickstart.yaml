@@ -30,7 +30,7 @@ jobs:
     sharding: {target_bytes: 500_000}
     resources: {tasks: 8}  # a queued job is submitted before its shards are known
 
-  # MinHash deduplication: four local passes that meet at files.
+  # MinHash deduplication: four local passes that communicate through files.
   signatures:
     entry: tokenmill.data.dedup.minhash.run_signatures
     inputs: {documents: filter.documents}

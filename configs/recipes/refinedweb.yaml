@@ -1,6 +1,6 @@
 # RefinedWeb: the pipeline of macrodata refinement.
 # Penedo et al. 2023, "The RefinedWeb Dataset for Falcon LLM", arXiv 2306.01116, section 3, figure 2 and appendix G.
-# Shard sizes are for a sample, as in fineweb.yaml. Read in works that quote the paper, not in the paper: 5-grams, 20
+# Shard sizes are for a sample, as in fineweb.yaml. Taken from works that quote the paper, not from it: 5-grams, 20
 # hashes of 450 buckets (G.3.1; section 3.3 of the paper says 20 buckets of 450), corrected lines of at most ten words
 # and of at most 5 % of a document, at least 20 characters left by the cuts. Its 5-grams are of GPT-2's tokens, ours of
 # words.
@@ -9,14 +9,14 @@ name: refinedweb
 inputs:
   crawl: null           # WARC files: a path, a glob or a list
   language_model: null  # lid.176.ftz of fastText; the paper takes CCNet's model, of the same kind
-  # Lists of unwanted domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
+  # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
   # the University of Toulouse, unpacked: --set inputs.url_lists=blacklists; the paper's has
   # 4.6 million domains, as recalled of some of their categories: --set "jobs.url_list.config.categories=[adult, ...]"
   url_lists: configs/data/url_lists
 
 jobs:
-  # Section 3.1, "document preparation": URL filter, trafilatura, language at 0.65. Places that other data sets take
-  # leave as well; the paper's list of them is longer.
+  # Section 3.1, "document preparation": URL filter, trafilatura, language at 0.65. Sites that other data sets cover are
+  # dropped too; the paper's list of them is longer.
   url_list:
     entry: tokenmill.data.url_jobs.run_compile
     inputs: {lists: url_lists}
@@ -69,7 +69,7 @@ jobs:
     resources: {tasks: 4}
 
   # Appendix G.3.2: substrings of at least 50 tokens that occur again are cut out, and documents of which fewer than 20
-  # characters are left go. The first occurrence stays.
+  # characters are left are dropped. The first occurrence stays.
   tokenizer:
     entry: tokenmill.data.tokenize.run_train
     inputs: {documents: fuzzy.documents}

@@ -9,7 +9,7 @@
 name: rlhf
 
 inputs:
-  model: null          # a folder of Hugging Face, a GGUF file, a checkpoint or RUN:job.checkpoint
+  model: null          # a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
   conversations: null  # rows with messages, or with prompt and completion
   preferences: null    # rows with prompt, chosen and rejected; the policy answers their prompts
@@ -53,7 +53,7 @@ jobs:
       reward_model: reward.reward_model
     config:
       method: rloo
-      rewards: [{kind: model}, {kind: length}]  # the second takes 1 from an answer that does not end
+      rewards: [{kind: model}, {kind: length}]  # the second subtracts 1 for an unfinished answer
       batch_size: 64
       num_samples: 4
       max_new_tokens: 256

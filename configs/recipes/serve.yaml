@@ -3,7 +3,7 @@
 #     tokenmill serve MODEL --executor slurm --site NAME --set jobs.serve.resources.gpus=1
 #
 # SLURM starts the server again after preemption or the loss of its node; after the time limit, or an error, the
-# next segment takes its place.
+# next segment takes over.
 name: serve
 inputs: {}
 

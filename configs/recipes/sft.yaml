@@ -8,7 +8,7 @@
 name: sft
 
 inputs:
-  model: null          # a folder of Hugging Face, a GGUF file, a checkpoint or RUN:job.checkpoint
+  model: null          # a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
   conversations: null  # rows with messages, or with prompt and completion
 

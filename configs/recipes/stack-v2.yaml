@@ -7,9 +7,8 @@ name: stack-v2
 
 inputs:
   code: null  # JSON lines with a text and under other keys its path, licence and, if known, language
-  # Optional, JSON lines: files that share a run of words with an item leave. Section 3.3 takes docstrings and solutions
-  # of HumanEval and MBPP, docstrings of APPS, questions of GSM8K and prompts of DS-1000, and compares without white
-  # space.
+  # Optional, JSON lines: files that share an n-gram with an item are dropped. Section 3.3 uses docstrings and solutions
+  # of HumanEval and MBPP, docstrings of APPS, questions of GSM8K and prompts of DS-1000, and ignores white space.
   evaluation_sets: []
 
 jobs:
@@ -48,7 +47,7 @@ jobs:
     sharding: {over: documents, target_bytes: 200_000}
     resources: {tasks: 4}
 
-  # Section 3.2: marks stand for keys, e-mail addresses and IP addresses (the paper's come from a trained model, which
+  # Section 3.2: placeholders replace keys, e-mail addresses and IP addresses (the paper uses a trained model, which
   # finds names and passwords as well).
   redact:
     entry: tokenmill.data.pipeline.run

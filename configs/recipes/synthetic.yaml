@@ -9,7 +9,7 @@ name: synthetic
 
 inputs:
   seeds: null          # documents of one language: JSON lines with a text
-  model: null          # a model with a chat template: a folder of Hugging Face, a GGUF file, or a checkpoint
+  model: null          # a model with a chat template: a Hugging Face folder, a GGUF file, or a checkpoint
   tokenizer: null      # only for a checkpoint: its tokenizer.json; other models bring theirs
   evaluation_sets: []  # JSON lines of benchmarks, whose items must not be in the text
 
@@ -28,8 +28,8 @@ jobs:
     sharding: {over: documents, target_bytes: 4_000_000}
     resources: {tasks: 4}
 
-  # The prompt becomes metadata (input_text), and the answer the text. Our engine has no penalty of repetition; what
-  # repeats itself is dropped below.
+  # The prompt becomes metadata (input_text), and the answer the text. Our engine has no repetition penalty; repetitive
+  # text is dropped below.
   generate:
     entry: tokenmill.inference.batch.run
     inputs: {documents: prompts.documents, checkpoint: model, tokenizer: tokenizer}
@@ -41,7 +41,7 @@ jobs:
     sharding: {over: documents, target_bytes: 1_000_000}
     resources: {tasks: 4, memory_bytes: 4_000_000_000}
 
-  # What models say of themselves, and loops. The expressions are this project's choice.
+  # Drops self-references of the model, and loops. The expressions are this project's choice.
   clean:
     entry: tokenmill.data.pipeline.run
     inputs: {documents: generate.documents}

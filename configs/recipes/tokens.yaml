@@ -4,13 +4,13 @@
 name: tokens
 
 inputs:
-  documents: null  # documents files: the output of any recipe, JSON lines, Parquet
+  documents: null  # document files: the output of any recipe, JSON lines, Parquet
 
 jobs:
   tokenizer:
     entry: tokenmill.data.tokenize.run_train
     inputs: {documents: documents}
-    # Digits stand alone, as in arXiv 2307.09288, section 2.2.
+    # One token per digit, as in arXiv 2307.09288, section 2.2.
     config: {vocab_size: 32_000, digits: single, max_text_bytes: 1_000_000_000}
     sharding: {mode: whole}
     resources: {memory_bytes: 16_000_000_000}

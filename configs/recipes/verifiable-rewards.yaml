@@ -7,7 +7,7 @@
 name: verifiable-rewards
 
 inputs:
-  model: null          # a folder of Hugging Face, a GGUF file, a checkpoint or RUN:job.checkpoint
+  model: null          # a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
   problems: null       # rows with prompt or question, and answer
 

@@ -1,4 +1,4 @@
-# Web text as for Yi: heuristics, learned filters, filters by clusters, deduplication at three grains.
+# Web text as for Yi: heuristics, learned filters, filters by clusters, deduplication at three levels.
 # Young et al. 2024, "Yi: Open Foundation Models by 01.AI", arXiv 2403.04652, section 2.1 and figure 1, which give the
 # order and the kinds of filters and no thresholds: language, metrics of the text, repetition, corrections, perplexity,
 # quality, paragraphs, MinHash, exact substrings, safety, topics (read in notes that retell the paper, page by page).
@@ -13,7 +13,7 @@ inputs:
   crawl: null           # WARC files: a path, a glob or a list
   good: null            # good documents, JSON lines with a text; the paper takes Wikipedia
   language_model: null  # lid.176.ftz of fastText
-  # Lists of unwanted domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
+  # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
   # the University of Toulouse, unpacked: --set inputs.url_lists=blacklists
   url_lists: configs/data/url_lists
 
@@ -41,8 +41,8 @@ jobs:
     config:
       blocks:
         - {kind: ftfy}
-        # in two languages: stop words and the shortest mean word are English, and of the words of Chinese news, which
-        # marks of punctuation are as well, often fewer than 0.8 are alphabetic
+        # for two languages: stop words and the minimum mean word length assume English, and in Chinese news, where
+        # punctuation marks count as words, often fewer than 0.8 of the words are alphabetic
         - {kind: gopher_quality, min_stop_words: 0, min_mean_word_length: 1, min_alphabetic_ratio: 0.7}
         - {kind: gopher_repetition}
         - {kind: symbol_lines, numbers: true}
@@ -51,7 +51,7 @@ jobs:
     sharding: {target_bytes: 100_000}
     resources: {tasks: 16}
 
-  # Learned: pages that a classifier is nearly certain not to be like the good documents go.
+  # Learned: drops pages that a classifier confidently rates as unlike the good documents.
   examples:
     entry: tokenmill.data.pipeline.run
     inputs: {source: good}
@@ -132,7 +132,7 @@ jobs:
     sharding: {over: documents, target_bytes: 200_000}
     resources: {tasks: 4}
 
-  # Clusters by words; those that are advertising by the words of their label go.
+  # Clusters by words; drops clusters whose label indicates advertising.
   topics:
     entry: tokenmill.data.topic_jobs.run_topics
     inputs: {documents: exact.documents}

@@ -1,5 +1,5 @@
-# A cluster on which nothing goes wrong, with a queue that moves: what packing and start-up cost by themselves. Recipes
-# of any jobs; those whose inputs are there are planned, children have as many shards as their parents.
+# A cluster without failures and with a short queue: shows the cost of packing and start-up alone. Works for any recipe:
+# jobs whose inputs exist are planned, and children get as many shards as their parents.
 #   tokenmill plan RECIPE --run-dir D --simulate calm --from-run EARLIER_RUN
 name: a calm cluster
 machines:

@@ -1,5 +1,5 @@
 # A hundred thousand shards of text extraction on twenty thousand cores of a busy cluster: node losses, preemptions, slow
-# nodes. The recipe's inputs need not be there; tasks and limits are the recipe's:
+# nodes. The recipe's inputs need not exist; tasks and limits are the recipe's:
 #   tokenmill plan quickstart --run-dir D --simulate extraction --set jobs.extract.resources.time_seconds=14400
 name: extraction on a busy cluster
 machines:
