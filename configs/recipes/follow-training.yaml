@@ -1,0 +1,23 @@
+# Evaluates the checkpoints of a running training as they appear.
+#
+#     tokenmill run follow-training --run-dir RUN --set jobs.follow.config.folder=/TRAINING/jobs/train-ID/progress \
+#         --set inputs.tokenizer=/TRAINING:tokenizer.tokenizer --set inputs.items=benchmarks/
+#
+# /TRAINING is the absolute path of the training's run folder. Give the training keep_checkpoints_every_steps, or it may
+# delete a checkpoint before it is evaluated. Results appear in this job's progress/results while it runs.
+name: follow-training
+
+inputs:
+  tokenizer: null  # tokenizer.json of the model
+  items: null      # benchmark rows or prepared items, as for the recipe evaluate
+
+jobs:
+  follow:
+    entry: tokenmill.evaluation.follow.run
+    inputs: {tokenizer: tokenizer, items: items}
+    config:
+      folder: train           # set the checkpoint folder; a job name works if you copy this job into the training's recipe
+      last_step: 0            # stop after this step; 0: no limit
+      patience_seconds: 3600  # or after this long without a new checkpoint
+    sharding: {mode: whole}
+    resources: {memory_bytes: 4_000_000_000, time_seconds: 36_000}

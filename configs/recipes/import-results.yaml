@@ -1,0 +1,25 @@
+# Imports results of lm-evaluation-harness or lighteval, ranks the models, and publishes the scores with a dataset card.
+#
+#     tokenmill run import-results --run-dir RUN --set "inputs.results=output/*/results_*.json" \
+#         --set jobs.publish.config.folder=hf://datasets/OWNER/NAME
+#
+# Curves over steps as well: --set "jobs.publish.config.trackers=[tensorboard]"
+name: import-results
+
+inputs:
+  results: null  # one results_*.json per model or checkpoint, all from the same tool and task settings
+
+jobs:
+  import:
+    entry: tokenmill.evaluation.history.run
+    inputs: {results: results}
+    sharding: {mode: whole}
+  leaderboard:
+    entry: tokenmill.evaluation.leaderboard.run
+    inputs: {results: import.results}
+    sharding: {mode: whole}
+  publish:
+    entry: tokenmill.evaluation.publish.run
+    inputs: {results: import.results}
+    config: {folder: published-results}  # a path or URL; its README.md is overwritten
+    sharding: {mode: whole}

@@ -1,0 +1,39 @@
+# Trains a small Llama and evaluates its weights every 200 steps: benchmark curves without keeping checkpoints.
+#
+#     tokenmill run train-and-evaluate --run-dir RUN --set "inputs.documents=texts/*.jsonl" --set inputs.items=benchmarks/
+#
+# Training pauses during evaluation, so use few items. The recipe follow-training evaluates in a separate job.
+name: train-and-evaluate
+
+inputs:
+  documents: null  # document files: the output of any recipe, JSON lines, Parquet
+  items: null      # benchmark rows or prepared items, as for the recipe evaluate
+
+jobs:
+  tokenizer:
+    entry: tokenmill.data.tokenize.run_train
+    inputs: {documents: documents}
+    config: {vocab_size: 4096}
+    sharding: {mode: whole}
+  tokens:
+    entry: tokenmill.data.tokenize.run
+    inputs: {documents: documents, tokenizer: tokenizer.tokenizer}
+    config: {heldout_share: 0.01}
+    sharding: {over: documents, target_bytes: 64_000_000}
+  train:
+    entry: tokenmill.evaluation.in_training.run
+    inputs: {tokens: tokens.train, heldout: tokens.heldout, tokenizer: tokenizer.tokenizer, items: items}
+    layout: gang
+    config:
+      every_steps: 200
+      evaluation: {max_items: 200}
+      trainer:
+        preset: llama-10m
+        seq_len: 256
+        batch_size: 16
+        microbatch_size: 4
+        num_steps: 2000
+        schedule: {shape: wsd, peak_learning_rate: 2e-3, warmup_steps: 100}
+        heldout_every_steps: 200
+        checkpoint_every_steps: 200
+    resources: {tasks: 1, memory_bytes: 4_000_000_000, time_seconds: 36_000}
