@@ -240,7 +240,7 @@ def reads(input_name: str, **reader: Any) -> dict[str, Any]:
 def test_the_command_accounts_for_every_record_of_archives_of_others(
     tmp_path: Path, shared_data: Path
 ) -> None:
-    """Twenty-four files, some broken on purpose; formats/test_archives_of_others.py has them one by one."""
+    """Twenty-four files, some broken on purpose; formats/test_archives.py has them one by one."""
     folder = shared_data / "warc_asis"
     inputs: dict[str, str | list[str]] = {
         "named": [f"{folder}/*.gz", f"{folder}/*.warc"],

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tokenmill.data.dataset_folder import ExportConfig, FolderConfig, run, run_folder
+from tokenmill.data.dataset_folder import DatasetExportConfig, FolderConfig, run, run_folder
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Piece, Task
@@ -22,7 +22,7 @@ def exported(tmp_path: Path, whole: Whole, make_task: MakeTask) -> list[Piece]:
         rows = [{"id": f"{shard}-{i}", "text": f"Text {i}", "n": i} for i in range(5 + shard)]
         source.write_text("".join(json.dumps(row) + "\n" for row in rows))
         task = make_task("export", shard=shard, num_shards=2, source=whole(source))
-        run(ExportConfig(), task)
+        run(DatasetExportConfig(), task)
         assert task.counters.values["read/documents"] == 5 + shard
         [output] = task.outputs
         path = Path(task.job_url) / output["path"]
@@ -70,4 +70,4 @@ def test_a_file_that_is_half_there_is_written_again(
 
 def test_names_of_splits() -> None:
     with pytest.raises(ConfigError, match="split"):
-        ExportConfig(split="a/b")
+        DatasetExportConfig(split="a/b")

@@ -15,13 +15,13 @@ import pytest
 from tokenmill.data.decontaminate import (
     Decontaminate,
     DecontaminateConfig,
-    Item,
+    IndexedItem,
     NgramIndex,
     write_index,
 )
 from tokenmill.data.decontaminate_jobs import (
     DecontaminateJobConfig,
-    IndexConfig,
+    NgramIndexConfig,
     TaskConfig,
     run_filter,
     run_index,
@@ -53,13 +53,13 @@ def make_index(make_task: MakeTask, port_files: PortFiles, whole: Whole, tmp_pat
     """The path of an index of items."""
     numbers = itertools.count()
 
-    def make(items: object = ITEMS, config: IndexConfig | None = None, **inputs: Path) -> Path:
+    def make(items: object = ITEMS, config: NgramIndexConfig | None = None, **inputs: Path) -> Path:
         path = tmp_path / "rivers.test.jsonl.gz"
         assert isinstance(items, list)
         path.write_bytes(gzip.compress("".join(json.dumps(item) + "\n" for item in items).encode()))
         more = {name: whole(file) for name, file in inputs.items()}
         task = make_task(f"index{next(numbers)}", items=whole(path), **more)
-        run_index(config or IndexConfig(), task)
+        run_index(config or NgramIndexConfig(), task)
         return port_files(task, "index")[0]
 
     return make
@@ -101,9 +101,9 @@ def test_masking_takes_only_what_is_shared(make_index: MakeIndex) -> None:
 def test_without_evaluation_sets_nothing_is_found(make_task: MakeTask, port_files: PortFiles) -> None:
     task = make_task("none")
     with pytest.raises(InputError, match="no such input"):
-        run_index(IndexConfig(), task)
+        run_index(NgramIndexConfig(), task)
     task.job = replace(task.job, inputs={"items": "evaluation_sets"})
-    run_index(IndexConfig(), task)
+    run_index(NgramIndexConfig(), task)
     [index] = port_files(task, "index")
     assert len(NgramIndex(str(index)).ngrams) == 0
     reason, document = judge(index, QUESTION)
@@ -115,17 +115,17 @@ def test_texts_are_made_of_fields(make_index: MakeIndex) -> None:
     overlap = "is longer than 1,000 kilometres in all? the Elbe, which ends near Cuxhaven"
     assert judge(make_index(), overlap)[0] is None
     joined = TaskConfig(files="rivers*", name="waters", texts=("{question} {choices.text}",))
-    reason, document = judge(make_index(config=IndexConfig(tasks=(joined,))), overlap)
+    reason, document = judge(make_index(config=NgramIndexConfig(tasks=(joined,))), overlap)
     assert (reason, document.metadata["contaminated_by"]) == ("contaminated", "waters/q1")
     answers = TaskConfig(texts=("{choices.text}",))
     with pytest.raises(InputError, match="long enough"):
-        make_index(config=IndexConfig(tasks=(answers,)))
+        make_index(config=NgramIndexConfig(tasks=(answers,)))
 
 
 def test_items_of_scripts_without_spaces(make_index: MakeIndex) -> None:
     pytest.importorskip("rjieba", reason="pip install 'tokenmill[languages]' for words of Chinese")
     question = "河流经过老城，春天淹没低处的田野，人们从第一座磨坊时起就筑墙。"
-    index = make_index([{"q": question}], IndexConfig(tasks=(TaskConfig(language="zh"),)))
+    index = make_index([{"q": question}], NgramIndexConfig(tasks=(TaskConfig(language="zh"),)))
     block = Decontaminate(DecontaminateConfig(index_path=str(index), action="mask", replacement="…"))
     document = Document(id="d", text=f"前面的话。{question}后面的话。", metadata={"language": "zh"})
     assert block.judge(document) is None
@@ -137,14 +137,14 @@ def test_items_of_scripts_without_spaces(make_index: MakeIndex) -> None:
 def test_common_and_allowed_ngrams_stay_out(make_index: MakeIndex, tmp_path: Path) -> None:
     form = "Which of the following sentences says best what the text above is about, as a whole:"
     items = [{"question": f"{form} number {letter}"} for letter in ("one", "two", "three", "four")]
-    index = NgramIndex(str(make_index(items, IndexConfig(max_items=3))))
-    assert judge(make_index(items, IndexConfig(max_items=3)), form)[0] is None
-    assert judge(make_index(items, IndexConfig(max_items=4)), form)[0] == "contaminated"
+    index = NgramIndex(str(make_index(items, NgramIndexConfig(max_items=3))))
+    assert judge(make_index(items, NgramIndexConfig(max_items=3)), form)[0] is None
+    assert judge(make_index(items, NgramIndexConfig(max_items=4)), form)[0] == "contaminated"
     assert len(index.ngrams) == 4
     assert [item.id for item in index.items] == ["1", "2", "3", "4"]
     allowed = tmp_path / "allowed.txt"
     allowed.write_text(f"{form}\n")
-    assert judge(make_index(items, IndexConfig(allowed="allowed"), allowed=allowed), form)[0] is None
+    assert judge(make_index(items, NgramIndexConfig(allowed="allowed"), allowed=allowed), form)[0] is None
 
 
 def test_equals_a_plain_search(
@@ -157,7 +157,7 @@ def test_equals_a_plain_search(
 
     items = [{"q": words(chance.randrange(5, 14))} for _ in range(60)]
     texts = [words(chance.randrange(40)) + " " + items[i]["q"][: i // 2] + " " + words(9) for i in range(60)]
-    config = IndexConfig(ngram_words=5, max_items=0)
+    config = NgramIndexConfig(ngram_words=5, max_items=0)
     known = {
         tuple(found[start : start + 5])
         for item in items
@@ -190,7 +190,11 @@ def test_golden_file(tmp_path: Path) -> None:
     ngrams = np.array([5, 1 << 63], np.uint64)
     with path.open("wb") as file:
         write_index(
-            file, ngrams, np.array([1, 0], np.uint32), [Item(task="t", id="1", text="é")] * 2, ngram_words=12
+            file,
+            ngrams,
+            np.array([1, 0], np.uint32),
+            [IndexedItem(task="t", id="1", text="é")] * 2,
+            ngram_words=12,
         )
     data = path.read_bytes()
     body = b"".join((ngrams.tobytes(), b"\1\0\0\0\0\0\0\0", b"\1\0\0\0\1\0\0\0"))
@@ -215,15 +219,15 @@ def test_what_does_not_fit_is_refused(
     make_index: MakeIndex, make_task: MakeTask, whole: Whole, tmp_path: Path
 ) -> None:
     with pytest.raises(ConfigError, match="at least one word"):
-        make_index(config=IndexConfig(ngram_words=0))
+        make_index(config=NgramIndexConfig(ngram_words=0))
     with pytest.raises(ConfigError, match="fits no evaluation set"):
-        make_index(config=IndexConfig(tasks=(TaskConfig(files="lakes*"),)))
+        make_index(config=NgramIndexConfig(tasks=(TaskConfig(files="lakes*"),)))
     with pytest.raises(ConfigError, match=r"lacks a field[\s\S]*answer"):
-        make_index(config=IndexConfig(tasks=(TaskConfig(texts=("{answer}",)),)))
+        make_index(config=NgramIndexConfig(tasks=(TaskConfig(texts=("{answer}",)),)))
     broken = tmp_path / "broken.jsonl"
     broken.write_text("{\n")
     with pytest.raises(FormatError, match=r"not JSON lines[\s\S]*line 1"):
-        run_index(IndexConfig(), make_task("index", items=whole(broken)))
+        run_index(NgramIndexConfig(), make_task("index", items=whole(broken)))
     with pytest.raises(InputError, match="one index"):
         run_filter(
             DecontaminateJobConfig(), make_task("filter", documents=whole(broken), index=whole(broken))
@@ -243,7 +247,7 @@ def test_the_real_suite(make_task: MakeTask, port_files: PortFiles, whole: Whole
         TaskConfig(files="openbookqa*", texts=("{question_stem} {choices.text}",)),
     )
     task = make_task("index", items=whole(*files))
-    run_index(IndexConfig(tasks=tasks), task)
+    run_index(NgramIndexConfig(tasks=tasks), task)
     [path] = port_files(task, "index")
     item = json.loads(gzip.decompress(files[0].read_bytes()).splitlines()[0])
     reason, document = judge(path, f"A page. {item['goal']} {item['sol2']} More of it.")

@@ -110,7 +110,7 @@ def test_a_frame_that_asks_for_all_memory_is_told() -> None:
     data = bytearray(stored(DOCUMENTS))
     [frame, *_] = read_frames(io.BytesIO(bytes(data))) or []
     data[frame.start + 4] |= 0xC0  # the frame's descriptor: its content size has eight bytes
-    with pytest.raises(FormatError, match="not as long as the seek table says"):
+    with pytest.raises(FormatError, match="size differs from the seek table"):
         read_frame(io.BytesIO(bytes(data)), frame)
 
 

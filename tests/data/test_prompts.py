@@ -5,14 +5,7 @@ import pytest
 
 from tokenmill.config import build
 from tokenmill.data.document import Document, DocumentWriter
-from tokenmill.data.prompts import (
-    Audience,
-    Format,
-    PromptsConfig,
-    cut,
-    prompts_of,
-    run_prompts,
-)
+from tokenmill.data.prompts import Audience, PromptFormat, PromptsConfig, cut, prompts_of, run_prompts
 from tokenmill.data.readers import read_documents
 from tokenmill.data.topic_jobs import TopicsConfig, run_topics
 from tokenmill.data.topics import TopicsShape
@@ -96,7 +89,7 @@ def test_mistakes_stop_the_plan(values: dict[str, object], message: str) -> None
 def test_audiences_of_the_user() -> None:
     config = PromptsConfig(
         audiences=(Audience(name="cooks", request="Write for cooks."),),
-        formats=(Format(name="card", request="Write a card."),),
+        formats=(PromptFormat(name="card", request="Write a card."),),
         template="{audience} {format} {extract}",
     )
     assert [p.text for p in prompts_of(SEED, 0, LABELS, config)] == [

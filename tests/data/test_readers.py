@@ -14,8 +14,8 @@ import zstandard
 
 from tokenmill import storage
 from tokenmill.data.document import Document, DocumentWriter, read_frames
+from tokenmill.data.formats.warc import Account
 from tokenmill.data.readers import ReaderConfig, read_documents
-from tokenmill.data.warc import Account
 from tokenmill.errors import InputError, MissingExtraError
 from tokenmill.executors.job import Piece
 
@@ -136,7 +136,7 @@ def test_missing_and_unknown_files(tmp_path: Path) -> None:
 
     with pytest.raises(InputError, match=r"not found[\s\S]*gone.jsonl"):
         list(read_documents([piece("gone.jsonl")]))
-    with pytest.raises(InputError, match="does not tell its format"):
+    with pytest.raises(InputError, match="cannot infer a file's format"):
         list(read_documents([piece("a.data")]))
 
 

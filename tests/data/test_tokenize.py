@@ -17,7 +17,7 @@ from tokenmill.data.tokenize import (
     run,
     run_train,
 )
-from tokenmill.data.tokenizer_report import shown
+from tokenmill.data.tokenizer_report import display_token
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.executors.job import Job, Piece, Shard, Task, TaskStopped, Tolerance
 from tokenmill.tokens.engine import Encoded, FastEngine
@@ -191,7 +191,7 @@ def test_no_tokenizer(tmp_path: Path, documents: Path) -> None:
 
 
 def test_bad_config(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="no share"):
+    with pytest.raises(ConfigError, match="out of range"):
         TokenizeConfig(heldout_share=1.0)
     with pytest.raises(ConfigError, match="not positive"):
         TokenizeConfig(batch_documents=0)
@@ -307,7 +307,7 @@ def test_a_share_of_the_documents_trains_the_tokenizer(tmp_path: Path, documents
     assert counts[0][0] == 500
     assert 100 < counts[1][0] < 200
     assert counts[1] == counts[2]
-    with pytest.raises(ConfigError, match="sample_share is no share"):
+    with pytest.raises(ConfigError, match="sample_share is out of range"):
         TrainTokenizerConfig(sample_share=0.0)
 
 
@@ -327,7 +327,7 @@ def test_the_report_describes_the_tokenizer_by_language(tmp_path: Path) -> None:
     tables = {figure["title"]: figure for figure in task.report.figures}
     rows = dict(tables["Tokenizer"]["rows"])
     tokenizer = Tokenizer.load(str(output(task, "tokenizer/tokenizer.json")))
-    names = [shown(tokenizer, token_id) for token_id in range(tokenizer.vocab_size)]
+    names = [display_token(tokenizer, token_id) for token_id in range(tokenizer.vocab_size)]
     assert names[tokenizer.encode(" ")[0]] == "␣"
     assert rows["last tokens"].split(" ") == names[-20:]
     longest = max(map(len, names))

@@ -59,7 +59,7 @@ def test_more_topics_than_documents() -> None:
 
 def test_nothing_to_tell_documents_apart() -> None:
     for documents in ([], [Document(id="a", text="one")], [Document(id=str(i), text="") for i in range(9)]):
-        with pytest.raises(InputError, match="no words that tell them apart"):
+        with pytest.raises(InputError, match="no distinguishing words"):
             find_topics(documents, SHAPE)
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.job import Job, Piece, Shard, Task
-from tokenmill.tokens.megatron import ExportConfig, ImportConfig, run_export, run_import
+from tokenmill.tokens.megatron import MegatronExportConfig, MegatronImportConfig, run_export, run_import
 from tokenmill.tokens.shards import ShardWriter, TokenShard
 
 SHA256 = "cd" * 32
@@ -42,7 +42,7 @@ def outputs(task: Task) -> dict[str, Path]:
 
 def exported(folder: Path, paths: list[Path]) -> dict[str, Path]:
     task = task_for(folder, "tokens", {path.name: path for path in paths})
-    run_export(ExportConfig(), task)
+    run_export(MegatronExportConfig(), task)
     return outputs(task)
 
 
@@ -96,7 +96,7 @@ def test_import_gives_the_shards_back(tmp_path: Path, num_tasks: int) -> None:
     for number, path in enumerate(paths):
         files = exported(tmp_path / f"job{number}", [path])
         pairs |= {f"{number}{Path(name).suffix}": file for name, file in files.items()}
-    config = ImportConfig(vocab_size=300, end_id=0, tokenizer_sha256=SHA256)
+    config = MegatronImportConfig(vocab_size=300, end_id=0, tokenizer_sha256=SHA256)
     found: dict[str, Path] = {}
     for index in range(num_tasks):
         task = task_for(tmp_path / f"back{index}", "megatron", pairs, index, num_tasks)
@@ -114,7 +114,7 @@ def test_documents_of_several_sequences_and_missing_ends(tmp_path: Path) -> None
     head = b"MMIDIDX\x00\x00" + struct.pack("<QBQQ", 1, 4, 3, 3)
     index.write_bytes(head + b"".join(array.tobytes() for array in arrays))
     task = task_for(tmp_path / "job", "megatron", {"a.bin": ids, "a.idx": index})
-    run_import(ImportConfig(vocab_size=10, end_id=5, tokenizer_sha256=SHA256), task)
+    run_import(MegatronImportConfig(vocab_size=10, end_id=5, tokenizer_sha256=SHA256), task)
     shard = TokenShard(str(outputs(task)["tokens/00000.tokens"]))
     assert [shard.document(i).tolist() for i in range(len(shard))] == [[1, 2, 3, 5], [4, 5]]
 
@@ -132,8 +132,8 @@ def test_damaged_pairs(tmp_path: Path, damage: str) -> None:
         ids.write_bytes(ids.read_bytes()[:-2])
     if damage == "no ids":
         del files["00000.bin"]
-    config = ImportConfig(vocab_size=300, end_id=0, tokenizer_sha256=SHA256)
-    with pytest.raises(FormatError, match=r"no index of Megatron|are missing|without its ids"):
+    config = MegatronImportConfig(vocab_size=300, end_id=0, tokenizer_sha256=SHA256)
+    with pytest.raises(FormatError, match=r"not a Megatron index|are missing|without its ids"):
         run_import(config, task_for(tmp_path / "back", "megatron", files))
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Job, Piece, Shard, Task
-from tokenmill.tokens.merge import MergeConfig, run
+from tokenmill.tokens.merge import ShardMergeConfig, run
 from tokenmill.tokens.shards import ShardWriter, TokenShard
 
 SHA256 = "ab" * 32
@@ -39,7 +39,7 @@ def task_for(folder: Path, paths: list[Path], index: int = 0, num_shards: int = 
     )
 
 
-def merged(folder: Path, paths: list[Path], config: MergeConfig, num_tasks: int = 1) -> dict[str, Path]:
+def merged(folder: Path, paths: list[Path], config: ShardMergeConfig, num_tasks: int = 1) -> dict[str, Path]:
     found: dict[str, Path] = {}
     for index in range(num_tasks):
         task = task_for(folder / str(index), paths, index, num_tasks)
@@ -78,7 +78,9 @@ def ended(parts: list[list[list[int]]]) -> list[tuple[int, ...]]:
 def test_without_shuffles_documents_stay_in_order(
     tmp_path: Path, paths: list[Path], parts: list[list[list[int]]]
 ) -> None:
-    config = MergeConfig(target_tokens=100, chunk_tokens=20, shuffle_documents=False, shuffle_chunks=False)
+    config = ShardMergeConfig(
+        target_tokens=100, chunk_tokens=20, shuffle_documents=False, shuffle_chunks=False
+    )
     files = merged(tmp_path / "merged", paths, config)
     assert documents_in(files) == ended(parts)
     sizes = [TokenShard(str(files[name])).num_tokens for name in sorted(files)]
@@ -89,7 +91,7 @@ def test_without_shuffles_documents_stay_in_order(
 
 @pytest.mark.parametrize("num_tasks", [2, 3, 40])
 def test_any_number_of_tasks_gives_the_same_files(tmp_path: Path, paths: list[Path], num_tasks: int) -> None:
-    config = MergeConfig(target_tokens=100, chunk_tokens=20, seed=3)
+    config = ShardMergeConfig(target_tokens=100, chunk_tokens=20, seed=3)
     one = merged(tmp_path / "one", paths, config)
     many = merged(tmp_path / "many", paths, config, num_tasks)
     assert {name: path.read_bytes() for name, path in one.items()} == {
@@ -102,7 +104,7 @@ def test_shuffles_are_permutations_and_functions_of_the_seed(
 ) -> None:
     orders = []
     for number, seed in enumerate((1, 1, 2)):
-        config = MergeConfig(target_tokens=300, chunk_tokens=30, seed=seed)
+        config = ShardMergeConfig(target_tokens=300, chunk_tokens=30, seed=seed)
         orders.append(documents_in(merged(tmp_path / f"m{number}", paths, config)))
         assert Counter(orders[-1]) == Counter(ended(parts))
     assert orders[0] == orders[1] != orders[2]
@@ -112,7 +114,7 @@ def test_shuffles_are_permutations_and_functions_of_the_seed(
 def test_chunks_keep_their_documents_together(
     tmp_path: Path, paths: list[Path], parts: list[list[list[int]]]
 ) -> None:
-    config = MergeConfig(chunk_tokens=100, shuffle_documents=False, seed=1)
+    config = ShardMergeConfig(chunk_tokens=100, shuffle_documents=False, seed=1)
     order = documents_in(merged(tmp_path / "merged", paths, config))
     before = ended(parts)
     place = {document: index for index, document in enumerate(before) if before.count(document) == 1}
@@ -124,7 +126,7 @@ def test_chunks_keep_their_documents_together(
 
 def test_masks_travel_with_their_ids(tmp_path: Path, paths: list[Path], parts: list[list[list[int]]]) -> None:
     written(paths[0], parts[0], masks=True)
-    files = merged(tmp_path / "merged", paths, MergeConfig(chunk_tokens=10, seed=5))
+    files = merged(tmp_path / "merged", paths, ShardMergeConfig(chunk_tokens=10, seed=5))
     shard = TokenShard(str(files["tokens/00000.tokens"]))
     shard.verify()
     masked = {(*document, 0) for document in parts[0]} - set(ended(parts[1:]))
@@ -143,13 +145,15 @@ def test_masks_travel_with_their_ids(tmp_path: Path, paths: list[Path], parts: l
 
 def test_no_documents(tmp_path: Path) -> None:
     written(tmp_path / "a.tokens", [])
-    files = merged(tmp_path / "merged", [tmp_path / "a.tokens"], MergeConfig(), 3)
+    files = merged(tmp_path / "merged", [tmp_path / "a.tokens"], ShardMergeConfig(), 3)
     assert {name: len(TokenShard(str(path))) for name, path in files.items()} == {"tokens/00000.tokens": 0}
 
 
 def test_a_document_longer_than_a_shard(tmp_path: Path) -> None:
     written(tmp_path / "a.tokens", [[1] * 500, [2], [3]])
-    config = MergeConfig(target_tokens=100, chunk_tokens=1, shuffle_documents=False, shuffle_chunks=False)
+    config = ShardMergeConfig(
+        target_tokens=100, chunk_tokens=1, shuffle_documents=False, shuffle_chunks=False
+    )
     files = merged(tmp_path / "merged", [tmp_path / "a.tokens"], config)
     assert sorted(files) == ["tokens/00000.tokens", "tokens/00001.tokens"]
     assert len(documents_in(files)) == 3
@@ -157,4 +161,4 @@ def test_a_document_longer_than_a_shard(tmp_path: Path) -> None:
 
 def test_bad_sizes() -> None:
     with pytest.raises(ConfigError, match="not positive"):
-        MergeConfig(target_tokens=0)
+        ShardMergeConfig(target_tokens=0)

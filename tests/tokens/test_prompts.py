@@ -66,7 +66,7 @@ def test_no_message_speaks_for_another() -> None:
 def test_conversations_without_meaning_are_refused(messages: Any, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         prompt_ids(chat(), messages)
-    with pytest.raises(InputError, match="no text has"):
+    with pytest.raises(InputError, match="reserved Unicode noncharacter"):
         prompt_ids(chat(), [{"role": "user", "content": "\ufdd0"}])
 
 
@@ -100,6 +100,6 @@ def test_templates_find_what_transformers_offers() -> None:
 
 def test_without_jinja_the_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "jinja2", None)
-    prompts._compiled.cache_clear()
+    prompts._compile_template.cache_clear()
     with pytest.raises(MissingExtraError, match=r"jinja2(.|\n)*tokenmill\[train\]"):
         prompt_ids(chat(), TALK)

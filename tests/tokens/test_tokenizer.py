@@ -16,7 +16,7 @@ import pytest
 import tokenizers
 
 from tokenmill.errors import ConfigError, FormatError, InputError
-from tokenmill.tokens.engine import Encoded, FastEngine, is_sure
+from tokenmill.tokens.engine import Encoded, FastEngine, is_fast_safe
 from tokenmill.tokens.tokenizer import END_TOKEN, MAX_TRAINED_WORD, Tokenizer, TrainOptions, train
 
 ODD = [
@@ -170,10 +170,10 @@ def test_a_sample_on_which_it_disagrees_ends_the_use_of_the_fast_encoder(
 
 
 def test_characters_that_the_packages_class_differently_go_to_tokenizers(tokenizer: Tokenizer) -> None:
-    assert not is_sure("a\u017f")
-    assert not is_sure("\u0cdc")  # a letter since Unicode 17
-    assert is_sure("Grüße, 你好 ☃ 🙂")
-    assert not is_sure("ß" * (1 << 20) + "\u0cdc")
+    assert not is_fast_safe("a\u017f")
+    assert not is_fast_safe("\u0cdc")  # a letter since Unicode 17
+    assert is_fast_safe("Grüße, 你好 ☃ 🙂")
+    assert not is_fast_safe("ß" * (1 << 20) + "\u0cdc")
     odd = ["a'\u017f b", "\U00011dc4.a", "plain", "", "\u0c5c'b", "'\u212a"]
     assert tokenizer.encode_batch(odd) == tokenizer._encode_exact(odd)
 
@@ -206,7 +206,7 @@ def test_both_packages_agree_on_every_character_that_is_called_sure() -> None:
     alike = [(0x3400, 0xA000), (0xAC00, 0xD800), (0xD800, 0xF900), (0x20000, 0x110000)]
     codes = [code for code in range(128, 0x20000) if not any(low <= code < high for low, high in alike)]
     codes += [code for low, high in alike for code in range(low, high, 997) if not 0xD800 <= code < 0xE000]
-    sure = [letter for letter in map(chr, codes) if is_sure(letter)]
+    sure = [letter for letter in map(chr, codes) if is_fast_safe(letter)]
     assert len(sure) > 20_000
     samples = [f"{x}.a .{x} {x}'{x}'s{x}'b1{x}a{x}\n{x} " for x in sure]
     assert tokenizer.check(samples) == 0
@@ -240,9 +240,9 @@ def test_byte_fallback(tmp_path: Path) -> None:
 
 
 def test_options_that_do_not_fit() -> None:
-    with pytest.raises(ConfigError, match="do not fit"):
+    with pytest.raises(ConfigError, match="invalid tokenizer options"):
         TrainOptions(vocab_size=600, digits="none")  # type: ignore[arg-type]  # what is tested
-    with pytest.raises(ConfigError, match="do not fit"):
+    with pytest.raises(ConfigError, match="invalid tokenizer options"):
         TrainOptions(vocab_size=600, special_tokens=())
 
 

@@ -1,11 +1,22 @@
-"""The data hall: from crawl archives to clean, deduplicated documents.
+"""Data processing: from crawl archives to clean, deduplicated, tokenized documents.
 
     WARC ─readers─> HTML ─extract─> documents ─filters─> documents ─dedup─> documents ─tokenize─> ids
                                         │                    │                  │
                                         └───────────> rejected, with a reason <─┘
 
-Jobs meet at files of the documents format (``document``). A job is a pipeline of blocks (``pipeline``) or one
-of the four passes of ``dedup``.
+Jobs exchange files in the documents format (``document``).
+
+    pipeline                 passes documents through blocks, from ``readers`` to ``writers``
+    formats/                 parsers: web archives, JSON lines, Parquet, CSV, text
+    extract, extraction/     main text of HTML pages
+    words/                   word splitting and normalisation
+    filters/                 blocks that drop or edit documents
+    trained/                 models behind trained filters, and the jobs that train them
+    dedup/, decontaminate    removal of duplicates and of benchmark items
+    stats/, inspect/         corpus statistics, search and HTML views
+    topics, prompts          topic clusters; prompts for synthetic text
+    tokenize, text_index     token shards, or an index for tokenizing on the fly
+    dataset_folder           export for Hugging Face's ``datasets``
 
 >>> from tokenmill.data.document import Document, to_line
 >>> to_line(Document(id="a", text="A text.")).decode().strip()

@@ -1,8 +1,7 @@
-"""Files of other jobs in the settings of blocks: ``model_path: "input:model"``.
+"""References to job inputs in block configs: ``model_path: "input:model"``.
 
-A block's path is part of the recipe, but where a job of the same recipe will write its model is not known
-then. A path ``input:NAME`` stands for the one file of the job's input NAME, and ``input:NAME/END`` for the
-one whose name ends in END.
+A recipe cannot know the path at which one of its jobs will write a model. ``input:NAME`` resolves to the only
+file of the job's input NAME, and ``input:NAME/END`` to the one whose name ends in END.
 """
 
 import dataclasses
@@ -16,28 +15,29 @@ Settings = TypeVar("Settings")
 _PREFIX = "input:"
 
 
+def _references(block: Any) -> dict[str, str]:
+    """Field name -> reference without its prefix."""
+    return {
+        field.name: value.removeprefix(_PREFIX)
+        for field in dataclasses.fields(block)
+        if isinstance(value := getattr(block, field.name), str) and value.startswith(_PREFIX)
+    }
+
+
 def names_of_inputs(blocks: Iterable[object]) -> tuple[str, ...]:
-    """Names of the job's inputs that the settings of blocks refer to, each once."""
-    items = [(block, item.name) for block in blocks for item in dataclasses.fields(cast("Any", block))]
-    values = [getattr(block, name) for block, name in items]
-    paths = [value for value in values if isinstance(value, str) and value.startswith(_PREFIX)]
-    return tuple(dict.fromkeys(path.removeprefix(_PREFIX).partition("/")[0] for path in paths))
+    """Distinct names of the job inputs that block configs refer to."""
+    paths = [path for block in blocks for path in _references(block).values()]
+    return tuple(dict.fromkeys(path.partition("/")[0] for path in paths))
 
 
 def with_inputs(block: Settings, task: Task) -> Settings:
-    """The settings of a block with the files of the task's inputs put in.
+    """A block's config with its references resolved to files.
 
     Raises:
-        ConfigError: the job has no such input, or not one such file.
+        ConfigError: the job has no such input, or not exactly one such file.
     """
-    assert dataclasses.is_dataclass(block)
-    values: dict[str, Any] = {item.name: getattr(block, item.name) for item in dataclasses.fields(block)}
-    found = {
-        name: _file_of(value.removeprefix(_PREFIX), name, task)
-        for name, value in values.items()
-        if isinstance(value, str) and value.startswith(_PREFIX)
-    }
-    return cast("Settings", dataclasses.replace(cast("Any", block), **found)) if found else block
+    files = {name: _file_of(path, name, task) for name, path in _references(block).items()}
+    return cast("Settings", dataclasses.replace(cast("Any", block), **files)) if files else block
 
 
 def _file_of(reference: str, setting: str, task: Task) -> str:

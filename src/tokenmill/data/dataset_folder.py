@@ -18,8 +18,7 @@ import yaml
 from tokenmill import storage
 from tokenmill.data.formats.tables import COLUMNS
 from tokenmill.data.pipeline import pieces_of
-from tokenmill.data.readers import ReaderConfig, read_documents
-from tokenmill.data.reading_report import account_of, report_reading
+from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.writers import PortWriter, WriterConfig
 from tokenmill.errors import ConfigError, StorageError
 from tokenmill.executors.job import Piece, Task
@@ -28,11 +27,11 @@ from tokenmill.native import optional
 
 
 @dataclass(frozen=True, kw_only=True)
-class ExportConfig:
-    """Documents as files of a dataset."""
+class DatasetExportConfig:
+    """Options of the Parquet export."""
 
     reader: ReaderConfig = field(default_factory=ReaderConfig)
-    """How input files become documents."""
+    """Reader options."""
     split: str = "train"
     """Name of the split: letters, digits, ``_`` and ``.``."""
     level: int = 3
@@ -43,13 +42,13 @@ class ExportConfig:
     def __post_init__(self) -> None:
         if not re.fullmatch(r"\w+(\.\w+)*", self.split):
             raise ConfigError(
-                "no name for a split", where="split", expected="letters, digits, _ and .", got=self.split
+                "invalid split name", where="split", expected="letters, digits, _ and .", got=self.split
             )
 
 
 @dataclass(frozen=True, kw_only=True)
 class FolderConfig:
-    """Where a dataset goes."""
+    """Destination of a dataset."""
 
     folder: str
     """Path or URL of the folder, ``hf://datasets/NAME/REPOSITORY`` included."""
@@ -60,8 +59,8 @@ class FolderConfig:
 
 
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("dataset",)))
-def run(config: ExportConfig, task: Task) -> None:
-    """Entry: write the shard's documents as one Parquet file, named as the library names parts of a split.
+def run(config: DatasetExportConfig, task: Task) -> None:
+    """Entry: write the shard's documents as one Parquet file, named like a split's parts in ``datasets``.
 
     Raises:
         InputError: an input file is missing.
@@ -81,7 +80,7 @@ def run(config: ExportConfig, task: Task) -> None:
 def run_folder(config: FolderConfig, task: Task) -> None:
     """Entry: copy the files of a dataset to a folder and describe them there (sharding mode whole).
 
-    A folder is whole once its README.md is there; what was copied before is not copied again.
+    A folder is complete once its README.md exists. Files already copied are skipped.
 
     Raises:
         InputError: the job has no such input.
@@ -130,7 +129,7 @@ def _size_of(piece: Piece) -> tuple[int, int]:
 
 
 def card(counts: dict[str, tuple[int, int]], licence: str = "") -> bytes:
-    """The README.md of a dataset, whose first lines tell the library what is there.
+    """The README.md of a dataset, with the front matter that ``datasets`` reads.
 
     Args:
         counts: split -> rows and bytes.

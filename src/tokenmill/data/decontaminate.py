@@ -1,6 +1,6 @@
-"""The home of the n-gram index of evaluation sets, and the block that finds their items in documents.
+"""The n-gram index of evaluation sets, and the block that finds their items in documents.
 
-An item is found where a document holds ``ngram_words`` of its words in a row, both normalised (lower case,
+An item matches if a document contains ``ngram_words`` of its words in a row, both normalised (lower case,
 no diacritics, no punctuation, numbers as 0). Brown et al. 2020, "Language Models are Few-Shot Learners",
 arXiv 2005.14165, appendix C.
 
@@ -33,7 +33,7 @@ import orjson
 
 from tokenmill import storage
 from tokenmill.data.chunks import Places, chunk_layout, letters_of, ngram_hashes
-from tokenmill.data.document import Document, Sink
+from tokenmill.data.document import ByteSink, Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.mapped import Format, map_format
 from tokenmill.data.words import Hashes, words_of
@@ -44,11 +44,11 @@ VERSION = 1
 _HEADER = struct.Struct("<8sIIQQQQ32s48x")
 _FORMAT = Format(name="an n-gram index", magic=b"TMNGRAMS", version=VERSION, header=_HEADER)
 _SIEVE_BITS_PER_NGRAM = 16
-_MOST_SHOWN, _SHOWN_LETTERS = 8, 300
+_MAX_SHOWN, _SHOWN_CHARACTERS = 8, 300
 
 
 @dataclass(frozen=True, kw_only=True)
-class Item:
+class IndexedItem:
     """An item of an evaluation set."""
 
     task: str
@@ -56,30 +56,22 @@ class Item:
     id: str
     """Its name or number in the set."""
     text: str
-    """How it begins."""
+    """Start of its text."""
 
 
 def write_index(
-    sink: Sink,
+    sink: ByteSink,
     ngrams: Hashes,
     owners: npt.NDArray[np.uint32],
-    items: Sequence[Item],
+    items: Sequence[IndexedItem],
     *,
     ngram_words: int,
 ) -> None:
-    """Write an index.
-
-    Args:
-        sink: where to.
-        ngrams: G: hashes of n-grams, ascending, each once.
-        owners: G: index of the item of each.
-        items: the items.
-        ngram_words: words of an n-gram.
-    """
+    """Write an index of sorted, distinct n-gram hashes; ``owners`` has the item index of each."""
     sieve_bits = max(64, 1 << (_SIEVE_BITS_PER_NGRAM * len(ngrams) - 1).bit_length()) if len(ngrams) else 64
-    places = ngrams >> np.uint64(64 - (sieve_bits.bit_length() - 1))
+    bits = ngrams >> np.uint64(64 - (sieve_bits.bit_length() - 1))
     sieve = np.zeros(sieve_bits // 8, np.uint8)
-    np.bitwise_or.at(sieve, places >> np.uint64(3), np.uint8(1) << (places & np.uint64(7)).astype(np.uint8))
+    np.bitwise_or.at(sieve, bits >> np.uint64(3), np.uint8(1) << (bits & np.uint64(7)).astype(np.uint8))
     stored = orjson.dumps([[item.task, item.id, item.text] for item in items])
     padding = bytes(-4 * len(owners) % 8)
     body = b"".join(
@@ -94,18 +86,14 @@ def write_index(
 class NgramIndex:
     """An index opened for reading; a local file is mapped, so that processes of one node share it.
 
-    Args:
-        url: where it lies.
-
     Attributes:
         ngram_words: words of an n-gram.
         ngrams: G: hashes, ascending.
         owners: G: item of each.
-        items: the items.
 
     Raises:
         InputError: no such file.
-        FormatError: the file is no such index, or is damaged.
+        FormatError: the file is not such an index, or is damaged.
         VersionError: it is of another version.
     """
 
@@ -130,17 +118,13 @@ class NgramIndex:
         self._sieve: npt.NDArray[np.uint8] = body[sieve_start:items_start]
         self._shift = 64 - (int(sieve_bits).bit_length() - 1)
         self.items = [
-            Item(task=task, id=name, text=text)
+            IndexedItem(task=task, id=name, text=text)
             for task, name, text in orjson.loads(body[items_start:].tobytes())
         ]
         assert len(self.items) == num_items
 
     def find(self, words: Hashes) -> tuple[Places, Places]:
-        """First words of the n-grams that are in the index, and where in it they are.
-
-        Args:
-            words: N: hashes of normalised words.
-        """
+        """First word of each n-gram of normalised ``words`` that is in the index, and its row there."""
         hashes = ngram_hashes(words, self.ngram_words)
         return find_hashes(hashes, self.ngrams, self._sieve, self._shift)
 
@@ -149,24 +133,24 @@ class NgramIndex:
 def find_hashes(
     hashes: Hashes, known: Hashes, sieve: npt.NDArray[np.uint8], shift: int
 ) -> tuple[Places, Places]:
-    """Places of the hashes that are known, and their places among the known ones.
+    """Indices of the hashes that are known, and their indices in ``known``.
 
     Args:
         hashes: hashes to look for.
         known: hashes, ascending.
         sieve: one bit for every value of a hash's leading bits.
-        shift: bits of a hash that the sieve does not look at.
+        shift: low bits of a hash that the sieve ignores.
     """
-    found, places = np.empty(len(hashes), np.int64), np.empty(len(hashes), np.int64)
+    hits, rows = np.empty(len(hashes), np.int64), np.empty(len(hashes), np.int64)
     count = 0
     for index in range(len(hashes)):
         bit = hashes[index] >> np.uint64(shift)
         if sieve[bit >> np.uint64(3)] & (np.uint8(1) << np.uint8(bit & np.uint64(7))):
-            place = np.searchsorted(known, hashes[index])
-            if place < len(known) and known[place] == hashes[index]:
-                found[count], places[count] = index, place
+            row = np.searchsorted(known, hashes[index])
+            if row < len(known) and known[row] == hashes[index]:
+                hits[count], rows[count] = index, row
                 count += 1
-    return found[:count].copy(), places[:count].copy()
+    return hits[:count].copy(), rows[:count].copy()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -174,22 +158,19 @@ class DecontaminateConfig:
     """Settings of the decontamination."""
 
     kind: Literal["decontaminate"] = "decontaminate"
-    """Names the block."""
+    """Block type."""
     index_path: str = ""
     """The n-gram index; may be empty where the job has an input for it."""
     action: Literal["drop", "mask"] = "drop"
     """drop the document, or mask: replace what it shares with the items."""
     min_ngrams: int = 1
-    """Fewest n-grams found that make a document contaminated."""
+    """Minimum number of matching n-grams in a contaminated document."""
     replacement: str = " "
-    """What stands for masked text."""
+    """Replacement for masked text."""
 
 
 class Decontaminate(Filter):
-    """Drops or masks documents that hold items of evaluation sets.
-
-    Args:
-        config: settings.
+    """Drops or masks documents that contain items of evaluation sets.
 
     Raises:
         ConfigError: no index is named.
@@ -211,37 +192,37 @@ class Decontaminate(Filter):
         self.shown: list[list[str]] = []
 
     def judge(self, document: Document) -> str | None:
-        """Name the first item found in the metadata; drop the document, or mask what it shares with items."""
+        """Record the first matching item in the metadata; drop the document or mask the overlap."""
         if not len(self.index.ngrams):
             return None
-        places, found = self.index.find(words_of(document).normal_hashes)
-        if not len(places) or len(places) < self._config.min_ngrams:
+        starts, rows = self.index.find(words_of(document).normal_hashes)
+        if not len(starts) or len(starts) < self._config.min_ngrams:
             return None
-        owners, counts = np.unique(self.index.owners[found], return_counts=True)
-        item = self.index.items[int(self.index.owners[found[0]])]
-        spans = self._spans(document, places)
+        owners, counts = np.unique(self.index.owners[rows], return_counts=True)
+        item = self.index.items[int(self.index.owners[rows[0]])]
+        spans = self._spans(document, starts)
         text = document.text[spans[0][0] : spans[0][1]]
         document.metadata |= {
             "contaminated_by": f"{item.task}/{item.id}",
-            "contaminated_ngram": text[:_SHOWN_LETTERS],
-            "contaminated_ngrams": len(places),
+            "contaminated_ngram": text[:_SHOWN_CHARACTERS],
+            "contaminated_ngrams": len(starts),
         }
         for task in sorted({self.index.items[owner].task for owner in owners.tolist()}):
             self.tally.event(f"documents_with/{task}")
         self.tally.event("ngrams", int(counts.sum()))
-        if len(self.shown) < _MOST_SHOWN:
-            self.shown.append([item.task, item.id, item.text, _around(document.text, spans[0])])
+        if len(self.shown) < _MAX_SHOWN:
+            self.shown.append([item.task, item.id, item.text, _context(document.text, spans[0])])
         if self._config.action == "drop":
             return "contaminated"
-        document.text = _masked(document.text, spans, self._config.replacement)
+        document.text = _mask(document.text, spans, self._config.replacement)
         return None if document.text.strip() else "contaminated"
 
-    def _spans(self, document: Document, places: Places) -> list[tuple[int, int]]:
+    def _spans(self, document: Document, starts: Places) -> list[tuple[int, int]]:
         """Character ranges of n-grams, joined where they touch."""
         words = words_of(document)
         spans, _ = chunk_layout(letters_of(document.text), words.lengths, words.chunk_words)
         chunks = np.repeat(np.arange(len(spans)), words.chunk_normal_words)
-        heads, tails = chunks[places], chunks[places + self.index.ngram_words - 1]
+        heads, tails = chunks[starts], chunks[starts + self.index.ngram_words - 1]
         joined: list[tuple[int, int]] = []
         for start, end in zip(spans[heads, 0].tolist(), spans[tails, 1].tolist(), strict=True):
             if joined and start <= joined[-1][1]:
@@ -251,11 +232,11 @@ class Decontaminate(Filter):
         return joined
 
 
-def _around(text: str, span: tuple[int, int]) -> str:
-    return text[max(0, span[0] - 60) : min(span[1], span[0] + _SHOWN_LETTERS) + 60]
+def _context(text: str, span: tuple[int, int]) -> str:
+    return text[max(0, span[0] - 60) : min(span[1], span[0] + _SHOWN_CHARACTERS) + 60]
 
 
-def _masked(text: str, spans: list[tuple[int, int]], replacement: str) -> str:
+def _mask(text: str, spans: list[tuple[int, int]], replacement: str) -> str:
     parts, last = [], 0
     for start, end in spans:
         parts += [text[last:start], replacement]

@@ -1,11 +1,11 @@
-"""Two jobs: an n-gram index of evaluation sets, and documents without what is in it.
+"""Decontamination jobs: index the n-grams of evaluation sets, then filter documents against the index.
 
     items (JSON lines) ──> run_index ──> index/items.ngrams
                                               │
     documents ──────────> run_filter <────────┘ ──> documents, rejected
 
-An n-gram that many items share (the words of a question's form) or that a list of allowed texts holds is no
-sign of an item and stays out of the index.
+N-grams that many items share (question templates) or that occur in an allowlist do not identify an item and
+are not indexed.
 """
 
 import fnmatch
@@ -23,7 +23,7 @@ import zstandard
 
 from tokenmill import storage
 from tokenmill.data.chunks import ngram_hashes
-from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig, Item, write_index
+from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig, IndexedItem, write_index
 from tokenmill.data.document import Document
 from tokenmill.data.languages import check_code
 from tokenmill.data.pipeline import pieces_of, run_blocks
@@ -37,43 +37,42 @@ from tokenmill.executors.ports import Ports, ports
 EXTENSION = ".ngrams"
 
 _FIELD = re.compile(r"\{([\w.]+)\}")
-_SHOWN_LETTERS = 300
+_SHOWN_CHARACTERS = 300
 
 
 @dataclass(frozen=True, kw_only=True)
 class TaskConfig:
-    """One evaluation set: which files, and which of their fields are looked for."""
+    """One evaluation set: its files and the fields to match."""
 
     files: str = "*"
-    """Pattern of file names, as of a shell."""
+    """Glob pattern of file names."""
     name: str = ""
     """Name of the set; empty: each file's name up to its first dot."""
     texts: tuple[str, ...] = ()
     """Texts made of an item's fields, as "{question} {choices.text}"; a field with a list gives a text for
     each of its strings. Empty: every string of the item, one by one."""
     language: str = ""
-    """Code of the items' language, which says how they are cut into words; empty: as English."""
+    """Language code of the items, which selects the word splitter; empty: English."""
     id: str = "id"
     """Field with the item's name; an item without it is named for its line."""
 
     def __post_init__(self) -> None:
-        """Refuse what is no language; raises what ``check_code`` raises."""
         check_code(self.language, "language")
 
 
 @dataclass(frozen=True, kw_only=True)
-class IndexConfig:
+class NgramIndexConfig:
     """Settings of the index."""
 
     items: str = "items"
-    """Name of the input with the evaluation sets: JSON lines, plain or compressed. Of an optional input
-    that is not given comes an index in which nothing is found."""
+    """Name of the input with the evaluation sets: JSON lines, plain or compressed. A missing optional input
+    yields an empty index."""
     tasks: tuple[TaskConfig, ...] = (TaskConfig(),)
-    """Evaluation sets; the first whose pattern fits a file counts."""
+    """Evaluation sets; a file belongs to the first whose pattern matches."""
     ngram_words: int = 12
-    """Words of an n-gram; what is shorter is not found."""
+    """Words per n-gram; shorter texts are not detected."""
     max_items: int = 10
-    """Leave out n-grams that more items than this hold; 0: no limit."""
+    """Ignore n-grams that occur in more items than this; 0: no limit."""
     allowed: str = ""
     """Name of an input with lines of text whose n-grams are left out; empty: there is none."""
 
@@ -83,17 +82,17 @@ class DecontaminateJobConfig:
     """Settings of the job that takes its index from another job."""
 
     reader: ReaderConfig = field(default_factory=lambda: ReaderConfig(input="documents"))
-    """How input files become documents."""
+    """Reader options."""
     index: str = "index"
     """Name of the input with the index."""
     block: DecontaminateConfig = field(default_factory=DecontaminateConfig)
-    """What happens to documents that hold items."""
+    """Treatment of contaminated documents."""
     writer: WriterConfig = field(default_factory=WriterConfig)
-    """Where documents go."""
+    """Output ports and format."""
 
 
 @ports(lambda config: Ports(needs=(config.items, *filter(None, [config.allowed])), gives=("index",)))
-def run_index(config: IndexConfig, task: Task) -> None:
+def run_index(config: NgramIndexConfig, task: Task) -> None:
     """Entry: n-grams of all items (sharding mode whole).
 
     Raises:
@@ -103,16 +102,16 @@ def run_index(config: IndexConfig, task: Task) -> None:
     """
     if config.ngram_words < 1:
         raise ConfigError("an n-gram has at least one word", where=task.job.name, got=str(config.ngram_words))
-    items: list[Item] = []
+    items: list[IndexedItem] = []
     hashes: list[Hashes] = [np.empty(0, np.uint64)]
     num_short: dict[str, int] = {}
     for item, texts, language in _items(config, task):
-        found = [_ngrams(text, config.ngram_words, language) for text in texts]
+        per_text = [_ngrams(text, config.ngram_words, language) for text in texts]
         items.append(item)
-        hashes.append(np.unique(np.concatenate([np.empty(0, np.uint64), *found])))
+        hashes.append(np.unique(np.concatenate([np.empty(0, np.uint64), *per_text])))
         num_short[item.task] = num_short.get(item.task, 0) + (len(hashes[-1]) == 0)
-    ngrams, owners, num_common = _owned(hashes, config.max_items)
-    is_allowed = np.isin(ngrams, _allowed(config, task))
+    ngrams, owners, num_common = _assign_owners(hashes, config.max_items)
+    is_allowed = np.isin(ngrams, _allowed_ngrams(config, task))
     ngrams, owners = ngrams[~is_allowed], owners[~is_allowed]
     if not len(ngrams) and task.inputs(config.items):
         raise InputError(
@@ -133,7 +132,7 @@ def run_index(config: IndexConfig, task: Task) -> None:
     task.report.table("Evaluation sets", columns=["set", "items", "too short to be found"], rows=rows)
 
 
-def _owned(
+def _assign_owners(
     hashes: list[Hashes], max_items: int
 ) -> tuple[Hashes, "np.ndarray[Any, np.dtype[np.uint32]]", int]:
     """N-grams, ascending; the first item of each; the number of n-grams that too many items hold."""
@@ -143,15 +142,15 @@ def _owned(
     return ngrams[is_kept], owners[firsts[is_kept]].astype(np.uint32), int((~is_kept).sum())
 
 
-def _allowed(config: IndexConfig, task: Task) -> Hashes:
-    found = [np.empty(0, np.uint64)]
+def _allowed_ngrams(config: NgramIndexConfig, task: Task) -> Hashes:
+    hashes = [np.empty(0, np.uint64)]
     if config.allowed:
         for piece in pieces_of(task, config.allowed):
             for line in _lines(piece):
                 text = line.decode(errors="replace")
                 languages = {item.language for item in config.tasks}
-                found += [_ngrams(text, config.ngram_words, language) for language in sorted(languages)]
-    return np.unique(np.concatenate(found))
+                hashes += [_ngrams(text, config.ngram_words, language) for language in sorted(languages)]
+    return np.unique(np.concatenate(hashes))
 
 
 def _ngrams(text: str, ngram_words: int, language: str) -> Hashes:
@@ -159,7 +158,7 @@ def _ngrams(text: str, ngram_words: int, language: str) -> Hashes:
     return ngram_hashes(words.normal_hashes, ngram_words)
 
 
-def _items(config: IndexConfig, task: Task) -> Iterator[tuple[Item, list[str], str]]:
+def _items(config: NgramIndexConfig, task: Task) -> Iterator[tuple[IndexedItem, list[str], str]]:
     is_left_out = config.items in task.job.inputs and not task.inputs(config.items)
     if is_left_out:
         task.log.warning("no evaluation sets are given: nothing will be found")
@@ -178,7 +177,7 @@ def _items(config: IndexConfig, task: Task) -> Iterator[tuple[Item, list[str], s
             yield item, texts, named.language
 
 
-def _items_of(piece: Piece, task: TaskConfig) -> Iterator[tuple[Item, list[str]]]:
+def _items_of(piece: Piece, task: TaskConfig) -> Iterator[tuple[IndexedItem, list[str]]]:
     for number, line in enumerate(_lines(piece), 1):
         if not line.strip():
             continue
@@ -188,11 +187,13 @@ def _items_of(piece: Piece, task: TaskConfig) -> Iterator[tuple[Item, list[str]]
             raise FormatError(
                 "an evaluation set is not JSON lines", where=f"{piece.url}, line {number}", got=str(error)
             ) from error
-        texts = [text for form in task.texts for text in _fill(form, value, f"{piece.url}, line {number}")]
+        texts = [
+            text for template in task.texts for text in _fill(template, value, f"{piece.url}, line {number}")
+        ]
         texts = texts if task.texts else list(_strings(value))
         name = value.get(task.id, number) if isinstance(value, dict) else number
-        start = max(texts, key=len, default="")[:_SHOWN_LETTERS]
-        yield Item(task=task.name, id=str(name), text=start), texts
+        start = max(texts, key=len, default="")[:_SHOWN_CHARACTERS]
+        yield IndexedItem(task=task.name, id=str(name), text=start), texts
 
 
 def _lines(piece: Piece) -> Iterator[bytes]:
@@ -214,11 +215,11 @@ def _strings(value: Any) -> Iterator[str]:
             yield from _strings(part)
 
 
-def _fill(form: str, item: Mapping[str, Any], where: str) -> Iterator[str]:
-    """Texts of a form, one for each choice of a string from the fields that are lists."""
-    names = _FIELD.findall(form)
+def _fill(template: str, item: Mapping[str, Any], where: str) -> Iterator[str]:
+    """Expand a template, once for each combination of values of its list fields."""
+    names = _FIELD.findall(template)
     choices = [_field(item, name, where) for name in names]
-    between = _FIELD.split(form)[::2]
+    between = _FIELD.split(template)[::2]
     for chosen in itertools.product(*choices):
         yield between[0] + "".join(map(operator.add, chosen, between[1:]))
 
@@ -229,11 +230,11 @@ def _field(item: Mapping[str, Any], name: str, where: str) -> list[str]:
         value = value.get(part) if isinstance(value, dict) else None
     if value is None:
         raise ConfigError(
-            "an item lacks a field that its text is made of",
+            "an item lacks a field of its text template",
             where=where,
             expected=name,
             got=" ".join(item) if isinstance(item, dict) else type(item).__name__,
-            fix="mend texts of this evaluation set",
+            fix="correct `texts` of this evaluation set",
         )
     return [str(part) for part in value] if isinstance(value, list) else [str(value)]
 
@@ -245,7 +246,7 @@ def _field(item: Mapping[str, Any], name: str, where: str) -> list[str]:
     )
 )
 def run_filter(config: DecontaminateJobConfig, task: Task) -> None:
-    """Entry: documents without those, or without what, is in the index; with examples side by side.
+    """Entry: drop or mask documents that match the index, and report examples.
 
     Raises:
         InputError: there is no index.

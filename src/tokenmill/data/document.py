@@ -1,4 +1,4 @@
-"""The document, and the one home of the documents format.
+"""The document and its file format.
 
 A documents file (``.jsonl.zst``, version 1) is zstd in the seekable format::
 
@@ -6,16 +6,17 @@ A documents file (``.jsonl.zst``, version 1) is zstd in the seekable format::
     zstd frame: whole lines, at most 1 MiB of them unless one line is longer     (repeated)
     skippable frame 0x184D2A5E: seek table, footer magic 0x8F92EAB1
 
-Every line is a JSON object ``{"id", "text", "url", "metadata"}``. Any zstd tool reads the file; a reader of
-ours enters it at any frame, so a file can be cut into pieces.
+Every line is a JSON object ``{"id", "text", "url", "metadata"}``. Any zstd tool reads the file; our reader
+can start at any frame, so a file can be split into pieces.
 
 Seek table: github.com/facebook/zstd, contrib/seekable_format/zstd_seekable_compression_format.md.
 """
 
 import io
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Any, BinaryIO, Protocol
 
 import orjson
@@ -34,35 +35,35 @@ _ENTRY, _FOOTER = struct.Struct("<II"), struct.Struct("<IBI")
 _NAME = b"TMDOCS"
 
 
-class Sink(Protocol):
-    """Where bytes go."""
+class ByteSink(Protocol):
+    """A writable binary stream."""
 
     def write(self, data: bytes, /) -> object:
-        """Take all the bytes."""
+        """Write all the bytes."""
 
 
 @dataclass(slots=True)
 class Document:
-    """A text and what is known about it."""
+    """A text with its metadata."""
 
     id: str
-    """Name that the source gives it."""
+    """Identifier in the source."""
     text: str
     """The text; HTML until it is extracted."""
     url: str = ""
-    """Where the text comes from; empty if unknown."""
+    """Source URL; empty if unknown."""
     metadata: dict[str, Any] = field(default_factory=dict)
-    """Plain JSON values under names."""
+    """JSON values by name."""
     file_index: int = 0
-    """Place of its file in the job's input. Not stored."""
+    """Index of its file in the job's input. Not stored."""
     position: int = 0
-    """Place in its file: byte offset in the raw text, or of the stored WARC record. Not stored."""
+    """Position in its file: byte offset in the raw text, or of the stored WARC record. Not stored."""
     plain: object = None
-    """The text and its plain form, kept by ``plain.plain_of``. Not stored."""
+    """The text and its plain form, cached by ``plain.plain_of``. Not stored."""
     words: tuple[str, object] | None = None
-    """A text and its words, kept by ``words_of``. Not stored."""
+    """A text and its words, cached by ``words_of``. Not stored."""
     size: tuple[str, int] | None = None
-    """A text and its bytes, kept by ``num_bytes``. Not stored."""
+    """A text and its size, cached by ``num_bytes``. Not stored."""
 
     @property
     def num_bytes(self) -> int:
@@ -76,7 +77,7 @@ class Document:
 
     @property
     def key(self) -> int:
-        """Number unique within the input, whatever the shards."""
+        """Number that is unique within the input and independent of the sharding."""
         assert self.position < 1 << _POSITION_BITS
         return self.file_index << _POSITION_BITS | self.position
 
@@ -86,11 +87,17 @@ def first_key(file_index: int) -> int:
     return file_index << _POSITION_BITS
 
 
+def batched(documents: Iterable[Document], size: int) -> Iterator[list[Document]]:
+    """Lists of ``size`` documents; the last may be shorter."""
+    iterator = iter(documents)
+    return iter(lambda: list(islice(iterator, size)), [])
+
+
 def to_line(document: Document) -> bytes:
     """A document as one line of JSON.
 
     Raises:
-        FormatError: it holds what JSON cannot, such as half of a surrogate pair.
+        FormatError: a value is not serialisable, such as a lone surrogate.
     """
     value = {
         "id": document.id,
@@ -105,19 +112,14 @@ def to_line(document: Document) -> bytes:
             "a document cannot be written as JSON",
             where=f"document {document.id!r}",
             got=str(error),
-            fix="mend it in the block that made it so, or drop it there",
+            fix="fix or drop it in the block that produced the value",
         ) from error
 
 
 class DocumentWriter:
-    """Writes a documents file; call ``close`` at the end, which leaves the sink open.
+    """Writes a documents file at a zstd ``level``; call ``close`` at the end, which leaves the sink open."""
 
-    Args:
-        sink: where the bytes go.
-        level: zstd level.
-    """
-
-    def __init__(self, sink: Sink, *, level: int = 3) -> None:
+    def __init__(self, sink: ByteSink, *, level: int = 3) -> None:
         self._sink = sink
         self._compressor = zstandard.ZstdCompressor(level=level, write_checksum=True)
         self._lines: list[bytes] = []
@@ -136,7 +138,7 @@ class DocumentWriter:
         return len(line)
 
     def abandon(self) -> None:
-        """Write nothing more."""
+        """Stop without finishing the file."""
 
     def close(self) -> None:
         """Write the last frame and the seek table."""
@@ -157,7 +159,7 @@ class DocumentWriter:
 
 @dataclass(frozen=True, kw_only=True)
 class Frame:
-    """Place of a frame in a documents file."""
+    """Location of a frame in a documents file."""
 
     start: int
     """First byte in the file."""
@@ -176,7 +178,7 @@ def read_frames(file: BinaryIO) -> list[Frame] | None:
         VersionError: the file is of a newer version than this reader.
         FormatError: the file begins as a documents file and its seek table is missing or wrong.
     """
-    is_ours = _check_header(file)
+    is_ours = is_documents_file(file)
     size = file.seek(0, 2)
     table = _read_table(file, size)
     if table is None:
@@ -203,24 +205,24 @@ def read_frame(file: BinaryIO, frame: Frame) -> bytes:
     """Raw text of a frame.
 
     Raises:
-        FormatError: the frame does not decompress to what the seek table says.
+        FormatError: the frame does not decompress to the size in the seek table.
     """
     file.seek(frame.start)
     stored = file.read(frame.num_bytes)
     where = f"{_name_of(file)} at byte {frame.start}"
     try:
-        told = zstandard.frame_content_size(stored)
-        if told in (-1, frame.raw_bytes):  # so much memory is taken at once as the frame says
+        size = zstandard.frame_content_size(stored)
+        if size in (-1, frame.raw_bytes):  # zstd allocates the declared size at once
             raw = zstandard.ZstdDecompressor().decompress(stored, max_output_size=frame.raw_bytes)
-            told = len(raw)
+            size = len(raw)
     except zstandard.ZstdError as error:
         raise FormatError("a frame does not decompress", where=where, got=str(error)) from error
-    if told != frame.raw_bytes:
+    if size != frame.raw_bytes:
         raise FormatError(
-            "a frame is not as long as the seek table says",
+            "a frame's size differs from the seek table",
             where=where,
             expected=str(frame.raw_bytes),
-            got=str(told),
+            got=str(size),
         )
     return raw
 
@@ -229,7 +231,7 @@ def read_lines(file: BinaryIO, frame: Frame) -> Iterator[tuple[int, bytes]]:
     """Lines of a frame with their byte offsets in the raw text.
 
     Raises:
-        FormatError: the frame does not decompress to what the seek table says.
+        FormatError: the frame does not decompress to the size in the seek table.
     """
     position = frame.position
     for line in io.BytesIO(read_frame(file, frame)):  # bytes.splitlines would also cut at a carriage return
@@ -243,10 +245,6 @@ def is_documents_file(file: BinaryIO) -> bool:
     Raises:
         VersionError: the file is of a newer version than this reader.
     """
-    return _check_header(file)
-
-
-def _check_header(file: BinaryIO) -> bool:
     file.seek(0)
     head = file.read(_SKIPPABLE.size + _HEADER.size)
     if head[: _SKIPPABLE.size] != _SKIPPABLE.pack(_HEADER_MAGIC, _HEADER.size):

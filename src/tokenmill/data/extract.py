@@ -1,6 +1,6 @@
-"""Takes the main text out of HTML.
+"""The block that extracts the main text from HTML.
 
-What comes out never depends on the clock or on the load of the machine; see ``tokenmill.data.extraction``.
+The result never depends on the clock or on the load of the machine; see ``tokenmill.data.extraction``.
 """
 
 from collections.abc import Iterator
@@ -20,12 +20,12 @@ class ExtractConfig:
     """Settings of the extraction."""
 
     kind: Literal["extract"] = "extract"
-    """Names the block."""
+    """Block type."""
     extractor: Literal["trafilatura", "resiliparse", "article", "best"] = "trafilatura"
     """trafilatura: its own text; resiliparse: ten times as fast, keeps more; article: finds the one element
     that holds the article, five times as fast; best: what these three agree on."""
     favour_precision: bool = True
-    """Rather lose text than keep what is not the page's main text (trafilatura)."""
+    """Prefer losing text to keeping boilerplate (trafilatura)."""
     tables: bool = True
     """Keep the text of tables (trafilatura)."""
     only_html: bool = added(False)
@@ -33,15 +33,15 @@ class ExtractConfig:
     max_characters: int = Budget.max_characters
     """Longest page, in characters."""
     max_tags: int = Budget.max_tags
-    """Most characters ``<`` in a page: at least as many as it has elements."""
+    """Maximum number of ``<`` in a page, an upper bound on its elements."""
     max_depth: int = Budget.max_depth
     """Deepest nesting, in elements opened and not yet closed."""
     max_attributes: int = Budget.max_attributes
-    """Most attributes of a tag."""
+    """Maximum attributes per tag."""
     max_cpu_seconds: float = Budget.max_cpu_seconds
-    """Far backstop: processor time of one page in the process that extracts, in seconds."""
+    """Last-resort limit on the CPU time of one page in the extraction process, in seconds."""
     max_memory_bytes: int = Budget.max_memory_bytes
-    """Most data of that process, in bytes."""
+    """Data memory limit of that process, in bytes."""
 
 
 class Extract(Filter):
@@ -63,7 +63,7 @@ class Extract(Filter):
         self._worker = Worker(config.extractor, chosen, budget)
 
     def process(self, documents: Iterator[Document]) -> Iterator[Document]:
-        """Keep or drop each document; the process that extracts ends with the last."""
+        """Keep or drop each document, then stop the extraction process."""
         with self._worker:
             yield from super().process(documents)
 

@@ -1,4 +1,4 @@
-"""A pipeline: documents from a reader, through blocks, into a port; one entry for every such job."""
+"""The pipeline job: read documents, pass them through blocks, write them to a port."""
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -41,8 +41,7 @@ from tokenmill.data.filters.toxic_words import ToxicWords, ToxicWordsConfig
 from tokenmill.data.filters.unigram import Unigram, UnigramConfig
 from tokenmill.data.filters.url import Url, UrlConfig
 from tokenmill.data.filters.web_lines import WebLines, WebLinesConfig
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
-from tokenmill.data.reading_report import account_of, report_reading
+from tokenmill.data.readers import Account, ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.writers import PortWriter, WriterConfig
 from tokenmill.errors import ConfigError, InputError, TokenmillError
 from tokenmill.executors.job import Piece, Task
@@ -108,7 +107,7 @@ BLOCKS: Mapping[type, Callable[[Any], Block]] = {
     UnigramConfig: Unigram,
     WebLinesConfig: WebLines,
 }
-_MOST_KEPT, _MOST_REJECTS, _MOST_PER_REASON = 4, 24, 2
+_MAX_KEPT, _MAX_REJECTS, _MAX_PER_REASON = 4, 24, 2
 _EXCERPT = 700
 
 
@@ -117,12 +116,12 @@ class PipelineConfig:
     """A pipeline over documents."""
 
     reader: ReaderConfig = field(default_factory=ReaderConfig)
-    """How input files become documents."""
+    """Reader options."""
     blocks: tuple[BlockConfig | CustomBlock, ...] = ()
     """Changes to documents, in order; a path ``input:NAME`` is the file of the job's input NAME. A kind with
     a dot, such as ``mine.rules.Short``, is a class of your own; see ``data/filters/custom.py``."""
     writer: WriterConfig = field(default_factory=WriterConfig)
-    """Where they go."""
+    """Output ports and format."""
 
     def __post_init__(self) -> None:
         """Give custom blocks the kind by which workers find their class."""
@@ -140,7 +139,7 @@ def run(config: PipelineConfig, task: Task) -> None:
 
     Raises:
         InputError: an input file is missing.
-        ConfigError: a block cannot be made of its settings.
+        ConfigError: a block's config is invalid.
     """
     blocks = [_block(config, index, task) for index, config in enumerate(config.blocks)]
     reader = config.reader
@@ -151,7 +150,7 @@ def run(config: PipelineConfig, task: Task) -> None:
 
 
 def _block(config: BlockConfig | CustomBlock, index: int, task: Task) -> Block:
-    """Block of a config at an index of the pipeline, which errors name in their fix."""
+    """Build a block; errors get its index in their suggested fix."""
     try:
         block = BLOCKS.get(type(config), block_of)(with_inputs(config, task))
     except TokenmillError as error:
@@ -166,14 +165,10 @@ def run_blocks(
 ) -> None:
     """Pass the shard's documents through blocks, write them, and report.
 
-    Args:
-        task: an attempt.
-        blocks: blocks, and custom objects with ``judge`` or ``process``.
-        reader: options of reading.
-        writer: options of writing.
+    A block may be any object with a ``judge`` or ``process`` method.
     """
     steps = [block if isinstance(block, Block) else block_of(block) for block in blocks]
-    _name_apart(steps)
+    _make_names_unique(steps)
     account = account_of(task)
     samples = Samples()
     pieces = pieces_of(task, reader.input)
@@ -185,7 +180,7 @@ def run_blocks(
             config = replace(writer, format="documents")
             rejected = stack.enter_context(PortWriter(task, writer.rejected_port, config))
         _drain(documents, steps, kept, rejected, samples)
-        report_reading(task, account)  # which may refuse the input, before the files are whole
+        report_reading(task, account)  # may reject the input, so it runs before the files are finalised
     _report(task, account, steps, samples)
 
 
@@ -210,8 +205,8 @@ def _drain(
         kept.write(document)
 
 
-def _name_apart(blocks: Sequence[Block]) -> None:
-    """Number the blocks of one kind, so that counters stay apart."""
+def _make_names_unique(blocks: Sequence[Block]) -> None:
+    """Number blocks of the same kind, so that their counters differ."""
     seen: dict[str, int] = {}
     for block in blocks:
         seen[block.name] = seen.get(block.name, 0) + 1
@@ -233,7 +228,7 @@ def pieces_of(task: Task, name: str) -> tuple[Piece, ...]:
         raise InputError("no such input", where=task.job.name, expected=" ".join(inputs), got=name)
     if len(inputs) != 1:
         raise ConfigError(
-            "which input to read is not clear",
+            "the input to read is ambiguous",
             where=task.job.name,
             got=" ".join(inputs) or "no input",
             fix="--set jobs.JOB.config.reader.input=NAME, one of these",
@@ -243,7 +238,7 @@ def pieces_of(task: Task, name: str) -> tuple[Piece, ...]:
 
 @dataclass(kw_only=True)
 class Samples:
-    """A few texts for people to look at."""
+    """Example documents for the report."""
 
     kept: list[dict[str, str]] = field(default_factory=list)
     """Documents that reached the end."""
@@ -254,13 +249,13 @@ class Samples:
 
     def keep(self, document: Document) -> None:
         """Consider a kept document."""
-        if len(self.kept) < _MOST_KEPT:
+        if len(self.kept) < _MAX_KEPT:
             self.kept.append(excerpt(document, ""))
 
     def reject(self, document: Document, block: str, reason: str) -> None:
         """Consider a dropped document."""
         note = f"{block}: {reason}"
-        if len(self.rejected) < _MOST_REJECTS and self.reasons.get(note, 0) < _MOST_PER_REASON:
+        if len(self.rejected) < _MAX_REJECTS and self.reasons.get(note, 0) < _MAX_PER_REASON:
             self.reasons[note] = self.reasons.get(note, 0) + 1
             self.rejected.append(excerpt(document, note))
 

@@ -3,9 +3,9 @@
     seeds ──topic_jobs.run_topics──> topics ──run_prompts──> prompts, as documents
      all                                        per shard
 
-Every seed document becomes prompts that ask for a text on its topic, for an audience, in a format. A prompt
-is the text of a document whose metadata says what it was made of, so all jobs over documents work on
-prompts as well; the generation is an inference job over them.
+Every seed document becomes prompts that ask for a text on its topic, for an audience, in a format. Prompts
+are documents with their ingredients as metadata, so all document jobs work on them; generation is an
+inference job.
 
 Ben Allal et al. 2024, "Cosmopedia: how to create large-scale synthetic data for pre-training": web samples
 clustered by topic are conditioned on audience (young children, high-school and college students,
@@ -13,15 +13,14 @@ researchers) and format (textbooks, blog posts, stories, how-to articles). The s
 ours.
 """
 
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
-from itertools import islice
 
-from tokenmill.data.document import Document
+from tokenmill.data.document import Document, batched
 from tokenmill.data.pipeline import excerpt, pieces_of
-from tokenmill.data.readers import ReaderConfig, read_documents
-from tokenmill.data.reading_report import account_of, report_reading
+from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.topic_jobs import topics_of
 from tokenmill.data.topics import Topics
 from tokenmill.data.writers import PortWriter
@@ -29,26 +28,26 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 
-_BATCH, _MOST_SHOWN = 256, 6
+_BATCH, _MAX_SHOWN = 256, 6
 _SENTENCE_ENDS = (". ", "! ", "? ", ".\n", "。")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Audience:
-    """For whom a text is written."""
+    """Intended readers of a text."""
 
     name: str
-    """Word that names it in the metadata."""
+    """Name in the metadata."""
     request: str
     """Sentence of the prompt."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Format:
-    """What kind of text is asked for."""
+class PromptFormat:
+    """Type of text to ask for."""
 
     name: str
-    """Word that names it in the metadata."""
+    """Name in the metadata."""
     request: str
     """Beginning of the prompt."""
     audiences: tuple[str, ...] = ()
@@ -71,19 +70,19 @@ AUDIENCES = (
     Audience(name="general", request="Write for curious readers without any training in the subject."),
 )
 FORMATS = (
-    Format(
+    PromptFormat(
         name="textbook", request="Write a chapter of a textbook.", audiences=("school", "college", "experts")
     ),
-    Format(
+    PromptFormat(
         name="blog_post", request="Write a blog post in a voice of its own.", audiences=("general", "experts")
     ),
-    Format(
+    PromptFormat(
         name="how_to", request="Write a how-to article with numbered steps, and say why each step is there."
     ),
-    Format(
+    PromptFormat(
         name="story", request="Write a story in which the subject matters.", audiences=("children", "general")
     ),
-    Format(
+    PromptFormat(
         name="dialogue",
         request="Write a talk between a teacher and a pupil.",
         audiences=("children", "school"),
@@ -102,31 +101,26 @@ Extract:
 
 @dataclass(frozen=True, kw_only=True)
 class PromptsConfig:
-    """How seeds become prompts."""
+    """Options of prompt generation."""
 
     reader: ReaderConfig = field(default_factory=lambda: ReaderConfig(input="documents"))
-    """How the seeds are read."""
+    """Reader options for the seeds."""
     topics: str = "topics"
     """Name of the input with the topics."""
     audiences: tuple[Audience, ...] = AUDIENCES
     """Audiences."""
-    formats: tuple[Format, ...] = FORMATS
+    formats: tuple[PromptFormat, ...] = FORMATS
     """Formats."""
     template: str = TEMPLATE
-    """The prompt; ``{format}``, ``{audience}``, ``{topic}`` and ``{extract}`` stand for their parts."""
+    """Prompt with the placeholders ``{format}``, ``{audience}``, ``{topic}`` and ``{extract}``."""
     prompts_per_seed: int = 3
-    """Pairs of audience and format of a seed, chosen by a hash of its identity; 0: all pairs."""
+    """Audience and format pairs per seed, chosen by a hash of its id; 0: all pairs."""
     extract_characters: int = 1200
-    """Most characters of the seed in a prompt; it ends at a sentence or a word."""
+    """Maximum characters of the seed in a prompt; the extract ends at a sentence or word boundary."""
     left_out_words: tuple[str, ...] = ()
     """Topics with one of these words in their label give no prompts."""
 
     def __post_init__(self) -> None:
-        """Refuse prompts that say nothing.
-
-        Raises:
-            ConfigError: a part is missing, or an audience is not known.
-        """
         missing = [part for part in ("{format}", "{audience}", "{extract}") if part not in self.template]
         if missing:
             raise ConfigError("the template lacks a part", where="prompts.template", got=" ".join(missing))
@@ -140,7 +134,7 @@ class PromptsConfig:
                 got=" ".join(unknown) or "no pair of them",
             )
 
-    def pairs(self) -> list[tuple[Audience, Format]]:
+    def pairs(self) -> list[tuple[Audience, PromptFormat]]:
         """Audiences with the formats that suit them."""
         return [
             (audience, kind)
@@ -167,7 +161,7 @@ def run_prompts(config: PromptsConfig, task: Task) -> None:
             num_seeds, num_prompts = num_seeds + 1, num_prompts + len(prompts)
             for prompt in prompts:
                 output.write(prompt)
-            shown += [excerpt(prompt, "") for prompt in prompts[:1] if len(shown) < _MOST_SHOWN]
+            shown += [excerpt(prompt, "") for prompt in prompts[:1] if len(shown) < _MAX_SHOWN]
     report_reading(task, account)
     task.counters.add("prompts/seeds", num_seeds)
     task.counters.add("prompts/prompts", num_prompts)
@@ -175,25 +169,18 @@ def run_prompts(config: PromptsConfig, task: Task) -> None:
 
 
 def _with_topics(seeds: Iterator[Document], topics: Topics) -> Iterator[tuple[Document, int]]:
-    for batch in iter(lambda: list(islice(seeds, _BATCH)), []):
+    for batch in batched(seeds, _BATCH):
         yield from zip(batch, topics.of(batch).tolist(), strict=True)
 
 
 def prompts_of(
     seed: Document, topic: int, labels: Sequence[str], config: PromptsConfig
 ) -> Iterator[Document]:
-    """Prompts of one seed.
-
-    Args:
-        seed: the document.
-        topic: its topic; none if negative.
-        labels: words of every topic.
-        config: how prompts are made.
-    """
+    """Prompts of one seed; ``topic`` is an index into ``labels``, or negative for none."""
     if topic < 0 or not set(config.left_out_words).isdisjoint(labels[topic].split()):
         return
     subject = ", ".join(labels[topic].split())
-    for audience, kind in _chosen(seed.id, config):
+    for audience, kind in _choose_pairs(seed.id, config):
         parts = {
             "format": kind.request,
             "audience": audience.request,
@@ -202,7 +189,7 @@ def prompts_of(
         }
         yield Document(
             id=f"{seed.id}#{audience.name}-{kind.name}",
-            text=_filled(config.template, parts),
+            text=_fill(config.template, parts),
             url=seed.url,
             metadata={
                 "seed_id": seed.id,
@@ -214,36 +201,24 @@ def prompts_of(
         )
 
 
-def _chosen(seed_id: str, config: PromptsConfig) -> list[tuple[Audience, Format]]:
+def _choose_pairs(seed_id: str, config: PromptsConfig) -> list[tuple[Audience, PromptFormat]]:
     """Pairs for a seed, in the order of the config."""
     pairs = config.pairs()
     if not config.prompts_per_seed:
         return pairs
 
-    def rank(place: int) -> bytes:
-        audience, kind = pairs[place]
+    def rank(index: int) -> bytes:
+        audience, kind = pairs[index]
         name = f"{seed_id}#{audience.name}-{kind.name}".encode("utf-8", "surrogatepass")
         return blake2b(name, digest_size=8).digest()
 
     best = sorted(range(len(pairs)), key=rank)[: config.prompts_per_seed]
-    return [pairs[place] for place in sorted(best)]
+    return [pairs[index] for index in sorted(best)]
 
 
-def _filled(template: str, parts: dict[str, str]) -> str:
-    """The template with its parts; what a part holds is never taken for another part."""
-    found, rest = [], template
-    while rest:
-        places = {name: rest.find("{" + name + "}") for name in parts}
-        name, place = min(
-            ((name, place) for name, place in places.items() if place >= 0),
-            key=lambda item: item[1],
-            default=("", -1),
-        )
-        if place < 0:
-            break
-        found += [rest[:place], parts[name]]
-        rest = rest[place + len(name) + 2 :]
-    return "".join([*found, rest])
+def _fill(template: str, parts: dict[str, str]) -> str:
+    """Substitute placeholders in one pass, so that braces inside a part are left alone."""
+    return re.sub(r"\{(\w+)\}", lambda match: parts.get(match[1], match[0]), template)
 
 
 def cut(text: str, most: int) -> str:

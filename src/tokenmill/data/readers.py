@@ -1,16 +1,16 @@
-"""Readers: pieces of stored files in, documents out.
+"""Reading documents from pieces of files, and reporting what could not be read.
 
-A piece holds the records that begin in its bytes, so all pieces of a file give each record once:
+A piece owns the records that begin in its byte range, so the pieces of a file yield each record once:
 
     *.jsonl.zst              frames of the documents format
     *.jsonl *.ndjson *.json  lines of UTF-8; arrays and other encodings whole, by the piece at 0
-    *.warc *.warc.gz *.wet.gz *.arc.gz ...   records; see ``tokenmill.data.warc`` and ``formats/arc.py``
+    *.warc *.warc.gz *.wet.gz *.arc.gz ...   records; see ``formats/warc.py`` and ``formats/arc.py``
     *.parquet                row groups
     *.arrow *.feather *.ipc  record batches
     *.csv *.tsv *.txt *.md *.html, and compressed text   whole, by the piece at 0
 
-The folder of a dataset as Hugging Face's ``datasets`` library lays it out may be an input: what describes the
-data is skipped, and every file of data that ``state.json`` promises must be there.
+A folder saved by Hugging Face's ``datasets`` library is a valid input: its metadata files are skipped, and
+every data file listed in ``state.json`` must exist.
 """
 
 import re
@@ -28,15 +28,16 @@ from tokenmill.data.formats.columns import read_arrow, read_parquet
 from tokenmill.data.formats.csv import read_csv
 from tokenmill.data.formats.html import read_html
 from tokenmill.data.formats.jsonl import read_jsonl
-from tokenmill.data.formats.reading import Account, Format, ReaderConfig, Source
+from tokenmill.data.formats.reading import Account, Format, ReadContext, ReaderConfig
 from tokenmill.data.formats.text import read_text
-from tokenmill.data.warc import read_warc
+from tokenmill.data.formats.warc import read_warc
 from tokenmill.errors import FormatError, InputError
-from tokenmill.executors.job import Piece
+from tokenmill.executors.job import Piece, Task
 
-__all__ = ["Account", "ReaderConfig", "read_documents"]
+__all__ = ["Account", "ReaderConfig", "account_of", "read_documents", "report_reading"]
 
-Read = Callable[[BinaryIO, Source], Iterator[Document]]
+_MAX_LOGGED = 100
+Read = Callable[[BinaryIO, ReadContext], Iterator[Document]]
 _READERS: Mapping[Format, Read] = {
     "jsonl": read_jsonl,
     "warc": read_warc,
@@ -67,19 +68,19 @@ _FORMATS: Mapping[str, Format] = {
     "html": "html",
     "htm": "html",
 }
-"""Last part of a name, compression aside -> format."""
-_PACKED = (".gz", ".zst", ".bz2", ".xz")
-_OTHERS = {
+"""File extension, without that of the compression -> format."""
+_COMPRESSED = (".gz", ".zst", ".bz2", ".xz")
+_UNSUPPORTED = {
     "unpack it, and name the folder with its files as the input": (
         *("zip", "tar", "tgz", "tar.gz", "tar.bz2", "tar.xz", "tar.zst", "7z", "rar", "wacz"),
     ),
     "save it as CSV in UTF-8": ("xlsx", "xls", "ods"),
     "save it as plain text": ("docx", "doc", "odt", "rtf", "pdf", "epub"),
 }
-"""Fixes for files that hold no documents as they are -> ends of their names."""
-_WHOLE = ("parquet", "arrow")
-"""Formats that compress within."""
-_DESCRIPTIONS = re.compile(
+"""Suggested fix -> extensions of files that cannot be read directly."""
+_SELF_COMPRESSED = ("parquet", "arrow")
+"""Formats with built-in compression."""
+_METADATA_FILES = re.compile(
     r"(readme\.md|licen[cs]e(\.\w+)?|dataset_infos?\.json|dataset_dict\.json|state\.json|cache-[0-9a-f]+\.arrow"
     r"|_success|[^/]*\.crc|(md5|sha\d+)sums(\.txt)?|[^/]*\.(md5|sha\d+)|thumbs\.db|desktop\.ini"
     r"|[^/]*:zone\.identifier)$"
@@ -89,32 +90,26 @@ _DESCRIPTIONS = re.compile(
 def read_documents(
     pieces: Iterable[Piece], config: ReaderConfig | None = None, account: Account | None = None
 ) -> Iterator[Document]:
-    """Documents of pieces, in order.
-
-    Args:
-        pieces: what to read.
-        config: how.
-        account: takes counts of documents, of records that are not wanted, and of broken ones.
+    """Documents of pieces, in order; ``account`` counts them and the skipped and broken records.
 
     Raises:
-        InputError: a file is missing, or of a format that its name does not tell, or lacks a column; or the
-            folder of a dataset lacks a file.
-        FormatError: something is broken, or too much of it, and the settings say to stop.
+        InputError: a file is missing, has an unknown extension or lacks a column; or a dataset is incomplete.
+        FormatError: more input is broken than the config allows.
         VersionError: a documents file is of a newer version.
     """
     config, account = config or ReaderConfig(), account or Account()
     account.is_strict = config.on_broken == "stop"
     account.broken_share = config.max_broken_share if config.max_broken_share < 1 else 0.0
     account.may_lack_text = config.missing_column == "count"
-    documents = _all(pieces, config, account)
-    yield from documents if config.duplicate_ids == "ignore" else _watched(documents, config, account)
+    documents = _read_pieces(pieces, config, account)
+    yield from documents if config.duplicate_ids == "ignore" else _check_ids(documents, config, account)
     account.check_share(config.max_broken_share)
 
 
-def _all(pieces: Iterable[Piece], config: ReaderConfig, account: Account) -> Iterator[Document]:
+def _read_pieces(pieces: Iterable[Piece], config: ReaderConfig, account: Account) -> Iterator[Document]:
     for piece in pieces:
-        source = Source(piece=piece, config=config, account=account)
-        if config.format == "auto" and _DESCRIPTIONS.match(piece.url.lower().rsplit("/", 1)[-1]):
+        source = ReadContext(piece=piece, config=config, account=account)
+        if config.format == "auto" and _METADATA_FILES.match(piece.url.lower().rsplit("/", 1)[-1]):
             if source.is_first:
                 _check_dataset(piece)
                 account.skip("description")
@@ -124,8 +119,8 @@ def _all(pieces: Iterable[Piece], config: ReaderConfig, account: Account) -> Ite
             yield from read(file, source)
 
 
-def _watched(documents: Iterator[Document], config: ReaderConfig, account: Account) -> Iterator[Document]:
-    """The same documents; their identities are compared at the end, eight bytes each."""
+def _check_ids(documents: Iterator[Document], config: ReaderConfig, account: Account) -> Iterator[Document]:
+    """Pass documents through, and check for duplicate ids at the end; takes 8 bytes per document."""
     seen = array("q")
     remember = seen.append
     for document in documents:
@@ -137,39 +132,39 @@ def _watched(documents: Iterator[Document], config: ReaderConfig, account: Accou
     account.note("duplicate_id_in_shard", repeated)
     if config.duplicate_ids == "stop":
         raise FormatError(
-            "documents of a shard have the same identity",
+            "documents of a shard have the same id",
             where=f"reader.id_key {config.id_key!r}",
-            got=f"{repeated} documents whose identity another one has",
+            got=f"{repeated} duplicate ids",
             fix="name a key that is unique: --set jobs.JOB.config.reader.id_key=KEY; or count them: "
             "--set jobs.JOB.config.reader.duplicate_ids=count",
         )
 
 
 def format_of(url: str) -> Format:
-    """Format of a file, by its name without what says how it is compressed.
+    """Format of a file by its extension, ignoring that of the compression.
 
     Raises:
-        InputError: the name has no known ending, or that of a file which must be unpacked or converted first.
+        InputError: the extension is unknown, or the file must be unpacked or converted first.
     """
     name = url.lower().rsplit("/", 1)[-1]
-    for fix, endings in _OTHERS.items():
+    for fix, endings in _UNSUPPORTED.items():
         if name.endswith(tuple(f".{ending}" for ending in endings)):
-            raise InputError("a file of another kind than documents are read from", where=url, fix=fix)
-    stem = next((name.removesuffix(end) for end in _PACKED if name.endswith(end)), name)
+            raise InputError("unsupported file type", where=url, fix=fix)
+    stem = next((name.removesuffix(end) for end in _COMPRESSED if name.endswith(end)), name)
     found = _FORMATS.get(stem.rsplit(".", 1)[-1])
-    if found and not (stem != name and found in _WHOLE):
+    if found and not (stem != name and found in _SELF_COMPRESSED):
         return found
     raise InputError(
-        "a file whose name does not tell its format",
+        "cannot infer a file's format from its name",
         where=url,
-        expected=" ".join(f".{name}" for name in _FORMATS) + f", also with {' '.join(_PACKED)}",
+        expected=" ".join(f".{name}" for name in _FORMATS) + f", also with {' '.join(_COMPRESSED)}",
         fix="rename the file, or --set jobs.JOB.config.reader.format=FORMAT, one of "
         f"{', '.join(get_args(Format)[1:])}",
     )
 
 
 def _check_dataset(piece: Piece) -> None:
-    """Hold a folder of the ``datasets`` library to what its ``state.json`` promises.
+    """Check a ``datasets`` folder against its ``state.json``.
 
     Raises:
         InputError: a file is missing, or rows are chosen by a table of indices.
@@ -198,3 +193,40 @@ def _check_dataset(piece: Piece) -> None:
             where=piece.url,
             fix="load it with the datasets library, call flatten_indices(), and save it again",
         )
+
+
+def account_of(task: Task) -> Account:
+    """An account that logs the first broken records and counts all."""
+    num_broken = 0
+
+    def on_broken(where: str, what: str) -> None:
+        nonlocal num_broken
+        num_broken += 1
+        if num_broken <= _MAX_LOGGED:
+            task.log.warning("broken: %s: %s", where, what)
+        if num_broken == _MAX_LOGGED:
+            task.log.warning("broken: more of them, counted only")
+
+    return Account(on_broken=on_broken)
+
+
+def report_reading(task: Task, account: Account) -> None:
+    """Add an account's counters and figures to the task.
+
+    Raises:
+        FormatError: more of the input is missing than the job tolerates.
+    """
+    account.check(task.job)
+    task.counters.add("read/documents", account.documents)
+    rows: list[tuple[str, int]] = []
+    groups = {"skipped": account.skipped, "broken": account.broken, "noted": account.noted}
+    for group, reasons in groups.items():
+        for reason in sorted(reasons):
+            task.counters.add(f"read/{group}/{reason}", reasons[reason])
+        if group != "noted":
+            rows += [(f"{group}: {reason}", reasons[reason]) for reason in sorted(reasons)]
+    odd = sorted(account.noted.items())
+    if odd:
+        task.report.bars("What is odd about documents that were read", unit="documents", rows=odd)
+    if rows:
+        task.report.bars("Records that are not documents", unit="records", rows=rows)

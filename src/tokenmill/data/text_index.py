@@ -1,16 +1,16 @@
-"""Documents that are encoded when they are read: an index in place of token shards.
+"""Tokenizing on the fly: an index over documents in place of token shards.
 
-    documents ──► run_index ──► train/NNNNN.textindex     lengths in ids; where each document lies
+    documents ──► run_index ──► train/NNNNN.textindex     lengths in ids; location of each document
                                 heldout/NNNNN.textindex
-    index + documents + tokenizer ──► TextShard: reads ids by place, like a TokenShard
+    index + documents + tokenizer ──► TextShard: reads ids by position, like a TokenShard
 
-The index costs one pass of encoding and 20 bytes a document. With it any id can be found without its
-predecessors, so that a training that encodes on the fly reads the samples that it would read from token
-shards, bit for bit, in the same order, and goes on at any sample.
+The index costs one encoding pass and 20 bytes per document. It gives random access to every id, so training
+reads bit for bit the samples it would read from token shards, in the same order, and can resume at any
+sample.
 
 Format, version 1, little endian: magic TMTXTIDX, version uint32, bytes of the head uint32, head (JSON), zeros
-up to a multiple of 8, then per document: end in ids uint64, block uint32, place in the block uint32, CRC-32
-of its ids (as uint32). Blocks, in the head, are pieces of files that a reader can enter.
+up to a multiple of 8, then per document: end in ids uint64, block uint32, index in the block uint32, CRC-32
+of its ids (as uint32). Blocks, in the head, are pieces of files that can be read on their own.
 """
 
 import contextlib
@@ -19,7 +19,7 @@ import json
 import struct
 import zlib
 from array import array
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 
 from tokenmill import storage
 from tokenmill.data.document import Document, read_frames
-from tokenmill.data.readers import ReaderConfig, read_documents
+from tokenmill.data.readers import ReaderConfig, account_of, read_documents
 from tokenmill.data.tokenize import (
     TokenizeConfig,
     count_broken,
@@ -36,7 +36,6 @@ from tokenmill.data.tokenize import (
     is_heldout,
     label_mask,
     load_tokenizer,
-    new_account,
 )
 from tokenmill.errors import FormatError, InputError, VersionError
 from tokenmill.executors.job import Piece, Task
@@ -50,34 +49,30 @@ _MAGIC = b"TMTXTIDX"
 _HEADER = struct.Struct("<8sII")
 _BLOCK_BYTES = 1 << 20
 _DOCUMENT_BYTES = 20
-_KEPT_BLOCKS, _KEPT_DOCUMENTS = 16, 64
+_CACHED_BLOCKS, _CACHED_DOCUMENTS = 16, 64
 
 
 @dataclass(kw_only=True)
 class _Index:
-    """What goes into an index file."""
+    """Columns of an index file."""
 
     ends: "array[int]" = field(default_factory=lambda: array("Q"))
     blocks: "array[int]" = field(default_factory=lambda: array("I"))
-    places: "array[int]" = field(default_factory=lambda: array("I"))
+    positions: "array[int]" = field(default_factory=lambda: array("I"))
     checks: "array[int]" = field(default_factory=lambda: array("I"))
 
-    def add(self, block: int, place: int, ids: NDArray[np.uint32]) -> None:
+    def add(self, block: int, position: int, ids: NDArray[np.uint32]) -> None:
         self.ends.append((self.ends[-1] if self.ends else 0) + len(ids))
         self.blocks.append(block)
-        self.places.append(place)
-        self.checks.append(_check_of(ids))
+        self.positions.append(position)
+        self.checks.append(_checksum(ids))
 
     def write(self, file: Any, head: Mapping[str, Any]) -> None:
         data = json.dumps({**head, "num_documents": len(self.ends)}, sort_keys=True).encode()
         file.write(_HEADER.pack(_MAGIC, VERSION, len(data)) + data + bytes(-(_HEADER.size + len(data)) % 8))
-        for values, kind in (
-            (self.ends, "<u8"),
-            (self.blocks, "<u4"),
-            (self.places, "<u4"),
-            (self.checks, "<u4"),
-        ):
-            file.write(np.array(values, dtype=kind).tobytes())
+        file.write(np.array(self.ends, "<u8").tobytes())
+        for column in (self.blocks, self.positions, self.checks):
+            file.write(np.array(column, "<u4").tobytes())
 
 
 @ports(
@@ -89,16 +84,26 @@ def run_index(config: TokenizeConfig, task: Task) -> None:
     Raises:
         InputError: there is no tokenizer.
         ConfigError: the tokenizer has no such end token.
-        FormatError: the spans of a document are no spans.
+        FormatError: a document's loss spans are invalid.
     """
     tokenizer = load_tokenizer(task, config.tokenizer_input, config.end_token)
-    found = {"train": _Index(), "heldout": _Index()}
+    indexes = {"train": _Index(), "heldout": _Index()}
     blocks = [block for piece in task.inputs(config.documents_input) for block in blocks_of(piece)]
-    places = _Places(blocks, config, task)
-    for batch, encoded in encode_documents(task, config, tokenizer, documents=iter(places)):
-        for place, document in enumerate(batch):
+    locations: dict[int, tuple[int, int]] = {}  # of documents that are read but not yet indexed
+
+    def read_blocks() -> Iterator[Document]:
+        account, reader = account_of(task), _block_reader(config.reader)
+        for number, block in enumerate(blocks):
+            for position, document in enumerate(read_documents([block], reader, account)):
+                locations[id(document)] = number, position
+                yield document
+        account.check_share(config.reader.max_broken_share)
+        count_broken(task, account)
+
+    for batch, encoded in encode_documents(task, config, tokenizer, documents=read_blocks()):
+        for position, document in enumerate(batch):
             port = "heldout" if is_heldout(document.id, config.heldout_share) else "train"
-            found[port].add(*places.take(document), encoded.text(place))
+            indexes[port].add(*locations.pop(id(document)), encoded.text(position))
     head = {
         "vocab_size": tokenizer.vocab_size,
         "tokenizer": tokenizer.sha256,
@@ -108,44 +113,20 @@ def run_index(config: TokenizeConfig, task: Task) -> None:
         "reader": asdict(config.reader),
         "blocks": [[block.name, block.start, block.end] for block in blocks],
     }
-    for port, index in found.items():
+    for port, index in indexes.items():
         with task.output(f"{port}/{task.shard_name}{EXTENSION}") as file:
             index.write(file, head)
         task.counters.add(f"{port}_documents", len(index.ends))
         task.counters.add(f"{port}_tokens", index.ends[-1] if index.ends else 0)
 
 
-class _Places:
-    """Documents of blocks in order; remembers where each one lies until it is taken."""
-
-    def __init__(self, blocks: Sequence[Piece], config: TokenizeConfig, task: Task) -> None:
-        self._blocks, self._config, self._task = blocks, config, task
-        self._places: dict[int, tuple[int, int]] = {}
-
-    def __iter__(self) -> Iterator[Document]:
-        account, reader = new_account(self._task), _for_blocks(self._config.reader)
-        for number, block in enumerate(self._blocks):
-            for place, document in enumerate(read_documents([block], reader, account)):
-                self._places[id(document)] = number, place
-                yield document
-        account.check_share(self._config.reader.max_broken_share)
-        count_broken(self._task, account)
-
-    def take(self, document: Document) -> tuple[int, int]:
-        return self._places.pop(id(document))
-
-
-def _for_blocks(reader: ReaderConfig) -> ReaderConfig:
-    """A reader of single blocks, which does not judge them as a shard."""
+def _block_reader(reader: ReaderConfig) -> ReaderConfig:
+    """Reader config for single blocks, without the checks that apply to a whole shard."""
     return replace(reader, duplicate_ids="ignore", max_broken_share=1.0)
 
 
 def blocks_of(piece: Piece) -> list[Piece]:
-    """A piece as smaller ones that its reader can enter, each about a megabyte of text; or as it is.
-
-    Args:
-        piece: a file or a part of it.
-    """
+    """Split a piece into blocks of about a megabyte of text, if its format allows that."""
     name = piece.url.lower()
     if name.endswith(".zst"):
         with storage.open_input(piece.url) as file, contextlib.suppress(FormatError):
@@ -159,7 +140,7 @@ def blocks_of(piece: Piece) -> list[Piece]:
 
 
 class TextShard:
-    """Documents as if they were a token shard.
+    """Documents behind the interface of a token shard.
 
     Args:
         url: the index.
@@ -168,18 +149,18 @@ class TextShard:
 
     Raises:
         InputError: a file is missing.
-        FormatError: this is no index, or it is cut, or of another tokenizer.
+        FormatError: the file is not an index, is truncated, or belongs to another tokenizer.
         VersionError: it is of a newer version.
 
     Attributes:
         ends: [num_documents] uint64, one past the last id of each document.
         vocab_size: number of token ids.
-        tokenizer_sha256: identity of the tokenizer, in hexadecimal.
+        tokenizer_sha256: identity of the tokenizer: SHA-256 in hexadecimal.
     """
 
     def __init__(self, url: str, documents: Mapping[str, Piece], tokenizer: Tokenizer) -> None:
         self.url, self._tokenizer = url, tokenizer
-        head, self.ends, self._block, self._place, self._check = _read_index(url)
+        head, self.ends, self._block, self._position, self._check = _read_index(url)
         self.vocab_size, self.tokenizer_sha256 = int(head["vocab_size"]), str(head["tokenizer"])
         if tokenizer.sha256 != self.tokenizer_sha256:
             raise FormatError(
@@ -191,10 +172,10 @@ class TextShard:
             )
         self._begin = tuple(map(int, head.get("begin", ())))  # indices of earlier releases have none
         self._config = TokenizeConfig(loss_spans_key=str(head["loss_spans_key"]))
-        self._reader = _for_blocks(_reader_of(head["reader"]))
+        self._reader = _block_reader(_reader_of(head["reader"]))
         self._blocks = [_resolve(url, documents, *block) for block in head["blocks"]]
-        self._documents_of = functools.lru_cache(_KEPT_BLOCKS)(self._read_block)
-        self._encoded = functools.lru_cache(_KEPT_DOCUMENTS)(self._encode)
+        self._documents_of = functools.lru_cache(_CACHED_BLOCKS)(self._read_block)
+        self._encoded = functools.lru_cache(_CACHED_DOCUMENTS)(self._encode)
 
     @property
     def num_tokens(self) -> int:
@@ -207,13 +188,13 @@ class TextShard:
         Raises:
             FormatError: the documents are not those that the index was made of.
         """
-        return self._joined(start, end, 0)
+        return self._read_range(start, end, 0)
 
     def counted(self, start: int, end: int) -> NDArray[np.bool_] | None:
         """Whether each id in [start, end) counts as a label; None if all do."""
-        return self._joined(start, end, 1) if self._config.loss_spans_key else None
+        return self._read_range(start, end, 1) if self._config.loss_spans_key else None
 
-    def _joined(self, start: int, end: int, which: int) -> NDArray[Any]:
+    def _read_range(self, start: int, end: int, which: int) -> NDArray[Any]:
         first = int(np.searchsorted(self.ends, start, side="right"))
         last = int(np.searchsorted(self.ends, end, side="left"))
         parts = [self._encoded(number)[which] for number in range(first, last + 1)]
@@ -224,23 +205,23 @@ class TextShard:
         return list(read_documents([self._blocks[number]], self._reader))
 
     def _encode(self, number: int) -> tuple[NDArray[np.uint32], NDArray[np.bool_]]:
-        documents, place = self._documents_of(int(self._block[number])), int(self._place[number])
+        documents, position = self._documents_of(int(self._block[number])), int(self._position[number])
         length = int(self.ends[number]) - (int(self.ends[number - 1]) if number else 0)
         encoded = Encoded.of([])
-        if place < len(documents):
-            plain = self._tokenizer.encode_flat([documents[place].text])
+        if position < len(documents):
+            plain = self._tokenizer.encode_flat([documents[position].text])
             encoded = plain.with_end(self._tokenizer.end_id, self._begin)
-        if len(encoded.ids) != length or _check_of(encoded.ids) != int(self._check[number]):
+        if len(encoded.ids) != length or _checksum(encoded.ids) != int(self._check[number]):
             raise FormatError(
-                "a document is not what it was when its index was made",
-                where=f"{self._blocks[int(self._block[number])].url}, document {place} of its block",
+                "a document has changed since it was indexed",
+                where=f"{self._blocks[int(self._block[number])].url}, document {position} of its block",
                 expected=f"{length} ids with the checksum {int(self._check[number]):08x}",
-                got=f"{len(encoded.ids)} ids with the checksum {_check_of(encoded.ids):08x}",
+                got=f"{len(encoded.ids)} ids with the checksum {_checksum(encoded.ids):08x}",
                 fix="make the index again",
             )
         if not self._config.loss_spans_key:
             return encoded.ids, np.ones(0, bool)
-        return encoded.ids, label_mask([documents[place]], encoded, self._config, self._tokenizer)
+        return encoded.ids, label_mask([documents[position]], encoded, self._config, self._tokenizer)
 
 
 def _reader_of(values: Mapping[str, Any]) -> ReaderConfig:
@@ -248,7 +229,7 @@ def _reader_of(values: Mapping[str, Any]) -> ReaderConfig:
     return ReaderConfig(**{**values, "metadata_keys": None if keys is None else tuple(keys)})
 
 
-def _check_of(ids: NDArray[np.uint32]) -> int:
+def _checksum(ids: NDArray[np.uint32]) -> int:
     return zlib.crc32(np.ascontiguousarray(ids, dtype="<u4").data)
 
 
@@ -267,7 +248,9 @@ def _resolve(url: str, documents: Mapping[str, Piece], name: str, start: int, en
 def _read_index(url: str) -> tuple[dict[str, Any], NDArray[Any], NDArray[Any], NDArray[Any], NDArray[Any]]:
     data = storage.read_bytes(url)
     if len(data) < _HEADER.size or data[:8] != _MAGIC:
-        raise FormatError("this is no index of documents", where=url, expected=str(_MAGIC), got=str(data[:8]))
+        raise FormatError(
+            "this is not an index of documents", where=url, expected=str(_MAGIC), got=str(data[:8])
+        )
     _, version, head_bytes = _HEADER.unpack_from(data)
     if version > VERSION:
         raise VersionError(
@@ -291,5 +274,5 @@ def _read_index(url: str) -> tuple[dict[str, Any], NDArray[Any], NDArray[Any], N
             fix="make it again",
         )
     ends = np.frombuffer(data, "<u8", count, start)
-    block, place, check = np.frombuffer(data, "<u4", 3 * count, start + 8 * count).reshape(3, count)
-    return head, ends, block, place, check
+    block, position, check = np.frombuffer(data, "<u4", 3 * count, start + 8 * count).reshape(3, count)
+    return head, ends, block, position, check

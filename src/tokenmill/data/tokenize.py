@@ -17,8 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from tokenmill.data.document import Document
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
-from tokenmill.data.reading_report import account_of, report_reading
+from tokenmill.data.readers import Account, ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.tokenizer_report import add_to_report
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.job import Piece, Task, TaskStopped
@@ -36,18 +35,18 @@ _CHECKED_TEXTS, _CHECKED_CHARACTERS, _BATCH_CHARACTERS = 32, 4000, 1 << 22
 
 @dataclass(frozen=True, kw_only=True)
 class TrainTokenizerConfig:
-    """A tokenizer to train."""
+    """Options of tokenizer training."""
 
     vocab_size: int = 8192
-    """Token ids wanted, special tokens and the 256 bytes included."""
+    """Target vocabulary size, special tokens and the 256 bytes included."""
     min_bytes_per_id: int = added(0)
-    """Bytes of text wanted per id: less text gives a smaller vocabulary, of 512 ids at least; 0: no limit."""
+    """Minimum bytes of text per id: less text shrinks the vocabulary, to no less than 512; 0: no limit."""
     special_tokens: tuple[str, ...] = (END_TOKEN,)
-    """Tokens that no text gives; the first ends a document."""
+    """Tokens that no text encodes to; the first ends a document."""
     digits: Literal["single", "triples", "whole"] = "single"
     """Digits that may share a token: none, up to three in a row, or any."""
     byte_fallback: bool = False
-    """Letters are characters, and rare ones become tokens of single bytes; else letters are bytes."""
+    """Use characters as the base alphabet, with byte tokens for rare ones; otherwise use bytes."""
     sample_share: float = 1.0
     """Share of the documents to train on, chosen by a hash of their ids."""
     max_text_bytes: int = 1_000_000_000
@@ -57,12 +56,12 @@ class TrainTokenizerConfig:
     documents_input: str = "documents"
     """Name of the input with documents."""
     reader: ReaderConfig = field(default_factory=ReaderConfig)
-    """How they are read; its ``input`` is not used."""
+    """Reader options; its ``input`` is not used."""
 
     def __post_init__(self) -> None:
         if not 0 < self.sample_share <= 1:
             raise ConfigError(
-                "sample_share is no share",
+                "sample_share is out of range",
                 where="sample_share",
                 expected="above 0, at most 1",
                 got=str(self.sample_share),
@@ -71,28 +70,28 @@ class TrainTokenizerConfig:
 
 @dataclass(frozen=True, kw_only=True)
 class TokenizeConfig:
-    """How documents become token shards."""
+    """Options of tokenization."""
 
     heldout_share: float = 0.01
     """Share of the documents that training never sees."""
     end_token: str = END_TOKEN
-    """The tokenizer's token that ends a document; the default gives way to what its own files name."""
+    """Token that ends a document; the tokenizer's own files override the default."""
     batch_documents: int = 256
-    """Most documents encoded at a time."""
+    """Maximum documents encoded at a time."""
     loss_spans_key: str = ""
     """Key of the metadata that lists [start, end) characters whose tokens count as labels; documents without
     it count whole. Empty: all tokens count, and no masks are stored."""
     documents_input: str = "documents"
     """Name of the input with documents."""
     reader: ReaderConfig = field(default_factory=ReaderConfig)
-    """How they are read; its ``input`` is not used."""
+    """Reader options; its ``input`` is not used."""
     tokenizer_input: str = "tokenizer"
     """Name of the input with a tokenizer.json."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.heldout_share < 1:
             raise ConfigError(
-                "heldout_share is no share",
+                "heldout_share is out of range",
                 where="heldout_share",
                 expected="0 … 1",
                 got=str(self.heldout_share),
@@ -110,7 +109,7 @@ def run_train(config: TrainTokenizerConfig, task: Task) -> None:
     Raises:
         ConfigError: the vocabulary is too small.
         InputError: there are no documents.
-        TaskStopped: the end was announced; another attempt begins anew.
+        TaskStopped: a stop was requested; the next attempt starts over.
     """
     options = TrainOptions(
         vocab_size=_vocab_size(config, task),
@@ -118,7 +117,7 @@ def run_train(config: TrainTokenizerConfig, task: Task) -> None:
         digits=config.digits,
         byte_fallback=config.byte_fallback,
     )
-    texts = _Texts(_chosen(task, config), config.max_text_bytes)
+    texts = _LimitedDocuments(_sample_documents(task, config), config.max_text_bytes)
 
     def check() -> None:
         if task.stop_requested():
@@ -127,7 +126,7 @@ def run_train(config: TrainTokenizerConfig, task: Task) -> None:
     tokenizer = train((document.text for document in texts), options=options, check=check)
     with task.output(f"tokenizer/{FILE_NAME}") as file:
         file.write(tokenizer.data)
-    if config.special_tokens[0] != END_TOKEN:  # nobody would know that it ends a document
+    if config.special_tokens[0] != END_TOKEN:  # readers could not infer the end token
         for name, data in tokenizer.companions().items():
             with task.output(f"tokenizer/{name}") as file:
                 file.write(data)
@@ -135,28 +134,30 @@ def run_train(config: TrainTokenizerConfig, task: Task) -> None:
     task.counters.add("tokenizer_documents", texts.num_documents)
     task.counters.add("tokenizer_text_bytes", texts.num_bytes)
     seen = [["documents trained on", texts.num_documents], ["bytes of text trained on", texts.num_bytes]]
-    sample = _Texts(_chosen(task, config, is_counted=False), config.report_text_bytes)
+    sample = _LimitedDocuments(_sample_documents(task, config, is_counted=False), config.report_text_bytes)
     add_to_report(task.report, tokenizer, sample, seen)
 
 
 def _vocab_size(config: TrainTokenizerConfig, task: Task) -> int:
-    """Size of the vocabulary; smaller for little text, since a model hardly learns ids that are rare."""
+    """Size of the vocabulary; smaller for little text, since a model hardly learns rare ids."""
     if not config.min_bytes_per_id:
         return config.vocab_size
-    texts = _Texts(_chosen(task, config, is_counted=False), config.max_text_bytes)
+    texts = _LimitedDocuments(_sample_documents(task, config, is_counted=False), config.max_text_bytes)
     for _ in texts:
         if texts.num_bytes >= config.vocab_size * config.min_bytes_per_id:
             return config.vocab_size
     return min(config.vocab_size, max(_MIN_VOCAB_SIZE, texts.num_bytes // config.min_bytes_per_id))
 
 
-def _chosen(task: Task, config: TrainTokenizerConfig, *, is_counted: bool = True) -> Iterator[Document]:
+def _sample_documents(
+    task: Task, config: TrainTokenizerConfig, *, is_counted: bool = True
+) -> Iterator[Document]:
     for document in _documents(task, config, is_counted=is_counted):
         if _is_chosen("tokenizer", document.id, config.sample_share):
             yield document
 
 
-class _Texts:
+class _LimitedDocuments:
     """Documents up to a number of bytes, counted while they are read."""
 
     def __init__(self, documents: Iterator[Document], max_bytes: int) -> None:
@@ -167,7 +168,7 @@ class _Texts:
         for document in self._documents:
             if self.num_bytes >= self._max_bytes:
                 return
-            self.num_bytes += len(document.text.encode("utf-8", "surrogatepass"))
+            self.num_bytes += document.num_bytes
             self.num_documents += 1
             yield document
 
@@ -181,7 +182,7 @@ def run(config: TokenizeConfig, task: Task) -> None:
     Raises:
         InputError: there is no tokenizer.
         ConfigError: the tokenizer has no such end token.
-        FormatError: the spans of a document are no spans.
+        FormatError: a document's loss spans are invalid.
     """
     tokenizer = load_tokenizer(task, config.tokenizer_input, config.end_token)
     with contextlib.ExitStack() as stack:
@@ -199,9 +200,9 @@ def run(config: TokenizeConfig, task: Task) -> None:
             mask = label_mask(batch, encoded, config, tokenizer) if config.loss_spans_key else None
             heldout = np.array([is_heldout(document.id, config.heldout_share) for document in batch])
             for port, chosen in (("train", ~heldout), ("heldout", heldout)):
-                some, lengths = encoded.select(chosen), np.diff(encoded.ends, prepend=0)
-                some_mask = None if mask is None else mask[np.repeat(chosen, lengths)]
-                outputs[port].add(some.ids, some.ends, some_mask)
+                selected, lengths = encoded.select(chosen), np.diff(encoded.ends, prepend=0)
+                selected_mask = None if mask is None else mask[np.repeat(chosen, lengths)]
+                outputs[port].add(selected.ids, selected.ends, selected_mask)
         for output in outputs.values():
             output.close()
     for port, output in outputs.items():
@@ -214,24 +215,18 @@ def run(config: TokenizeConfig, task: Task) -> None:
 def encode_documents(
     task: Task, config: TokenizeConfig, tokenizer: Tokenizer, documents: Iterator[Document] | None = None
 ) -> Iterator[tuple[list[Document], Encoded]]:
-    """Batches of the shard's documents with their ids, the tokens that begin and end a text included.
+    """Batches of ``documents`` (default: the shard's) with their ids, begin and end tokens included.
 
     The fast encoder is compared with ``tokenizers`` on a sample of the first batch.
-
-    Args:
-        task: the shard; takes counts.
-        config: how to encode.
-        tokenizer: the tokenizer.
-        documents: what to encode in place of the shard's documents.
     """
     documents = _documents(task, config) if documents is None else documents
     num_bytes, is_checked = 0, False
     for batch in _batches(_encodable(documents, task), config.batch_documents):
         texts = [document.text for document in batch]
         if not is_checked:
-            _check(tokenizer, texts, task)
+            _check_encoder(tokenizer, texts, task)
             is_checked = True
-        num_bytes += sum(map(_num_bytes, texts))
+        num_bytes += sum(document.num_bytes for document in batch)
         yield batch, tokenizer.encode_flat(texts).with_end(tokenizer.end_id, tokenizer.special.begin)
     task.counters.add("text_bytes", num_bytes)
     task.counters.add(f"encoder/{tokenizer.encoder}_shards", 1)
@@ -239,7 +234,7 @@ def encode_documents(
     task.log.info("%d bytes of text, encoded by %s", num_bytes, tokenizer.encoder)
 
 
-def _check(tokenizer: Tokenizer, texts: Sequence[str], task: Task) -> None:
+def _check_encoder(tokenizer: Tokenizer, texts: Sequence[str], task: Task) -> None:
     stride = -(-len(texts) // _CHECKED_TEXTS)
     sample = [text[:_CHECKED_CHARACTERS] for text in texts[::stride]]
     different = tokenizer.check(sample)
@@ -247,10 +242,6 @@ def _check(tokenizer: Tokenizer, texts: Sequence[str], task: Task) -> None:
     task.counters.add("encoder/different_texts", different)
     if tokenizer.encoder_note:
         task.log.warning("encoding with %s, which is slower: %s", tokenizer.encoder, tokenizer.encoder_note)
-
-
-def _num_bytes(text: str) -> int:
-    return len(text) if text.isascii() else len(text.encode())
 
 
 def _encodable(documents: Iterator[Document], task: Task) -> Iterator[Document]:
@@ -266,14 +257,14 @@ def _encodable(documents: Iterator[Document], task: Task) -> Iterator[Document]:
         yield document
 
 
-def _batches(documents: Iterator[Document], most: int) -> Iterator[list[Document]]:
+def _batches(documents: Iterator[Document], max_documents: int) -> Iterator[list[Document]]:
     """Batches of documents, small enough in characters that memory stays bounded."""
     batch: list[Document] = []
     num_characters = 0
     for document in documents:
         batch.append(document)
         num_characters += len(document.text)
-        if len(batch) >= most or num_characters >= _BATCH_CHARACTERS:
+        if len(batch) >= max_documents or num_characters >= _BATCH_CHARACTERS:
             yield batch
             batch, num_characters = [], 0
     if batch:
@@ -283,16 +274,12 @@ def _batches(documents: Iterator[Document], most: int) -> Iterator[list[Document
 def label_mask(
     batch: Sequence[Document], encoded: Encoded, config: TokenizeConfig, tokenizer: Tokenizer
 ) -> NDArray[np.bool_]:
-    """[N] whether each id counts: its last character lies in a span, or it ends a text whose end does.
+    """[N] whether each id is a label: its last character is in a loss span.
 
-    Args:
-        batch: documents.
-        encoded: their ids, with the tokens that begin and end each text.
-        config: names the metadata that holds the spans.
-        tokenizer: what encoded them.
+    ``encoded`` includes begin and end tokens; an end token counts if the text's last character does.
 
     Raises:
-        FormatError: the spans of a document are no spans.
+        FormatError: a document's loss spans are invalid.
     """
     parts = []
     for index, document in enumerate(batch):
@@ -300,16 +287,16 @@ def label_mask(
         if spans is None:
             parts.append(np.ones(len(encoded.text(index)), bool))
             continue
-        counts = _characters(spans, document, config.loss_spans_key)
-        _, places = tokenizer.encode_spans(document.text)
-        last = np.array([end - 1 for _, end in places], dtype=np.int64)
+        counts = _character_mask(spans, document, config.loss_spans_key)
+        _, offsets = tokenizer.encode_spans(document.text)
+        last = np.array([end - 1 for _, end in offsets], dtype=np.int64)
         begin = np.zeros(len(encoded.text(index)) - len(last) - 1, bool)
         parts.append(np.concatenate([begin, counts[last], [bool(len(counts)) and counts[-1]]]))
     return np.concatenate(parts)
 
 
-def _characters(spans: object, document: Document, key: str) -> NDArray[np.bool_]:
-    """Whether each character of a text lies in a span."""
+def _character_mask(spans: object, document: Document, key: str) -> NDArray[np.bool_]:
+    """Whether each character of a text is in a span."""
     counts = np.zeros(len(document.text), bool)
     try:
         pairs = np.array(spans, dtype=np.int64).reshape(-1, 2)
@@ -318,7 +305,7 @@ def _characters(spans: object, document: Document, key: str) -> NDArray[np.bool_
     for start, end in pairs.tolist():
         if not 0 <= start <= end <= len(counts):
             raise FormatError(
-                "a document's loss spans are no spans of its text",
+                "a document's loss spans are invalid",
                 where=f"document {document.id}, metadata {key}",
                 expected=f"[[start, end], …] in characters within 0 … {len(counts)}",
                 got=str(spans)[:200],
@@ -329,7 +316,7 @@ def _characters(spans: object, document: Document, key: str) -> NDArray[np.bool_
 
 
 def is_heldout(document_id: str, share: float) -> bool:
-    """True for a share of all document ids, whatever the shards.
+    """True for a share of all document ids, independent of the sharding.
 
     >>> is_heldout("any", 0.0)
     False
@@ -346,19 +333,14 @@ def _is_chosen(purpose: str, document_id: str, share: float) -> bool:
 def _documents(
     task: Task, config: TokenizeConfig | TrainTokenizerConfig, *, is_counted: bool = True
 ) -> Iterator[Document]:
-    account = new_account(task)
+    account = account_of(task)
     yield from read_documents(task.inputs(config.documents_input), config.reader, account)
     if is_counted:
         count_broken(task, account)
 
 
-def new_account(task: Task) -> Account:
-    """An account that logs what is broken."""
-    return account_of(task)
-
-
 def count_broken(task: Task, account: Account) -> None:
-    """Report what was read, and count once more what was broken, as earlier releases named it.
+    """Report the account, and repeat its broken records under the counter names of earlier releases.
 
     Raises:
         FormatError: more of the input is missing than the job tolerates.
@@ -369,12 +351,9 @@ def count_broken(task: Task, account: Account) -> None:
 
 
 def load_tokenizer(task: Task, name: str, end_token: str) -> Tokenizer:
-    """The tokenizer of an input: its tokenizer.json, or its only file if that is JSON.
+    """The tokenizer of the input ``name``: its tokenizer.json, or its only file if that is JSON.
 
-    Args:
-        task: the shard.
-        name: of the input.
-        end_token: ends a document; ``<|endoftext|>`` gives way to what the tokenizer's own files name.
+    The tokenizer's own files override an ``end_token`` of ``<|endoftext|>``.
 
     Raises:
         InputError: the input has none.

@@ -1,13 +1,12 @@
-"""What a person wants to know of a tokenizer: its longest, last and most frequent tokens; its fertility."""
+"""Report on a tokenizer: its longest, last and most frequent tokens, and its fertility."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from itertools import islice
 from typing import Any
 
 import numpy as np
 
-from tokenmill.data.document import Document
+from tokenmill.data.document import Document, batched
 from tokenmill.data.words import words_of
 from tokenmill.telemetry import Report
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -17,14 +16,12 @@ _SHOWN, _BATCH = 20, 128
 
 @dataclass(kw_only=True)
 class Fertility:
-    """How finely a tokenizer cuts the texts of a language."""
+    """Counts from which a language's tokens per word follow."""
 
     documents: int = 0
-    """Documents."""
     words: int = 0
     """Words, as the filters count them."""
     tokens: int = 0
-    """Tokens."""
     num_bytes: int = 0
     """Bytes of UTF-8."""
 
@@ -38,32 +35,25 @@ class Fertility:
 def measure(
     tokenizer: Tokenizer, documents: Iterable[Document]
 ) -> tuple[dict[str, Fertility], np.ndarray[Any, np.dtype[np.int64]]]:
-    """Fertility per language of the metadata, and how often each id occurs.
-
-    Args:
-        tokenizer: the tokenizer.
-        documents: what to encode; ``language`` in their metadata says what they are.
-
-    Returns:
-        Language -> fertility, in order of language; [vocab_size] counts.
-    """
-    found: dict[str, Fertility] = {}
+    """Fertility per ``language`` of the metadata, sorted, and [vocab_size] occurrences of each id."""
+    by_language: dict[str, Fertility] = {}
     counts = np.zeros(tokenizer.vocab_size, np.int64)
-    iterator = iter(documents)
-    for batch in iter(lambda: list(islice(iterator, _BATCH)), []):
+    for batch in batched(documents, _BATCH):
         encoded = tokenizer.encode_flat([document.text for document in batch])
         counts += np.bincount(encoded.ids, minlength=tokenizer.vocab_size)
         for index, document in enumerate(batch):
-            fertility = found.setdefault(str(document.metadata.get("language") or "unknown"), Fertility())
+            fertility = by_language.setdefault(
+                str(document.metadata.get("language") or "unknown"), Fertility()
+            )
             fertility.documents += 1
             fertility.words += len(words_of(document))
             fertility.tokens += len(encoded.text(index))
             fertility.num_bytes += len(document.text.encode())
-    return dict(sorted(found.items())), counts
+    return dict(sorted(by_language.items())), counts
 
 
-def shown(tokenizer: Tokenizer, token_id: int) -> str:
-    """A token as people can read it: blanks as ␣, line ends as ⏎; its name if it is no whole text."""
+def display_token(tokenizer: Tokenizer, token_id: int) -> str:
+    """A readable token, with ␣ for spaces and ⏎ for line ends; its raw name if it is not valid text."""
     text = tokenizer.decode([token_id])
     if not text or "\ufffd" in text:
         return tokenizer.token(token_id)
@@ -73,17 +63,10 @@ def shown(tokenizer: Tokenizer, token_id: int) -> str:
 def add_to_report(
     report: Report, tokenizer: Tokenizer, documents: Iterable[Document], seen: Sequence[Sequence[Any]]
 ) -> None:
-    """Describe a tokenizer.
-
-    Args:
-        report: takes the figures.
-        tokenizer: the tokenizer.
-        documents: texts to measure it on.
-        seen: further rows: what it was trained on.
-    """
-    names = [shown(tokenizer, token_id) for token_id in range(tokenizer.vocab_size)]
+    """Report on a tokenizer, measured on ``documents``; ``seen`` are extra rows about its training data."""
+    names = [display_token(tokenizer, token_id) for token_id in range(tokenizer.vocab_size)]
     fertility, counts = measure(tokenizer, documents)
-    most = np.argsort(-counts, kind="stable")[:_SHOWN]
+    top = np.argsort(-counts, kind="stable")[:_SHOWN]
     rows = [
         ["token ids", tokenizer.vocab_size],
         *seen,
@@ -91,10 +74,10 @@ def add_to_report(
         ["last tokens", " ".join(names[-_SHOWN:])],
     ]
     if counts.any():
-        rows.append(["most frequent tokens", " ".join(f"{names[place]}·{counts[place]}" for place in most)])
+        rows.append(["most frequent tokens", " ".join(f"{names[index]}·{counts[index]}" for index in top)])
         rows.append(["ids that do not occur in the sample", int((counts == 0).sum())])
     report.table("Tokenizer", columns=["what", "value"], rows=rows)
     if fertility:
         columns = ["language", "documents", "words", "tokens", "tokens per word", "bytes per token"]
-        table = [found.row(language) for language, found in fertility.items()]
+        table = [totals.row(language) for language, totals in fertility.items()]
         report.table("Fertility of the tokenizer", columns=columns, rows=table)

@@ -1,25 +1,22 @@
-"""Jobs over topics: finding them, and dropping the documents of poor ones.
+"""Topic jobs: cluster documents, and drop low-quality clusters.
 
     documents ──run_topics──> topics ──run_filter──> documents, rejected
        all                             per shard
 
-A filter by clusters sees what no rule about one document sees: a topic whose documents are mostly
-advertising goes as a whole, by words of its label or by the mean of a score that a block left in the
-metadata. Young et al. 2024, "Yi: Open Foundation Models by 01.AI", arXiv 2403.04652, section 2.1
-(cluster-based filters).
+A cluster filter catches what per-document rules miss: a topic that is mostly advertising is dropped as a
+whole, by words of its label or by the mean of a score in the metadata. Young et al. 2024, "Yi: Open
+Foundation Models by 01.AI", arXiv 2403.04652, section 2.1 (cluster-based filters).
 """
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from itertools import islice
 
 from tokenmill import storage
-from tokenmill.data.document import Document
+from tokenmill.data.document import Document, batched
 from tokenmill.data.filters.base import Block
 from tokenmill.data.inspect.atlas import sample
 from tokenmill.data.pipeline import pieces_of, run_blocks
-from tokenmill.data.readers import ReaderConfig, read_documents
-from tokenmill.data.reading_report import account_of, report_reading
+from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.topics import Topics, TopicsShape, find_topics
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError
@@ -31,36 +28,36 @@ _BATCH = 256
 
 @dataclass(frozen=True, kw_only=True)
 class TopicsConfig:
-    """How topics are found."""
+    """Options of the topic clustering job."""
 
     reader: ReaderConfig = field(default_factory=ReaderConfig)
-    """How the documents are read."""
+    """Reader options."""
     num_documents: int = 5000
-    """Most documents to look at, drawn by a hash of their identity."""
+    """Maximum documents to cluster, sampled by a hash of their id."""
     shape: TopicsShape = field(default_factory=TopicsShape)
-    """How many topics, and of what."""
+    """Clustering options."""
     mean_keys: tuple[str, ...] = ()
     """Metadata keys of numbers whose means over each topic are kept, for the filter."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class TopicFilterConfig:
-    """Which topics go."""
+    """Options of the topic filter."""
 
     reader: ReaderConfig = field(default_factory=lambda: ReaderConfig(input="documents"))
-    """How the documents are read."""
+    """Reader options."""
     topics: str = "topics"
     """Name of the input with the topics."""
     left_out_words: tuple[str, ...] = ()
-    """Topics with one of these words in their label go."""
+    """Drop topics with one of these words in their label."""
     mean_key: str = ""
-    """Metadata key whose mean decides; empty: none does."""
+    """Metadata key whose mean is compared with the limits; empty: none."""
     min_mean: float | None = None
-    """Topics with a smaller mean go."""
+    """Drop topics with a smaller mean."""
     max_mean: float | None = None
-    """Topics with a larger mean go."""
+    """Drop topics with a larger mean."""
     writer: WriterConfig = field(default_factory=WriterConfig)
-    """Where documents go."""
+    """Output ports and format."""
 
 
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("topics",)))
@@ -68,17 +65,17 @@ def run_topics(config: TopicsConfig, task: Task) -> None:
     """Entry: find the topics of all documents (sharding mode whole).
 
     Raises:
-        InputError: there are no documents with words that tell them apart.
+        InputError: no document has distinguishing words.
     """
     account = account_of(task)
     documents = read_documents(pieces_of(task, config.reader.input), config.reader, account)
-    drawn = sample(documents, config.num_documents)
-    topics = find_topics(drawn, config.shape).with_means(drawn, config.mean_keys)
+    sampled = sample(documents, config.num_documents)
+    topics = find_topics(sampled, config.shape).with_means(sampled, config.mean_keys)
     with task.output("topics/topics.json") as output:
         output.write(topics.to_json())
     report_reading(task, account)
-    found = topics.of(drawn).tolist()
-    rows = [[label, found.count(index)] for index, label in enumerate(topics.labels)]
+    assigned = topics.of(sampled).tolist()
+    rows = [[label, assigned.count(index)] for index, label in enumerate(topics.labels)]
     for key in config.mean_keys:
         for row, mean in zip(rows, topics.means[key], strict=True):
             row.append(round(mean, 4))
@@ -93,7 +90,7 @@ def run_topics(config: TopicsConfig, task: Task) -> None:
     )
 )
 def run_filter(config: TopicFilterConfig, task: Task) -> None:
-    """Entry: drop the documents of some topics; all others learn theirs.
+    """Entry: annotate documents with their topic, and drop unwanted topics.
 
     Raises:
         InputError: there are no topics.
@@ -117,23 +114,18 @@ def topics_of(task: Task, name: str) -> Topics:
 
 
 class TopicFilter(Block):
-    """Annotates ``topic`` and ``topic_label``, and drops topics.
-
-    Args:
-        config: which go.
-        topics: all.
-    """
+    """Annotates ``topic`` and ``topic_label``, and drops topics."""
 
     def __init__(self, config: TopicFilterConfig, topics: Topics) -> None:
         super().__init__("topics")
         self._topics = topics
-        self._reasons = [_reason(config, topics, place) for place in range(len(topics.labels))]
+        self._reasons = [_reason(config, topics, topic) for topic in range(len(topics.labels))]
 
     def process(self, documents: Iterator[Document]) -> Iterator[Document]:
-        """Find the topics of some documents at a time."""
-        for batch in iter(lambda: list(islice(documents, _BATCH)), []):
-            found = self._topics.of(batch).tolist()
-            for document, topic in zip(batch, found, strict=True):
+        """Assign topics batch by batch."""
+        for batch in batched(documents, _BATCH):
+            assigned = self._topics.of(batch).tolist()
+            for document, topic in zip(batch, assigned, strict=True):
                 document.metadata["topic"] = topic
                 document.metadata["topic_label"] = self._topics.labels[topic] if topic >= 0 else ""
                 if topic >= 0 and (reason := self._reasons[topic]):
@@ -142,9 +134,9 @@ class TopicFilter(Block):
                     yield document
 
 
-def _reason(config: TopicFilterConfig, topics: Topics, place: int) -> str:
-    """Why a topic goes; empty if it stays."""
-    if not set(config.left_out_words).isdisjoint(topics.labels[place].split()):
+def _reason(config: TopicFilterConfig, topics: Topics, topic: int) -> str:
+    """Reason to drop a topic; empty if it is kept."""
+    if not set(config.left_out_words).isdisjoint(topics.labels[topic].split()):
         return "topic_word"
     if not config.mean_key:
         return ""
@@ -156,7 +148,7 @@ def _reason(config: TopicFilterConfig, topics: Topics, place: int) -> str:
             got=config.mean_key,
             fix="name it in mean_keys of the job that finds the topics",
         )
-    mean = topics.means[config.mean_key][place]
+    mean = topics.means[config.mean_key][topic]
     if config.min_mean is not None and mean < config.min_mean:
         return "topic_mean_too_low"
     return "topic_mean_too_high" if config.max_mean is not None and mean > config.max_mean else ""

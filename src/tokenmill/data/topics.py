@@ -1,9 +1,8 @@
-"""Topics of a corpus: clusters of documents by their words, in whole numbers.
+"""Topics of a corpus: clusters of documents by their words, in integer arithmetic.
 
     documents ──sample──> words ──TF-IDF──> vectors ──spherical k-means──> topics ──> strongest words
 
-All vectors are integers, so no machine and no number of threads rounds differently: the same documents give
-the same topics everywhere.
+All vectors are integers, so the topics are the same on every machine and with any number of threads.
 
 Dhillon and Modha 2001, "Concept decompositions for large sparse text data using clustering", Machine
 Learning 42(1).
@@ -30,9 +29,9 @@ VERSION = 1
 _WORD = re.compile(r"[^\W\d_]{3,40}")
 _SCALE = 1 << 12
 _LABEL_WORDS = 5
-_MOST_ROUNDS = 25
+_MAX_ROUNDS = 25
 _POOL = 8
-"""Documents per topic among which the first centres are looked for."""
+"""Candidate documents per topic for the initial centres."""
 
 
 # fmt: off
@@ -49,30 +48,30 @@ FUNCTION_WORDS = (
     "whom", "whose", "why", "will", "with", "within", "without", "would", "yet", "you", "your", "yours",
 )
 # fmt: on
-"""Words that say nothing of a topic."""
+"""English stop words."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class TopicsShape:
-    """How many topics, and of what; best for documents of one language."""
+    """Clustering options; works best on documents of one language."""
 
     num_topics: int = 24
     """Clusters; fewer if there are fewer documents."""
     num_terms: int = 1024
-    """Words that tell documents apart, the most frequent first."""
+    """Vocabulary size; the most frequent distinguishing words are kept."""
     max_document_share: float = 0.25
-    """Words in a larger share of the documents tell nothing."""
+    """Ignore words that occur in a larger share of the documents."""
     min_documents: int = 3
-    """Words in fewer documents tell nothing."""
+    """Ignore words that occur in fewer documents."""
     ignored_words: tuple[str, ...] = FUNCTION_WORDS
-    """Words that are of no topic, however rare; by default those of English grammar."""
+    """Stop words; English function words by default."""
     seed: int = 1
-    """Another seed begins from other documents."""
+    """Seed for the choice of the initial centres."""
 
 
 @dataclass(frozen=True)
 class Topics:
-    """Topics, ready to be asked for that of a document."""
+    """A fitted topic model."""
 
     terms: Sequence[str]
     """V: words."""
@@ -88,14 +87,14 @@ class Topics:
     def of(self, documents: Sequence[Document]) -> npt.NDArray[np.int64]:
         """Topic of each document; -1 if it has none of the words."""
         vectors = _vectors(documents, self.terms, self.weights)
-        found = (vectors @ self.centres.T).argmax(axis=1)
-        return np.where(vectors.any(axis=1), found, -1)
+        nearest = (vectors @ self.centres.T).argmax(axis=1)
+        return np.where(vectors.any(axis=1), nearest, -1)
 
     def with_means(self, documents: Sequence[Document], keys: Sequence[str]) -> "Topics":
-        """The same with the means of some metadata over documents."""
-        found = self.of(documents).tolist()
+        """A copy with the per-topic means of some metadata keys."""
+        assigned = self.of(documents).tolist()
         sums = {key: [[0.0, 0.0] for _ in self.labels] for key in keys}
-        for document, topic in zip(documents, found, strict=True):
+        for document, topic in zip(documents, assigned, strict=True):
             for key in keys if topic >= 0 else ():
                 value = document.metadata.get(key)
                 if isinstance(value, int | float):
@@ -105,7 +104,7 @@ class Topics:
         return dataclasses.replace(self, means=means)
 
     def to_json(self) -> bytes:
-        """As the bytes of a file."""
+        """Serialise to JSON."""
         value = {
             "version": VERSION,
             "terms": list(self.terms),
@@ -139,7 +138,7 @@ def find_topics(documents: Sequence[Document], shape: TopicsShape) -> Topics:
     """Cluster documents by their words.
 
     Raises:
-        InputError: they have no words that tell them apart.
+        InputError: they have no distinguishing words.
     """
     terms, weights = _terms(documents, shape)
     vectors = _vectors(documents, terms, weights)
@@ -147,30 +146,30 @@ def find_topics(documents: Sequence[Document], shape: TopicsShape) -> Topics:
     vectors_used = vectors[has_words]
     if not len(vectors_used):
         raise InputError(
-            "the documents have no words that tell them apart",
+            "the documents have no distinguishing words",
             expected=f"words in at least {shape.min_documents} of them",
             got=f"{len(documents)} documents",
             fix="give more documents, or a smaller min_documents",
         )
     names = [document.id for document, used in zip(documents, has_words, strict=True) if used]
-    order = _by_hash(names, shape.seed)
-    centres = _starts(vectors_used[order[: _POOL * shape.num_topics]], shape.num_topics)
+    order = _hash_order(names, shape.seed)
+    centres = _initial_centres(vectors_used[order[: _POOL * shape.num_topics]], shape.num_topics)
     assigned = np.full(len(vectors_used), -1)
-    for _ in range(_MOST_ROUNDS):
-        found = (vectors_used @ centres.T).argmax(axis=1)
-        if np.array_equal(found, assigned):
+    for _ in range(_MAX_ROUNDS):
+        nearest = (vectors_used @ centres.T).argmax(axis=1)
+        if np.array_equal(nearest, assigned):
             break
-        assigned = found
+        assigned = nearest
         sums = np.zeros_like(centres)
         np.add.at(sums, assigned, vectors_used)
-        kept = np.unique(assigned)  # a topic that lost all documents goes
-        centres = _unit(sums[kept])
+        kept = np.unique(assigned)  # empty clusters are dropped
+        centres = _normalise(sums[kept])
     labels = [_label(centre, terms) for centre in centres]
     return Topics(terms, weights, centres, labels)
 
 
-def _starts(pool: Vectors, count: int) -> Vectors:
-    """Vectors that lie apart: each the one least like those before it, the first the first of the pool."""
+def _initial_centres(pool: Vectors, count: int) -> Vectors:
+    """Farthest-first traversal of the pool, starting at its first vector."""
     chosen = [0]
     nearest = pool @ pool[0]
     while len(chosen) < min(count, len(pool)):
@@ -180,46 +179,46 @@ def _starts(pool: Vectors, count: int) -> Vectors:
 
 
 def _terms(documents: Sequence[Document], shape: TopicsShape) -> tuple[list[str], Vectors]:
-    """Words that tell documents apart, and 256 times the logarithm of their rareness."""
+    """Distinguishing words, and 256 times their log inverse document frequency."""
     counts: Counter[str] = Counter()
     for document in documents:
         counts.update(set(_WORD.findall(document.text.lower())))
-    most = max(shape.max_document_share * len(documents), shape.min_documents)
+    max_count = max(shape.max_document_share * len(documents), shape.min_documents)
     ignored = frozenset(shape.ignored_words)
-    found = [
+    candidates = [
         (-count, word)
         for word, count in counts.items()
-        if shape.min_documents <= count <= most and word not in ignored
+        if shape.min_documents <= count <= max_count and word not in ignored
     ]
-    chosen = sorted(found)[: shape.num_terms]
+    chosen = sorted(candidates)[: shape.num_terms]
     weights = [round(256 * math.log2(1 + len(documents) / -count)) for count, _ in chosen]
     return [word for _, word in chosen], np.array(weights, np.int64)
 
 
 def _vectors(documents: Sequence[Document], terms: Sequence[str], weights: Vectors) -> Vectors:
     """[D, V]: directions, of length about 2 ** 12."""
-    places = {term: place for place, term in enumerate(terms)}
+    columns = {term: index for index, term in enumerate(terms)}
     counts = np.zeros((len(documents), len(terms)), np.int64)
     for row, document in enumerate(documents):
         for word, count in Counter(_WORD.findall(document.text.lower())).items():
-            if word in places:
-                counts[row, places[word]] = count.bit_length()  # grows as the logarithm does
-    return _unit(counts * weights)
+            if word in columns:
+                counts[row, columns[word]] = count.bit_length()  # an integer logarithm
+    return _normalise(counts * weights)
 
 
-def _unit(vectors: Vectors) -> Vectors:
+def _normalise(vectors: Vectors) -> Vectors:
     lengths = np.array([math.isqrt(int(total)) for total in (vectors * vectors).sum(axis=1)], np.int64)
     return vectors * _SCALE // np.maximum(lengths, 1)[:, None]
 
 
-def _by_hash(names: Sequence[str], seed: int) -> npt.NDArray[np.int64]:
-    """Places of names in an order that says nothing of them."""
+def _hash_order(names: Sequence[str], seed: int) -> npt.NDArray[np.int64]:
+    """Indices of names in pseudo-random order."""
     digests = [
         blake2b(f"{seed}/{name}".encode("utf-8", "surrogatepass"), digest_size=8).digest() for name in names
     ]
-    return np.array(sorted(range(len(names)), key=lambda place: (digests[place], place)), np.int64)
+    return np.array(sorted(range(len(names)), key=lambda index: (digests[index], index)), np.int64)
 
 
 def _label(centre: Vectors, terms: Sequence[str]) -> str:
     best = np.lexsort((np.arange(len(terms)), -centre))[:_LABEL_WORDS]
-    return " ".join(terms[place] for place in best if centre[place] > 0)
+    return " ".join(terms[index] for index in best if centre[index] > 0)

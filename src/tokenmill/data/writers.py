@@ -1,45 +1,45 @@
-"""Writers: documents into the ports of a task."""
+"""Writing documents to the output ports of a task."""
 
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from types import TracebackType
-from typing import Any, Literal
+from typing import Literal
 
-from tokenmill.data.document import EXTENSION, Document, DocumentWriter, Sink, to_line
+from tokenmill.data.document import EXTENSION, ByteSink, Document, DocumentWriter, to_line
 from tokenmill.data.formats.tables import TableSink
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task, TaskOutput
 
 WriterFormat = Literal["documents", "jsonl", "jsonl.gz", "parquet", "arrow"]
-_MOST_LEVEL: Mapping[str, int] = {"jsonl.gz": 9}
+_MAX_LEVEL: Mapping[str, int] = {"jsonl.gz": 9}
 _BLOCK_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, kw_only=True)
 class WriterConfig:
-    """Where documents go."""
+    """Output ports and format."""
 
     port: str = "documents"
     """Port of the kept documents."""
     rejected_port: str = "rejected"
     """Port of the dropped documents, always in the documents format; empty: they are only counted."""
     format: WriterFormat = "documents"
-    """documents: JSON lines with zstd that can be cut anywhere; the others are for other programs."""
+    """documents: JSON lines with zstd that can be split into pieces; the others are for other programs."""
     level: int = 3
     """Level of compression: of zstd from 1 to 22, of gzip from 1 to 9."""
     max_file_bytes: int = 0
-    """A file that has so many bytes before compression ends, and another one begins; 0: one file a shard."""
+    """Start a new file after this many uncompressed bytes; 0: one file per shard."""
     group_bytes: int = 32_000_000
     """Bytes of text in a row group (parquet) or record batch (arrow)."""
 
     def __post_init__(self) -> None:
-        most = _MOST_LEVEL.get(self.format, 22)
-        if not 1 <= self.level <= most:
+        limit = _MAX_LEVEL.get(self.format, 22)
+        if not 1 <= self.level <= limit:
             raise ConfigError(
                 "no such level of compression",
                 where="writer.level",
-                expected=f"1 … {most} for {self.format}",
+                expected=f"1 … {limit} for {self.format}",
                 got=str(self.level),
             )
         if self.max_file_bytes < 0 or self.group_bytes < 1:
@@ -51,74 +51,55 @@ class WriterConfig:
 
 
 class LineSink:
-    """Writes JSON lines, plain or gzip; call ``close`` at the end, which leaves the sink open.
+    """Writes JSON lines at a gzip ``level`` (0: plain); ``close`` finishes them and leaves the sink open."""
 
-    Args:
-        sink: where the bytes go.
-        level: gzip level; 0: plain.
-    """
-
-    def __init__(self, sink: Sink, *, level: int) -> None:
+    def __init__(self, sink: ByteSink, *, level: int) -> None:
         self._sink = sink
         self._compressor = zlib.compressobj(level, zlib.DEFLATED, 31) if level else None
         self._lines: list[bytes] = []
-        self._held = 0
+        self._pending_bytes = 0
 
     def write(self, document: Document) -> int:
         """Add a document; returns the bytes of its line."""
         line = to_line(document)
         self._lines.append(line)
-        self._held += len(line)
-        if self._held >= _BLOCK_BYTES:
+        self._pending_bytes += len(line)
+        if self._pending_bytes >= _BLOCK_BYTES:
             self._flush()
         return len(line)
 
     def close(self) -> None:
-        """Write what is held."""
+        """Flush buffered lines."""
         self._flush()
         if self._compressor:
             self._sink.write(self._compressor.flush())
 
     def abandon(self) -> None:
-        """Write nothing more."""
+        """Stop without finishing the file."""
 
     def _flush(self) -> None:
         data = b"".join(self._lines)
-        self._lines, self._held = [], 0
+        self._lines, self._pending_bytes = [], 0
         if data:
             self._sink.write(self._compressor.compress(data) if self._compressor else data)
 
 
-_EXTENSIONS: Mapping[WriterFormat, str] = {
-    "documents": EXTENSION,
-    "jsonl": ".jsonl",
-    "jsonl.gz": ".jsonl.gz",
-    "parquet": ".parquet",
-    "arrow": ".arrow",
-}
-_SINKS: Mapping[WriterFormat, Callable[[Sink, WriterConfig], Any]] = {
-    "documents": lambda sink, config: DocumentWriter(sink, level=config.level),
-    "jsonl": lambda sink, config: LineSink(sink, level=0),
-    "jsonl.gz": lambda sink, config: LineSink(sink, level=config.level),
-    "parquet": lambda sink, config: _table(sink, "parquet", config),
-    "arrow": lambda sink, config: _table(sink, "arrow", config),
-}
-
-
-def _table(sink: Sink, kind: Literal["parquet", "arrow"], config: WriterConfig) -> TableSink:
-    return TableSink(sink, kind, level=config.level, group_bytes=config.group_bytes)
+def _open_writer(sink: ByteSink, config: WriterConfig) -> DocumentWriter | LineSink | TableSink:
+    match config.format:
+        case "documents":
+            return DocumentWriter(sink, level=config.level)
+        case "jsonl" | "jsonl.gz":
+            return LineSink(sink, level=0 if config.format == "jsonl" else config.level)
+        case "parquet" | "arrow":
+            return TableSink(sink, config.format, level=config.level, group_bytes=config.group_bytes)
+    raise KeyError(config.format)
 
 
 class PortWriter:
     """Writes the documents of a shard into a port, into one file or several; use as a context manager.
 
-    Nothing of it is an output unless all of it is.
-
-    Args:
-        task: whose output it is.
-        port: first part of the files' logical names.
-        config: format and sizes.
-        name: rest of the logical name without its ending; the shard's number if empty.
+    The files become outputs all together or not at all. They are named ``PORT/NAME``; ``name`` has no
+    extension and defaults to the shard's number.
     """
 
     def __init__(self, task: Task, port: str, config: WriterConfig | None = None, *, name: str = "") -> None:
@@ -129,8 +110,8 @@ class PortWriter:
 
     def write(self, document: Document) -> None:
         """Add a document."""
-        most = self._config.max_file_bytes
-        if most and self._bytes >= most:
+        limit = self._config.max_file_bytes
+        if limit and self._bytes >= limit:
             self._close()
             self._number, self._bytes = self._number + 1, 0
             self._open()
@@ -138,9 +119,9 @@ class PortWriter:
 
     def _open(self) -> None:
         part = f"-{self._number:05d}" if self._config.max_file_bytes else ""
-        extension = _EXTENSIONS[self._config.format]
+        extension = EXTENSION if self._config.format == "documents" else f".{self._config.format}"
         self._output: TaskOutput = self._task.output(f"{self._stem}{part}{extension}")
-        self._sink = _SINKS[self._config.format](self._output, self._config)
+        self._sink = _open_writer(self._output, self._config)
 
     def _close(self) -> None:
         try:
@@ -154,10 +135,7 @@ class PortWriter:
         return self
 
     def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if kind is None:
             self._close()

@@ -1,10 +1,13 @@
-"""Text to ids, ids in files, and which sample comes when.
+"""Tokenizers, token shards, and the order of training samples.
 
     text ──► tokenizer ──► ids ──► shards (.tokens files) ──► mixture: sample index ──► (source, position)
              └ engine: the fast encoder        │
                                     merge: shuffled, of one size
                                     megatron: .bin and .idx, and back
                                     packing: which documents share a sequence
+
+``files`` loads a tokenizer from a job's input, ``special`` reads its special tokens, and ``prompts`` applies
+its chat template. ``gguf_*`` and ``sentencepiece_file`` convert other tokenizer formats.
 
 >>> from tokenmill.tokens.mixture import Mixture
 >>> mixture = Mixture(sizes={"web": 6, "code": 2}, weights={"web": 0.75, "code": 0.25}, seed=0)

@@ -1,10 +1,10 @@
-"""The fast encoder: ``gigatoken``, wherever it surely gives the ids of ``tokenizers``.
+"""The fast encoder, ``gigatoken``, used wherever it is known to match ``tokenizers``.
 
-    text ─┬─ characters that both packages surely class alike ──► gigatoken
+    text ─┬─ characters that both packages classify the same ──► gigatoken
           └─ one of a new version of Unicode, or folded differently ──► tokenizers
 
-A fast encoder is used at all only if it agrees with ``tokenizers`` on probe texts; a job that encodes checks
-it again on a sample of its own input.
+It is enabled only if it agrees with ``tokenizers`` on probe texts; a job checks it again on a sample of its
+own input.
 """
 
 import contextlib
@@ -19,14 +19,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 _FOLDED = "\u017f\u212a"
-"""Long s and the sign of Kelvin: not every engine matches them to s and k where a rule ignores case."""
-_LOOKED_AT = 1 << 20
-"""Characters looked at together; four bytes each."""
+"""Long s and the Kelvin sign: not every regex engine case-folds them to s and k."""
+_BLOCK_CHARACTERS = 1 << 20
+"""Characters checked at a time; four bytes each."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Encoded:
-    """Ids of several texts, end to end."""
+    """Concatenated ids of several texts."""
 
     ids: NDArray[np.uint32]
     """[N] ids, without end tokens."""
@@ -41,7 +41,6 @@ class Encoded:
         return cls(ids=np.concatenate(parts) if parts else np.zeros(0, np.uint32), ends=ends)
 
     def __len__(self) -> int:
-        """Number of texts."""
         return len(self.ends)
 
     def text(self, index: int) -> NDArray[np.uint32]:
@@ -50,26 +49,20 @@ class Encoded:
         return self.ids[start : int(self.ends[index])]
 
     def with_end(self, end_id: int, begin: Sequence[int] = ()) -> "Encoded":
-        """The same with a token behind each text, and others before it."""
+        """A copy with ``end_id`` after each text and ``begin`` before it."""
         added = len(begin) + 1
         ends = self.ends + added * np.arange(1, len(self) + 1)
         starts = np.concatenate([[0], ends])[:-1]
         ids = np.empty(len(self.ids) + added * len(self), np.uint32)
-        is_own = np.ones(len(ids), bool)
-        for places, token in (
-            (ends - 1, end_id),
-            *((starts + place, id_) for place, id_ in enumerate(begin)),
-        ):
-            ids[places], is_own[places] = token, False
-        ids[is_own] = self.ids
+        is_text = np.ones(len(ids), bool)
+        ids[ends - 1], is_text[ends - 1] = end_id, False
+        for offset, token in enumerate(begin):
+            ids[starts + offset], is_text[starts + offset] = token, False
+        ids[is_text] = self.ids
         return Encoded(ids=ids, ends=ends)
 
     def select(self, chosen: NDArray[np.bool_]) -> "Encoded":
-        """Some of the texts.
-
-        Args:
-            chosen: [D] whether to take each.
-        """
+        """The texts selected by a mask [D]."""
         lengths = np.diff(self.ends, prepend=0)
         return Encoded(ids=self.ids[np.repeat(chosen, lengths)], ends=np.cumsum(lengths[chosen]))
 
@@ -86,39 +79,35 @@ def _unsure_table() -> NDArray[np.bool_]:
     return table
 
 
-def is_sure(text: str) -> bool:
-    """True if both packages are known to see the characters of a text alike.
+def is_fast_safe(text: str) -> bool:
+    """Whether both packages are known to classify a text's characters identically.
 
-    Python 3.11's Unicode is of version 14, older than that of either package: what it knows, both know.
+    Python 3.11 has Unicode 14, older than either package's, so both know every character it knows.
     """
     if text.isascii():
         return True
     table = _unsure_table()
-    for start in range(0, len(text), _LOOKED_AT):
-        part = text[start : start + _LOOKED_AT]
+    for start in range(0, len(text), _BLOCK_CHARACTERS):
+        part = text[start : start + _BLOCK_CHARACTERS]
         if table[np.frombuffer(part.encode("utf-32-le", "surrogatepass"), np.uint32)].any():
             return False
     return True
 
 
 class FastEngine:
-    """An encoder of the package ``gigatoken``.
-
-    Args:
-        encoder: its tokenizer.
-    """
+    """Wrapper of a ``gigatoken`` tokenizer."""
 
     def __init__(self, encoder: Any) -> None:
         self._encoder = encoder
 
     @classmethod
     def load(cls, tokenizer_json: bytes) -> "FastEngine | None":
-        """The encoder of a ``tokenizer.json``; None if the package is missing or cannot."""
+        """The encoder of a ``tokenizer.json``; None if the package is missing or does not support it."""
         with contextlib.suppress(ImportError, RuntimeError, ValueError):
             import gigatoken
-            import orjson  # a vocabulary has 100,000 entries, and json takes a third of a worker's start
+            import orjson  # a vocabulary has 100,000 entries, and json takes a third of a worker's startup
 
-            # Without its added tokens the encoder cannot know them in a text.
+            # Without its added tokens the encoder cannot match them in a text.
             plain = orjson.loads(tokenizer_json) | {"added_tokens": []}
             return cls(gigatoken.Tokenizer.from_json(orjson.dumps(plain).decode()))
         return None

@@ -1,4 +1,4 @@
-"""The tokenizer among the files of a job's input."""
+"""Loading a tokenizer from the files of a job's input."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -20,7 +20,7 @@ class File(Protocol):
 
     @property
     def url(self) -> str:
-        """Place of the file."""
+        """Location of the file."""
 
 
 def load_tokenizer(pieces: Sequence[File], *, where: str = "", end_token: str = "") -> Tokenizer:
@@ -28,7 +28,7 @@ def load_tokenizer(pieces: Sequence[File], *, where: str = "", end_token: str = 
 
     Args:
         pieces: files of an input: a tokenizer.json, the only JSON file, or SentencePiece's tokenizer.model,
-            and what lies beside it.
+            and its companion files.
         where: name of the input, for messages.
         end_token: ends a document; empty: the token that the tokenizer's own files name.
 
@@ -42,8 +42,10 @@ def load_tokenizer(pieces: Sequence[File], *, where: str = "", end_token: str = 
     if not url and len(pieces) == 1 and pieces[0].name.endswith(".json"):
         url = pieces[0].url
     if not url and PIECES_NAME in urls:
-        found = {name: storage.read_bytes(urls[name]) for name in (PIECES_NAME, ADDED_NAME) if name in urls}
-        files = tokenizer_files({**read_companions(urls), **found}, where=urls[PIECES_NAME])
+        contents = {
+            name: storage.read_bytes(urls[name]) for name in (PIECES_NAME, ADDED_NAME) if name in urls
+        }
+        files = tokenizer_files({**read_companions(urls), **contents}, where=urls[PIECES_NAME])
         return Tokenizer(files[TOKENIZER_NAME], where=urls[PIECES_NAME], end_token=end_token, files=files)
     if not url:
         raise InputError(
@@ -58,15 +60,11 @@ def load_tokenizer(pieces: Sequence[File], *, where: str = "", end_token: str = 
 
 
 def read_companions(urls: Mapping[str, str]) -> dict[str, bytes]:
-    """Name -> content of the files that say more of a tokenizer.
-
-    Args:
-        urls: name -> URL of the files of a folder.
-    """
+    """Name -> content of a tokenizer's companion files, given name -> URL of its folder."""
     return {name: storage.read_bytes(urls[name]) for name in COMPANIONS if name in urls}
 
 
 def _plain_name(name: str) -> str:
-    """Name within its folder; a file taken out of another run bears the name of its attempt as well."""
+    """Base name, without the attempt's name that files taken from another run contain."""
     file = name.rpartition("/")[2]
     return re.sub(r"(tokenizer|config|map|template)\.[\w-]+\.(json|jinja)$", r"\1.\2", file)

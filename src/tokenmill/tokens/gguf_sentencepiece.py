@@ -1,4 +1,4 @@
-"""Tokenizers of SentencePiece (arXiv:1808.06226) in GGUF files, as Llama 2, Mistral and Gemma have them.
+"""SentencePiece tokenizers (arXiv:1808.06226) in GGUF files, as used by Llama 2, Mistral and Gemma.
 
 The file keeps pieces and their scores. SentencePiece joins the neighbours whose joined piece scores highest,
 which is byte-pair encoding with the pieces, best first, as its merges.
@@ -10,7 +10,7 @@ from types import MappingProxyType
 from typing import Any
 
 SPACE = "\u2581"
-"""Stands for a space within pieces."""
+"""Represents a space within pieces."""
 NORMAL = 1
 """Type of an ordinary piece."""
 MARK_SPACES: Mapping[str, Any] = MappingProxyType(
@@ -20,11 +20,7 @@ MARK_SPACES: Mapping[str, Any] = MappingProxyType(
 
 
 def parts(metadata: Mapping[str, Any]) -> dict[str, Any]:
-    """Normalizer, pre-tokenizer, decoder and model of a ``tokenizer.json``.
-
-    Args:
-        metadata: what a GGUF file says of itself.
-    """
+    """Normalizer, pre-tokenizer, decoder and model of a ``tokenizer.json``, from GGUF metadata."""
     tokens = list(metadata["tokenizer.ggml.tokens"])
     types = list(metadata.get("tokenizer.ggml.token_type", [NORMAL] * len(tokens)))
     unknown = metadata.get("tokenizer.ggml.unknown_token_id", 0)
@@ -34,18 +30,18 @@ def parts(metadata: Mapping[str, Any]) -> dict[str, Any]:
         "normalizer": {"type": "Sequence", "normalizers": [*before, dict(MARK_SPACES)]},
         "pre_tokenizer": None,
         "decoder": decoder(has_prefix=has_prefix),
-        "model": pairs_model(tokens, types, metadata["tokenizer.ggml.scores"], unknown=tokens[unknown]),
+        "model": bpe_model(tokens, types, metadata["tokenizer.ggml.scores"], unknown=tokens[unknown]),
     }
 
 
 def decoder(*, has_prefix: bool) -> dict[str, Any]:
-    """Decoder of a ``tokenizer.json``; with a prefix every text was encoded behind a blank."""
+    """Decoder of a ``tokenizer.json``; ``has_prefix``: encoding prepends a space."""
     back = {"type": "Replace", "pattern": {"String": SPACE}, "content": " "}
     after = [{"type": "Strip", "content": " ", "start": 1, "stop": 0}] if has_prefix else []
     return {"type": "Sequence", "decoders": [back, {"type": "ByteFallback"}, {"type": "Fuse"}, *after]}
 
 
-def pairs_model(
+def bpe_model(
     tokens: Sequence[str],
     types: Sequence[int],
     scores: Sequence[float],
@@ -53,15 +49,7 @@ def pairs_model(
     unknown: str,
     has_bytes: bool = True,
 ) -> dict[str, Any]:
-    """Model of a ``tokenizer.json`` that joins pairs.
-
-    Args:
-        tokens: all pieces, in the order of their ids.
-        types: their types.
-        scores: their scores.
-        unknown: the piece for what is no other.
-        has_bytes: unknown characters become pieces of single bytes.
-    """
+    """BPE model of a ``tokenizer.json`` from pieces in id order; ``has_bytes`` enables byte fallback."""
     return {
         "type": "BPE",
         "dropout": None,
@@ -71,7 +59,7 @@ def pairs_model(
         "fuse_unk": True,
         "byte_fallback": has_bytes,
         "ignore_merges": False,
-        "vocab": {token: place for place, token in enumerate(tokens)},
+        "vocab": {token: token_id for token_id, token in enumerate(tokens)},
         "merges": _merges(tokens, types, scores),
     }
 
@@ -79,15 +67,15 @@ def pairs_model(
 def _merges(tokens: Sequence[str], types: Sequence[int], scores: Sequence[float]) -> list[list[str]]:
     """Pairs of pieces that make up another, the best first.
 
-    Of pieces with one score, such as the runs of blanks of Llama and Mistral, SentencePiece makes the
-    leftmost in a text: there a piece that has grown goes on to grow.
+    Among pieces with equal scores, such as the runs of spaces in Llama and Mistral, SentencePiece merges the
+    leftmost first, so the longer left part wins.
     """
-    places = {token: place for place, token in enumerate(tokens) if types[place] == NORMAL}
-    num_alike = Counter(scores[place] for place in places.values())
-    found = [
-        (-scores[place], -cut if num_alike[scores[place]] > 1 else 0, places[left], places[right])
-        for token, place in places.items()
+    ids = {token: token_id for token_id, token in enumerate(tokens) if types[token_id] == NORMAL}
+    num_tied = Counter(scores[token_id] for token_id in ids.values())
+    merges = [
+        (-scores[token_id], -cut if num_tied[scores[token_id]] > 1 else 0, ids[left], ids[right])
+        for token, token_id in ids.items()
         for cut in range(1, len(token))
-        if (left := token[:cut]) in places and (right := token[cut:]) in places
+        if (left := token[:cut]) in ids and (right := token[cut:]) in ids
     ]
-    return [[tokens[left], tokens[right]] for *_, left, right in sorted(found)]
+    return [[tokens[left], tokens[right]] for *_, left, right in sorted(merges)]

@@ -1,9 +1,8 @@
-"""Tokenizers out of GGUF files.
+"""Import of tokenizers from GGUF files.
 
-A GGUF file keeps the pieces of a SentencePiece tokenizer (``gguf_sentencepiece.py``), or the tokens and
-merges of a byte-level BPE tokenizer. Of the rule by which the latter cuts text before merging it has only a
-name (``tokenizer.ggml.pre``). The rules of some names are written down here, as llama.cpp's
-``src/llama-vocab.cpp`` has them; a reader that leaves the rule out gives other ids for digits.
+A GGUF file stores the pieces of a SentencePiece tokenizer (``gguf_sentencepiece.py``), or the tokens and
+merges of a byte-level BPE tokenizer. For the latter it only names the pre-tokenizer (``tokenizer.ggml.pre``).
+Some are defined here after llama.cpp's ``src/llama-vocab.cpp``; ignoring them gives wrong ids for digits.
 """
 
 import enum
@@ -34,30 +33,30 @@ _QWEN2 = (
 
 
 @dataclass(frozen=True)
-class Rule:
-    """Rule by which text is cut before merging."""
+class PreTokenizerRule:
+    """Rule for splitting text before merging."""
 
     parts: tuple[Mapping[str, Any], ...]
     """Pre-tokenizers of ``tokenizers``, in order."""
     ignores_merges: bool = False
-    """A word that is a token stays whole, whatever the merges say."""
+    """A word that is a token stays whole, regardless of the merges."""
 
 
 _TRIPLES = _split(_QWEN2.replace(r"|\p{N}", r"|\p{N}{1,3}", 1))
-RULES: Mapping[str, Rule] = MappingProxyType(
+RULES: Mapping[str, PreTokenizerRule] = MappingProxyType(
     {
-        "gpt-2": Rule((_BYTES,)),
-        "smollm": Rule(({"type": "Digits", "individual_digits": True}, _BYTES)),
-        "llama-bpe": Rule((_TRIPLES, _BYTES_ALONE), ignores_merges=True),
-        "smaug-bpe": Rule((_TRIPLES, _BYTES_ALONE)),
-        "qwen2": Rule((_split(_QWEN2), _BYTES_ALONE)),
+        "gpt-2": PreTokenizerRule((_BYTES,)),
+        "smollm": PreTokenizerRule(({"type": "Digits", "individual_digits": True}, _BYTES)),
+        "llama-bpe": PreTokenizerRule((_TRIPLES, _BYTES_ALONE), ignores_merges=True),
+        "smaug-bpe": PreTokenizerRule((_TRIPLES, _BYTES_ALONE)),
+        "qwen2": PreTokenizerRule((_split(_QWEN2), _BYTES_ALONE)),
     }
 )
 """Name of a rule in llama.cpp -> the rule."""
 
 
-class Kind(enum.IntEnum):
-    """Types of tokens of the format."""
+class GgufTokenType(enum.IntEnum):
+    """GGUF token types."""
 
     NORMAL = 1
     UNKNOWN = 2
@@ -70,11 +69,11 @@ ORDER = (
     *("version", "truncation", "padding", "added_tokens"),
     *("normalizer", "pre_tokenizer", "post_processor", "decoder", "model"),
 )
-"""Keys of a tokenizer.json: earlier imports are known by the digest of its bytes."""
+"""Key order of a tokenizer.json; fixed, since imported tokenizers are identified by their digest."""
 _SENTENCEPIECE = "llama"
-"""Name of the format for tokenizers of SentencePiece, whatever the model."""
+"""GGUF's name for every SentencePiece tokenizer."""
 _STOPS = (*END_TOKENS, "<|eot_id|>", "<|im_end|>", "<|end|>", "<end_of_turn>")
-"""Control tokens that llama.cpp ends a text at, whatever ids the file names."""
+"""Control tokens at which llama.cpp always stops."""
 
 
 def tokenizer_files(metadata: Mapping[str, Any], *, where: str) -> dict[str, bytes]:
@@ -85,15 +84,15 @@ def tokenizer_files(metadata: Mapping[str, Any], *, where: str) -> dict[str, byt
     data = tokenizer_json(metadata, where=where)
     tokens = metadata["tokenizer.ggml.tokens"]
     config = {
-        "eos_token": _named(metadata, "eos"),
-        "bos_token": _named(metadata, "bos"),
+        "eos_token": _special_token(metadata, "eos"),
+        "bos_token": _special_token(metadata, "bos"),
         "chat_template": metadata.get("tokenizer.chat_template"),
     }
     types = metadata.get("tokenizer.ggml.token_type", ())
-    control = {tokens[place]: place for place, kind in enumerate(types) if kind == Kind.CONTROL}
+    control = {tokens[index]: index for index, kind in enumerate(types) if kind == GgufTokenType.CONTROL}
     named = [metadata.get(f"tokenizer.ggml.{name}_token_id") for name in ("eos", "eot", "eom")]
     stops = [*named, *(control.get(token) for token in _STOPS)]
-    ids = list(dict.fromkeys(int(place) for place in stops if place is not None))
+    ids = list(dict.fromkeys(int(index) for index in stops if index is not None))
     return {
         TOKENIZER_NAME: data,
         CONFIG_NAME: json.dumps({key: value for key, value in config.items() if value}).encode(),
@@ -101,21 +100,17 @@ def tokenizer_files(metadata: Mapping[str, Any], *, where: str) -> dict[str, byt
     }
 
 
-def _named(metadata: Mapping[str, Any], name: str) -> str | None:
+def _special_token(metadata: Mapping[str, Any], name: str) -> str | None:
     """A special token that the file names by its id."""
-    place = metadata.get(f"tokenizer.ggml.{name}_token_id")
-    return None if place is None else str(metadata["tokenizer.ggml.tokens"][place])
+    token_id = metadata.get(f"tokenizer.ggml.{name}_token_id")
+    return None if token_id is None else str(metadata["tokenizer.ggml.tokens"][token_id])
 
 
 def tokenizer_json(metadata: Mapping[str, Any], *, where: str) -> bytes:
-    """Bytes of a ``tokenizer.json`` that encodes as the model was trained.
-
-    Args:
-        metadata: what a GGUF file says of itself.
-        where: its name, for messages.
+    """A ``tokenizer.json`` from GGUF metadata that encodes as in training; ``where`` is for messages.
 
     Raises:
-        FormatError: the file holds no tokenizer of this kind, or its cutting rule is not known.
+        FormatError: the file holds no tokenizer of this kind, or its pre-tokenizer is not known.
     """
     kind = metadata.get("tokenizer.ggml.model")
     if kind not in ("gpt2", _SENTENCEPIECE):
@@ -138,18 +133,19 @@ def tokenizer_json(metadata: Mapping[str, Any], *, where: str) -> bytes:
         )
     tokens = list(metadata["tokenizer.ggml.tokens"])
     types = list(metadata.get("tokenizer.ggml.token_type", [1] * len(tokens)))
-    # those of llama.cpp where the file does not say
-    is_begun = rule == "llama-bpe" if is_bytes else True
+    # llama.cpp's default if the file does not specify it
+    adds_bos = rule == "llama-bpe" if is_bytes else True
     content = {
         "version": "1.0",
         "truncation": None,
         "padding": None,
         "added_tokens": [
-            added_token(place, token, is_special=kind != Kind.USER_DEFINED)
-            for place, (token, kind) in enumerate(zip(tokens, types, strict=True))
-            if kind in (Kind.CONTROL, Kind.USER_DEFINED) or (kind == Kind.UNKNOWN and not is_bytes)
+            added_token(index, token, is_special=kind != GgufTokenType.USER_DEFINED)
+            for index, (token, kind) in enumerate(zip(tokens, types, strict=True))
+            if kind in (GgufTokenType.CONTROL, GgufTokenType.USER_DEFINED)
+            or (kind == GgufTokenType.UNKNOWN and not is_bytes)
         ],
-        "post_processor": _begin(metadata, is_usual=is_begun),
+        "post_processor": _bos_processor(metadata, default=adds_bos),
         **(_byte_parts(metadata, rule) if is_bytes else gguf_sentencepiece.parts(metadata)),
     }
     return json.dumps({key: content[key] for key in ORDER}, ensure_ascii=False).encode()
@@ -170,22 +166,22 @@ def _byte_parts(metadata: Mapping[str, Any], rule: str) -> dict[str, Any]:
             "fuse_unk": False,
             "byte_fallback": False,
             "ignore_merges": RULES[rule].ignores_merges,
-            "vocab": {token: place for place, token in enumerate(metadata["tokenizer.ggml.tokens"])},
+            "vocab": {token: index for index, token in enumerate(metadata["tokenizer.ggml.tokens"])},
             "merges": [merge.split(" ") for merge in metadata["tokenizer.ggml.merges"]],
         },
     }
 
 
-def _begin(metadata: Mapping[str, Any], *, is_usual: bool) -> dict[str, Any] | None:
+def _bos_processor(metadata: Mapping[str, Any], *, default: bool) -> dict[str, Any] | None:
     """Post-processor that puts the begin token before a text, if the model was trained so."""
-    token = _named(metadata, "bos")
-    if token is None or not metadata.get("tokenizer.ggml.add_bos_token", is_usual):
+    token = _special_token(metadata, "bos")
+    if token is None or not metadata.get("tokenizer.ggml.add_bos_token", default):
         return None
     return begin_with(token, int(metadata["tokenizer.ggml.bos_token_id"]))
 
 
 def begin_with(token: str, place: int) -> dict[str, Any]:
-    """Post-processor that puts a token, given with its id, before a text."""
+    """Post-processor that prepends the token with the id ``place``."""
     first, second = ({"Sequence": {"id": part, "type_id": 0}} for part in "AB")
     begin = {"SpecialToken": {"id": token, "type_id": 0}}
     return {
@@ -197,7 +193,7 @@ def begin_with(token: str, place: int) -> dict[str, Any]:
 
 
 def added_token(place: int, token: str, *, is_special: bool) -> dict[str, Any]:
-    """Entry of a token that is sought in a text before it is cut."""
+    """An ``added_tokens`` entry with the id ``place``; such tokens are matched before pre-tokenization."""
     return {
         "id": place,
         "content": token,

@@ -1,7 +1,7 @@
-"""Long calls of native code that a signal can end.
+"""Long native calls that a signal can interrupt.
 
-Python handles signals between two steps of its own: one that arrives while the main thread runs native code
-waits until that returns. Here such code runs in another thread, and the caller waits in Python.
+Python handles signals only between bytecodes, so native code in the main thread delays them. Here it runs in
+another thread while the caller waits in Python.
 """
 
 import threading
@@ -16,12 +16,12 @@ _GRACE_SECONDS = 1.0
 def interruptible(
     work: Callable[[], T], *, check: Callable[[], None] | None = None, abandon: Callable[[], None]
 ) -> T:
-    """The result of a call that runs beside this thread.
+    """Run a call in another thread and return its result.
 
     Args:
-        work: the call; it must let other threads run Python meanwhile.
-        check: called several times a second; what it raises ends the wait, as what a signal handler raises.
-        abandon: called when nobody waits any more, so that the work gives up as soon as it can. Native code
+        work: the call; it must release the GIL.
+        check: called several times a second; an exception from it, or from a signal handler, ends the wait.
+        abandon: called when the wait ends early, so that the work stops as soon as it can. Native code
             that does not notice ends with the process.
 
     Raises:

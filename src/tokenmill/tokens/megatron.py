@@ -33,7 +33,7 @@ _BLOCK = 1 << 24
 
 
 @dataclass(frozen=True, kw_only=True)
-class ExportConfig:
+class MegatronExportConfig:
     """Token shards to pairs of .bin and .idx, one pair per shard of the job."""
 
     input: str = "tokens"
@@ -43,7 +43,7 @@ class ExportConfig:
 
 
 @dataclass(frozen=True, kw_only=True)
-class ImportConfig:
+class MegatronImportConfig:
     """Pairs of .bin and .idx to token shards."""
 
     input: str = "megatron"
@@ -59,7 +59,7 @@ class ImportConfig:
 
 
 @ports(lambda config: Ports(needs=(config.input,), gives=(config.port,)))
-def run_export(config: ExportConfig, task: Task) -> None:
+def run_export(config: MegatronExportConfig, task: Task) -> None:
     """Entry: write all shards that the task got as one pair.
 
     Raises:
@@ -90,14 +90,7 @@ def run_export(config: ExportConfig, task: Task) -> None:
 
 
 def write_index(file: Any, lengths: NDArray[np.int64], *, code: int, item_bytes: int) -> None:
-    """Write an .idx file.
-
-    Args:
-        file: takes the bytes.
-        lengths: [D] ids of each document.
-        code: code of the ids' type.
-        item_bytes: bytes of an id.
-    """
+    """Write an .idx file for documents of the given ``lengths``; ``code`` is Megatron's dtype code."""
     file.write(_HEADER.pack(_MAGIC, 1, code, len(lengths), len(lengths) + 1))
     file.write(lengths.astype("<i4").tobytes())
     file.write(((np.cumsum(lengths) - lengths) * item_bytes).astype("<i8").tobytes())
@@ -105,7 +98,7 @@ def write_index(file: Any, lengths: NDArray[np.int64], *, code: int, item_bytes:
 
 
 @ports(lambda config: Ports(needs=(config.input,), gives=(config.port,)))
-def run_import(config: ImportConfig, task: Task) -> None:
+def run_import(config: MegatronImportConfig, task: Task) -> None:
     """Entry: every n-th pair becomes a token shard of its own.
 
     Raises:
@@ -147,7 +140,7 @@ def read_documents(index: Piece, ids: Piece) -> Iterator[NDArray[Any]]:
     expected = _HEADER.size + 12 * sequences + 8 * entries
     if not is_ours or version != 1 or code not in _TYPES or len(data) != expected:
         raise FormatError(
-            "this is no index of Megatron",
+            "this is not a Megatron index",
             where=index.url,
             expected=f"MMIDIDX of version 1, {expected} bytes",
             got=f"{data[:9]!r}, version {version}, type {code}, {len(data)} bytes",
@@ -167,7 +160,7 @@ def _read(file: Any, piece: Piece, offset: int, length: int, item: np.dtype[Any]
     data = file.read(length * item.itemsize)
     if len(data) != length * item.itemsize:
         raise FormatError(
-            "ids that an index of Megatron names are missing",
+            "ids listed in a Megatron index are missing",
             where=f"{piece.url} at byte {offset}",
             expected=f"{length * item.itemsize} bytes",
             got=f"{len(data)} bytes",

@@ -1,8 +1,8 @@
-"""Many token shards into few of a wanted size, shuffled: the same files from any number of tasks.
+"""Merging and shuffling token shards; the output is independent of the number of tasks.
 
     documents of a shard ──► shuffled within it ──► chunks ──► all chunks shuffled ──► shards
 
-The order is a pure function of the seed and of the shards' names and lengths. Each task works it out from the
+The order is a pure function of the seed and of the shards' names and lengths. Each task computes it from the
 documents' lengths alone, then copies the ids of its own shards: numbers i, i + tasks, i + 2 · tasks, …
 
 Memory: 8 bytes per document of the largest input shard and of the shards that a task writes, 40 per chunk.
@@ -26,8 +26,8 @@ _COPIED_DOCUMENTS = 4096
 
 
 @dataclass(frozen=True, kw_only=True)
-class MergeConfig:
-    """How shards are merged; use it with sharding ``{mode: count, count: TASKS}``."""
+class ShardMergeConfig:
+    """Options of the merge; use it with sharding ``{mode: count, count: TASKS}``."""
 
     input: str = "tokens"
     """Name of the input with token shards."""
@@ -57,7 +57,7 @@ class Chunks:
     shard: Array
     """[C] number of the input shard."""
     first: Array
-    """[C] first document, as a place in the shard's own order."""
+    """[C] first document, as an index in the shard's own order."""
     last: Array
     """[C] one past the last document."""
     output: Array
@@ -70,7 +70,7 @@ class Chunks:
 
 
 @ports(lambda config: Ports(needs=(config.input,), gives=(config.port,)))
-def run(config: MergeConfig, task: Task) -> None:
+def run(config: ShardMergeConfig, task: Task) -> None:
     """Entry: write this task's share of the merged shards.
 
     Raises:
@@ -99,21 +99,15 @@ def run(config: MergeConfig, task: Task) -> None:
         task.tell(f"shard {number + 1} of {chunks.num_outputs}")
 
 
-def document_order(shard: TokenShard, name: str, config: MergeConfig) -> Array:
+def document_order(shard: TokenShard, name: str, config: ShardMergeConfig) -> Array:
     """[D] documents of a shard in the order in which they are written."""
     if not config.shuffle_documents:
         return np.arange(len(shard))
     return permutation(len(shard), key_of(config.seed, "documents", name))
 
 
-def plan(shards: Sequence[TokenShard], names: Sequence[str], config: MergeConfig) -> Chunks:
-    """Where everything goes.
-
-    Args:
-        shards: input shards.
-        names: their logical names, which stay the same wherever files lie.
-        config: how to merge.
-    """
+def plan(shards: Sequence[TokenShard], names: Sequence[str], config: ShardMergeConfig) -> Chunks:
+    """Assign chunks to output shards; ``names`` are the shards' logical, location-independent names."""
     table: list[Array] = []
     for number, (shard, name) in enumerate(zip(shards, names, strict=True)):
         if len(shard):
@@ -138,42 +132,42 @@ def plan(shards: Sequence[TokenShard], names: Sequence[str], config: MergeConfig
 
 
 def _runs(
-    shards: Sequence[TokenShard], names: Sequence[str], chunks: Chunks, number: int, config: MergeConfig
+    shards: Sequence[TokenShard], names: Sequence[str], chunks: Chunks, number: int, config: ShardMergeConfig
 ) -> Iterator[tuple[TokenShard, Array]]:
     """The documents of an output shard, chunk by chunk."""
-    mine = np.flatnonzero(chunks.output == number)
-    found: dict[int, Array] = {}
-    for shard in np.unique(chunks.shard[mine]).tolist():  # each shard's order is worked out once
+    selected = np.flatnonzero(chunks.output == number)
+    documents: dict[int, Array] = {}
+    for shard in np.unique(chunks.shard[selected]).tolist():  # each shard's order is computed once
         order = document_order(shards[shard], names[shard], config)
-        for chunk in mine[chunks.shard[mine] == shard].tolist():
-            found[chunk] = order[chunks.first[chunk] : chunks.last[chunk]].copy()
-    for chunk in mine.tolist():
-        yield shards[int(chunks.shard[chunk])], found.pop(chunk)
+        for chunk in selected[chunks.shard[selected] == shard].tolist():
+            documents[chunk] = order[chunks.first[chunk] : chunks.last[chunk]].copy()
+    for chunk in selected.tolist():
+        yield shards[int(chunks.shard[chunk])], documents.pop(chunk)
 
 
 def _copy(shard: TokenShard, documents: Array, output: ShardOutput) -> None:
     for start in range(0, len(documents), _COPIED_DOCUMENTS):
-        some = documents[start : start + _COPIED_DOCUMENTS]
-        ends = shard.ends[some].astype(np.int64)
-        starts = np.where(some > 0, shard.ends[some - 1].astype(np.int64), 0)
+        batch = documents[start : start + _COPIED_DOCUMENTS]
+        ends = shard.ends[batch].astype(np.int64)
+        starts = np.where(batch > 0, shard.ends[batch - 1].astype(np.int64), 0)
         # documents that already follow each other are copied at once
         breaks = np.flatnonzero(starts[1:] != ends[:-1]) + 1
-        borders = pairwise([0, *breaks.tolist(), len(some)])
+        borders = pairwise([0, *breaks.tolist(), len(batch)])
         ranges = [(int(starts[first]), int(ends[last - 1])) for first, last in borders]
         ids = np.concatenate([shard.ids[low:high] for low, high in ranges])
         mask = None
         if shard.has_mask:
-            mask = np.concatenate([_counted(shard, low, high) for low, high in ranges])
+            mask = np.concatenate([_label_mask(shard, low, high) for low, high in ranges])
         output.add(ids, np.cumsum(ends - starts), mask)
 
 
-def _counted(shard: TokenShard, start: int, end: int) -> NDArray[np.bool_]:
-    found = shard.counted(start, end)
-    return np.ones(end - start, bool) if found is None else found
+def _label_mask(shard: TokenShard, start: int, end: int) -> NDArray[np.bool_]:
+    mask = shard.counted(start, end)
+    return np.ones(end - start, bool) if mask is None else mask
 
 
 def _end_id(shards: Sequence[TokenShard]) -> int:
-    """The end token: of a shard of version 1 the last id of a document."""
+    """Id of the end token; for version 1 shards, the last id of a document."""
     for shard in shards:
         if shard.end_id is not None:
             return shard.end_id

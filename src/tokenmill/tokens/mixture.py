@@ -1,6 +1,6 @@
-"""Which sample comes when: a pure function of the sample's index.
+"""Order of training samples, as a pure function of the sample index.
 
-    index ──► slot table ──► source and its n-th turn ──► epoch and place ──► permutation ──► position
+    index ──► slot table ──► source and its n-th turn ──► epoch and offset ──► permutation ──► position
 
 No state and no memory beyond the slot table, so any rank of any layout can ask for any sample, and resuming
 needs one number.
@@ -23,7 +23,7 @@ from tokenmill.errors import ConfigError, InputError
 MAX_SLOTS = 1 << 18
 """Longest slot table; weights whose shares have no common denominator below are rounded to multiples of
 1/MAX_SLOTS."""
-_PLAIN_DENOMINATOR = 1_000_000
+_MAX_DENOMINATOR = 1_000_000
 
 _ROUNDS = 4  # Luby and Rackoff 1988: four rounds make a strong pseudo-random permutation
 _MASK = (1 << 64) - 1
@@ -31,21 +31,21 @@ _MASK = (1 << 64) - 1
 
 @dataclass(frozen=True, kw_only=True)
 class Location:
-    """Where a sample lies."""
+    """Location of a sample."""
 
     source: str
     """Name of the source."""
     epoch: int
-    """Times the source has been read through before."""
+    """Number of completed passes over the source."""
     position: int
     """Sample of the source, from 0."""
 
 
 def quotas(weights: Mapping[str, float], max_slots: int = MAX_SLOTS) -> dict[str, int]:
-    """Slots per source: the smallest numbers that are exactly in the asked proportions, if they are small.
+    """Slots per source: the smallest integers in exactly the given proportions, if they fit ``max_slots``.
 
-    A weight counts as the simplest fraction that it is written for: 0.1 is 1/10. Where there are no small
-    numbers, ``max_slots`` are shared out by largest remainder.
+    A weight is read as the simplest fraction that it represents: 0.1 is 1/10. If the integers are too large,
+    ``max_slots`` are apportioned by largest remainder.
 
     >>> quotas({"a": 0.7, "b": 0.2, "c": 0.1})
     {'a': 7, 'b': 2, 'c': 1}
@@ -62,9 +62,9 @@ def quotas(weights: Mapping[str, float], max_slots: int = MAX_SLOTS) -> dict[str
     for name, weight in weights.items():
         if not 0 < weight < float("inf"):
             raise ConfigError("a mixture weight is not positive", where=name, got=str(weight))
-    meant = {name: _meant(weight) for name, weight in weights.items()}
-    total = sum(meant.values())
-    shares = {name: weight / total for name, weight in meant.items()}
+    fractions = {name: _as_fraction(weight) for name, weight in weights.items()}
+    total = sum(fractions.values())
+    shares = {name: weight / total for name, weight in fractions.items()}
     num_slots = math.lcm(*(share.denominator for share in shares.values()))
     if num_slots <= max_slots:
         return {name: int(share * num_slots) for name, share in shares.items()}
@@ -84,53 +84,42 @@ def quotas(weights: Mapping[str, float], max_slots: int = MAX_SLOTS) -> dict[str
     return result
 
 
-def _meant(weight: float) -> Fraction:
-    """The simple fraction that a number is written for, or the number's exact value."""
-    simple = Fraction(weight).limit_denominator(_PLAIN_DENOMINATOR)
+def _as_fraction(weight: float) -> Fraction:
+    """The simple fraction that a float represents, or else its exact value."""
+    simple = Fraction(weight).limit_denominator(_MAX_DENOMINATOR)
     return simple if float(simple) == float(weight) else Fraction(weight)
 
 
 def slot_table(quota: Mapping[str, int]) -> list[str]:
     """Order of sources in which every prefix is within one sample of the exact shares.
 
-    The n-th turn of a source must lie where its share has grown past n - 1 and not past n. Of the turns that
-    may have the slot the one with the earliest deadline gets it, which meets all of them: Baruah, Cohen,
-    Plaxton and Varvel, Proportionate progress, Algorithmica 15 (1996); the windows are of section 3.
-
-    Args:
-        quota: slots per source.
-
-    Returns:
-        Names, as many as there are slots.
+    ``quota`` is the number of slots per source. A source's n-th turn must fall where its share has passed n -
+    1 but not n. Among eligible turns the earliest deadline gets the slot, which meets all deadlines: Baruah,
+    Cohen, Plaxton and Varvel, Proportionate progress, Algorithmica 15 (1996), section 3.
     """
     names, num_slots = list(quota), sum(quota.values())
     taken = [0] * len(names)
-    later = [(0, place) for place in range(len(names))]  # slot from which a source's next turn may lie
-    ready: list[tuple[int, int]] = []  # last slot at which it may lie
+    later = [(0, source) for source in range(len(names))]  # earliest slot of a source's next turn
+    ready: list[tuple[int, int]] = []  # its deadline
     table = []
     for slot in range(num_slots):
         while later and later[0][0] <= slot:
-            place = heapq.heappop(later)[1]
-            deadline = -(-(taken[place] + 1) * num_slots // quota[names[place]]) - 1
-            heapq.heappush(ready, (deadline, place))
-        place = heapq.heappop(ready)[1]
-        table.append(names[place])
-        taken[place] += 1
-        if taken[place] < quota[names[place]]:
-            release = taken[place] * num_slots // quota[names[place]]
-            heapq.heappush(later, (max(release, slot + 1), place))
+            source = heapq.heappop(later)[1]
+            deadline = -(-(taken[source] + 1) * num_slots // quota[names[source]]) - 1
+            heapq.heappush(ready, (deadline, source))
+        source = heapq.heappop(ready)[1]
+        table.append(names[source])
+        taken[source] += 1
+        if taken[source] < quota[names[source]]:
+            release = taken[source] * num_slots // quota[names[source]]
+            heapq.heappush(later, (max(release, slot + 1), source))
     return table
 
 
 def permute(index: int, size: int, key: int) -> int:
-    """A permutation of 0 … size-1 without memory: a Feistel network, walked until it falls below ``size``.
+    """Stateless permutation of 0 … size-1, chosen by a 64-bit key: a Feistel network with cycle walking.
 
     Paper: Black and Rogaway, Ciphers with Arbitrary Finite Domains (2002), section 3.
-
-    Args:
-        index: 0 … size-1.
-        size: number of items.
-        key: 64 bits that choose the permutation.
     """
     half = max(1, ((size - 1).bit_length() + 1) // 2)
     low = (1 << half) - 1
@@ -144,23 +133,23 @@ def permute(index: int, size: int, key: int) -> int:
 
 
 def permutation(size: int, key: int) -> NDArray[np.int64]:
-    """All of ``permute``: [size] where each of 0 … size-1 goes."""
+    """[size] ``permute`` of every index."""
     half = max(1, ((size - 1).bit_length() + 1) // 2)
     low, shift = np.uint64((1 << half) - 1), np.uint64(half)
     values = np.arange(size, dtype=np.uint64)
-    places = np.arange(size)
-    while len(places):
-        left, right = values[places] >> shift, values[places] & low
+    pending = np.arange(size)
+    while len(pending):
+        left, right = values[pending] >> shift, values[pending] & low
         for round_number in range(_ROUNDS):
             mixed = _mix_all(right ^ np.uint64(key & _MASK) ^ np.uint64(round_number << 56))
             left, right = right, left ^ (mixed & low)
-        values[places] = left << shift | right
-        places = places[values[places] >= size]
+        values[pending] = left << shift | right
+        pending = pending[values[pending] >= size]
     return values.astype(np.int64)
 
 
 def key_of(*parts: object) -> int:
-    """A key of a permutation, from what it is for."""
+    """Derive a permutation key from a seed and a purpose."""
     digest = hashlib.sha256(":".join(map(str, parts)).encode()).digest()
     return int.from_bytes(digest[:8], "little")
 
@@ -216,7 +205,7 @@ class Mixture:
             turns[name] += 1
 
     def locate(self, index: int) -> Location:
-        """Where the sample with a global index lies."""
+        """Location of the sample with a global index."""
         return self.place(*self.turn(index))
 
     def turn(self, index: int) -> tuple[str, int]:
@@ -226,19 +215,19 @@ class Mixture:
         return source, block * self._quota[source] + self._turns[slot]
 
     def place(self, source: str, turn: int) -> Location:
-        """Where the sample of a source lies before which so many of it come."""
-        epoch, place = divmod(turn, self._sizes[source])
+        """Location of a source's ``turn``-th sample, counted from 0."""
+        epoch, offset = divmod(turn, self._sizes[source])
         key = key_of(self._seed, source, epoch)
-        return Location(source=source, epoch=epoch, position=permute(place, self._sizes[source], key))
+        return Location(source=source, epoch=epoch, position=permute(offset, self._sizes[source], key))
 
     def counts(self, num_samples: int) -> dict[str, int]:
-        """How many of the first samples are of each source."""
+        """Samples per source among the first ``num_samples``."""
         blocks, rest = divmod(num_samples, len(self._table))
         return {name: blocks * quota + self._table[:rest].count(name) for name, quota in self._quota.items()}
 
 
 class StagedMixture:
-    """A mixture whose weights change at some samples; sources go on where they stood.
+    """A mixture whose weights change at given samples; each source continues where it left off.
 
     >>> mixture = StagedMixture(sizes={"web": 6, "code": 6}, seed=0, stages=[(0, {"web": 1.0, "code": 0.0}),
     ...                                                                     (3, {"web": 0.5, "code": 0.5})])
@@ -269,23 +258,23 @@ class StagedMixture:
         self._mixtures: list[Mixture] = []
         self._before: list[dict[str, int]] = [dict.fromkeys(sizes, 0)]
         for number, (first, weights) in enumerate(stages):
-            here = {name: size for name, size in sizes.items() if weights.get(name) != 0}
-            asked = {name: weight for name, weight in weights.items() if weight != 0}
-            if not asked:
+            active_sizes = {name: size for name, size in sizes.items() if weights.get(name) != 0}
+            active = {name: weight for name, weight in weights.items() if weight != 0}
+            if not active:
                 raise ConfigError(
                     "a stage of a mixture has no source",
                     where=f"from sample {first:,} on",
                     expected="a weight above 0",
                     got=", ".join(f"{name}: {weight}" for name, weight in weights.items()),
                 )
-            self._mixtures.append(Mixture(sizes=here, weights=asked, seed=seed))
+            self._mixtures.append(Mixture(sizes=active_sizes, weights=active, seed=seed))
             if number + 1 < len(stages):
                 counts = self._mixtures[-1].counts(self._firsts[number + 1] - first)
                 before = self._before[-1]
                 self._before.append({name: before[name] + counts.get(name, 0) for name in before})
 
     def locate(self, index: int) -> Location:
-        """Where the sample with a global index lies."""
+        """Location of the sample with a global index."""
         stage = bisect.bisect_right(self._firsts, index) - 1
         source, turn = self._mixtures[stage].turn(index - self._firsts[stage])
         return self._mixtures[stage].place(source, self._before[stage][source] + turn)

@@ -7,8 +7,8 @@ A document is cut only if it is longer than a sequence. Pieces of one document o
 every id but a document's first is a label once.
 
 Paper: Ding et al. 2024, Fewer Truncations Improve Language Modeling, arXiv 2404.10830, section 3. Pieces of
-one length are alike, so whole groups of them are placed at a time: the work grows with the sequence's
-length, not with the number of documents.
+equal length are placed as a group, so the work grows with the sequence length, not with the number of
+documents.
 """
 
 from dataclasses import dataclass
@@ -21,8 +21,8 @@ Array = NDArray[np.int64]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Packing:
-    """Which pieces each sequence holds."""
+class BestFitPacking:
+    """Assignment of document pieces to sequences."""
 
     capacity: int
     """Ids of a sequence, the last label included."""
@@ -34,19 +34,18 @@ class Packing:
     """[Q] one past the last piece of each sequence."""
 
     def __len__(self) -> int:
-        """Number of sequences."""
         return len(self.sequence_ends)
 
     def pieces(self, sequence: int) -> list[tuple[int, int]]:
         """Ranges [start, end) of ids that a sequence holds, in order."""
         first = int(self.sequence_ends[sequence - 1]) if sequence else 0
-        places = slice(first, int(self.sequence_ends[sequence]))
-        pairs = zip(self.starts[places].tolist(), self.lengths[places].tolist(), strict=True)
+        indices = slice(first, int(self.sequence_ends[sequence]))
+        pairs = zip(self.starts[indices].tolist(), self.lengths[indices].tolist(), strict=True)
         return [(start, start + length) for start, length in pairs]
 
     @property
     def padding_share(self) -> float:
-        """Share of all places that hold no id."""
+        """Share of positions that are padding."""
         return 1 - int(self.lengths.sum()) / (self.capacity * max(1, len(self)))
 
 
@@ -58,7 +57,7 @@ def cut(ends: NDArray[Any], seq_len: int) -> tuple[Array, Array]:
         seq_len: inputs per sequence; a piece holds one id more at most.
 
     Returns:
-        First id and number of ids of each piece, in order; what holds no label (a single id) is left out.
+        First id and number of ids of each piece, in order; single ids have no label and are left out.
     """
     document_ends = ends.astype(np.int64)
     firsts = np.concatenate([np.zeros(1, np.int64), document_ends[:-1]]) if len(ends) else document_ends
@@ -71,15 +70,10 @@ def cut(ends: NDArray[Any], seq_len: int) -> tuple[Array, Array]:
     return starts, lengths
 
 
-def pack(ends: NDArray[Any], seq_len: int) -> Packing:
-    """Best-fit decreasing: a pure function of the documents' lengths.
-
-    Args:
-        ends: [D] one past the last id of each document.
-        seq_len: inputs per sequence.
-    """
+def pack(ends: NDArray[Any], seq_len: int) -> BestFitPacking:
+    """Best-fit decreasing: a pure function of the documents' lengths. Arguments as for ``cut``."""
     starts, lengths = cut(ends, seq_len)
-    bins = _place(lengths, seq_len + 1)
+    bins = _best_fit(lengths, seq_len + 1)
     order = np.lexsort((np.arange(len(bins)), bins))
     # sequences are numbered by their first piece in the stream, so that they follow the documents
     changes = np.flatnonzero(np.diff(bins[order], append=-1)) + 1
@@ -89,51 +83,51 @@ def pack(ends: NDArray[Any], seq_len: int) -> Packing:
     renumbered = rank[bins]
     order = np.lexsort((np.arange(len(bins)), renumbered))
     sequence_ends = np.cumsum(np.bincount(renumbered, minlength=len(first_piece)))
-    return Packing(
+    return BestFitPacking(
         capacity=seq_len + 1, starts=starts[order], lengths=lengths[order], sequence_ends=sequence_ends
     )
 
 
-def _place(lengths: Array, capacity: int) -> Array:
+def _best_fit(lengths: Array, capacity: int) -> Array:
     """Bin of each piece, by best fit, the longest first; pieces of one length in order."""
     bins = np.empty(len(lengths), np.int64)
     by_length = np.argsort(-lengths, kind="stable")
     groups = np.split(by_length, np.flatnonzero(np.diff(lengths[by_length])) + 1) if len(lengths) else []
-    room: dict[int, list[Array]] = {}  # free places -> bins with so many, in stacks
-    rooms = 0  # bit r: some bin has r free places
+    by_free: dict[int, list[Array]] = {}  # free positions -> stack of bins with that many
+    sizes = 0  # bit r: some bin has r free positions
     num_bins = 0
     for group in groups:
         length, done = int(lengths[group[0]]), 0
         while done < len(group):
-            higher = rooms >> length
+            higher = sizes >> length
             if not higher:  # no bin has room: each new bin takes as many as it can
                 fit = capacity // length
                 new = -(-(len(group) - done) // fit)
                 taken = np.repeat(np.arange(num_bins, num_bins + new), fit)[: len(group) - done]
                 bins[group[done:]] = taken
                 last = len(group) - done - (new - 1) * fit
-                rooms = _put(room, rooms, capacity - fit * length, np.arange(num_bins, num_bins + new - 1))
-                rooms = _put(room, rooms, capacity - last * length, np.array([num_bins + new - 1]))
+                sizes = _put(by_free, sizes, capacity - fit * length, np.arange(num_bins, num_bins + new - 1))
+                sizes = _put(by_free, sizes, capacity - last * length, np.array([num_bins + new - 1]))
                 num_bins, done = num_bins + new, len(group)
                 continue
             free = length + (higher & -higher).bit_length() - 1
-            stack = room[free]
-            some = stack.pop()
+            stack = by_free[free]
+            candidates = stack.pop()
             if not stack:
-                rooms &= ~(1 << free)
-            fits = min(len(some), len(group) - done)
-            bins[group[done : done + fits]] = some[:fits]
-            if fits < len(some):
-                stack.append(some[fits:])
-                rooms |= 1 << free
-            rooms = _put(room, rooms, free - length, some[:fits])
+                sizes &= ~(1 << free)
+            fits = min(len(candidates), len(group) - done)
+            bins[group[done : done + fits]] = candidates[:fits]
+            if fits < len(candidates):
+                stack.append(candidates[fits:])
+                sizes |= 1 << free
+            sizes = _put(by_free, sizes, free - length, candidates[:fits])
             done += fits
     return bins
 
 
-def _put(room: dict[int, list[Array]], rooms: int, free: int, bins: Array) -> int:
-    """Note bins with so many free places; the new set of numbers of free places."""
+def _put(by_free: dict[int, list[Array]], sizes: int, free: int, bins: Array) -> int:
+    """Register bins with ``free`` free positions; returns the updated bit set."""
     if not len(bins) or free < 1:
-        return rooms
-    room.setdefault(free, []).append(bins)
-    return rooms | 1 << free
+        return sizes
+    by_free.setdefault(free, []).append(bins)
+    return sizes | 1 << free

@@ -1,11 +1,11 @@
-"""From a prompt to token ids: the one place that says what a text or a conversation means to a model.
+"""Encoding of prompts, plain texts or conversations, to token ids.
 
     text ──────────► begin token, if the tokenizer adds one ─► its tokens
     conversation ──► the model's chat template ──────────────► its tokens, the template's special ones as such
 
 A conversation is a list of messages with ``role`` and ``content``. Templates are Jinja, run in a sandbox with
 the names that transformers offers (``chat_template_utils.py``). Special tokens that occur in a text or in a
-message stay the letters that they are made of, so that no user can speak for another.
+message are encoded as plain text, so that a user cannot forge another role's turn.
 """
 
 import datetime
@@ -18,57 +18,54 @@ from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraE
 from tokenmill.tokens.tokenizer import Tokenizer
 
 Conversation = Sequence[Mapping[str, str]]
-_SPOKEN, _MEANT = "\ufdd0", "\ufdd1"
-"""Characters that Unicode keeps for use within programs: they enclose the number of a special token that a
-message spells, and of one that the template means."""
+_LITERAL, _CONTROL = "\ufdd0", "\ufdd1"
+"""Unicode noncharacters that enclose the id of a special token: one spelled in a message, and one emitted by
+the template."""
 
 
 def prompt_ids(tokenizer: Tokenizer, prompt: str | Conversation) -> tuple[int, ...]:
-    """Ids of a prompt, at least one.
-
-    Args:
-        tokenizer: that of the model.
-        prompt: a text, or messages with ``role`` and ``content``; an empty text begins a new document.
+    """Ids of a text or a conversation, at least one: an empty text begins a new document.
 
     Raises:
         ConfigError: a message lacks a value, or the model has no chat template.
-        InputError: a message holds a character that no text has.
+        InputError: a message holds a reserved noncharacter.
         FormatError: the chat template fails.
         MissingExtraError: the package jinja2 is not installed.
     """
     if isinstance(prompt, str):
         return text_ids(tokenizer, tokenizer.encode(prompt)) or tokenizer.special.prefix
-    return tuple(_conversations(tokenizer).encode(prompt))
+    encoder = _chat_encoder(tokenizer)
+    return tuple(encoder.ids(encoder.render(prompt)))
 
 
 def conversation_ids(tokenizer: Tokenizer, messages: Conversation) -> tuple[int, ...]:
-    """Ids of a finished conversation, in which no answer is begun; raises what ``prompt_ids`` raises."""
-    encoder = _conversations(tokenizer)
+    """Ids of a finished conversation, without a generation prompt; raises what ``prompt_ids`` raises."""
+    encoder = _chat_encoder(tokenizer)
     return tuple(encoder.ids(encoder.render(messages, is_prompt=False)))
 
 
 def text_ids(tokenizer: Tokenizer, ids: Sequence[int]) -> tuple[int, ...]:
-    """Ids of a text behind those that the model's tokenizer puts before every text."""
+    """Prepend the tokenizer's begin ids."""
     return (*tokenizer.special.begin, *ids)
 
 
 def templated_message(tokenizer: Tokenizer, text: str) -> str:
-    """A user's message by the chat template, up to where the model answers, for ``templated_ids``.
+    """A user message rendered by the chat template with a generation prompt, for ``templated_ids``.
 
     Raises what ``prompt_ids`` raises.
     """
-    return _conversations(tokenizer).render([{"role": "user", "content": text}])
+    return _chat_encoder(tokenizer).render([{"role": "user", "content": text}])
 
 
 def templated_ids(tokenizer: Tokenizer, text: str) -> tuple[int, ...]:
-    """Ids of what ``templated_message`` gave, whole or cut, with or without an answer behind it."""
-    return tuple(_conversations(tokenizer).ids(text))
+    """Ids of a ``templated_message``, possibly truncated or followed by an answer."""
+    return tuple(_chat_encoder(tokenizer).ids(text))
 
 
-class _Conversations:
-    """Encoder of conversations: a copy of the tokenizer that knows special tokens by other names.
+class _ChatEncoder:
+    """Encoder of conversations: a copy of the tokenizer with placeholders for special tokens.
 
-    So those of the template become ids, and the same letters within a message do not.
+    The template's special tokens become ids, while the same text within a message does not.
     """
 
     def __init__(self, tokenizer: Tokenizer) -> None:
@@ -78,45 +75,45 @@ class _Conversations:
         self._encoder = tokenizers.Tokenizer.from_str(tokenizer.data.decode())
         self._encoder.encode_special_tokens = True
         known = self._encoder.get_added_tokens_decoder()
-        self._text_of = {place: token.content for place, token in known.items()}
-        places = [place for place, token in known.items() if token.special]
-        # a token may hold another one
-        self._places = sorted(places, key=lambda place: len(self._text_of[place]), reverse=True)
+        self._text_of = {token_id: token.content for token_id, token in known.items()}
+        special_ids = [token_id for token_id, token in known.items() if token.special]
+        # a token may contain another one
+        self._special_ids = sorted(
+            special_ids, key=lambda token_id: len(self._text_of[token_id]), reverse=True
+        )
         self._encoder.add_tokens(
             [
                 tokenizers.AddedToken(
-                    _enclosed(_MEANT, place),
+                    _placeholder(_CONTROL, token_id),
                     normalized=False,
-                    lstrip=known[place].lstrip,
-                    rstrip=known[place].rstrip,
+                    lstrip=known[token_id].lstrip,
+                    rstrip=known[token_id].rstrip,
                 )
-                for place in places
+                for token_id in special_ids
             ]
         )
-        self._meant = {self._encoder.token_to_id(_enclosed(_MEANT, place)): place for place in places}
-
-    def encode(self, messages: Conversation) -> list[int]:
-        """Ids of a conversation, up to where the model answers."""
-        return self.ids(self.render(messages))
+        self._original_ids = {
+            self._encoder.token_to_id(_placeholder(_CONTROL, token_id)): token_id for token_id in special_ids
+        }
 
     def render(self, messages: Conversation, *, is_prompt: bool = True) -> str:
-        """A conversation as text, in which the template's special tokens have names of their own."""
+        """A conversation as text, with placeholders for the template's special tokens."""
         if not messages:
             raise ConfigError("a conversation without messages", where="prompts")
-        text = self._templated([self._checked(message) for message in messages], is_prompt)
-        for place in self._places:
-            text = text.replace(self._text_of[place], _enclosed(_MEANT, place))
-        for place in self._places:
-            text = text.replace(_enclosed(_SPOKEN, place), self._text_of[place])
+        text = self._apply_template([self._escape_message(message) for message in messages], is_prompt)
+        for token_id in self._special_ids:
+            text = text.replace(self._text_of[token_id], _placeholder(_CONTROL, token_id))
+        for token_id in self._special_ids:
+            text = text.replace(_placeholder(_LITERAL, token_id), self._text_of[token_id])
         return text
 
     def ids(self, text: str) -> list[int]:
         """Ids of a text that ``render`` made."""
         ids = self._encoder.encode(text, add_special_tokens=False).ids
-        return [self._meant.get(each, each) for each in ids]
+        return [self._original_ids.get(each, each) for each in ids]
 
-    def _checked(self, message: Mapping[str, str]) -> dict[str, str]:
-        """A message without the letters of special tokens."""
+    def _escape_message(self, message: Mapping[str, str]) -> dict[str, str]:
+        """Validate a message and escape the special tokens in it."""
         if set(message) != {"role", "content"}:
             raise ConfigError(
                 "a message needs a role and a content, and nothing else",
@@ -124,19 +121,23 @@ class _Conversations:
                 expected="{role: user, content: TEXT}",
                 got=", ".join(message) or "an empty mapping",
             )
-        return {key: self._shielded(value) for key, value in message.items()}
+        return {key: self._escape(value) for key, value in message.items()}
 
-    def _shielded(self, text: str) -> str:
-        if _SPOKEN in text or _MEANT in text:
-            raise InputError("a message holds a character that no text has", where="prompts", got=text[:80])
-        for place in self._places:
-            text = text.replace(self._text_of[place], _enclosed(_SPOKEN, place))
+    def _escape(self, text: str) -> str:
+        if _LITERAL in text or _CONTROL in text:
+            raise InputError(
+                "a message contains a reserved Unicode noncharacter", where="prompts", got=text[:80]
+            )
+        for token_id in self._special_ids:
+            text = text.replace(self._text_of[token_id], _placeholder(_LITERAL, token_id))
         return text
 
-    def _templated(self, messages: Sequence[Mapping[str, str]], is_prompt: bool) -> str:
-        template = _compiled(self._special.chat_template)
+    def _apply_template(self, messages: Sequence[Mapping[str, str]], is_prompt: bool) -> str:
+        template = _compile_template(self._special.chat_template)
         named = {"bos_token": self._special.begin_id, "eos_token": self._special.end_id}
-        known = {name: self._text_of[place] for name, place in named.items() if place in self._text_of}
+        known = {
+            name: self._text_of[token_id] for name, token_id in named.items() if token_id in self._text_of
+        }
         try:
             return str(template.render(messages=messages, add_generation_prompt=is_prompt, **known))
         except Exception as error:  # a template may raise anything
@@ -149,7 +150,7 @@ class _Conversations:
 
 
 @functools.lru_cache(maxsize=2)
-def _conversations(tokenizer: Tokenizer) -> _Conversations:
+def _chat_encoder(tokenizer: Tokenizer) -> _ChatEncoder:
     if not tokenizer.special.chat_template:
         raise ConfigError(
             "the model has no chat template, so it cannot read a conversation",
@@ -157,16 +158,16 @@ def _conversations(tokenizer: Tokenizer) -> _Conversations:
             expected="chat_template in the tokenizer_config.json beside its tokenizer.json",
             fix="give a text as the prompt, or take a model that is made for conversations",
         )
-    return _Conversations(tokenizer)
+    return _ChatEncoder(tokenizer)
 
 
-def _enclosed(mark: str, place: int) -> str:
-    return f"{mark}{place}{mark}"
+def _placeholder(mark: str, token_id: int) -> str:
+    return f"{mark}{token_id}{mark}"
 
 
 @functools.lru_cache(maxsize=8)
-def _compiled(source: str) -> Any:
-    """The template, with what transformers offers to templates."""
+def _compile_template(source: str) -> Any:
+    """Compile a template with the helpers that transformers provides."""
     try:
         import jinja2
         import jinja2.sandbox
@@ -196,7 +197,7 @@ def _compiled(source: str) -> Any:
 
 
 def _generation(jinja2: Any) -> Any:
-    """The block ``generation``, which marks what the assistant says; here it only shows its content."""
+    """The ``generation`` block, which marks assistant output; here it only renders its content."""
     import jinja2.ext
 
     class Generation(jinja2.ext.Extension):  # type: ignore[misc]

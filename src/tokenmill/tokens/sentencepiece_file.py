@@ -1,10 +1,10 @@
-"""Tokenizers of folders that have nothing but SentencePiece's own file, ``tokenizer.model``.
+"""Import of tokenizers from folders that only have SentencePiece's ``tokenizer.model``.
 
     tokenizer.model                            pieces with scores, how text is normalised ─┐
     added_tokens.json, tokenizer_config.json   further tokens, begin, end, chat template  ─┴─▶ tokenizer.json
 
-The file is a message of protocol buffers (sentencepiece repository, ``src/sentencepiece_model.proto``). The
-few fields of it that count are read here, without the package. Texts get the ids that SentencePiece gives.
+The file is a protobuf message (sentencepiece repository, ``src/sentencepiece_model.proto``). The few relevant
+fields are parsed here, without the package. Texts get the same ids as from SentencePiece.
 """
 
 import base64
@@ -16,20 +16,27 @@ from dataclasses import dataclass
 from typing import Any
 
 from tokenmill.errors import FormatError
-from tokenmill.tokens.gguf_sentencepiece import MARK_SPACES, NORMAL, SPACE, decoder, pairs_model
-from tokenmill.tokens.gguf_tokenizer import ORDER, Kind, added_token, begin_with
-from tokenmill.tokens.special import ADDED_NAME, CONFIG_NAME, MAP_NAME, PIECES_NAME, TOKENIZER_NAME, parsed
+from tokenmill.tokens.gguf_sentencepiece import MARK_SPACES, NORMAL, SPACE, bpe_model, decoder
+from tokenmill.tokens.gguf_tokenizer import ORDER, GgufTokenType, added_token, begin_with
+from tokenmill.tokens.special import (
+    ADDED_NAME,
+    CONFIG_NAME,
+    MAP_NAME,
+    PIECES_NAME,
+    TOKENIZER_NAME,
+    parse_companion,
+)
 from tokenmill.tokens.tokenizer import tokenizers_package
 
 _TIKTOKEN = re.compile(rb"[A-Za-z0-9+/]+=* \d+\r?\n")
-_UNIGRAM, _PAIRS = 1, 2
+_UNIGRAM, _BPE = 1, 2
 """Types of models."""
 _MAX_GAP = 1 << 16
 """Ids that may be left out before an added token."""
 _UNKNOWN_PENALTY = 10.0
-"""An unknown character scores so much less than the worst piece."""
+"""Score penalty of an unknown character relative to the worst piece."""
 _SYMBOL_SCORE = -0.1
-"""Score that SentencePiece gives to pieces of users, so that they are chosen before all others."""
+"""SentencePiece's score for user-defined pieces, which makes them win over all others."""
 
 
 @dataclass(kw_only=True)
@@ -38,7 +45,7 @@ class _Piece:
     score: float = 0.0
     kind: int = NORMAL
     flags: Mapping[str, bool] | None = None
-    """Of a token that the folder adds: whether blanks beside it belong to it."""
+    """For an added token: whether it absorbs adjacent white space."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,34 +56,36 @@ class _Model:
     normalizer: Mapping[int, Any]
     """The same of ``NormalizerSpec``."""
 
-    def control(self, field: int, usual: int) -> str | None:
-        """A control token by the field with its id."""
-        place = self.trainer.get(field, usual)
-        is_there = place < len(self.pieces) and self.pieces[place].kind == Kind.CONTROL
-        return self.pieces[place].text if is_there else None
+    def control(self, field: int, default: int) -> str | None:
+        """The control token whose id is in a trainer field."""
+        index = self.trainer.get(field, default)
+        exists = index < len(self.pieces) and self.pieces[index].kind == GgufTokenType.CONTROL
+        return self.pieces[index].text if exists else None
 
 
 def tokenizer_files(files: Mapping[str, bytes], *, where: str) -> dict[str, bytes]:
     """Name -> content of a ``tokenizer.json`` and of the files that name its special tokens.
 
     Args:
-        files: name -> content of a ``tokenizer.model`` and of what lies beside it.
+        files: name -> content of a ``tokenizer.model`` and of its companion files.
         where: the former, for messages.
 
     Raises:
         FormatError: a file is damaged, or SentencePiece did not write it.
     """
     model = _read(files[PIECES_NAME], where)
-    texts = {name: parsed(name, files[name], where) for name in (MAP_NAME, CONFIG_NAME) if name in files}
-    given = {**texts.get(MAP_NAME, {}), **texts.get(CONFIG_NAME, {})}
+    texts = {
+        name: parse_companion(name, files[name], where) for name in (MAP_NAME, CONFIG_NAME) if name in files
+    }
+    settings = {**texts.get(MAP_NAME, {}), **texts.get(CONFIG_NAME, {})}
     begin, end = model.control(41, 1), model.control(42, 2)
     config = {
         "bos_token": begin,
         "eos_token": end,
-        **{key: value for key, value in given.items() if value is not None and key != "auto_map"},
+        **{key: value for key, value in settings.items() if value is not None and key != "auto_map"},
         "tokenizer_class": "PreTrainedTokenizerFast",  # others would build their own out of the pieces
     }
-    _add_tokens(model.pieces, config, parsed(ADDED_NAME, files.get(ADDED_NAME, b"{}"), where))
+    _add_tokens(model.pieces, config, parse_companion(ADDED_NAME, files.get(ADDED_NAME, b"{}"), where))
     data = _tokenizer_json(
         model, _text_of(config["bos_token"]) if config.get("add_bos_token", True) else None
     )
@@ -90,60 +99,71 @@ def _text_of(token: Any) -> Any:
 
 
 def _add_tokens(pieces: list[_Piece], config: Mapping[str, Any], added: Mapping[str, int]) -> None:
-    """Put in the tokens that a folder adds to the pieces, or gives other names."""
+    """Insert the tokens that the folder adds or renames."""
     named = [value for key, value in config.items() if key.endswith("_token")]
     special = {_text_of(token) for token in (*named, *config.get("additional_special_tokens", ()))}
-    found: dict[int, Mapping[str, Any]] = {
-        place: {"content": text, "special": text in special} for text, place in added.items()
+    tokens: dict[int, Mapping[str, Any]] = {
+        index: {"content": text, "special": text in special} for text, index in added.items()
     }
-    found |= {int(place): token for place, token in config.get("added_tokens_decoder", {}).items()}
-    for place, token in sorted(found.items()):
-        if not 0 <= place < len(pieces) + _MAX_GAP:
+    tokens |= {int(index): token for index, token in config.get("added_tokens_decoder", {}).items()}
+    for index, token in sorted(tokens.items()):
+        if not 0 <= index < len(pieces) + _MAX_GAP:
             raise FormatError(
                 "an added token with an id far from those of the others",
                 where=f"{ADDED_NAME} or {CONFIG_NAME}, {token['content']}",
                 expected=f"0 to {len(pieces)}",
-                got=str(place),
+                got=str(index),
             )
-        while len(pieces) <= place:
-            pieces.append(_Piece(text=f"[PAD{len(pieces)}]", kind=Kind.UNUSED))
-        kind, before = Kind.CONTROL if token.get("special") else Kind.USER_DEFINED, pieces[place]
-        kind = Kind.UNKNOWN if before.kind == Kind.UNKNOWN else kind
+        while len(pieces) <= index:
+            pieces.append(_Piece(text=f"[PAD{len(pieces)}]", kind=GgufTokenType.UNUSED))
+        kind, before = (
+            GgufTokenType.CONTROL if token.get("special") else GgufTokenType.USER_DEFINED,
+            pieces[index],
+        )
+        kind = GgufTokenType.UNKNOWN if before.kind == GgufTokenType.UNKNOWN else kind
         flags = {name: bool(token.get(name)) for name in ("lstrip", "rstrip", "single_word")}
         if (before.text, before.kind) != (token["content"], kind) or any(flags.values()):
-            pieces[place] = _Piece(text=token["content"], kind=kind, flags=flags)
+            pieces[index] = _Piece(text=token["content"], kind=kind, flags=flags)
 
 
 def _tokenizer_json(model: _Model, begin: str | None) -> bytes:
     pieces, is_unigram = model.pieces, model.trainer.get(3, _UNIGRAM) == _UNIGRAM
     texts = [piece.text for piece in pieces]
-    sought = {Kind.CONTROL, Kind.UNKNOWN, *(() if is_unigram else (Kind.USER_DEFINED,))}
-    places = [place for place, piece in enumerate(pieces) if piece.kind in sought or piece.flags]
+    added_types = {
+        GgufTokenType.CONTROL,
+        GgufTokenType.UNKNOWN,
+        *(() if is_unigram else (GgufTokenType.USER_DEFINED,)),
+    }
+    indices = [index for index, piece in enumerate(pieces) if piece.kind in added_types or piece.flags]
     steps = _normalizers(model.normalizer)
-    symbols = _kept([texts[place] for place in places if pieces[place].kind == Kind.USER_DEFINED], steps)
+    symbols = _stable_symbols(
+        [texts[index] for index in indices if pieces[index].kind == GgufTokenType.USER_DEFINED], steps
+    )
     content = {
         "version": "1.0",
         "truncation": None,
         "padding": None,
         "added_tokens": [
             {
-                **added_token(place, texts[place], is_special=pieces[place].kind != Kind.USER_DEFINED),
-                "normalized": texts[place] in symbols,
-                **(pieces[place].flags or {}),
+                **added_token(
+                    index, texts[index], is_special=pieces[index].kind != GgufTokenType.USER_DEFINED
+                ),
+                "normalized": texts[index] in symbols,
+                **(pieces[index].flags or {}),
             }
-            for place in places
+            for index in indices
         ],
         "normalizer": {"type": "Sequence", "normalizers": [*steps, *_prefix(model, symbols)]},
-        "pre_tokenizer": _cut(pieces) if is_unigram else None,
+        "pre_tokenizer": _pre_tokenizer(pieces) if is_unigram else None,
         "post_processor": begin_with(begin, texts.index(begin)) if begin in texts else None,
         "decoder": decoder(has_prefix=bool(model.normalizer.get(3, 1))),
-        "model": _unigram(model) if is_unigram else _pairs(model),
+        "model": _unigram(model) if is_unigram else _bpe(model),
     }
     return json.dumps({key: content[key] for key in ORDER}, ensure_ascii=False).encode()
 
 
 def _normalizers(options: Mapping[int, Any]) -> list[dict[str, Any]]:
-    """Steps that make a text what the pieces are made of."""
+    """Normalizer steps for a ``NormalizerSpec``."""
     steps: list[dict[str, Any]] = []
     if table := options.get(2):
         steps.append({"type": "Precompiled", "precompiled_charsmap": base64.b64encode(table).decode()})
@@ -152,17 +172,17 @@ def _normalizers(options: Mapping[int, Any]) -> list[dict[str, Any]]:
     return [*steps, _replace(r"\A +|(?<= ) +", ""), dict(MARK_SPACES), _replace(rf"{SPACE}+\z", "")]
 
 
-def _kept(symbols: Sequence[str], steps: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Symbols that normalising leaves as they are, so that they can be sought behind it."""
+def _stable_symbols(symbols: Sequence[str], steps: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Symbols that normalisation leaves unchanged, so that they can be matched after it."""
     empty = {"version": "1.0", "added_tokens": [], "model": {"type": "BPE", "vocab": {}, "merges": []}}
     normalizer = {"type": "Sequence", "normalizers": steps}
     content = json.dumps({**empty, "normalizer": normalizer})
-    found = tokenizers_package().Tokenizer.from_str(content).normalizer
-    return [symbol for symbol in symbols if symbol and found.normalize_str(symbol) == symbol]
+    compiled = tokenizers_package().Tokenizer.from_str(content).normalizer
+    return [symbol for symbol in symbols if symbol and compiled.normalize_str(symbol) == symbol]
 
 
 def _prefix(model: _Model, symbols: Sequence[str]) -> list[dict[str, Any]]:
-    """The blank before a text. Symbols are normalised like texts, and must not get one."""
+    """Step that prepends a space. Symbols are normalised like texts, but must not get one."""
     if not model.normalizer.get(3, 1):
         return []
     others = f"(?!(?:{'|'.join(map(re.escape, symbols))})\\z)" if symbols else ""
@@ -173,13 +193,13 @@ def _replace(pattern: str, content: str) -> dict[str, Any]:
     return {"type": "Replace", "pattern": {"Regex": pattern}, "content": content}
 
 
-def _pairs(model: _Model) -> dict[str, Any]:
+def _bpe(model: _Model) -> dict[str, Any]:
     pieces = model.pieces
-    return pairs_model(
+    return bpe_model(
         [piece.text for piece in pieces],
         [piece.kind for piece in pieces],
         [piece.score for piece in pieces],
-        unknown=pieces[_unknown(pieces)].text,
+        unknown=pieces[_unknown_id(pieces)].text,
         has_bytes=bool(model.trainer.get(35)),
     )
 
@@ -191,46 +211,46 @@ def _unigram(model: _Model) -> dict[str, Any]:
     def score(piece: _Piece) -> float:
         if piece.kind == NORMAL:
             return piece.score
-        if piece.kind == Kind.USER_DEFINED:
+        if piece.kind == GgufTokenType.USER_DEFINED:
             return _SYMBOL_SCORE
         return worst * (len(piece.text) + 1)  # less than the letters that spell it
 
     return {
         "type": "Unigram",
-        "unk_id": _unknown(model.pieces),
+        "unk_id": _unknown_id(model.pieces),
         "vocab": [[piece.text, score(piece)] for piece in model.pieces],
         "byte_fallback": bool(model.trainer.get(35)),
     }
 
 
-def _cut(pieces: Sequence[_Piece]) -> dict[str, Any] | None:
-    """Pre-tokenizer that cuts what is spelled like a control token or a byte, if a letter of it has no piece.
+def _pre_tokenizer(pieces: Sequence[_Piece]) -> dict[str, Any] | None:
+    """Pre-tokenizer that splits literal control or byte tokens if one of their characters has no piece.
 
-    ``tokenizers`` lets such a letter score less than any piece, and would take the whole. SentencePiece never
-    joins it with others, so that a cut beside it changes nothing else.
+    ``tokenizers`` scores such a character below any piece and would match the whole token. SentencePiece
+    never merges it, so a split next to it changes nothing else.
     """
     letters = {piece.text for piece in pieces if piece.kind == NORMAL}
     patterns = []
-    for text in [piece.text for piece in pieces if piece.kind not in (NORMAL, Kind.USER_DEFINED)]:
+    for text in [piece.text for piece in pieces if piece.kind not in (NORMAL, GgufTokenType.USER_DEFINED)]:
         known = [letter in letters for letter in text]
         if not all(known):
-            place = next((place for place in range(1, len(text)) if known[place - 1] != known[place]), 1)
-            before, last, after = map(re.escape, (text[: place - 1], text[place - 1], text[place:]))
+            index = next((index for index in range(1, len(text)) if known[index - 1] != known[index]), 1)
+            before, last, after = map(re.escape, (text[: index - 1], text[index - 1], text[index:]))
             patterns.append(f"(?<={before}){last}(?={after})")
     pattern = {"Regex": "|".join(patterns)}
     cut = {"type": "Split", "pattern": pattern, "behavior": "MergedWithPrevious", "invert": False}
     return cut if patterns else None
 
 
-def _unknown(pieces: Sequence[_Piece]) -> int:
-    return next(place for place, piece in enumerate(pieces) if piece.kind == Kind.UNKNOWN)
+def _unknown_id(pieces: Sequence[_Piece]) -> int:
+    return next(index for index, piece in enumerate(pieces) if piece.kind == GgufTokenType.UNKNOWN)
 
 
 def _read(data: bytes, where: str) -> _Model:
     """The model of a file.
 
     Raises:
-        FormatError: it is none of SentencePiece, or of a kind that is not built here.
+        FormatError: it is not a SentencePiece model, or of an unsupported type.
     """
     try:
         fields = [] if _TIKTOKEN.match(data) else list(_fields(data))
@@ -238,20 +258,20 @@ def _read(data: bytes, where: str) -> _Model:
         trainer, normalizer = (dict(_fields(dict(fields).get(number, b""))) for number in (2, 3))
     except (ValueError, TypeError, IndexError, struct.error):
         pieces = []
-    if not any(piece.kind == Kind.UNKNOWN for piece in pieces):
+    if not any(piece.kind == GgufTokenType.UNKNOWN for piece in pieces):
         raise FormatError(
-            "this file is not of SentencePiece",
+            "this file is not a SentencePiece model",
             where=where,
             expected="a model that SentencePiece has trained",
             got="tokens of tiktoken" if _TIKTOKEN.match(data) else repr(data[:40]),
             fix=f"put the {TOKENIZER_NAME} of the same model into the folder; its page on the Hub has one",
         )
     kind, is_suffix = trainer.get(3, _UNIGRAM), trainer.get(24, 0)
-    if kind not in (_UNIGRAM, _PAIRS) or is_suffix or not normalizer.get(5, 1):
+    if kind not in (_UNIGRAM, _BPE) or is_suffix or not normalizer.get(5, 1):
         raise FormatError(
-            "a tokenizer of SentencePiece that is not built here",
+            "unsupported type of SentencePiece model",
             where=where,
-            expected="unigram or bpe, with blanks as a part of the words behind them",
+            expected="unigram or bpe, with spaces as word prefixes",
             got=f"model_type {kind}, treat_whitespace_as_suffix {is_suffix}",
             fix=f"put the {TOKENIZER_NAME} of the same model into the folder",
         )
@@ -264,29 +284,29 @@ def _piece(fields: Mapping[int, Any]) -> _Piece:
 
 def _fields(data: bytes) -> Iterator[tuple[int, Any]]:
     """Number and value of every field of a message; numbers are not negative in what is read here."""
-    place = 0
-    while place < len(data):
-        tag, place = _number(data, place)
+    offset = 0
+    while offset < len(data):
+        tag, offset = _varint(data, offset)
         number, kind = tag >> 3, tag & 7
         if kind == 0:
-            value, place = _number(data, place)
+            value, offset = _varint(data, offset)
             yield number, value
             continue
         if kind == 2:
-            size, place = _number(data, place)
+            size, offset = _varint(data, offset)
         else:
             size = {1: 8, 5: 4}[kind] if kind in (1, 5) else len(data)
-        if place + size > len(data):
+        if offset + size > len(data):
             raise ValueError("the message is cut off")
-        part, place = data[place : place + size], place + size
+        part, offset = data[offset : offset + size], offset + size
         yield number, part if kind == 2 else struct.unpack({8: "<d", 4: "<f"}[size], part)[0]
 
 
-def _number(data: bytes, place: int) -> tuple[int, int]:
-    """A number of seven bits a byte, and the place behind it."""
+def _varint(data: bytes, offset: int) -> tuple[int, int]:
+    """A varint and the offset after it."""
     value = shift = 0
     while True:
-        byte = data[place]
-        value, shift, place = value | (byte & 127) << shift, shift + 7, place + 1
+        byte = data[offset]
+        value, shift, offset = value | (byte & 127) << shift, shift + 7, offset + 1
         if byte < 128:
-            return value, place
+            return value, offset

@@ -40,8 +40,8 @@ _HAS_MASK = 1
 _CHECKED_BYTES = 1 << 24
 
 
-class Sink(Protocol):
-    """Anything that takes bytes."""
+class ShardSink(Protocol):
+    """A writable binary stream."""
 
     def write(self, data: Any, /) -> Any:
         """Append bytes."""
@@ -51,11 +51,11 @@ class TokenSource(Protocol):
     """Ids of documents end to end: a shard, or documents that are encoded when they are read."""
 
     url: str
-    """Where it lies, for messages."""
+    """Location, for messages."""
     vocab_size: int
     """Number of token ids."""
     tokenizer_sha256: str
-    """Identity of the tokenizer, in hexadecimal."""
+    """Identity of the tokenizer: SHA-256 in hexadecimal."""
 
     @property
     def num_tokens(self) -> int:
@@ -73,12 +73,12 @@ class TokenSource(Protocol):
 
 
 class ShardOutput:
-    """Writes a shard while its documents come; call ``close`` at the end, which leaves the sink open.
+    """Streams documents into a shard; call ``close`` at the end, which leaves the sink open.
 
     Args:
-        file: where the bytes go.
+        file: output stream.
         vocab_size: number of token ids.
-        tokenizer_sha256: identity of the tokenizer, in hexadecimal.
+        tokenizer_sha256: identity of the tokenizer: SHA-256 in hexadecimal.
         end_id: id that ends each document.
         has_mask: store which ids count as labels.
 
@@ -88,7 +88,7 @@ class ShardOutput:
     """
 
     def __init__(
-        self, file: Sink, *, vocab_size: int, tokenizer_sha256: str, end_id: int, has_mask: bool = False
+        self, file: ShardSink, *, vocab_size: int, tokenizer_sha256: str, end_id: int, has_mask: bool = False
     ) -> None:
         self._file, self._vocab_size, self._has_mask = file, vocab_size, has_mask
         self._dtype = np.dtype("<u2" if vocab_size <= _SMALL_VOCAB else "<u4")
@@ -100,7 +100,7 @@ class ShardOutput:
         self._put(_HEADER.pack(_MAGIC, FORMAT_VERSION, self._dtype.itemsize, vocab_size, end_id, sha256))
 
     def add(self, ids: NDArray[Any], ends: NDArray[Any], mask: NDArray[np.bool_] | None = None) -> None:
-        """Add documents that lie end to end.
+        """Add concatenated documents.
 
         Args:
             ids: [N] ids, each document's end token included.
@@ -130,7 +130,7 @@ class ShardOutput:
         self.num_documents += len(ends)
 
     def close(self) -> None:
-        """Write what stands behind the ids."""
+        """Write document ends, mask and footer."""
         self._put(bytes(-self.num_tokens * self._dtype.itemsize % 8))
         for ends in self._ends:
             self._put(ends.tobytes())
@@ -147,17 +147,7 @@ class ShardOutput:
 
 
 class ShardWriter:
-    """Collects documents one by one and writes them as one shard.
-
-    Args:
-        vocab_size: number of token ids.
-        tokenizer_sha256: identity of the tokenizer, in hexadecimal.
-        end_id: id that ends each document.
-
-    Attributes:
-        num_tokens: ids added so far, end tokens included.
-        num_documents: documents added so far.
-    """
+    """Collects documents one by one and writes one shard; arguments and counts as for ``ShardOutput``."""
 
     def __init__(self, *, vocab_size: int, tokenizer_sha256: str, end_id: int) -> None:
         self._vocab_size, self._sha256, self._end_id = vocab_size, tokenizer_sha256, end_id
@@ -192,7 +182,7 @@ class ShardWriter:
         self._masks.append(None if mask is None else np.array(mask, bool))
         self.num_tokens += len(values)
 
-    def write(self, file: Sink) -> None:
+    def write(self, file: ShardSink) -> None:
         """Write the shard."""
         output = ShardOutput(
             file,
@@ -207,14 +197,11 @@ class ShardWriter:
 
 
 class TokenShard:
-    """A shard opened for reading: documents at random, or ids at random.
-
-    Args:
-        url: where it lies; a local file is mapped, not read.
+    """Random access to the documents and ids of a shard; a local file is memory-mapped.
 
     Raises:
         InputError: no such file.
-        FormatError: the file is no token shard, or is cut.
+        FormatError: the file is not a token shard, or is truncated.
         VersionError: it is of a newer version.
 
     Attributes:
@@ -222,7 +209,7 @@ class TokenShard:
         ends: [num_documents] uint64, one past the last id of each document.
         vocab_size: number of token ids.
         end_id: id that ends each document; None in a shard of version 1.
-        tokenizer_sha256: identity of the tokenizer, in hexadecimal.
+        tokenizer_sha256: identity of the tokenizer: SHA-256 in hexadecimal.
     """
 
     def __init__(self, url: str) -> None:
@@ -230,7 +217,7 @@ class TokenShard:
         self._stored = stored = _map(url)
         if len(stored) < _HEADER.size or bytes(stored[:8]) != _MAGIC:
             raise FormatError(
-                "this is no token shard", where=url, expected=str(_MAGIC), got=str(bytes(stored[:8]))
+                "this is not a token shard", where=url, expected=str(_MAGIC), got=str(bytes(stored[:8]))
             )
         version = int(stored[8:12].view("<u4")[0])
         if version > FORMAT_VERSION or version < 1:
@@ -251,13 +238,13 @@ class TokenShard:
             _, _, id_bytes, vocab_size, self.end_id, sha256 = _HEADER.unpack(head)
             num_documents, num_tokens, flags, self._crc = self._footer()
             footer_bytes = _FOOTER.size
-        self._is_cut_at(id_bytes not in (2, 4), 0)
+        self._raise_if_damaged(id_bytes not in (2, 4), 0)
         ids_end = _HEADER.size + num_tokens * id_bytes
         ends_start = ids_end + -ids_end % 8
         ends_end = ends_start + 8 * num_documents
         mask_bytes = -(-num_tokens // 64) * 8 if flags & _HAS_MASK else 0
         expected = ends_end + mask_bytes + footer_bytes
-        self._is_cut_at(len(stored) != expected, expected)
+        self._raise_if_damaged(len(stored) != expected, expected)
         self.ids: NDArray[Any] = stored[_HEADER.size : ids_end].view(f"<u{id_bytes}")
         self.ends: NDArray[Any] = stored[ends_start:ends_end].view("<u8")
         self._mask = stored[ends_end : ends_end + mask_bytes] if mask_bytes else None
@@ -267,12 +254,12 @@ class TokenShard:
     def _footer(self) -> tuple[int, int, int, int]:
         tail = bytes(self._stored[-_FOOTER.size :])
         is_short = len(self._stored) < _HEADER.size + _FOOTER.size
-        self._is_cut_at(is_short or tail[-8:] != _FOOTER_MAGIC, 0)
+        self._raise_if_damaged(is_short or tail[-8:] != _FOOTER_MAGIC, 0)
         num_documents, num_tokens, flags, crc, _ = _FOOTER.unpack(tail)
         return num_documents, num_tokens, flags, crc
 
-    def _is_cut_at(self, is_cut: bool, expected: int) -> None:
-        if is_cut:
+    def _raise_if_damaged(self, is_damaged: bool, expected: int) -> None:
+        if is_damaged:
             raise FormatError(
                 "a token shard is cut or damaged",
                 where=self.url,
@@ -287,7 +274,6 @@ class TokenShard:
         return len(self.ids)
 
     def __len__(self) -> int:
-        """Number of documents."""
         return len(self.ends)
 
     def document(self, index: int) -> NDArray[Any]:
@@ -307,13 +293,13 @@ class TokenShard:
         return bits[start % 8 : start % 8 + end - start].astype(bool)
 
     def verify(self) -> None:
-        """Read the whole file and compare it with its checksum and its own rules.
+        """Read the whole file and check its checksum and document ends.
 
         Raises:
             FormatError: the bytes are not those that were written.
         """
-        rises = bool((np.diff(self.ends.astype(np.int64)) > 0).all()) if len(self) else True
-        is_whole = rises and (int(self.ends[-1]) if len(self) else 0) == self.num_tokens
+        is_ascending = bool((np.diff(self.ends.astype(np.int64)) > 0).all()) if len(self) else True
+        is_whole = is_ascending and (int(self.ends[-1]) if len(self) else 0) == self.num_tokens
         crc = self._crc
         if crc is not None:
             crc = 0
@@ -348,8 +334,8 @@ def open_shards(urls: Sequence[str], *, vocab_size: int = 0, tokenizer_sha256: s
 
     Args:
         urls: the files, in order.
-        vocab_size: number of ids that their reader knows; 0: whatever they hold.
-        tokenizer_sha256: identity of the reader's tokenizer; empty: whatever they hold.
+        vocab_size: expected vocabulary size; 0: any.
+        tokenizer_sha256: expected tokenizer digest; empty: any.
 
     Raises:
         ConfigError: the shards were made by another tokenizer than the reader's, or by different ones.
@@ -380,18 +366,13 @@ def check_tokenizer(
 
 
 class TokenDataset:
-    """Documents of many shards at random: ``dataset[i]`` is the i-th, its end token last.
-
-    Args:
-        shards: the shards, in order.
-    """
+    """Random access to the documents of many shards; each ends with its end token."""
 
     def __init__(self, shards: Sequence[TokenShard]) -> None:
         self.shards = list(shards)
         self._starts = np.cumsum([0, *map(len, self.shards)])
 
     def __len__(self) -> int:
-        """Number of documents."""
         return int(self._starts[-1])
 
     def __getitem__(self, index: int) -> NDArray[Any]:
@@ -400,11 +381,11 @@ class TokenDataset:
         Raises:
             IndexError: there is no such document.
         """
-        place = index + len(self) if index < 0 else index
-        if not 0 <= place < len(self):
+        position = index + len(self) if index < 0 else index
+        if not 0 <= position < len(self):
             raise IndexError(f"document {index} of {len(self)}")
-        number = int(np.searchsorted(self._starts, place, side="right")) - 1
-        return self.shards[number].document(place - int(self._starts[number]))
+        number = int(np.searchsorted(self._starts, position, side="right")) - 1
+        return self.shards[number].document(position - int(self._starts[number]))
 
     def verify(self) -> None:
         """Compare all shards with their checksums; raises FormatError at the first that is damaged."""

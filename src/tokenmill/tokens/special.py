@@ -3,12 +3,11 @@
     tokenizer_config.json     eos_token, bos_token, add_bos_token, chat_template
     special_tokens_map.json   the same tokens, in folders that lack the former
     chat_template.jinja       the template, in newer folders
-    generation_config.json    eos_token_id: every id that ends what the model writes
+    generation_config.json    eos_token_id: every id that ends generation
     config.json               the same, in folders that lack the former
 
-The files are those of Hugging Face (transformers, ``tokenization_utils_base.py``), so an exported folder
-takes them as they are. Where none of them names the token that ends a text, a tokenizer that has just one of
-``END_TOKENS`` is taken to mean that one.
+The files are Hugging Face's (transformers, ``tokenization_utils_base.py``), so an export can copy them. If
+none names the end token and the tokenizer has exactly one of ``END_TOKENS``, that one is used.
 """
 
 import json
@@ -24,7 +23,7 @@ END_TOKENS = (END_TOKEN, "</s>", "<|end_of_text|>", "<eos>")
 
 TOKENIZER_NAME, CONFIG_NAME = "tokenizer.json", "tokenizer_config.json"
 PIECES_NAME, ADDED_NAME = "tokenizer.model", "added_tokens.json"
-"""SentencePiece's own file, which older folders have in the place of the first, and what was added to it."""
+"""SentencePiece's model, which older folders have instead of a tokenizer.json, and its added tokens."""
 GENERATION_NAME, TEMPLATE_NAME = "generation_config.json", "chat_template.jinja"
 MAP_NAME, _MODEL_NAME = "special_tokens_map.json", "config.json"
 COMPANIONS = (CONFIG_NAME, GENERATION_NAME, TEMPLATE_NAME, MAP_NAME, _MODEL_NAME)
@@ -38,7 +37,7 @@ class SpecialTokens:
     end_id: int
     """Ends a document."""
     stop_ids: tuple[int, ...]
-    """Each ends what the model writes; ``end_id`` is among them."""
+    """Each ends generation; ``end_id`` is among them."""
     begin_id: int | None = None
     """Begins a text, though not every tokenizer puts it there; None: the model has no such token."""
     begin: tuple[int, ...] = ()
@@ -48,10 +47,9 @@ class SpecialTokens:
 
     @property
     def prefix(self) -> tuple[int, ...]:
-        """Ids that a text without anything before it is predicted from.
+        """Context for predicting the first token of a text.
 
-        As lm-evaluation-harness has it (``HFLM.prefix_token_id``): the token that begins texts, if there is
-        one, else the one that ends them.
+        As in lm-evaluation-harness (``HFLM.prefix_token_id``): the begin token, or else the end token.
         """
         return self.begin or (self.end_id if self.begin_id is None else self.begin_id,)
 
@@ -65,24 +63,26 @@ def read_special(
         tokenizer: the ``tokenizers.Tokenizer`` of its tokenizer.json.
         files: name -> content of the files beside it, any of ``COMPANIONS``.
         where: where the tokenizer came from, for messages.
-        end_token: ends a document, whatever the files say; empty: as they say.
+        end_token: overrides the end token that the files name, unless empty.
 
     Raises:
         ConfigError: no token is known to end a text, or the tokenizer lacks the one that is named.
         FormatError: a file is damaged, or names a token that the tokenizer lacks.
     """
-    found = {name: parsed(name, data, where) for name, data in files.items() if name.endswith(".json")}
-    names = _names(found)
-    ids = found.get(GENERATION_NAME, {}) | {}
-    for key, value in found.get(_MODEL_NAME, {}).items():
+    configs = {
+        name: parse_companion(name, data, where) for name, data in files.items() if name.endswith(".json")
+    }
+    names = _names(configs)
+    ids = configs.get(GENERATION_NAME, {}) | {}
+    for key, value in configs.get(_MODEL_NAME, {}).items():
         if ids.get(key) is None:
             ids[key] = value
-    # a config without the value says 2 once transformers has written it, be that a quotation mark
+    # transformers writes a default of 2 into configs, even if that id is an ordinary token
     known = tokenizer.get_added_tokens_decoder()
     stops = tuple(each for each in _ids_of(ids.get("eos_token_id")) if each in known)
     end = end_token or names.get("eos_token") or ""
     if end or not stops:
-        end_id = _id_of(tokenizer, end or _usual_end(tokenizer, where), where, is_asked=bool(end_token))
+        end_id = _id_of(tokenizer, end or _default_end(tokenizer, where), where, is_requested=bool(end_token))
     else:
         end_id = stops[0]
     added = _added_begin(tokenizer)
@@ -91,7 +91,7 @@ def read_special(
         begin_id = _id_of(tokenizer, str(names["bos_token"]), where)
     elif CONFIG_NAME not in files and begin_id is None:
         begin_id = next(iter(_ids_of(ids.get("bos_token_id"))), None)
-    adds_begin = names.get("add_bos_token")  # Llama's class obeys it, whatever the tokenizer.json says
+    adds_begin = names.get("add_bos_token")  # Llama's class lets it override the tokenizer.json
     if adds_begin is not None and begin_id is not None:
         added = (begin_id,) if adds_begin else ()
     return SpecialTokens(
@@ -103,20 +103,22 @@ def read_special(
     )
 
 
-def parsed(name: str, data: bytes, where: str) -> dict[str, Any]:
-    """Content of a file beside a tokenizer; raises FormatError if it is no JSON object."""
+def parse_companion(name: str, data: bytes, where: str) -> dict[str, Any]:
+    """Parse a companion file; raises FormatError if it is not a JSON object."""
     try:
         value = json.loads(data)
     except ValueError as error:
-        raise FormatError("this is no JSON", where=f"{name} beside {where}", got=str(error)) from error
+        raise FormatError("this is not JSON", where=f"{name} beside {where}", got=str(error)) from error
     if not isinstance(value, dict):
-        raise FormatError("this is no JSON object", where=f"{name} beside {where}", got=type(value).__name__)
+        raise FormatError(
+            "this is not a JSON object", where=f"{name} beside {where}", got=type(value).__name__
+        )
     return value
 
 
-def _names(found: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
+def _names(configs: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
     """Values of the tokenizer's config; tokens as texts, which older files wrap in a mapping."""
-    known = {**found.get(MAP_NAME, {}), **found.get(CONFIG_NAME, {})}
+    known = {**configs.get(MAP_NAME, {}), **configs.get(CONFIG_NAME, {})}
     return {
         key: value["content"] if isinstance(value, Mapping) and "content" in value else value
         for key, value in known.items()
@@ -125,27 +127,29 @@ def _names(found: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
 
 def _ids_of(value: Any) -> tuple[int, ...]:
     """Ids of a value that is null, one id or a list."""
-    several = value if isinstance(value, list) else [value]
-    return tuple(each for each in several if type(each) is int)
+    values = value if isinstance(value, list) else [value]
+    return tuple(each for each in values if type(each) is int)
 
 
-def _id_of(tokenizer: Any, token: str, where: str, *, is_asked: bool = False) -> int:
-    found = tokenizer.token_to_id(token)
-    if found is None:
+def _id_of(tokenizer: Any, token: str, where: str, *, is_requested: bool = False) -> int:
+    token_id = tokenizer.token_to_id(token)
+    if token_id is None:
         special = [each.content for each in tokenizer.get_added_tokens_decoder().values()]
-        kind = ConfigError if is_asked else FormatError
-        raise kind("the tokenizer has no such token", where=where, expected=token, got=", ".join(special))
-    return int(found)
+        error_type = ConfigError if is_requested else FormatError
+        raise error_type(
+            "the tokenizer has no such token", where=where, expected=token, got=", ".join(special)
+        )
+    return int(token_id)
 
 
-def _usual_end(tokenizer: Any, where: str) -> str:
-    """The token that ends a document by its name."""
+def _default_end(tokenizer: Any, where: str) -> str:
+    """The end token, recognised by its conventional name."""
     known = [token for token in END_TOKENS if tokenizer.token_to_id(token) is not None]
     if known[:1] == [END_TOKEN] or len(known) == 1:
         return known[0]
     special = [each.content for each in tokenizer.get_added_tokens_decoder().values()]
     raise ConfigError(
-        "nothing says which token ends a text: the tokenizer has no such token by one of the usual names",
+        "the end token is unknown: the tokenizer has no such token by one of the usual names",
         where=where,
         expected=", ".join(END_TOKENS),
         got=", ".join(special) or "no special tokens",
@@ -158,7 +162,7 @@ def _added_begin(tokenizer: Any) -> tuple[int, ...]:
     marked = tokenizer.encode("a", add_special_tokens=True)
     num_plain = len(tokenizer.encode("a", add_special_tokens=False).ids)
     num_before = next(
-        (place for place, special in enumerate(marked.special_tokens_mask) if not special), len(marked.ids)
+        (index for index, special in enumerate(marked.special_tokens_mask) if not special), len(marked.ids)
     )
     return tuple(marked.ids[:num_before]) if len(marked.ids) > num_plain else ()
 
@@ -173,12 +177,9 @@ def _template(value: Any, file: bytes | None) -> str:
 
 
 def companions(tokenizer: Any, special: SpecialTokens, files: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Name -> content of the files that say all this again, in any version of transformers.
+    """Name -> content of config files that declare the special tokens to any version of transformers.
 
-    Args:
-        tokenizer: the ``tokenizers.Tokenizer``.
-        special: what they say.
-        files: those that the model came with; what they say beside is kept.
+    ``tokenizer`` is a ``tokenizers.Tokenizer``. Other settings in the model's original ``files`` are kept.
     """
     config = {
         # without it, transformers 4 builds the family's own kind of tokenizer, with other ids

@@ -17,13 +17,13 @@ import numpy as np
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError
-from tokenmill.tokens.engine import Encoded, FastEngine, is_sure
+from tokenmill.tokens.engine import Encoded, FastEngine, is_fast_safe
 from tokenmill.tokens.interruptible import interruptible
 from tokenmill.tokens.special import END_TOKEN, companions, read_special
 
 __all__ = ["END_TOKEN", "MAX_TRAINED_WORD", "Tokenizer", "TrainOptions", "train"]
 
-# The rule of Qwen2's tokenizer: a word takes at most one leading mark; how digits stand is left open.
+# Qwen2's pre-tokenizer: a word takes at most one leading symbol; the rule for digits is a parameter.
 _WORDS = (
     r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{{L}}\p{{N}}]?\p{{L}}+|{numbers}"
     r"| ?[^\s\p{{L}}\p{{N}}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
@@ -31,8 +31,8 @@ _WORDS = (
 _NUMBERS = {"single": r"\p{N}", "triples": r"\p{N}{1,3}", "whole": r"\p{N}+"}
 
 MAX_TRAINED_WORD = 1000
-"""Letters of the longest word that is trained on as a whole; longer ones, such as genes or Chinese without a
-stop, are cut into pieces of so many: the trainer's time grows with the square of a word."""
+"""Characters of the longest word that is trained on whole. Longer ones, such as genes or unpunctuated
+Chinese, are split, because training time is quadratic in word length."""
 
 _PROBES = (
     "",
@@ -46,7 +46,7 @@ _PROBES = (
 
 
 def tokenizers_package() -> Any:
-    """The package tokenizers; imported when it is used, since engines that are given ids do without it."""
+    """Import ``tokenizers`` lazily: engines that are given ids do not need it."""
     try:
         import tokenizers
     except ImportError as error:
@@ -57,17 +57,16 @@ def tokenizers_package() -> Any:
 class Tokenizer:
     """Text to ids and back.
 
-    Special tokens that occur in a text are encoded as the letters they are made of, so that no document can
-    end another.
+    Special tokens that occur in a text are encoded as plain text, so that no document can end another.
 
     Args:
         data: bytes of a ``tokenizer.json``.
         where: where they came from, for messages.
         end_token: the token that ends a document; empty: the one that the tokenizer's own files name.
-        files: name -> content of the files that lie beside it, see ``tokens.special``.
+        files: name -> content of its companion files, see ``tokens.special``.
 
     Raises:
-        FormatError: the bytes are no tokenizer, or its files are damaged.
+        FormatError: the bytes are not a tokenizer, or its files are damaged.
         ConfigError: there is no such end token.
 
     Attributes:
@@ -92,18 +91,18 @@ class Tokenizer:
         try:
             self._tokenizer = tokenizers.Tokenizer.from_str(data.decode())
         except Exception as error:  # tokenizers raises Exception itself
-            raise FormatError("this is no tokenizer.json", where=where, got=str(error)) from error
+            raise FormatError("this is not a tokenizer.json", where=where, got=str(error)) from error
         self._tokenizer.encode_special_tokens = True
         self.vocab_size = max(self._tokenizer.get_vocab(with_added_tokens=True).values()) + 1
         self.special = read_special(self._tokenizer, files, where=where, end_token=end_token)
         self.end_id = self.special.end_id
         added = self._tokenizer.get_added_tokens_decoder().values()
         known = [re.escape(token.content) for token in added if not token.special]
-        self._added = "|".join(known).replace("\u2581", "[ \u2581]")  # which stands for a blank of a text
+        self._added = "|".join(known).replace("\u2581", "[ \u2581]")  # U+2581 represents a space
         self._fast = FastEngine.load(data)
         self.encoder, self.encoder_note = "gigatoken", ""
         if self._fast is None:
-            self._do_without("gigatoken is missing or does not know this kind of tokenizer")
+            self._disable_fast("gigatoken is missing or does not know this kind of tokenizer")
         else:
             self.check(_PROBES)
 
@@ -122,11 +121,7 @@ class Tokenizer:
         return companions(self._tokenizer, self.special, self._files)
 
     def check(self, texts: Sequence[str]) -> int:
-        """Compare both packages on texts, and do without the fast one from now on if they differ.
-
-        Returns:
-            Number of texts that they encode differently.
-        """
+        """Count the texts that the two packages encode differently; if any, disable the fast one."""
         if self._fast is None:
             return 0
         exact = Encoded.of(self._encode_exact(texts))
@@ -135,13 +130,13 @@ class Tokenizer:
             not np.array_equal(exact.text(index), fast.text(index)) for index in range(len(texts))
         )
         if different:
-            self._do_without(
+            self._disable_fast(
                 f"gigatoken gives other ids than tokenizers for {different} of {len(texts)} texts"
             )
         return different
 
-    def _do_without(self, why: str) -> None:
-        self._fast, self.encoder, self.encoder_note = None, "tokenizers", why
+    def _disable_fast(self, reason: str) -> None:
+        self._fast, self.encoder, self.encoder_note = None, "tokenizers", reason
 
     def encode(self, text: str) -> list[int]:
         """Ids of a text, without the end token."""
@@ -160,7 +155,9 @@ class Tokenizer:
 
     def _encode_fast(self, texts: Sequence[str]) -> Encoded:
         assert self._fast is not None
-        unsure = [index for index, text in enumerate(texts) if not is_sure(text) or self._holds_added(text)]
+        unsure = [
+            index for index, text in enumerate(texts) if not is_fast_safe(text) or self._has_added_token(text)
+        ]
         if not unsure:
             return self._fast.encode(texts)
         left_out = set(unsure)
@@ -170,17 +167,17 @@ class Tokenizer:
             parts[index] = ids
         return Encoded.of(parts)
 
-    def _holds_added(self, text: str) -> bool:
-        """Whether a text holds an added token that is not special, as <think>; the fast encoder has none."""
+    def _has_added_token(self, text: str) -> bool:
+        """Whether a text contains a non-special added token such as <think>, which the fast encoder lacks."""
         return bool(self._added) and re.search(self._added, text) is not None
 
     def encode_spans(self, text: str) -> tuple[list[int], list[tuple[int, int]]]:
-        """Ids of a text, and for each the characters [start, end) that it stands for."""
+        """Ids of a text, and for each the characters [start, end) that it covers."""
         encoding = self._tokenizer.encode(text, add_special_tokens=False)
         return list(encoding.ids), list(encoding.offsets)
 
     def decode(self, ids: Sequence[int], *, skip_special: bool = False) -> str:
-        """Text of ids; bytes that are no UTF-8 become U+FFFD."""
+        """Text of ids; bytes that are not UTF-8 become U+FFFD."""
         return str(self._tokenizer.decode(list(ids), skip_special_tokens=skip_special))
 
     def token(self, token_id: int) -> str:
@@ -197,37 +194,31 @@ class Tokenizer:
 
 @dataclass(frozen=True, kw_only=True)
 class TrainOptions:
-    """What kind of tokenizer to train."""
+    """Options of BPE training."""
 
     vocab_size: int
-    """Token ids wanted; fewer if the texts hold too few pairs."""
+    """Target vocabulary size; smaller if the texts have too few pairs."""
     special_tokens: tuple[str, ...] = (END_TOKEN,)
     """They get the first ids; the first one ends a document."""
     digits: Literal["single", "triples", "whole"] = "single"
     """Digits that may share a token: none, up to three in a row, or any."""
     byte_fallback: bool = False
-    """Letters are characters, and those outside the alphabet become tokens of single bytes (as in Llama 2);
-    else letters are bytes."""
+    """Use characters as the base alphabet, with byte tokens for others (as in Llama 2); otherwise bytes."""
     alphabet_share: float = 0.5
-    """Most of the vocabulary that single characters may take, with byte_fallback."""
+    """Largest share of the vocabulary that single characters may take, with byte_fallback."""
 
     def __post_init__(self) -> None:
-        """Refuse what cannot be trained.
-
-        Raises:
-            ConfigError: the vocabulary cannot hold the 256 bytes and the special tokens; an unknown value.
-        """
-        least = 256 + len(self.special_tokens)
-        if self.vocab_size < least:
+        minimum = 256 + len(self.special_tokens)
+        if self.vocab_size < minimum:
             raise ConfigError(
                 "the vocabulary is too small",
                 where="vocab_size",
-                expected=f"at least {least}: 256 bytes and {len(self.special_tokens)} special tokens",
+                expected=f"at least {minimum}: 256 bytes and {len(self.special_tokens)} special tokens",
                 got=str(self.vocab_size),
             )
         if not self.special_tokens or self.digits not in _NUMBERS or not 0 < self.alphabet_share <= 1:
             raise ConfigError(
-                "the options of the tokenizer do not fit",
+                "invalid tokenizer options",
                 expected=f"a special token, digits of {', '.join(_NUMBERS)}, an alphabet_share of 0 … 1",
                 got=f"{self.special_tokens}, {self.digits}, {self.alphabet_share}",
             )
@@ -244,7 +235,7 @@ def train(
     """Train a BPE tokenizer.
 
     The result depends on the texts, not on their order, the machine or its threads. Words of more than
-    ``MAX_TRAINED_WORD`` letters are cut for the training alone.
+    ``MAX_TRAINED_WORD`` characters are split during training only.
 
     Args:
         texts: training texts; with byte_fallback they are held in memory.
@@ -269,14 +260,14 @@ def train(
     return Tokenizer(data, end_token=options.special_tokens[0])
 
 
-def _words(options: TrainOptions) -> Any:
+def _word_splitter(options: TrainOptions) -> Any:
     tokenizers = tokenizers_package()
     pattern = tokenizers.Regex(_WORDS.format(numbers=_NUMBERS[options.digits]))
     return tokenizers.pre_tokenizers.Split(pattern, "isolated")
 
 
-def _pieces() -> Any:
-    """Cuts long words for the training."""
+def _long_word_splitter() -> Any:
+    """Pre-tokenizer that splits long words for training."""
     tokenizers = tokenizers_package()
     return tokenizers.pre_tokenizers.Split(tokenizers.Regex(rf"[\s\S]{{{MAX_TRAINED_WORD}}}"), "isolated")
 
@@ -286,7 +277,7 @@ def _train_on_bytes(texts: "_CountingIterator", options: TrainOptions) -> bytes:
     tokenizer = tokenizers.Tokenizer(tokenizers.models.BPE())
     byte_level = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
     sequence = tokenizers.pre_tokenizers.Sequence
-    tokenizer.pre_tokenizer = sequence([_words(options), _pieces(), byte_level])
+    tokenizer.pre_tokenizer = sequence([_word_splitter(options), _long_word_splitter(), byte_level])
     tokenizer.decoder = tokenizers.decoders.ByteLevel()
     trainer = tokenizers.trainers.BpeTrainer(
         vocab_size=options.vocab_size,
@@ -295,21 +286,23 @@ def _train_on_bytes(texts: "_CountingIterator", options: TrainOptions) -> bytes:
         show_progress=False,
     )
     tokenizer.train_from_iterator(texts, trainer)
-    tokenizer.pre_tokenizer = sequence([_words(options), byte_level])
+    tokenizer.pre_tokenizer = sequence([_word_splitter(options), byte_level])
     return bytes(tokenizer.to_str(pretty=False).encode())
 
 
 def _train_on_characters(texts: "_CountingIterator", options: TrainOptions) -> bytes:
     tokenizers = tokenizers_package()
-    held = list(texts)
+    corpus = list(texts)
     counts = Counter[str]()
-    for text in held:
+    for text in corpus:
         counts.update(text)
-    room = int((options.vocab_size - 256 - len(options.special_tokens)) * options.alphabet_share)
-    # chosen here, since of equally frequent characters the trainer keeps any
-    alphabet = sorted(sorted(counts, key=lambda letter: (-counts[letter], letter))[:room])
+    size = int((options.vocab_size - 256 - len(options.special_tokens)) * options.alphabet_share)
+    # chosen here, since the trainer breaks frequency ties arbitrarily
+    alphabet = sorted(sorted(counts, key=lambda letter: (-counts[letter], letter))[:size])
     tokenizer = tokenizers.Tokenizer(tokenizers.models.BPE(byte_fallback=True))
-    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Sequence([_words(options), _pieces()])
+    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Sequence(
+        [_word_splitter(options), _long_word_splitter()]
+    )
     decoders = tokenizers.decoders
     tokenizer.decoder = decoders.Sequence([decoders.ByteFallback(), decoders.Fuse()])
     byte_tokens = [f"<0x{value:02X}>" for value in range(256)]
@@ -320,10 +313,10 @@ def _train_on_characters(texts: "_CountingIterator", options: TrainOptions) -> b
         limit_alphabet=len(alphabet),
         show_progress=False,
     )
-    tokenizer.train_from_iterator(held, trainer)
-    tokenizer.pre_tokenizer = _words(options)
+    tokenizer.train_from_iterator(corpus, trainer)
+    tokenizer.pre_tokenizer = _word_splitter(options)
     value = json.loads(tokenizer.to_str(pretty=False))
-    # the bytes are no special tokens: a text that spells one must not become it
+    # byte tokens are not special: a text that spells one must not become it
     value["added_tokens"] = [
         token for token in value["added_tokens"] if token["content"] in options.special_tokens
     ]
@@ -337,7 +330,7 @@ class _CountingIterator:
         self._is_abandoned = False
 
     def abandon(self) -> None:
-        """Give no more texts; whoever asks for one fails."""
+        """Make every further read fail."""
         self._is_abandoned = True
 
     def __iter__(self) -> "_CountingIterator":
@@ -345,7 +338,7 @@ class _CountingIterator:
 
     def __next__(self) -> str:
         if self._is_abandoned:
-            raise InterruptedError("nobody waits for this tokenizer any more")
+            raise InterruptedError("tokenizer training was abandoned")
         text = next(self._texts)
         self.seen += 1
         return text

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from tokenmill.data.dedup.drop import DuplicateFilterConfig
 from tokenmill.data.dedup.minhash import (
     BucketsConfig,
     ClustersConfig,
-    FilterConfig,
     SignaturesConfig,
     run_buckets,
     run_clusters,
@@ -114,7 +114,7 @@ class Chain:
             task = self.task(
                 "dedup", shard=index, num_shards=len(shards), documents=pieces, clusters=self.whole(*paths)
             )
-            run_filter(FilterConfig(), task)
+            run_filter(DuplicateFilterConfig(), task)
             kept += self.port_files(task, "documents")
             rejected += self.port_files(task, "rejected")
         documents = [list(read_documents(self.whole(*paths))) for paths in (kept, rejected)]

@@ -11,7 +11,7 @@ import pytest
 from tokenmill.data.dedup import bloom, lines, minhash, sentences, substrings
 from tokenmill.data.dedup.buckets import BucketsConfig, run_buckets
 from tokenmill.data.dedup.clusters import ClustersConfig, run_clusters
-from tokenmill.data.dedup.drop import FilterConfig, run_filter
+from tokenmill.data.dedup.drop import DuplicateFilterConfig, run_filter
 from tokenmill.data.dedup.exact import ExactConfig, run_hashes
 from tokenmill.data.dedup.order import PriorityConfig
 from tokenmill.data.plain import plain
@@ -28,7 +28,7 @@ def _signed(sign: Callable[[Any, Task], None], config: Any) -> list[Step]:
         (sign, config, "signatures"),
         (run_buckets, BucketsConfig(), "pairs"),
         (run_clusters, ClustersConfig(), "clusters"),
-        (run_filter, FilterConfig(), "documents"),
+        (run_filter, DuplicateFilterConfig(), "documents"),
     ]
 
 
@@ -42,13 +42,13 @@ def steps(name: str, *, alike: bool = False) -> list[Step]:
         rules = lines.LineRules(numbers_alike=alike)
         return [
             (lines.run_hashes, lines.HashesConfig(lines=rules), "hashes"),
-            (lines.run_repeats, lines.RepeatsConfig(), "repeats"),
-            (lines.run_filter, lines.FilterConfig(), "documents"),
+            (lines.run_repeats, lines.LineRepeatsConfig(), "repeats"),
+            (lines.run_filter, lines.LineFilterConfig(), "documents"),
         ]
     if name == "sentences":
         return [
             (sentences.run_spans, sentences.SpansConfig(numbers_alike=alike), "spans"),
-            (sentences.run_repeats, sentences.RepeatsConfig(), "repeats"),
+            (sentences.run_repeats, sentences.SpanRepeatsConfig(), "repeats"),
             (sentences.run_filter, sentences.SentenceFilterConfig(min_words=0, min_sentences=0), "documents"),
         ]
     if name == "substrings":

@@ -113,7 +113,7 @@ def test_equal_identities_in_files_of_a_shard_are_counted_once(
     run_hashes(ExactConfig(by="id"), task)
     assert task.counters.values["read/noted/duplicate_id_in_shard"] == 4
     assert task.counters.values["signatures/documents"] == 10
-    with pytest.raises(FormatError, match="same identity"):
+    with pytest.raises(FormatError, match="same id"):
         run_hashes(
             ExactConfig(reader=ReaderConfig(duplicate_ids="stop")), chain.task("stop", documents=pieces)
         )

@@ -7,10 +7,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tokenmill.data.dedup.index import IndexConfig, run_index
+from tokenmill.data.dedup.index import DedupIndexConfig, run_index
 from tokenmill.data.dedup.minhash import SignaturesConfig
 from tokenmill.data.dedup.order import PriorityConfig
-from tokenmill.data.dedup.signed import SignedFile
+from tokenmill.data.dedup.signatures import SignatureFile
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.job import Piece, Task
 
@@ -50,7 +50,7 @@ def index_of(
     leaving = [path for task in clusters for path in chain.port_files(task, "leaving")]
     found: list[Path] = []
     more = {"earlier": chain.whole(*settings.pop("earlier"))} if "earlier" in settings else {}
-    config = IndexConfig(**settings, index="earlier" if more else "")
+    config = DedupIndexConfig(**settings, index="earlier" if more else "")
     for part in range(parts):
         task = chain.task(
             "index",
@@ -128,17 +128,17 @@ def test_indexes_are_merged(chain: Any, dumps: tuple[Path, Path], whole: Whole) 
     other = index_of(chain, *second)
     [in_turns] = index_of(chain, *second, earlier=one)
     task = chain.task("index", indexes=whole(*one, *other))
-    run_index(IndexConfig(signatures="", index="indexes"), task)
+    run_index(DedupIndexConfig(signatures="", index="indexes"), task)
     [merged] = chain.port_files(task, "index")
     assert merged.read_bytes() == in_turns.read_bytes()
     parts = index_of(chain, *second, parts=3, earlier=one)
     with in_turns.open("rb") as file:
-        whole_index = SignedFile(file, "whole")
+        whole_index = SignatureFile(file, "whole")
         wanted = [whole_index.band(band, 0, 1 << 64).hashes.tolist() for band in range(14)]
     found: list[list[int]] = [[] for _ in range(14)]
     for path in parts:
         with path.open("rb") as file:
-            part = SignedFile(file, "part")
+            part = SignatureFile(file, "part")
             for band in range(14):
                 found[band] += part.band(band, 0, 1 << 64).hashes.tolist()
     assert found == wanted
@@ -151,8 +151,8 @@ def test_an_index_must_fit(chain: Any, dumps: tuple[Path, Path], whole: Whole) -
     other = chain.signatures([whole(dumps[1])], SignaturesConfig(ngram_words=4))
     with pytest.raises(FormatError, match="index of other settings"):
         chain.clusters(other, index=whole(*index))
-    with pytest.raises(ConfigError, match="index of nothing"):
-        run_index(IndexConfig(signatures=""), chain.task("index"))
+    with pytest.raises(ConfigError, match="nothing to index"):
+        run_index(DedupIndexConfig(signatures=""), chain.task("index"))
 
 
 def test_a_gang_compares_to_an_index_too(chain: Any, dumps: tuple[Path, Path], whole: Whole) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from tokenmill.config import build
 from tokenmill.data.dedup import lines
-from tokenmill.data.dedup.lines import FilterConfig, HashesConfig, LineRules, RepeatsConfig
+from tokenmill.data.dedup.lines import HashesConfig, LineFilterConfig, LineRepeatsConfig, LineRules
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.readers import read_documents
@@ -33,7 +33,7 @@ def run_all(
     def run(
         texts: Texts,
         rules: LineRules,
-        repeats: RepeatsConfig,
+        repeats: LineRepeatsConfig,
         *,
         num_shards: int = 1,
         apart: bool = False,
@@ -60,7 +60,7 @@ def run_all(
             task = make_task(
                 f"{name}-filter", shard=index, num_shards=len(shards), documents=shard, repeats=whole(*drops)
             )
-            lines.run_filter(FilterConfig(lines=rules, within_document=within), task)
+            lines.run_filter(LineFilterConfig(lines=rules, within_document=within), task)
             kept |= {d.id: d.text for d in read_documents(whole(*port_files(task, "documents")))}
             rejected = read_documents(whole(*port_files(task, "rejected")))
             gone |= {d.id: str(d.metadata["reason"]) for d in rejected}
@@ -82,7 +82,7 @@ def _write(folder: Path, texts: Texts) -> list[Path]:
     return paths
 
 
-def oracle(texts: Texts, rules: LineRules, repeats: RepeatsConfig) -> dict[str, str]:
+def oracle(texts: Texts, rules: LineRules, repeats: LineRepeatsConfig) -> dict[str, str]:
     """The same by dictionaries of whole lines."""
     holders: dict[tuple[str, int, str], list[str]] = defaultdict(list)
     compared: dict[str, list[tuple[int, tuple[str, int, str]]]] = {}
@@ -140,16 +140,16 @@ def made(seed: int) -> Texts:
 @pytest.mark.parametrize(
     ("rules", "repeats"),
     [
-        (LineRules(), RepeatsConfig()),
-        (LineRules(group_files=2, min_characters=5), RepeatsConfig()),
-        (LineRules(scope="domain", edge_lines=2), RepeatsConfig(min_documents=3, keep_first=False)),
-        (LineRules(edge_lines=1), RepeatsConfig(min_documents=2, keep_first=False)),
+        (LineRules(), LineRepeatsConfig()),
+        (LineRules(group_files=2, min_characters=5), LineRepeatsConfig()),
+        (LineRules(scope="domain", edge_lines=2), LineRepeatsConfig(min_documents=3, keep_first=False)),
+        (LineRules(edge_lines=1), LineRepeatsConfig(min_documents=2, keep_first=False)),
     ],
 )
 def test_agrees_with_plain_python(
     seed: int,
     rules: LineRules,
-    repeats: RepeatsConfig,
+    repeats: LineRepeatsConfig,
     run_all: Callable[..., tuple[dict[str, str], dict[str, str]]],
 ) -> None:
     texts = made(seed)
@@ -163,7 +163,7 @@ def test_agrees_with_plain_python(
 
 def test_what_is_left_keeps_its_shape(run_all: Callable[..., tuple[dict[str, str], dict[str, str]]]) -> None:
     texts: Texts = [[("", "Top\n\n  Indented: 1\nend")], [("", "Top\n\n  indented  1\n\nnew")]]
-    kept, _ = run_all(texts, LineRules(), RepeatsConfig())
+    kept, _ = run_all(texts, LineRules(), LineRepeatsConfig())
     assert kept == {"0/0": "Top\n\n  Indented: 1\nend", "1/0": "new"}
 
 
@@ -171,8 +171,8 @@ def test_repeats_within_a_document_may_stay(
     run_all: Callable[..., tuple[dict[str, str], dict[str, str]]],
 ) -> None:
     texts: Texts = [[("", "a\nb\na")]]
-    assert run_all(texts, LineRules(), RepeatsConfig(), name="one")[0] == {"0/0": "a\nb"}
-    assert run_all(texts, LineRules(), RepeatsConfig(), within=False, name="two")[0] == {"0/0": "a\nb\na"}
+    assert run_all(texts, LineRules(), LineRepeatsConfig(), name="one")[0] == {"0/0": "a\nb"}
+    assert run_all(texts, LineRules(), LineRepeatsConfig(), within=False, name="two")[0] == {"0/0": "a\nb\na"}
 
 
 def test_pages_without_a_domain_are_not_one_site() -> None:
@@ -197,11 +197,11 @@ def test_rules_that_compare_nothing(kind: type, values: dict[str, object]) -> No
 def test_repeats_need_two(make_task: MakeTask) -> None:
     task = make_task("repeats", hashes=())
     with pytest.raises(ConfigError, match="min_documents is too small"):
-        lines.run_repeats(RepeatsConfig(min_documents=1), task)
+        lines.run_repeats(LineRepeatsConfig(min_documents=1), task)
 
 
 def test_the_report_shows_lines(whole: Whole, make_task: MakeTask, tmp_path: Path) -> None:
-    block = lines.DropLines(FilterConfig(), np.empty((0, 2), np.uint64))
+    block = lines.DropLines(LineFilterConfig(), np.empty((0, 2), np.uint64))
     assert isinstance(block, Filter)
     assert block.judge(Document(id="a", text="x y\nX Y\nx, y")) is None
     assert block.shown == {"X Y": 1, "x, y": 1}

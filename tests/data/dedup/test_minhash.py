@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from datasketch import MinHash, MinHashLSH
 
-from tokenmill.data.dedup.index import IndexConfig, run_index
+from tokenmill.data.dedup.index import DedupIndexConfig, run_index
 from tokenmill.data.dedup.minhash import (
     NUMBER,
     BucketsConfig,
@@ -20,7 +20,7 @@ from tokenmill.data.dedup.minhash import (
     match_probability,
     signature,
 )
-from tokenmill.data.dedup.signed import SignedFile
+from tokenmill.data.dedup.signatures import SignatureFile
 from tokenmill.data.dedup.tables import read_table
 from tokenmill.data.readers import read_documents
 from tokenmill.data.word_hashes import codes_of, hash_codes
@@ -141,7 +141,7 @@ def test_nothing_to_do(chain: Any, tmp_path: Path, whole: Whole) -> None:
     [{"num_bands": 0}, {"threshold": 1.5}, {"threshold": 0.5, "false_positive_weight": -0.1}],
 )
 def test_settings_must_make_sense(settings: dict[str, Any]) -> None:
-    with pytest.raises(ConfigError, match=r"positive|no share"):
+    with pytest.raises(ConfigError, match=r"positive|out of range"):
         SignaturesConfig(**settings)
 
 
@@ -156,7 +156,7 @@ def test_an_index_of_the_first_release_keeps_its_rule(chain: Any, files: list[Pa
     """A gang goes on by it; signatures that tell numbers apart are refused, with what to set."""
     pieces = whole(files[0])
     old = chain.signatures([pieces], SignaturesConfig(numbers_alike=True))
-    [index] = chain.run(run_index, IndexConfig(scope="all"), [whole(*old)], "index", "signatures")
+    [index] = chain.run(run_index, DedupIndexConfig(scope="all"), [whole(*old)], "index", "signatures")
     with pytest.raises(FormatError, match="numbers_alike: true"):
         chain.clusters(chain.signatures([pieces]), index=whole(index))
     [task] = chain.together(pieces, 1, index=whole(index))
@@ -318,7 +318,7 @@ def test_pairs_and_removals_on_real_near_duplicates(
 def matched_pairs(path: Path, ids: dict[int, str]) -> set[tuple[str, str]]:
     """All pairs that agree in a band, found by plain dictionaries."""
     with path.open("rb") as file:
-        signed = SignedFile(file, str(path))
+        signed = SignatureFile(file, str(path))
         names = [ids[key] for key in signed.documents(0, signed.num_documents)[:, 0].tolist()]
         found = set()
         for band in range(len(signed.counts)):

@@ -4,7 +4,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tokenmill.data.dedup.order import Ordered, PriorityConfig, content_hash, priority_of, runs_of
+from tokenmill.data.dedup.order import PriorityConfig, SortKeys, content_hash, priority_of, runs_of
 from tokenmill.data.document import Document
 from tokenmill.data.words import bytes_of
 
@@ -46,7 +46,7 @@ def test_documents_without_a_value_come_last(value: object) -> None:
     assert priority_of(document(value=value), PriorityConfig(by="value")) is None
     assert priority_of(document(), PriorityConfig(by="value")) is None
     assert priority_of(document(value="x"), PriorityConfig(by="value", values=("y",))) is None
-    ordered = Ordered(PriorityConfig(by="value"))
+    ordered = SortKeys(PriorityConfig(by="value"))
     ordered.add(document(value=value), 5)
     ordered.add(document(value=-math.inf), 5)
     assert ordered.without_priority == 1
@@ -54,7 +54,7 @@ def test_documents_without_a_value_come_last(value: object) -> None:
 
 
 def test_identity_and_url_decide_between_equal_texts() -> None:
-    ordered = Ordered(PriorityConfig())
+    ordered = SortKeys(PriorityConfig())
     for name, url in (("a", ""), ("b", ""), ("a", "u"), ("a", "")):
         ordered.add(Document(id=name, text="t", url=url, file_index=3, position=7), 5)
     rows = ordered.rows()

@@ -14,8 +14,8 @@ import pytest
 from tokenmill.data import languages
 from tokenmill.data.dedup.sentence_ends import Sentences
 from tokenmill.data.dedup.sentences import (
-    RepeatsConfig,
     SentenceFilterConfig,
+    SpanRepeatsConfig,
     SpansConfig,
     run_filter,
     run_repeats,
@@ -124,7 +124,7 @@ class Chain:
         inputs = {"spans": self._whole(*spans)} | ({"earlier": self._whole(*earlier)} if earlier else {})
         for index in range(parts):
             task = self._make_task(f"repeats{parts}", shard=index, num_shards=parts, **inputs)
-            run_repeats(RepeatsConfig(earlier="earlier" if earlier else ""), task)
+            run_repeats(SpanRepeatsConfig(earlier="earlier" if earlier else ""), task)
             found += self._port_files(task, "repeats")
         return found
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tokenmill.data.dedup.tables import Table, read_table, sort_rows, write_blocks, write_table
+from tokenmill.data.dedup.tables import TableFile, read_table, sort_rows, write_blocks, write_table
 from tokenmill.errors import FormatError, InputError, VersionError
 
 ROWS = np.array([[1, 9], [3, 7], [3, 8], [2**64 - 1, 0]], np.uint64)
@@ -34,17 +34,17 @@ def test_golden_file_of_small_integers() -> None:
     write_blocks(sink, "pairs", [rows[:1], rows[1:]], size=(3, 2), bits=32)
     assert sink.getvalue()[8:40] == b"\x02\0\0\0pairs       \x02\0\0\0\x01\0\0\0\x03\0\0\0\0\0\0\0"
     assert sink.getvalue()[64:] == bytes.fromhex("01000000 09000000 03000000 07000000 ffffffff 00000000")
-    table = Table(io.BytesIO(sink.getvalue()), "pairs", "here")
+    table = TableFile(io.BytesIO(sink.getvalue()), "pairs", "here")
     assert table.read(1, 3).tolist() == [[3, 7], [2**32 - 1, 0]]
     assert table.first_row(0, 2) == 1
 
 
 def test_rows_and_search() -> None:
-    table = Table(io.BytesIO(stored()), "pairs", "here")
+    table = TableFile(io.BytesIO(stored()), "pairs", "here")
     assert (table.num_groups, table.group_rows) == (1, 4)
     assert table.read(1, 3).tolist() == [[3, 7], [3, 8]]
     assert [table.first_row(0, value) for value in (0, 1, 2, 3, 4, 2**64 - 1, 2**64)] == [0, 0, 1, 1, 3, 3, 4]
-    grouped = Table(io.BytesIO(stored(groups=2)), "pairs", "here")
+    grouped = TableFile(io.BytesIO(stored(groups=2)), "pairs", "here")
     assert [grouped.first_row(group, 3) for group in (0, 1)] == [1, 2]
     assert grouped.first_row(0, 4) == 2
 
@@ -52,13 +52,13 @@ def test_rows_and_search() -> None:
 def test_wrong_files(tmp_path: Path) -> None:
     data = stored()
     with pytest.raises(FormatError, match="another kind"):
-        Table(io.BytesIO(data), "clusters", "here")
+        TableFile(io.BytesIO(data), "clusters", "here")
     with pytest.raises(FormatError, match=r"cut off[\s\S]*127 bytes"):
-        Table(io.BytesIO(data[:-1]), "pairs", "here")
+        TableFile(io.BytesIO(data[:-1]), "pairs", "here")
     with pytest.raises(FormatError, match="not a table"):
-        Table(io.BytesIO(b"something else"), "pairs", "here")
+        TableFile(io.BytesIO(b"something else"), "pairs", "here")
     with pytest.raises(VersionError, match="newer"):
-        Table(io.BytesIO(data[:8] + b"\x03" + data[9:]), "pairs", "here")
+        TableFile(io.BytesIO(data[:8] + b"\x03" + data[9:]), "pairs", "here")
     with pytest.raises(InputError, match="not found"):
         read_table(str(tmp_path / "gone.table"), "pairs")
 
@@ -67,7 +67,7 @@ def test_empty_tables(tmp_path: Path) -> None:
     path = tmp_path / "a.table"
     path.write_bytes(stored(np.empty((0, 2), np.uint64), groups=14))
     assert read_table(str(path), "pairs").shape == (0, 2)
-    assert Table(io.BytesIO(path.read_bytes()), "pairs", "here").first_row(13, 5) == 0
+    assert TableFile(io.BytesIO(path.read_bytes()), "pairs", "here").first_row(13, 5) == 0
 
 
 def test_sort_rows() -> None:

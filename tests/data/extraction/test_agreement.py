@@ -2,7 +2,13 @@ from collections import Counter
 
 import pytest
 
-from tokenmill.data.extraction.agreement import agreed_text, agreeing, common_lines, token_f1, tokens_of
+from tokenmill.data.extraction.agreement import (
+    common_lines,
+    consensus_extractor,
+    consensus_text,
+    token_f1,
+    tokens_of,
+)
 
 STORY = "\n".join(
     f"Sentence {word} of the story tells what happened there." for word in ("one", "two", "three")
@@ -25,8 +31,8 @@ def test_token_f1() -> None:
 
 
 def test_the_text_that_others_agree_with_wins() -> None:
-    assert agreed_text([OTHER, STORY, STORY + "\n" + MENU]) == STORY
-    assert agreed_text([STORY, OTHER, ""]) == ""  # nobody has any of it
+    assert consensus_text([OTHER, STORY, STORY + "\n" + MENU]) == STORY
+    assert consensus_text([STORY, OTHER, ""]) == ""  # nobody has any of it
 
 
 def test_lines_that_nobody_else_has_are_left_out() -> None:
@@ -52,5 +58,5 @@ def test_three_extractors_make_one(careful: str, quick: str, generous: str, text
         asked.append(html)
         return careful
 
-    assert agreeing(ask, lambda html: quick, lambda html: generous)("page") == text
+    assert consensus_extractor(ask, lambda html: quick, lambda html: generous)("page") == text
     assert asked == ["page"] * calls

@@ -1,6 +1,6 @@
 import pytest
 
-from tokenmill.data.extraction.budget import Budget, depth_of, most_attributes
+from tokenmill.data.extraction.budget import Budget, depth_of, max_attribute_count
 
 SMALL = Budget(max_characters=100, max_tags=8, max_depth=3)
 
@@ -41,9 +41,9 @@ def test_a_million_tags_are_refused_at_once() -> None:
 
 
 def test_attributes() -> None:
-    assert most_attributes("<p a=1 b=2>") == 0  # a short tag has no thousands
-    assert most_attributes(f"<img><p {' '.join(f'a{n}=1' for n in range(900))}>") == 900
-    assert most_attributes(f"<p {' '.join(f'a{n}' for n in range(900))}") == 900
-    assert most_attributes(f"<img alt='{'x y=z ' * 2000}' src=\"{'data ' * 2000}\" b>") == 3
+    assert max_attribute_count("<p a=1 b=2>") == 0  # a short tag has no thousands
+    assert max_attribute_count(f"<img><p {' '.join(f'a{n}=1' for n in range(900))}>") == 900
+    assert max_attribute_count(f"<p {' '.join(f'a{n}' for n in range(900))}") == 900
+    assert max_attribute_count(f"<img alt='{'x y=z ' * 2000}' src=\"{'data ' * 2000}\" b>") == 3
     assert Budget().breach(f"<p {' '.join(f'a{n}=1' for n in range(5001))}>") == "too_many_attributes"
     assert Budget().breach(f"<p {' '.join(f'a{n}=1' for n in range(4999))}>") is None

@@ -1,7 +1,7 @@
 import pytest
 
 from tokenmill.data.extraction.extractors import extractor_of
-from tokenmill.data.extraction.prepare import prepared, restored
+from tokenmill.data.extraction.prepare import prepare_html, restore_text
 
 BEFORE = (
     "The loop below counts to three, and the body has to be indented, as the manual of the language says."
@@ -97,13 +97,13 @@ def test_streamed_parts_stand_in_their_places() -> None:
 
 
 def test_a_streamed_part_without_a_place_is_shown() -> None:
-    assert "hidden" not in prepared('<div hidden id="S:1"><p>Words.</p></div>')
+    assert "hidden" not in prepare_html('<div hidden id="S:1"><p>Words.</p></div>')
 
 
 def test_other_pages_stay_as_they_are() -> None:
     html = page("<div hidden><p>Words.</p></div><ul><li>One.</li></ul>")
-    assert prepared(html) is html
-    assert restored("One.\n Two.") == "One.\n Two."
+    assert prepare_html(html) is html
+    assert restore_text("One.\n Two.") == "One.\n Two."
 
 
 @pytest.mark.parametrize(
@@ -116,4 +116,4 @@ def test_other_pages_stay_as_they_are() -> None:
     ],
 )
 def test_odd_pages_keep_their_words(html: str) -> None:
-    assert "Words." in prepared(html)
+    assert "Words." in prepare_html(html)

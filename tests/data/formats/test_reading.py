@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from tokenmill.data.formats.reading import Account, ReaderConfig, Source, find_text
+from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig, find_text
 from tokenmill.data.readers import read_documents
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.job import Piece
@@ -11,8 +11,8 @@ from tokenmill.executors.job import Piece
 PIECE = Piece(url="in.jsonl", name="in.jsonl", file_index=2, start=0, end=9, num_bytes=9)
 
 
-def source(**config: object) -> Source:
-    return Source(piece=PIECE, config=ReaderConfig(**config), account=Account())  # type: ignore[arg-type]
+def source(**config: object) -> ReadContext:
+    return ReadContext(piece=PIECE, config=ReaderConfig(**config), account=Account())  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,16 @@ from pathlib import Path
 import pytest
 
 from tokenmill.data.document import Document
-from tokenmill.data.inspect.search import Hit, IndexConfig, best, make_index, pack, run, search, search_folder
+from tokenmill.data.inspect.search import (
+    Hit,
+    SearchIndexConfig,
+    best,
+    make_index,
+    pack,
+    run,
+    search,
+    search_folder,
+)
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.job import Piece, Task
 
@@ -82,7 +91,7 @@ def test_indexes_of_shards_are_searched_together(
         lines = [{"id": f"{shard}-{index}", "text": text} for index, text in enumerate(TEXTS)]
         path.write_text("".join(json.dumps(line) + "\n" for line in lines))
         task = make_task("index", shard=shard, documents=whole(path))
-        run(IndexConfig(), task)
+        run(SearchIndexConfig(), task)
         assert task.counters.values["index/documents"] == 4
         urls += [str(file) for file in port_files(task, "index") if f"{shard:05d}" in file.name]
     count, hits = search(urls, "fox", 3)

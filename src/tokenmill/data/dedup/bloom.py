@@ -1,10 +1,9 @@
-"""Deduplication with a Bloom filter: what was seen before, in a fixed number of bits, in one pass.
+"""One-pass deduplication in fixed memory with a Bloom filter.
 
-A document leaves if more than a share of its n-grams were in earlier documents, or all of its words in this
-order were; or it loses the lines that were. A filter forgets nothing: what was seen is always known. What was
-not seen is taken for seen with the rate that the filter is sized for, as long as no more items come than
-expected. Documents count in the order of their keys, whatever becomes of them, so the decision on a document
-depends on the documents before it and on nothing else.
+A document is dropped if more than a share of its n-grams, or its whole word sequence, occurred in earlier
+documents; or it loses the lines that did. There are no false negatives. False positives occur at the
+configured rate as long as there are no more items than expected. Documents are added in key order, kept or
+not, so the decision on a document depends only on those before it.
 
 One shard does it in one pass (sharding mode whole)::
 
@@ -17,7 +16,7 @@ joined. Joined filters hold the same bits as one that saw everything, so the res
          └──────────────────────────> run_filter ──> documents
 
 Filters of older documents (input ``earlier``) join the same way. A shard holds one filter in memory; each
-filter file is as large, so the two-pass way wants few, large shards.
+filter file is as large, so two passes work best with few, large shards.
 
 Bloom 1970, "Space/time trade-offs in hash coding with allowable errors", CACM 13(7); hashes by Dillinger and
 Manolios 2004, "Bloom filters in probabilistic verification", FMCAD, section 5.
@@ -40,13 +39,12 @@ import numpy.typing as npt
 from tokenmill import values
 from tokenmill.data.chunks import letters_of, ngram_hashes
 from tokenmill.data.dedup.compared import compared_words
-from tokenmill.data.document import Document, Sink
+from tokenmill.data.document import ByteSink, Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.mapped import Format, map_file, map_format
 from tokenmill.data.pipeline import pieces_of, run_blocks
 from tokenmill.data.plain import join_lines, lines_of, plain_of
-from tokenmill.data.readers import ReaderConfig, read_documents
-from tokenmill.data.reading_report import account_of, report_reading
+from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.word_hashes import Hashes
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, FormatError
@@ -59,25 +57,25 @@ VERSION = 1
 _HEADER = struct.Struct("<8sIIQQQQ32s48x")
 _FORMAT = Format(name="a Bloom filter", magic=b"TMBLOOM\0", version=VERSION, header=_HEADER)
 _NO_KEY = (1 << 64) - 1
-_MOST_SHOWN, _MOST_LETTERS = 20, 300
+_MAX_SHOWN, _SHOWN_CHARACTERS = 20, 300
 
 
 @dataclass(frozen=True, kw_only=True)
 class BloomConfig:
-    """What a filter holds, and how large it is."""
+    """Contents and size of a Bloom filter."""
 
     unit: Literal["ngrams", "document", "lines"] = "ngrams"
-    """What is looked up: word n-grams, all words of a document, or lines without the blanks around them."""
+    """Items to compare: word n-grams, all words of a document, or stripped lines."""
     ngram_words: int = 13
     """Words of an n-gram."""
     duplicate_threshold: float = 0.8
-    """A document leaves if more than this share of its n-grams were seen."""
+    """A document is dropped if more than this share of its n-grams were seen."""
     expected_items: int = 100_000_000
-    """Different items (n-grams, documents or lines) that the filter is sized for."""
+    """Distinct items (n-grams, documents or lines) that the filter is sized for."""
     false_positive_rate: float = 0.01
-    """Rate of new items taken for seen ones, once the expected items are in."""
+    """False positive rate once the expected items have been added."""
     numbers_alike: bool = values.added(False)
-    """Compare all numbers as one in n-grams and documents, as the first release does."""
+    """Treat all numbers as equal in n-grams and documents, as the first release does."""
 
     def __post_init__(self) -> None:
         if not 0 < self.false_positive_rate < 1 or min(self.expected_items, self.ngram_words) < 1:
@@ -88,7 +86,7 @@ class BloomConfig:
 
     @property
     def num_bits(self) -> int:
-        """Fewest bits for the rate: - n ln p / (ln 2) ** 2, in whole words of 64."""
+        """Minimum bits for the rate: - n ln p / (ln 2) ** 2, rounded up to a multiple of 64."""
         bits = -self.expected_items * math.log(self.false_positive_rate) / math.log(2) ** 2
         return 64 * math.ceil(bits / 64)
 
@@ -99,7 +97,7 @@ class BloomConfig:
 
     @property
     def sha256(self) -> bytes:
-        """Identity of what must be equal for filters to join."""
+        """Digest of the settings that must agree for filters to be joined."""
         name = f"{self.unit} {self.ngram_words * (self.unit == 'ngrams')} {self.num_bits} {self.num_hashes}"
         name += " numbers" * (self.unit != "lines" and not self.numbers_alike)
         return hashlib.sha256(name.encode()).digest()
@@ -110,7 +108,7 @@ class FillConfig:
     """Settings of the first pass."""
 
     reader: ReaderConfig = field(default_factory=lambda: ReaderConfig(input="documents"))
-    """How input files become documents."""
+    """Reader options."""
     bloom: BloomConfig = field(default_factory=BloomConfig)
     """The filter."""
 
@@ -120,7 +118,7 @@ class BloomFilterConfig:
     """Settings of the second, or only, pass."""
 
     reader: ReaderConfig = field(default_factory=lambda: ReaderConfig(input="documents"))
-    """How input files become documents."""
+    """Reader options."""
     bloom: BloomConfig = field(default_factory=BloomConfig)
     """The filter."""
     filters: str = ""
@@ -128,19 +126,16 @@ class BloomFilterConfig:
     earlier: str = ""
     """Name of an input with filters of documents that came before all of these; empty: there are none."""
     writer: WriterConfig = field(default_factory=WriterConfig)
-    """Where documents go."""
+    """Output ports and format."""
 
 
 class Bloom:
     """A Bloom filter.
 
-    Args:
-        config: what it holds, and how large it is.
-
     Attributes:
-        bits: its bits, 64 to a number.
+        bits: the bit array, as 64-bit words.
         num_items: items added that were not in it.
-        num_joined: those of them that joined with stored filters.
+        num_joined: those of them that came from stored filters.
         first_key: smallest key of the documents added; above the largest if there are none.
         last_key: largest key.
     """
@@ -162,7 +157,7 @@ class Bloom:
         return seen
 
     def false_positive_rate(self) -> float:
-        """Rate of new items taken for seen ones as the filter is now."""
+        """Current false positive rate."""
         share = float(np.bitwise_count(self.bits).sum()) / self.config.num_bits
         return float(share**self.config.num_hashes)
 
@@ -175,7 +170,7 @@ class Bloom:
         self.num_items += header.num_items
         self.num_joined += header.num_items
 
-    def write(self, sink: Sink) -> None:
+    def write(self, sink: ByteSink) -> None:
         """Write the filter."""
         config = self.config
         counts = (config.num_hashes, config.num_bits, self.num_items, self.first_key, self.last_key)
@@ -185,7 +180,7 @@ class Bloom:
 
 @dataclass(frozen=True, kw_only=True)
 class Header:
-    """What a stored filter says of itself."""
+    """Header of a stored filter."""
 
     num_items: int
     """Items added that were not in it."""
@@ -196,10 +191,10 @@ class Header:
 
 
 def read_header(url: str, config: BloomConfig) -> Header:
-    """What a stored filter says of itself.
+    """Read and check the header of a stored filter.
 
     Raises:
-        FormatError: the file is no filter, is cut off, or was made with other settings.
+        FormatError: the file is not a filter, is truncated, or was made with other settings.
         VersionError: it is of another version.
     """
     header, stored = map_format(url, _FORMAT)
@@ -222,13 +217,13 @@ def look_up(bits: Bits, items: Hashes, num_hashes: int) -> npt.NDArray[np.bool_]
     """Whether all bits of each item are set."""
     size, seen = np.uint64(len(bits) * 64), np.ones(len(items), np.bool_)
     for index in range(len(items)):
-        place = items[index] % size
+        position = items[index] % size
         step = ((items[index] >> np.uint64(32)) * np.uint64(0x9E3779B97F4A7C15)) % size
         for number in range(num_hashes):
-            if not bits[place >> np.uint64(6)] >> (place & np.uint64(63)) & np.uint64(1):
+            if not bits[position >> np.uint64(6)] >> (position & np.uint64(63)) & np.uint64(1):
                 seen[index] = False
                 break
-            place = (place + step) % size
+            position = (position + step) % size
             step = (step + np.uint64(number + 1)) % size
     return seen
 
@@ -238,25 +233,21 @@ def insert(bits: Bits, items: Hashes, num_hashes: int) -> npt.NDArray[np.bool_]:
     """Set all bits of each item; whether they were all set before, item by item."""
     size, seen = np.uint64(len(bits) * 64), np.ones(len(items), np.bool_)
     for index in range(len(items)):
-        place = items[index] % size
+        position = items[index] % size
         step = ((items[index] >> np.uint64(32)) * np.uint64(0x9E3779B97F4A7C15)) % size
         for number in range(num_hashes):
-            word, bit = place >> np.uint64(6), np.uint64(1) << (place & np.uint64(63))
+            word, bit = position >> np.uint64(6), np.uint64(1) << (position & np.uint64(63))
             if not bits[word] & bit:
                 seen[index] = False
                 bits[word] |= bit
-            place = (place + step) % size
+            position = (position + step) % size
             step = (step + np.uint64(number + 1)) % size
     return seen
 
 
 @compiled
 def line_hashes(letters: npt.NDArray[np.uint32]) -> Hashes:
-    """Hash of every line's characters but for the blanks around them; 0 if there are no others.
-
-    Args:
-        letters: codes of a text's characters; lines end at a line feed.
-    """
+    """Hash of every stripped line of a text, given as code points; 0 for a blank line."""
     hashes = np.zeros(1 + np.sum(letters == 10), np.uint64)
     line, value, kept = 0, np.uint64(0), np.uint64(0)
     for code in letters:
@@ -273,15 +264,15 @@ def line_hashes(letters: npt.NDArray[np.uint32]) -> Hashes:
 
 
 def items_of(document: Document, config: BloomConfig) -> Hashes:
-    """Items of a document that a filter looks up; a line without letters is 0.
+    """Hashes of a document's items; a blank line is 0.
 
     A text with fewer words than an n-gram is one n-gram.
     """
     if config.unit == "lines":
         return line_hashes(letters_of(plain_of(document).text))
     words = compared_words(document, numbers=not config.numbers_alike)
-    most = config.ngram_words if config.unit == "ngrams" else len(words)
-    return ngram_hashes(words, max(1, min(most, len(words))))
+    width = config.ngram_words if config.unit == "ngrams" else len(words)
+    return ngram_hashes(words, max(1, min(width, len(words))))
 
 
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("filters",)))
@@ -304,7 +295,7 @@ def _report(task: Task, bloom: Bloom) -> None:
     task.counters.add("bloom/false_positive_rate_max", rate)
     if bloom.num_items > bloom.config.expected_items:
         task.log.warning(
-            "the Bloom filter holds %d items, more than the %d expected: it takes %.2g of new items for seen",
+            "the Bloom filter holds %d items, more than the %d expected: its false positive rate is %.2g",
             bloom.num_items,
             bloom.config.expected_items,
             rate,
@@ -321,14 +312,13 @@ def run_filter(config: BloomFilterConfig, task: Task) -> None:
     """Entry: documents that were not seen before.
 
     Raises:
-        ConfigError: the filters are not of shards that were cut where these are; or there are none, and
-            several shards.
-        FormatError: a file is no filter, is cut off, or was made with other settings.
+        ConfigError: the filters come from another sharding, or there are several shards and no filters.
+        FormatError: a file is not a filter, is truncated, or was made with other settings.
         VersionError: a filter is of another version.
     """
     if not config.filters and task.num_shards > 1:
         raise ConfigError(
-            "several shards cannot know what the others have seen",
+            "Bloom deduplication over several shards needs the filters of a first pass",
             where=task.job.name,
             got=f"{task.num_shards} shards",
             fix="--set jobs.JOB.sharding.mode=whole, or give the filters of run_fill as an input",
@@ -346,11 +336,11 @@ def run_filter(config: BloomFilterConfig, task: Task) -> None:
 
 
 class DropSeen(Filter):
-    """Drops documents, or lines, that were seen before, and remembers what comes.
+    """Drops documents or lines that were seen before, and adds new ones to the filter.
 
     Args:
         bloom: what was seen so far.
-        filters: stored filters; those of documents before the first one join.
+        filters: stored filters; those that precede the first document are joined.
     """
 
     def __init__(self, bloom: Bloom, filters: Sequence[str]) -> None:
@@ -380,8 +370,8 @@ class DropSeen(Filter):
             return None
         _, lines = lines_of(plain_of(document))
         for index in np.flatnonzero(seen).tolist():
-            line = lines[index].strip()[:_MOST_LETTERS]
-            if line in self.shown or len(self.shown) < _MOST_SHOWN:
+            line = lines[index].strip()[:_SHOWN_CHARACTERS]
+            if line in self.shown or len(self.shown) < _MAX_SHOWN:
                 self.shown[line] = self.shown.get(line, 0) + 1
         kept = {index: lines[index] for index in np.flatnonzero(~seen).tolist()}
         document.text = join_lines(document.text, kept)

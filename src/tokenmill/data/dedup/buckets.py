@@ -1,8 +1,8 @@
 """Pairs of documents with equal band hashes, for one part of all bands' hashes.
 
-Bands and hashes make one range of numbers, cut into as many parts as the job has shards. Of every file of
-signatures a task reads, per band, one run of rows, one file after another, as many as fit its memory. Which
-pairs stand for a group of equal documents follows from their numbers, so the cut changes no cluster.
+Bands and hashes form one integer range, split into as many parts as the job has shards. Per band, a task
+reads one run of rows from every signature file, in steps that fit its memory. The pairs that represent a
+group of equal documents depend only on their numbers, so the split changes no cluster.
 """
 
 from collections.abc import Iterator, Sequence
@@ -14,7 +14,7 @@ import numpy.typing as npt
 
 from tokenmill import storage
 from tokenmill.data.dedup.components import Pairs, forest
-from tokenmill.data.dedup.signed import Band, Ids, Rows, SignedFile, SignedFiles
+from tokenmill.data.dedup.signatures import Band, Ids, Rows, SignatureFile, SignatureFiles
 from tokenmill.data.dedup.tables import write_blocks
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.errors import FormatError
@@ -23,7 +23,7 @@ from tokenmill.executors.ports import Ports, ports
 from tokenmill.native import compiled
 
 _ROW_BYTES = 64
-"""Of working memory per row: hashes, checks, numbers, the table of the search and the pairs."""
+"""Working memory per row: hashes, checks, numbers, the hash table and the pairs."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,29 +35,29 @@ class BucketsConfig:
     index: str = ""
     """Name of the input with an index of earlier documents; empty: there is none."""
     memory_bytes: int = 1_000_000_000
-    """Memory for rows, in bytes: a larger part is worked on in steps."""
+    """Memory for rows, in bytes: a larger part is processed in steps."""
 
 
 @ports(lambda config: Ports(needs=(config.signatures, *filter(None, [config.index])), gives=("pairs",)))
 def run_buckets(config: BucketsConfig, task: Task) -> None:
     """Entry: pairs of documents that agree in a band, for one part of all bands' hashes.
 
-    A pair of a document with itself says that it agrees with the index.
+    A self-pair marks a document that matches the index.
 
     Raises:
         FormatError: the signatures, or the index, are of different settings.
     """
-    files = SignedFiles(pieces_of(task, config.signatures))
+    files = SignatureFiles(pieces_of(task, config.signatures))
     index = pieces_of(task, config.index) if config.index else ()
     check_index(files.settings, index)
-    found = [np.empty((0, 2), files.numbering.dtype)]
+    parts = [np.empty((0, 2), files.numbering.dtype)]
     matches = 0
     for band, first, last in ranges(files, task.shard.index, task.num_shards, config.memory_bytes):
         rows = rows_of(files, band, first, last)
         pairs = pairs_of(rows, index_rows(index, band, first, last))
         matches += len(pairs)
-        found.append(pairs)
-    pairs = forest(np.concatenate(found), files.numbering.total)
+        parts.append(pairs)
+    pairs = forest(np.concatenate(parts), files.numbering.total)
     bits = 8 * files.numbering.dtype.itemsize
     with task.output(f"pairs/{task.shard_name}.table") as output:
         write_blocks(output, "pairs", [pairs], size=(len(pairs), 2), bits=bits)
@@ -66,32 +66,32 @@ def run_buckets(config: BucketsConfig, task: Task) -> None:
 
 
 def ranges(
-    files: SignedFiles, part: int, num_parts: int, memory_bytes: int
+    files: SignatureFiles, part: int, num_parts: int, memory_bytes: int
 ) -> Iterator[tuple[int, int, int]]:
     """Bands and hash ranges [first, last) of one part, none larger than the memory allows."""
     total = files.num_bands << 64
     low, high = total * part // num_parts, total * (part + 1) // num_parts
     rows_per_hash = files.rows / total
-    most = max(1, int(memory_bytes / _ROW_BYTES / rows_per_hash)) if rows_per_hash else total
+    max_width = max(1, int(memory_bytes / _ROW_BYTES / rows_per_hash)) if rows_per_hash else total
     for band in range(low >> 64, -(-high >> 64)):
         first, last = max(low - (band << 64), 0), min(high - (band << 64), 1 << 64)
-        steps = -(-(last - first) // most)
+        steps = -(-(last - first) // max_width)
         for step in range(steps):
             size = last - first
             yield band, first + size * step // steps, first + size * (step + 1) // steps
 
 
-def rows_of(files: SignedFiles, band: int, first: int, last: int) -> Band:
-    """Rows of all files in a range of hashes, numbered in the job."""
+def rows_of(files: SignatureFiles, band: int, first: int, last: int) -> Band:
+    """Rows of all files in a range of hashes, with job-wide document numbers."""
     parts = [
-        Band(hashes=rows.hashes, checks=rows.checks, numbers=files.numbering.ids(place, rows.numbers))
-        for place, rows in files.bands(band, first, last)
+        Band(hashes=rows.hashes, checks=rows.checks, numbers=files.numbering.ids(file, rows.numbers))
+        for file, rows in files.bands(band, first, last)
     ]
-    return joined(parts, has_checks=files.has_checks, dtype=files.numbering.dtype)
+    return concatenate_bands(parts, has_checks=files.has_checks, dtype=files.numbering.dtype)
 
 
-def joined(parts: Sequence[Band], *, has_checks: bool, dtype: Any = np.uint32) -> Band:
-    """Rows of several bands in one; of two halves where hashes have them."""
+def concatenate_bands(parts: Sequence[Band], *, has_checks: bool, dtype: Any = np.uint32) -> Band:
+    """Concatenate band rows, including the second halves of 128-bit hashes if ``has_checks``."""
     none = np.empty(0, np.uint64)
     hashes = np.concatenate([none, *(part.hashes for part in parts)])
     return Band(
@@ -102,7 +102,7 @@ def joined(parts: Sequence[Band], *, has_checks: bool, dtype: Any = np.uint32) -
 
 
 def pairs_of(rows: Band, index: Band) -> Pairs:
-    """Pairs with equal hashes, and a pair of a document with itself for those that the index holds."""
+    """Pairs with equal hashes, and a self-pair for each document that matches the index."""
     pairs = matches(rows.hashes, rows.checks, rows.numbers)
     if not len(index.hashes):
         return pairs
@@ -112,13 +112,7 @@ def pairs_of(rows: Band, index: Band) -> Pairs:
 
 @compiled
 def matches(hashes: Rows, checks: Rows, numbers: Ids) -> Pairs:
-    """Pairs of each row with the first row of the same hash.
-
-    Args:
-        hashes: R: well mixed.
-        checks: R: second halves.
-        numbers: R: documents.
-    """
+    """Pair each row's document with that of the first row of the same hash; hashes must be well mixed."""
     size = 16
     while size < 2 * len(hashes):
         size *= 2
@@ -126,37 +120,30 @@ def matches(hashes: Rows, checks: Rows, numbers: Ids) -> Pairs:
     pairs = np.empty((len(hashes), 2), numbers.dtype)
     count, mask = 0, np.uint64(size - 1)
     for row in range(len(hashes)):
-        place = hashes[row] & mask
-        other = slots[place]
+        slot = hashes[row] & mask
+        other = slots[slot]
         while other and (hashes[other - 1] != hashes[row] or checks[other - 1] != checks[row]):
-            place = (place + np.uint64(1)) & mask
-            other = slots[place]
+            slot = (slot + np.uint64(1)) & mask
+            other = slots[slot]
         if other:
             pairs[count, 0], pairs[count, 1] = numbers[other - 1], numbers[row]
             count += 1
         else:
-            slots[place] = row + 1
+            slots[slot] = row + 1
     return pairs[:count].copy()
 
 
 @compiled
 def members(hashes: Rows, checks: Rows, index: Rows, index_checks: Rows) -> npt.NDArray[np.bool_]:
-    """Rows that an index holds.
-
-    Args:
-        hashes: R.
-        checks: R: second halves.
-        index: I: ascending hashes.
-        index_checks: I: second halves.
-    """
-    found = np.zeros(len(hashes), np.bool_)
-    places = np.searchsorted(index, hashes)
+    """Mask of the rows that occur in a sorted index; checks are the second halves of the hashes."""
+    is_member = np.zeros(len(hashes), np.bool_)
+    starts = np.searchsorted(index, hashes)
     for row in range(len(hashes)):
-        place = places[row]
-        while place < len(index) and index[place] == hashes[row] and not found[row]:
-            found[row] = index_checks[place] == checks[row]
-            place += 1
-    return found
+        position = starts[row]
+        while position < len(index) and index[position] == hashes[row] and not is_member[row]:
+            is_member[row] = index_checks[position] == checks[row]
+            position += 1
+    return is_member
 
 
 def index_rows(index: tuple[Piece, ...], band: int, first: int, last: int) -> Band:
@@ -164,8 +151,8 @@ def index_rows(index: tuple[Piece, ...], band: int, first: int, last: int) -> Ba
     parts = []
     for piece in index:
         with storage.open_input(piece.url) as file:
-            parts.append(SignedFile(file, piece.url).band(band, first, last))
-    rows = joined(parts, has_checks=True)
+            parts.append(SignatureFile(file, piece.url).band(band, first, last))
+    rows = concatenate_bands(parts, has_checks=True)
     order = np.lexsort((rows.checks, rows.hashes))
     return Band(hashes=rows.hashes[order], checks=rows.checks[order], numbers=rows.numbers)
 
@@ -173,16 +160,12 @@ def index_rows(index: tuple[Piece, ...], band: int, first: int, last: int) -> Ba
 def settings_of(piece: Piece) -> int:
     """Digest of the settings of signatures or of an index."""
     with storage.open_input(piece.url) as file:
-        settings: int = SignedFile(file, piece.url).settings
+        settings: int = SignatureFile(file, piece.url).settings
     return settings
 
 
 def check_index(settings: int, index: tuple[Piece, ...]) -> None:
-    """Refuse an index of other settings.
-
-    Raises:
-        FormatError: it cannot be compared.
-    """
+    """Raise FormatError if an index was made with other settings."""
     for piece in index:
         if (found := settings_of(piece)) != settings:
             raise FormatError(

@@ -8,9 +8,9 @@ import numpy as np
 
 from tokenmill import storage
 from tokenmill.data.dedup.components import Pairs, components, send
-from tokenmill.data.dedup.signed import Ids, SignedFiles
-from tokenmill.data.dedup.survivors import SURVIVES, Clusters, Facts, choose, rows_of
-from tokenmill.data.dedup.tables import Table, write_blocks
+from tokenmill.data.dedup.signatures import Ids, SignatureFiles
+from tokenmill.data.dedup.survivors import SURVIVES, Clusters, SortKeyBlocks, choose, rows_of
+from tokenmill.data.dedup.tables import TableFile, write_blocks
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
@@ -32,12 +32,12 @@ class ClustersConfig:
 def run_clusters(config: ClustersConfig, task: Task) -> None:
     """Entry: clusters of all pairs; for one task (sharding whole), or a gang.
 
-    Writes rows (key, cluster, size and flags) in order of keys, and the numbers of the documents that leave.
+    Writes rows (key, cluster, size and flags) in order of keys, and the numbers of the dropped documents.
 
     Raises:
         InputError: an input is missing.
     """
-    files = SignedFiles(pieces_of(task, config.signatures))
+    files = SignatureFiles(pieces_of(task, config.signatures))
     world, numbering = task.world, files.numbering
     bounds = [numbering.total * rank // world.world_size for rank in range(world.world_size + 1)]
     reader = PairsReader(pieces_of(task, config.pairs)[world.rank :: world.world_size])
@@ -48,11 +48,7 @@ def run_clusters(config: ClustersConfig, task: Task) -> None:
 
 
 class PairsReader:
-    """Reads pairs some at a time, and remembers documents that agree with an index.
-
-    Args:
-        pieces: files of pairs.
-    """
+    """Reads pair files block by block, and collects the documents that match an index."""
 
     def __init__(self, pieces: Sequence[Piece]) -> None:
         self._pieces = pieces
@@ -62,26 +58,26 @@ class PairsReader:
         """All pairs."""
         for piece in self._pieces:
             with storage.open_input(piece.url) as file:
-                table = Table(file, "pairs", piece.url)
+                table = TableFile(file, "pairs", piece.url)
                 for start in range(0, table.group_rows, _BLOCK_PAIRS):
                     pairs = table.read(start, min(start + _BLOCK_PAIRS, table.group_rows))
                     self._old.append(pairs[pairs[:, 0] == pairs[:, 1], 0])
                     yield pairs
 
     def old(self, dtype: np.dtype[np.uint32] | np.dtype[np.uint64]) -> Ids:
-        """Documents that agree with an index; after ``blocks``."""
+        """Documents that match an index; call it after ``blocks``."""
         return np.unique(np.concatenate([np.empty(0, dtype), *self._old]))
 
 
 def to_owners(task: Task, bounds: Sequence[int], documents: Ids) -> Ids:
-    """Documents that ranks name, at their owners."""
+    """Send document numbers to the ranks that own them; returns this rank's."""
     if task.world.world_size == 1:
         return documents
     parts, _ = send(task.world, bounds, documents, documents.reshape(-1, 1))
     return np.unique(np.concatenate(parts)[:, 0])
 
 
-def write_clusters(task: Task, bounds: Sequence[int], clusters: Clusters, facts: Facts) -> None:
+def write_clusters(task: Task, bounds: Sequence[int], clusters: Clusters, facts: SortKeyBlocks) -> None:
     """Write and count a rank's part of the outcome."""
     first, bits = bounds[task.world.rank], 8 * clusters.labels.dtype.itemsize
     leaving = [np.empty((0, 1), clusters.labels.dtype)]

@@ -1,9 +1,8 @@
-"""Words by which deduplications compare texts: the normalised ones of their plain form.
+"""The words that deduplication compares: normalised words of a text's plain form.
 
-In scripts without spaces nothing marks where a word ends, unless the document names its language. There every
-letter is a word (Chinese, Japanese), or every three letters in a row are (Thai, Lao, Khmer, Burmese,
-Tibetan), because these have few letters; as distinctive as five words of English are then five letters or
-seven.
+Scripts without spaces have no word boundaries unless the document names its language. In that case every
+character counts as a word (Chinese, Japanese), or every character trigram where the alphabet is small (Thai,
+Lao, Khmer, Burmese, Tibetan). Five or seven characters are then as distinctive as five English words.
 """
 
 import re
@@ -20,8 +19,8 @@ from tokenmill.data.words import lexicon, lexicon_of, normalise, words_of
 from tokenmill.native import compiled_lean
 
 PLAIN, NUMBERS = 1, 2
-"""Flags in stored files: texts compared in plain form; numbers distinguished. The files of the
-first release say 0: as they were saved, all numbers alike."""
+"""Flags in stored files: texts were compared in plain form; numbers were distinguished. Files of the first
+release have 0: raw texts, all numbers equal."""
 
 _FEW = "\u0e00-\u0fff\u1000-\u109f\u1780-\u17ff"
 _MANY = "\u3005-\u3007\u3041-\u30ff\u3400-\u9fff\uf900-\ufaff\U00020000-\U0003ffff"
@@ -30,7 +29,7 @@ _SENTENCE_END = re.compile(
     f"[。！？｡។៕။།༎]+[」』）”’》〉】]*|[.!?]+(?=\\s)|(?<=[{_FEW}{_MANY}])(?=\n)|(?<=[\u0e00-\u0eff])(?=\\s)"
 )
 _MIN_SHARE = 10
-"""One byte in so many begins a letter of such a script: the text is in one."""
+"""A text is in such a script if it has more than one of its characters per this many bytes."""
 
 
 def has_unnamed_script(document: Document) -> bool:
@@ -43,13 +42,13 @@ def has_unnamed_script(document: Document) -> bool:
 
 @compiled_lean
 def num_unspaced(data: Bytes) -> int:
-    """Letters of scripts without spaces in UTF-8, but for the rarest."""
-    is_there = False
-    for byte in data:  # most texts have none, which vector instructions find
-        is_there = is_there | ((byte >= 0xE0) & (byte <= 0xE9) & (byte != 0xE2))
+    """Count the characters of scripts without spaces in UTF-8, except the rarest."""
+    has_any = False
+    for byte in data:  # most texts have none, and this loop is vectorised
+        has_any = has_any | ((byte >= 0xE0) & (byte <= 0xE9) & (byte != 0xE2))
     count, before, here = 0, data[:-1], data[1:]
-    for place in range(len(here) if is_there else 0):
-        first, second = before[place], here[place]
+    for index in range(len(here) if has_any else 0):
+        first, second = before[index], here[index]
         count += (
             ((first == 0xE0) & (second >= 0xB8))  # Thai, Lao, Tibetan
             | ((first == 0xE1) & ((second <= 0x82) | (second == 0x9E) | (second == 0x9F)))  # Burmese, Khmer
@@ -60,18 +59,16 @@ def num_unspaced(data: Bytes) -> int:
 
 
 def compared_words(document: Document, *, numbers: bool) -> Hashes:
-    """Hashes of the words to compare; a text of symbols alone is one word, a blank one has none.
+    """Hashes of the words to compare, distinguishing ``numbers`` or not.
 
-    Args:
-        document: names its language, or does not.
-        numbers: distinguish numbers.
+    A text of symbols alone is one word; a blank one has none.
     """
     if has_unnamed_script(document):
-        found = unspaced_words(plain_of(document).text, numbers=numbers)
+        hashes = unspaced_words(plain_of(document).text, numbers=numbers)
     else:
-        found = words_of(document, numbers=numbers).normal_hashes
-    if len(found) or not document.text.strip():
-        return found
+        hashes = words_of(document, numbers=numbers).normal_hashes
+    if len(hashes) or not document.text.strip():
+        return hashes
     return np.array(content_hash(plain_of(document).data)[:1], np.uint64)
 
 
@@ -84,16 +81,12 @@ def unspaced_words(text: str, *, numbers: bool) -> Hashes:
 class UnspacedSentences:
     r"""``Sentences`` of a text in a script without spaces.
 
-    Args:
-        text: the text.
-        numbers: distinguish numbers.
-
     >>> UnspacedSentences("河流。「好！」人们\n筑墙", numbers=True).pieces()
     ['河流。', '「好！」', '人们', '\n筑墙']
     """
 
     def __init__(self, text: str, *, numbers: bool) -> None:
-        cuts = dict.fromkeys([0, *[found.end() for found in _SENTENCE_END.finditer(text)], len(text)])
+        cuts = dict.fromkeys([0, *[match.end() for match in _SENTENCE_END.finditer(text)], len(text)])
         self._pieces, self._numbers = [text[start:end] for start, end in pairwise(cuts)], numbers
 
     def __len__(self) -> int:
@@ -105,12 +98,12 @@ class UnspacedSentences:
 
     def normal_words(self) -> tuple[Hashes, Places]:
         """Hashes of the words to compare, and S + 1: words before each sentence, and in all."""
-        found = [unspaced_words(piece, numbers=self._numbers) for piece in self._pieces]
-        return np.concatenate([np.empty(0, np.uint64), *found]), np.cumsum([0, *map(len, found)])
+        hashes = [unspaced_words(piece, numbers=self._numbers) for piece in self._pieces]
+        return np.concatenate([np.empty(0, np.uint64), *hashes]), np.cumsum([0, *map(len, hashes)])
 
 
 def sentences_of(document: Document, made: int = PLAIN | NUMBERS) -> Sentences | UnspacedSentences:
-    """Sentences of the plain form of a document's text; for files of the first release of the text itself."""
+    """Sentences of a document's plain form; of its raw text for files of the first release."""
     if not made & PLAIN:
         return Sentences(document.text, lexicon_of(document).words(document.text))
     numbers = bool(made & NUMBERS)
@@ -121,7 +114,7 @@ def sentences_of(document: Document, made: int = PLAIN | NUMBERS) -> Sentences |
 
 
 def num_words(document: Document) -> int:
-    """Words of a text, for limits on what is left of it."""
+    """Number of words, for the minimum length after removal."""
     if has_unnamed_script(document):
         return len(compared_words(document, numbers=True))
     return len(words_of(document))

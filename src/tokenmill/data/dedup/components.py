@@ -1,10 +1,10 @@
-"""Connected components of pairs of documents: union-find in one process, or with documents dealt over ranks.
+"""Connected components of document pairs: union-find in one process, or distributed over ranks.
 
-Every document is a cell of an array that holds a document with a smaller number, or itself. A rank of several
-owns a range of documents. In a round it sends each pair (a, b), a < b, to the owner of b, where of all that b
-is paired with the smallest becomes its parent and each of the others is paired with that smallest; then every
-document asks its parent's owner for the parent's parent. When no pair is left and no parent changed, all
-parents are roots. Parents only fall, so rounds end, and shortcuts halve what is left of long chains.
+An array holds each document's parent: a document with a smaller number, or itself. Each rank owns a range of
+documents. In a round, every pair (a, b), a < b, is sent to the owner of b; b's smallest partner becomes its
+parent and the other partners are paired with that one (hooking). Then every document fetches its grandparent
+(pointer jumping). When no pair is left and no parent changed, all parents are roots. Parents only decrease,
+so this terminates, and jumping halves long chains.
 
 Shiloach and Vishkin 1982, "An O(log n) parallel connectivity algorithm", J. Algorithms 3(1); Kiveris et al.
 2014, "Connected components in MapReduce and beyond", SoCC.
@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.data.dedup.signed import Ids
+from tokenmill.data.dedup.signatures import Ids
 from tokenmill.executors.world import World
 from tokenmill.native import compiled
 
@@ -30,12 +30,7 @@ _DENSE = 4
 
 @compiled
 def unite(parents: Parents, pairs: Pairs) -> None:
-    """Join the trees of pairs, by union-find with path halving; the smaller root stays one.
-
-    Args:
-        parents: D: changed in place.
-        pairs: [pairs, 2].
-    """
+    """Join the trees of pairs in place, by union-find with path halving; the smaller root wins."""
     for index in range(len(pairs)):
         left, right = pairs[index, 0], pairs[index, 1]
         while parents[left] != left:
@@ -52,37 +47,31 @@ def unite(parents: Parents, pairs: Pairs) -> None:
 
 @compiled
 def flatten(parents: Parents) -> None:
-    """Let every document hold its root."""
+    """Point every document at its root."""
     for index in range(len(parents)):  # a parent is never larger than its child, so it is final when read
         parents[index] = parents[parents[index]]
 
 
 def forest(pairs: Pairs, total: int) -> Pairs:
-    """The same components by the fewest pairs (smallest document, other document), ascending by the other.
+    """Spanning forest of the pairs: (root, other document), sorted by the latter.
 
-    A pair of a document with itself stays.
-
-    Args:
-        pairs: [pairs, 2].
-        total: documents that there are, in pairs or not.
+    Self-pairs are kept. ``total`` is the number of all documents, paired or not.
     """
     selves = np.unique(pairs[pairs[:, 0] == pairs[:, 1], 0])
-    if total <= _DENSE * len(
-        pairs
-    ):  # an array over all documents takes less than a search for those in pairs
+    if total <= _DENSE * len(pairs):  # an array over all documents is cheaper than searching the paired ones
         parents = np.arange(total, dtype=pairs.dtype)
         unite(parents, pairs)
         flatten(parents)
         others = np.flatnonzero(parents != np.arange(total, dtype=pairs.dtype))
-        found = np.stack([parents[others], others.astype(pairs.dtype)], axis=1)
+        edges = np.stack([parents[others], others.astype(pairs.dtype)], axis=1)
     else:
         documents = np.unique(pairs)
         parents = np.arange(len(documents), dtype=pairs.dtype)
         unite(parents, np.searchsorted(documents, pairs))
         flatten(parents)
         others = np.flatnonzero(parents != np.arange(len(documents), dtype=pairs.dtype))
-        found = np.stack([documents[parents[others]], documents[others]], axis=1)
-    return np.concatenate([found, np.stack([selves, selves], axis=1)])
+        edges = np.stack([documents[parents[others]], documents[others]], axis=1)
+    return np.concatenate([edges, np.stack([selves, selves], axis=1)])
 
 
 def components(world: World, bounds: Sequence[int], blocks: Iterable[Pairs], dtype: Any) -> Parents:
@@ -91,8 +80,8 @@ def components(world: World, bounds: Sequence[int], blocks: Iterable[Pairs], dty
     Args:
         world: the ranks.
         bounds: rank r owns the documents from ``bounds[r]`` to ``bounds[r + 1]``; the same on all ranks.
-        blocks: this rank's pairs, of any documents, some at a time.
-        dtype: kind of the documents' numbers.
+        blocks: this rank's pairs, of any documents.
+        dtype: type of document numbers.
     """
     if world.world_size == 1:
         parents = np.arange(bounds[1], dtype=dtype)
@@ -106,7 +95,7 @@ def components(world: World, bounds: Sequence[int], blocks: Iterable[Pairs], dty
     for block in blocks:
         pairs = forest(np.concatenate([pairs, block[block[:, 0] != block[:, 1]]]), bounds[-1])
     while True:
-        pairs = _hook(parents, first, _to_owners(world, bounds, pairs))
+        pairs = _hook(parents, first, np.concatenate(send(world, bounds, pairs[:, 1], pairs)[0]))
         changed = _jump(world, bounds, parents)
         if not int(world.all_reduce(np.array([len(pairs) + changed]))[0]):
             return parents
@@ -116,16 +105,10 @@ def components(world: World, bounds: Sequence[int], blocks: Iterable[Pairs], dty
 def send(
     world: World, bounds: Sequence[int], documents: Ids, rows: npt.NDArray[Any]
 ) -> tuple[list[npt.NDArray[Any]], npt.NDArray[np.int64]]:
-    """Send rows to the owners of documents.
-
-    Args:
-        world: the ranks.
-        bounds: see ``components``.
-        documents: N.
-        rows: [N, columns].
+    """Send [N, columns] rows to the owners of N documents; for ``bounds`` see ``components``.
 
     Returns:
-        What each rank sent to this one, and the order in which this one's rows were sent.
+        The rows received from each rank, and the order in which this rank's rows were sent.
     """
     owners = np.searchsorted(np.asarray(bounds[1:], np.uint64), documents.astype(np.uint64), side="right")
     order = np.argsort(owners, kind="stable")
@@ -139,7 +122,7 @@ def send(
 def answer(
     world: World, replies: Sequence[npt.NDArray[Any]], order: npt.NDArray[np.int64]
 ) -> npt.NDArray[Any]:
-    """Send a row back for every row that came with ``send``; gives the answers to this rank's own rows."""
+    """Reply to every row received with ``send``; returns the replies to this rank's rows."""
     width = replies[0].shape[1]
     got = np.concatenate(world.all_to_all([reply.reshape(-1) for reply in replies])).reshape(-1, width)
     answers = np.empty_like(got)
@@ -147,13 +130,8 @@ def answer(
     return answers
 
 
-def _to_owners(world: World, bounds: Sequence[int], pairs: Pairs) -> Pairs:
-    parts, _ = send(world, bounds, pairs[:, 1], pairs)
-    return np.concatenate(parts)
-
-
 def _hook(parents: Parents, first: int, pairs: Pairs) -> Pairs:
-    """Give owned documents the smallest parent that they are offered; the pairs that are left.
+    """Attach owned documents to their smallest partner; returns the remaining pairs.
 
     Args:
         parents: of the owned documents; changed in place.
@@ -161,26 +139,26 @@ def _hook(parents: Parents, first: int, pairs: Pairs) -> Pairs:
         pairs: (smaller document, owned document).
     """
     children = np.unique(pairs[:, 1])
-    kept = parents[children.astype(np.int64) - first]
-    held = kept != children
-    pairs = np.concatenate([pairs, np.stack([kept[held], children[held]], axis=1)])
+    previous = parents[children.astype(np.int64) - first]
+    has_parent = previous != children
+    pairs = np.concatenate([pairs, np.stack([previous[has_parent], children[has_parent]], axis=1)])
     pairs = pairs[np.lexsort((pairs[:, 0], pairs[:, 1]))]
     starts = np.searchsorted(pairs[:, 1], children)
-    least = pairs[starts, 0]
-    parents[children.astype(np.int64) - first] = least
-    least = np.repeat(least, np.diff([*starts.tolist(), len(pairs)]))
-    others = pairs[:, 0] != least
-    return np.stack([least[others], pairs[others, 0]], axis=1)
+    smallest = pairs[starts, 0]
+    parents[children.astype(np.int64) - first] = smallest
+    smallest = np.repeat(smallest, np.diff([*starts.tolist(), len(pairs)]))
+    others = pairs[:, 0] != smallest
+    return np.stack([smallest[others], pairs[others, 0]], axis=1)
 
 
 def _jump(world: World, bounds: Sequence[int], parents: Parents) -> int:
-    """Let every document hold its parent's parent; the number of documents that changed."""
+    """Point every document at its grandparent; returns the number of changes."""
     first = bounds[world.rank]
     children = np.flatnonzero(parents != np.arange(first, first + len(parents), dtype=parents.dtype))
-    asked, places = np.unique(parents[children], return_inverse=True)
-    parts, order = send(world, bounds, asked, asked.reshape(-1, 1))
-    known = [parents[part[:, 0].astype(np.int64) - first].reshape(-1, 1) for part in parts]
-    grand = answer(world, known, order)[:, 0][places]
-    changed = int((grand != parents[children]).sum())
-    parents[children] = grand
+    requested, inverse = np.unique(parents[children], return_inverse=True)
+    parts, order = send(world, bounds, requested, requested.reshape(-1, 1))
+    replies = [parents[part[:, 0].astype(np.int64) - first].reshape(-1, 1) for part in parts]
+    grandparents = answer(world, replies, order)[:, 0][inverse]
+    changed = int((grandparents != parents[children]).sum())
+    parents[children] = grandparents
     return changed

@@ -1,11 +1,11 @@
-"""The last job of deduplication: what survives is kept, the rest leaves, and the report shows what went."""
+"""The last deduplication job: keep the survivors, drop the rest, and report examples."""
 
 from dataclasses import dataclass, field
-from urllib.parse import urlsplit
 
 import numpy as np
 
-from tokenmill.data.dedup.signed import Rows
+from tokenmill.data.dedup import lines
+from tokenmill.data.dedup.signatures import Rows
 from tokenmill.data.dedup.survivors import EARLIER, SIZE, SURVIVES
 from tokenmill.data.dedup.tables import rows_of_files
 from tokenmill.data.document import Document
@@ -17,19 +17,19 @@ from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.telemetry import Report
 
-_MOST_PAIRS_SHOWN, _MOST_REMEMBERED, _MOST_DOMAINS = 8, 2000, 50
+_MAX_PAIRS_SHOWN, _MAX_REMEMBERED, _MAX_DOMAINS = 8, 2000, 50
 
 
 @dataclass(frozen=True, kw_only=True)
-class FilterConfig:
+class DuplicateFilterConfig:
     """Settings of the filter."""
 
     reader: ReaderConfig = field(default_factory=lambda: ReaderConfig(input="documents"))
-    """How the documents are read; they must be the files that the signatures were made of."""
+    """Reader options; the input must be the files that the signatures were made of."""
     clusters: str = "clusters"
     """Name of the input with the clusters."""
     writer: WriterConfig = field(default_factory=WriterConfig)
-    """Where documents go."""
+    """Output ports and format."""
 
 
 @ports(
@@ -37,7 +37,7 @@ class FilterConfig:
         needs=(config.reader.input, config.clusters), gives=(config.writer.port, config.writer.rejected_port)
     )
 )
-def run_filter(config: FilterConfig, task: Task) -> None:
+def run_filter(config: DuplicateFilterConfig, task: Task) -> None:
     """Entry: keep the documents that are in no cluster or survive theirs, drop the others as duplicates."""
     pieces = pieces_of(task, config.clusters)
     block = DropDuplicates(rows_of_files("clusters", 3, pieces, pieces_of(task, config.reader.input)))
@@ -46,7 +46,7 @@ def run_filter(config: FilterConfig, task: Task) -> None:
 
 
 class DropDuplicates(Filter):
-    """Keeps one document of every cluster, and none of those that earlier documents are in.
+    """Keeps one document per cluster, and none if the cluster matches the index of earlier documents.
 
     Args:
         rows: [members, 3]: key, cluster, size and flags; sorted by key.
@@ -65,10 +65,10 @@ class DropDuplicates(Filter):
         """Keep survivors and write their cluster into the metadata."""
         counts = self._domains.setdefault(domain_of(document.url), [0, 0])
         counts[0] += 1
-        place = int(np.searchsorted(self._keys, np.uint64(document.key)))
-        if place == len(self._keys) or int(self._keys[place]) != document.key:
+        row = int(np.searchsorted(self._keys, np.uint64(document.key)))
+        if row == len(self._keys) or int(self._keys[row]) != document.key:
             return None
-        cluster, outcome = int(self._rows[place, 1]), int(self._rows[place, 2])
+        cluster, outcome = int(self._rows[row, 1]), int(self._rows[row, 2])
         size = outcome & SIZE
         document.metadata |= {"cluster_id": f"{cluster:016x}", "cluster_size": size}
         if outcome & SURVIVES:
@@ -81,20 +81,20 @@ class DropDuplicates(Filter):
         self._remember(cluster, document, self._waiting)
         return "duplicate"
 
-    def _remember(self, cluster: int, document: Document, place: dict[int, str]) -> None:
+    def _remember(self, cluster: int, document: Document, texts: dict[int, str]) -> None:
         """Keep a text until the other half of a pair comes."""
-        if len(self._pairs) == _MOST_PAIRS_SHOWN or cluster in place or len(place) >= _MOST_REMEMBERED:
+        if len(self._pairs) == _MAX_PAIRS_SHOWN or cluster in texts or len(texts) >= _MAX_REMEMBERED:
             return
         item = excerpt(document, "")
-        place[cluster] = f"{item['title']}\n{item['text']}"
+        texts[cluster] = f"{item['title']}\n{item['text']}"
         if cluster in self._kept and cluster in self._waiting:
             self._pairs.append([self._kept[cluster], self._waiting[cluster]])
 
     def show(self, report: Report) -> None:
-        """Figures of what went."""
+        """Add figures on the dropped documents."""
         domains = sorted(self._domains.items(), key=lambda item: (-item[1][1], -item[1][0], item[0]))
         for title, column in (("Duplicates by domain", 1), ("Documents of these domains", 0)):
-            rows = [(name, counts[column]) for name, counts in domains[:_MOST_DOMAINS] if counts[1]]
+            rows = [(name, counts[column]) for name, counts in domains[:_MAX_DOMAINS] if counts[1]]
             if rows:
                 report.bars(title, unit="documents", rows=rows, by_value=True)
         if self._sizes:
@@ -110,8 +110,4 @@ def domain_of(url: str) -> str:
     >>> domain_of("https://www.Example.org:80/a"), domain_of("")
     ('example.org', '(no domain)')
     """
-    try:
-        host = (urlsplit(url).hostname or "").removeprefix("www.")
-    except ValueError:
-        host = ""
-    return host or "(no domain)"
+    return lines.domain_of(url) or "(no domain)"

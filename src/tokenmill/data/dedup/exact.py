@@ -1,9 +1,9 @@
-"""Exact deduplication, by content, URL or identity: 128-bit hashes through the jobs of MinHash.
+"""Exact deduplication, by content, URL or id: 128-bit hashes through the jobs of MinHash.
 
     run_hashes ──> buckets.py ──> clusters.py ──> drop.py
 
 A hash is a signature of one band, so partitions, priority, index and the gang in memory are those of
-``minhash.py``. Documents without a URL are compared to nothing.
+``minhash.py``. Documents without a URL never match.
 
 URL normal form: RFC 3986, section 6.2.2 and 6.2.3 (case of scheme and host, percent-encoding, dot segments,
 default ports, the empty path), without the fragment, and as configured without the scheme's ``s``, ``www.``,
@@ -15,10 +15,10 @@ from dataclasses import dataclass, field
 from typing import Literal
 from urllib.parse import urlsplit
 
+from tokenmill.data.dedup.gang import INDEX, cluster_in_gang
 from tokenmill.data.dedup.order import PriorityConfig, content_hash, settings_digest
-from tokenmill.data.dedup.signed import Rows, write_signed
+from tokenmill.data.dedup.signatures import Rows, write_signatures
 from tokenmill.data.dedup.signing import sign_pieces
-from tokenmill.data.dedup.together import INDEX, work_together
 from tokenmill.data.document import Document
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig
@@ -33,16 +33,16 @@ _PORTS = {"http": 80, "https": 443}
 
 @dataclass(frozen=True, kw_only=True)
 class UrlFormConfig:
-    """What of a URL does not tell pages apart."""
+    """Parts of a URL to ignore."""
 
     ignore_scheme: bool = True
-    """http and https are one."""
+    """Treat http and https as equal."""
     ignore_www: bool = True
-    """``www.`` before the host says nothing."""
+    """Ignore a leading ``www.`` in the host."""
     ignore_last_slash: bool = True
-    """A slash that ends the path says nothing."""
+    """Ignore a trailing slash in the path."""
     ignored_parameters: tuple[str, ...] = ("utm_*", "fbclid", "gclid", "dclid", "msclkid", "mc_cid", "mc_eid")
-    """Parameters of the query that say nothing; ``*`` at the end stands for anything."""
+    """Query parameters to ignore; a trailing ``*`` is a wildcard."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,23 +50,19 @@ class ExactConfig:
     """Settings of exact hashes."""
 
     reader: ReaderConfig = field(default_factory=ReaderConfig)
-    """How input files become documents."""
+    """Reader options."""
     by: Literal["content", "url", "id"] = "content"
-    """What must be equal. By ``id``, the jobs find the identities that documents of any two shards share."""
+    """Field to compare. ``id`` finds duplicate ids across all shards."""
     fold: bool = False
-    """Compare texts in lower case with runs of white space as one blank (by content)."""
+    """Ignore case and collapse white space (by content)."""
     url: UrlFormConfig = field(default_factory=UrlFormConfig)
-    """What of a URL counts (by url)."""
+    """URL normalisation (by url)."""
     priority: PriorityConfig = field(default_factory=PriorityConfig)
-    """Which of equal documents survives."""
+    """Choice of the survivor among equal documents."""
 
 
 class ExactHasher:
-    """Hashes a document's content or URL.
-
-    Args:
-        config: the settings.
-    """
+    """Hashes a document's content or URL."""
 
     num_bands = 1
     has_checks = True
@@ -78,7 +74,7 @@ class ExactHasher:
         self.settings = settings_digest("exact", config.by, matters)
 
     def hash(self, document: Document, text_hash: tuple[int, int], row: Rows) -> bool:
-        """Fill a row with both halves; False if there is no URL, identity or text."""
+        """Fill a row with both halves; False if there is no URL, id or text."""
         if self._config.by == "id":
             row[:] = content_hash(bytes_of(document.id))
             return bool(document.id)
@@ -98,17 +94,17 @@ def run_hashes(config: ExactConfig, task: Task) -> None:
     pieces = pieces_of(task, config.reader.input)
     signed = sign_pieces(task, pieces, config.reader, ExactHasher(config), config.priority)
     with task.output(f"signatures/{task.shard_name}.table") as output:
-        write_signed(output, signed)
+        write_signatures(output, signed)
 
 
 @ports(lambda config: Ports(needs=(config.reader.input,), takes=(INDEX,), gives=("clusters", "leaving")))
 def run_together(config: ExactConfig, task: Task) -> None:
     """Entry: documents to clusters in the memory of a gang."""
-    work_together(task, config.reader, ExactHasher(config), config.priority)
+    cluster_in_gang(task, config.reader, ExactHasher(config), config.priority)
 
 
 def normal_url(url: str, config: UrlFormConfig) -> str:
-    """Normal form of a URL; empty for one that is empty or no URL.
+    """Normal form of a URL; empty if it is empty or invalid.
 
     >>> normal_url("HTTPS://www.Example.com:443/a/../%7eb/?utm_source=x&q=1#top", UrlFormConfig())
     '//example.com/~b?q=1'
@@ -132,7 +128,7 @@ def normal_url(url: str, config: UrlFormConfig) -> str:
 
 
 def _unescape(match: re.Match[str]) -> str:
-    """An escaped character that needs no escape as itself, others with capital digits."""
+    """Unescape an unreserved character; upper-case other escapes."""
     letter = chr(int(match[0][1:], 16))
     return letter if letter in _UNRESERVED else match[0].upper()
 
@@ -148,8 +144,8 @@ def _normal_path(path: str) -> str:
             segments = segments[:-1]
         elif segment != ".":
             segments.append(segment)
-    found = "/" + "/".join(segments)
-    return found + "/" if ends_in_slash and not found.endswith("/") else found
+    normal = "/" + "/".join(segments)
+    return normal + "/" if ends_in_slash and not normal.endswith("/") else normal
 
 
 def _normal_query(query: str, ignored: tuple[str, ...]) -> str:

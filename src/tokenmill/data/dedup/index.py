@@ -1,13 +1,12 @@
-"""The index: what later documents are compared to, in the form of signatures without documents.
+"""Index for incremental deduplication: signatures without their documents.
 
-A later run gives it to ``buckets`` (or to a gang, ``together``). A cluster of new documents of which any
-agrees with the index leaves as a whole; nothing that was written before changes.
+A later run passes it to ``buckets`` or ``gang``. A cluster of new documents is dropped entirely if any of
+them matches the index; earlier outputs never change.
 
-What two runs keep, first A and then B with A's index, is what A alone keeps, and of B one document of each
-cluster of a run over both that holds nothing of A. That is exact with ``scope: all``. With
-``scope: survivors`` only pairs with survivors count, so what is like a dropped document of A alone stays.
-Where B joins two survivors of A, one run over both would keep one of the two; here both stay, because
-survivors never change.
+Running A, then B with A's index, keeps what A alone keeps, plus one document of each cluster of a joint run
+that contains nothing from A. That is exact with ``scope: all``. With ``scope: survivors`` only matches with
+survivors count, so a document that resembles only a dropped one of A is kept. If B links two survivors of A,
+a joint run would keep one of them; here both remain.
 """
 
 from dataclasses import dataclass
@@ -15,8 +14,8 @@ from typing import Literal
 
 import numpy as np
 
-from tokenmill.data.dedup.buckets import check_index, index_rows, joined, ranges, rows_of
-from tokenmill.data.dedup.signed import Band, Signed, SignedFiles, write_signed
+from tokenmill.data.dedup.buckets import check_index, concatenate_bands, index_rows, ranges, rows_of
+from tokenmill.data.dedup.signatures import Band, SignatureFiles, Signatures, write_signatures
 from tokenmill.data.dedup.survivors import Marks
 from tokenmill.data.dedup.tables import read_table
 from tokenmill.data.pipeline import pieces_of
@@ -26,29 +25,29 @@ from tokenmill.executors.ports import Ports, ports
 
 
 @dataclass(frozen=True, kw_only=True)
-class IndexConfig:
+class DedupIndexConfig:
     """Settings of the index."""
 
     signatures: str = "signatures"
     """Name of the input with the signatures; empty: there are none, indexes are merged."""
     leaving: str = "leaving"
-    """Name of the input with the documents that leave (port ``leaving`` of the clusters)."""
+    """Name of the input with the dropped documents (port ``leaving`` of the clusters)."""
     index: str = ""
     """Name of the input with earlier indexes that go into this one; empty: there are none."""
     scope: Literal["survivors", "all"] = "survivors"
-    """Whose hashes are kept: those of survivors, or of all documents."""
+    """Index the hashes of survivors only, or of all documents."""
     memory_bytes: int = 1_000_000_000
-    """Memory for rows, in bytes: a larger part is worked on in steps."""
+    """Memory for rows, in bytes: a larger part is processed in steps."""
 
 
-def _ports(config: IndexConfig) -> Ports:
+def _ports(config: DedupIndexConfig) -> Ports:
     leaving = [config.leaving] if config.signatures and config.scope == "survivors" else []
-    given = filter(None, [config.signatures, config.index])
-    return Ports(needs=(*given, *leaving), gives=("index",))
+    inputs = filter(None, [config.signatures, config.index])
+    return Ports(needs=(*inputs, *leaving), gives=("index",))
 
 
 @ports(_ports)
-def run_index(config: IndexConfig, task: Task) -> None:
+def run_index(config: DedupIndexConfig, task: Task) -> None:
     """Entry: an index, or a part of it if the job has several shards.
 
     Raises:
@@ -58,40 +57,40 @@ def run_index(config: IndexConfig, task: Task) -> None:
     index = pieces_of(task, config.index) if config.index else ()
     signatures = pieces_of(task, config.signatures) if config.signatures else ()
     if not index and not signatures:
-        raise ConfigError("an index of nothing", where=task.job.name, fix="name signatures or an index")
-    source = SignedFiles(signatures or index)
+        raise ConfigError("nothing to index", where=task.job.name, fix="name signatures or an index")
+    source = SignatureFiles(signatures or index)
     check_index(source.settings, index)
-    stays = np.empty(0, np.bool_)
+    is_kept = np.empty(0, np.bool_)
     if signatures:
-        stays = np.ones(source.numbering.total, np.bool_)
+        is_kept = np.ones(source.numbering.total, np.bool_)
         if config.scope == "survivors":
             for piece in pieces_of(task, config.leaving):
-                stays[read_table(piece.url, "leaving")[:, 0].astype(np.int64)] = False
-    found: list[list[Band]] = [[] for _ in range(source.num_bands)]
+                is_kept[read_table(piece.url, "leaving")[:, 0].astype(np.int64)] = False
+    per_band: list[list[Band]] = [[] for _ in range(source.num_bands)]
     for band, first, last in ranges(source, task.shard.index, task.num_shards, config.memory_bytes):
         parts = [index_rows(index, band, first, last)]
         if signatures:
-            parts.append(_staying(rows_of(source, band, first, last), stays))
-        found[band].append(_distinct(parts))
-    bands = [joined(parts, has_checks=source.has_checks) for parts in found]
+            parts.append(_kept_rows(rows_of(source, band, first, last), is_kept))
+        per_band[band].append(_distinct(parts))
+    bands = [concatenate_bands(parts, has_checks=source.has_checks) for parts in per_band]
     none = np.empty((0, 4), np.uint64)
-    signed = Signed(settings=source.settings, bands=bands, documents=none, runs=none[:, :3])
+    signed = Signatures(settings=source.settings, bands=bands, documents=none, runs=none[:, :3])
     with task.output(f"index/{task.shard_name}.table") as output:
-        write_signed(output, signed)
+        write_signatures(output, signed)
     task.counters.add("index/hashes", sum(len(band.hashes) for band in bands))
 
 
-def _staying(rows: Band, stays: Marks) -> Band:
-    """Rows of documents that stay, without their numbers."""
-    kept = stays[rows.numbers]
+def _kept_rows(rows: Band, is_kept: Marks) -> Band:
+    """Rows of kept documents, without their numbers."""
+    kept = is_kept[rows.numbers]
     return Band(hashes=rows.hashes[kept], checks=rows.checks[kept], numbers=rows.numbers[:0])
 
 
 def _distinct(parts: list[Band]) -> Band:
     """Hashes of all parts, each once, ascending."""
-    rows = joined(parts, has_checks=True)
+    rows = concatenate_bands(parts, has_checks=True)
     order = np.lexsort((rows.checks, rows.hashes))
     hashes, checks = rows.hashes[order], rows.checks[order]
-    fresh = np.ones(len(hashes), np.bool_)
-    fresh[1:] = (hashes[1:] != hashes[:-1]) | (checks[1:] != checks[:-1])
-    return Band(hashes=hashes[fresh], checks=checks[fresh], numbers=rows.numbers)
+    is_new = np.ones(len(hashes), np.bool_)
+    is_new[1:] = (hashes[1:] != hashes[:-1]) | (checks[1:] != checks[:-1])
+    return Band(hashes=hashes[is_new], checks=checks[is_new], numbers=rows.numbers)

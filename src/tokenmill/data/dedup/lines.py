@@ -1,16 +1,15 @@
-"""Lines that repeat, in three jobs: hashes, repeats, filter.
+"""Line deduplication in three jobs: hashes, repeats, filter.
 
     documents ──> hashes ──> repeats ──> filter ──> documents without the repeated lines
       shard      per shard   per hash    per shard
 
-A line is what stands between two ends of lines, compared as MinHash compares words: in lower case, without
-diacritics and symbols. Lines of different numbers are different. Of the documents that hold a line the one
-with the smallest key keeps it, as CCNet does for the paragraphs of a group of files (Wenzek et al. 2020,
-arXiv 1911.00359, section 3.1). With ``scope: domain`` and ``keep_first: false`` it takes headers and footers
-off the pages of a site: lines among the first and last few that many pages of one domain share.
+Lines are compared as MinHash compares words: in lower case, without diacritics and symbols, but numbers are
+distinguished. Of the documents that contain a line, the one with the smallest key keeps it, as CCNet does for
+the paragraphs of a group of files (Wenzek et al. 2020, arXiv 1911.00359, section 3.1). ``scope: domain`` with
+``keep_first: false`` strips headers and footers: lines near the start or end that many pages of a domain
+share.
 
-Hashes are sorted; nothing holds all of them. Keys come from file and place, so the sharding does not
-matter.
+No task holds all hashes. Keys derive from file and position, so the sharding does not matter.
 """
 
 from collections.abc import Iterable, Iterator
@@ -21,45 +20,46 @@ from urllib.parse import urlsplit
 
 import numpy as np
 
-from tokenmill import storage, values
+from tokenmill import values
 from tokenmill.data.dedup.compared import NUMBERS, PLAIN
-from tokenmill.data.dedup.tables import Rows, Table, made_of, rows_of_files, sort_rows, write_table
+from tokenmill.data.dedup.tables import (
+    Rows,
+    comparison_flags,
+    rows_of_files,
+    rows_of_shard,
+    sort_rows,
+    write_table,
+)
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.pipeline import pieces_of, run_blocks
 from tokenmill.data.plain import join_lines, lines_of, plain_of
-from tokenmill.data.readers import ReaderConfig, read_documents
-from tokenmill.data.reading_report import account_of, report_reading
+from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.words import normalise
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Piece, Task
+from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 
-_MOST_SHOWN = 20
+_MAX_SHOWN = 20
 
 
 @dataclass(frozen=True, kw_only=True)
 class LineRules:
-    """Which lines are compared with which; the same in all three jobs."""
+    """Selection of the lines to compare; must be the same in all three jobs."""
 
     scope: Literal["all", "domain"] = "all"
     """Compare lines of all documents, or of those of one domain."""
     group_files: int = 0
     """Files of a group within which lines are compared, in the order of the input; 0: all."""
     edge_lines: int = 0
-    """Compare only so many lines at the start and at the end of a document; 0: all lines."""
+    """Compare only this many lines at the start and at the end of a document; 0: all lines."""
     min_characters: int = 1
-    """Fewest characters of a line that is compared, after it is normalised; shorter ones stay."""
+    """Minimum characters of a normalised line; shorter lines are always kept."""
     numbers_alike: bool = values.added(False)
-    """Compare all numbers as one, as the papers do. The filter does as was done for the hashes."""
+    """Treat all numbers as equal, as the papers do. The filter follows the setting of the hashes."""
 
     def __post_init__(self) -> None:
-        """Refuse what compares nothing.
-
-        Raises:
-            ConfigError: a number is too small.
-        """
         if self.group_files < 0 or self.edge_lines < 0 or self.min_characters < 1:
             raise ConfigError(
                 "line rules with a number too small",
@@ -74,39 +74,39 @@ class HashesConfig:
     """Settings of the hashes."""
 
     reader: ReaderConfig = field(default_factory=ReaderConfig)
-    """How input files become documents."""
+    """Reader options."""
     lines: LineRules = field(default_factory=LineRules)
-    """Which lines are compared."""
+    """Lines to compare."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class RepeatsConfig:
+class LineRepeatsConfig:
     """Settings of the search for repeats."""
 
     input: str = ""
     """Name of the input with the hashes; may be empty if there is one."""
     min_documents: int = 2
-    """Fewest documents with a line that repeats."""
+    """Minimum number of documents in which a line must occur to be removed."""
     keep_first: bool = True
     """Leave the line in the first of them."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class FilterConfig:
+class LineFilterConfig:
     """Settings of the filter."""
 
     reader: ReaderConfig = field(default_factory=lambda: ReaderConfig(input="documents"))
-    """How the documents are read; they must be the files that the hashes were made of."""
+    """Reader options; the input must be the files that the hashes were made of."""
     repeats: str = "repeats"
     """Name of the input with the repeats."""
     lines: LineRules = field(default_factory=LineRules)
-    """Which lines are compared; as it was for the hashes."""
+    """Lines to compare; the same as for the hashes."""
     within_document: bool = True
     """Remove repeats within a document as well."""
     min_characters_left: int = 1
-    """Documents of which fewer characters are left go."""
+    """Drop documents with fewer characters left."""
     writer: WriterConfig = field(default_factory=WriterConfig)
-    """Where documents go."""
+    """Output ports and format."""
 
 
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("hashes",)))
@@ -127,14 +127,14 @@ def _rows_of(documents: Iterable[Document], rules: LineRules) -> Rows:
     hashes: list[int] = []
     keys: list[int] = []
     for document in documents:
-        found = {value for _, value in line_hashes(document, rules)}
-        hashes.extend(found)
-        keys.extend([document.key] * len(found))
+        distinct = {value for _, value in line_hashes(document, rules)}
+        hashes.extend(distinct)
+        keys.extend([document.key] * len(distinct))
     return np.stack([np.array(hashes, np.uint64), np.array(keys, np.uint64)], axis=1)
 
 
 def line_hashes(document: Document, rules: LineRules) -> Iterator[tuple[int, int]]:
-    """Index and hash of every line of a document that is compared; with scope domain none of one without.
+    """Index and hash of each compared line; with scope domain, none if the document has no domain.
 
     >>> [index for index, _ in line_hashes(Document(id="a", text="One. Two."), LineRules())]
     [0]
@@ -146,8 +146,8 @@ def line_hashes(document: Document, rules: LineRules) -> Iterator[tuple[int, int
     group = document.file_index // rules.group_files if rules.group_files else 0
     start = f"{scope}\n{group}\n"
     edge = rules.edge_lines or len(lines)
-    filled = [index for index, line in enumerate(lines) if line.strip()]
-    for index in dict.fromkeys(filled[:edge] + filled[-edge:]):
+    non_blank = [index for index, line in enumerate(lines) if line.strip()]
+    for index in dict.fromkeys(non_blank[:edge] + non_blank[-edge:]):
         line = " ".join(normalise(lines[index], numbers=not rules.numbers_alike).split())
         if len(line) >= rules.min_characters:
             yield index, _hash(start + line)
@@ -172,11 +172,11 @@ def domain_of(url: str) -> str:
 
 
 @ports(lambda config: Ports(needs=(config.input,), gives=("repeats",)))
-def run_repeats(config: RepeatsConfig, task: Task) -> None:
-    """Entry: for one part of all hashes, what goes from which document: (document key, hash), sorted.
+def run_repeats(config: LineRepeatsConfig, task: Task) -> None:
+    """Entry: the lines to remove in one hash range, as sorted rows (document key, hash).
 
     Raises:
-        ConfigError: no repeat is asked for.
+        ConfigError: ``min_documents`` is too small.
     """
     if config.min_documents < 1 + config.keep_first:
         raise ConfigError(
@@ -185,40 +185,26 @@ def run_repeats(config: RepeatsConfig, task: Task) -> None:
             expected="at least 2, or 1 without keep_first",
             got=str(config.min_documents),
         )
-    low = (task.shard.index << 64) // task.num_shards
-    high = ((task.shard.index + 1) << 64) // task.num_shards
     tables = pieces_of(task, config.input)
-    rows = np.concatenate([np.empty((0, 2), np.uint64), *_parts(tables, low, high)])
+    rows = rows_of_shard("line_hashes", 2, tables, task)
     drops = repeats(sort_rows(rows), config)
     with task.output(f"repeats/{task.shard_name}.table") as output:
-        write_table(output, "line_repeats", drops, made=made_of("line_hashes", tables, PLAIN | NUMBERS))
+        write_table(
+            output, "line_repeats", drops, made=comparison_flags("line_hashes", tables, PLAIN | NUMBERS)
+        )
     task.counters.add("lines/repeats", len(drops))
 
 
-def _parts(pieces: tuple[Piece, ...], low: int, high: int) -> Iterator[Rows]:
-    """Rows with hashes in [low, high), one file open at a time."""
-    for piece in pieces:
-        with storage.open_input(piece.url) as file:
-            table = Table(file, "line_hashes", piece.url)
-            end = table.first_row(0, high) if high < 1 << 64 else table.group_rows
-            yield table.read(table.first_row(0, low), end)
-
-
-def repeats(rows: Rows, config: RepeatsConfig) -> Rows:
-    """What goes: (document key, hash), sorted.
-
-    Args:
-        rows: [lines, 2]: hash and document key, sorted, each pair once.
-        config: what repeats.
-    """
+def repeats(rows: Rows, config: LineRepeatsConfig) -> Rows:
+    """Sorted (document key, hash) of the lines to remove, from sorted, distinct (hash, document key) rows."""
     if not len(rows):
         return rows
     starts = np.flatnonzero(np.concatenate([[True], rows[1:, 0] != rows[:-1, 0]]))
     counts = np.diff(np.append(starts, len(rows)))
-    goes = np.repeat(counts >= config.min_documents, counts)
+    is_removed = np.repeat(counts >= config.min_documents, counts)
     if config.keep_first:
-        goes[starts] = False
-    return sort_rows(np.ascontiguousarray(rows[goes][:, ::-1]))
+        is_removed[starts] = False
+    return sort_rows(np.ascontiguousarray(rows[is_removed][:, ::-1]))
 
 
 @ports(
@@ -226,12 +212,12 @@ def repeats(rows: Rows, config: RepeatsConfig) -> Rows:
         needs=(config.reader.input, config.repeats), gives=(config.writer.port, config.writer.rejected_port)
     )
 )
-def run_filter(config: FilterConfig, task: Task) -> None:
-    """Entry: take the repeated lines out of the documents, and drop those of which too little is left."""
+def run_filter(config: LineFilterConfig, task: Task) -> None:
+    """Entry: remove repeated lines, and drop documents that become too short."""
     pieces = pieces_of(task, config.reader.input)
     tables = pieces_of(task, config.repeats)
     repeats = rows_of_files("line_repeats", 2, tables, pieces)
-    is_alike = not made_of("line_repeats", tables, PLAIN | NUMBERS) & NUMBERS
+    is_alike = not comparison_flags("line_repeats", tables, PLAIN | NUMBERS) & NUMBERS
     config = replace(config, lines=replace(config.lines, numbers_alike=is_alike))
     block = DropLines(config, sort_rows(repeats))
     run_blocks(task, [block], reader=config.reader, writer=config.writer)
@@ -241,31 +227,26 @@ def run_filter(config: FilterConfig, task: Task) -> None:
 
 
 class DropLines(Filter):
-    """Takes lines out of documents.
+    """Removes the lines listed in sorted ``rows`` of (document key, line hash)."""
 
-    Args:
-        config: of the job.
-        rows: [repeats, 2]: document key and line hash, sorted.
-    """
-
-    def __init__(self, config: FilterConfig, rows: Rows) -> None:
+    def __init__(self, config: LineFilterConfig, rows: Rows) -> None:
         super().__init__("lines")
         self._config, self._rows = config, rows
         self._keys = np.ascontiguousarray(rows[:, 0])
         self.shown: dict[str, int] = {}
 
     def judge(self, document: Document) -> str | None:
-        """Take lines out; what is left between them stays as it is."""
+        """Remove repeated lines and leave the rest unchanged."""
         key = np.uint64(document.key)
         start, end = np.searchsorted(self._keys, key), np.searchsorted(self._keys, key, "right")
-        gone = set(self._rows[start:end, 1].tolist())
-        if not gone and not self._config.within_document:
+        repeated = set(self._rows[start:end, 1].tolist())
+        if not repeated and not self._config.within_document:
             return None
         _, lines = lines_of(plain_of(document))
         removed: set[int] = set()
         seen: set[int] = set()
         for index, value in sorted(line_hashes(document, self._config.lines)):
-            if value in gone or (self._config.within_document and value in seen):
+            if value in repeated or (self._config.within_document and value in seen):
                 removed.add(index)
                 self._show(lines[index])
             seen.add(value)
@@ -276,5 +257,5 @@ class DropLines(Filter):
         return "too_little_left" if len(document.text.strip()) < self._config.min_characters_left else None
 
     def _show(self, line: str) -> None:
-        if line in self.shown or len(self.shown) < _MOST_SHOWN:
+        if line in self.shown or len(self.shown) < _MAX_SHOWN:
             self.shown[line] = self.shown.get(line, 0) + 1

@@ -7,7 +7,7 @@ documents that agree in all rows of some band become a pair: with probability
 
     signatures ──> buckets.py ──> clusters.py ──> drop.py
                        └── index.py: what later documents are compared to
-    together.py: from documents to clusters in the memory of a gang
+    gang.py: from documents to clusters in the memory of a gang
 
 Broder 1997, "On the resemblance and containment of documents"; Leskovec et al., "Mining of Massive Datasets",
 section 3.4; settings of Penedo et al. 2024, arXiv 2406.17557, section 3.4.
@@ -21,12 +21,12 @@ from tokenmill import values
 from tokenmill.data.dedup.buckets import BucketsConfig, run_buckets, settings_of
 from tokenmill.data.dedup.clusters import ClustersConfig, run_clusters
 from tokenmill.data.dedup.compared import compared_words
-from tokenmill.data.dedup.drop import FilterConfig, run_filter
-from tokenmill.data.dedup.index import IndexConfig, run_index
+from tokenmill.data.dedup.drop import DuplicateFilterConfig, run_filter
+from tokenmill.data.dedup.gang import INDEX, cluster_in_gang
+from tokenmill.data.dedup.index import DedupIndexConfig, run_index
 from tokenmill.data.dedup.order import PriorityConfig, settings_digest
-from tokenmill.data.dedup.signed import Rows, write_signed
+from tokenmill.data.dedup.signatures import Rows, write_signatures
 from tokenmill.data.dedup.signing import sign_pieces
-from tokenmill.data.dedup.together import INDEX, work_together
 from tokenmill.data.document import Document
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig
@@ -39,8 +39,8 @@ from tokenmill.native import compiled, compiled_lean, optional
 __all__ = [
     "BucketsConfig",
     "ClustersConfig",
-    "FilterConfig",
-    "IndexConfig",
+    "DedupIndexConfig",
+    "DuplicateFilterConfig",
     "SignaturesConfig",
     "run_buckets",
     "run_clusters",
@@ -51,8 +51,8 @@ __all__ = [
 ]
 _MASK = (1 << 64) - 1
 NUMBER = np.uint64(0xB89E6875B980C644)
-"""Every number as a normalised word: ``hash_codes`` of 0, which no import should have to compile."""
-_AT_A_TIME = 4
+"""Hash of any normalised number: ``hash_codes`` of 0, precomputed so that importing compiles nothing."""
+_UNROLL = 4
 """Hash functions per pass over the n-grams: their minima stay in registers."""
 _BLOCK = 2048
 """N-grams per pass: they stay in the fastest cache."""
@@ -63,7 +63,7 @@ class SignaturesConfig:
     """Settings of the signatures."""
 
     reader: ReaderConfig = field(default_factory=ReaderConfig)
-    """How input files become documents."""
+    """Reader options."""
     ngram_words: int = 5
     """Words of an n-gram."""
     num_bands: int = 14
@@ -78,9 +78,9 @@ class SignaturesConfig:
     seed: int = 1
     """Seed of the hash functions."""
     priority: PriorityConfig = field(default_factory=PriorityConfig)
-    """Which document of a cluster survives."""
+    """Choice of the survivor of a cluster."""
     numbers_alike: bool = values.added(False)
-    """Compare all numbers as one in every text, as the papers and the first release do; if not, numbers are
+    """Treat all numbers as equal in every text, as the papers and the first release do; if not, numbers are
     distinguished in tables and the like, where one word in ten is a number."""
 
     def __post_init__(self) -> None:
@@ -88,7 +88,7 @@ class SignaturesConfig:
             raise ConfigError("MinHash settings must be positive", where="signatures", got=str(self))
         if not (0 <= self.threshold < 1 and 0 <= self.false_positive_weight <= 1):
             raise ConfigError(
-                "a threshold or a weight is no share",
+                "a threshold or a weight is out of range",
                 where="threshold, false_positive_weight",
                 expected="0 … 1",
                 got=f"{self.threshold}, {self.false_positive_weight}",
@@ -117,11 +117,7 @@ def match_probability(jaccard: float, config: SignaturesConfig) -> float:
 
 
 class MinHasher:
-    """Hashes a document's bands.
-
-    Args:
-        config: the settings.
-    """
+    """Hashes a document's bands."""
 
     has_checks = False
     unhashed = "too_short"
@@ -163,7 +159,7 @@ def run_signatures(config: SignaturesConfig, task: Task) -> None:
     hasher = MinHasher(config)
     signed = sign_pieces(task, pieces_of(task, config.reader.input), config.reader, hasher, config.priority)
     with task.output(f"signatures/{task.shard_name}.table") as output:
-        write_signed(output, signed)
+        write_signatures(output, signed)
     if not task.shard.index:
         bands, rows = bands_and_rows(config)
         line = [[step / 50, match_probability(step / 50, config)] for step in range(51)]
@@ -177,11 +173,11 @@ def run_signatures(config: SignaturesConfig, task: Task) -> None:
 
 @ports(lambda config: Ports(needs=(config.reader.input,), takes=(INDEX,), gives=("clusters", "leaving")))
 def run_together(config: SignaturesConfig, task: Task) -> None:
-    """Entry: documents to clusters in the memory of a gang; with an old index all numbers are alike."""
+    """Entry: documents to clusters in the memory of a gang; an old index implies ``numbers_alike``."""
     hasher, alike = MinHasher(config), MinHasher(replace(config, numbers_alike=True))
     if task.inputs(INDEX) and all(settings_of(piece) == alike.settings for piece in task.inputs(INDEX)):
         hasher = alike
-    work_together(task, config.reader, hasher, config.priority)
+    cluster_in_gang(task, config.reader, hasher, config.priority)
 
 
 def hash_functions(config: SignaturesConfig) -> tuple[Hashes, Hashes]:
@@ -203,18 +199,11 @@ def hash_functions(config: SignaturesConfig) -> tuple[Hashes, Hashes]:
 
 @compiled_lean
 def ngram_hashes(words: Hashes, n: int, first: int, values: Hashes) -> None:
-    """Hashes of a text's word n-grams.
-
-    Args:
-        words: N: hashes of the words in order.
-        n: words of an n-gram.
-        first: word at which the first n-gram begins.
-        values: hashes of the n-grams from there on; overwritten.
-    """
+    """Fill ``values`` with the hashes of consecutive word n-grams, starting at word ``first``."""
     for index in range(len(values)):
         value = np.uint64(n)
-        for place in range(first + index, first + index + n):
-            value = (value ^ words[place]) * np.uint64(0x9FB21C651E98DF25)
+        for position in range(first + index, first + index + n):
+            value = (value ^ words[position]) * np.uint64(0x9FB21C651E98DF25)
             value ^= value >> np.uint64(32)
         value = (value ^ (value >> np.uint64(29))) * np.uint64(0xBF58476D1CE4E5B9)
         values[index] = value ^ (value >> np.uint64(32))
@@ -222,19 +211,11 @@ def ngram_hashes(words: Hashes, n: int, first: int, values: Hashes) -> None:
 
 @compiled_lean
 def lower(minima: Hashes, values: Hashes, multipliers: Hashes, offsets: Hashes, at: int) -> None:
-    """Lower four minima to the smallest ``a x + b`` of some values; the loop becomes vector instructions.
-
-    Args:
-        minima: P: changed.
-        values: V.
-        multipliers: P.
-        offsets: P.
-        at: the first of the four.
-    """
+    """Update ``minima[at : at + 4]`` with the smallest ``a x + b`` over ``values``, vectorised."""
     low0, low1, low2, low3 = minima[at], minima[at + 1], minima[at + 2], minima[at + 3]
     a0, a1, a2, a3 = multipliers[at], multipliers[at + 1], multipliers[at + 2], multipliers[at + 3]
     b0, b1, b2, b3 = offsets[at], offsets[at + 1], offsets[at + 2], offsets[at + 3]
-    for index in range(len(values)):  # not over the values themselves: that is not made into vectors
+    for index in range(len(values)):  # iterating over the values directly prevents vectorisation
         value = values[index]
         hash0, hash1, hash2, hash3 = a0 * value + b0, a1 * value + b1, a2 * value + b2, a3 * value + b3
         low0 = hash0 if hash0 < low0 else low0
@@ -246,15 +227,8 @@ def lower(minima: Hashes, values: Hashes, multipliers: Hashes, offsets: Hashes, 
 
 @compiled
 def signature(words: Hashes, n: int, multipliers: Hashes, offsets: Hashes) -> Hashes:
-    """Smallest hash of a text's word n-grams under each hash function.
-
-    Args:
-        words: N: hashes of the words in order; N is at least n.
-        n: words of an n-gram.
-        multipliers: P: odd numbers.
-        offsets: P: numbers.
-    """
-    size = -(-len(multipliers) // _AT_A_TIME) * _AT_A_TIME
+    """Smallest n-gram hash under each of the ``hash_functions``; ``words`` has at least n word hashes."""
+    size = -(-len(multipliers) // _UNROLL) * _UNROLL
     factors, shifts = np.ones(size, np.uint64), np.zeros(size, np.uint64)
     factors[: len(multipliers)], shifts[: len(offsets)] = multipliers, offsets
     minima = np.full(size, np.uint64(0xFFFFFFFFFFFFFFFF), np.uint64)
@@ -263,19 +237,14 @@ def signature(words: Hashes, n: int, multipliers: Hashes, offsets: Hashes) -> Ha
     for first in range(0, total, _BLOCK):
         block = values[: min(_BLOCK, total - first)]
         ngram_hashes(words, n, first, block)
-        for at in range(0, size, _AT_A_TIME):
+        for at in range(0, size, _UNROLL):
             lower(minima, block, factors, shifts, at)
     return minima[: len(multipliers)]
 
 
 @compiled
 def band_hashes(minima: Hashes, num_bands: int) -> Hashes:
-    """One hash per band of a signature.
-
-    Args:
-        minima: P: signature.
-        num_bands: bands of P / num_bands rows.
-    """
+    """One hash per band of a signature."""
     rows = len(minima) // num_bands
     hashes = np.empty(num_bands, np.uint64)
     for band in range(num_bands):

@@ -1,8 +1,7 @@
-"""Which of several equal documents survives: an order that sharding and the names of files do not touch.
+"""The order that picks a survivor among equal documents, independent of sharding and file names.
 
-The best priority wins; among equals the smallest hash of the text; among equal texts the smallest hash of
-identity and URL. Only documents that are equal in all of these, and so interchangeable, are told apart by
-their place.
+The best priority wins; ties go to the smallest hash of the text, then of id and URL. Position decides only
+between documents that are equal in all of these, and hence interchangeable.
 """
 
 import math
@@ -16,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from tokenmill.data.dedup.signed import Rows
+from tokenmill.data.dedup.signatures import Rows
 from tokenmill.data.document import Document
 from tokenmill.data.word_hashes import Bytes
 
@@ -27,11 +26,11 @@ _DOUBLE, _WORD, _PAIR = struct.Struct("<d"), struct.Struct("<Q"), struct.Struct(
 
 @dataclass(frozen=True, kw_only=True)
 class PriorityConfig:
-    """Which document of a cluster survives, before chance decides."""
+    """Preference among the documents of a cluster; ties are broken by hash."""
 
     by: str = ""
     """``length`` (characters of the text), or a name of the metadata whose value is a number or an ISO 8601
-    date; empty: all are alike."""
+    date; empty: no preference."""
     smallest: bool = False
     """Prefer the smallest value in place of the largest."""
     values: tuple[str, ...] = ()
@@ -85,11 +84,8 @@ def _name_hash(document: Document) -> int:
     return int(_WORD.unpack(blake2b(name, digest_size=8).digest())[0])
 
 
-class Ordered:
-    """Collects what decides between documents.
-
-    Args:
-        config: the priority.
+class SortKeys:
+    """Collects the sort keys of documents.
 
     Attributes:
         without_priority: documents that had no value; they come last.
@@ -116,17 +112,12 @@ class Ordered:
 
 
 def settings_digest(*values: Any) -> int:
-    """64 bits of settings, by which files of different settings are told apart."""
+    """64-bit digest that distinguishes files made with different settings."""
     return int(_WORD.unpack(blake2b(repr(values).encode(), digest_size=8).digest())[0])
 
 
 def runs_of(keys: Rows, ends: Sequence[int]) -> Rows:
-    """Runs of ascending keys: [runs, 3]: first key, last key, number of documents.
-
-    Args:
-        keys: D.
-        ends: one past the last document of each piece.
-    """
+    """[runs, 3]: first key, last key and document count of each piece; ``ends`` are their end indices."""
     runs, start = [], 0
     for end in ends:
         if end > start:

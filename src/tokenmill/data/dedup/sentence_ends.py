@@ -1,11 +1,10 @@
-"""Where the sentences of a text end, and their normalised words.
+"""Sentence boundaries of a text, and the normalised words of each sentence.
 
-A sentence ends at a word that ends sentences, with the punctuation that follows; white space belongs to the
-sentence after it. White space other than one blank ends a sentence that such a word has ended, whatever
-follows: the rules of spaCy's sentencizer.
+The rules are those of spaCy's sentencizer. A sentence ends at a terminator and includes the punctuation after
+it; white space belongs to the next sentence. After a terminator, any white space other than a single space
+closes the sentence, whatever follows.
 
-In English, only chunks that hold a mark which may end a sentence, and those right after them, are cut into
-words; all others are passed over.
+In English, only chunks with a possible terminator, and those right after them, are split into words.
 """
 
 from itertools import pairwise
@@ -26,12 +25,7 @@ Places = npt.NDArray[np.int64]
 
 
 class Sentences:
-    """The sentences of a text.
-
-    Args:
-        text: the text.
-        words: its words.
-        whole: find them from all words, in English too.
+    """The sentences of a text; ``whole`` disables the shortcut for English.
 
     Attributes:
         begins: S + 1: first byte of each sentence, white space before it included, and bytes of the text.
@@ -54,22 +48,24 @@ class Sentences:
     def normal_words(self) -> tuple[Hashes, Places]:
         """Hashes of the normalised words, and S + 1: words before each sentence, and in all."""
         if self._is_english:
-            facts = self._words.lexicon.characters
-            hashes, firsts, is_all = normals_between(self._words.data, self.begins, facts.folded, facts.bytes)
-            if is_all:
+            characters = self._words.lexicon.characters
+            hashes, firsts, is_complete = normals_between(
+                self._words.data, self.begins, characters.folded, characters.bytes
+            )
+            if is_complete:
                 return hashes, firsts
         _, chunks, letters, spans = self._layout()
         before = np.append(0, np.cumsum(self._words.chunk_normal_words, dtype=np.int64))
         firsts = before[np.append(chunks, len(before) - 1)]
-        for place in np.flatnonzero(letters):
-            start = int(spans[chunks[place], 0])
-            firsts[place] += len(
-                self._words.lexicon.normalised(self._text[start : start + int(letters[place])])
+        for index in np.flatnonzero(letters):
+            start = int(spans[chunks[index], 0])
+            firsts[index] += len(
+                self._words.lexicon.normalised(self._text[start : start + int(letters[index])])
             )
         return self._words.normal_hashes, firsts
 
     def _layout(self) -> tuple[npt.NDArray[np.uint32], Places, Places, Places]:
-        """Characters; chunk in which each sentence begins, and letters before it; [C, 2]: the chunks."""
+        """Code points; each sentence's first chunk and its character offset there; [C, 2] chunk spans."""
         words, codes = self._words, letters_of(self._text)
         spans, is_broken = chunk_layout(codes, words.lengths, words.chunk_words)
         return codes, *sentence_starts(words.flags, words.lengths, words.chunk_words, is_broken), spans
@@ -86,9 +82,9 @@ class Sentences:
 
 
 def _begins_near_ends(data: Bytes) -> Places | None:
-    """Bytes at which English sentences begin, and bytes of the text; None where a chunk is endless."""
-    near, is_broken, spans, is_all = near_ends(data, known_characters().bytes)
-    if not is_all:
+    """Byte offsets of English sentences, then the text's length; None if a chunk is too long."""
+    near, is_broken, spans, is_complete = near_ends(data, known_characters().bytes)
+    if not is_complete:
         return None
     words = lexicon(languages.ENGLISH).words(near.tobytes().decode("utf-8", "surrogatepass"))
     assert len(words.chunk_words) == len(spans)
@@ -97,23 +93,23 @@ def _begins_near_ends(data: Bytes) -> Places | None:
     return begins
 
 
-_OTHER, _LETTER, _MARK, _ODD, _BLANK = range(5)
+_OTHER, _LETTER, _MARK, _AMBIGUOUS, _BLANK = range(5)
 _ROLES = np.full(256, _OTHER, np.uint8)
-"""What a byte of UTF-8 may be; odd: the first one of white space, of a mark, or of neither."""
+"""Role of each UTF-8 byte; an ambiguous one may begin white space, a terminator, or neither."""
 _ROLES[[*range(0x30, 0x3A), *range(0x41, 0x5B), *range(0x61, 0x7B)]] = _LETTER
 _ROLES[[0x21, 0x2E, 0x3F]] = _MARK
-_ROLES[[0xC2, *range(0xD6, 0x100)]] = _ODD
+_ROLES[[0xC2, *range(0xD6, 0x100)]] = _AMBIGUOUS
 _ROLES[[*range(0x09, 0x0E), *range(0x1C, 0x21)]] = _BLANK
 
 
 @compiled_lean
-def _role_of(data: Bytes, place: Whole) -> int:
-    """Whether a character is white space, may end a sentence, or neither, as quotes and dashes."""
-    byte = data[place]
-    if blank_width(data, place) > 0:
+def _role_of(data: Bytes, offset: Whole) -> int:
+    """Whether a character is white space, may end a sentence, or neither (quotes, dashes)."""
+    byte = data[offset]
+    if blank_width(data, offset) > 0:
         return _BLANK
-    if byte == 0xE2 and data[place + 1] == 0x80:
-        return _MARK if data[place + 2] in (0xBC, 0xBD) else _OTHER
+    if byte == 0xE2 and data[offset + 1] == 0x80:
+        return _MARK if data[offset + 2] in (0xBC, 0xBD) else _OTHER
     return _MARK if byte >= 0xD6 else _OTHER
 
 
@@ -126,48 +122,48 @@ def near_ends(data: Bytes, kinds: Bytes) -> tuple[Bytes, npt.NDArray[np.bool_], 
         kinds: see ``word_hashes.chunk_end``.
 
     Returns:
-        The first chunk and those, a blank between two; [K]: whether the white space before is not one blank;
-        [K, 3]: its first byte, the one after its last, the one after the chunk before it; False if a chunk is
-        longer than words can be.
+        The first chunk and the selected ones, joined by spaces; [K] whether the white space before each is
+        not a single space; [K, 3] its start, its end and the end of the previous chunk; False if a chunk is
+        too long.
     """
     near, filled = np.empty(len(data) + 1, np.uint8), 0
     spans, count = np.empty((len(data) // 2 + 1, 3), np.int64), 0
     is_broken = np.zeros(len(data) // 2 + 1, np.bool_)
-    place, before, size, is_pending = np.uint64(0), np.uint64(0), np.uint64(len(data)), True
-    while place < size:
-        kind = kinds[data[place]]
-        if kind and (kind == 1 or blank_width(data, np.int64(place)) > 0):
-            place += np.uint64(kind)
+    offset, before, size, is_pending = np.uint64(0), np.uint64(0), np.uint64(len(data)), True
+    while offset < size:
+        kind = kinds[data[offset]]
+        if kind and (kind == 1 or blank_width(data, np.int64(offset)) > 0):
+            offset += np.uint64(kind)
             continue
-        start, has_mark, has_letter = place, False, False
-        while place < size:
-            role = _ROLES[data[place]]
-            if role == _ODD:
-                role = _role_of(data, np.int64(place))
+        start, has_mark, has_letter = offset, False, False
+        while offset < size:
+            role = _ROLES[data[offset]]
+            if role == _AMBIGUOUS:
+                role = _role_of(data, np.int64(offset))
             if role == _BLANK:
                 break
             has_mark |= role == _MARK
             has_letter |= role == _LETTER
-            place += ONE
-        if place - start > LONGEST_CHUNK:
+            offset += ONE
+        if offset - start > LONGEST_CHUNK:
             return near[:0], is_broken[:0], spans[:0], False
         if is_pending or has_mark:
-            spans[count, 0], spans[count, 1], spans[count, 2] = start, place, before
+            spans[count, 0], spans[count, 1], spans[count, 2] = start, offset, before
             is_broken[count] = start - before > ONE or (start > before and data[before] != 0x20)
-            for index in range(start, place):
+            for index in range(start, offset):
                 near[filled] = data[index]
                 filled += 1
             near[filled] = 0x20
             filled += 1
             count += 1
         is_pending = has_mark or (is_pending and not has_letter)
-        before = place
+        before = offset
     return near[:filled], is_broken[:count], spans[:count], True
 
 
 @compiled
 def begins_of(data: Bytes, spans: Places, chunks: Places, letters: Places) -> Places:
-    """Bytes at which sentences begin, and bytes of the text; the first begins with the text.
+    """Byte offsets of sentences, starting with 0, then the text's length.
 
     Args:
         data: UTF-8.
@@ -178,38 +174,40 @@ def begins_of(data: Bytes, spans: Places, chunks: Places, letters: Places) -> Pl
     begins = np.zeros(len(chunks) + 1, np.int64)
     for index in range(1, len(chunks)):
         chunk = chunks[index]
-        begins[index] = _later(data, spans[chunk, 0], letters[index]) if letters[index] else spans[chunk, 2]
+        begins[index] = (
+            _skip_characters(data, spans[chunk, 0], letters[index]) if letters[index] else spans[chunk, 2]
+        )
     begins[len(chunks)] = len(data) if len(chunks) else 0
     return begins
 
 
 @compiled_lean
-def _later(data: Bytes, place: Whole, letters: Whole) -> Whole:
-    """First byte some characters after a place."""
+def _skip_characters(data: Bytes, offset: Whole, letters: Whole) -> Whole:
+    """Byte offset some characters after ``offset``."""
     for _ in range(letters):
-        place += 1
-        while place < len(data) and data[place] & 0xC0 == 0x80:
-            place += 1
-    return place
+        offset += 1
+        while offset < len(data) and data[offset] & 0xC0 == 0x80:
+            offset += 1
+    return offset
 
 
 @compiled
 def normals_between(data: Bytes, begins: Places, folded: Ints, kinds: Bytes) -> tuple[Hashes, Places, bool]:
-    """Hashes of the normalised words of sentences, words before each and in all; whether that is all.
+    """Hashes of the normalised words, the word offsets of sentences, and whether the result is complete.
 
     Args:
         data: UTF-8.
         begins: S + 1: where sentences begin, and the end.
-        folded: what becomes of each character.
+        folded: normalised form of each character.
         kinds: see ``word_hashes.chunk_end``.
     """
     hashes, firsts = np.empty(len(data) // 2 + 2, np.uint64), np.zeros(len(begins), np.int64)
     for index in range(len(begins) - 1):
-        found, is_all = normals_of(data[begins[index] : begins[index + 1]], folded, kinds)
-        if not is_all:
+        words, is_complete = normals_of(data[begins[index] : begins[index + 1]], folded, kinds)
+        if not is_complete:
             return hashes[:0], firsts[:0], False
-        firsts[index + 1] = firsts[index] + len(found)
-        hashes[firsts[index] : firsts[index + 1]] = found
+        firsts[index + 1] = firsts[index] + len(words)
+        hashes[firsts[index] : firsts[index + 1]] = words
     return hashes, firsts, True
 
 
@@ -220,13 +218,13 @@ def sentence_starts(
     chunk_words: npt.NDArray[np.int32],
     is_broken: npt.NDArray[np.bool_],
 ) -> tuple[Places, Places]:
-    """Chunks in which sentences begin, and characters of the chunk before each.
+    """First chunk of each sentence, and the sentence's character offset in it.
 
     Args:
         flags: W: flags of all words.
         lengths: W: characters of each.
         chunk_words: C: words of each chunk; they add up to W.
-        is_broken: C: whether a sentence that has ended ends before the chunk, whatever the chunk is.
+        is_broken: C: whether white space before the chunk closes a terminated sentence.
     """
     chunks, letters = np.empty(len(flags) + 1, np.int64), np.empty(len(flags) + 1, np.int64)
     count, word, ended = 0, 0, True

@@ -1,8 +1,8 @@
 """Sentence deduplication in three jobs: spans, repeats, filter.
 
-A span is a number of sentences in a row, known by the hash of its normalised words. Of every span the
-occurrence with the smallest document key and place stays; the sentences of all others are removed. A document
-that lost sentences leaves if too little of it is left.
+A span is a run of consecutive sentences, identified by the hash of its normalised words. The occurrence with
+the smallest document key and position is kept; the sentences of all others are removed. A document that
+becomes too short is dropped.
 
     documents ──> spans ──> repeats ──> filter ──> documents
      shard       per shard  per hash    per shard
@@ -17,25 +17,24 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from tokenmill import storage, values
+from tokenmill import values
 from tokenmill.data.dedup.compared import NUMBERS, PLAIN, compared_words, num_words, sentences_of
 from tokenmill.data.dedup.sentence_ends import Places
-from tokenmill.data.dedup.tables import Rows, Table, made_of, rows_of_files, write_table
+from tokenmill.data.dedup.tables import Rows, comparison_flags, rows_of_files, rows_of_shard, write_table
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.pipeline import excerpt, pieces_of, run_blocks
 from tokenmill.data.plain import own_pieces, plain_of
-from tokenmill.data.readers import ReaderConfig, read_documents
-from tokenmill.data.reading_report import account_of, report_reading
+from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.words import Hashes
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.executors.job import Piece, Task
+from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.native import compiled
 
-_MOST_SHOWN = 8
-_PLACE_BITS = np.uint64(32)
+_MAX_SHOWN = 8
+_POSITION_BITS = np.uint64(32)
 _SHORT = np.uint64(0x452821E638D01377)
 
 
@@ -44,15 +43,15 @@ class SpansConfig:
     """Settings of the spans."""
 
     reader: ReaderConfig = field(default_factory=ReaderConfig)
-    """How input files become documents."""
+    """Reader options."""
     span_sentences: int = 3
     """Sentences of a span."""
     numbers_alike: bool = values.added(False)
-    """Compare all numbers as one, as the papers do."""
+    """Treat all numbers as equal, as the papers do."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class RepeatsConfig:
+class SpanRepeatsConfig:
     """Settings of the search for spans that occur again."""
 
     spans: str = "spans"
@@ -66,23 +65,23 @@ class SentenceFilterConfig:
     """Settings of the removal."""
 
     reader: ReaderConfig = field(default_factory=lambda: ReaderConfig(input="documents"))
-    """How the documents are read; they must be the files that the spans were made of."""
+    """Reader options; the input must be the files that the spans were made of."""
     repeats: str = "repeats"
     """Name of the input with the repeats."""
     min_words: int = 50
-    """Fewest words of a document that lost sentences."""
+    """Minimum words of a document that lost sentences."""
     min_sentences: int = 3
-    """Fewest sentences of a document that lost some."""
+    """Minimum sentences of a document that lost some."""
     writer: WriterConfig = field(default_factory=WriterConfig)
-    """Where documents go."""
+    """Output ports and format."""
 
 
 @compiled
 def span_hashes(words: Hashes, firsts: Places, span_sentences: int) -> Hashes:
-    """Hash of the words of every span; 0 if it has none, or the very words of the span before it.
+    """Hash of the words of every span; 0 if it has none, or the same words as the span before it.
 
-    Sentences without words, such as the mark before a point of a list, would make a span equal to the next
-    one, which overlaps it, and what stands once would go.
+    Sentences without words, such as list bullets, would make a span equal to the next
+    one, which overlaps it, and unique text would be removed.
 
     Args:
         words: N: hashes of normalised words.
@@ -91,24 +90,24 @@ def span_hashes(words: Hashes, firsts: Places, span_sentences: int) -> Hashes:
     """
     count = max(len(firsts) - span_sentences, 0)
     hashes = np.zeros(count, np.uint64)
-    for place in range(count):
-        start, end = firsts[place], firsts[place + span_sentences]
-        is_same = place > 0 and start == firsts[place - 1] and end == firsts[place + span_sentences - 1]
+    for span in range(count):
+        start, end = firsts[span], firsts[span + span_sentences]
+        is_same = span > 0 and start == firsts[span - 1] and end == firsts[span + span_sentences - 1]
         if end > start and not is_same:
             value = np.uint64(0x13198A2E03707344)
             for index in range(start, end):
                 value = (value ^ words[index]) * np.uint64(0x9FB21C651E98DF25)
                 value ^= value >> np.uint64(32)
             value = (value ^ (value >> np.uint64(29))) * np.uint64(0xBF58476D1CE4E5B9)
-            hashes[place] = max(value ^ (value >> np.uint64(32)), np.uint64(1))
+            hashes[span] = max(value ^ (value >> np.uint64(32)), np.uint64(1))
     return hashes
 
 
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("spans",)))
 def run_spans(config: SpansConfig, task: Task) -> None:
-    """Entry: spans of the shard's documents, as rows (hash, key, place) sorted by all three.
+    """Entry: spans of the shard's documents, as rows (hash, key, position) sorted by all three.
 
-    A place is the first sentence, plus the sentences of the span times 2 ** 32.
+    A position is the index of the first sentence plus ``span_sentences * 2 ** 32``.
 
     Raises:
         ConfigError: a span without sentences.
@@ -131,7 +130,9 @@ def _spans(documents: Iterable[Document], span_sentences: int, made: int) -> Row
     for document in documents:
         words, firsts = sentences_of(document, made).normal_words()
         hashes.append(span_hashes(words, firsts, span_sentences))
-        if len(firsts) <= span_sentences:  # a short text is compared as a whole, with its like alone
+        if (
+            len(firsts) <= span_sentences
+        ):  # a short text is compared as a whole, and only with other short texts
             words = compared_words(document, numbers=True)
             whole = span_hashes(words, np.array([0, len(words)]), 1)
             hashes[-1] = whole[whole != 0] ^ _SHORT
@@ -143,63 +144,43 @@ def _spans(documents: Iterable[Document], span_sentences: int, made: int) -> Row
     rows[:, 0] = np.concatenate(hashes)
     rows[:, 1] = np.repeat(np.array(keys, np.uint64), total)
     rows[:, 2] = np.arange(len(firsts_of)) - firsts_of
-    rows[:, 2] |= np.uint64(span_sentences) << _PLACE_BITS
+    rows[:, 2] |= np.uint64(span_sentences) << _POSITION_BITS
     rows = rows[rows[:, 0] != 0]
     ordered: Rows = rows[np.lexsort((rows[:, 2], rows[:, 1], rows[:, 0]))]
     return ordered
 
 
 @ports(lambda config: Ports(needs=(config.spans, *filter(None, [config.earlier])), gives=("repeats",)))
-def run_repeats(config: RepeatsConfig, task: Task) -> None:
-    """Entry: spans that occurred before, of one range of hashes, as rows (key, place) sorted by both.
-
-    Hashes are cut into as many ranges as the job has shards; from every file a shard reads one run of rows,
-    one file at a time.
-    """
-    low = (task.shard.index << 64) // task.num_shards
-    high = ((task.shard.index + 1) << 64) // task.num_shards
-    made = made_of("spans", pieces_of(task, config.spans), PLAIN | NUMBERS)
-    rows = _rows_between(pieces_of(task, config.spans), low, high)
+def run_repeats(config: SpanRepeatsConfig, task: Task) -> None:
+    """Entry: repeated spans of one hash range, as sorted rows (key, position)."""
+    made = comparison_flags("spans", pieces_of(task, config.spans), PLAIN | NUMBERS)
+    rows = rows_of_shard("spans", 3, pieces_of(task, config.spans), task)
     rows = rows[np.lexsort((rows[:, 2], rows[:, 1], rows[:, 0]))]
     repeated = np.zeros(len(rows), bool)
     repeated[1:] = rows[1:, 0] == rows[:-1, 0]
     if config.earlier:
         _check_earlier(task, config, made)
-        known = np.unique(_rows_between(pieces_of(task, config.earlier), low, high)[:, 0])
+        known = np.unique(rows_of_shard("spans", 3, pieces_of(task, config.earlier), task)[:, 0])
         repeated |= np.isin(rows[:, 0], known)
-    found = rows[repeated, 1:]
+    repeats = rows[repeated, 1:]
     with task.output(f"repeats/{task.shard_name}.table") as output:
-        write_table(output, "repeats", found[np.lexsort((found[:, 1], found[:, 0]))], made=made)
+        write_table(output, "repeats", repeats[np.lexsort((repeats[:, 1], repeats[:, 0]))], made=made)
     task.counters.add("repeats/spans", len(rows))
-    task.counters.add("repeats/repeated", len(found))
+    task.counters.add("repeats/repeated", len(repeats))
 
 
-def _check_earlier(task: Task, config: RepeatsConfig, made: int) -> None:
-    """Refuse earlier spans whose numbers were compared in another way.
-
-    Raises:
-        FormatError: no span with a number would be found again.
-    """
+def _check_earlier(task: Task, config: SpanRepeatsConfig, made: int) -> None:
+    """Raise FormatError if earlier spans treated numbers differently: no span with a number would match."""
     earlier = pieces_of(task, config.earlier)
-    if (made_of("spans", earlier, made) ^ made) & NUMBERS:
-        says = "all alike", "distinguished"
+    if (comparison_flags("spans", earlier, made) ^ made) & NUMBERS:
+        modes = "all alike", "distinguished"
         raise FormatError(
-            "earlier spans of which numbers were compared in another way",
+            "the earlier spans were made with another numbers_alike",
             where=f"{task.job.name}, input {config.earlier}",
-            expected=f"numbers {says[not made & NUMBERS]}",
-            got=f"numbers {says[bool(made & NUMBERS)]}",
+            expected=f"numbers {modes[not made & NUMBERS]}",
+            got=f"numbers {modes[bool(made & NUMBERS)]}",
             fix=f"set numbers_alike: {str(bool(made & NUMBERS)).lower()} in the job that makes the new spans",
         )
-
-
-def _rows_between(pieces: tuple[Piece, ...], low: int, high: int) -> Rows:
-    """Rows of all span tables with hashes in [low, high)."""
-    parts = [np.empty((0, 3), np.uint64)]
-    for piece in pieces:
-        with storage.open_input(piece.url) as file:
-            table = Table(file, "spans", piece.url)
-            parts.append(table.read(table.first_row(0, low), table.first_row(0, high)))
-    return np.concatenate(parts)
 
 
 @ports(
@@ -208,10 +189,10 @@ def _rows_between(pieces: tuple[Piece, ...], low: int, high: int) -> Rows:
     )
 )
 def run_filter(config: SentenceFilterConfig, task: Task) -> None:
-    """Entry: remove the sentences of repeated spans; drop the documents of which too little is left."""
+    """Entry: remove the sentences of repeated spans; drop documents that become too short."""
     documents = pieces_of(task, config.reader.input)
     tables = pieces_of(task, config.repeats)
-    made = made_of("repeats", tables, PLAIN)
+    made = comparison_flags("repeats", tables, PLAIN)
     block = RemoveSpans(config, rows_of_files("repeats", 2, tables, documents), made)
     run_blocks(task, [block], reader=config.reader, writer=config.writer)
     if block.shown:
@@ -223,14 +204,14 @@ class RemoveSpans(Filter):
 
     Args:
         config: settings.
-        rows: [spans, 2]: document key and place of each span to remove, sorted by both.
+        rows: [spans, 2]: document key and position of each span to remove, sorted by both.
         made: how the texts were compared; see ``compared``.
     """
 
     def __init__(self, config: SentenceFilterConfig, rows: Rows, made: int = PLAIN) -> None:
         super().__init__("sentence_dedup")
         self._config, self._made = config, made
-        self._keys, self._places = rows[:, 0].copy(), rows[:, 1].astype(np.int64)
+        self._keys, self._positions = rows[:, 0].copy(), rows[:, 1].astype(np.int64)
         self.shown: list[dict[str, str]] = []
 
     def judge(self, document: Document) -> str | None:
@@ -238,7 +219,7 @@ class RemoveSpans(Filter):
         first, last = np.searchsorted(self._keys, [np.uint64(document.key), np.uint64(document.key + 1)])
         if first == last:
             return None if document.text else "empty"
-        text = self._without(document, self._places[first:last])
+        text = self._remove_spans(document, self._positions[first:last])
         document.text = text
         if not text:
             return "empty"
@@ -247,7 +228,7 @@ class RemoveSpans(Filter):
             return "too_few_words"
         return "too_few_sentences" if len(sentences_of(document)) < self._config.min_sentences else None
 
-    def _without(self, document: Document, spans: Places) -> str:
+    def _remove_spans(self, document: Document, spans: Places) -> str:
         """Text without the sentences of some spans."""
         pieces = sentences_of(document, self._made).pieces()
         if self._made & PLAIN:
@@ -256,12 +237,12 @@ class RemoveSpans(Filter):
         firsts, counts = spans & ((1 << 32) - 1), spans >> 32
         np.add.at(marks, firsts, 1)
         np.add.at(marks, np.minimum(firsts + counts, len(pieces)), -1)
-        is_gone = (np.cumsum(marks[:-1]) > 0).tolist()
-        kept = "".join([piece for piece, gone in zip(pieces, is_gone, strict=True) if not gone])
+        is_removed = (np.cumsum(marks[:-1]) > 0).tolist()
+        kept = "".join([piece for piece, removed in zip(pieces, is_removed, strict=True) if not removed])
         self.tally.event("sentences", len(pieces))
-        self.tally.event("sentences_removed", sum(is_gone))
-        if len(self.shown) < _MOST_SHOWN:
-            text = "".join([piece for piece, gone in zip(pieces, is_gone, strict=True) if gone])
+        self.tally.event("sentences_removed", sum(is_removed))
+        if len(self.shown) < _MAX_SHOWN:
+            text = "".join([piece for piece, removed in zip(pieces, is_removed, strict=True) if removed])
             item = excerpt(Document(id=document.id, url=document.url, text=text.strip()), "")
-            self.shown.append(item | {"note": f"{sum(is_gone)} of {len(pieces)} sentences"})
+            self.shown.append(item | {"note": f"{sum(is_removed)} of {len(pieces)} sentences"})
         return kept.lstrip()

@@ -1,43 +1,37 @@
-"""Documents to signatures: what MinHash and exact hashes share."""
+"""Computing signatures: the part that MinHash and exact hashing share."""
 
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
 import numpy as np
 
-from tokenmill.data.dedup.order import Ordered, PriorityConfig, content_hash, runs_of
-from tokenmill.data.dedup.signed import Band, Rows, Signed
+from tokenmill.data.dedup.order import PriorityConfig, SortKeys, content_hash, runs_of
+from tokenmill.data.dedup.signatures import Band, Rows, Signatures
 from tokenmill.data.document import Document
 from tokenmill.data.plain import plain_of
-from tokenmill.data.readers import ReaderConfig, read_documents
-from tokenmill.data.reading_report import account_of, report_reading
+from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.executors.job import Piece, Task
 
 _FIRST_ROWS = 1024
 
 
 class Hasher(Protocol):
-    """A way to hash documents so that equal hashes in some band make a pair."""
+    """Hashes documents such that agreement in any band makes a pair."""
 
     num_bands: int
-    """Bands."""
     has_checks: bool
     """Whether a hash has 128 bits."""
     settings: int
     """Digest of all that the hashes depend on."""
     unhashed: str
-    """What the documents are called that ``hash`` leaves out."""
+    """Counter name for the documents that ``hash`` skips."""
 
     def hash(self, document: Document, text_hash: tuple[int, int], row: Rows) -> bool:
         """Fill a row with the bands' hashes (then their second halves); False if there is nothing to hash."""
 
 
 class HashTable:
-    """Rows of hashes that grow.
-
-    Args:
-        width: hashes of a document.
-    """
+    """Growable array with ``width`` hashes per document."""
 
     def __init__(self, width: int) -> None:
         self._rows = np.empty((_FIRST_ROWS, width), np.uint64)
@@ -56,40 +50,32 @@ class HashTable:
 
 def sign_pieces(
     task: Task, pieces: Sequence[Piece], reader: ReaderConfig, hasher: Hasher, priority: PriorityConfig
-) -> Signed:
-    """Signatures of the documents of some pieces, sorted by band and hash; counts what was read.
-
-    Args:
-        task: counts and logs.
-        pieces: what to read.
-        reader: how.
-        hasher: hashes a document.
-        priority: who survives.
-    """
+) -> Signatures:
+    """Signatures of the documents of some pieces, sorted by band and hash; counts what was read."""
     account = account_of(task)
     table = HashTable(hasher.num_bands * (2 if hasher.has_checks else 1))
-    ordered, ends, left_out = Ordered(priority), list[int](), 0
+    ordered, ends, num_skipped = SortKeys(priority), list[int](), 0
 
-    def in_turn() -> Iterator[Piece]:
+    def track_pieces() -> Iterator[Piece]:
         for piece in pieces:
             yield piece
             ends.append(len(ordered))  # the reader asks for the next piece once this one has no more
 
-    for document in read_documents(in_turn(), reader, account):
+    for document in read_documents(track_pieces(), reader, account):
         text_hash = content_hash(plain_of(document).data)
         if hasher.hash(document, text_hash, table.row(len(ordered))):
             ordered.add(document, text_hash[0])
         else:
-            left_out += 1
+            num_skipped += 1
     report_reading(task, account)
     task.counters.add("signatures/documents", len(ordered))
-    task.counters.add(f"signatures/{hasher.unhashed}", left_out)
+    task.counters.add(f"signatures/{hasher.unhashed}", num_skipped)
     if priority.by:
         task.counters.add("signatures/without_priority", ordered.without_priority)
-    return signed_of(hasher, table.rows(len(ordered)), ordered.rows(), ends)
+    return sort_signatures(hasher, table.rows(len(ordered)), ordered.rows(), ends)
 
 
-def signed_of(hasher: Hasher, hashes: Rows, documents: Rows, ends: Sequence[int]) -> Signed:
+def sort_signatures(hasher: Hasher, hashes: Rows, documents: Rows, ends: Sequence[int]) -> Signatures:
     """Sorted signatures.
 
     Args:
@@ -99,7 +85,7 @@ def signed_of(hasher: Hasher, hashes: Rows, documents: Rows, ends: Sequence[int]
         ends: one past the last document of each piece.
     """
     start = 0
-    for end in ends:  # readers give ascending keys; should one not, its piece is put in order here
+    for end in ends:  # readers yield ascending keys; sort the piece if one does not
         order = np.argsort(documents[start:end, 0], kind="stable")
         if (np.diff(order) < 0).any():
             documents[start:end], hashes[start:end] = documents[start:end][order], hashes[start:end][order]
@@ -112,4 +98,4 @@ def signed_of(hasher: Hasher, hashes: Rows, documents: Rows, ends: Sequence[int]
         checks = hashes[order, hasher.num_bands + band] if hasher.has_checks else column
         bands.append(Band(hashes=column, checks=checks, numbers=order.astype(np.uint32)))
     runs = runs_of(documents[:, 0], ends)
-    return Signed(settings=hasher.settings, bands=bands, documents=documents, runs=runs)
+    return Signatures(settings=hasher.settings, bands=bands, documents=documents, runs=runs)

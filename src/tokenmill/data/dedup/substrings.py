@@ -1,24 +1,23 @@
 """Exact substring deduplication in three jobs: suffixes, repeats, filter.
 
-A substring of at least ``min_length`` units (tokens or bytes) that occurs more than once stays where it
-occurs first, in the order of document keys and places, and is cut out everywhere else. Said exactly: of every
-window of ``min_length`` units, all occurrences but the first are cut out, and with them all that they cover.
+A repeated substring of at least ``min_length`` units (tokens or bytes) is kept at its first occurrence, by
+document key and position, and removed everywhere else. Precisely: for every window of ``min_length`` units,
+the text covered by all occurrences but the first is removed.
 
     documents ──> suffixes ──> repeats ──> filter ──> documents
      shard       per shard    per range    per shard
      of input    of input     of windows   of input
 
-Each suffix file is sorted for itself. A repeats shard takes one range of windows from every file, found by
-bisection, merges them by their first eight bytes, and compares the rest of what agrees. Files are mapped,
-so a shard holds about 48 bytes for each of its windows: the number of shards bounds its memory.
-Nothing depends on how the work is sharded.
+Each suffix file is sorted separately. A repeats shard bisects one range of windows out of every file, merges
+them by their first eight bytes, and compares the rest where those agree. Files are mapped, so a shard needs
+about 48 bytes per window: the number of shards bounds its memory. The result is independent of the sharding.
 
 Lee et al. 2022, "Deduplicating Training Data Makes Language Models Better", arXiv 2107.06499, section 4.1.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from itertools import islice, pairwise
+from itertools import pairwise
 from typing import Any, Literal
 
 import numpy as np
@@ -36,13 +35,12 @@ from tokenmill.data.dedup.suffixes import (
     tail_hashes,
     write_suffixes,
 )
-from tokenmill.data.dedup.tables import Rows, made_of, rows_of_files, write_table
-from tokenmill.data.document import Document
+from tokenmill.data.dedup.tables import Rows, comparison_flags, rows_of_files, write_table
+from tokenmill.data.document import Document, batched
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.pipeline import excerpt, pieces_of, run_blocks
 from tokenmill.data.plain import own_pieces, plain_of
-from tokenmill.data.readers import ReaderConfig, read_documents
-from tokenmill.data.reading_report import account_of, report_reading
+from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
@@ -51,9 +49,9 @@ from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 
 Unit = Literal["tokens", "bytes"]
-_MOST_SHOWN, _BATCH_DOCUMENTS = 8, 256
+_MAX_SHOWN, _BATCH_DOCUMENTS = 8, 256
 _SMALL_VOCAB = 1 << 16
-_PLACE_BITS, _PLACE_MASK = np.uint64(32), np.uint64((1 << 32) - 1)
+_POSITION_BITS, _POSITION_MASK = np.uint64(32), np.uint64((1 << 32) - 1)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,9 +59,9 @@ class SuffixesConfig:
     """Settings of the suffix files."""
 
     reader: ReaderConfig = field(default_factory=lambda: ReaderConfig(input="documents"))
-    """How input files become documents."""
+    """Reader options."""
     unit: Unit = "tokens"
-    """What is compared: token ids, or bytes of UTF-8."""
+    """Unit of comparison: token ids, or bytes of UTF-8."""
     min_length: int = 0
     """Units of the shortest repeat that is removed; 0: 50 tokens, or 100 bytes."""
     tokenizer: str = "tokenizer"
@@ -83,27 +81,23 @@ class SubstringFilterConfig:
     """Settings of the removal."""
 
     reader: ReaderConfig = field(default_factory=lambda: ReaderConfig(input="documents"))
-    """How the documents are read; they must be the files that the suffix files were made of."""
+    """Reader options; the input must be the files that the suffix files were made of."""
     repeats: str = "repeats"
     """Name of the input with the repeats."""
     unit: Unit = "tokens"
-    """What was compared."""
+    """Unit of the suffix files."""
     tokenizer: str = "tokenizer"
     """Name of the input with the same tokenizer.json, for tokens."""
     min_words: int = 50
-    """Fewest words of a document that lost text."""
+    """Minimum words of a document that lost text."""
     min_characters: int = 0
-    """Fewest characters of a document that lost text."""
+    """Minimum characters of a document that lost text."""
     writer: WriterConfig = field(default_factory=WriterConfig)
-    """Where documents go."""
+    """Output ports and format."""
 
 
 class Encoder:
-    """Texts to units, and places of units to bytes of the text.
-
-    Args:
-        tokenizer: a byte-level tokenizer; None: units are bytes.
-    """
+    """Encodes texts as ids of a byte-level tokenizer, or as bytes if it is None."""
 
     def __init__(self, tokenizer: Tokenizer | None) -> None:
         self.tokenizer = tokenizer
@@ -118,12 +112,12 @@ class Encoder:
         """Units of some texts.
 
         Raises:
-            ConfigError: the tokenizer's tokens do not spell a text byte by byte.
+            ConfigError: the tokenizer's tokens do not reproduce a text byte by byte.
         """
         if self.tokenizer is None:
             return [np.frombuffer(text.encode(), np.uint8) for text in texts]
-        found = [np.array(ids, self.dtype) for ids in self.tokenizer.encode_batch(texts)]
-        for text, ids in zip(texts, found, strict=True):
+        encoded = [np.array(ids, self.dtype) for ids in self.tokenizer.encode_batch(texts)]
+        for text, ids in zip(texts, encoded, strict=True):
             if (num_bytes := int(self._token_bytes[ids].sum())) != len(text.encode()):
                 raise ConfigError(
                     "the tokens of a text are not its bytes: the tokenizer normalises, or is not byte-level",
@@ -131,10 +125,10 @@ class Encoder:
                     got=f"{num_bytes} bytes of tokens",
                     fix="take a byte-level tokenizer, or --set jobs.JOB.config.unit=bytes",
                 )
-        return list(found)
+        return list(encoded)
 
     def byte_places(self, text: str) -> Places | None:
-        """Byte of the text at which each unit begins, and its length; None: units are bytes."""
+        """Byte offset of each unit, then the text's length; None if units are bytes."""
         if self.tokenizer is None:
             return None
         [ids] = self.encode([text])
@@ -164,13 +158,13 @@ def _encoder(task: Task, unit: Unit, name: str) -> Encoder:
     )
 
 
-def _reads(config: SuffixesConfig | SubstringFilterConfig, *inputs: str, gives: tuple[str, ...]) -> Ports:
+def _ports(config: SuffixesConfig | SubstringFilterConfig, *inputs: str, gives: tuple[str, ...]) -> Ports:
     """Inputs and outputs; bytes need no tokenizer."""
     wanted = [config.tokenizer] if config.unit == "tokens" else []
     return Ports(needs=(config.reader.input, *inputs, *wanted), takes=(config.tokenizer,), gives=gives)
 
 
-@ports(lambda config: _reads(config, gives=("suffixes",)))
+@ports(lambda config: _ports(config, gives=("suffixes",)))
 def run_suffixes(config: SuffixesConfig, task: Task) -> None:
     """Entry: units of the shard's documents and the order of their suffixes, as one file.
 
@@ -189,7 +183,7 @@ def run_suffixes(config: SuffixesConfig, task: Task) -> None:
     documents = read_documents(pieces_of(task, config.reader.input), config.reader, account)
     keys: list[int] = []
     parts: list[Units] = [np.empty(0, encoder.dtype)]
-    for batch in _batches(documents):
+    for batch in batched(documents, _BATCH_DOCUMENTS):
         keys += [document.key for document in batch]
         parts += encoder.encode([plain_of(document).text for document in batch])
     ends = np.cumsum([len(part) for part in parts[1:]], dtype=np.uint64)
@@ -208,13 +202,9 @@ def run_suffixes(config: SuffixesConfig, task: Task) -> None:
     task.counters.add("suffixes/suffixes", count)
 
 
-def _batches(documents: Iterator[Document]) -> Iterator[list[Document]]:
-    return iter(lambda: list(islice(documents, _BATCH_DOCUMENTS)), [])
-
-
 @ports(lambda config: Ports(needs=(config.suffixes,), gives=("repeats",)))
 def run_repeats(config: SubstringsConfig, task: Task) -> None:
-    """Entry: what to remove, as far as it begins with the windows of this shard's range.
+    """Entry: the ranges to remove that begin with a window in this shard's range.
 
     Rows (key, first unit, one past the last) are sorted by key, then unit; those of two shards may overlap.
 
@@ -238,37 +228,36 @@ def repeats(files: Sequence[SuffixFile], places: Sequence[Places]) -> Rows:
 
     Args:
         files: suffix files.
-        places: for each file, places of the windows to compare, in order.
+        places: for each file, positions of the windows to compare, in order.
     """
     if not files:
         return np.empty((0, 3), np.uint64)
     window, per_digit = files[0].window, 8 // files[0].units.itemsize
-    items = _Items(
+    windows = _Windows(
         files=files,
         sources=np.repeat(np.arange(len(places), dtype=np.int32), [len(part) for part in places]),
         places=np.concatenate(places),
         groups=np.zeros(sum(map(len, places)), np.int64),
     )
-    items.split(items.digits(0, min(per_digit, window)))
+    windows.split(windows.digits(0, min(per_digit, window)))
     if per_digit < window:
-        items.merge(items.of_each_file(lambda file, own: tail_hashes(file.units, own, per_digit, window)))
+        windows.merge(windows.of_each_file(lambda file, own: tail_hashes(file.units, own, per_digit, window)))
     for depth in range(0, window, per_digit):
-        values = items.digits(depth, min(per_digit, window - depth))
-        if (values != values[items.heads()]).any():  # two windows with one hash
-            items.split(values)
-    return _all_but_first(items)
+        values = windows.digits(depth, min(per_digit, window - depth))
+        if (values != values[windows.heads()]).any():  # two windows with one hash
+            windows.split(values)
+    return _all_but_first(windows)
 
 
 @dataclass(kw_only=True)
-class _Items:
+class _Windows:
     """Windows of several files, in groups that may still be equal."""
 
     files: Sequence[SuffixFile]
-    """The files."""
     sources: npt.NDArray[np.int32]
     """I: index of the file."""
     places: Places
-    """I: place in the file."""
+    """I: position in the file."""
     groups: Places
     """I: number of the group, ascending."""
 
@@ -276,22 +265,22 @@ class _Items:
         self.by_file = self._by_file()
 
     def split(self, values: npt.NDArray[np.uint64]) -> None:
-        """Order by group and value, make each value a group of its own, and leave out what stands alone."""
-        # stable: what comes sorted from each file is merged, not sorted again
+        """Split groups by value, and discard singletons."""
+        # stable: each file's sorted run is merged, not sorted again
         is_one = not len(self.groups) or self.groups[0] == self.groups[-1]
         order = np.argsort(values, kind="stable") if is_one else np.lexsort((values, self.groups))
         groups, values = self.groups[order], values[order]
         self._regroup(order, (groups[1:] != groups[:-1]) | (values[1:] != values[:-1]))
 
     def merge(self, values: npt.NDArray[np.uint64]) -> None:
-        """As ``split`` if no two (group, value) have one hash."""
+        """Like ``split``, barring hash collisions of (group, value)."""
         values = values ^ (self.groups.astype(np.uint64) * np.uint64(0x9E3779B97F4A7C15))
         order = np.argsort(values)
         values = values[order]
         self._regroup(order, values[1:] != values[:-1])
 
     def _regroup(self, order: Places, is_other: npt.NDArray[np.bool_]) -> None:
-        """Put into an order, of which some places begin a group, and leave out groups of one."""
+        """Reorder, start a new group wherever ``is_other`` is set, and discard singletons."""
         is_new = np.ones(len(order) + 1, bool)
         is_new[1:-1] = is_other
         is_shared = ~(is_new[:-1] & is_new[1:])
@@ -301,7 +290,7 @@ class _Items:
         self.by_file = self._by_file()
 
     def heads(self) -> Places:
-        """I: the first of each one's group."""
+        """I: index of the first window of each window's group."""
         is_new = np.append(True, self.groups[1:] != self.groups[:-1])
         heads: Places = np.maximum.accumulate(np.where(is_new, np.arange(len(is_new)), 0))
         return heads[: len(self.groups)]
@@ -316,39 +305,39 @@ class _Items:
     ) -> npt.NDArray[np.uint64]:
         """I: a value of each window, found file by file."""
         values = np.empty(len(self.places), np.uint64)
-        for index, mine in self.by_file:
-            values[mine] = value_of(self.files[index], self.places[mine])
+        for index, indices in self.by_file:
+            values[indices] = value_of(self.files[index], self.places[indices])
         return values
 
     def _by_file(self) -> list[tuple[int, Places]]:
-        """Index of each file, and which windows are its."""
+        """Index of each file, with the indices of its windows."""
         order = np.argsort(self.sources, kind="stable")
         cuts = np.searchsorted(self.sources[order], np.arange(len(self.files) + 1)).tolist()
         return [(index, order[start:end]) for index, (start, end) in enumerate(pairwise(cuts)) if end > start]
 
 
-def _all_but_first(items: _Items) -> Rows:
-    documents = np.unique(np.concatenate([file.keys for file in items.files]))
-    spots = np.empty(len(items.places), np.uint64)
-    for index, mine in items.by_file:
-        keys, starts = items.files[index].locate(items.places[mine])
-        spots[mine] = np.searchsorted(documents, keys).astype(np.uint64) << _PLACE_BITS | starts.astype(
+def _all_but_first(windows: _Windows) -> Rows:
+    documents = np.unique(np.concatenate([file.keys for file in windows.files]))
+    locations = np.empty(len(windows.places), np.uint64)
+    for index, indices in windows.by_file:
+        keys, starts = windows.files[index].locate(windows.places[indices])
+        locations[indices] = np.searchsorted(documents, keys).astype(
             np.uint64
-        )
-    is_head = np.append(True, items.groups[1:] != items.groups[:-1])[: len(spots)]
+        ) << _POSITION_BITS | starts.astype(np.uint64)
+    is_head = np.append(True, windows.groups[1:] != windows.groups[:-1])[: len(locations)]
     heads = np.flatnonzero(is_head)
-    firsts = np.minimum.reduceat(spots, heads) if len(heads) else spots
-    again = np.sort(spots[spots != firsts[np.cumsum(is_head) - 1]] if len(heads) else spots)
-    is_head = np.ones(len(again) + 1, bool)
-    is_head[1:-1] = again[1:] != again[:-1] + np.uint64(1)
-    starts, last = again[is_head[:-1]], again[is_head[1:]]
-    ends = (last & _PLACE_MASK) + np.uint64(items.files[0].window)
-    return np.stack([documents[starts >> _PLACE_BITS], starts & _PLACE_MASK, ends], axis=1)
+    firsts = np.minimum.reduceat(locations, heads) if len(heads) else locations
+    repeated = np.sort(locations[locations != firsts[np.cumsum(is_head) - 1]] if len(heads) else locations)
+    is_head = np.ones(len(repeated) + 1, bool)
+    is_head[1:-1] = repeated[1:] != repeated[:-1] + np.uint64(1)
+    starts, last = repeated[is_head[:-1]], repeated[is_head[1:]]
+    ends = (last & _POSITION_MASK) + np.uint64(windows.files[0].window)
+    return np.stack([documents[starts >> _POSITION_BITS], starts & _POSITION_MASK, ends], axis=1)
 
 
-@ports(lambda config: _reads(config, config.repeats, gives=(config.writer.port, config.writer.rejected_port)))
+@ports(lambda config: _ports(config, config.repeats, gives=(config.writer.port, config.writer.rejected_port)))
 def run_filter(config: SubstringFilterConfig, task: Task) -> None:
-    """Entry: cut out what is repeated; drop the documents of which too little is left.
+    """Entry: remove repeated substrings, and drop documents that become too short.
 
     Raises:
         ConfigError: a tokenizer that is not byte-level.
@@ -359,7 +348,7 @@ def run_filter(config: SubstringFilterConfig, task: Task) -> None:
     rows = rows_of_files("substrings", 3, tables, documents)
     encoder = _encoder(task, config.unit, config.tokenizer)
     block = RemoveSubstrings(encoder, rows, config.min_words, config.min_characters)
-    block.is_plain = made_of("substrings", tables, PLAIN) == PLAIN
+    block.is_plain = comparison_flags("substrings", tables, PLAIN) == PLAIN
     run_blocks(task, [block], reader=config.reader, writer=config.writer)
     if block.shown:
         task.report.texts("Removed substrings", items=block.shown)
@@ -371,11 +360,11 @@ class RemoveSubstrings(Filter):
     Args:
         encoder: gives the units.
         rows: [ranges, 3]: document key, first unit and one past the last, sorted by key, then unit.
-        min_words: fewest words of a document that lost text.
-        min_characters: fewest characters of one, white space at its ends apart.
+        min_words: minimum words of a document that lost text.
+        min_characters: the same in characters, after stripping.
 
     Attributes:
-        is_plain: ranges are of the plain forms of texts, not of the texts as they were saved.
+        is_plain: ranges refer to the plain forms of texts, not to the raw texts.
     """
 
     is_plain = True
@@ -398,15 +387,15 @@ class RemoveSubstrings(Filter):
         pieces = [piece.decode() for piece in cut_up(text.encode(), ranges.tolist())]
         if self.is_plain:
             pieces = own_pieces(form, pieces)
-        kept, gone = "".join(pieces[::2]), pieces[1::2]
-        if not gone:
+        kept, removals = "".join(pieces[::2]), pieces[1::2]
+        if not removals:
             return None
-        self.tally.event("ranges", len(gone))
+        self.tally.event("ranges", len(removals))
         size = document.num_bytes
         removed = size - len(kept.encode())
         self.tally.event("bytes_removed", removed)
-        if len(self.shown) < _MOST_SHOWN:
-            item = excerpt(Document(id=document.id, url=document.url, text=" […] ".join(gone)), "")
+        if len(self.shown) < _MAX_SHOWN:
+            item = excerpt(Document(id=document.id, url=document.url, text=" […] ".join(removals)), "")
             self.shown.append(item | {"note": f"{removed} of {size} bytes"})
         document.text = kept
         if not document.text.strip():
@@ -433,7 +422,7 @@ def cut_out(text: bytes, ranges: Sequence[Sequence[int]]) -> tuple[bytes, list[b
 
 
 def cut_up(text: bytes, ranges: Sequence[Sequence[int]]) -> list[bytes]:
-    """Pieces that join to a text, by turns to keep and to cut out; see ``cut_out``."""
+    """Split a text into alternating kept and removed pieces; see ``cut_out``."""
     joined: list[list[int]] = []
     for start, end in ranges:
         if joined and start <= joined[-1][1]:
@@ -451,15 +440,15 @@ def cut_up(text: bytes, ranges: Sequence[Sequence[int]]) -> list[bytes]:
     return [*pieces, text[last:]]
 
 
-def _next_character(text: bytes, place: int) -> int:
-    """First byte at or after a place that begins a character, or the end."""
-    while place < len(text) and text[place] & 0xC0 == 0x80:
-        place += 1
-    return place
+def _next_character(text: bytes, offset: int) -> int:
+    """First byte at or after an offset that begins a character, or the end."""
+    while offset < len(text) and text[offset] & 0xC0 == 0x80:
+        offset += 1
+    return offset
 
 
-def _character_at(text: bytes, place: int) -> int:
-    """First byte of the character that holds a place, or the end."""
-    while place < len(text) and text[place] & 0xC0 == 0x80:
-        place -= 1
-    return place
+def _character_at(text: bytes, offset: int) -> int:
+    """First byte of the character at an offset, or the end."""
+    while offset < len(text) and text[offset] & 0xC0 == 0x80:
+        offset -= 1
+    return offset

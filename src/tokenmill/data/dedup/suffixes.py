@@ -1,7 +1,7 @@
-"""The home of suffix files: units of many documents and the sorted places of their windows.
+"""Suffix files: the units of many documents and the sorted positions of their windows.
 
 A *unit* is a token id or a byte, a *window* the first ``window`` units of a suffix, within one document.
-Places are sorted by the whole suffix, so by the window as well, and equal windows stand together.
+Positions are sorted by the whole suffix, so equal windows are adjacent.
 
 Version 1, little endian:
 
@@ -18,7 +18,7 @@ Version 1, little endian:
     128  units           num_units · unit_bytes, then zeros up to a multiple of 8
     …    keys            num_documents · uint64
     …    ends            num_documents · uint64: one past the last unit of each document
-    …    suffixes        num_suffixes · int32: places with a whole window before their document's end
+    …    suffixes        num_suffixes · int32: positions with a whole window before their document's end
 
 Manber and Myers 1993, "Suffix arrays: a new method for on-line string searches", SIAM J. Computing 22(5).
 """
@@ -30,7 +30,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.data.document import Sink
+from tokenmill.data.document import ByteSink
 from tokenmill.data.mapped import Format, map_format
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.native import compiled, optional
@@ -46,7 +46,7 @@ _MAX_BYTES = (1 << 31) - 1
 
 
 def sort_suffixes(units: Units, ends: npt.NDArray[np.uint64], window: int) -> npt.NDArray[np.int32]:
-    """Places with a whole window before their document's end, in order of their suffixes.
+    """Positions with a whole window before their document's end, in order of their suffixes.
 
     Args:
         units: [units] uint8, uint16 or uint32.
@@ -79,7 +79,7 @@ def sort_suffixes(units: Units, ends: npt.NDArray[np.uint64], window: int) -> np
 
 
 def write_suffixes(
-    sink: Sink,
+    sink: ByteSink,
     units: Units,
     documents: tuple[npt.NDArray[np.uint64], npt.NDArray[np.uint64]],
     *,
@@ -87,14 +87,14 @@ def write_suffixes(
     tokenizer_sha256: str = "",
     made: int = 0,
 ) -> int:
-    """Sort suffixes and write the file; the number of suffixes.
+    """Sort suffixes and write the file; returns the number of suffixes.
 
     Args:
-        sink: where to.
+        sink: output stream.
         units: [units] uint8, uint16 or uint32.
         documents: keys, and one past the last unit of each.
         window: units of a window.
-        tokenizer_sha256: identity of the tokenizer, in hexadecimal; empty: units are bytes.
+        tokenizer_sha256: identity of the tokenizer: SHA-256 in hexadecimal; empty: units are bytes.
         made: how texts are compared.
 
     Raises:
@@ -113,22 +113,19 @@ def write_suffixes(
 
 
 class SuffixFile:
-    """A suffix file opened for reading.
-
-    Args:
-        url: where it lies; a local file is mapped, not read.
+    """A suffix file opened for reading; a local file is memory-mapped.
 
     Attributes:
         window: units of a window.
-        tokenizer_sha256: identity of the tokenizer, in hexadecimal; zeros: units are bytes.
+        tokenizer_sha256: identity of the tokenizer: SHA-256 in hexadecimal; zeros: units are bytes.
         made: how texts were compared.
         units: [units].
         keys: [documents].
         ends: [documents]: one past the last unit of each.
-        suffixes: [suffixes]: places in order.
+        suffixes: [suffixes]: sorted positions.
 
     Raises:
-        FormatError: the file is not such a file, or is cut off.
+        FormatError: the file is not such a file, or is truncated.
         VersionError: it is of another version.
     """
 
@@ -154,7 +151,7 @@ class SuffixFile:
         self.suffixes: npt.NDArray[np.int32] = stored[suffixes_start:].view("<i4")
 
     def locate(self, places: Places) -> tuple[npt.NDArray[np.uint64], Places]:
-        """Keys of the documents at some places, and the places within them."""
+        """Keys of the documents at some positions, and the offsets within them."""
         indices = np.searchsorted(self.ends, places.astype(np.uint64), side="right")
         starts = np.append(np.uint64(0), self.ends)[indices].astype(np.int64)
         return self.keys[indices], places - starts
@@ -169,39 +166,33 @@ def open_suffixes(urls: Sequence[str]) -> list[SuffixFile]:
     """
     files = [SuffixFile(url) for url in urls]
     for file in files:
-        found, wanted = (
+        actual, expected = (
             f"windows of {item.window} units of {item.units.itemsize} bytes, {item.tokenizer_sha256[:12]}, "
             f"texts {'in plain form' if item.made else 'as they were saved'}"
             for item in (file, files[0])
         )
-        if found != wanted:
+        if actual != expected:
             raise FormatError(
-                "suffix files that do not belong together", where=file.url, expected=wanted, got=found
+                "suffix files that do not belong together", where=file.url, expected=expected, got=actual
             )
     return files
 
 
 def borders(files: Sequence[SuffixFile], num_parts: int, samples_per_part: int = 64) -> list[Units]:
-    """Windows that cut all windows, in order, into parts of about one size.
-
-    Args:
-        files: the files.
-        num_parts: parts; one window less is given, fewer if there are too few.
-        samples_per_part: windows looked at for each part.
-    """
+    """Up to ``num_parts - 1`` sampled windows that split all sorted windows into parts of similar size."""
     total = sum(len(file.suffixes) for file in files)
     samples: list[tuple[int, ...]] = []
     step = max(1, total // max(1, num_parts * samples_per_part))
     for file in files:
         places = file.suffixes[step // 2 :: step].tolist()
-        samples += [tuple(file.units[place : place + file.window].tolist()) for place in places]
+        samples += [tuple(file.units[position : position + file.window].tolist()) for position in places]
     samples.sort()
     chosen = [samples[len(samples) * part // num_parts] for part in range(1, num_parts) if samples]
     return [np.array(window, files[0].units.dtype) for window in chosen]
 
 
 def places_between(file: SuffixFile, low: Units | None, high: Units | None) -> Places:
-    """Places of the windows in [low, high), in order; None: no limit."""
+    """Positions of the windows in [low, high), in order; None: no limit."""
     start = 0 if low is None else int(first_suffix(file.units, file.suffixes, low))
     end = len(file.suffixes) if high is None else int(first_suffix(file.units, file.suffixes, high))
     return file.suffixes[start:end].astype(np.int64)
@@ -213,10 +204,10 @@ def first_suffix(units: Units, suffixes: npt.NDArray[np.int32], window: Units) -
     low, high = 0, len(suffixes)
     while low < high:
         middle = (low + high) // 2
-        place, is_below = suffixes[middle], False
+        position, is_below = suffixes[middle], False
         for index in range(len(window)):
-            if units[place + index] != window[index]:
-                is_below = units[place + index] < window[index]
+            if units[position + index] != window[index]:
+                is_below = units[position + index] < window[index]
                 break
         if is_below:
             low = middle + 1
@@ -227,39 +218,27 @@ def first_suffix(units: Units, suffixes: npt.NDArray[np.int32], window: Units) -
 
 @compiled
 def digits_at(units: Units, places: Places, depth: int, count: int, bits: int) -> Digits:
-    """Some units of each window as one number, of the same order.
+    """Pack ``count`` units of each window, from unit ``depth`` on, into an order-preserving integer.
 
-    Args:
-        units: [units].
-        places: [places]: where windows begin.
-        depth: first unit of the window to take.
-        count: units to take; count times bits is at most 64.
-        bits: bits of a unit.
+    ``places`` are the starts of the windows. A unit has ``bits`` bits; ``count * bits`` is at most 64.
     """
     values = np.empty(len(places), np.uint64)
     for index in range(len(places)):
         value = np.uint64(0)
-        for place in range(places[index] + depth, places[index] + depth + count):
-            value = (value << np.uint64(bits)) | np.uint64(units[place])
+        for position in range(places[index] + depth, places[index] + depth + count):
+            value = (value << np.uint64(bits)) | np.uint64(units[position])
         values[index] = value
     return values
 
 
 @compiled
 def tail_hashes(units: Units, places: Places, depth: int, window: int) -> Digits:
-    """Hash of each window from some unit on.
-
-    Args:
-        units: [units].
-        places: [places]: where windows begin.
-        depth: first unit of the window to take.
-        window: units of a window.
-    """
+    """Hash of the units [depth, window) of each window that starts at ``places``."""
     values = np.empty(len(places), np.uint64)
     for index in range(len(places)):
         value = np.uint64(0xA4093822299F31D0)
-        for place in range(places[index] + depth, places[index] + window):
-            value = (value ^ np.uint64(units[place])) * np.uint64(0x9FB21C651E98DF25)
+        for position in range(places[index] + depth, places[index] + window):
+            value = (value ^ np.uint64(units[position])) * np.uint64(0x9FB21C651E98DF25)
             value ^= value >> np.uint64(32)
         values[index] = value
     return values

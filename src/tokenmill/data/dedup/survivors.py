@@ -1,11 +1,11 @@
-"""Of every cluster one document survives, however documents are dealt over ranks.
+"""Choice of one survivor per cluster, independent of how documents are distributed over ranks.
 
-A rank goes twice over the facts about its own documents, some at a time. In between, what it knows of a
-cluster whose root another rank owns goes to that rank, which answers with what all know. Memory: the parents
-(4 bytes a document), 2 bytes a document of marks, and 33 bytes per cluster.
+A rank makes two blockwise passes over the sort keys of its documents. In between, it sends its partial result
+for each cluster with a remote root to the root's owner, which replies with the merged result. Memory: 4 bytes
+per document for parents, 2 for marks, and 33 bytes per cluster.
 
-Rows of the outcome are (key, cluster, size and flags). The name of a cluster is made of its survivor's text
-and name, so no order of files changes it.
+Output rows are (key, cluster, size and flags). A cluster's id derives from its survivor's text and name, so
+it is independent of the order of files.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -15,17 +15,17 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.data.dedup.components import Parents, answer, send
-from tokenmill.data.dedup.signed import Ids, Rows
+from tokenmill.data.dedup.signatures import Ids, Rows
 from tokenmill.executors.world import World
 from tokenmill.native import compiled, compiled_lean
 
 SURVIVES, EARLIER = 1 << 63, 1 << 62
-"""Flags beside a cluster's size: this document survives; something in the cluster agrees with the index."""
+"""Flags beside a cluster's size: this document survives; something in the cluster matches the index."""
 SIZE = EARLIER - 1
 """Bits of the size."""
 Marks = npt.NDArray[np.bool_]
-Facts = Callable[[], Iterator[tuple[int, Rows]]]
-"""Goes over the facts about a rank's documents: number of the first, [some, 4]."""
+SortKeyBlocks = Callable[[], Iterator[tuple[int, Rows]]]
+"""Iterates over a rank's documents in blocks: first document number, and [N, 4] sort keys."""
 _MULTIPLIER = 0x9E3779B97F4A7C15
 
 
@@ -42,36 +42,36 @@ class Clusters:
     state: Ids
     """[C, 2]: the survivor, and the number of documents."""
     earlier: Marks
-    """C: whether a document agrees with the index."""
+    """C: whether a document matches the index."""
 
     @property
     def own_earlier(self) -> Marks:
-        """Which of the clusters that this rank owns agree with the index."""
+        """Whether each cluster that this rank owns matches the index."""
         return self.earlier[self.num_away :]
 
     @property
     def own_sizes(self) -> Ids:
-        """Documents of the clusters that this rank owns."""
+        """Sizes of the clusters that this rank owns."""
         return self.state[self.num_away :, 1]
 
 
-def choose(world: World, bounds: Sequence[int], parents: Parents, facts: Facts, old: Ids) -> Clusters:
+def choose(world: World, bounds: Sequence[int], parents: Parents, facts: SortKeyBlocks, old: Ids) -> Clusters:
     """Choose the survivor of every cluster.
 
     Args:
         world: the ranks.
         bounds: rank r owns the documents from ``bounds[r]`` to ``bounds[r + 1]``.
         parents: root of each owned document; becomes the labels.
-        facts: facts about the owned documents.
-        old: owned documents that agree with the index.
+        facts: sort keys of the owned documents.
+        old: owned documents that match the index.
     """
     first = bounds[world.rank]
     away = np.unique(parents[parents < first]) if first else parents[:0]
     marks = np.zeros(len(parents), np.bool_)
     marks[old.astype(np.int64) - first] = True
     touched = marks.copy()
-    asked, _ = send(world, bounds, away, away.reshape(-1, 1))
-    owned = [part[:, 0].astype(np.int64) - first for part in asked]
+    requests, _ = send(world, bounds, away, away.reshape(-1, 1))
+    owned = [part[:, 0].astype(np.int64) - first for part in requests]
     for part in owned:
         touched[part] = True
     count = label(parents, first, away, touched)
@@ -88,19 +88,19 @@ def choose(world: World, bounds: Sequence[int], parents: Parents, facts: Facts, 
         columns = (clusters.best, clusters.state, clusters.earlier)
         gather(clusters.labels[inside], rows, marks[inside], start, *columns)
     if world.world_size > 1:
-        _agree(world, bounds, clusters, away, owned)
+        _merge_across_ranks(world, bounds, clusters, away, owned)
     return clusters
 
 
 @compiled
 def label(parents: Parents, first: int, away: Ids, touched: Marks) -> int:
-    """Number the clusters from 1 and put the numbers in place of the roots, 0 where nothing belongs together.
+    """Replace roots by cluster numbers from 1, or by 0 for unclustered documents; returns the count.
 
     Args:
         parents: D: root of each document; changed.
         first: number of the first document.
         away: A: roots below ``first``, ascending; their clusters come first.
-        touched: D: documents that belong to a cluster whatever the parents say; changed.
+        touched: D: documents that belong to a cluster regardless of their parents; changed.
     """
     for index in range(len(parents)):
         root = parents[index]
@@ -112,7 +112,7 @@ def label(parents: Parents, first: int, away: Ids, touched: Marks) -> int:
         if root < first:
             parents[index] = np.searchsorted(away, root) + 1
         elif root != first + index:
-            parents[index] = parents[root - first]  # a root is smaller: its number stands there already
+            parents[index] = parents[root - first]  # a root is smaller: it is already labelled
         elif touched[index]:
             count += 1
             parents[index] = count
@@ -125,7 +125,7 @@ def label(parents: Parents, first: int, away: Ids, touched: Marks) -> int:
 def gather(
     labels: Parents, rows: Rows, marks: Marks, start: int, best: Rows, state: Ids, earlier: Marks
 ) -> None:
-    """Add documents, in order of their numbers, to what is known of their clusters."""
+    """Accumulate documents, in order of their numbers, into the state of their clusters."""
     for index in range(len(labels)):
         cluster = np.int64(labels[index]) - 1
         if cluster < 0:
@@ -139,14 +139,9 @@ def gather(
 
 @compiled
 def merge(labels: Ids, rows: Rows, best: Rows, state: Ids, earlier: Marks) -> None:
-    """Add what another rank knows of clusters.
+    """Merge another rank's partial results into ``best``, ``state`` and ``earlier`` (see ``Clusters``).
 
-    Args:
-        labels: N: 1 + cluster.
-        rows: [N, 6]: priority, text, name, survivor, size, earlier.
-        best: [C, 3]: and the others: see ``Clusters``; changed.
-        state: [C, 2].
-        earlier: C.
+    ``labels`` is [N], 1 + cluster; ``rows`` is [N, 6]: priority, text, name, survivor, size, earlier.
     """
     for index in range(len(labels)):
         cluster = np.int64(labels[index]) - 1
@@ -167,42 +162,42 @@ def _is_less(left: Rows, right: Rows) -> bool:
     return False
 
 
-def _known(clusters: Clusters, places: npt.NDArray[np.int64]) -> Rows:
-    rows = np.empty((len(places), 6), np.uint64)
-    rows[:, :3], rows[:, 3:5] = clusters.best[places], clusters.state[places]
-    rows[:, 5] = clusters.earlier[places]
+def _state_rows(clusters: Clusters, indices: npt.NDArray[np.int64]) -> Rows:
+    rows = np.empty((len(indices), 6), np.uint64)
+    rows[:, :3], rows[:, 3:5] = clusters.best[indices], clusters.state[indices]
+    rows[:, 5] = clusters.earlier[indices]
     return rows
 
 
-def _agree(
+def _merge_across_ranks(
     world: World,
     bounds: Sequence[int],
     clusters: Clusters,
     away: Ids,
     owned: Sequence[npt.NDArray[np.int64]],
 ) -> None:
-    """Tell the owners of roots what this rank knows, and learn what all know."""
-    told, order = send(world, bounds, away, _known(clusters, np.arange(len(away))))
+    """Send partial results to the owners of the roots, and receive the merged ones."""
+    received, order = send(world, bounds, away, _state_rows(clusters, np.arange(len(away))))
     labels = [clusters.labels[part] for part in owned]
-    for places, rows in zip(labels, told, strict=True):
-        merge(places, rows, clusters.best, clusters.state, clusters.earlier)
-    replies = [_known(clusters, places.astype(np.int64) - 1) for places in labels]
-    got = answer(world, replies, order)
-    clusters.best[: len(away)], clusters.state[: len(away)] = got[:, :3], got[:, 3:5]
-    clusters.earlier[: len(away)] = got[:, 5] != 0
+    for indices, rows in zip(labels, received, strict=True):
+        merge(indices, rows, clusters.best, clusters.state, clusters.earlier)
+    replies = [_state_rows(clusters, indices.astype(np.int64) - 1) for indices in labels]
+    merged = answer(world, replies, order)
+    clusters.best[: len(away)], clusters.state[: len(away)] = merged[:, :3], merged[:, 3:5]
+    clusters.earlier[: len(away)] = merged[:, 5] != 0
 
 
-def rows_of(clusters: Clusters, facts: Facts, first: int) -> Iterator[tuple[Ids, Rows]]:
+def rows_of(clusters: Clusters, facts: SortKeyBlocks, first: int) -> Iterator[tuple[Ids, Rows]]:
     """Documents that belong to clusters, in order of keys, and rows (key, cluster, size and flags)."""
     for start, rows in facts():
         labels = clusters.labels[start - first : start - first + len(rows)]
         inside = np.flatnonzero(labels)
-        places = labels[inside].astype(np.int64) - 1
+        indices = labels[inside].astype(np.int64) - 1
         documents = (inside + start).astype(clusters.state.dtype)
         outcome = np.empty((len(inside), 3), np.uint64)
-        best, earlier = clusters.best[places], clusters.earlier[places]
+        best, earlier = clusters.best[indices], clusters.earlier[indices]
         outcome[:, 0], outcome[:, 1] = rows[inside, 0], best[:, 1] + best[:, 2] * np.uint64(_MULTIPLIER)
-        survives = (clusters.state[places, 0] == documents) & ~earlier
-        outcome[:, 2] = clusters.state[places, 1]
+        survives = (clusters.state[indices, 0] == documents) & ~earlier
+        outcome[:, 2] = clusters.state[indices, 1]
         outcome[:, 2] += survives * np.uint64(SURVIVES) + earlier * np.uint64(EARLIER)
         yield documents, outcome

@@ -1,7 +1,7 @@
-"""The home of deduplication's intermediate files: tables of integers, sorted, read by range.
+"""Intermediate files of deduplication: sorted integer tables, read by range.
 
 Version 1, little-endian: magic ``TMTABLE``, version, kind, number of columns, groups and rows; then the rows,
-of 64-bit integers. Version 2 is the same with integers of 32 bits. Behind the number of rows stands how the
+of 64-bit integers. Version 2 is the same with integers of 32 bits. A flag after the row count records how the
 texts were compared: see ``compared``; 0 where it does not matter, and in files of the first release.
 """
 
@@ -13,9 +13,9 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill import storage
-from tokenmill.data.document import Sink, first_key
+from tokenmill.data.document import ByteSink, first_key
 from tokenmill.errors import FormatError, VersionError
-from tokenmill.executors.job import Piece
+from tokenmill.executors.job import Piece, Task
 
 Rows = npt.NDArray[np.uint64]
 
@@ -26,23 +26,15 @@ _HEADER = struct.Struct("<8sI12sIIQI20x")
 _MAGIC = b"TMTABLE\0"
 
 
-def write_table(sink: Sink, kind: str, rows: Rows, *, num_groups: int = 1, made: int = 0) -> None:
-    """Write a table.
-
-    Args:
-        sink: where to.
-        kind: what the rows are, at most 12 letters.
-        rows: [rows, columns]; within each group sorted by the first column.
-        num_groups: groups of equal numbers of rows, one after another.
-        made: how the texts were compared.
-    """
+def write_table(sink: ByteSink, kind: str, rows: Rows, *, num_groups: int = 1, made: int = 0) -> None:
+    """Write [rows, columns], sorted by the first column within each group; see ``write_blocks``."""
     assert len(rows) % num_groups == 0
     size = (len(rows), int(rows.shape[1]))
     write_blocks(sink, kind, [np.asarray(rows, np.uint64)], size=size, num_groups=num_groups, made=made)
 
 
 def write_blocks(
-    sink: Sink,
+    sink: ByteSink,
     kind: str,
     blocks: Iterable[npt.NDArray[Any]],
     *,
@@ -54,9 +46,9 @@ def write_blocks(
     """Write a table of which only a part is in memory at a time.
 
     Args:
-        sink: where to.
-        kind: what the rows are, at most 12 letters.
-        blocks: the rows, some at a time: [some, columns].
+        sink: output stream.
+        kind: name of the row type, at most 12 characters.
+        blocks: the rows, as arrays [N, columns].
         size: rows and columns.
         bits: of an integer, 64 or 32.
         num_groups: groups of equal numbers of rows, one after another.
@@ -72,22 +64,17 @@ def write_blocks(
     assert written == num_rows, f"{written} rows of {num_rows}"
 
 
-class Table:
-    """A stored table, read by rows.
-
-    Args:
-        file: the open file.
-        kind: what the rows must be.
-        where: names the file in errors.
+class TableFile:
+    """A stored table of the given ``kind``, read by rows; ``where`` names it in errors.
 
     Attributes:
         num_groups: groups, one after another.
         group_rows: rows of each group.
-        dtype: kind of the integers.
+        dtype: type of the integers.
         made: how the texts were compared.
 
     Raises:
-        FormatError: the file is not such a table, or is cut off.
+        FormatError: the file is not such a table, or is truncated.
         VersionError: the file is of a newer version.
     """
 
@@ -95,11 +82,11 @@ class Table:
         head = file.read(_HEADER.size)
         if len(head) < _HEADER.size or not head.startswith(_MAGIC):
             raise FormatError("not a table of integers", where=where, got=repr(head[:8]))
-        _, version, found, columns, num_groups, num_rows, self.made = _HEADER.unpack(head)
+        _, version, stored_kind, columns, num_groups, num_rows, self.made = _HEADER.unpack(head)
         if version > VERSION:
             raise VersionError("a table of a newer version", where=where, expected=str(VERSION), got=version)
-        if found.decode().strip() != kind:
-            raise FormatError("a table of another kind", where=where, expected=kind, got=found.decode())
+        if stored_kind.decode().strip() != kind:
+            raise FormatError("a table of another kind", where=where, expected=kind, got=stored_kind.decode())
         self.dtype = _DTYPES[version]
         expected, size = _HEADER.size + num_rows * columns * self.dtype.itemsize, file.seek(0, 2)
         if size != expected:
@@ -126,50 +113,43 @@ class Table:
             else:
                 high = middle
         column = self.read(low, high)[:, 0]
-        most = np.iinfo(column.dtype).max
-        return high if value > most else low + int(np.searchsorted(column, column.dtype.type(value)))
+        largest = np.iinfo(column.dtype).max
+        return high if value > largest else low + int(np.searchsorted(column, column.dtype.type(value)))
 
 
-def made_of(kind: str, tables: Iterable[Piece], default: int) -> int:
+def comparison_flags(kind: str, tables: Iterable[Piece], default: int) -> int:
     """Flags of the comparison that some tables were made with; the default if there are no tables.
 
     Raises:
-        FormatError: not all of them in one way.
+        FormatError: the tables have different flags.
     """
-    found: dict[int, str] = {}
+    urls: dict[int, str] = {}
     for piece in tables:
         with storage.open_input(piece.url) as file:
-            found.setdefault(Table(file, kind, piece.url).made, piece.url)
-    if len(found) > 1:
+            urls.setdefault(TableFile(file, kind, piece.url).made, piece.url)
+    if len(urls) > 1:
         raise FormatError(
             "tables that two releases made in different ways",
-            where=" and ".join(found.values()),
+            where=" and ".join(urls.values()),
             fix="give the job that made them a new name in the recipe, so that it makes all of them again",
         )
-    return next(iter(found), default)
+    return next(iter(urls), default)
 
 
 def read_table(url: str, kind: str) -> npt.NDArray[Any]:
     """All rows of a stored table of one group."""
     with storage.open_input(url) as file:
-        table = Table(file, kind, url)
+        table = TableFile(file, kind, url)
         return table.read(0, table.group_rows * table.num_groups)
 
 
 def rows_of_files(kind: str, columns: int, tables: Iterable[Piece], documents: Iterable[Piece]) -> Rows:
-    """Rows that concern the files of some documents, in order of the first column, then of the second.
-
-    Args:
-        kind: of the tables.
-        columns: of the tables, at least two; the first is a document's key.
-        tables: whole files.
-        documents: pieces of documents.
-    """
+    """Rows whose first column is a key in the files of ``documents``, sorted by the first two columns."""
     parts = [np.empty((0, columns), np.uint64)]
     files = sorted({document.file_index for document in documents})
     for piece in tables:
         with storage.open_input(piece.url) as file:
-            table = Table(file, kind, piece.url)
+            table = TableFile(file, kind, piece.url)
             for index in files:
                 start = table.first_row(0, first_key(index))
                 parts.append(table.read(start, table.first_row(0, first_key(index + 1))))
@@ -178,13 +158,25 @@ def rows_of_files(kind: str, columns: int, tables: Iterable[Piece], documents: I
     return ordered
 
 
+def rows_of_shard(kind: str, columns: int, tables: Iterable[Piece], task: Task) -> Rows:
+    """Rows whose first column is in the shard's part of the 64-bit hash range; opens one file at a time."""
+    low, high = (((task.shard.index + side) << 64) // task.num_shards for side in (0, 1))
+    parts = [np.empty((0, columns), np.uint64)]
+    for piece in tables:
+        with storage.open_input(piece.url) as file:
+            table = TableFile(file, kind, piece.url)
+            end = table.first_row(0, high) if high < 1 << 64 else table.group_rows
+            parts.append(table.read(table.first_row(0, low), end))
+    return np.concatenate(parts)
+
+
 def sort_rows(rows: Rows) -> Rows:
-    """Rows in order of the first column, then of the second; equal rows once."""
+    """Distinct rows, sorted by the first two columns."""
     if not len(rows):
         return rows
     order: npt.NDArray[Any] = np.lexsort((rows[:, 1], rows[:, 0]))
     ordered: Rows = rows[order]
-    fresh = np.ones(len(ordered), bool)
-    fresh[1:] = (ordered[1:] != ordered[:-1]).any(axis=1)
-    kept: Rows = ordered[fresh]
+    is_new = np.ones(len(ordered), bool)
+    is_new[1:] = (ordered[1:] != ordered[:-1]).any(axis=1)
+    kept: Rows = ordered[is_new]
     return kept

@@ -1,4 +1,4 @@
-"""Main text out of HTML, in a process that a page may kill.
+"""Main-text extraction from HTML, isolated in a child process that may crash.
 
     page ─budget─> too large: refused, with a reason
              └──> Worker ═══pipe═══> child: extractors ───> text, or an error with its name

@@ -1,9 +1,9 @@
-"""The best of several extractors' texts of one page, without knowing the truth: by what they agree on.
+"""Consensus of several extractors on one page.
 
-No extractor is best on all pages, and each fails in its own way; where independent ones agree they are
-mostly right. So the text is taken that has most in common with the others (the choice of least expected
-loss, Kumar & Byrne 2004, "Minimum Bayes-risk decoding", HLT-NAACL), less its lines that no other one has.
-The common measure is the F1 of tokens: words, or characters of scripts without blanks.
+No extractor is best on all pages, but where independent ones agree they are mostly right. So we take the text
+that has most in common with the others (Kumar & Byrne 2004, "Minimum Bayes-risk decoding", HLT-NAACL),
+without the lines that no other has. Similarity is token F1 over words, or over characters in scripts without
+spaces.
 """
 
 import re
@@ -15,13 +15,13 @@ from tokenmill.data.extraction.prepare import ITEM
 _DENSE = "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u4dbf\u4e00-\u9fff\uf900-\ufaff"
 _TOKEN = re.compile(f"[{_DENSE}]|[^\\W_{_DENSE}]+")
 _SAME, _ALIKE = 0.85, 0.8
-"""F1 from which on two texts need no third, or a third tells the same story."""
+"""F1 thresholds: two texts need no third opinion; the third text confirms the first."""
 _SHARE_OF_LINE = 0.7
-"""Share of a line's tokens that another text must have to have the line."""
+"""Share of a line's tokens that another text must contain to confirm it."""
 
 
 def tokens_of(text: str) -> Counter[str]:
-    """How often a text has each word, lower-cased; of scripts without blanks, each character."""
+    """Counts of lower-cased words; of characters in scripts without spaces."""
     return Counter(_TOKEN.findall(text.lower()))
 
 
@@ -31,12 +31,8 @@ def token_f1(text: Counter[str], other: Counter[str]) -> float:
     return 2 * (text & other).total() / total if total else 1.0
 
 
-def agreed_text(texts: Sequence[str]) -> str:
-    """The text that has most in common with the others, less its lines that no other one has.
-
-    Args:
-        texts: of one page; the earlier wins a tie.
-    """
+def consensus_text(texts: Sequence[str]) -> str:
+    """The text closest to the others (the earlier on a tie), without the lines that no other has."""
     tokens = [tokens_of(text) for text in texts]
     best = max(range(len(texts)), key=lambda index: _agreement(tokens, index))
     others = [bag for index, bag in enumerate(tokens) if index != best]
@@ -44,11 +40,11 @@ def agreed_text(texts: Sequence[str]) -> str:
 
 
 def _agreement(tokens: Sequence[Counter[str]], index: int) -> float:
-    return sum(token_f1(tokens[index], bag) for place, bag in enumerate(tokens) if place != index)
+    return sum(token_f1(tokens[index], bag) for other, bag in enumerate(tokens) if other != index)
 
 
 def common_lines(text: str, others: Sequence[Counter[str]]) -> str:
-    """Lines of a text that at least one other has, empty ones between them, and items of its own lists."""
+    """Lines that another text confirms, plus inner empty lines and marked list items."""
     lines = []
     for line in text.split("\n"):
         bag = tokens_of(line)
@@ -58,19 +54,18 @@ def common_lines(text: str, others: Sequence[Counter[str]]) -> str:
     return "\n".join(lines).strip("\n")
 
 
-def agreeing(
+def consensus_extractor(
     careful: Callable[[str], str], quick: Callable[[str], str], generous: Callable[[str], str]
 ) -> Callable[[str], str]:
     """An extractor made of three.
 
-    The quick and the generous one run first; if they agree, the quick one's text counts. Else, if the
-    careful one tells the same story as the quick one, its text does. Otherwise all three vote. Lines that
-    no other one has are left out in any case.
+    If the quick and the generous one agree, the quick one's text is used. Otherwise the careful one's is, if
+    it agrees with the quick one. Otherwise all three vote. Unconfirmed lines are always removed.
 
     Args:
-        careful: costs most and rather loses text.
-        quick: works in another way.
-        generous: rather keeps too much.
+        careful: the slowest; favours precision.
+        quick: uses a different method.
+        generous: favours recall.
     """
 
     def extract(html: str) -> str:
@@ -81,6 +76,6 @@ def agreeing(
         text = careful(html)
         if token_f1(tokens_of(text), first_tokens) >= _ALIKE:
             return common_lines(text, (first_tokens, second_tokens))
-        return agreed_text((text, first, second))
+        return consensus_text((text, first, second))
 
     return extract

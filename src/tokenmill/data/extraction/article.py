@@ -1,13 +1,13 @@
-"""The text of the one element of a page that holds its article: quick, and for any script.
+"""Fast, script-independent extractor that finds the element with a page's article.
 
     page ─> blocks: runs of text between block-level tags, each with its length and that of its links
-         ─> less what is hidden, navigation, or called a comment or footer, if little of the page is in it
-         ─> points of every paragraph for the elements above it; the best element; up, while more is added
-         ─> its blocks, less those that are mostly links
+         ─> drop hidden elements, and navigation, comments and footers that hold little of the page
+         ─> paragraphs score their ancestors; take the best element; climb while that adds much text
+         ─> its blocks, without those that are mostly links
 
-Points for paragraphs and names of classes go back to Arc90's Readability (2009); text and link density as
-the features to decide by, Kohlschütter et al. 2010, "Boilerplate detection using shallow text features",
-WSDM. Lengths count a character of a script without blanks as several, and its commas count as commas.
+Scores for paragraphs and class names go back to Arc90's Readability (2009); text and link density to
+Kohlschütter et al. 2010, "Boilerplate detection using shallow text features", WSDM. A character of a script
+without spaces counts as several, and the commas of such scripts are recognised.
 """
 
 import re
@@ -18,7 +18,7 @@ from functools import lru_cache
 from itertools import islice
 from typing import Any
 
-from tokenmill.data.extraction.prepare import marked, prepared, restored
+from tokenmill.data.extraction.prepare import prepare_html, protect_text, restore_text
 from tokenmill.data.extraction.tables import is_data, table_text
 from tokenmill.native import optional
 
@@ -27,7 +27,7 @@ def _words(text: str) -> frozenset[str]:
     return frozenset(text.split())
 
 
-_GONE = _words(
+_IGNORED = _words(
     "script style noscript iframe form button select textarea input svg template object video audio canvas"
     " map head label fieldset menu dialog"
 )
@@ -38,7 +38,7 @@ _BLOCKS = _words(
     " ul"
 )
 _HEADINGS = _words("h1 h2 h3 h4 h5 h6")
-_HOLDERS = _words("div article section main body")
+_CONTAINERS = _words("div article section main body")
 _CELLS = _words("td th li dd")
 _TABLE_CELLS = _words("td th")
 _NEVER_UNLIKELY = _words("body html article main p")
@@ -64,59 +64,55 @@ _DENSE = re.compile(
 )
 _COMMA = re.compile("[,;\u060c\u3001\u3002\uff0c]")
 _DENSE_EXTRA = 1.5
-"""What a character of a script without blanks counts beyond one."""
-_FEWEST_CHARS = 25
+"""Extra length of a character in a script without spaces."""
+_MIN_CHARS = 25
 _SHORT_CELL = 80
 _MAX_LINK_SHARE = 0.5
-"""Share of a block's characters in links from which on it is no paragraph."""
+"""Largest share of link characters in a paragraph."""
 _MAX_LINK_SHARE_INSIDE, _MAX_LINK_SHARE_ABOVE = 0.33, 0.25
 _CLASS_POINTS = 25
 _DROPPED_SHARE = 0.5
-"""Share of a page's paragraphs that is not dropped, whatever it is called."""
-_WORTH_CLIMBING = 1.4
-"""How many times the text an element above must hold to be taken instead."""
-_NEAR = 2
-"""Levels up at which elements are considered instead of the best one."""
+"""An element with this share of the page's paragraph text is never dropped for its name."""
+_MIN_CLIMB_GAIN = 1.4
+"""Factor by which an ancestor must hold more text to be chosen instead."""
+_MAX_CLIMB = 2
+"""Levels of ancestors considered in one step."""
 _INHERITED = (1.0, 0.5, 0.17)
-"""Share of a paragraph's points for the elements above it."""
+"""Share of a paragraph's points for each of its nearest ancestors."""
 _MAX_NAMES = 1 << 14
-"""Names of classes whose verdict is remembered: pages of one site share them."""
+"""Cache size for class names, which pages of one site share."""
 
 
 @dataclass(slots=True)
-class Block:
+class TextBlock:
     """A run of text."""
 
     element: Any
-    """The element that it is in."""
+    """The enclosing element."""
     text: str
-    """It, with single blanks."""
+    """With collapsed white space."""
     chars: float
     """Its length."""
     links: float
-    """Length of what is in links."""
+    """Length of its link text."""
 
     @property
     def is_paragraph(self) -> bool:
         """Whether it is long enough, and not mostly links."""
         return (
-            self.chars >= _FEWEST_CHARS
+            self.chars >= _MIN_CHARS
             and self.links <= _MAX_LINK_SHARE * self.chars
             and self.element.tag not in _HEADINGS
         )
 
 
 def article(html: str) -> str:
-    """Text of a page's article, a line for each block; empty if no element stands out.
-
-    Args:
-        html: the page.
-    """
-    return restored(marked_article(prepared(html)))
+    """Text of a page's article, one line per block; empty if no element qualifies."""
+    return restore_text(marked_article(prepare_html(html)))
 
 
 def marked_article(html: str) -> str:
-    """``article`` of a prepared page, each table of data in one line, to be ``restored``."""
+    """``article`` of a prepared page, with each data table on one line for ``restore_text``."""
     etree = optional("lxml.etree", "HTML extraction")
     parser = etree.HTMLParser(encoding="utf-8", remove_comments=True, remove_pis=True, collect_ids=False)
     root = etree.fromstring(html.encode("utf-8", "replace"), parser)
@@ -126,22 +122,17 @@ def marked_article(html: str) -> str:
     page = _Page(blocks)
     if not page.points:
         return ""
-    fates = _Fates(page, page.choose())
+    membership = _Membership(page, page.choose())
     kept = [
         block
         for block in blocks
-        if block.links <= _MAX_LINK_SHARE * block.chars and fates.is_kept(block.element)
+        if block.links <= _MAX_LINK_SHARE * block.chars and membership.is_kept(block.element)
     ]
     return "\n".join(_lines_of(kept, blocks))
 
 
-def _lines_of(kept: list[Block], blocks: list[Block]) -> Iterator[str]:
-    """Texts of the blocks that are kept; of a table of data all, in one line.
-
-    Args:
-        kept: these blocks.
-        blocks: all.
-    """
+def _lines_of(kept: list[TextBlock], blocks: list[TextBlock]) -> Iterator[str]:
+    """Texts of the kept blocks; a data table is included whole, as one line."""
     if not any(block.element.tag in _TABLE_CELLS for block in kept):
         yield from (block.text for block in kept)
         return
@@ -159,13 +150,13 @@ def _lines_of(kept: list[Block], blocks: list[Block]) -> Iterator[str]:
         if table not in tables:
             tables[table] = _table_of(table, texts)
             if tables[table]:
-                yield marked(tables[table])
+                yield protect_text(tables[table])
         if not tables[table]:
             yield block.text
 
 
 def _table_of(table: Any, texts: Mapping[Any, list[str]]) -> str:
-    """Text of a table of data; empty if it is none."""
+    """Text of a data table; empty for a layout table."""
     if next(table.iterdescendants("table"), None) is not None:
         return ""
     cells = [list(row.iterchildren("td", "th")) for row in table.iter("tr")]
@@ -177,11 +168,11 @@ def _table_of(table: Any, texts: Mapping[Any, list[str]]) -> str:
 
 
 def length_of(text: str) -> float:
-    """Length of a text, comparable between scripts with and without blanks."""
+    """Length of a text, comparable between scripts with and without spaces."""
     return len(text) if text.isascii() else len(text) + _DENSE_EXTRA * len(_DENSE.findall(text))
 
 
-def _up(element: Any) -> Iterator[Any]:
+def _self_and_ancestors(element: Any) -> Iterator[Any]:
     while element is not None:
         yield element
         element = element.getparent()
@@ -191,15 +182,15 @@ def _names(element: Any) -> str:
     return f"{element.get('class') or ''} {element.get('id') or ''}"
 
 
-def _blocks_of(walk: Any) -> Iterator[Block]:
-    """Blocks in the order of the page, hidden ones and those of no interest aside."""
+def _blocks_of(walk: Any) -> Iterator[TextBlock]:
+    """Blocks in document order, without hidden and ignored elements."""
     run = _Run()
     holders: list[Any] = []
     num_links = 0
     skipped: Any = None
     for event, element in walk:
         is_start, tag = event == "start", element.tag
-        if is_start and (tag in _GONE or _is_hidden(element)):
+        if is_start and (tag in _IGNORED or _is_hidden(element)):
             walk.skip_subtree()  # its end comes next
             skipped = element
             continue
@@ -226,13 +217,13 @@ class _Run:
         if is_link:
             self.links += length_of(" ".join(text.split()))
 
-    def end(self, element: Any) -> tuple[Block, ...]:
+    def end(self, element: Any) -> tuple[TextBlock, ...]:
         """The block that ends here, unless it is empty."""
         text, links = " ".join("".join(self.parts).split()), self.links
         self.parts.clear()
         self.links = 0.0
         chars = length_of(text)
-        return (Block(element, text, chars, min(links, chars)),) if text else ()
+        return (TextBlock(element, text, chars, min(links, chars)),) if text else ()
 
 
 def _is_hidden(element: Any) -> bool:
@@ -245,7 +236,7 @@ def _is_unlikely_name(names: str) -> bool:
     return bool(_UNLIKELY.search(names) and not _LIKELY.search(names))
 
 
-def _without_unlikely(root: Any, blocks: list[Block]) -> list[Block]:
+def _without_unlikely(root: Any, blocks: list[TextBlock]) -> list[TextBlock]:
     mass = _mass_of(blocks)
     limit = _DROPPED_SHARE * mass.get(root, 0.0)
     known: dict[Any, bool] = {None: False}
@@ -268,34 +259,31 @@ def _without_unlikely(root: Any, blocks: list[Block]) -> list[Block]:
     return [block for block in blocks if not is_dropped(block.element)]
 
 
-def _mass_of(blocks: list[Block]) -> dict[Any, float]:
+def _mass_of(blocks: list[TextBlock]) -> dict[Any, float]:
     """Characters of paragraphs outside links, in and below each element."""
     mass: dict[Any, float] = defaultdict(float)
     for block in blocks:
         if block.is_paragraph:
-            for element in _up(block.element):
+            for element in _self_and_ancestors(block.element):
                 mass[element] += block.chars - block.links
     return mass
 
 
 class _Page:
-    """Figures of a page's elements.
-
-    Args:
-        blocks: its text.
+    """Statistics of a page's elements.
 
     Attributes:
         mass: characters of paragraphs outside links.
-        points: points from paragraphs near below.
+        points: score from nearby descendant paragraphs.
     """
 
-    def __init__(self, blocks: list[Block]) -> None:
+    def __init__(self, blocks: list[TextBlock]) -> None:
         self.mass = _mass_of(blocks)
         self.chars: dict[Any, float] = defaultdict(float)
         self.links: dict[Any, float] = defaultdict(float)
         self.points: dict[Any, float] = defaultdict(float)
         for block in blocks:
-            for element in _up(block.element):
+            for element in _self_and_ancestors(block.element):
                 self.chars[element] += block.chars
                 self.links[element] += block.links
             if block.is_paragraph:
@@ -306,12 +294,12 @@ class _Page:
             for element, points in self.points.items()
         }
 
-    def _give_points(self, block: Block) -> None:
+    def _give_points(self, block: TextBlock) -> None:
         points = 1 + len(_COMMA.findall(block.text)) + min(block.chars / 100, 3)
         if block.element.tag in _CELLS and block.chars < _SHORT_CELL:
             points /= 2
-        first = block.element if block.element.tag in _HOLDERS else block.element.getparent()
-        for share, element in zip(_INHERITED, _up(first), strict=False):
+        first = block.element if block.element.tag in _CONTAINERS else block.element.getparent()
+        for share, element in zip(_INHERITED, _self_and_ancestors(first), strict=False):
             if element.tag == "html":
                 break
             self.points[element] += share * points
@@ -335,11 +323,11 @@ class _Page:
         return frozenset(kept)
 
     def _better_above(self, element: Any) -> Any:
-        """The first element above that holds much more text, if it is near and holds few links."""
-        for above in islice(_up(element), 1, 1 + _NEAR):
+        """The nearest ancestor with much more text, if it is close and has few links."""
+        for above in islice(_self_and_ancestors(element), 1, 1 + _MAX_CLIMB):
             if above.tag == "html":
                 break
-            if self.mass[above] >= _WORTH_CLIMBING * self.mass[element]:
+            if self.mass[above] >= _MIN_CLIMB_GAIN * self.mass[element]:
                 return above if self.link_share(above) <= _MAX_LINK_SHARE_ABOVE else None
         return None
 
@@ -351,7 +339,7 @@ class _Page:
 
 
 def class_points(element: Any) -> int:
-    """Points for what an element is called."""
+    """Score of an element's class and id."""
     return sum(map(_points_of_name, filter(None, (element.get("class"), element.get("id")))))
 
 
@@ -360,40 +348,35 @@ def _points_of_name(name: str) -> int:
     return _CLASS_POINTS * (bool(_GOOD.search(name)) - bool(_BAD.search(name)))
 
 
-class _Fates:
-    """Which elements' text is the article's.
+class _Membership:
+    """Decides which elements belong to the article, given its root elements ``kept``."""
 
-    Args:
-        page: figures of all elements.
-        kept: elements that hold it.
-    """
-
-    _OUT, _IN, _LOST = range(3)
+    _OUT, _IN, _PRUNED = range(3)
 
     def __init__(self, page: _Page, kept: frozenset[Any]) -> None:
         self._page, self._kept = page, kept
         self._known: dict[Any, int] = {None: self._OUT}
-        self._least = 0.3 * max(page.mass.get(element, 0.0) for element in kept)
+        self._min_mass = 0.3 * max(page.mass.get(element, 0.0) for element in kept)
 
     def is_kept(self, element: Any) -> bool:
-        """Whether a block of an element is."""
+        """Whether an element's text belongs to the article."""
         path = []
         while element not in self._known:
             path.append(element)
             element = element.getparent()
-        fate = self._known[element]
+        state = self._known[element]
         for above in reversed(path):
-            if fate == self._OUT and above in self._kept:
-                fate = self._IN
-            elif fate == self._IN and above not in self._kept and self._is_bad(above):
-                fate = self._LOST
-            self._known[above] = fate
-        return fate == self._IN
+            if state == self._OUT and above in self._kept:
+                state = self._IN
+            elif state == self._IN and above not in self._kept and self._is_bad(above):
+                state = self._PRUNED
+            self._known[above] = state
+        return state == self._IN
 
     def _is_bad(self, element: Any) -> bool:
         if element.tag not in _REMOVABLE:
             return False
         page, points = self._page, class_points(element)
-        if points + page.points.get(element, 0.0) < 0 and page.mass.get(element, 0.0) < self._least:
+        if points + page.points.get(element, 0.0) < 0 and page.mass.get(element, 0.0) < self._min_mass:
             return True
         return page.link_share(element) > (_MAX_LINK_SHARE if points > 0 else _MAX_LINK_SHARE_INSIDE)

@@ -1,8 +1,8 @@
-"""The process that extracts: pages on standard input, answers on standard output, until the input ends.
+"""The extraction process: reads pages from standard input and answers on standard output.
 
-A page is its number of bytes and its UTF-8; an answer is a status, its number of bytes, processor seconds,
-and text: the page's, or what went wrong. Signals that end tasks go to everybody; this process leaves only
-when its input ends or when a page exceeds a limit, so that the task finishes the page it works on.
+A request is a byte count and UTF-8; an answer is a status, a byte count, CPU seconds and the text or error.
+Termination signals reach all processes of a task. This one ignores them, so that the task can finish its
+page, and exits only at the end of input or when a page exceeds a limit.
 """
 
 import contextlib
@@ -28,7 +28,7 @@ _YOUNG_OBJECTS = 50_000
 def main() -> None:
     """Serve until the input ends.
 
-    The arguments are an extractor, its options, most processor seconds a page, and most bytes of memory.
+    Arguments: extractor, options, CPU seconds per page, bytes of memory.
     """
     name, options, cpu_seconds, memory_bytes = sys.argv[1:5]
     for ignored in _IGNORED:
@@ -43,7 +43,7 @@ def main() -> None:
         _answer(answers, MISSING, 0.0, str(error))
         return
     gc.freeze()
-    gc.set_threshold(_YOUNG_OBJECTS)  # an extractor makes many objects and no cycles to speak of
+    gc.set_threshold(_YOUNG_OBJECTS)  # an extractor makes many objects and hardly any cycles
     _answer(answers, READY, 0.0, "")
     with contextlib.suppress(BrokenPipeError):
         _serve(requests, answers, extract, float(cpu_seconds))
@@ -53,11 +53,11 @@ def _serve(requests: BinaryIO, answers: BinaryIO, extract: Callable[[str], str],
     while len(head := requests.read(REQUEST.size)) == REQUEST.size:
         html = requests.read(*REQUEST.unpack(head)).decode()
         signal.setitimer(signal.ITIMER_VIRTUAL, cpu_seconds)  # its signal ends the process, even inside C
-        # not process_time, which the kernel brings up to date but once a tick while a timer runs
+        # not process_time, which the kernel updates only once per tick while a timer runs
         started, status = time.thread_time(), DONE
         try:
             text = extract(html)
-        except Exception as error:  # whatever a page does to an extractor is a fact about the page: answered
+        except Exception as error:  # any failure is attributed to the page and reported
             status, text = FAILED, f"{type(error).__name__}: {error}"
         signal.setitimer(signal.ITIMER_VIRTUAL, 0)
         _answer(answers, status, time.thread_time() - started, text)

@@ -10,27 +10,26 @@ from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Any
 
-from tokenmill.data.extraction.agreement import agreeing
+from tokenmill.data.extraction.agreement import consensus_extractor
 from tokenmill.data.extraction.article import article, marked_article
-from tokenmill.data.extraction.prepare import prepared, restored
+from tokenmill.data.extraction.prepare import prepare_html, restore_text
 from tokenmill.data.extraction.tables import without_layout
 from tokenmill.native import optional
 
 Extractor = Callable[[str], str]
 _REGEXP = {"re": "http://exslt.org/regular-expressions"}
 _ATTRIBUTE = re.compile(r"@[\w-]+")
-_OF_ONE = re.compile(r"\s*\.//\*\[(?!.*(?:/|\[\d))(?=.*@)", re.DOTALL)
-"""Expressions that look at no other element."""
-_MAX_VERDICTS = 100_000
+_SINGLE_ELEMENT = re.compile(r"\s*\.//\*\[(?!.*(?:/|\[\d))(?=.*@)", re.DOTALL)
+"""Expressions that depend on a single element."""
+_MAX_CACHED = 100_000
 
 
 def extractor_of(name: str, options: frozenset[str]) -> Extractor:
-    """An extractor, ready to work.
+    """Build an extractor.
 
     Args:
         name: a key of ``EXTRACTORS``, or the dotted name of a function like its values.
-        options: of ``precision`` (rather lose text than keep what is not main text) and ``tables`` (keep
-            their text).
+        options: any of ``precision`` (prefer losing text to keeping boilerplate) and ``tables`` (keep them).
 
     Raises:
         MissingExtraError: a package is not installed.
@@ -43,12 +42,12 @@ def extractor_of(name: str, options: frozenset[str]) -> Extractor:
 
 
 def trafilatura(options: frozenset[str]) -> Extractor:
-    """Trafilatura's own text of a page, its duplicate check off: it would remember earlier pages."""
+    """Trafilatura, without its duplicate check, which would depend on earlier pages."""
     package = optional("trafilatura", "HTML extraction")
     logging.getLogger("trafilatura").setLevel(logging.CRITICAL)  # pages without text are counted elsewhere
     _plain_elements()
-    _remember_verdicts()
-    wanted = {
+    _cache_xpaths()
+    arguments = {
         "favor_precision": "precision" in options,
         "include_tables": "tables" in options,
         "include_comments": False,
@@ -56,13 +55,13 @@ def trafilatura(options: frozenset[str]) -> Extractor:
     }
 
     def extract(html: str) -> str:
-        return package.extract(html, **wanted) or ""
+        return package.extract(html, **arguments) or ""
 
     return extract
 
 
 def _plain_elements() -> None:
-    """Let the parser make elements without asking Python for the class of each, which none of it needs."""
+    """Skip the parser's per-element class lookup in Python, which trafilatura does not need."""
     etree, html = optional("lxml.etree", "HTML extraction"), optional("lxml.html", "HTML extraction")
     parser: Any = getattr(optional("trafilatura.utils", "HTML extraction"), "HTML_PARSER", None)
     if parser is not None:
@@ -77,18 +76,20 @@ def _plain_elements() -> None:
 
 
 @cache
-def _remember_verdicts() -> None:
-    """Let trafilatura test each kind of element that it may discard once, and not once an element.
+def _cache_xpaths() -> None:
+    """Cache trafilatura's discard tests per combination of tag and attributes.
 
     Regular expressions in XPath take a third of an extraction's time.
     """
     expressions_of = vars(optional("trafilatura.xpaths", "HTML extraction"))
     for expressions in [value for name, value in expressions_of.items() if name.endswith("_XPATH")]:
-        expressions[:] = [Selection(item.path) if _OF_ONE.match(item.path) else item for item in expressions]
+        expressions[:] = [
+            Selection(item.path) if _SINGLE_ELEMENT.match(item.path) else item for item in expressions
+        ]
 
 
 class Selection:
-    """An XPath expression that asks only for tags and attributes of an element; verdicts are kept.
+    """Cached XPath expression that tests only an element's tag and attributes.
 
     Args:
         path: ``.//*[…]``, whose conditions each need an attribute.
@@ -100,22 +101,22 @@ class Selection:
         self.path = path
         self._names = [name[1:] for name in names]
         self._candidates = etree.XPath(f".//*[{' or '.join(names)}]")
-        self._is_meant = etree.XPath(path.replace(".//*", "self::*", 1), namespaces=_REGEXP)
-        self._verdicts: dict[tuple[str | None, ...], bool] = {}
+        self._matches = etree.XPath(path.replace(".//*", "self::*", 1), namespaces=_REGEXP)
+        self._cache: dict[tuple[str | None, ...], bool] = {}
 
     def __call__(self, tree: Any) -> list[Any]:
-        """The elements within a tree, in its order."""
-        if len(self._verdicts) > _MAX_VERDICTS:
-            self._verdicts.clear()
-        names, verdicts, found = self._names, self._verdicts, []
+        """Matching elements in document order."""
+        if len(self._cache) > _MAX_CACHED:
+            self._cache.clear()
+        names, cached, selected = self._names, self._cache, []
         for element in self._candidates(tree):
             kind = (element.tag, *map(element.get, names))
-            is_meant = verdicts.get(kind)
-            if is_meant is None:
-                is_meant = verdicts[kind] = bool(self._is_meant(element))
-            if is_meant:
-                found.append(element)
-        return found
+            is_match = cached.get(kind)
+            if is_match is None:
+                is_match = cached[kind] = bool(self._matches(element))
+            if is_match:
+                selected.append(element)
+        return selected
 
 
 def resiliparse(options: frozenset[str]) -> Extractor:
@@ -137,8 +138,10 @@ def article_alone(options: frozenset[str]) -> Extractor:
 def best(options: frozenset[str]) -> Extractor:
     """Text that trafilatura, resiliparse and ``article`` agree on, with code and data tables as they are."""
     careful = trafilatura(options)
-    agree = agreeing(lambda html: without_layout(careful(html)), marked_article, resiliparse(options))
-    return lambda html: restored(agree(prepared(html)))
+    agree = consensus_extractor(
+        lambda html: without_layout(careful(html)), marked_article, resiliparse(options)
+    )
+    return lambda html: restore_text(agree(prepare_html(html)))
 
 
 EXTRACTORS: Mapping[str, Callable[[frozenset[str]], Extractor]] = {

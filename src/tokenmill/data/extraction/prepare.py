@@ -1,11 +1,11 @@
-"""A page as extractors understand it: its parts in their places, its code as one run of text.
+"""Rewriting of pages that extractors would misread.
 
     streamed parts ─> where a script would move them
-    code           ─> a paragraph in which signs stand for line ends and blanks; ``restored`` puts them back
+    code           ─> a paragraph with placeholders for white space; ``restore_text`` puts it back
     lists of links ─> plain text, if a sentence that ends in a colon leads to them
 
-Extractors take hidden parts for hidden, a table of lines of code for a table, and links for navigation. Most
-pages hold none of this and stay as they are.
+Extractors would drop streamed parts as hidden, format code listings as tables, and discard link lists as
+navigation. Most pages have none of these and are unchanged.
 """
 
 import re
@@ -13,22 +13,24 @@ from typing import Any
 
 from tokenmill.native import optional
 
-_SIGNS = {"\n": "\U0001d0f0", "\t": "\U0001d0f1", " ": "\U0001d0f2"}
-"""Stand for white space while a page is extracted. They are of Byzantine music: extractors remove what cannot
-be printed, letters would make words, and no page needs these."""
+_PLACEHOLDERS = {"\n": "\U0001d0f0", "\t": "\U0001d0f1", " ": "\U0001d0f2"}
+"""Placeholders for white space during extraction. They are Byzantine musical symbols: extractors remove
+unprintable characters, letters would form words, and no page needs these."""
 ITEM = "\U0001d0f3"
 """Begins an item of a list that belongs to the text."""
-_MARKING = str.maketrans(_SIGNS)
+_MARKING = str.maketrans(_PLACEHOLDERS)
 _CODE_TAG = re.compile(r"<(?:[pP][rR][eE]|[cC][oO][dD][eE])\b")
 _ITEM_START = re.compile(r"<li\b[^<>]*>(?:\s*<(?!/?li\b)[^<>]*>)*\s*(?=[^\s<])", re.IGNORECASE)
 _LIST = re.compile(r"<([uUoO][lL])\b")
 _BETWEEN = re.compile(r"\s*(?:</?(?:p|b|i|em|strong|span|div|br)\b[^<>]*>\s*)*", re.IGNORECASE)
 _BLOCK = re.compile(r"</?(?:p|div|li|br|td|h\d|[uo]l|section|article)\b[^<>]*>", re.IGNORECASE)
-_ELSEWHERE = re.compile(r"""\b(?:class|id)=["'][^"']*(?:relat|recommend|nav|menu|foot|side)""", re.IGNORECASE)
+_NAVIGATION = re.compile(
+    r"""\b(?:class|id)=["'][^"']*(?:relat|recommend|nav|menu|foot|side)""", re.IGNORECASE
+)
 _LINK, _TAG = re.compile(r"</?a\b[^<>]*>", re.IGNORECASE), re.compile(r"<[^<>]*>")
 _MIN_LEAD, _LOOK_BACK, _MAX_LIST = 50, 600, 1 << 15
-"""Characters of a sentence that leads to a list, as titles like "Related stories:" do not have; how far
-before it the sentence is looked for; and of the list."""
+"""In characters: the shortest sentence that introduces a list (longer than titles like "Related stories:"),
+the distance searched for it, and the longest list."""
 _STREAMED = "streamed"
 _LINES = frozenset(("div", "p", "li", "tr", "pre"))
 _ROWS = frozenset(("table", "thead", "tbody", "tr", "td"))
@@ -38,12 +40,8 @@ _CONTROL = re.compile("[\x00-\x08\x0b-\x1f\ufffe\uffff]")
 _CODE = re.compile(r"\b(?:blob-code|code|js-file-line)\b", re.IGNORECASE)
 
 
-def prepared(html: str) -> str:
-    """The page, changed where extractors would misread it.
-
-    Args:
-        html: the page.
-    """
+def prepare_html(html: str) -> str:
+    """The page, changed where extractors would misread it."""
     html = _with_plain_lists(html)
     if 'id="S:' not in html and "js-file-line" not in html and not _CODE_TAG.search(html):
         return html
@@ -56,7 +54,7 @@ def prepared(html: str) -> str:
     for element in list(root.iter("table", "pre", "code")):
         if element.getroottree().getroot() is root and _is_code(element):
             code = etree.Element("p")
-            code.text = marked(_code_of(element, etree.iterwalk(element, events=("start", "end"))))
+            code.text = protect_text(_code_of(element, etree.iterwalk(element, events=("start", "end"))))
             code.tail = element.tail
             parent = element.getparent()
             parent.replace(element, code)
@@ -65,26 +63,26 @@ def prepared(html: str) -> str:
     return str(etree.tostring(root, encoding="unicode", method="html"))
 
 
-def marked(text: str) -> str:
-    """Lines as one run of text that extractors leave as it is."""
+def protect_text(text: str) -> str:
+    """Replace white space by placeholders, which extractors preserve."""
     return text.translate(_MARKING)
 
 
-def restored(text: str) -> str:
-    """Text in which what was marked has its lines again."""
-    for space, sign in (*_SIGNS.items(), ("", ITEM)):
-        text = text.replace(sign, space)  # faster than one translation, as most texts have none
+def restore_text(text: str) -> str:
+    """Turn placeholders back into white space."""
+    for space, placeholder in (*_PLACEHOLDERS.items(), ("", ITEM)):
+        text = text.replace(placeholder, space)  # faster than one translation, as most texts have none
     return text
 
 
 def _with_plain_lists(html: str) -> str:
     """The page without links in lists that belong to the sentence before them."""
     parts, done = [], 0
-    for found in _LIST.finditer(html):
-        start = found.start()
+    for match in _LIST.finditer(html):
+        start = match.start()
         if start < done or not _has_lead(html[max(0, start - _LOOK_BACK) : start]):
             continue
-        end = html.find(f"</{found[1]}", start, start + _MAX_LIST)
+        end = html.find(f"</{match[1]}", start, start + _MAX_LIST)
         if end < 0:
             continue
         parts += [html[done:start], _ITEM_START.sub(rf"\g<0>{ITEM}", _LINK.sub("", html[start:end]))]
@@ -94,29 +92,29 @@ def _with_plain_lists(html: str) -> str:
 
 def _has_lead(before: str) -> bool:
     colon = max(before.rfind(":"), before.rfind("\uff1a"))
-    if colon < 0 or not _BETWEEN.fullmatch(before, colon + 1) or _ELSEWHERE.search(before):
+    if colon < 0 or not _BETWEEN.fullmatch(before, colon + 1) or _NAVIGATION.search(before):
         return False
     lead = _BLOCK.split(before[:colon])[-1]
     return not _LINK.search(lead) and len(_TAG.sub("", lead).strip()) >= _MIN_LEAD
 
 
 def _move_streamed(root: Any, etree: Any) -> None:
-    """Put parts that React streams behind the page where its script would put them.
+    """Put parts that React streams after the page where its script would put them.
 
-    A part is ``<div hidden id="S:0">``, its place ``<template id="B:0">``; what is shown until it comes ends
-    with the comment ``/$``.
+    A part is ``<div hidden id="S:0">``, its slot ``<template id="B:0">``; the fallback content ends with the
+    comment ``/$``.
     """
-    places = {element.get("id", "")[1:]: element for element in root.iter("template")}
+    slots = {element.get("id", "")[1:]: element for element in root.iter("template")}
     for part in [element for element in root.iter("div") if element.get("id", "").startswith("S:")]:
         part.attrib.pop("hidden", None)
-        place = places.get(part.get("id")[1:])
-        if place is None or any(above is part for above in place.iterancestors()):
+        slot = slots.get(part.get("id")[1:])
+        if slot is None or any(above is part for above in slot.iterancestors()):
             continue
-        shown = list(place.itersiblings())
-        ends = [index for index, sibling in enumerate(shown) if sibling.text == "/$"]
-        for sibling in shown[: ends[0]] if ends else ():
+        siblings = list(slot.itersiblings())
+        ends = [index for index, sibling in enumerate(siblings) if sibling.text == "/$"]
+        for sibling in siblings[: ends[0]] if ends else ():
             sibling.getparent().remove(sibling)
-        place.getparent().replace(place, part)
+        slot.getparent().replace(slot, part)
         part.tag = _STREAMED
     etree.strip_tags(root, _STREAMED)
 
@@ -129,7 +127,7 @@ def _is_code(element: Any) -> bool:
         text = "".join(element.itertext()).strip()
         has_lines = "\n " in text or "\n\t" in text or element.find(".//br") is not None
         return has_lines and not _has_text_beside(element)
-    cells = [cell for cell in element.iter("td") if not _is_number(cell)]
+    cells = [cell for cell in element.iter("td") if not _is_line_number(cell)]
     return (
         bool(cells)
         and next(element.iterdescendants(*_PROSE), None) is None
@@ -150,8 +148,8 @@ def _is_code_cell(cell: Any) -> bool:
     )
 
 
-def _is_number(element: Any) -> bool:
-    """Whether an element holds but the numbers of lines."""
+def _is_line_number(element: Any) -> bool:
+    """Whether an element contains only line numbers."""
     if not _NUMBER.search(element.get("class") or ""):
         return False
     text = "".join("".join(element.itertext()).split())
@@ -159,16 +157,11 @@ def _is_number(element: Any) -> bool:
 
 
 def _code_of(element: Any, walk: Any) -> str:
-    """Lines of code, without their numbers.
-
-    Args:
-        element: holds it.
-        walk: over the element.
-    """
+    """Code in an element, without line numbers; ``walk`` is an ``iterwalk`` over it."""
     parts: list[str] = []
     for event, part in walk:
         is_start, tag = event == "start", part.tag
-        if is_start and _is_number(part):
+        if is_start and _is_line_number(part):
             walk.skip_subtree()  # its end comes next
             continue
         begins_line = tag in _LINES and part is not element and parts and not parts[-1].endswith("\n")

@@ -1,9 +1,9 @@
-r"""Tables in text: rows of bars for data, plain lines for what only uses a table as its layout.
+r"""Tables as text: Markdown rows for data tables, plain lines for layout tables.
 
 >>> table_text([["Month", "Boats"], ["May", "12"]], has_head=True)
 '| Month | Boats |\n|---|---|\n| May | 12 |'
->>> without_layout("| A sentence that stands beside a picture. |  | \nThe next one.")
-'A sentence that stands beside a picture.\nThe next one.'
+>>> without_layout("| A sentence beside a picture. |  | \nThe next one.")
+'A sentence beside a picture.\nThe next one.'
 """
 
 import itertools
@@ -12,28 +12,19 @@ from collections.abc import Sequence
 
 _BAR = re.compile(r"(?<!\\)\|")
 _MAX_CELL = 200
-"""Characters of a cell, above which it holds paragraphs."""
+"""Longest cell of a data table, in characters."""
 _MIN_ROWS = 2
 
 
 def is_data(rows: Sequence[Sequence[str]]) -> bool:
-    """Whether rows of cells are data: several short ones beside each other, again and again.
-
-    Args:
-        rows: of a table.
-    """
+    """Whether a table holds data: all cells are short, and at least half the rows have several."""
     num_full = sum(sum(map(bool, row)) > 1 for row in rows)
     is_short = all(len(cell) <= _MAX_CELL for row in rows for cell in row)
     return is_short and num_full >= _MIN_ROWS and 2 * num_full >= sum(map(any, rows))
 
 
 def table_text(rows: Sequence[Sequence[str]], *, has_head: bool) -> str:
-    """Rows of cells with bars between them.
-
-    Args:
-        rows: of a table.
-        has_head: the first one holds the names of the columns.
-    """
+    """A Markdown table; with ``has_head`` the first row is its header."""
     lines = [f"| {' | '.join(row)} |" for row in rows]
     if has_head:
         lines.insert(1, "|" + "---|" * len(rows[0]))
@@ -41,20 +32,16 @@ def table_text(rows: Sequence[Sequence[str]], *, has_head: bool) -> str:
 
 
 def without_layout(text: str) -> str:
-    """Text whose rows of bars are data; all other cells stand on lines of their own.
-
-    Args:
-        text: of trafilatura, which makes rows of all tables.
-    """
+    """Flatten the layout tables in trafilatura's output to one line per cell."""
     if "|" not in text:
         return text
     lines: list[str] = []
     for is_table, run in itertools.groupby(text.split("\n"), key=_is_row):
-        found = list(run)
-        rows = [_cells_of(line) for line in found] if is_table else []
+        group = list(run)
+        rows = [_cells_of(line) for line in group] if is_table else []
         if is_table and not is_data([row for row in rows if not _is_rule(row)]):
-            found = [cell for row in rows if not _is_rule(row) for cell in row if cell]
-        lines += found
+            group = [cell for row in rows if not _is_rule(row) for cell in row if cell]
+        lines += group
     return "\n".join(lines)
 
 

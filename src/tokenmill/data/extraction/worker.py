@@ -1,8 +1,8 @@
-"""Extraction in a process of its own, which a page may kill without harm.
+"""Client of the extraction process, which a page may crash without harm to the task.
 
-The process is long-lived: it starts with the first page and again only after it died. No answer depends on
-the clock or on the load of the machine: what is too large is refused by counting (``budget``), the only
-limit of time is of processor seconds, and what is killed from outside is tried again.
+The process starts with the first page and restarts only after it dies. No result depends on the clock or the
+machine's load: oversized pages are refused by counting (``budget``), the only time limit is on CPU seconds,
+and a page is retried if the process is killed from outside.
 """
 
 import contextlib
@@ -20,24 +20,23 @@ from tokenmill.errors import MissingExtraError, TokenmillError
 
 _ATTEMPTS = 3
 _START = "import sys; sys.path[:] = {path!r}; from {module} import main; main()"
-"""The process finds the modules that this one finds, wherever either was started."""
+"""Gives the child this process's module search path."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Extraction:
-    """What came of a page."""
+    """Result for one page."""
 
     text: str = ""
-    """Its main text."""
     reason: str = ""
-    """Why there is none, as a word; empty if there is."""
+    """Drop reason; empty on success."""
     detail: str = ""
     """The reason in full."""
     cpu_seconds: float = 0.0
-    """Processor time in the process that extracts."""
+    """CPU time in the extraction process."""
 
 
-class _DeathError(Exception):
+class _ChildExitError(Exception):
     """The process ended instead of answering."""
 
     def __init__(self, code: int) -> None:
@@ -46,13 +45,7 @@ class _DeathError(Exception):
 
 
 class Worker:
-    """Extracts pages; use as a context manager, or let it go when done.
-
-    Args:
-        extractor: a name that ``extractors.extractor_of`` knows.
-        options: its options.
-        budget: bounds on a page.
-    """
+    """Extracts pages with an extractor of ``extractor_of``; closes on exit or garbage collection."""
 
     def __init__(
         self, extractor: str, options: frozenset[str] = frozenset(), budget: Budget | None = None
@@ -81,15 +74,15 @@ class Worker:
         self._process = self._end = None
 
     def extract(self, html: str) -> Extraction:
-        """Text of a page, or why there is none.
+        """Text of a page, or a drop reason.
 
-        A page that ends its process, or finds no memory, meets a fresh one before it is blamed: what earlier
-        pages left behind must not decide.
+        A page that crashes the process or exhausts its memory is retried in a fresh one, so that state left
+        by earlier pages cannot affect the result.
 
         Raises:
             MissingExtraError: the extractor's package is not installed.
             TokenmillError: the process does not start.
-            MemoryError: it is killed from outside again and again, as the kernel does when memory runs out.
+            MemoryError: it is repeatedly killed from outside, as by the OOM killer.
         """
         reason = self._budget.breach(html)
         if reason:
@@ -99,10 +92,10 @@ class Worker:
             is_fresh = self._process is None
             try:
                 result = self._exchange(page)
-            except _DeathError as death:
-                if death.code == -signal.SIGKILL:
-                    continue  # by the kernel or a person, not by the page
-                result = _death_of(death.code)
+            except _ChildExitError as error:
+                if error.code == -signal.SIGKILL:
+                    continue  # by the kernel or a user, not by the page
+                result = _exit_result(error.code)
             if is_fresh or not result.reason.startswith(("crashed", "error_MemoryError")):
                 return result
             self.close()
@@ -117,8 +110,8 @@ class Worker:
             process.stdin.flush()
             status, seconds, text = _read_answer(process.stdout)
         except (EOFError, BrokenPipeError):
-            raise _DeathError(self._reap(process)) from None
-        except BaseException:  # an interruption of this task: a late answer must not meet the next page
+            raise _ChildExitError(self._reap(process)) from None
+        except BaseException:  # interrupted: a late answer must not be taken for the next page's
             process.kill()
             self.close()
             raise
@@ -137,11 +130,11 @@ class Worker:
         except EOFError:
             code = self._reap(process)
             if code == -signal.SIGKILL:
-                raise _DeathError(code) from None
+                raise _ChildExitError(code) from None
             raise TokenmillError(
                 "the process that extracts text does not start",
-                got=_death_of(code).detail,
-                fix="what it says stands in the log of this attempt",
+                got=_exit_result(code).detail,
+                fix="see its output in the log of this attempt",
             ) from None
         if status == child.MISSING:
             self.close()
@@ -173,7 +166,7 @@ def _read_answer(stream: IO[bytes]) -> tuple[int, float, str]:
     return status, seconds, data.decode()
 
 
-def _death_of(code: int) -> Extraction:
+def _exit_result(code: int) -> Extraction:
     if code == -signal.SIGVTALRM:
         return Extraction(reason="cpu_limit", detail="the page took all the processor time that it may")
     name = signal.Signals(-code).name if code < 0 else f"exit code {os.waitstatus_to_exitcode(code << 8)}"

@@ -1,10 +1,13 @@
-r"""Formats of input files: bytes in, documents and an account of the rest out.
+r"""Input formats: bytes in; documents, and counts of all other records, out.
 
     piece of a file ──┬─ lines ── jsonl, csv, text ──┐
                       ├─ columns: Parquet, Arrow ────┼── fields ──> Document
                       └─ arc ── warc ────────────────┘       └───> Account: skipped, broken, noted
 
-``tokenmill.data.readers`` chooses among them by the name of the file.
+``tokenmill.data.readers`` chooses among them by file name; ``reading`` has their config and shared logic.
+``lines`` decompresses with ``containers`` and decodes with ``text_encoding``. Web archives pass ``members``
+(decompression), ``archives`` (records), ``bodies`` (HTTP) and ``encodings`` (charsets). ``tables`` writes
+Parquet and Arrow.
 
 >>> from tokenmill.data.formats.reading import find_text
 >>> find_text({"page": {"parts": [{"text": "One."}, {"text": "Two."}]}}, "page.parts.text")

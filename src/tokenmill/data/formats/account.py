@@ -1,4 +1,4 @@
-"""The account of what readers meet, and when it says that too much is missing."""
+"""Counts of read, skipped and broken records, and the checks that too much input is missing."""
 
 import contextlib
 import re
@@ -6,45 +6,45 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
-from tokenmill.data.encodings import encoding_of
+from tokenmill.data.formats.encodings import encoding_of
 from tokenmill.errors import FormatError, TokenmillError
 from tokenmill.executors.job import Job, Piece
 
 _MAX_SHOWN = 5
 _SAMPLE_BYTES = 1 << 16
 _REPLACED = re.compile("\ufffd{1,4}")  # as many as a character has bytes
-_MAX_ODD_SHARE = 0.01
-"""Share of texts with stray bytes from which on they are no accident."""
+_MAX_INVALID_SHARE = 0.01
+"""Share of texts with invalid bytes above which another encoding is suspected."""
 _MIN_VALID = 4
-"""Valid characters beyond ASCII, for each broken place, of a text that still is UTF-8."""
+"""Valid non-ASCII characters per broken sequence that a text needs to count as UTF-8."""
 
 
-def _few(files: dict[str, str]) -> str:
-    """Some of the files with what is said of them, and how many more there are."""
+def _format_files(files: dict[str, str]) -> str:
+    """The first few files with their problems, and the number of the others."""
     shown = [f"{url}: {what}" for url, what in sorted(files.items())[:_MAX_SHOWN]]
     return "; ".join([*shown, f"{len(files) - _MAX_SHOWN} more"] if len(files) > _MAX_SHOWN else shown)
 
 
-def _words(found: Counter[str]) -> str:
-    """Reasons and their numbers, the most frequent first.
+def _format_counts(counts: Counter[str]) -> str:
+    """Reasons and their counts, the most frequent first.
 
-    >>> _words(Counter(json=2, too_long=40))
+    >>> _format_counts(Counter(json=2, too_long=40))
     '40 too_long, 2 json'
     """
-    return ", ".join(f"{count:,} {reason}" for reason, count in found.most_common())
+    return ", ".join(f"{count:,} {reason}" for reason, count in counts.most_common())
 
 
 @dataclass(kw_only=True)
 class _Replaced:
-    """Texts of a piece that are no UTF-8."""
+    """Texts of a piece that are not UTF-8."""
 
     texts: int = 0
-    places: int = 0
-    """Where bytes became U+FFFD."""
+    errors: int = 0
+    """Byte sequences that became U+FFFD."""
     valid: int = 0
-    """Characters beyond ASCII that these texts have all the same."""
+    """Valid non-ASCII characters in these texts."""
     sample: bytes = b""
-    """Some of them as they are stored."""
+    """Some of their raw bytes."""
 
 
 @dataclass(kw_only=True)
@@ -52,15 +52,14 @@ class Account:
     """Counts of what was read, and of the rest by reason."""
 
     documents: int = 0
-    """Documents given."""
     skipped: dict[str, int] = field(default_factory=dict)
-    """Sound records that are not wanted, by reason."""
+    """Valid but unwanted records, by reason."""
     broken: dict[str, int] = field(default_factory=dict)
     """Records and files that cannot be read, by reason."""
     noted: dict[str, int] = field(default_factory=dict)
-    """Documents that were given though something is odd, by reason."""
+    """Documents read despite an anomaly, by reason."""
     lost_files: dict[str, str] = field(default_factory=dict)
-    """Files that gave nothing, or end too early: URL -> what was found in them."""
+    """Files that yielded nothing or are truncated: URL -> description."""
     num_bytes: int = 0
     """Stored bytes of the pieces that were read."""
     lost_bytes: int = 0
@@ -68,15 +67,15 @@ class Account:
     other_encodings: dict[str, str] = field(default_factory=dict)
     """Files whose texts are not Unicode: URL -> the encoding that they seem to have."""
     on_broken: Callable[[str, str], None] = lambda where, what: None
-    """Told of each broken record: where, and what is wrong."""
+    """Called with the location and problem of each broken record."""
     is_strict: bool = False
     """True if the first broken record stops the reader."""
     may_lack_text: bool = False
-    """True if the settings say that files without a column of texts are only counted."""
+    """Whether files without a text column are only counted."""
     broken_share: float = 0.0
-    """Share of records that may be unreadable by the settings, if they say more than the job."""
+    """The reader's tolerated share of broken records; applies if it exceeds the job's."""
     why_no_text: TokenmillError | None = None
-    """Why a part of a file gave no text at all, if its records have other keys."""
+    """Error to raise for a piece whose records all lack the text key."""
     _replaced: _Replaced = field(default_factory=_Replaced)
 
     def skip(self, reason: str, count: int = 1) -> None:
@@ -84,7 +83,7 @@ class Account:
         self.skipped[reason] = self.skipped.get(reason, 0) + count
 
     def note(self, reason: str, count: int = 1) -> None:
-        """Count documents that are given though something is odd."""
+        """Count documents that are read despite an anomaly."""
         self.noted[reason] = self.noted.get(reason, 0) + count
 
     def fault(self, reason: str, where: str, detail: str = "", *, count: int = 1) -> None:
@@ -102,39 +101,38 @@ class Account:
                 f"input that cannot be read: {reason}",
                 where=where,
                 got=detail,
-                fix="mend the file, or count broken records: --set jobs.JOB.config.reader.on_broken=count",
+                fix="repair the file, or count broken records: --set jobs.JOB.config.reader.on_broken=count",
             )
 
     @contextlib.contextmanager
     def reading(self, piece: Piece) -> Iterator[None]:
-        """While a piece is read: a whole file that gives nothing, though something is in it, is lost."""
+        """Context for reading a piece; a whole file with records but no documents counts as lost."""
         documents, before = self.documents, Counter(self.broken) + Counter(self.skipped)
-        self._replaced = odd = _Replaced()
+        self._replaced = replaced = _Replaced()
         yield
         self.num_bytes += piece.end - piece.start
-        given = self.documents - documents
-        found = Counter(self.broken) + Counter(self.skipped) - before
+        num_documents = self.documents - documents
+        counts = Counter(self.broken) + Counter(self.skipped) - before
         if self.may_lack_text:
-            del found["no_text"]
-        if found and not given and piece.end - piece.start >= piece.num_bytes:
-            self.lost_files[piece.url] = _words(found)
-        if odd.places > 1 and odd.valid < _MIN_VALID * odd.places and odd.texts > _MAX_ODD_SHARE * given:
-            self.other_encodings[piece.url] = encoding_of(odd.sample, None)
+            del counts["no_text"]
+        if counts and not num_documents and piece.end - piece.start >= piece.num_bytes:
+            self.lost_files[piece.url] = _format_counts(counts)
+        if (
+            replaced.errors > 1
+            and replaced.valid < _MIN_VALID * replaced.errors
+            and replaced.texts > _MAX_INVALID_SHARE * num_documents
+        ):
+            self.other_encodings[piece.url] = encoding_of(replaced.sample, None)
 
     def replace(self, data: bytes, text: str) -> None:
-        """Note a text that is no UTF-8.
-
-        Args:
-            data: as it is stored.
-            text: the same with U+FFFD for what has no meaning.
-        """
+        """Record that ``data`` is invalid UTF-8 and was decoded to ``text`` with U+FFFD."""
         self.note("replaced_bytes")
-        odd = self._replaced
-        odd.texts += 1
-        odd.places += len(_REPLACED.findall(text))
-        odd.valid += len(text) - len(text.encode("ascii", "ignore")) - text.count("\ufffd")
-        if len(odd.sample) < _SAMPLE_BYTES:
-            odd.sample += data[:_SAMPLE_BYTES] + b"\n"
+        replaced = self._replaced
+        replaced.texts += 1
+        replaced.errors += len(_REPLACED.findall(text))
+        replaced.valid += len(text) - len(text.encode("ascii", "ignore")) - text.count("\ufffd")
+        if len(replaced.sample) < _SAMPLE_BYTES:
+            replaced.sample += data[:_SAMPLE_BYTES] + b"\n"
 
     def check(self, job: Job) -> None:
         """Refuse an input of which more is missing than a job tolerates.
@@ -142,21 +140,21 @@ class Account:
         Raises:
             FormatError: files gave nothing, or are in another encoding, or too much is unreadable.
         """
-        place, setting = f"job {job.name}", f"--set jobs.{job.name}"
+        where, setting = f"job {job.name}", f"--set jobs.{job.name}"
         if self.lost_files and not job.tolerance.lost_files:
             raise FormatError(
                 "input files that give no documents, or end too early",
-                where=place,
-                got=_few(self.lost_files),
-                fix="obtain them again, or leave them out of the input; to go on without what they lack: "
+                where=where,
+                got=_format_files(self.lost_files),
+                fix="obtain them again, or leave them out of the input; to continue without what they lack: "
                 f"{setting}.tolerance.lost_files=true",
             )
         if self.other_encodings and job.tolerance.broken_share < 1:
             raise FormatError(
                 "texts that are not UTF-8",
-                where=place,
+                where=where,
                 expected="UTF-8, UTF-16, UTF-32, or a named encoding",
-                got=_few({url: f"perhaps {name}" for url, name in self.other_encodings.items()}),
+                got=_format_files({url: f"perhaps {name}" for url, name in self.other_encodings.items()}),
                 fix=f"{setting}.config.reader.encoding={min(self.other_encodings.values())}, if it is that",
             )
         broken = Counter(self.broken)
@@ -169,19 +167,15 @@ class Account:
                 raise self.why_no_text
             raise FormatError(
                 "too much of the input cannot be read",
-                where=place,
+                where=where,
                 expected=f"at most {share:.3g} of {total:,} records and of {self.num_bytes:,} bytes",
-                got=f"{_words(broken)}; {self.lost_bytes:,} bytes lost to damage",
-                fix="mend the files at the places in the attempt's log, or go on without these records: "
+                got=f"{_format_counts(broken)}; {self.lost_bytes:,} bytes lost to damage",
+                fix="repair the files named in the attempt's log, or continue without these records: "
                 f"{setting}.tolerance.broken_share=1",
             )
 
     def check_share(self, most: float) -> None:
-        """Refuse an input of which too much is broken.
-
-        Raises:
-            FormatError: more than this share of the records is broken.
-        """
+        """Raise FormatError if the share of broken records exceeds ``most``."""
         broken = sum(self.broken.values())
         total = broken + self.documents + sum(self.skipped.values())
         if broken > most * total:
@@ -191,6 +185,6 @@ class Account:
                 where="reader.max_broken_share",
                 expected=f"at most {most:g} of {total} records",
                 got=", ".join(f"{count} {reason}" for reason, count in reasons),
-                fix="mend the files at the places in the attempt's log, or go on without these records: "
+                fix="repair the files named in the attempt's log, or continue without these records: "
                 "--set jobs.JOB.config.reader.max_broken_share=1",
             )

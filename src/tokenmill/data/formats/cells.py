@@ -1,56 +1,38 @@
-"""Cells of tables without types: numbers, truth values and missing ones, as JSON of the same rows has them.
+"""Type inference for CSV cells: numbers, booleans and nulls, as in JSON of the same rows.
 
-A column is one of numbers if all its cells are, those aside that say that there is none. Only what a program
-or a spreadsheet writes for a number is one, so that 007 and 1.10 keep their letters.
+A column is numeric if all its non-missing cells are. Only the notation that programs and spreadsheets write
+counts, so 007 and 1.10 remain strings.
 """
 
 import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
-Maker = Callable[[str], Any]
-"""Makes the value of a cell."""
+CellParser = Callable[[str], Any]
+"""Parses a cell."""
 _INTEGER = re.compile(r"-?(0|[1-9]\d{0,17})")
 _EXPONENT = re.compile(r"-?\d(\.\d+)?[eE][-+]\d{2,3}")
-_TRUTH = {"true": True, "false": False}
+_BOOLEANS = {"true": True, "false": False}
 _MISSING = frozenset(
-    {
-        "",
-        "na",
-        "n/a",
-        "#n/a",
-        "#na",
-        "<na>",
-        "nan",
-        "-nan",
-        "null",
-        "none",
-        "inf",
-        "-inf",
-        "infinity",
-        "-infinity",
-    }
+    {"", "na", "n/a", "#n/a", "#na", "<na>", "nan", "-nan", "null", "none"}
+    | {"inf", "-inf", "infinity", "-infinity"}
     | {"#div/0!", "#ref!", "#name?", "#value!", "#num!", "#null!"}
 )
-"""Words of data frames and spreadsheets for a missing value, in lower case."""
+"""Missing-value markers of data frames and spreadsheets, in lower case."""
 
 
-def cell_maker(cells: Sequence[str], has_decimal_comma: bool = False) -> Maker:
-    """The function that makes the values of a column.
+def cell_parser(cells: Sequence[str], has_decimal_comma: bool = False) -> CellParser:
+    """Parser for a column, inferred from sample ``cells``; with ``has_decimal_comma``, 4,5 is a number.
 
-    Args:
-        cells: some of its cells.
-        has_decimal_comma: whether 4,5 is a number, as where semicolons stand between cells.
-
-    >>> [cell_maker(["7", "1.5", "n/a"])(cell) for cell in ("7", "1.5", "n/a")], cell_maker(["07"])("07")
+    >>> [cell_parser(["7", "1.5", "n/a"])(cell) for cell in ("7", "1.5", "n/a")], cell_parser(["07"])("07")
     ([7, 1.5, None], '07')
     """
     filled = [cell for cell in cells if cell.lower() not in _MISSING]
-    for make in (_number, _number_with_comma, _truth):
-        if make is _number_with_comma and not has_decimal_comma:
+    for parse in (_number, _number_with_comma, _boolean):
+        if parse is _number_with_comma and not has_decimal_comma:
             continue
-        if filled and not any(isinstance(make(cell), str) for cell in filled):
-            return make
+        if filled and not any(isinstance(parse(cell), str) for cell in filled):
+            return parse
     return lambda cell: cell or None
 
 
@@ -67,9 +49,9 @@ def _number(cell: str) -> Any:
 
 
 def _number_with_comma(cell: str) -> Any:
-    found = _number(cell.replace(",", "."))
-    return cell if isinstance(found, str) else found
+    value = _number(cell.replace(",", "."))
+    return cell if isinstance(value, str) else value
 
 
-def _truth(cell: str) -> Any:
-    return None if cell.lower() in _MISSING else _TRUTH.get(cell.lower(), cell)
+def _boolean(cell: str) -> Any:
+    return None if cell.lower() in _MISSING else _BOOLEANS.get(cell.lower(), cell)

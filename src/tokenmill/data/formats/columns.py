@@ -1,7 +1,7 @@
-"""Tables by columns: Parquet and Arrow (IPC files, Feather, and streams as the ``datasets`` library writes).
+"""Columnar formats: Parquet and Arrow (IPC files, Feather, and streams as the ``datasets`` library writes).
 
-A piece of a Parquet file holds the row groups that begin in it. Batches of an Arrow file are found only by
-walking it, which costs little where it can be mapped into memory; elsewhere the piece at 0 reads it whole.
+A piece of a Parquet file owns the row groups that begin in it. Arrow batches can only be found by scanning,
+which is cheap in a memory-mapped file; a remote file is read whole by its first piece.
 """
 
 import contextlib
@@ -13,25 +13,25 @@ import orjson
 
 from tokenmill import storage
 from tokenmill.data.document import Document
-from tokenmill.data.formats.reading import Source
+from tokenmill.data.formats.reading import ReadContext
 from tokenmill.errors import InputError
 from tokenmill.native import optional
 
-_BATCH_BYTES, _MOST_ROWS = 4 << 20, 1024
+_BATCH_BYTES, _MAX_ROWS = 4 << 20, 1024
 _ZERO_FRACTION = re.compile(r"\.0+(?=Z?$)")
-"""Of a time in whole seconds, which other formats write without."""
+"""Zero fraction of a timestamp, which other formats omit."""
 _TEXT_NAMES = ("content", "raw_content", "body", "document", "article", "code")
 """Other names under which data sets keep their texts."""
-Mend = Callable[[Any], Any]
+Repair = Callable[[Any], Any]
 _BAD = object()
 """An unreadable value: a date out of range, for example."""
 
 
-def has_text(names: Sequence[str], source: Source) -> bool:
+def has_text(names: Sequence[str], source: ReadContext) -> bool:
     """Whether a column can hold the text.
 
     Raises:
-        InputError: none can, and the settings do not say to count.
+        InputError: none can, and ``missing_column`` is ``stop``.
     """
     key = source.config.text_key
     if not key or key in names or key.partition(".")[0] in names:
@@ -44,20 +44,16 @@ def has_text(names: Sequence[str], source: Source) -> bool:
         where=source.piece.url,
         expected=repr(key),
         got=" ".join(names),
-        fix=f"--set jobs.JOB.config.reader.text_key={likely}; to go on without this file's rows: "
+        fix=f"--set jobs.JOB.config.reader.text_key={likely}; to continue without this file's rows: "
         "--set jobs.JOB.config.reader.missing_column=count",
     )
 
 
-def read_parquet(file: BinaryIO, source: Source) -> Iterator[Document]:
+def read_parquet(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
     """Documents of the row groups that begin in a piece.
 
-    Args:
-        file: Parquet.
-        source: the piece.
-
     Raises:
-        InputError: no column holds the text, and the settings do not say to count.
+        InputError: no column holds the text, and ``missing_column`` is ``stop``.
     """
     parquet = optional("pyarrow.parquet", "reading Parquet files")
     try:
@@ -67,12 +63,12 @@ def read_parquet(file: BinaryIO, source: Source) -> Iterator[Document]:
         if source.is_first and source.piece.num_bytes:
             source.fault("damaged", "its end", str(error).splitlines()[0])
         return
-    is_text_there = has_text(names, source)
+    has_text_column = has_text(names, source)
     row = 0
     for index in range(table.metadata.num_row_groups):
         group = table.metadata.row_group(index)
         if source.piece.start <= _start_of(group, source.piece.num_bytes) < source.piece.end:
-            if is_text_there:
+            if has_text_column:
                 yield from _row_group(table, index, row, source)
             else:
                 source.fault("no_text", f"row {row}", "a missing column", count=group.num_rows)
@@ -80,7 +76,7 @@ def read_parquet(file: BinaryIO, source: Source) -> Iterator[Document]:
 
 
 def _start_of(group: Any, num_bytes: int) -> int:
-    """First byte of a row group, kept within the file whatever its footer says."""
+    """First byte of a row group, clamped to the file in case the footer is wrong."""
     column = group.column(0)
     start = column.data_page_offset
     if column.has_dictionary_page and column.dictionary_page_offset:
@@ -88,11 +84,11 @@ def _start_of(group: Any, num_bytes: int) -> int:
     return int(min(max(start, 0), num_bytes - 1))
 
 
-def _row_group(table: Any, index: int, row: int, source: Source) -> Iterator[Document]:
+def _row_group(table: Any, index: int, row: int, source: ReadContext) -> Iterator[Document]:
     group = table.metadata.row_group(index)
-    rows = max(1, min(_MOST_ROWS, _BATCH_BYTES * group.num_rows // max(1, group.total_byte_size)))
+    rows = max(1, min(_MAX_ROWS, _BATCH_BYTES * group.num_rows // max(1, group.total_byte_size)))
     end = row + group.num_rows
-    columns = _wanted(table.schema_arrow.names, source)
+    columns = _columns_to_read(table.schema_arrow.names, source)
     try:
         for batch in table.iter_batches(batch_size=rows, row_groups=[index], columns=columns):
             yield from _documents(batch, row, source)
@@ -101,7 +97,7 @@ def _row_group(table: Any, index: int, row: int, source: Source) -> Iterator[Doc
         source.fault("damaged", f"row {row}", str(error).splitlines()[0], count=end - row)
 
 
-def _wanted(names: Sequence[str], source: Source) -> list[str]:
+def _columns_to_read(names: Sequence[str], source: ReadContext) -> list[str]:
     """Columns to read."""
     config = source.config
     if config.metadata_keys is None:
@@ -110,15 +106,11 @@ def _wanted(names: Sequence[str], source: Source) -> list[str]:
     return [name for name in names if name in keys or name in config.metadata_keys]
 
 
-def read_arrow(file: BinaryIO, source: Source) -> Iterator[Document]:
-    """Documents of the record batches of a piece.
-
-    Args:
-        file: Arrow IPC, as a file or as a stream.
-        source: the piece.
+def read_arrow(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
+    """Documents of the record batches of a piece of an Arrow IPC file or stream.
 
     Raises:
-        InputError: no column holds the text, and the settings do not say to count.
+        InputError: no column holds the text, and ``missing_column`` is ``stop``.
     """
     piece = source.piece
     is_mapped = storage.is_local(piece.url) and piece.num_bytes > 0
@@ -129,31 +121,33 @@ def read_arrow(file: BinaryIO, source: Source) -> Iterator[Document]:
         data: Any = file
         if is_mapped:
             data = stack.enter_context(arrow.memory_map(str(storage.local_path(piece.url))))
-        yield from _of_batches(_batches(data, source), source, is_mapped)
+        yield from _read_batches(_batches(data, source), source, is_mapped)
 
 
-def _of_batches(batches: Iterator[tuple[int, Any]], source: Source, is_cut: bool) -> Iterator[Document]:
+def _read_batches(
+    batches: Iterator[tuple[int, Any]], source: ReadContext, is_split: bool
+) -> Iterator[Document]:
     """Documents of the batches that belong to the piece."""
     row = 0
-    is_text_there: bool | None = None
-    for place, batch in batches:
-        if is_text_there is None:
-            is_text_there = has_text(batch.schema.names, source)
-        is_mine = not is_cut or source.piece.start <= place < source.piece.end
-        wanted = batch.select(_wanted(batch.schema.names, source))
-        harm = _harm_of(wanted) if is_text_there else "a missing column"
-        num_rows = min(max(batch.num_rows, 1), source.piece.num_bytes) if harm else batch.num_rows
-        if is_mine and not harm:
+    has_text_column: bool | None = None
+    for offset, batch in batches:
+        if has_text_column is None:
+            has_text_column = has_text(batch.schema.names, source)
+        is_mine = not is_split or source.piece.start <= offset < source.piece.end
+        wanted = batch.select(_columns_to_read(batch.schema.names, source))
+        damage = _damage_of(wanted) if has_text_column else "a missing column"
+        num_rows = min(max(batch.num_rows, 1), source.piece.num_bytes) if damage else batch.num_rows
+        if is_mine and not damage:
             yield from _documents(wanted, row, source)
         elif is_mine:
-            source.fault("damaged" if is_text_there else "no_text", f"row {row}", harm, count=num_rows)
+            source.fault("damaged" if has_text_column else "no_text", f"row {row}", damage, count=num_rows)
         row += num_rows
 
 
-def _harm_of(batch: Any) -> str:
-    """What is wrong with a batch as it was stored: to read values beyond its buffers would kill the process.
+def _damage_of(batch: Any) -> str:
+    """Validation error of a batch, or empty; reading beyond its buffers would crash the process.
 
-    Texts that are no UTF-8 are left to be counted one by one.
+    Texts that are not UTF-8 are left to be counted one by one.
     """
     types = optional("pyarrow", "reading Arrow files").types
     for column in batch.columns:
@@ -166,49 +160,49 @@ def _harm_of(batch: Any) -> str:
     return ""
 
 
-def _batches(data: Any, source: Source) -> Iterator[tuple[int, Any]]:
-    """Record batches, each with a byte between 0 and the file's size that stands for its place."""
+def _batches(data: Any, source: ReadContext) -> Iterator[tuple[int, Any]]:
+    """Record batches, each with a nominal byte offset that assigns it to a piece."""
     ipc, errors = optional("pyarrow.ipc", "reading Arrow files"), _arrow_errors()
-    size, place = source.piece.num_bytes, 0
+    size, offset = source.piece.num_bytes, 0
     try:
         try:
             table = ipc.open_file(data)
         except errors:
             data.seek(0)
             stream = ipc.open_stream(data)
-            _ = stream.schema.names  # refuses names that are no text
+            _ = stream.schema.names  # raises for undecodable names
             while True:
-                place = min(data.tell(), size - 1)
-                yield place, stream.read_next_batch()
+                offset = min(data.tell(), size - 1)
+                yield offset, stream.read_next_batch()
         _ = table.schema.names
         for index in range(table.num_record_batches):
-            place = index * size // table.num_record_batches
-            yield place, table.get_batch(index)
+            offset = index * size // table.num_record_batches
+            yield offset, table.get_batch(index)
     except StopIteration:
         return
     except errors as error:
-        if source.piece.start <= place < source.piece.end:
-            source.fault("damaged", f"byte {place}", str(error).splitlines()[0])
+        if source.piece.start <= offset < source.piece.end:
+            source.fault("damaged", f"byte {offset}", str(error).splitlines()[0])
 
 
 def _arrow_errors() -> tuple[type[Exception], ...]:
     arrow = optional("pyarrow", "reading tables")
-    return (arrow.ArrowException, OSError, EOFError, UnicodeDecodeError)  # the last one of names of columns
+    return (arrow.ArrowException, OSError, EOFError, UnicodeDecodeError)  # the last for column names
 
 
-def _documents(batch: Any, row: int, source: Source) -> Iterator[Document]:
+def _documents(batch: Any, row: int, source: ReadContext) -> Iterator[Document]:
     """Documents of the rows of a batch."""
     names = batch.schema.names
     head = source.config.text_key.partition(".")[0]
     columns = [
-        _values(column, source.mend if name in (head, source.config.text_key) else None, source.mend)
+        _values(column, source.repair if name in (head, source.config.text_key) else None, source.repair)
         for name, column in zip(names, batch.columns, strict=True)
     ]
     for number in range(batch.num_rows):
         value = {name: column[number] for name, column in zip(names, columns, strict=True)}
         if _BAD in value.values():
             bad = [name for name, item in value.items() if item is _BAD]
-            source.fault("value", f"row {row + number}", f"a value that cannot be told in {' '.join(bad)}")
+            source.fault("value", f"row {row + number}", f"an unreadable value in {' '.join(bad)}")
             continue
         metadata = value.get("metadata")
         if isinstance(metadata, str):
@@ -226,13 +220,13 @@ def object_of(text: str) -> Any:
         return text
 
 
-def _values(column: Any, text: Mend | None, mend: Mend) -> list[Any]:
+def _values(column: Any, text: Repair | None, repair: Repair) -> list[Any]:
     """Plain values of a column, ``_BAD`` in place of unreadable ones.
 
     Args:
         column: an array of Arrow.
-        text: makes text of bytes; None: they are no text unless they are UTF-8.
-        mend: makes text of strings that are no UTF-8.
+        text: repairs binary values that should be text; None: they need not be.
+        repair: repairs strings with invalid UTF-8.
     """
     arrow = optional("pyarrow", "reading tables")
     kind = column.type
@@ -242,32 +236,32 @@ def _values(column: Any, text: Mend | None, mend: Mend) -> list[Any]:
     try:
         values = column.to_pylist()
     except (ValueError, OverflowError):  # UnicodeDecodeError is one
-        values = [_value(item, mend) for item in column]
+        values = [_value(item, repair) for item in column]
     if arrow.types.is_timestamp(kind):
         values = [_ZERO_FRACTION.sub("", value) if isinstance(value, str) else value for value in values]
     types = arrow.types
     is_plain = types.is_string(column.type) or types.is_primitive(kind)
-    return values if is_plain else [_plain(value, text) for value in values]
+    return values if is_plain else [_json_value(value, text) for value in values]
 
 
-def _value(item: Any, mend: Mend) -> Any:
+def _value(item: Any, repair: Repair) -> Any:
     try:
         return item.as_py()
     except UnicodeDecodeError:
         as_buffer = getattr(item, "as_buffer", None)
-        return mend(as_buffer().to_pybytes().decode("utf-8", "surrogateescape")) if as_buffer else _BAD
+        return repair(as_buffer().to_pybytes().decode("utf-8", "surrogateescape")) if as_buffer else _BAD
     except (ValueError, OverflowError):
         return _BAD
 
 
-def _plain(value: Any, text: Mend | None) -> Any:
-    """A value as JSON knows it: bytes that are no UTF-8 become hexadecimal unless they should be text."""
+def _json_value(value: Any, text: Repair | None) -> Any:
+    """Convert to a JSON value; bytes that are not UTF-8 become hexadecimal unless they should be text."""
     if value is None or value is _BAD or isinstance(value, str | bool | int | float):
         return value
     if isinstance(value, dict):
-        return {str(key): _plain(item, text) for key, item in value.items()}
+        return {str(key): _json_value(item, text) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_plain(item, text) for item in value]
+        return [_json_value(item, text) for item in value]
     if isinstance(value, bytes):
         try:
             return value.decode()

@@ -1,4 +1,4 @@
-"""CSV and TSV with a line of column names, as spreadsheets, data frames and people write them."""
+"""CSV and TSV with a header row, from spreadsheets, data frames or written by hand."""
 
 import contextlib
 import csv
@@ -8,15 +8,15 @@ from dataclasses import dataclass
 from typing import Any, BinaryIO
 
 from tokenmill.data.document import Document
-from tokenmill.data.formats.cells import cell_maker
+from tokenmill.data.formats.cells import cell_parser
 from tokenmill.data.formats.columns import has_text, object_of
 from tokenmill.data.formats.lines import Line, read_lines_of
-from tokenmill.data.formats.reading import ReaderConfig, Source
+from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 
 _DELIMITERS = ",;\t|"
 _MAX_TITLE_LINES = 20
 _SAMPLE_ROWS = 1000
-"""Rows by which it is known what a column holds."""
+"""Rows sampled to infer column types."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,33 +24,27 @@ class _Header:
     """Layout of a table."""
 
     delimiter: str
-    """Character between cells."""
     names: list[str]
-    """Names of the columns."""
     num_above: int
-    """Rows above them."""
+    """Rows above the column names."""
     has_spaces: bool
     """Whether a space follows each delimiter."""
 
 
-def read_csv(file: BinaryIO, source: Source) -> Iterator[Document]:
-    """Documents of the rows of a file, which is read whole: a line may lie within quotes.
+def read_csv(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
+    """Documents of a CSV file (TSV by its name), which is read whole since quoted cells may span lines.
 
-    The delimiter is the one that makes a column of the text's name; lines above the names may hold a title.
-    Columns of numbers or truth values hold such in the metadata, as they would in JSON.
-
-    Args:
-        file: CSV, or TSV by its name; plain or compressed.
-        source: the piece.
+    The delimiter is the one that yields the text column; title lines may precede the header. Numeric and
+    boolean columns become typed metadata, as in JSON.
 
     Raises:
-        InputError: no column holds the text, and the settings do not say to count.
+        InputError: no column holds the text, and ``missing_column`` is ``stop``.
     """
     if not source.is_first:
         return
     csv.field_size_limit(source.config.max_line_bytes)
-    odd: list[int] = []
-    lines = _decoded(read_lines_of(file, source.whole()), odd)
+    invalid: list[int] = []
+    lines = _decode_lines(read_lines_of(file, source.whole()), invalid)
     head = list(itertools.islice(lines, _MAX_TITLE_LINES))
     header = _header(head, "\t" if ".tsv" in source.piece.name.lower() else ",", source.config)
     reader = csv.reader(
@@ -63,66 +57,62 @@ def read_csv(file: BinaryIO, source: Source) -> Iterator[Document]:
     if not header.names:
         return
     if has_text(header.names, source):
-        yield from _documents(rows, header, source, odd)
+        yield from _documents(rows, header, source, invalid)
         return
     for number, _ in rows:
         source.fault("no_text", f"row {number}", "a missing column")
 
 
-def _decoded(lines: Iterator[tuple[int, Line]], odd: list[int]) -> Iterator[str]:
-    """Lines as text; ``odd`` takes the places of those that are no UTF-8."""
+def _decode_lines(lines: Iterator[tuple[int, Line]], invalid: list[int]) -> Iterator[str]:
+    """Decode lines; the offsets of those with invalid UTF-8 are appended to ``invalid``."""
     for position, line in lines:
         try:
             yield str(line, "utf-8") + "\n"
         except UnicodeDecodeError:
-            odd.append(position)
+            invalid.append(position)
             yield str(line, "utf-8", "surrogateescape") + "\n"
 
 
 def _header(head: Sequence[str], first: str, config: ReaderConfig) -> _Header:
-    """The layout of a table, from its first lines.
-
-    Args:
-        head: first lines.
-        first: delimiter that is tried first, and taken if none makes a column of the text's name.
-        config: names the column of the text.
-    """
-    options = {delimiter: _parsed(head, delimiter) for delimiter in [first, *_DELIMITERS]}
-    found = [(delimiter, place) for delimiter, rows in options.items() for place in _place_of(rows, config)]
+    """Infer the layout from the first lines; ``first`` is the preferred and fallback delimiter."""
+    options = {delimiter: _parse_head(head, delimiter) for delimiter in [first, *_DELIMITERS]}
+    candidates = [
+        (delimiter, index) for delimiter, rows in options.items() for index in _header_rows(rows, config)
+    ]
     if not config.text_key:  # no name is known, so the first line is the header
-        found = [each for each in found if each[1] == head[0].startswith("sep=")]
-    delimiter, place = next(iter(found), (first, 0))
-    row = options[delimiter][place] if options[delimiter] else []
+        candidates = [each for each in candidates if each[1] == head[0].startswith("sep=")]
+    delimiter, index = next(iter(candidates), (first, 0))
+    row = options[delimiter][index] if options[delimiter] else []
     return _Header(
         delimiter=delimiter,
         names=_names(row, config),
-        num_above=place,
+        num_above=index,
         has_spaces=len(row) > 1 and all(cell.startswith(" ") for cell in row[1:]),
     )
 
 
-def _place_of(rows: Sequence[list[str]], config: ReaderConfig) -> Iterator[int]:
+def _header_rows(rows: Sequence[list[str]], config: ReaderConfig) -> Iterator[int]:
     """Number of the row that names the column of the text, below rows of at most one cell."""
     keys = {config.text_key, config.text_key.partition(".")[0]}
-    for place, row in enumerate(rows):
+    for index, row in enumerate(rows):
         is_wide = sum(map(bool, row)) > 1
         if keys & {*_names(row, config)} if config.text_key else is_wide:
-            yield place
+            yield index
         if is_wide:
             return
 
 
 def _names(row: Sequence[str], config: ReaderConfig) -> list[str]:
-    """Names of columns without blanks; those that the settings name may differ in capitals."""
+    """Stripped column names; configured keys match case-insensitively."""
     names = [cell.strip() for cell in row]
     for key in (config.text_key, config.id_key, config.url_key):
-        same = [place for place, name in enumerate(names) if name.casefold() == key.casefold()]
+        same = [index for index, name in enumerate(names) if name.casefold() == key.casefold()]
         if len(same) == 1:
             names[same[0]] = key
     return names
 
 
-def _parsed(head: Sequence[str], delimiter: str) -> list[list[str]]:
+def _parse_head(head: Sequence[str], delimiter: str) -> list[list[str]]:
     """Rows at the start of a file, up to the first one that cannot be read."""
     rows = []
     with contextlib.suppress(csv.Error):
@@ -131,7 +121,7 @@ def _parsed(head: Sequence[str], delimiter: str) -> list[list[str]]:
     return rows
 
 
-def _rows(rows: Any, source: Source) -> Iterator[tuple[int, list[str]]]:
+def _rows(rows: Any, source: ReadContext) -> Iterator[tuple[int, list[str]]]:
     """Rows that can be read, numbered from 0 after the names of the columns; blank ones are left out."""
     for number in itertools.count(-1):
         line = rows.line_num
@@ -148,27 +138,27 @@ def _rows(rows: Any, source: Source) -> Iterator[tuple[int, list[str]]]:
 
 
 def _documents(
-    rows: Iterator[tuple[int, list[str]]], header: _Header, source: Source, odd: Sequence[int]
+    rows: Iterator[tuple[int, list[str]]], header: _Header, source: ReadContext, invalid: Sequence[int]
 ) -> Iterator[Document]:
     config, names = source.config, header.names
     sample = list(itertools.islice(rows, _SAMPLE_ROWS))
     plain = {config.text_key, config.id_key, config.url_key} if config.text_key else set(names)
-    makers = [
+    parsers = [
         str
         if name in plain
-        else cell_maker([row[place] for _, row in sample if place < len(row)], header.delimiter == ";")
-        for place, name in enumerate(names)
+        else cell_parser([row[index] for _, row in sample if index < len(row)], header.delimiter == ";")
+        for index, name in enumerate(names)
     ]
     text = names.index(config.text_key) if config.text_key in names else 0
     for number, row in itertools.chain(sample, rows):
         if len(row) <= text or any(row[len(names) :]):  # empty cells at the end may be missing, or too many
             source.fault("columns", f"row {number}", f"{len(row)} fields, {len(names)} columns")
             continue
-        value = {name: make(cell) for name, make, cell in zip(names, makers, row, strict=False) if name}
+        value = {name: parse(cell) for name, parse, cell in zip(names, parsers, row, strict=False) if name}
         if value.get(config.text_key) == "":
-            value[config.text_key] = None  # as JSON and Parquet have it: CSV knows no null
+            value[config.text_key] = None  # as in JSON and Parquet; CSV has no null
         if isinstance(value.get("metadata"), str):
             value["metadata"] = object_of(value["metadata"])
-        document = source.document(source.mend(value) if odd else value, number, "row")
+        document = source.document(source.repair(value) if invalid else value, number, "row")
         if document is not None:
             yield document

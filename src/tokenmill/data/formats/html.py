@@ -5,16 +5,16 @@ from collections.abc import Iterator
 from typing import BinaryIO
 
 from tokenmill.data.document import Document
-from tokenmill.data.encodings import decode_html
-from tokenmill.data.formats.containers import unpacked
-from tokenmill.data.formats.reading import Source
+from tokenmill.data.formats.containers import decompress_blocks
+from tokenmill.data.formats.encodings import decode_html
+from tokenmill.data.formats.reading import ReadContext
 
 _OPENING = re.compile(
     r"[\s\ufeff]*(?:<\?xml[^>]*>\s*|<!--.*?-->\s*)*"
     r"<(?:(!doctype\s+html|html|head|body|title|meta|link|script|style)|div|main|article|section|table|h[1-6]|p)\b",
     re.IGNORECASE | re.DOTALL,
 )
-"""Beginning of a page, with its first tag as group 1 if only pages begin so, or of a part of one."""
+"""Start of a page or a fragment; group 1 is set if only whole pages begin with that tag."""
 _MARKDOWN = re.compile(r"^(#{1,6} \S|```|~~~|={3,}\s*$)|\]\(\S", re.MULTILINE)
 """Headings, code and links of Markdown, which often begins with a tag for a centred logo."""
 _HEAD_CHARACTERS = 1 << 16
@@ -30,23 +30,18 @@ def is_html(text: str) -> bool:
     return opening is not None and bool(opening[1] or not _MARKDOWN.search(text, 0, _HEAD_CHARACTERS))
 
 
-def read_html(file: BinaryIO, source: Source) -> Iterator[Document]:
-    """The page in a file, plain or compressed, decoded by its byte order mark or the encoding it declares.
-
-    Args:
-        file: the page.
-        source: the piece; only the one that begins at 0 holds the page.
-    """
+def read_html(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
+    """The page in a plain or compressed file, decoded by ``decode_html``; only the first piece yields it."""
     if not source.is_first:
         return
-    most = source.config.max_page_bytes
-    blocks = unpacked(file, source)
+    max_bytes = source.config.max_page_bytes
+    blocks = decompress_blocks(file, source)
     if blocks is None:
         file.seek(0)
-        payload = file.read(most + 1)
+        payload = file.read(max_bytes + 1)
     else:
         payload = b"".join(block for block in blocks if block)
-    if len(payload) > most:
+    if len(payload) > max_bytes:
         source.account.skip("too_large")
     elif payload.strip():
         text, encoding = decode_html(payload, None)

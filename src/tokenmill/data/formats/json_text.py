@@ -1,8 +1,8 @@
-"""JSON as programs and people write it, beyond what RFC 8259 allows.
+"""Lenient JSON parsing, beyond what RFC 8259 allows.
 
-NaN and Infinity are null, as a missing number of pandas is; line ends and tabs in strings are text; commas
-that are too many, a byte order mark and the separators of RFC 7464 are passed over. An array is the records
-in it, however it is laid out, and so are records without a line end between them.
+NaN and Infinity (missing numbers in pandas) become null; strings may contain raw line ends and tabs; extra
+commas, a byte order mark and RFC 7464 separators are skipped. Records may be items of an array with any
+layout, or concatenated without line ends.
 """
 
 import codecs
@@ -19,122 +19,115 @@ _BETWEEN_ITEMS = re.compile("[\\s,\\[\\]\ufeff\x1e]*")
 _NEXT = re.compile(r"[\n,]\s*(?=\{\s*[\"}])")
 _PRETTY = re.compile(rb"\s*(\[|\{\s*\n)")
 _NEAR_END = 8
-"""Characters of the longest word of JSON: an error so near to the end may come from a text that is cut."""
+"""Length of the longest JSON literal: an error this close to the end may be due to truncation."""
 
 
 def is_one_value(head: bytes) -> bool:
-    """Whether JSON that begins so is an array, or values over several lines, rather than a value a line."""
+    """Whether ``head`` begins an array or multi-line values, rather than one value per line."""
     first, _, rest = head.lstrip().partition(b"\n")
     is_line_of_its_own = first.startswith(b"[") and rest.lstrip().startswith(b"[")  # an array a line
     return _PRETTY.match(head) is not None and not is_line_of_its_own
 
 
 def values_of(text: str) -> Iterator[tuple[int, Any]]:
-    """Values that stand one behind the other in a text, with the places at which they begin.
+    """Concatenated values with their offsets.
 
     Raises:
-        ValueError: something that is no JSON follows.
+        ValueError: invalid JSON follows.
     """
-    place = _end_of(_BETWEEN, text, 0)
-    while place < len(text):
-        text, value, end = _value_at(text, place)
-        yield place, value
-        place = _end_of(_BETWEEN, text, end)
+    offset = _end_of(_BETWEEN, text, 0)
+    while offset < len(text):
+        text, value, end = _value_at(text, offset)
+        yield offset, value
+        offset = _end_of(_BETWEEN, text, end)
 
 
-def _end_of(pattern: re.Pattern[str], text: str, place: int) -> int:
-    found = pattern.match(text, place)
-    return found.end() if found else place
+def _end_of(pattern: re.Pattern[str], text: str, offset: int) -> int:
+    match = pattern.match(text, offset)
+    return match.end() if match else offset
 
 
-def _value_at(text: str, place: int) -> tuple[str, Any, int]:
-    """A value, where it ends, and the text without the commas that stood before closing brackets in it.
-
-    Raises:
-        ValueError: no JSON.
-    """
+def _value_at(text: str, offset: int) -> tuple[str, Any, int]:
+    """The text with trailing commas blanked, the value at an offset, and its end; ValueError if invalid."""
     while True:
         try:
-            value, end = _decode(text, place)
+            value, end = _decode(text, offset)
         except json.JSONDecodeError as error:
-            comma = text.rfind(",", place, error.pos + 1)
+            comma = text.rfind(",", offset, error.pos + 1)
             closing = text[comma + 1 : error.pos + 1].strip() if comma >= 0 else ""
             if closing not in ("}", "]"):
                 raise
-            text = f"{text[:comma]} {text[comma + 1 :]}"  # of the same length: places stay
+            text = f"{text[:comma]} {text[comma + 1 :]}"  # same length, so offsets remain valid
         except RecursionError as error:
             raise ValueError("nested too deeply") from error
         else:
             return text, value, end
 
 
-class _Text:
-    """Text of which only the part in hand is kept.
-
-    Args:
-        blocks: the text in UTF-8.
+class _Window:
+    """Sliding window over UTF-8 blocks.
 
     Attributes:
-        text: the part in hand.
-        base: where it begins.
+        text: the buffered part.
+        base: its offset.
         is_over: whether nothing comes after it.
     """
 
     def __init__(self, blocks: Blocks) -> None:
         self._blocks = blocks
         self._decoder = codecs.getincrementaldecoder("utf-8")("surrogateescape")
-        self.text, self.base, self.is_over = "", 0, False
+        self.text, self.base, self.at_eof = "", 0, False
 
-    def move_to(self, place: int) -> None:
-        """Forget what lies before a place, and take so much more that a record is tried again only rarely."""
-        self.text, self.base = self.text[place:], self.base + place
+    def move_to(self, offset: int) -> None:
+        """Discard text before an offset and at least double the rest, so that a record is rarely reparsed."""
+        self.text, self.base = self.text[offset:], self.base + offset
         enough = 2 * len(self.text)
-        while not self.is_over and len(self.text) <= enough:
+        while not self.at_eof and len(self.text) <= enough:
             block = next(self._blocks, b"")
-            self.is_over = block == b""
-            self.text += self._decoder.decode(block or b"", final=self.is_over)
+            self.at_eof = block == b""
+            self.text += self._decoder.decode(block or b"", final=self.at_eof)
 
 
 def values_in(
     blocks: Blocks, max_characters: int, on_fault: Callable[[str, int, str], None]
 ) -> Iterator[tuple[int, Any]]:
-    """Records of an array, or of values over several lines, with the places at which they begin.
+    """Records of an array, or multi-line values, with their offsets.
 
     Args:
         blocks: the text in UTF-8.
         max_characters: longest record.
-        on_fault: called for what is no record: reason, place, detail.
+        on_fault: called with reason, offset and detail for an invalid record.
     """
-    held, place = _Text(blocks), 0
+    window, offset = _Window(blocks), 0
     while True:
-        place = _end_of(_BETWEEN_ITEMS, held.text, place)
-        if place == len(held.text):
-            if held.is_over:
+        offset = _end_of(_BETWEEN_ITEMS, window.text, offset)
+        if offset == len(window.text):
+            if window.at_eof:
                 return
-            held.move_to(place)
-            place = 0
+            window.move_to(offset)
+            offset = 0
             continue
         try:
-            held.text, value, end = _value_at(held.text, place)
-            is_cut = end == len(held.text)  # a number may go on
+            window.text, value, end = _value_at(window.text, offset)
+            is_cut = end == len(window.text)  # a number may continue
         except ValueError as error:
-            is_cut, end = _may_go_on(held.text, error), -1
+            is_cut, end = _may_be_truncated(window.text, error), -1
             what = str(error)
-        is_long = len(held.text) - place > max_characters
-        if is_cut and not held.is_over and not is_long:
-            held.move_to(place)
-            place = 0
+        is_long = len(window.text) - offset > max_characters
+        if is_cut and not window.at_eof and not is_long:
+            window.move_to(offset)
+            offset = 0
         elif end >= 0:
-            yield held.base + place, value
-            place = end
+            yield window.base + offset, value
+            offset = end
         else:
-            on_fault("too_long" if is_long else "json", held.base + place, what)
-            found = _NEXT.search(held.text, place + 1)
-            place = found.end() if found else len(held.text)
+            on_fault("too_long" if is_long else "json", window.base + offset, what)
+            match = _NEXT.search(window.text, offset + 1)
+            offset = match.end() if match else len(window.text)
 
 
-def _may_go_on(text: str, error: ValueError) -> bool:
-    """Whether text may be no JSON only because it is cut."""
+def _may_be_truncated(text: str, error: ValueError) -> bool:
+    """Whether a parse error may be due to truncation."""
     if not isinstance(error, json.JSONDecodeError):
         return False
     return error.msg.startswith("Unterminated string") or error.pos >= len(text) - _NEAR_END

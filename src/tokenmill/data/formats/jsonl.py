@@ -10,38 +10,33 @@ from tokenmill.data.document import Document, is_documents_file
 from tokenmill.data.formats.columns import has_text
 from tokenmill.data.formats.json_text import is_one_value, values_in, values_of
 from tokenmill.data.formats.lines import Line, lines_of, read_lines_of, stored_text
-from tokenmill.data.formats.reading import Source
+from tokenmill.data.formats.reading import ReadContext
 from tokenmill.errors import InputError
 
 _MAX_COLUMNS = 50
 Record = tuple[int, Any]
-"""Place in the text, and value."""
+"""Offset in the text, and value."""
 
 
-def read_jsonl(file: BinaryIO, source: Source) -> Iterator[Document]:
+def read_jsonl(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
     """Documents of the lines that begin in a piece.
 
-    Args:
-        file: JSON lines or an array, plain or compressed.
-        source: the piece.
-
     Raises:
-        InputError: no record of a file's first piece has the key of the text, and the settings do not say to
-            count.
+        InputError: no record of a file's first piece has the text key, and ``missing_column`` is ``stop``.
     """
     names: list[str] = []
     columns: dict[str, None] = {}
-    is_without = True
+    no_text_yet = True
     for position, value in records_of(file, source):
-        if is_without:  # its fields are used up below
+        if no_text_yet:  # its fields are consumed below
             names = list(value) if type(value) is dict and len(columns) < _MAX_COLUMNS else []
         document = source.document(value, position, "text byte")
         if document is not None:
-            is_without = False
+            no_text_yet = False
             yield document
-        elif is_without:
+        elif no_text_yet:
             columns |= dict.fromkeys(names)
-    if columns and is_without:
+    if columns and no_text_yet:
         try:
             has_text(list(columns), source)
         except InputError as error:
@@ -50,50 +45,50 @@ def read_jsonl(file: BinaryIO, source: Source) -> Iterator[Document]:
             source.account.why_no_text = error
 
 
-def records_of(file: BinaryIO, source: Source) -> Iterator[Record]:
+def records_of(file: BinaryIO, source: ReadContext) -> Iterator[Record]:
     """Values of the lines, or of the array, that begin in a piece; what is broken is counted."""
     if is_documents_file(file):
-        yield from _of_lines(read_lines_of(file, source), source)
+        yield from _parse_lines(read_lines_of(file, source), source)
         return
     text = stored_text(file, source)
     if not is_one_value(text.head):
-        yield from _of_lines(lines_of(text, file, source), source)
+        yield from _parse_lines(lines_of(text, file, source), source)
     elif source.is_first:
         whole = text.blocks(file)
         for position, value in values_in(whole, source.config.max_line_bytes, source.fault):
-            yield position, source.mend(value)
+            yield position, source.repair(value)
 
 
-def _of_lines(lines: Iterator[tuple[int, Line]], source: Source) -> Iterator[Record]:
+def _parse_lines(lines: Iterator[tuple[int, Line]], source: ReadContext) -> Iterator[Record]:
     loads = orjson.loads
     for position, line in lines:
         try:
             value = loads(line)
         except orjson.JSONDecodeError as error:
-            yield from _of_odd_line(bytes(line), position, source, str(error))
+            yield from _parse_leniently(bytes(line), position, source, str(error))
             continue
         yield position, value
 
 
-def _of_odd_line(line: bytes, position: int, source: Source, error: str) -> Iterator[Record]:
-    """Objects of a line that is not one value by the letter of the standard."""
+def _parse_leniently(line: bytes, position: int, source: ReadContext, error: str) -> Iterator[Record]:
+    """Objects of a line that is not one strictly valid JSON value."""
     if not line.strip(b" \t\r"):
         return
     try:
-        for place, value in values_of(line.decode("utf-8", "surrogateescape")):
+        for offset, value in values_of(line.decode("utf-8", "surrogateescape")):
             if not isinstance(value, dict):
                 raise ValueError("no object")  # the end of a line that was cut, for example
-            yield position + place, source.mend(value)
+            yield position + offset, source.repair(value)
     except ValueError:
         source.fault(why_not_json(line), f"text byte {position}", error)
 
 
 def why_not_json(line: Line) -> str:
-    """What is wrong with a line that is not JSON; nothing if it is blank.
+    """Reason why a line is invalid JSON; empty if it is blank.
 
     Returns:
-        ``nul``: zeros, as a crash of a file system leaves; ``utf8``: bytes that are no UTF-8; ``surrogate``:
-        half of a pair, which is no character; ``not_finite``: NaN or Infinity; ``json``: anything else.
+        ``nul``: zeros, as left by a file system crash; ``utf8``: invalid UTF-8; ``surrogate``: a lone
+        surrogate; ``not_finite``: NaN or Infinity; ``json``: anything else.
     """
     data = bytes(line)
     if not data.strip(b"\0 \t\r"):
@@ -106,7 +101,7 @@ def why_not_json(line: Line) -> str:
 
 
 def _why_not_strict(text: str) -> str:
-    """Why text is no JSON by RFC 8259, though Python's own reader may take it."""
+    """Reason why text violates RFC 8259, even if Python's parser accepts it."""
     try:
         json.dumps(json.loads(text), ensure_ascii=False).encode()
     except UnicodeEncodeError:

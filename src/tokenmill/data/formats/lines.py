@@ -1,8 +1,8 @@
-"""Lines of stored files in bounded memory, whatever their compression and encoding, going on after damage.
+"""Lines of files with any compression and encoding, in bounded memory, resuming after damage.
 
-    file ── containers ── text_encoding ── split_lines ── lines of UTF-8 with their places
+    file ── containers ── text_encoding ── split_lines ── lines of UTF-8 with their offsets
 
-A block of bytes may be None: there is a gap, what was held is no line.
+A None block marks a gap: the partial line before it is discarded.
 """
 
 import io
@@ -13,8 +13,8 @@ from typing import BinaryIO
 
 from tokenmill import storage
 from tokenmill.data.document import FRAME_BYTES, is_documents_file, read_frame, read_frames
-from tokenmill.data.formats.containers import BLOCK_BYTES, Blocks, unpacked, zstd_blocks
-from tokenmill.data.formats.reading import Account, ReaderConfig, Source
+from tokenmill.data.formats.containers import BLOCK_BYTES, Blocks, decompress_blocks, zstd_blocks
+from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig
 from tokenmill.data.formats.text_encoding import HEAD_BYTES, UTF8, TextForm, as_utf8, form_of, with_lf
 from tokenmill.errors import FormatError
 from tokenmill.executors.job import Piece
@@ -30,125 +30,121 @@ def split_lines(
     Args:
         blocks: the text, cut anywhere.
         position: offset of the first block.
-        max_bytes: longest line that is given.
-        on_long: told where longer ones begin.
-        inside: the text begins within a line, which belongs to somebody else.
+        max_bytes: longest line to yield.
+        on_long: called with the offsets of longer lines.
+        inside: the text begins within a line, which belongs to another piece.
     """
-    held = _Held(position, max_bytes, on_long, inside)
+    partial = _PartialLine(position, max_bytes, on_long, inside)
     for block in blocks:
         if block is None:
-            held.forget()
+            partial.discard()
             continue
         start = 0
-        if held.num_bytes or held.is_passed:
+        if partial.num_bytes or partial.is_skipped:
             end = block.find(b"\n")
-            held.add(block if end < 0 else block[:end])
+            partial.add(block if end < 0 else block[:end])
             if end < 0:
                 continue
-            yield from held.line()
+            yield from partial.line()
             start = end + 1
         view = memoryview(block)
-        base = held.position - start
+        base = partial.position - start
         while (end := block.find(b"\n", start)) >= 0:
             if end - start <= max_bytes:
                 yield base + start, view[start:end]
             else:
                 on_long(base + start)
             start = end + 1
-        held.position = base + start
+        partial.position = base + start
         if start < len(block):
-            held.add(block[start:])
-    if held.num_bytes:
-        yield from held.line()
+            partial.add(block[start:])
+    if partial.num_bytes:
+        yield from partial.line()
 
 
-class _Held:
-    """The beginning of a line whose end is not there yet.
+class _PartialLine:
+    """A line whose end has not been read yet.
 
     Attributes:
         position: where the line begins.
         num_bytes: bytes of it so far.
-        is_passed: it is too long, or somebody else's.
+        is_skipped: it is too long, or belongs to another piece.
     """
 
     def __init__(self, position: int, max_bytes: int, on_long: Callable[[int], None], inside: bool) -> None:
         self._max_bytes, self._on_long = max_bytes, on_long
-        self.position, self.num_bytes, self.is_passed = position, 0, inside
+        self.position, self.num_bytes, self.is_skipped = position, 0, inside
         self._parts: list[bytes] = []
 
     def add(self, part: bytes) -> None:
-        """Take more of the line."""
         self.num_bytes += len(part)
-        if self.num_bytes > self._max_bytes and not self.is_passed:
+        if self.num_bytes > self._max_bytes and not self.is_skipped:
             self._on_long(self.position)
-            self._parts, self.is_passed = [], True
-        if not self.is_passed:
+            self._parts, self.is_skipped = [], True
+        if not self.is_skipped:
             self._parts.append(part)
 
     def line(self) -> Iterator[tuple[int, Line]]:
-        """The whole line, unless it is passed; the next begins behind it."""
-        position, parts, is_passed = self.position, self._parts, self.is_passed
-        self.forget()
+        """Yield the complete line unless it is skipped, and advance past it."""
+        position, parts, is_skipped = self.position, self._parts, self.is_skipped
+        self.discard()
         self.position += 1
-        if not is_passed:
+        if not is_skipped:
             yield position, b"".join(parts)
 
-    def forget(self) -> None:
-        """Go on without what was held."""
+    def discard(self) -> None:
+        """Discard the buffered bytes."""
         self.position += self.num_bytes
-        self.num_bytes, self._parts, self.is_passed = 0, [], False
+        self.num_bytes, self._parts, self.is_skipped = 0, [], False
 
 
 @dataclass(frozen=True, kw_only=True)
 class StoredText:
-    """The text of a file, and how a piece of the file gets at it."""
+    """The decoded text of a file."""
 
     head: bytes
     """Its first bytes in UTF-8."""
     whole: Blocks | None
-    """All of it in UTF-8, for the piece at 0; None if the file can be entered at any byte."""
+    """All of it in UTF-8, for the first piece; None if reading can start at any byte."""
     form: TextForm = UTF8
-    """Encoding and line ends."""
 
     def blocks(self, file: BinaryIO) -> Blocks:
-        """All of it in UTF-8, whether the file can be entered or not."""
+        """All of it in UTF-8, whether or not the file is splittable."""
         if self.whole is not None:
             return self.whole
         file.seek(0)
         return as_utf8(_plain_blocks(file), self.form)
 
 
-def stored_text(file: BinaryIO, source: Source) -> StoredText:
-    """The text of a file that is plain or compressed, in any encoding of Unicode or the one that is set.
+def stored_text(file: BinaryIO, source: ReadContext) -> StoredText:
+    """Text of a plain or compressed file, in a Unicode encoding or the configured one.
 
-    Args:
-        file: the file.
-        source: the piece; those that do not begin at 0 get nothing of a file that cannot be entered.
+    Only the first piece of an unsplittable file gets any text.
     """
-    blocks = unpacked(file, source)
+    blocks = decompress_blocks(file, source)
     if blocks is not None and not source.is_first:
         return StoredText(head=b"", whole=iter(()))
     file.seek(0)
-    first = _first(_plain_blocks(file) if blocks is None else blocks)
+    first = _head_blocks(_plain_blocks(file) if blocks is None else blocks)
     head = b"".join(block for block in first if block)[:HEAD_BYTES]
     form = form_of(head, source.config.encoding)
-    known = next(as_utf8(iter([head]), form)) or b""
+    utf8_head = next(as_utf8(iter([head]), form)) or b""
     if blocks is None and form.encoding == "utf-8":
-        return StoredText(head=known, whole=None, form=form)
+        return StoredText(head=utf8_head, whole=None, form=form)
     if not source.is_first:
-        return StoredText(head=known, whole=iter(()))
+        return StoredText(head=utf8_head, whole=iter(()))
     blocks = itertools.chain(first, _plain_blocks(file) if blocks is None else blocks)
-    return StoredText(head=known, whole=as_utf8(blocks, form), form=form)
+    return StoredText(head=utf8_head, whole=as_utf8(blocks, form), form=form)
 
 
-def _first(blocks: Blocks) -> list[bytes | None]:
-    """So many blocks that they hold the head of a text, fewer at its end."""
-    found: list[bytes | None] = []
+def _head_blocks(blocks: Blocks) -> list[bytes | None]:
+    """Enough leading blocks to cover ``HEAD_BYTES``, fewer in a short text."""
+    leading: list[bytes | None] = []
     missing = HEAD_BYTES
     while missing > 0 and (block := next(blocks, b"")) != b"":
-        found.append(block)
+        leading.append(block)
         missing -= len(block or b"")
-    return found
+    return leading
 
 
 def text_lines(url: str) -> Iterator[str]:
@@ -156,15 +152,17 @@ def text_lines(url: str) -> Iterator[str]:
     with storage.open_input(url) as file:
         size = file.seek(0, io.SEEK_END)
         piece = Piece(url=url, name=url, file_index=0, start=0, end=size, num_bytes=size)
-        for _, line in read_lines_of(file, Source(piece=piece, config=ReaderConfig(), account=Account())):
+        for _, line in read_lines_of(
+            file, ReadContext(piece=piece, config=ReaderConfig(), account=Account())
+        ):
             yield bytes(line).decode("utf-8", "replace").rstrip("\r")
 
 
-def read_lines_of(file: BinaryIO, source: Source) -> Iterator[tuple[int, Line]]:
+def read_lines_of(file: BinaryIO, source: ReadContext) -> Iterator[tuple[int, Line]]:
     """Lines that begin in a piece, in UTF-8.
 
-    A plain file in UTF-8 is entered at any byte and a documents file at any frame; others are read whole by
-    the piece that begins at 0.
+    A plain UTF-8 file can be split at any byte and a documents file at any frame; others are read whole by
+    their first piece.
     """
     if is_documents_file(file):
         yield from _documents_lines(file, source)
@@ -172,7 +170,7 @@ def read_lines_of(file: BinaryIO, source: Source) -> Iterator[tuple[int, Line]]:
         yield from lines_of(stored_text(file, source), file, source)
 
 
-def lines_of(text: StoredText, file: BinaryIO, source: Source) -> Iterator[tuple[int, Line]]:
+def lines_of(text: StoredText, file: BinaryIO, source: ReadContext) -> Iterator[tuple[int, Line]]:
     """Lines of a stored text that begin in a piece."""
     piece = source.piece
     if text.whole is not None:
@@ -189,16 +187,16 @@ def lines_of(text: StoredText, file: BinaryIO, source: Source) -> Iterator[tuple
 
 
 def _split(
-    blocks: Blocks, position: int, source: Source, *, inside: bool = False, end: int | None = None
+    blocks: Blocks, position: int, source: ReadContext, *, inside: bool = False, end: int | None = None
 ) -> Iterator[tuple[int, Line]]:
     """Lines of blocks; too long ones from ``end`` on are counted by the piece in which they begin."""
-    most = source.config.max_line_bytes
+    max_bytes = source.config.max_line_bytes
 
     def on_long(at: int) -> None:
         if end is None or at < end:
-            source.fault("too_long", f"text byte {at}", f"more than {most} bytes")
+            source.fault("too_long", f"text byte {at}", f"more than {max_bytes} bytes")
 
-    return split_lines(blocks, position, most, on_long, inside=inside)
+    return split_lines(blocks, position, max_bytes, on_long, inside=inside)
 
 
 def _plain_blocks(file: BinaryIO) -> Blocks:
@@ -206,11 +204,11 @@ def _plain_blocks(file: BinaryIO) -> Blocks:
         yield block
 
 
-def _documents_lines(file: BinaryIO, source: Source) -> Iterator[tuple[int, Line]]:
+def _documents_lines(file: BinaryIO, source: ReadContext) -> Iterator[tuple[int, Line]]:
     try:
         frames = read_frames(file) or []
     except FormatError as error:
-        yield from _rescued(file, source, error.what)
+        yield from _recover_lines(file, source, error.what)
         return
     for frame in frames:
         if not source.piece.start <= frame.start < source.piece.end:
@@ -226,8 +224,8 @@ def _documents_lines(file: BinaryIO, source: Source) -> Iterator[tuple[int, Line
         yield from _split(iter((raw,)), frame.position, source)
 
 
-def _rescued(file: BinaryIO, source: Source, what: str) -> Iterator[tuple[int, Line]]:
-    """Lines of a documents file without its table of frames, which is one broken thing, however it came."""
+def _recover_lines(file: BinaryIO, source: ReadContext, what: str) -> Iterator[tuple[int, Line]]:
+    """Lines of a documents file without its seek table, which counts as one fault whatever the cause."""
     if not source.is_first:
         return
     before = sum(source.account.broken.values())

@@ -1,4 +1,4 @@
-"""Common parts of all readers: their settings, the piece that is read, and fields that become documents."""
+"""Shared parts of all readers: their config, their context, and the conversion of records to documents."""
 
 import codecs
 import math
@@ -8,12 +8,12 @@ from typing import Any, Literal
 
 from tokenmill.data.document import Document
 from tokenmill.data.formats.account import Account
-from tokenmill.data.formats.characters import mended
+from tokenmill.data.formats.characters import repair_strings
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Piece
 from tokenmill.values import added
 
-__all__ = ["Account", "Format", "ReaderConfig", "Source", "find_text"]
+__all__ = ["Account", "Format", "ReadContext", "ReaderConfig", "find_text"]
 
 _ABSENT = object()
 Format = Literal["auto", "jsonl", "warc", "arc", "parquet", "arrow", "csv", "text", "html"]
@@ -21,17 +21,17 @@ Format = Literal["auto", "jsonl", "warc", "arc", "parquet", "arrow", "csv", "tex
 
 @dataclass(frozen=True, kw_only=True)
 class ReaderConfig:
-    """How input files become documents."""
+    """Reader options."""
 
     input: str = ""
     """Name of the job's input to read; may be empty if there is one."""
     format: Format = "auto"
     """auto: by the name of each file."""
     text_key: str = "text"
-    """Key or column of the text. ``a.b`` is the key ``b`` of the object ``a`` unless a key is called so; the
+    """Key or column of the text. ``a.b`` is the key ``b`` of the object ``a`` unless that key exists; the
     texts of a list are joined by line ends. Empty: records have no text, only metadata."""
     id_key: str = "id"
-    """Key or column of the identity; a record without it is named for its file and place."""
+    """Key or column of the id; the default id is made of file name and position."""
     url_key: str = "url"
     """Key or column of the URL."""
     metadata_keys: tuple[str, ...] | None = None
@@ -43,26 +43,26 @@ class ReaderConfig:
     archive_records: Literal["auto", "pages", "text"] = "auto"
     """Records of an archive that are documents: HTML pages, or extracted text (WET); auto: by the name."""
     digests: Literal["ignore", "count", "drop"] = "count"
-    """What to do with WARC records whose digest does not fit: keep, keep and count, or drop them."""
+    """Handling of WARC records with a wrong digest: keep, keep and count, or drop."""
     encoding: str = added("")
     """Encoding of text files that are not Unicode, such as ``cp1252``; empty: there are none."""
     text_unit: Literal["file", "line", "paragraph"] = "file"
-    """What one document of a plain text file is; paragraphs are separated by blank lines."""
+    """Unit of a plain text file that becomes a document; paragraphs are separated by blank lines."""
     duplicate_ids: Literal["ignore", "count", "stop"] = "count"
-    """What to do when records of one shard have the same identity. They are kept, unless the job stops. The
-    jobs of ``dedup.exact`` with ``by: id`` compare the identities of all shards."""
+    """Handling of duplicate ids within a shard; the records are kept unless the job stops. ``dedup.exact``
+    with ``by: id`` compares ids across shards."""
     missing_column: Literal["stop", "count"] = "stop"
-    """What to do with a Parquet, Arrow or CSV file without a column of texts, or with JSON lines that begin
-    without one text: stop, or count the rows."""
+    """Handling of a Parquet, Arrow or CSV file without the text column, or of JSON lines whose first piece
+    has no text: stop, or count the rows."""
     on_broken: Literal["count", "stop"] = "count"
-    """What to do with a record or file that cannot be read: count it and go on, or stop."""
+    """Handling of an unreadable record or file: count it and continue, or stop."""
     max_broken_share: float = 1.0
     """A shard fails if more than this share of its records cannot be read."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.max_broken_share <= 1:
             raise ConfigError(
-                "max_broken_share is no share",
+                "max_broken_share is out of range",
                 where="reader.max_broken_share",
                 expected="0 … 1",
                 got=str(self.max_broken_share),
@@ -90,49 +90,41 @@ def _check_encoding(name: str) -> None:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Source:
-    """A piece that is being read, and everything its reader must know."""
+class ReadContext:
+    """The piece being read, with the reader's config and counters."""
 
     piece: Piece
-    """The piece."""
     config: ReaderConfig
-    """How to read it."""
     account: Account
-    """Takes counts."""
 
-    def whole(self) -> "Source":
-        """The same file to its end, for formats that are not cut."""
+    def whole(self) -> "ReadContext":
+        """The same file to its end, for formats that cannot be split."""
         return replace(self, piece=replace(self.piece, end=self.piece.num_bytes))
 
     @property
     def is_first(self) -> bool:
-        """True of the one piece of a file that answers for the file as a whole."""
+        """Whether this is the file's first piece, which handles whatever concerns the whole file."""
         return self.piece.start == 0
 
     def fault(self, reason: str, position: object, detail: str = "", *, count: int = 1) -> None:
-        """Count something broken at a place in the file."""
+        """Count something broken at a position in the file."""
         self.account.fault(reason, f"{self.piece.url} at {position}", detail, count=count)
 
     def lose(self, start: int, end: int | None) -> None:
-        """Count stored bytes that damage made unreadable.
-
-        Args:
-            start: the first of them.
-            end: where reading goes on; None if nowhere.
-        """
+        """Count the stored bytes [start, end) as lost to damage; None is the end of the file."""
         self.account.lost_bytes += max(0, (self.piece.num_bytes if end is None else end) - start)
 
-    def mend(self, value: Any) -> Any:
-        """A record's value, or a text, whose strings hold characters and nothing else; see ``characters``."""
-        return mended(value, self.config.encoding, self.account)
+    def repair(self, value: Any) -> Any:
+        """Repair the strings in a value; see ``characters``."""
+        return repair_strings(value, self.config.encoding, self.account)
 
     def document(self, value: Any, position: int, place: str) -> Document | None:
-        """The document of a record's fields, which are used up; None, and a count, if it has no text.
+        """Consume a record's fields to build a document; None, and a count, if it has no text.
 
         Args:
             value: parsed record.
             position: number unique in the file, in the order of the records.
-            place: what kind of number, for messages.
+            place: unit of the position, for messages.
         """
         config = self.config
         if type(value) is not dict:
@@ -140,15 +132,15 @@ class Source:
             return None
         text = value.pop(config.text_key, _ABSENT) if config.text_key else ""
         if text is not None and type(text) is not str:
-            text = self._odd_text(value, text, f"{place} {position}")
+            text = self._nested_text(value, text, f"{place} {position}")
             if text is None:
                 return None
         if text is None:
             self.account.skip("empty")
             return None
-        most = config.max_line_bytes  # of tables nobody has looked yet
-        if len(text) * 4 > most and len(text.encode("utf-8", "surrogatepass")) > most:
-            self.fault("too_long", f"{place} {position}", f"more than {most} bytes")
+        max_bytes = config.max_line_bytes  # not yet checked for table rows
+        if len(text) * 4 > max_bytes and len(text.encode("utf-8", "surrogatepass")) > max_bytes:
+            self.fault("too_long", f"{place} {position}", f"more than {max_bytes} bytes")
             return None
         identity, url = value.pop(config.id_key, None), value.pop(config.url_key, None)
         metadata = value.pop("metadata", None)
@@ -170,7 +162,7 @@ class Source:
             position,
         )
 
-    def _odd_text(self, value: dict[str, Any], text: Any, where: str) -> str | None:
+    def _nested_text(self, value: dict[str, Any], text: Any, where: str) -> str | None:
         key = self.config.text_key
         found = find_text({key: text} if text is not _ABSENT else value, key)
         if isinstance(found, str):
@@ -184,12 +176,7 @@ class Source:
 
 
 def find_text(value: Any, key: str) -> Any:
-    """What lies under a key or a dotted path; texts of lists on the way are joined by line ends.
-
-    Args:
-        value: parsed record.
-        key: name, or names with dots between.
-    """
+    """Value at a key or dotted path of a record; texts in lists on the way are joined by line ends."""
     if not key or value is None or isinstance(value, str):
         return value
     if isinstance(value, list):
@@ -198,17 +185,17 @@ def find_text(value: Any, key: str) -> Any:
     if not isinstance(value, Mapping):
         return None
     if key in value:
-        return find_text(value[key], "") if not isinstance(value[key], list) else _joined(value[key])
+        return find_text(value[key], "") if not isinstance(value[key], list) else _join_texts(value[key])
     head, _, rest = key.partition(".")
     return find_text(value.get(head), rest) if rest else None
 
 
-def _joined(items: list[Any]) -> Any:
+def _join_texts(items: list[Any]) -> Any:
     return "\n".join(items) if items and all(isinstance(item, str) for item in items) else items
 
 
 def _drop(value: Any, path: list[str]) -> None:
-    """Remove what lies under a path, so that metadata do not hold the text once more."""
+    """Remove the value at a path, so that the metadata does not duplicate the text."""
     for item in value if isinstance(value, list) else [value]:
         if not isinstance(item, dict):
             continue

@@ -1,13 +1,13 @@
 """Writers of tables: Parquet and Arrow with the columns id, text, url and metadata (JSON).
 
-Rows are gathered until they make a group of so many bytes; a reader enters a file at any group.
+Rows are buffered into groups of a given size; a reader can start at any group.
 """
 
 from typing import Any, Literal, Protocol
 
 import orjson
 
-from tokenmill.data.document import Document, Sink, to_line
+from tokenmill.data.document import ByteSink, Document, to_line
 from tokenmill.native import optional
 
 COLUMNS = ("id", "text", "url", "metadata")
@@ -20,47 +20,47 @@ class DocumentSink(Protocol):
         """Add a document; returns its bytes before compression."""
 
     def close(self) -> None:
-        """Write what is held, and the end of the file."""
+        """Flush, and finish the file."""
 
 
-class _Valve:
-    """The file as arrow sees it; shut, it swallows what a writer that is thrown away still wants to say."""
+class _ArrowFile:
+    """File object for Arrow that can be muted, to discard the last writes of an abandoned writer."""
 
     closed = False
 
-    def __init__(self, sink: Sink) -> None:
-        self._sink, self.is_shut = sink, False
+    def __init__(self, sink: ByteSink) -> None:
+        self._sink, self.is_muted = sink, False
 
     def write(self, data: bytes) -> int:
-        if not self.is_shut:
+        if not self.is_muted:
             self._sink.write(data)
         return len(data)
 
     def flush(self) -> None:
-        """Nothing is held here."""
+        """Nothing is buffered."""
 
 
 class TableSink:
     """Writes a table; call ``close`` or ``abandon`` at the end, which leave the sink open.
 
     Args:
-        sink: where the bytes go.
+        sink: output stream.
         kind: Parquet, compressed with zstd, or an Arrow IPC file, not compressed, for mapping into memory.
         level: zstd level.
         group_bytes: bytes of text in a row group or record batch.
     """
 
     def __init__(
-        self, sink: Sink, kind: Literal["parquet", "arrow"], *, level: int, group_bytes: int
+        self, sink: ByteSink, kind: Literal["parquet", "arrow"], *, level: int, group_bytes: int
     ) -> None:
         self._arrow = optional("pyarrow", f"writing {kind}")
         self._schema = self._arrow.schema([(name, self._arrow.string()) for name in COLUMNS])
-        self._valve, self._group_bytes = _Valve(sink), group_bytes
+        self._file, self._group_bytes = _ArrowFile(sink), group_bytes
         self._rows: list[tuple[str, str, str, str]] = []
-        self._held = 0
+        self._pending_bytes = 0
         if kind == "parquet":
             self._writer: Any = optional("pyarrow.parquet", "writing Parquet").ParquetWriter(
-                self._valve,
+                self._file,
                 self._schema,
                 compression="zstd",
                 compression_level=level,
@@ -68,18 +68,18 @@ class TableSink:
                 write_statistics=["id", "url"],
             )
         else:
-            self._writer = self._arrow.ipc.new_file(self._valve, self._schema)
+            self._writer = self._arrow.ipc.new_file(self._file, self._schema)
 
     def write(self, document: Document) -> int:
         """Add a document; returns its bytes."""
-        to_line(document)  # refuses what cannot be read again
+        to_line(document)  # raises for values that could not be read back
         metadata = orjson.dumps(document.metadata, option=orjson.OPT_SORT_KEYS).decode()
         row = (document.id, document.text, document.url, metadata)
         num_bytes = sum(len(item) if item.isascii() else len(item.encode()) for item in row)
-        if self._held and self._held + num_bytes > self._group_bytes:
+        if self._pending_bytes and self._pending_bytes + num_bytes > self._group_bytes:
             self._flush()
         self._rows.append(row)
-        self._held += num_bytes
+        self._pending_bytes += num_bytes
         return num_bytes
 
     def close(self) -> None:
@@ -88,8 +88,8 @@ class TableSink:
         self._writer.close()
 
     def abandon(self) -> None:
-        """Write nothing more."""
-        self._valve.is_shut = True
+        """Stop without finishing the file."""
+        self._file.is_muted = True
         self._writer.close()
 
     def _flush(self) -> None:
@@ -99,4 +99,4 @@ class TableSink:
             ]
             batch = self._arrow.record_batch(columns, schema=self._schema)
             self._writer.write_batch(batch)
-        self._rows, self._held = [], 0
+        self._rows, self._pending_bytes = [], 0

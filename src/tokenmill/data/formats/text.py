@@ -1,20 +1,15 @@
-"""Plain text: one document a file, a line or a paragraph."""
+"""Plain text: one document per file, line or paragraph."""
 
 from collections.abc import Iterator
 from typing import BinaryIO
 
 from tokenmill.data.document import Document
 from tokenmill.data.formats.lines import read_lines_of
-from tokenmill.data.formats.reading import Source
+from tokenmill.data.formats.reading import ReadContext
 
 
-def read_text(file: BinaryIO, source: Source) -> Iterator[Document]:
-    """Documents of a text file.
-
-    Args:
-        file: text, plain or compressed.
-        source: the piece; ``text_unit`` of its settings says what a document is.
-    """
+def read_text(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
+    """Documents of a plain or compressed text file, split by ``text_unit``."""
     if source.config.text_unit == "line":
         for position, line in read_lines_of(file, source):
             yield from _document(bytes(line).rstrip(b"\r"), position, source)
@@ -24,32 +19,32 @@ def read_text(file: BinaryIO, source: Source) -> Iterator[Document]:
             yield from _document(data, position, source)
 
 
-def _parts(file: BinaryIO, source: Source, whole: bool) -> Iterator[tuple[int, bytes]]:
+def _parts(file: BinaryIO, source: ReadContext, whole: bool) -> Iterator[tuple[int, bytes]]:
     """Paragraphs, or everything in one, with the byte offsets at which they begin."""
     lines: list[bytes] = []
-    start = held = 0
-    most = source.config.max_line_bytes
+    start = size = 0
+    max_bytes = source.config.max_line_bytes
     for position, line in read_lines_of(file, source):
         text = bytes(line).rstrip(b"\r")
         if not whole and not text.strip():
             if lines:
                 yield start, b"\n".join(lines)
-            lines, held = [], 0
+            lines, size = [], 0
             continue
-        start, held = (start if held else position), held + len(text) + 1
-        if held <= most + 1:
+        start, size = (start if size else position), size + len(text) + 1
+        if size <= max_bytes + 1:
             lines.append(text)
         elif lines:
-            source.fault("too_long", f"byte {start}", f"more than {most} bytes")
+            source.fault("too_long", f"byte {start}", f"more than {max_bytes} bytes")
             lines = []
     if lines:
         yield start, b"\n".join(lines)
 
 
-def _document(data: bytes, position: int, source: Source) -> Iterator[Document]:
+def _document(data: bytes, position: int, source: ReadContext) -> Iterator[Document]:
     if not data.strip():
         return
-    text = source.mend(data.decode("utf-8", "surrogateescape"))
+    text = source.repair(data.decode("utf-8", "surrogateescape"))
     name = source.piece.name
     is_file = source.config.text_unit == "file"
     source.account.documents += 1

@@ -1,4 +1,4 @@
-"""Looking at data: what was kept and dropped by domain, full-text search, and maps of what a corpus is about.
+"""Data inspection: kept and dropped documents by domain, full-text search, and topic maps.
 
     a run's documents ──page.write_page──> inspect.html     kept beside dropped, ten documents per top domain
     documents ──search.run──> index/NNNNN.zip ──search.search──> the best matches

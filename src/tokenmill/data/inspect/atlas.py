@@ -1,4 +1,4 @@
-"""A map of a corpus: documents as points, clusters with the words that tell them apart.
+"""A map of a corpus: documents as points, clusters with their distinguishing words.
 
     documents ──sample──> words ──TF-IDF, truncated SVD──> vectors ──k-means──> clusters ──> words
                                                               └──t-SNE──> points of the map
@@ -12,6 +12,7 @@ data using t-SNE"; labels by class-based TF-IDF: Grootendorst 2022, arXiv 2203.0
 
 import hashlib
 import heapq
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from html import escape
@@ -23,8 +24,7 @@ import orjson
 
 from tokenmill.data.document import Document
 from tokenmill.data.pipeline import pieces_of
-from tokenmill.data.readers import ReaderConfig, read_documents
-from tokenmill.data.reading_report import account_of, report_reading
+from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.stats.groups import domain_of
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
@@ -35,7 +35,7 @@ from tokenmill.native import optional
 Vectors = npt.NDArray[np.float32]
 _EXCERPT = 240
 _LABEL_WORDS = 5
-_MOST_TERMS = 50_000
+_MAX_TERMS = 50_000
 _SIZE = 1000.0
 _HUES = 360
 _STYLE = """<style>
@@ -48,16 +48,16 @@ _STYLE = """<style>
 
 @dataclass(frozen=True, kw_only=True)
 class AtlasConfig:
-    """How documents become a map."""
+    """Options of the map."""
 
     reader: ReaderConfig = field(default_factory=lambda: ReaderConfig(input="documents"))
-    """How input files become documents."""
+    """Reader options."""
     num_documents: int = 5000
-    """Most documents on the map, drawn by a hash of their identity."""
+    """Maximum documents on the map, sampled by a hash of their id."""
     num_clusters: int = 0
     """Clusters; 0: the square root of half the documents, at most 60."""
     num_dimensions: int = 64
-    """Dimensions of the vectors that words give."""
+    """Dimensions of the vectors computed from words."""
     vectors_key: str = ""
     """Metadata key of each document's embedding, a list of numbers; empty: from words."""
     perplexity: float = 30.0
@@ -73,7 +73,7 @@ class Atlas:
     documents: Sequence[Document]
     """D documents, in order of their keys."""
     points: npt.NDArray[np.float64]
-    """[D, 2]: places, each coordinate from 0 to 1."""
+    """[D, 2]: positions, each coordinate from 0 to 1."""
     clusters: npt.NDArray[np.int64]
     """D: cluster of each document, the largest cluster first."""
     labels: Sequence[str]
@@ -105,32 +105,37 @@ def run(config: AtlasConfig, task: Task) -> None:
 
 
 def sample(documents: Iterable[Document], most: int) -> list[Document]:
-    """Documents whose identities have the smallest hashes, in order of their keys."""
+    """Documents whose ids have the smallest hashes, in order of their keys."""
     heap: list[tuple[int, int, Document]] = []
     for document in documents:
-        digest = hashlib.blake2b(document.id.encode("utf-8", "replace"), digest_size=8).digest()
-        entry = (-int.from_bytes(digest, "big"), -document.key, document)
-        if len(heap) < most:
-            heapq.heappush(heap, entry)
-        elif entry[:2] > heap[0][:2]:
-            heapq.heapreplace(heap, entry)
+        add_to_sample(heap, document, most)
     return sorted((document for _, _, document in heap), key=lambda document: document.key)
 
 
+def add_to_sample(heap: list[tuple[int, int, Document]], document: Document, size: int) -> None:
+    """Offer a document to a heap that keeps the ``size`` documents with the smallest id hashes."""
+    digest = hashlib.blake2b(document.id.encode("utf-8", "replace"), digest_size=8).digest()
+    entry = (-int.from_bytes(digest, "big"), -document.key, document)
+    if len(heap) < size:
+        heapq.heappush(heap, entry)
+    elif entry[:2] > heap[0][:2]:
+        heapq.heapreplace(heap, entry)
+
+
 def make_atlas(documents: Sequence[Document], config: AtlasConfig) -> Atlas:
-    """Vectors, clusters, places and labels of documents.
+    """Vectors, clusters, positions and labels of documents.
 
     Raises:
         InputError: there are fewer than four documents with words, or one has no embedding.
     """
-    few = [document for document in documents if document.text.strip()]
-    if len(few) < 4:
-        raise InputError("too few documents for a map", expected="at least 4 with text", got=str(len(few)))
-    terms, names = _terms(few)
-    vectors = _given(few, config.vectors_key) if config.vectors_key else _reduced(terms, config)
+    usable = [document for document in documents if document.text.strip()]
+    if len(usable) < 4:
+        raise InputError("too few documents for a map", expected="at least 4 with text", got=str(len(usable)))
+    terms, names = _terms(usable)
+    vectors = _embeddings(usable, config.vectors_key) if config.vectors_key else _lsa_vectors(terms, config)
     clusters = _clusters(vectors, config)
     points = _points(vectors, config)
-    return Atlas(documents=few, points=points, clusters=clusters, labels=_labels(terms, names, clusters))
+    return Atlas(documents=usable, points=points, clusters=clusters, labels=_labels(terms, names, clusters))
 
 
 def _terms(documents: Sequence[Document]) -> tuple[Any, Sequence[str]]:
@@ -138,7 +143,7 @@ def _terms(documents: Sequence[Document]) -> tuple[Any, Sequence[str]]:
     text = optional("sklearn.feature_extraction.text", "maps")
     few = len(documents) < 100
     counter = text.CountVectorizer(
-        stop_words="english", max_features=_MOST_TERMS, min_df=1 if few else 3, max_df=1.0 if few else 0.5
+        stop_words="english", max_features=_MAX_TERMS, min_df=1 if few else 3, max_df=1.0 if few else 0.5
     )
     try:
         counts = counter.fit_transform([document.text for document in documents])
@@ -147,26 +152,26 @@ def _terms(documents: Sequence[Document]) -> tuple[Any, Sequence[str]]:
     return counts, counter.get_feature_names_out()
 
 
-def _reduced(counts: Any, config: AtlasConfig) -> Vectors:
+def _lsa_vectors(counts: Any, config: AtlasConfig) -> Vectors:
     """[D, dimensions]: rows of length one."""
     text = optional("sklearn.feature_extraction.text", "maps")
     decomposition = optional("sklearn.decomposition", "maps")
     weights = text.TfidfTransformer(sublinear_tf=True).fit_transform(counts)
     dimensions = min(config.num_dimensions, min(weights.shape) - 1)
     reduced = decomposition.TruncatedSVD(max(dimensions, 1), random_state=config.seed).fit_transform(weights)
-    return _unit(np.asarray(reduced, np.float32))
+    return _normalise(np.asarray(reduced, np.float32))
 
 
-def _given(documents: Sequence[Document], key: str) -> Vectors:
+def _embeddings(documents: Sequence[Document], key: str) -> Vectors:
     for document in documents:
         if not isinstance(document.metadata.get(key), list):
             raise InputError(
                 "a document has no embedding", where=document.id, expected=f"a list under {key!r}"
             )
-    return _unit(np.array([document.metadata[key] for document in documents], np.float32))
+    return _normalise(np.array([document.metadata[key] for document in documents], np.float32))
 
 
-def _unit(vectors: Vectors) -> Vectors:
+def _normalise(vectors: Vectors) -> Vectors:
     lengths = np.linalg.norm(vectors, axis=1, keepdims=True)
     return np.asarray(vectors / np.maximum(lengths, 1e-12), np.float32)
 
@@ -175,12 +180,14 @@ def _clusters(vectors: Vectors, config: AtlasConfig) -> npt.NDArray[np.int64]:
     """D: clusters, numbered from the largest."""
     cluster = optional("sklearn.cluster", "maps")
     count = config.num_clusters or min(60, max(2, int((len(vectors) / 2) ** 0.5)))
-    found = cluster.KMeans(min(count, len(vectors)), n_init=3, random_state=config.seed).fit_predict(vectors)
-    sizes = np.bincount(found)
+    assigned = cluster.KMeans(min(count, len(vectors)), n_init=3, random_state=config.seed).fit_predict(
+        vectors
+    )
+    sizes = np.bincount(assigned)
     order = np.lexsort((np.arange(len(sizes)), -sizes))
-    places = np.empty(len(sizes), np.int64)
-    places[order] = np.arange(len(sizes))
-    return np.asarray(places[found])
+    ranks = np.empty(len(sizes), np.int64)
+    ranks[order] = np.arange(len(sizes))
+    return np.asarray(ranks[assigned])
 
 
 def _points(vectors: Vectors, config: AtlasConfig) -> npt.NDArray[np.float64]:
@@ -188,9 +195,9 @@ def _points(vectors: Vectors, config: AtlasConfig) -> npt.NDArray[np.float64]:
     perplexity = min(config.perplexity, (len(vectors) - 1) / 3)
     start = "pca" if vectors.shape[1] > 1 else "random"
     tsne = manifold.TSNE(2, perplexity=perplexity, init=start, random_state=config.seed)
-    places = np.asarray(tsne.fit_transform(vectors), np.float64)
-    low, high = places.min(axis=0), places.max(axis=0)
-    return np.asarray((places - low) / np.maximum(high - low, 1e-12))
+    points = np.asarray(tsne.fit_transform(vectors), np.float64)
+    low, high = points.min(axis=0), points.max(axis=0)
+    return np.asarray((points - low) / np.maximum(high - low, 1e-12))
 
 
 def _labels(counts: Any, names: Sequence[str], clusters: npt.NDArray[np.int64]) -> list[str]:
@@ -227,7 +234,7 @@ def html_of(atlas: Atlas) -> str:
     parts = [_STYLE, '<header><p class="kicker">tokenmill</p><h1>Map of the corpus</h1>']
     parts.append(
         f'<p class="quiet">{len(atlas.documents):,} documents, {len(atlas.labels)} clusters; near points are '
-        "documents with like words; hover over one to read how it begins</p></header>"
+        "documents with similar words; hover over one to read how it begins</p></header>"
     )
     parts.append(f'<svg class="map" viewBox="-20 -20 {_SIZE + 40:.0f} {_SIZE + 40:.0f}" role="img">')
     parts += [_dot(atlas, index) for index in range(len(atlas.documents))]
@@ -262,9 +269,7 @@ def _name(atlas: Atlas, cluster: int) -> str:
 
 
 def _domains(atlas: Atlas, cluster: int) -> str:
-    counts: dict[str, int] = {}
-    for index in np.flatnonzero(atlas.clusters == cluster).tolist():
-        domain = domain_of(atlas.documents[index].url)
-        counts[domain] = counts.get(domain, 0) + 1
+    members = np.flatnonzero(atlas.clusters == cluster).tolist()
+    counts = Counter(domain_of(atlas.documents[index].url) for index in members)
     best = sorted(counts.items(), key=lambda item: (-item[1], item[0]))[:3]
     return ", ".join(f"{domain or 'unknown'} {count:,}" for domain, count in best)

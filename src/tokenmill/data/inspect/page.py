@@ -1,11 +1,8 @@
 """The inspection of a run: for every job with documents, kept beside dropped, by domain.
 
-Documents are drawn by a hash of their identity, so a page shows the same ones each time, and whatever the
-shards were.
+Documents are sampled by a hash of their id, so the page is reproducible and independent of the sharding.
 """
 
-import hashlib
-import heapq
 import io
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,9 +14,9 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.data.document import EXTENSION, Document
 from tokenmill.data.inspect import search, tokens
+from tokenmill.data.inspect.atlas import add_to_sample
 from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.stats.groups import UNKNOWN, domain_of
-from tokenmill.data.warc import Account
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Piece
 from tokenmill.executors.ledger import JobFolder
@@ -29,7 +26,7 @@ from tokenmill.operations.funnel import blocks_of
 
 _EXCERPT = 1200
 _SAMPLES = ("Kept documents", "Dropped documents")
-"""Figures of every pipeline that say less than this page."""
+"""Pipeline figures that this page makes redundant."""
 _STYLE = (
     f"""<style>{tokens.STYLE}"""
     """
@@ -42,7 +39,7 @@ _STYLE = (
 
 @dataclass(frozen=True, kw_only=True)
 class InspectionSettings:
-    """How much an inspection shows."""
+    """Size limits of an inspection."""
 
     num_domains: int = 20
     """Domains with the most documents."""
@@ -54,18 +51,16 @@ class InspectionSettings:
 
 @dataclass(kw_only=True)
 class Domain:
-    """What a job did to a domain."""
+    """A job's kept and dropped documents of one domain."""
 
     kept: int = 0
-    """Documents kept."""
     dropped: int = 0
-    """Documents dropped."""
     reasons: dict[str, int] = field(default_factory=dict)
     """Dropped documents by block and reason."""
     samples: dict[str, list[tuple[int, int, Document]]] = field(
         default_factory=lambda: {"kept": [], "dropped": []}
     )
-    """Drawn documents, each under the negative of its draw, as heaps."""
+    """Heaps of ``add_to_sample``."""
 
     @property
     def documents(self) -> int:
@@ -75,48 +70,40 @@ class Domain:
 
 @dataclass(kw_only=True)
 class Inspection:
-    """What was seen of a job's documents."""
+    """Summary of a job's documents."""
 
     job: str
-    """Name of the job."""
     domains: dict[str, Domain]
-    """By name."""
     left_out: int
-    """Files that were not read because enough documents were."""
+    """Files skipped because the document limit was reached."""
     counters: Mapping[str, float]
-    """The job's counters."""
     views: Sequence[tokens.TokenView] = ()
     """Its documents as tokens."""
     figures: Sequence[Mapping[str, Any]] = ()
-    """What the job shows beside documents: lines and sentences that it took out, pairs side by side."""
+    """The job's own figures: removed lines and sentences, duplicate pairs."""
 
 
 def inspect_run(run_url: str, job: str, settings: InspectionSettings) -> list[Inspection]:
-    """Inspect a job of a run, or all that have documents.
-
-    Args:
-        run_url: folder of the run.
-        job: name; empty: all jobs.
-        settings: how much.
+    """Inspect one job of a run or, if ``job`` is empty, all that have documents.
 
     Raises:
-        ConfigError: no such job, or nothing to look at.
+        ConfigError: no such job, or nothing to inspect.
     """
-    found = []
+    inspections = []
     for name, folder in folders_of(run_url, job).items():
         ports = document_files(folder)
         views = tokens.token_views(name, folder, settings.documents_per_domain)
         if ports or views:
-            found.append(_inspect(name, folder, ports, settings))
-            found[-1].views = views
-    if not found:
+            inspections.append(_inspect(name, folder, ports, settings))
+            inspections[-1].views = views
+    if not inspections:
         raise ConfigError(
             "there are no documents to look at",
             where=f"{run_url} {job}".strip(),
             expected="a complete job that writes documents or token shards",
-            fix="name another job, or wait until it is complete; `tokenmill status` tells",
+            fix="name another job, or wait until it is complete; see `tokenmill status`",
         )
-    return found
+    return inspections
 
 
 def document_files(folder: JobFolder) -> dict[str, list[Piece]]:
@@ -134,12 +121,7 @@ def document_files(folder: JobFolder) -> dict[str, list[Piece]]:
 
 
 def make_search_index(ports: Mapping[str, Sequence[Piece]], url: str) -> None:
-    """Index the documents of a job, kept and dropped, into one file; see ``search``.
-
-    Args:
-        ports: documents files.
-        url: the file, which appears whole or not at all.
-    """
+    """Atomically write one search index of a job's kept and dropped documents; see ``search``."""
     documents = (document for pieces in ports.values() for piece in pieces for document in _documents(piece))
     with tempfile.TemporaryDirectory(prefix="tokenmill-index-") as folder:
         search.make_index(documents, Path(folder))
@@ -162,7 +144,7 @@ def _inspect(
             for document in _documents(piece):
                 count += 1
                 domain = domains.setdefault(domain_of(document.url) or UNKNOWN, Domain())
-                _account(domain, document, settings.documents_per_domain)
+                _count_document(domain, document, settings.documents_per_domain)
     manifest = folder.manifest() or {}
     figures = [
         figure
@@ -174,23 +156,17 @@ def _inspect(
 
 
 def _documents(piece: Piece) -> Iterator[Document]:
-    yield from read_documents([piece], ReaderConfig(format="jsonl"), Account())
+    yield from read_documents([piece], ReaderConfig(format="jsonl"))
 
 
-def _account(domain: Domain, document: Document, most: int) -> None:
+def _count_document(domain: Domain, document: Document, num_samples: int) -> None:
     reason = _reason_of(document)
     if reason:
         domain.dropped += 1
         domain.reasons[reason] = domain.reasons.get(reason, 0) + 1
     else:
         domain.kept += 1
-    heap = domain.samples["dropped" if reason else "kept"]
-    digest = hashlib.blake2b(document.id.encode("utf-8", "replace"), digest_size=8).digest()
-    entry = (-int.from_bytes(digest, "big"), -document.key, document)
-    if len(heap) < most:
-        heapq.heappush(heap, entry)
-    elif entry[:2] > heap[0][:2]:
-        heapq.heapreplace(heap, entry)
+    add_to_sample(domain.samples["dropped" if reason else "kept"], document, num_samples)
 
 
 def _reason_of(document: Document) -> str:
@@ -207,33 +183,33 @@ def write_page(run_url: str, inspections: Sequence[Inspection], settings: Inspec
 
 def html_of(run_url: str, inspections: Sequence[Inspection], settings: InspectionSettings) -> str:
     """The page, self-contained and without script."""
-    links = " · ".join(f'<a href="#job-{escape(found.job)}">{escape(found.job)}</a>' for found in inspections)
+    links = " · ".join(f'<a href="#job-{escape(each.job)}">{escape(each.job)}</a>' for each in inspections)
     header = (
         f'<header><p class="kicker">tokenmill inspect</p><h1>{escape(run_url)}</h1>'
         f'<p class="quiet">Kept beside dropped, {settings.documents_per_domain} documents of each for every '
         f"one of the {settings.num_domains} largest domains. {links}</p></header>"
     )
-    body = [_STYLE, header, *(_section(found, settings) for found in inspections)]
+    body = [_STYLE, header, *(_section(each, settings) for each in inspections)]
     return page.whole_page("tokenmill inspect", body)
 
 
-def _section(found: Inspection, settings: InspectionSettings) -> str:
-    parts = [_documents_part(found, settings)] if found.domains else []
-    parts += map(tokens.html_of, found.views)
-    return f'<div id="job-{escape(found.job)}">{page.page_section(found.job, "".join(parts))}</div>'
+def _section(inspection: Inspection, settings: InspectionSettings) -> str:
+    parts = [_documents_part(inspection, settings)] if inspection.domains else []
+    parts += map(tokens.html_of, inspection.views)
+    return f'<div id="job-{escape(inspection.job)}">{page.page_section(inspection.job, "".join(parts))}</div>'
 
 
-def _documents_part(found: Inspection, settings: InspectionSettings) -> str:
-    order = sorted(found.domains, key=lambda name: (-found.domains[name].documents, name))
+def _documents_part(inspection: Inspection, settings: InspectionSettings) -> str:
+    order = sorted(inspection.domains, key=lambda name: (-inspection.domains[name].documents, name))
     shown = order[: settings.num_domains]
-    kept = sum(domain.kept for domain in found.domains.values())
-    dropped = sum(domain.dropped for domain in found.domains.values())
+    kept = sum(domain.kept for domain in inspection.domains.values())
+    dropped = sum(domain.dropped for domain in inspection.domains.values())
     note = f"{kept:,} kept, {dropped:,} dropped, {len(order):,} domains"
-    if found.left_out:
-        note += f"; {found.left_out:,} files were not read"
-    content = [f'<p class="quiet">{note}</p>', _funnel(found.counters), _table(found, shown)]
-    content += [_domain(name, found.domains[name]) for name in shown]
-    return "".join([*content, page.figure_grid(found.figures)])
+    if inspection.left_out:
+        note += f"; {inspection.left_out:,} files were not read"
+    content = [f'<p class="quiet">{note}</p>', _funnel(inspection.counters), _table(inspection, shown)]
+    content += [_domain(name, inspection.domains[name]) for name in shown]
+    return "".join([*content, page.figure_grid(inspection.figures)])
 
 
 def _funnel(counters: Mapping[str, float]) -> str:
@@ -252,10 +228,10 @@ def _funnel(counters: Mapping[str, float]) -> str:
     return f"<h3>What each block lets through</h3>{page.table(columns, rows)}" if rows else ""
 
 
-def _table(found: Inspection, shown: Sequence[str]) -> str:
+def _table(inspection: Inspection, shown: Sequence[str]) -> str:
     rows = []
     for name in shown:
-        domain = found.domains[name]
+        domain = inspection.domains[name]
         reasons = sorted(domain.reasons.items(), key=lambda item: (-item[1], item[0]))[:3]
         share = f"{100 * domain.kept / domain.documents:.0f} %"
         why = ", ".join(f"{reason} {count:,}" for reason, count in reasons)
@@ -267,11 +243,8 @@ def _table(found: Inspection, shown: Sequence[str]) -> str:
 def _domain(name: str, domain: Domain) -> str:
     columns = []
     for title in ("kept", "dropped"):
-        drawn = [
-            document
-            for _, _, document in sorted(domain.samples[title], key=lambda item: (-item[0], -item[1]))
-        ]
-        articles = "".join(map(_article, drawn)) or '<p class="quiet">none</p>'
+        entries = sorted(domain.samples[title], key=lambda item: (-item[0], -item[1]))
+        articles = "".join(_article(document) for _, _, document in entries) or '<p class="quiet">none</p>'
         columns.append(f"<div><h4>{title}</h4>{articles}</div>")
     summary = f"{escape(name)} <small>{domain.kept:,} kept, {domain.dropped:,} dropped</small>"
     return (
@@ -282,12 +255,12 @@ def _domain(name: str, domain: Domain) -> str:
 def _article(document: Document) -> str:
     text = document.text
     shown = text if len(text) <= _EXCERPT else f"{text[:_EXCERPT]} … ({len(text):,} characters)"
-    notes = [_reason_of(document), _facts(document.metadata)]
+    notes = [_reason_of(document), _metadata_note(document.metadata)]
     note = "".join(f'<p class="quiet">{escape(text)}</p>' for text in notes if text)
     title = escape(document.url or document.id)
     return f"<article><h4>{title}</h4>{note}<blockquote>{escape(shown) or '(no text)'}</blockquote></article>"
 
 
-def _facts(metadata: Mapping[str, Any]) -> str:
+def _metadata_note(metadata: Mapping[str, Any]) -> str:
     names = ("language", "language_score", "perplexity", "cluster_size", "error")
     return ", ".join(f"{name} {metadata[name]}" for name in names if name in metadata)

@@ -1,7 +1,7 @@
 """Full-text search in documents, by an inverted index with BM25 scores (Tantivy).
 
 An index is a zip file, stored without compression since the index is compressed already. A job writes one per
-shard; a search asks all of them and puts the best together.
+shard; a search queries all of them and merges the best hits.
 
 Robertson and Zaragoza 2009, "The Probabilistic Relevance Framework: BM25 and Beyond".
 """
@@ -18,10 +18,9 @@ from typing import IO, Any, cast
 import orjson
 
 from tokenmill import storage
-from tokenmill.data.document import Document, Sink
+from tokenmill.data.document import ByteSink, Document
 from tokenmill.data.pipeline import pieces_of
-from tokenmill.data.readers import ReaderConfig, read_documents
-from tokenmill.data.reading_report import account_of, report_reading
+from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.stats.groups import domain_of
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.job import Task
@@ -38,11 +37,11 @@ FIELDS = ("text", *_RAW_FIELDS)
 
 
 @dataclass(frozen=True, kw_only=True)
-class IndexConfig:
-    """How documents are indexed."""
+class SearchIndexConfig:
+    """Options of the search index."""
 
     reader: ReaderConfig = field(default_factory=lambda: ReaderConfig(input="documents"))
-    """How input files become documents."""
+    """Reader options."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,9 +49,8 @@ class Hit:
     """A document that matches a query."""
 
     score: float
-    """BM25 score; larger is better. Scores of several indexes are alike if their documents are."""
+    """BM25 score; larger is better. Comparable across indexes of similar documents."""
     id: str
-    """Identity of the document."""
     url: str
     """Its URL; empty if unknown."""
     reason: str
@@ -62,7 +60,7 @@ class Hit:
 
 
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("index",)))
-def run(config: IndexConfig, task: Task) -> None:
+def run(config: SearchIndexConfig, task: Task) -> None:
     """Entry: index the documents of a shard into one file."""
     account = account_of(task)
     documents = read_documents(pieces_of(task, config.reader.input), config.reader, account)
@@ -111,7 +109,7 @@ def _schema(tantivy: Any) -> Any:
     return builder.build()
 
 
-def pack(folder: Path, file: Sink) -> None:
+def pack(folder: Path, file: ByteSink) -> None:
     """Write an index's files as one zip, locks left out."""
     with zipfile.ZipFile(cast("IO[bytes]", file), "w", zipfile.ZIP_STORED) as archive:
         for path in sorted(folder.iterdir()):
@@ -120,8 +118,8 @@ def pack(folder: Path, file: Sink) -> None:
 
 
 @contextmanager
-def unpacked(url: str) -> Iterator[Path]:
-    """Folder with the files of a packed index, for as long as it is looked at.
+def open_index(url: str) -> Iterator[Path]:
+    """Unpack an index into a temporary folder.
 
     Raises:
         FormatError: the file is not an index of this version.
@@ -131,7 +129,10 @@ def unpacked(url: str) -> Iterator[Path]:
             info = _unpack(url, Path(folder))
         except (zipfile.BadZipFile, FileNotFoundError, orjson.JSONDecodeError) as error:
             raise FormatError("not a search index", where=url, got=str(error)) from error
-        _check(info, url)
+        if (version := info.get("format")) != _FORMAT:
+            raise FormatError(
+                "a search index of another version", where=url, expected=str(_FORMAT), got=str(version)
+            )
         yield Path(folder)
 
 
@@ -141,23 +142,13 @@ def _unpack(url: str, folder: Path) -> Any:
     return orjson.loads((folder / _INFO).read_bytes())
 
 
-def _check(info: Any, where: str) -> None:
-    if info.get("format") != _FORMAT:
-        raise FormatError(
-            "a search index of another version",
-            where=where,
-            expected=str(_FORMAT),
-            got=str(info.get("format")),
-        )
-
-
 def search_folder(folder: Path, query: str, limit: int) -> tuple[int, list[Hit]]:
     """Number of documents that match, and the best of them.
 
     Args:
         folder: an index, unpacked.
         query: words; ``"a phrase"``, ``AND``, ``OR``, ``-not``, ``field:value``.
-        limit: most hits.
+        limit: maximum hits.
 
     Raises:
         ConfigError: the query cannot be understood.
@@ -174,10 +165,10 @@ def search_folder(folder: Path, query: str, limit: int) -> tuple[int, list[Hit]]
             fix=f"write it like {EXAMPLE_QUERY}",
         ) from error
     searcher = index.searcher()
-    found = searcher.search(parsed, limit)
+    result = searcher.search(parsed, limit)
     snippets = tantivy.SnippetGenerator.create(searcher, parsed, index.schema, "text")
     snippets.set_max_num_chars(_SNIPPET_CHARACTERS)
-    return int(found.count), [_hit(score, searcher.doc(place), snippets) for score, place in found.hits]
+    return int(result.count), [_hit(score, searcher.doc(address), snippets) for score, address in result.hits]
 
 
 def _hit(score: float, stored: Any, snippets: Any) -> Hit:
@@ -193,17 +184,11 @@ def _hit(score: float, stored: Any, snippets: Any) -> Hit:
 
 
 def search(urls: Sequence[str], query: str, limit: int = 10) -> tuple[int, list[Hit]]:
-    """Number of matches in several packed indexes, and the best of them.
-
-    Args:
-        urls: indexes that ``run`` wrote.
-        query: see ``search_folder``.
-        limit: most hits.
-    """
+    """Like ``search_folder``, over several packed indexes that ``run`` wrote."""
     total = 0
     hits: list[Hit] = []
     for url in urls:
-        with unpacked(url) as folder:
+        with open_index(url) as folder:
             count, found = search_folder(folder, query, limit)
         total += count
         hits += found
@@ -211,5 +196,5 @@ def search(urls: Sequence[str], query: str, limit: int = 10) -> tuple[int, list[
 
 
 def best(hits: Iterable[Hit], limit: int) -> list[Hit]:
-    """Hits with the largest scores; of equals the first by identity."""
+    """Hits with the largest scores; ties are ordered by id."""
     return sorted(hits, key=lambda hit: (-hit.score, hit.id))[:limit]

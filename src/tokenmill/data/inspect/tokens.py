@@ -1,4 +1,4 @@
-"""Documents as the model will see them: where the tokenizer cut, and where a document ends."""
+"""Documents as the model will see them, with token and document boundaries."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -16,37 +16,28 @@ STYLE = """
   background: color-mix(in srgb, var(--p0) 22%, transparent) } .tokens span:nth-child(even) {
   background: color-mix(in srgb, var(--p1) 22%, transparent) }
 """
-_FEW_FILES, _MOST_TOKENS = 20, 400
+_MAX_FILES, _MAX_TOKENS = 20, 400
 
 
 @dataclass(frozen=True, kw_only=True)
 class TokenView:
-    """What a job made of documents."""
+    """Sample of one port of token shards."""
 
     job: str
-    """Name of the job."""
     port: str
-    """Port of the shards."""
     num_shards: int
-    """Shards of the port."""
     documents: int
-    """Documents in those that were looked at."""
+    """Documents in the inspected shards."""
     tokens: int
     """Their tokens, end tokens included."""
     looked_at: int
-    """Shards that were looked at."""
+    """Number of inspected shards."""
     samples: Sequence[tuple[str, Sequence[str], int]]
-    """Where a document stands, its first tokens as texts, and the number of its tokens."""
+    """Per document: its location, the texts of its first tokens, and its token count."""
 
 
 def token_views(name: str, folder: JobFolder, num_documents: int) -> list[TokenView]:
-    """What a complete job's ports of token shards hold; nothing without shards or a tokenizer in its inputs.
-
-    Args:
-        name: of the job.
-        folder: of the job.
-        num_documents: documents to show of each port.
-    """
+    """Views of ``num_documents`` per token port of a complete job; none if no input has a tokenizer."""
     ports: dict[str, list[Any]] = {}
     for output in (folder.manifest() or {}).get("outputs", ()):
         if output["name"].endswith(EXTENSION):
@@ -70,41 +61,36 @@ def _view(
 ) -> TokenView:
     samples: list[tuple[str, Sequence[str], int]] = []
     documents = tokens = 0
-    looked_at = outputs[:_FEW_FILES]
-    for output in looked_at:
+    inspected = outputs[:_MAX_FILES]
+    for output in inspected:
         shard = TokenShard(folder.at(output["path"]))
         documents, tokens = documents + len(shard), tokens + shard.num_tokens
         for index in range(min(len(shard), num_documents - len(samples))):
             ids = [int(token) for token in shard.document(index)]
             where = f"{output['name']}, document {index}"
-            samples.append((where, pieces(tokenizer, ids[:_MOST_TOKENS]), len(ids)))
+            samples.append((where, pieces(tokenizer, ids[:_MAX_TOKENS]), len(ids)))
     return TokenView(
         job=name,
         port=port,
         num_shards=len(outputs),
         documents=documents,
         tokens=tokens,
-        looked_at=len(looked_at),
+        looked_at=len(inspected),
         samples=samples,
     )
 
 
 def pieces(tokenizer: Tokenizer, ids: Sequence[int]) -> list[str]:
-    """Texts of tokens; those that are parts of one character stay together.
-
-    Args:
-        tokenizer: theirs.
-        ids: tokens in order.
-    """
-    found: list[str] = []
+    """Texts of tokens; those that are parts of one character stay together."""
+    texts: list[str] = []
     pending: list[int] = []
     for token in ids:
         pending.append(token)
         text = tokenizer.decode(pending)
         if "\ufffd" not in text or len(pending) > 4:
-            found.append(text)
+            texts.append(text)
             pending = []
-    return [*found, tokenizer.decode(pending)] if pending else found
+    return [*texts, tokenizer.decode(pending)] if pending else texts
 
 
 def html_of(view: TokenView) -> str:

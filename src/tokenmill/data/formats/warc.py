@@ -1,4 +1,4 @@
-"""Pages of web archives: WARC 0.18 to 1.1, plain or compressed with gzip or zstd; text of WET.
+"""HTML pages of WARC 0.18 to 1.1 (plain, gzip or zstd), and the texts of WET files.
 
     record ── response ── HTTP headers ── encodings undone ──┐
            └─ resource, as folders of pages are packed ──────┴─ HTML? ── text ── Document
@@ -14,14 +14,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, BinaryIO
 
-from tokenmill.data.archives import Headers, Layout, Text, read_records
-from tokenmill.data.bodies import decoded, is_binary
 from tokenmill.data.document import Document
-from tokenmill.data.encodings import decode_html
-from tokenmill.data.formats.reading import Account, Source
-from tokenmill.data.members import WARC_MARK, GzipText, Mark, find_member
+from tokenmill.data.formats.archives import ArchiveLayout, ArchiveStream, Headers, read_records
+from tokenmill.data.formats.bodies import decode_body, is_binary
+from tokenmill.data.formats.encodings import decode_html
+from tokenmill.data.formats.members import WARC_MARK, MemberReader, RecordMark, find_member
+from tokenmill.data.formats.reading import Account, ReadContext
 
-__all__ = ["WARC_MARK", "Account", "GzipText", "Mark", "find_member", "page_of", "read_warc"]
+__all__ = ["WARC_MARK", "Account", "MemberReader", "RecordMark", "find_member", "page_of", "read_warc"]
 
 HTML_TYPES = ("text/html", "application/xhtml+xml")
 TEXT_KIND = "conversion"
@@ -37,42 +37,31 @@ _PROBE_BYTES = 4096
 _DIGESTS = ("md5", "sha1", "sha256", "sha512")
 
 
-def _read_head(text: Text) -> tuple[Headers, int]:
+def _read_head(text: ArchiveStream) -> tuple[Headers, int]:
     if text.peek(5) != b"WARC/":
         raise ValueError(f"no record begins with {text.peek(40)!r}")
-    found = text.take_match(_HEAD)
-    if found is None:
+    match = text.take_match(_HEAD)
+    if match is None:
         raise EOFError("the head of a record has no end")
-    headers = Headers(found[1], "utf-8")
+    headers = Headers(match[1], "utf-8")
     length = headers.get("Content-Length")
     if not length.isdecimal():
         raise ValueError(f"a record's Content-Length is {length!r}")
     return headers, int(length)
 
 
-_LAYOUT = Layout(
+_LAYOUT = ArchiveLayout(
     name="warc", mark=WARC_MARK, opening=re.compile(rb"\nWARC/\d\.\d+\r?\n"), read_head=_read_head
 )
 
 
-def read_warc(file: BinaryIO, source: Source) -> Iterator[Document]:
-    """HTML pages of the records that begin in a piece, their text still HTML; or their text, of a WET file.
-
-    Args:
-        file: the archive.
-        source: which bytes of it.
-    """
+def read_warc(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
+    """HTML pages of the records that begin in a piece; for a WET file, their extracted texts."""
     yield from pages_of(file, source, _LAYOUT)
 
 
-def pages_of(file: BinaryIO, source: Source, layout: Layout) -> Iterator[Document]:
-    """Documents of the records of an archive.
-
-    Args:
-        file: the archive.
-        source: which bytes of it.
-        layout: its kind.
-    """
+def pages_of(file: BinaryIO, source: ReadContext, layout: ArchiveLayout) -> Iterator[Document]:
+    """Documents of the records of an archive."""
     piece = source.piece
     for record in read_records(file, source, layout):
         document = page_of(record, f"{piece.url} at byte {record.place}", source)
@@ -83,16 +72,16 @@ def pages_of(file: BinaryIO, source: Source, layout: Layout) -> Iterator[Documen
             yield document
 
 
-def page_of(record: Any, where: str, source: Source) -> Document | None:
-    """The page of a record, or None and a count of why not.
+def page_of(record: Any, where: str, source: ReadContext) -> Document | None:
+    """The page of a record; None, and a counted reason, if it has none.
 
     Args:
-        record: ours, or of fastwarc with its HTTP headers not parsed.
-        where: file and place, for messages.
+        record: ours, or fastwarc's with unparsed HTTP headers.
+        where: file and offset, for messages.
         source: the piece.
     """
     account, headers = source.account, record.headers
-    reason = _unwanted(record, source)
+    reason = _record_skip_reason(record, source)
     if reason:
         account.skip(reason)
         return None
@@ -105,7 +94,9 @@ def page_of(record: Any, where: str, source: Source) -> Document | None:
     if isinstance(page, str):
         account.skip(page)
         return None
-    if source.config.digests != "ignore" and not _fits(headers.get("WARC-Block-Digest") or "", block):
+    if source.config.digests != "ignore" and not _digest_matches(
+        headers.get("WARC-Block-Digest") or "", block
+    ):
         if source.config.digests == "drop":
             account.fault("wrong_digest", where)
             return None
@@ -128,14 +119,14 @@ def _document(page: "_Page", headers: Any, account: Account) -> Document:
     return Document(id=headers.get("WARC-Record-ID") or url, text=text, url=url, metadata=metadata)
 
 
-def wants_text(source: Source) -> bool:
+def wants_text(source: ReadContext) -> bool:
     """Whether records of extracted text are wanted, rather than pages."""
     asked = source.config.archive_records
     return asked == "text" or (asked == "auto" and source.piece.url.lower().endswith(WET))
 
 
-def _unwanted(record: Any, source: Source) -> str:
-    """Why a record is not read, whatever it holds."""
+def _record_skip_reason(record: Any, source: ReadContext) -> str:
+    """Reason to skip a record without reading it; empty if there is none."""
     kind = (record.headers.get("WARC-Type") or "").lower()
     if kind not in ((TEXT_KIND,) if wants_text(source) else _PAGE_KINDS):
         return f"type_{kind if kind in _KINDS else 'unknown'}"
@@ -144,18 +135,16 @@ def _unwanted(record: Any, source: Source) -> str:
 
 @dataclass(frozen=True, kw_only=True)
 class _Page:
-    """The page of a record."""
-
     payload: bytes
-    """The page, without encodings of HTTP."""
+    """The body after HTTP decoding."""
     charset: str | None
-    """The encoding that the server names."""
+    """Charset declared by the server."""
     is_whole: bool
-    """Whether its encodings had their ends."""
+    """Whether every HTTP encoding ended properly."""
 
 
 def _page(block: bytes, headers: Any, max_bytes: int) -> _Page | str:
-    """The page in the block of a record, or why there is none, as a word.
+    """The page in a record's block, or the reason to skip it.
 
     Raises:
         OSError: the body is damaged.
@@ -173,20 +162,20 @@ def _page(block: bytes, headers: Any, max_bytes: int) -> _Page | str:
         encodings = [name for value in values for name in reversed(value.split(","))]
     elif kind == "response":
         return "not_http"
-    found = _TYPE.search(content_type or headers.get("WARC-Identified-Payload-Type") or "")
-    page_type = found[0].lower() if found else ""
+    match = _TYPE.search(content_type or headers.get("WARC-Identified-Payload-Type") or "")
+    page_type = match[0].lower() if match else ""
     if kind != TEXT_KIND and page_type and page_type not in HTML_TYPES:
         return "not_html"
     body, is_cut = block[message.end() :] if message else block, bool(headers.get("WARC-Truncated"))
-    payload, is_whole = decoded(body, encodings, max_bytes, is_cut=is_cut)
+    payload, is_whole = decode_body(body, encodings, max_bytes, is_cut=is_cut)
     charset = _CHARSET.search(content_type)
-    return _flaw(payload, max_bytes, is_typed=bool(page_type)) or _Page(
+    return _payload_skip_reason(payload, max_bytes, is_typed=bool(page_type)) or _Page(
         payload=payload, charset=charset[1] if charset else None, is_whole=is_whole
     )
 
 
-def _flaw(payload: bytes, max_bytes: int, *, is_typed: bool) -> str:
-    """Why the bytes of what should be a page are none."""
+def _payload_skip_reason(payload: bytes, max_bytes: int, *, is_typed: bool) -> str:
+    """Reason why a payload is not a usable page; empty if it is."""
     if len(payload) > max_bytes:
         return "too_large"
     if not payload.strip():
@@ -196,11 +185,11 @@ def _flaw(payload: bytes, max_bytes: int, *, is_typed: bool) -> str:
     return "" if is_typed or b"<html" in payload[:_PROBE_BYTES].lower() else "not_html"
 
 
-def _fits(digest: str, block: bytes) -> bool:
-    """Whether a digest is that of a block, or of an unknown kind."""
+def _digest_matches(digest: str, block: bytes) -> bool:
+    """Whether a digest matches a block; true for unknown algorithms."""
     algorithm, _, value = digest.partition(":")
     name = algorithm.strip().lower().replace("-", "")
     if name not in _DIGESTS:
         return True
-    found = hashlib.new(name, block, usedforsecurity=False).digest()
-    return value.strip().lower() in (found.hex(), base64.b32encode(found).decode().lower())
+    actual = hashlib.new(name, block, usedforsecurity=False).digest()
+    return value.strip().lower() in (actual.hex(), base64.b32encode(actual).decode().lower())

@@ -13,8 +13,8 @@ import pytest
 from tokenmill import storage
 from tokenmill.data.dedup.exact import ExactConfig, run_hashes
 from tokenmill.data.dedup.exact import run_together as run_exact_together
+from tokenmill.data.dedup.gang import share_of
 from tokenmill.data.dedup.tables import read_table
-from tokenmill.data.dedup.together import share_of
 from tokenmill.data.readers import read_documents
 from tokenmill.errors import FormatError
 from tokenmill.executors.driver import run_recipe

@@ -1,7 +1,7 @@
-"""Text of archives that compress record by record, and where in the file their records begin.
+"""Decompression of archives that compress record by record.
 
-A member is a part of the file that decompresses on its own: of gzip a member, of zstd a frame. Readers enter
-a file at the first member that begins with a record, and go on at such a one after damage.
+A member is a part of the file that decompresses on its own: a gzip member or a zstd frame. Readers start at
+the first member that begins with a record, and resume at the next such member after damage.
 
 ISO 28500:2017 (WARC 1.1), annex D; IIPC, "WARC compression with Zstandard", whose first frame may hold the
 dictionary of all others; RFC 1952; RFC 8878.
@@ -26,8 +26,8 @@ _MAX_DICTIONARY_BYTES = 1 << 26
 
 
 @dataclass(frozen=True)
-class Mark:
-    """Mark of the beginning of a record."""
+class RecordMark:
+    """Test for the beginning of a record."""
 
     matches: Callable[[bytes], bool]
     """Whether text begins with a record."""
@@ -35,11 +35,11 @@ class Mark:
     """Bytes of text that it needs."""
 
 
-WARC_MARK = Mark(lambda text: text.lstrip(b"\r\n").startswith(b"WARC/"), 16)
+WARC_MARK = RecordMark(lambda text: text.lstrip(b"\r\n").startswith(b"WARC/"), 16)
 
 
-class Packing(Protocol):
-    """Compression of members."""
+class MemberCodec(Protocol):
+    """Compression format of members."""
 
     magic: bytes
     """First bytes of a member with text."""
@@ -79,15 +79,11 @@ GZIP = Gzip()
 
 
 class Zstd:
-    """Zstd frames, with the dictionary that the file may begin with.
-
-    Args:
-        file: the compressed file.
-    """
+    """Zstd frames, with the dictionary that the file may begin with."""
 
     magic = _ZSTD_MAGIC
     openings: tuple[bytes, ...] = (magic, *_SKIPPABLE)
-    read_bytes = 1 << 9  # a block of run-length code is 32,768 times as long unpacked
+    read_bytes = 1 << 9  # run-length encoding may expand 32,768-fold
 
     def __init__(self, file: BinaryIO) -> None:
         dictionary = _dictionary_of(file)
@@ -112,7 +108,7 @@ class Zstd:
 
 
 class _Frame:
-    """Decoder of a frame, used like ``zlib.decompressobj``; it may give more than was asked for."""
+    """Decoder of a frame, used like ``zlib.decompressobj``; it may return more than was asked for."""
 
     unconsumed_tail = b""
 
@@ -147,7 +143,7 @@ def _dictionary_of(file: BinaryIO) -> bytes:
         return b""  # every frame then fails, and is counted
 
 
-def packing_of(file: BinaryIO) -> Packing | None:
+def detect_codec(file: BinaryIO) -> MemberCodec | None:
     """Compression of a file, from its first bytes; None if there is none."""
     file.seek(0)
     head = file.read(4)
@@ -156,21 +152,17 @@ def packing_of(file: BinaryIO) -> Packing | None:
     return Zstd(file) if head.startswith(Zstd.openings) else None
 
 
-class GzipText:
-    """Text of consecutive members, and where in the file those begin that hold the start of a record.
-
-    Args:
-        file: the compressed file.
-        offset: where a member begins.
-        mark: how a record begins.
-        packing: how the file is compressed.
+class MemberReader:
+    """Reader of consecutive members from ``offset`` on, which remembers those that begin with a record.
 
     Attributes:
-        member: where the member begins that is being read.
-        garbage: where something else follows a member; -1 if nothing does.
+        member: offset of the current member.
+        garbage: offset of garbage after a member; -1 if there is none.
     """
 
-    def __init__(self, file: BinaryIO, offset: int, mark: Mark = WARC_MARK, packing: Packing = GZIP) -> None:
+    def __init__(
+        self, file: BinaryIO, offset: int, mark: RecordMark = WARC_MARK, packing: MemberCodec = GZIP
+    ) -> None:
         file.seek(offset)
         self._file, self._pending, self._offset = file, b"", offset
         self._mark, self._packing, self._decoder = mark, packing, packing.decoder()
@@ -190,10 +182,10 @@ class GzipText:
         return self._text_bytes
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        """Go forward.
+        """Seek forward.
 
         Raises:
-            OSError: the target lies behind, or at the end.
+            OSError: the target is before the current position, or relative to the end.
         """
         target = offset + (self._text_bytes if whence == io.SEEK_CUR else 0)
         if target < self._text_bytes or whence == io.SEEK_END:
@@ -234,7 +226,7 @@ class GzipText:
                 return text
 
     def _note_member(self, text: bytes) -> None:
-        """Remember where a member begins, if a piece could be entered there."""
+        """Remember a member's offset if a piece could start there."""
         if self._is_fresh and self.member > self._offsets[-1]:
             if len(text) < self._mark.num_bytes:
                 text = self._packing.probe(self._file, self.member, self._mark.num_bytes)
@@ -258,22 +250,24 @@ class GzipText:
         return True
 
     def member_of(self, position: int) -> int:
-        """Where the last such member begins before or at a byte of the text."""
+        """Offset of the last remembered member at or before a position in the text."""
         return self._offsets[bisect.bisect_right(self._starts, position) - 1]
 
 
-def find_member(file: BinaryIO, start: int, mark: Mark = WARC_MARK, packing: Packing = GZIP) -> int | None:
-    """Where the first member at or after a byte begins that begins with a record; None if none does."""
+def find_member(
+    file: BinaryIO, start: int, mark: RecordMark = WARC_MARK, packing: MemberCodec = GZIP
+) -> int | None:
+    """Offset of the first member from ``start`` on that begins with a record; None if there is none."""
     file.seek(start)
     window, magic = b"", packing.magic
     offset = start
     while block := file.read(_SCAN_BYTES):
         window += block
-        place = window.find(magic)
-        while place >= 0:
-            if mark.matches(packing.probe(file, offset + place, mark.num_bytes)):
-                return offset + place
-            place = window.find(magic, place + 1)
+        index = window.find(magic)
+        while index >= 0:
+            if mark.matches(packing.probe(file, offset + index, mark.num_bytes)):
+                return offset + index
+            index = window.find(magic, index + 1)
         kept = window[-(len(magic) - 1) :]
         offset += len(window) - len(kept)
         window = kept

@@ -1,8 +1,8 @@
 """Deduplication in the memory of a gang: no file between the documents and the clusters.
 
-Every rank signs its share of the documents. Band by band, hashes go to the rank that their first bits name
-(all-to-all), which finds the pairs; pairs and survivors are then found as in ``clusters.py``. Numbers,
-survivors and clusters are those of the jobs that meet at files.
+Every rank hashes its share of the documents. Band by band, an all-to-all sends hashes to the rank that owns
+their range, which finds the pairs; the rest is as in ``clusters.py``. The result equals that of the
+file-based jobs.
 """
 
 import functools
@@ -15,7 +15,7 @@ from tokenmill.data.dedup.buckets import check_index, index_rows, pairs_of
 from tokenmill.data.dedup.clusters import to_owners, write_clusters
 from tokenmill.data.dedup.components import components, forest
 from tokenmill.data.dedup.order import PriorityConfig
-from tokenmill.data.dedup.signed import Band, Numbering, Rows, Signed
+from tokenmill.data.dedup.signatures import Band, Numbering, Rows, Signatures
 from tokenmill.data.dedup.signing import Hasher, sign_pieces
 from tokenmill.data.dedup.survivors import choose
 from tokenmill.data.pipeline import pieces_of
@@ -29,20 +29,14 @@ INDEX = "index"
 _SIGNING_SECONDS = 24 * 3600.0
 
 
-def work_together(task: Task, reader: ReaderConfig, hasher: Hasher, priority: PriorityConfig) -> None:
-    """Documents to clusters, as ranks of one gang.
-
-    Args:
-        task: a rank's; may have an input ``index`` with earlier documents.
-        reader: how documents are read.
-        hasher: makes the signatures.
-        priority: who survives.
+def cluster_in_gang(task: Task, reader: ReaderConfig, hasher: Hasher, priority: PriorityConfig) -> None:
+    """Cluster documents as one rank of a gang; the job may have an input ``index`` of earlier documents.
 
     Raises:
         FormatError: the index is of other settings.
     """
     world = task.world
-    # signing takes hours and not on every rank the same; whoever dies meanwhile ends the whole gang
+    # hashing takes hours and varies between ranks; a rank that dies meanwhile ends the whole gang anyway
     world.timeout_seconds = max(world.timeout_seconds, _SIGNING_SECONDS)
     index = task.inputs(INDEX)
     check_index(hasher.settings, index)
@@ -57,18 +51,18 @@ def work_together(task: Task, reader: ReaderConfig, hasher: Hasher, priority: Pr
     for band in range(hasher.num_bands):
         rows = _exchange(world, signed.bands[band], numbering, has_checks=hasher.has_checks)
         low, high = (((world.rank + side) << 64) // world.world_size for side in (0, 1))
-        found = pairs_of(rows, index_rows(index, band, low, high))
-        old.append(found[found[:, 0] == found[:, 1], 0])
-        pairs.append(forest(found[found[:, 0] != found[:, 1]], numbering.total))
+        band_pairs = pairs_of(rows, index_rows(index, band, low, high))
+        old.append(band_pairs[band_pairs[:, 0] == band_pairs[:, 1], 0])
+        pairs.append(forest(band_pairs[band_pairs[:, 0] != band_pairs[:, 1]], numbering.total))
         task.tell(f"pairs of {band + 1} of {hasher.num_bands} bands found")
     parents = components(world, bounds, pairs, dtype)
-    facts = functools.partial(_facts, bounds[world.rank], signed.documents)
-    at_home = to_owners(task, bounds, np.unique(np.concatenate(old)))
-    write_clusters(task, bounds, choose(world, bounds, parents, facts, at_home), facts)
+    facts = functools.partial(_sort_keys, bounds[world.rank], signed.documents)
+    owned_old = to_owners(task, bounds, np.unique(np.concatenate(old)))
+    write_clusters(task, bounds, choose(world, bounds, parents, facts, owned_old), facts)
 
 
 def share_of(pieces: Sequence[Piece], rank: int, world_size: int) -> list[Piece]:
-    """A rank's part of some pieces, by bytes; what cannot be cut goes to the rank in whose part it begins."""
+    """A rank's part of some pieces, by bytes; an unsplittable piece goes to the rank where it begins."""
     total = sum(piece.end - piece.start for piece in pieces)
     low, high = total * rank // world_size, total * (rank + 1) // world_size
     shares, offset = [], 0
@@ -84,7 +78,7 @@ def share_of(pieces: Sequence[Piece], rank: int, world_size: int) -> list[Piece]
     return shares
 
 
-def _number(world: World, signed: Signed) -> tuple[Numbering, list[int]]:
+def _number(world: World, signed: Signatures) -> tuple[Numbering, list[int]]:
     """Numbers of all ranks' documents, and where each rank's begin."""
     gathered = world.all_gather(signed.runs.tobytes())
     runs = [np.frombuffer(part, np.uint64).reshape(-1, 3) for part in gathered]
@@ -95,13 +89,13 @@ def _number(world: World, signed: Signed) -> tuple[Numbering, list[int]]:
 def _exchange(world: World, band: Band, numbering: Numbering, *, has_checks: bool) -> Band:
     """Rows of a band of all ranks' documents, with hashes of this rank's range."""
     edges = [(rank << 64) // world.world_size for rank in range(1, world.world_size)]
-    places = np.searchsorted(band.hashes, np.array(edges, np.uint64))
+    splits = np.searchsorted(band.hashes, np.array(edges, np.uint64))
     numbers = numbering.ids(world.rank, band.numbers)
-    hashes = np.concatenate(world.all_to_all(np.split(band.hashes, places)))
-    checks = np.concatenate(world.all_to_all(np.split(band.checks, places))) if has_checks else hashes
-    numbers = np.concatenate(world.all_to_all(np.split(numbers, places)))
+    hashes = np.concatenate(world.all_to_all(np.split(band.hashes, splits)))
+    checks = np.concatenate(world.all_to_all(np.split(band.checks, splits))) if has_checks else hashes
+    numbers = np.concatenate(world.all_to_all(np.split(numbers, splits)))
     return Band(hashes=hashes, checks=checks, numbers=numbers)
 
 
-def _facts(first: int, documents: Rows) -> Iterator[tuple[int, Rows]]:
+def _sort_keys(first: int, documents: Rows) -> Iterator[tuple[int, Rows]]:
     yield first, documents

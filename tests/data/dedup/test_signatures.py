@@ -6,13 +6,13 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tokenmill.data.dedup.signed import (
+from tokenmill.data.dedup.signatures import (
     Band,
     Numbering,
-    Signed,
-    SignedFile,
-    SignedFiles,
-    write_signed,
+    SignatureFile,
+    SignatureFiles,
+    Signatures,
+    write_signatures,
 )
 from tokenmill.errors import FormatError, VersionError
 from tokenmill.executors.job import Piece
@@ -22,7 +22,7 @@ GOLDEN = "8b884d36707437b9e2934ae843cc7cf54603b2128745e207826408c37d5feba4"
 
 def made(
     count: int, *, checks: bool = False, first_key: int = 0, bands: int = 2, settings: int = 7
-) -> Signed:
+) -> Signatures:
     """Documents whose hashes are few, so that many are equal."""
     chance = np.random.default_rng(count)
     found = []
@@ -33,7 +33,7 @@ def made(
         found.append(Band(hashes=hashes, checks=second, numbers=numbers))
     keys = np.arange(count, dtype=np.uint64) + np.uint64(first_key)
     runs = [[first_key, first_key + count - 1, count]] if count else []
-    return Signed(
+    return Signatures(
         settings=settings,
         bands=found,
         documents=np.stack([keys, keys + 1, keys + 2, keys + 3], axis=1),
@@ -41,14 +41,14 @@ def made(
     )
 
 
-def stored(signed: Signed) -> bytes:
+def stored(signed: Signatures) -> bytes:
     sink = io.BytesIO()
-    write_signed(sink, signed)
+    write_signatures(sink, signed)
     return sink.getvalue()
 
 
-def opened(data: bytes) -> SignedFile:
-    return SignedFile(io.BytesIO(data), "here")
+def opened(data: bytes) -> SignatureFile:
+    return SignatureFile(io.BytesIO(data), "here")
 
 
 def test_golden_file() -> None:
@@ -99,7 +99,7 @@ def test_wrong_files() -> None:
         opened(data[:8] + b"\x02" + data[9:])
 
 
-def files_of(tmp_path: Path, *signed: Signed) -> SignedFiles:
+def files_of(tmp_path: Path, *signed: Signatures) -> SignatureFiles:
     pieces = []
     for index, value in enumerate(signed):
         path = tmp_path / f"{index}.table"
@@ -108,7 +108,7 @@ def files_of(tmp_path: Path, *signed: Signed) -> SignedFiles:
         pieces.append(
             Piece(url=str(path), name=path.name, file_index=index, start=0, end=size, num_bytes=size)
         )
-    return SignedFiles(pieces)
+    return SignatureFiles(pieces)
 
 
 def test_documents_are_numbered_in_order_of_keys(tmp_path: Path) -> None:

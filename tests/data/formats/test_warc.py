@@ -12,9 +12,9 @@ from fastwarc.stream_io import BrotliWriter
 from fastwarc.warc import ArchiveIterator
 
 from tokenmill.data.document import Document
-from tokenmill.data.formats.reading import Source
+from tokenmill.data.formats.reading import ReadContext
+from tokenmill.data.formats.warc import Account, page_of
 from tokenmill.data.readers import ReaderConfig, read_documents
-from tokenmill.data.warc import Account, page_of
 from tokenmill.executors.job import Piece
 
 Whole = Callable[..., tuple[Piece, ...]]
@@ -413,7 +413,7 @@ def read_all(pieces: Sequence[Piece]) -> tuple[list[Document], Account]:
 
 def test_a_record_of_fastwarc_has_a_page(whole: Whole, record: Record, write_warc: Write) -> None:
     [piece] = whole(write_warc("a.warc.gz", record("http://a/", page(1), Content_Encoding="identity")))
-    source = Source(piece=piece, config=CONFIG, account=Account())
+    source = ReadContext(piece=piece, config=CONFIG, account=Account())
     item = next(iter(ArchiveIterator(io.BytesIO(record("http://a/", page(1))), parse_http=False)))
     document = page_of(item, "here", source)
     assert document is not None

@@ -1,9 +1,8 @@
-"""Records of web archives, one behind the other: plain, or compressed member by member.
+"""Record reader for web archives, plain or compressed member by member.
 
-A piece holds the records that begin in its bytes. In a compressed file a record begins where the member
-begins that holds its first byte, so a piece is entered at the first member in it that begins with a record. A
-plain file has no such mark: every piece walks it from the start. After damage reading goes on at the next
-record.
+A piece owns the records that begin in its byte range. In a compressed file, a record's offset is that of the
+member with its first byte, so a piece starts at its first member that begins with a record. A plain file has
+no such boundary: every piece scans it from the start. After damage, reading resumes at the next record.
 """
 
 import io
@@ -12,23 +11,25 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import BinaryIO
 
-from tokenmill.data.formats.reading import Source
-from tokenmill.data.members import DAMAGE, GzipText, Mark, Packing, find_member, packing_of
+from tokenmill.data.formats.members import (
+    DAMAGE,
+    MemberCodec,
+    MemberReader,
+    RecordMark,
+    detect_codec,
+    find_member,
+)
+from tokenmill.data.formats.reading import ReadContext
 
 _READ_BYTES, _SCAN_BYTES = 1 << 16, 1 << 20
 _BLANK = b"\r\n\0"
-"""Bytes that may stand between records."""
+"""Bytes allowed between records."""
 _FIELD = re.compile(rb"^([^\s:][^:\n]*):(.*(?:\n[ \t].*)*)", re.MULTILINE)
 _MAX_HEAD_BYTES, _MAX_LINE_BYTES = 1 << 20, 1 << 13
 
 
 class Headers:
-    """Header fields, found by name in upper or lower case; values of equal names are joined by commas.
-
-    Args:
-        head: their lines, which may end in CRLF or LF.
-        encoding: of the values.
-    """
+    """Case-insensitive header fields from CRLF or LF lines; repeated fields are joined by commas."""
 
     def __init__(self, head: bytes, encoding: str) -> None:
         self._values: dict[str, str] = {}
@@ -45,44 +46,34 @@ class Headers:
 
 @dataclass(frozen=True, kw_only=True)
 class Record:
-    """A record, with the attributes of a record of fastwarc that pages are made from."""
+    """An archive record, with the attributes of a fastwarc record that ``warc.page_of`` needs."""
 
     place: int
-    """Number unique in the file."""
+    """Position, unique within the file."""
     headers: Headers
-    """WARC headers."""
     content_length: int
-    """Length of its block."""
     reader: io.BytesIO
-    """Its block; empty if that is longer than pages may be."""
+    """The record's block; empty if it exceeds ``max_page_bytes``."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Layout:
-    """Layout of a kind of archive."""
+class ArchiveLayout:
+    """Record syntax of an archive format."""
 
     name: str
     """For the reason ``not_NAME``."""
-    mark: Mark
-    """Mark of the beginning of a record."""
+    mark: RecordMark
     opening: re.Pattern[bytes]
     """A line end and the first line of a record."""
-    read_head: Callable[["Text"], tuple[Headers, int]]
-    """Takes the head of a record; its fields, and how many bytes follow. ValueError if there is none."""
+    read_head: Callable[["ArchiveStream"], tuple[Headers, int]]
+    """Consumes a record's header and returns its fields and block length; ValueError if there is none."""
 
 
-class Text:
-    """Text that is read forward, with the place in the file where its records begin.
+class ArchiveStream:
+    """Buffered forward reader of an archive from ``offset`` on, which tracks the file offsets of records."""
 
-    Args:
-        file: the archive.
-        offset: where to begin.
-        mark: how a record begins.
-        packing: how the file is compressed, if it is.
-    """
-
-    def __init__(self, file: BinaryIO, offset: int, mark: Mark, packing: Packing | None) -> None:
-        self._members = GzipText(file, offset, mark, packing) if packing else None
+    def __init__(self, file: BinaryIO, offset: int, mark: RecordMark, packing: MemberCodec | None) -> None:
+        self._members = MemberReader(file, offset, mark, packing) if packing else None
         self._file = self._members or file
         self._data, self._at, self._before = b"", 0, 0 if packing else offset
         self._error: Exception | None = None
@@ -94,15 +85,15 @@ class Text:
         """The next bytes, fewer at the end.
 
         Raises:
-            DAMAGE: a member is damaged before so many bytes, and there are none.
+            DAMAGE: a member is damaged and the buffer is empty.
         """
-        while len(self._data) - self._at < num_bytes and self._more():
+        while len(self._data) - self._at < num_bytes and self._fill():
             pass
         if self._at == len(self._data) and self._error:
             raise self._error
         return self._data[self._at : self._at + num_bytes]
 
-    def _more(self) -> bool:
+    def _fill(self) -> bool:
         if self._error:
             return False
         try:
@@ -115,10 +106,10 @@ class Text:
         return bool(more)
 
     def take(self, num_bytes: int) -> bytes:
-        """The next bytes, which are passed; fewer at the end.
+        """Consume and return the next bytes, fewer at the end.
 
         Raises:
-            DAMAGE: a member is damaged before so many bytes.
+            DAMAGE: a member within the range is damaged.
         """
         parts: list[bytes] = []
         while num_bytes > 0 and (part := self.peek(min(num_bytes, _READ_BYTES))):
@@ -128,7 +119,7 @@ class Text:
         return b"".join(parts)
 
     def skip(self, num_bytes: int) -> int:
-        """Pass bytes; how many there were."""
+        """Skip bytes; returns the number skipped."""
         if not self._members and num_bytes > len(self._data) - self._at:
             position = self._before + self._at
             self._before = self._file.seek(min(position + num_bytes, self._num_bytes))
@@ -141,34 +132,34 @@ class Text:
         return num_bytes - left
 
     def take_match(self, pattern: re.Pattern[bytes]) -> re.Match[bytes] | None:
-        """Match of the next bytes, which are passed; None if there is none."""
+        """Match and consume the next bytes; None if they do not match."""
         while True:
-            found = pattern.match(self._data, self._at)
-            if found or len(self._data) - self._at >= _MAX_HEAD_BYTES or not self._more():
+            match = pattern.match(self._data, self._at)
+            if match or len(self._data) - self._at >= _MAX_HEAD_BYTES or not self._fill():
                 break
-        if found:
-            self._at = found.end()
-        return found
+        if match:
+            self._at = match.end()
+        return match
 
     def pass_blank(self) -> None:
-        """Pass line ends and padding."""
+        """Skip line ends and padding."""
         while (byte := self.peek(1)) and byte in _BLANK:
             self._at += 1
 
     @property
     def start(self) -> int:
-        """Where in the file the record begins that begins here; if compressed, where its member does."""
+        """File offset of the record that begins here; if compressed, that of its member."""
         position = self._before + self._at
         return self._members.member_of(position) if self._members else position
 
     @property
     def member(self) -> int:
-        """Where the member begins that is being read; -1 if there are none."""
+        """Offset of the current member; -1 in a plain file."""
         return self._members.member if self._members else -1
 
     @property
     def garbage(self) -> int:
-        """Where something else follows a member; -1 if nothing does."""
+        """Offset of garbage after a member; -1 if there is none."""
         return self._members.garbage if self._members else -1
 
     @property
@@ -177,27 +168,21 @@ class Text:
         return self._members is not None and self._members.is_cut_off
 
 
-def read_records(file: BinaryIO, source: Source, layout: Layout) -> Iterator[Record]:
-    """Records that begin in a piece; damage is counted.
-
-    Args:
-        file: the archive.
-        source: which bytes of it.
-        layout: how it is laid out.
-    """
-    packing = packing_of(file)
-    offset = _entry(file, source, layout, packing)
+def read_records(file: BinaryIO, source: ReadContext, layout: ArchiveLayout) -> Iterator[Record]:
+    """Records that begin in a piece; damage is counted."""
+    packing = detect_codec(file)
+    offset = _first_offset(file, source, layout, packing)
     counted = -1
     while offset is not None and offset < source.piece.end:
-        run = _Run(Text(file, offset, layout.mark, packing), source, layout)
-        yield from run.records()
-        if not run.fault:
+        scan = _Scan(ArchiveStream(file, offset, layout.mark, packing), source, layout)
+        yield from scan.records()
+        if not scan.fault:
             return
-        place = run.begun if packing is None else max(run.text.member, run.text.garbage)
-        if place != counted and _is_ours(file, run, place, packing):
-            source.fault(run.fault, f"byte {place}", run.detail)
-        counted = place  # it may be met again on the way to the next record
-        after = max(run.begun, offset, run.text.garbage) + 1
+        fault_offset = scan.begun if packing is None else max(scan.text.member, scan.text.garbage)
+        if fault_offset != counted and _is_ours(file, scan, fault_offset, packing):
+            source.fault(scan.fault, f"byte {fault_offset}", scan.detail)
+        counted = fault_offset  # it may recur on the way to the next record
+        after = max(scan.begun, offset, scan.text.garbage) + 1
         offset = (
             find_member(file, after, layout.mark, packing)
             if packing
@@ -205,12 +190,14 @@ def read_records(file: BinaryIO, source: Source, layout: Layout) -> Iterator[Rec
         )
 
 
-def _entry(file: BinaryIO, source: Source, layout: Layout, packing: Packing | None) -> int | None:
-    """Where to begin reading; None, and a count, if the file is no such archive."""
+def _first_offset(
+    file: BinaryIO, source: ReadContext, layout: ArchiveLayout, packing: MemberCodec | None
+) -> int | None:
+    """Offset to start reading at; None, and a counted fault, if the file is not such an archive."""
     if packing and not source.is_first:
         return find_member(file, source.piece.start, layout.mark, packing)
     try:
-        head = Text(file, 0, layout.mark, packing).peek(layout.mark.num_bytes)
+        head = ArchiveStream(file, 0, layout.mark, packing).peek(layout.mark.num_bytes)
     except DAMAGE:
         return 0
     if not head or layout.mark.matches(head):
@@ -221,30 +208,25 @@ def _entry(file: BinaryIO, source: Source, layout: Layout, packing: Packing | No
     return found
 
 
-class _Run:
-    """Records one behind the other, until damage.
-
-    Args:
-        text: where they stand.
-        source: which are wanted.
-        layout: how they are laid out.
+class _Scan:
+    """Consecutive records up to the next damage.
 
     Attributes:
-        begun: where the record begins that was read last, or is being read.
+        begun: offset of the current or last record.
         is_inside: whether its end was not reached.
-        fault: why reading ended early, as a word; empty if it did not.
+        fault: reason for ending early; empty if there is none.
         detail: the fault in full.
     """
 
-    def __init__(self, text: Text, source: Source, layout: Layout) -> None:
+    def __init__(self, text: ArchiveStream, source: ReadContext, layout: ArchiveLayout) -> None:
         self.text, self.source, self.layout = text, source, layout
         self.begun, self._index, self.is_inside = -1, 0, False
         self.fault = self.detail = ""
 
     def records(self) -> Iterator[Record]:
-        """Those that begin in the piece."""
+        """Records that begin in the piece."""
         try:
-            while self._begins():
+            while self._has_next():
                 record = self._read()
                 if record is not None:
                     yield record
@@ -255,8 +237,8 @@ class _Run:
         if self.text.garbage >= 0:
             self.fault = "garbage"
 
-    def _begins(self) -> bool:
-        """Whether another record begins, and in the piece."""
+    def _has_next(self) -> bool:
+        """Whether another record begins within the piece."""
         self.text.pass_blank()
         if not self.text.peek(1):
             if self.text.is_cut_off:
@@ -274,9 +256,9 @@ class _Run:
         headers, num_bytes = self.layout.read_head(self.text)
         is_read = self.begun >= self.source.piece.start and num_bytes <= self.source.config.max_page_bytes
         block = self.text.take(num_bytes) if is_read else b""
-        found = len(block) if is_read else self.text.skip(num_bytes)
-        if found < num_bytes:
-            raise EOFError(f"a record of {num_bytes} bytes ends after {found}")
+        num_read = len(block) if is_read else self.text.skip(num_bytes)
+        if num_read < num_bytes:
+            raise EOFError(f"a record of {num_bytes} bytes ends after {num_read}")
         self._end_member()
         self.is_inside = False
         if self.begun < self.source.piece.start:
@@ -285,7 +267,7 @@ class _Run:
         return Record(place=place, headers=headers, content_length=num_bytes, reader=io.BytesIO(block))
 
     def _end_member(self) -> None:
-        """Read to the end of the member, where its checksum stands."""
+        """Read to the end of the member, so that its checksum is verified."""
         member = self.text.member
         try:
             self.text.pass_blank()
@@ -294,23 +276,25 @@ class _Run:
                 raise
 
 
-def _is_ours(file: BinaryIO, run: _Run, place: int, packing: Packing | None) -> bool:
-    """Whether a fault is not to be counted by the reader of another piece."""
-    piece, mark = run.source.piece, run.layout.mark
+def _is_ours(file: BinaryIO, scan: _Scan, offset: int, packing: MemberCodec | None) -> bool:
+    """Whether this piece, rather than another, must count a fault."""
+    piece, mark = scan.source.piece, scan.layout.mark
     if packing is None:
-        return piece.start <= place < piece.end
-    return run.is_inside or place < piece.end or not mark.matches(packing.probe(file, place, mark.num_bytes))
+        return piece.start <= offset < piece.end
+    return (
+        scan.is_inside or offset < piece.end or not mark.matches(packing.probe(file, offset, mark.num_bytes))
+    )
 
 
 def _find_plain(file: BinaryIO, start: int, opening: re.Pattern[bytes]) -> int | None:
-    """Where the next line begins that begins a record."""
+    """Offset of the next line that begins a record."""
     file.seek(start)
     window, offset = b"", start
     while block := file.read(_SCAN_BYTES):
         window += block
-        found = opening.search(window)
-        if found:
-            return offset + found.start() + 1
+        match = opening.search(window)
+        if match:
+            return offset + match.start() + 1
         kept = window[-_MAX_LINE_BYTES:]
         offset, window = offset + len(window) - len(kept), kept
     return None

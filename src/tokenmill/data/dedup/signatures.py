@@ -1,6 +1,6 @@
-"""The home of signatures: band hashes of documents, sorted, and the facts that choose who survives.
+"""Signature files: sorted band hashes of documents, and the sort keys that choose survivors.
 
-Version 1, little-endian, 64-bit numbers unless said::
+Version 1, little-endian, 64-bit numbers unless noted::
 
     header      magic TMBANDS, version, bands, flags; digest of the settings, documents, runs
     counts      rows of each band
@@ -8,11 +8,11 @@ Version 1, little-endian, 64-bit numbers unless said::
     documents   key, priority, hash of the text, hash of the name; ascending keys within a run
     bands       per band: every 1024th hash; hashes, ascending; checks, if any; numbers (32 bits), if any
 
-A check is the second half of a 128-bit hash. A number is a document's place among the file's documents. An
+A check is the second half of a 128-bit hash. A number is a document's index among the file's documents. An
 index of earlier documents is such a file without documents and numbers.
 
-A document's number in a whole job counts the documents of all files in order of keys: dense, so that a
-document is one cell of an array, and the same however the files are cut.
+A document's job-wide number is its rank by key over all files. These numbers are dense, so they index arrays,
+and independent of the sharding.
 """
 
 import struct
@@ -24,7 +24,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill import storage
-from tokenmill.data.document import Sink
+from tokenmill.data.document import ByteSink
 from tokenmill.errors import FormatError, VersionError
 from tokenmill.executors.job import Piece
 
@@ -47,7 +47,6 @@ class Band:
     """Rows of one band, by ascending hash."""
 
     hashes: Rows
-    """R."""
     checks: Rows
     """R: second halves of 128-bit hashes; the hashes themselves where these are all there is."""
     numbers: Ids
@@ -55,20 +54,19 @@ class Band:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Signed:
-    """What a file of signatures holds."""
+class Signatures:
+    """Contents of a signature file."""
 
     settings: int
     """Digest of the settings that made the hashes."""
     bands: Sequence[Band]
-    """One per band."""
     documents: Rows
     """[documents, 4]: key, priority, hash of the text, hash of the name."""
     runs: Rows
     """[runs, 3]: first key, last key, number of documents."""
 
 
-def write_signed(sink: Sink, signed: Signed) -> None:
+def write_signatures(sink: ByteSink, signed: Signatures) -> None:
     """Write a file of signatures, or an index if it has no documents."""
     first = signed.bands[0]
     flags = (first.checks is not first.hashes and _HAS_CHECKS) | (len(signed.documents) and _HAS_NUMBERS)
@@ -86,18 +84,13 @@ def write_signed(sink: Sink, signed: Signed) -> None:
             sink.write(np.ascontiguousarray(band.numbers, "<u4").tobytes())
 
 
-class SignedFile:
-    """A stored file of signatures, read by ranges.
-
-    Args:
-        file: the open file.
-        where: names the file in errors.
+class SignatureFile:
+    """A signature file, read by ranges; ``where`` names it in errors.
 
     Attributes:
         settings: digest of the settings.
         counts: rows of each band.
         runs: [runs, 3]: first key, last key, number of documents.
-        num_documents: documents.
 
     Raises:
         FormatError: it is something else, or cut off.
@@ -145,26 +138,26 @@ class SignedFile:
         return 8 + (8 if self._flags & _HAS_CHECKS else 0) + (4 if self._flags & _HAS_NUMBERS else 0)
 
     def documents(self, start: int, end: int) -> Rows:
-        """Facts about documents [start, end): [documents, 4]."""
+        """Sort keys of documents [start, end): [documents, 4]."""
         return self._read(self._documents_at + 32 * start, 4 * (end - start), "<u8").reshape(-1, 4)
 
     def band(self, band: int, first: int, last: int) -> Band:
         """Rows of a band with hashes in [first, last)."""
         count, fence_count = self.counts[band], -(-self.counts[band] // _STEP)
         fences = self._read(self._starts[band], fence_count, "<u8")
-        # rows that equal the first hash may stand before the fence that equals it
-        low = max(0, _STEP * (_place(fences, first) - 1))
-        high = min(count, _STEP * _place(fences, last))
+        # rows that equal the first hash may precede the fence that equals it
+        low = max(0, _STEP * (_lower_bound(fences, first) - 1))
+        high = min(count, _STEP * _lower_bound(fences, last))
         hashes_at = self._starts[band] + 8 * fence_count
         hashes = self._read(hashes_at + 8 * low, high - low, "<u8")
-        begin, end = _place(hashes, first), _place(hashes, last)
+        begin, end = _lower_bound(hashes, first), _lower_bound(hashes, last)
         hashes = checks = hashes[begin:end]
         checks_at = numbers_at = hashes_at + 8 * count
         if self.has_checks:
             checks = self._read(checks_at + 8 * (low + begin), end - begin, "<u8")
             numbers_at = checks_at + 8 * count
-        held = end - begin if self._flags & _HAS_NUMBERS else 0
-        numbers = self._read(numbers_at + 4 * (low + begin), held, "<u4")
+        num_numbers = end - begin if self._flags & _HAS_NUMBERS else 0
+        numbers = self._read(numbers_at + 4 * (low + begin), num_numbers, "<u4")
         return Band(hashes=hashes, checks=checks, numbers=numbers)
 
     def _read(self, start: int, count: int, dtype: str) -> npt.NDArray[Any]:
@@ -172,27 +165,26 @@ class SignedFile:
         return np.frombuffer(self._file.read(count * int(dtype[-1])), dtype)
 
 
-def _place(hashes: Rows, value: int) -> int:
+def _lower_bound(hashes: Rows, value: int) -> int:
     """First row with a hash of at least a value, which may be one more than any hash."""
     return len(hashes) if value >= 1 << 64 else int(np.searchsorted(hashes, np.uint64(value)))
 
 
 @dataclass(frozen=True, kw_only=True)
-class Run:
-    """Documents in order of keys that stand together in a file."""
+class KeyRun:
+    """Documents with ascending keys that are contiguous in a file."""
 
     file: int
-    """Place of the file in the list."""
+    """Index of the file."""
     start: int
     """Number of the first one in its file."""
     first: int
     """Number of the first one in the job."""
     count: int
-    """Documents."""
 
 
 class Numbering:
-    """Numbers of the documents of a job, from the runs of its files.
+    """Job-wide document numbers, from the runs of all files.
 
     Args:
         runs: of each file, [runs, 3]: first key, last key, number of documents.
@@ -206,50 +198,47 @@ class Numbering:
     """
 
     def __init__(self, runs: Sequence[Rows]) -> None:
-        found: list[tuple[int, int, int, int, int]] = []
+        entries: list[tuple[int, int, int, int, int]] = []
         for file, rows in enumerate(runs):
             start = 0
             for first_key, last_key, count in rows.tolist():
-                found.append((first_key, last_key, file, start, count))
+                entries.append((first_key, last_key, file, start, count))
                 start += count
-        found.sort()
-        self.total, self.runs = 0, list[Run]()
+        entries.sort()
+        self.total, self.runs = 0, list[KeyRun]()
         last, owner = -1, -1
-        for first_key, last_key, file, start, count in found:
+        for first_key, last_key, file, start, count in entries:
             if first_key <= last:
                 raise FormatError(
                     "the same documents were signed twice",
                     where=f"files {owner} and {file} of the signatures",
                     fix="give every document once",
                 )
-            self.runs.append(Run(file=file, start=start, first=self.total, count=count))
+            self.runs.append(KeyRun(file=file, start=start, first=self.total, count=count))
             self.total, last, owner = self.total + count, last_key, file
-        self._of_file: dict[int, list[Run]] = {}
+        self._of_file: dict[int, list[KeyRun]] = {}
         for run in self.runs:
             self._of_file.setdefault(run.file, []).append(run)
 
     @property
     def dtype(self) -> np.dtype[np.uint32] | np.dtype[np.uint64]:
-        """Kind of number that can tell all documents apart."""
+        """Smallest integer type that fits all document numbers."""
         return np.dtype(np.uint32) if self.total < 1 << 32 else np.dtype(np.uint64)
 
     def ids(self, file: int, numbers: Ids) -> Ids:
-        """Numbers in the job of documents with numbers in a file."""
+        """Convert a file's document numbers to job-wide ones."""
         runs = self._of_file.get(file, [])
         if len(runs) == 1:
             return (numbers.astype(np.int64) + (runs[0].first - runs[0].start)).astype(self.dtype)
         runs = sorted(runs, key=lambda run: run.start)
         starts = np.array([run.start for run in runs], np.int64)
         shifts = np.array([run.first - run.start for run in runs], np.int64)
-        places = np.searchsorted(starts, numbers, side="right") - 1
-        return (numbers.astype(np.int64) + shifts[places]).astype(self.dtype)
+        indices = np.searchsorted(starts, numbers, side="right") - 1
+        return (numbers.astype(np.int64) + shifts[indices]).astype(self.dtype)
 
 
-class SignedFiles:
+class SignatureFiles:
     """All files of signatures of a job; one is open at a time.
-
-    Args:
-        pieces: the files.
 
     Attributes:
         settings: digest of the settings.
@@ -268,7 +257,7 @@ class SignedFiles:
         self.settings, self.num_bands, self.rows, self.has_checks = 0, 1, 0, False
         for piece in pieces:
             with storage.open_input(piece.url) as file:
-                signed = SignedFile(file, piece.url)
+                signed = SignatureFile(file, piece.url)
             if runs and signed.settings != self.settings:
                 raise FormatError(
                     "signatures of different settings",
@@ -283,19 +272,19 @@ class SignedFiles:
         self.numbering = Numbering(runs)
 
     def bands(self, band: int, first: int, last: int) -> Iterator[tuple[int, Band]]:
-        """Place of each file, and its rows of a band with hashes in [first, last)."""
-        for place, piece in enumerate(self._pieces):
+        """Index of each file, and its rows of a band with hashes in [first, last)."""
+        for index, piece in enumerate(self._pieces):
             with storage.open_input(piece.url) as file:
-                yield place, SignedFile(file, piece.url).band(band, first, last)
+                yield index, SignatureFile(file, piece.url).band(band, first, last)
 
     def documents(self, first: int, last: int, most: int = 1 << 18) -> Iterator[tuple[int, Rows]]:
-        """Number of the first and facts, of documents [first, last) of the job, some at a time."""
+        """Blocks of at most ``most`` of the job's documents [first, last): first number, and sort keys."""
         for run in self.numbering.runs:
             low, high = max(first, run.first), min(last, run.first + run.count)
             if low >= high:
                 continue
             piece, shift = self._pieces[run.file], run.start - run.first
             with storage.open_input(piece.url) as file:
-                signed = SignedFile(file, piece.url)
+                signed = SignatureFile(file, piece.url)
                 for start in range(low, high, most):
                     yield start, signed.documents(start + shift, min(start + most, high) + shift)

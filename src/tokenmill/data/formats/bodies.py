@@ -1,4 +1,4 @@
-"""Bodies of HTTP messages: without their encodings, as far as the crawler has not removed them already.
+"""Decoding of HTTP message bodies.
 
 RFC 9110, 8.4 (Content-Encoding), RFC 9112, 7 (chunks). Crawlers often keep the header of an encoding that
 they have undone, so a body is decoded only if its bytes may be in that encoding.
@@ -20,25 +20,25 @@ _CONTROL = re.compile(rb"[\x00-\x08\x0e-\x1a\x1c-\x1f]")
 _UTF_16 = re.compile(rb"^(\xff\xfe|\xfe\xff)|<\0[!?\w]\0|\0<\0[!?\w]")
 _HEAD_BYTES = 1 << 10
 _MAX_CONTROL = 0.02
-"""Share of control characters up to which bytes are text, maybe damaged."""
+"""Largest share of control characters in (possibly damaged) text."""
 _FEED_BYTES = 1 << 10
-"""Compressed bytes given to a decoder at a time: run-length code may be 32,768 times as long unpacked."""
+"""Compressed bytes fed to a decoder at a time: run-length encoding may expand 32,768-fold."""
 _READ_BYTES = 1 << 16
 _GZIP_MAGIC, _ZSTD_MAGIC = b"\x1f\x8b", b"\x28\xb5\x2f\xfd"
 
 
-def decoded(
+def decode_body(
     body: bytes, encodings: Iterable[str], max_bytes: int, *, is_cut: bool = False
 ) -> tuple[bytes, bool]:
-    """A body without its encodings, and whether they had their ends.
+    """The decoded body, and whether every encoding ended properly.
 
-    Of a body that is longer than the limit comes enough to see that.
+    Decoding stops once the output exceeds ``max_bytes``.
 
     Args:
         body: as it was sent, or as the crawler left it.
-        encodings: names, the one first that was applied last.
+        encodings: names, outermost first.
         max_bytes: the limit.
-        is_cut: the crawler has cut the body off.
+        is_cut: the crawler truncated the body.
 
     Raises:
         OSError: it is damaged.
@@ -53,7 +53,7 @@ def decoded(
 
 
 def is_binary(body: bytes) -> bool:
-    """Whether a body is no text, whatever its type is said to be: an image, a PDF file, a font."""
+    """Whether a body is binary (an image, a PDF, a font), regardless of its declared type."""
     head = body[:_HEAD_BYTES]
     if _UTF_16.search(head):
         return False
@@ -79,18 +79,18 @@ def _undo(decode: Callable[[bytes], Parts], body: bytes, max_bytes: int, is_cut:
 
 
 def _members(make_decoder: Callable[[], Any], magic: bytes, body: bytes) -> Parts:
-    """Text of compressed members, one behind the other; what else follows one is ignored, as browsers do.
+    """Decompress consecutive members; trailing bytes are ignored, as in browsers.
 
     Raises:
-        EOFError: the last one has no end.
+        EOFError: the last member is truncated.
     """
-    decoder, place = make_decoder(), 0
-    while place < len(body):
-        data = body[place : place + _FEED_BYTES]
+    decoder, offset = make_decoder(), 0
+    while offset < len(body):
+        data = body[offset : offset + _FEED_BYTES]
         yield decoder.decompress(data)
-        place += len(data) - len(decoder.unused_data)
+        offset += len(data) - len(decoder.unused_data)
         if decoder.eof:
-            if not magic or not body.startswith(magic, place):
+            if not magic or not body.startswith(magic, offset):
                 return
             decoder = make_decoder()
     raise EOFError("it ends early")
@@ -102,7 +102,7 @@ def _gzip(body: bytes) -> Parts:
 
 
 def _deflate(body: bytes) -> Parts:
-    """Text with the header of zlib, as the standard wants it, or without, as some servers send it."""
+    """Inflate with the zlib header that the standard requires, or without, as some servers send it."""
     has_header = body[:1] and body[0] & 15 == 8 and int.from_bytes(body[:2]) % 31 == 0
     return _members(lambda: zlib.decompressobj(15 if has_header else -15), b"", body)
 
@@ -113,12 +113,8 @@ def _zstd(body: bytes) -> Parts:
     return _members(decoder.decompressobj, _ZSTD_MAGIC, body) if is_applied else iter((body,))
 
 
-def _brotli(body: bytes) -> Parts:
-    return _read("BrotliReader", body)
-
-
 def _chunked(body: bytes) -> Parts:
-    """Text of chunks; what comes before a missing or wrong one is sound.
+    """Decode chunks; data before a missing or malformed chunk is valid.
 
     Raises:
         EOFError: the last one is missing.
@@ -133,13 +129,13 @@ def _chunked(body: bytes) -> Parts:
 
 
 def _read(name: str, body: bytes) -> Parts:
-    """Output of a reader of fastwarc for a body."""
+    """Decode a body with one of fastwarc's readers."""
     reader = getattr(optional("fastwarc.stream_io", "reading WARC files"), name)(io.BytesIO(body))
     try:
         while part := reader.read(_READ_BYTES):
             yield part
     except BaseException as error:
-        if type(error).__name__ != "PanicException":  # of native code; it is not even an Exception
+        if type(error).__name__ != "PanicException":  # a Rust panic, not an Exception
             raise
         raise OSError(f"the parser gave up: {error}") from error
 
@@ -149,6 +145,6 @@ _DECODERS: Mapping[str, Callable[[bytes], Parts]] = {
     "gzip": _gzip,
     "x-gzip": _gzip,
     "deflate": _deflate,
-    "br": _brotli,
+    "br": lambda body: _read("BrotliReader", body),
     "zstd": _zstd,
 }
