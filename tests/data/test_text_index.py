@@ -205,11 +205,11 @@ def test_documents_that_changed(tmp_path: Path, tokenizer_file: Path, documents:
     documents[7].text = documents[7].text[::-1] + " more"
     write_zst(path, documents)
     text.read(0, int(text.ends[6]))
-    with pytest.raises(FormatError, match=r"not what it was(.|\n)*document 7"):
+    with pytest.raises(FormatError, match=r"changed since it was indexed(.|\n)*document 7"):
         text.read(int(text.ends[6]), int(text.ends[7]))
     write_zst(path, documents[:7])
     text = TextShard(text.url, {path.name: piece(path)}, Tokenizer.load(str(tokenizer_file)))
-    with pytest.raises(FormatError, match=r"not what it was(.|\n)*got: 0 ids"):
+    with pytest.raises(FormatError, match=r"changed since it was indexed(.|\n)*got: 0 ids"):
         text.read(int(text.ends[7]), int(text.ends[8]))
 
 
@@ -225,7 +225,7 @@ def test_wrong_files(tmp_path: Path, tokenizer_file: Path, documents: list[Docum
     data = index.read_bytes()
     for damaged in (data[:-1], data[:200], data[:16] + b"x" + data[17:], b"other" + data):
         index.write_bytes(damaged)
-        with pytest.raises(FormatError, match=r"cut or damaged|no index"):
+        with pytest.raises(FormatError, match=r"cut or damaged|not an index"):
             TextShard(text.url, files, tokenizer)
     index.write_bytes(data[:8] + (2).to_bytes(4, "little") + data[12:])
     with pytest.raises(VersionError, match="newer"):

@@ -241,7 +241,7 @@ def test_spans_that_are_none(tmp_path: Path, documents: Path, spans: object) -> 
     tokenizer_file = trained(tmp_path / "tokenizer", documents)
     path = documents_file(tmp_path, [Document(id="a", text="one two", metadata={"s": spans})], "s.jsonl.zst")
     config = TokenizeConfig(heldout_share=0.0, loss_spans_key="s")
-    with pytest.raises(FormatError, match=r"no spans of its text(.|\n)*document a, metadata s"):
+    with pytest.raises(FormatError, match=r"loss spans are invalid(.|\n)*document a, metadata s"):
         tokenized(tmp_path / "tokens", config, tokenizer_file, path)
 
 

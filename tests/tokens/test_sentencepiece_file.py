@@ -104,7 +104,9 @@ def test_the_folder_says_more(tmp_path: Path) -> None:
     [(b"IQ== 0\nIg== 1\n", "tokens of tiktoken"), (b"version https://git-lfs", "git-lfs"), (b"", "b''")],
 )
 def test_other_files_are_refused(data: bytes, got: str) -> None:
-    with pytest.raises(FormatError, match=rf"not of SentencePiece(.|\n)*{got}(.|\n)*fix: .*tokenizer\.json"):
+    with pytest.raises(
+        FormatError, match=rf"not a SentencePiece model(.|\n)*{got}(.|\n)*fix: .*tokenizer\.json"
+    ):
         tokenizer_files({"tokenizer.model": data}, where="tokenizer.model")
 
 

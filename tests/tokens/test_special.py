@@ -28,7 +28,7 @@ def test_a_tokenizer_alone_is_known_by_the_usual_names(end: str) -> None:
 
 def test_a_tokenizer_without_a_known_end_is_refused() -> None:
     for names in (("<x>",), ("</s>", "<eos>")):
-        with pytest.raises(ConfigError, match=r"nothing says which token ends(.|\n)*tokenizer_config\.json"):
+        with pytest.raises(ConfigError, match=r"end token is unknown(.|\n)*tokenizer_config\.json"):
             special(make(*names))
     assert special(make("<x>"), end_token="<x>").end_id == 0
     assert special(make("<x>"), tokenizer_config={"eos_token": "<x>"}).end_id == 0
@@ -65,7 +65,7 @@ def test_a_config_that_ends_texts_at_a_letter_is_not_followed() -> None:
 def test_files_that_do_not_fit_are_refused() -> None:
     with pytest.raises(FormatError, match=r"no such token(.|\n)*expected: <z>"):
         special(make("</s>"), tokenizer_config={"eos_token": "<z>"})
-    with pytest.raises(FormatError, match=r"no JSON object(.|\n)*generation_config\.json"):
+    with pytest.raises(FormatError, match=r"not a JSON object(.|\n)*generation_config\.json"):
         special(make("</s>"), generation_config=[1])
 
 

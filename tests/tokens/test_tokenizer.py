@@ -299,7 +299,7 @@ def test_load(tokenizer: Tokenizer, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("data", [b"", b"{}", b"\xff\xfe", b'{"model": 1}'])
 def test_no_tokenizer(data: bytes) -> None:
-    with pytest.raises(FormatError, match=r"no tokenizer\.json"):
+    with pytest.raises(FormatError, match=r"not a tokenizer\.json"):
         Tokenizer(data)
 
 

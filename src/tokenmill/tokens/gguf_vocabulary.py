@@ -58,7 +58,7 @@ def _rule(content: Mapping[str, Any], where: str) -> str:
             if (_steps({"type": "Sequence", "pretokenizers": rule.parts}), rule.ignores_merges) == wanted:
                 return name
     raise FormatError(
-        "llama.cpp does not support this tokenizer, so a GGUF file cannot hold it",
+        "llama.cpp does not have this tokenizer, so a GGUF file cannot hold it",
         where=where,
         expected=f"byte-level BPE that cuts text as one of {', '.join(RULES)}",
         got=f"{model['type']}, {json.dumps(content['pre_tokenizer'])[:200]}",

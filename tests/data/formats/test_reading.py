@@ -107,7 +107,7 @@ def test_equal_identities_are_counted_or_stop(pieces: tuple[Piece, ...]) -> None
     account = Account()
     assert len(list(read_documents(pieces, None, account))) == 4
     assert account.noted == {"duplicate_id_in_shard": 2}
-    with pytest.raises(FormatError, match=r"same identity[\s\S]*2 documents"):
+    with pytest.raises(FormatError, match=r"same id[\s\S]*2 duplicate ids"):
         list(read_documents(pieces, ReaderConfig(duplicate_ids="stop")))
     account = Account()
     list(read_documents(pieces, ReaderConfig(duplicate_ids="ignore"), account))
