@@ -18,7 +18,7 @@ from tokenmill.executors.ports import ports_of
 from tokenmill.inference import batch
 from tokenmill.inference.batch_config import BatchConfig
 from tokenmill.inference.batch_server import ServerConfig
-from tokenmill.inference.batching import Batcher, GrowingText, TextRequest
+from tokenmill.inference.batching import Batcher, SequenceState, TextRequest
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.sampling import SamplingConfig
 
@@ -74,7 +74,7 @@ def test_a_killed_attempt_leaves_only_what_was_in_flight(
     config, asked = config_of(max_rows=4, column="text"), list[str]()
     begin = Batcher.add
 
-    def noted(batcher: Batcher, request: TextRequest) -> GrowingText:
+    def noted(batcher: Batcher, request: TextRequest) -> SequenceState:
         asked.append(request.name)
         return begin(batcher, request)
 
@@ -179,7 +179,7 @@ def test_a_job_starts_its_server(task_of: MakeTask) -> None:
     ("values", "message"),
     [
         ({"system": "x"}, "needs a conversation"),
-        ({"max_rows": 0}, "nothing to write"),
+        ({"max_rows": 0}, "nothing to generate"),
         ({"server": ServerConfig(command="x")}, "address of the server"),
         ({"sampling": SamplingConfig(top_p=2.0)}, "out of its range|out of range"),
     ],

@@ -9,14 +9,14 @@ import pytest
 import torch
 
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.inference.batching import Batcher, GrowingText, Planned, TextRequest
+from tokenmill.inference.batching import Batcher, ScheduledSequence, SequenceState, TextRequest
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.decoding import Prompt
 from tokenmill.inference.drafts import ModelDraft, NgramDraft
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.pages import PAGE_SIZE, Pages, page_keys
 from tokenmill.inference.sampling import SamplingConfig
-from tokenmill.inference.speculation import Guesses
+from tokenmill.inference.speculation import DraftTokens
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 
@@ -106,16 +106,16 @@ class Oracle:
     def begin(self, num_pages: int, vocab_size: int) -> None:
         """Nothing to prepare."""
 
-    def guess(self, planned: Sequence[Planned]) -> list[Guesses]:
+    def guess(self, planned: Sequence[ScheduledSequence]) -> list[DraftTokens]:
         found = []
         for each in planned:
             right = self.known[each.text.request.name][len(each.text.ids) :]
             if each.num_guesses < self.num_tokens or len(right) < 2:
-                found.append(Guesses())
+                found.append(DraftTokens())
                 continue
             wrong = [(token + 1) % 97 for token in right]
             ids = (wrong[0], right[0], wrong[1], wrong[1], right[1])
-            found.append(Guesses(ids=ids, parents=(0, 0, 1, 2, 2)))
+            found.append(DraftTokens(ids=ids, parents=(0, 0, 1, 2, 2)))
         return found
 
 
@@ -151,7 +151,7 @@ def test_a_known_beginning_is_not_read_again() -> None:
 def test_texts_end() -> None:
     batcher = Batcher(engine_of())
 
-    def grown(**options: object) -> GrowingText:
+    def grown(**options: object) -> SequenceState:
         text = batcher.add(TextRequest(name="", ids=(1, 2, 3), max_new_tokens=9, **options))
         finish(batcher)
         return text

@@ -36,8 +36,8 @@ from tokenmill.inference.endpoint import (
     EndpointConfig,
     EndpointError,
     TextPrompt,
-    TextRequest,
     TextScore,
+    TextScoreRequest,
 )
 from tokenmill.inference.sampling import SamplingConfig
 
@@ -89,10 +89,10 @@ def connect(server: Server, time: FakeTime | None = None, **values: Any) -> Endp
     return Endpoint(config, (time or FakeTime()).clock)
 
 
-ONE = TextRequest(context="the a", continuations=(" ab",), name="item 7")
+ONE = TextScoreRequest(context="the a", continuations=(" ab",), name="item 7")
 
 
-def score(endpoint: Endpoint, request: TextRequest = ONE) -> TextScore:
+def score(endpoint: Endpoint, request: TextScoreRequest = ONE) -> TextScore:
     with endpoint:
         [[found]] = endpoint.loglikelihood([request])
     return found
@@ -121,7 +121,9 @@ def test_scores_are_those_of_the_model(server: Server, name: str) -> None:
         return "".join(draw.choice([*WORDS, "😀", "ж"]) for _ in range(draw.randint(1, most)))
 
     requests = [
-        TextRequest(context="the" + text(8), continuations=tuple(text(5) for _ in range(draw.randint(1, 3))))
+        TextScoreRequest(
+            context="the" + text(8), continuations=tuple(text(5) for _ in range(draw.randint(1, 3)))
+        )
         for _ in range(40)
     ]
     with connect(server, num_connections=4) as endpoint:
@@ -140,7 +142,7 @@ def test_scores_are_those_of_the_model(server: Server, name: str) -> None:
 
 
 def test_the_context_is_sent_alone_only_where_tokens_do_not_make_up_the_text(server: Server) -> None:
-    request = TextRequest(context="the a", continuations=(" ab", " the"))
+    request = TextScoreRequest(context="the a", continuations=(" ab", " the"))
     for dialect, prompts in (
         ("plain", ["the a ab", "the a the"]),
         ("spaces lost", ["the a ab", "the a", "the a the"]),
@@ -158,12 +160,12 @@ def test_greedy_continuations_are_known(server: Server) -> None:
             [TextPrompt(name="", text="the")], max_new_tokens=1, sampling=SamplingConfig()
         )
         other = "a" if text.text != "a" else "b"
-        [scores] = endpoint.loglikelihood([TextRequest(context="the", continuations=(text.text, other))])
+        [scores] = endpoint.loglikelihood([TextScoreRequest(context="the", continuations=(text.text, other))])
     assert [score.is_greedy for score in scores] == [True, False]
 
 
 def test_a_text_without_context_needs_a_token_before_it(server: Server) -> None:
-    request = TextRequest(context="", continuations=("the ab",))
+    request = TextScoreRequest(context="", continuations=("the ab",))
     with pytest.raises(
         InputError, match=r"request 0, continuation 0\n.*None for token 0, 'the'\n.*begin the context"
     ):
@@ -225,7 +227,7 @@ def test_log_probabilities_that_are_none_are_refused(server: Server, value: Any)
 
 def test_empty_continuations_are_refused_before_anything_is_sent(server: Server) -> None:
     with pytest.raises(InputError, match="without text"):
-        score(connect(server), TextRequest(context="a", continuations=("b", "")))
+        score(connect(server), TextScoreRequest(context="a", continuations=("b", "")))
     assert not server.heard
 
 
@@ -367,7 +369,7 @@ def test_pauses_grow_and_are_the_same_every_time(server: Server) -> None:
     assert all(most / 2 <= pause <= most for pause, most in zip(pauses[0], longest, strict=True))
     server.faults = [busy(503)]
     time = FakeTime()
-    score(connect(server, time), TextRequest(context="the", continuations=("a",), name="item 8"))
+    score(connect(server, time), TextScoreRequest(context="the", continuations=("a",), name="item 8"))
     assert time.pauses[0] != pauses[0][0]
 
 
@@ -445,7 +447,7 @@ def test_a_refusal_ends_the_patience_of_the_others(server: Server) -> None:
 
 
 def test_order_is_that_of_the_requests(server: Server) -> None:
-    requests = [TextRequest(context=text, continuations=(" ab",)) for text in ("the", "a", "b", "abc")]
+    requests = [TextScoreRequest(context=text, continuations=(" ab",)) for text in ("the", "a", "b", "abc")]
     server.turns = [request.context + " ab" for request in requests][::-1]
     with connect(server, num_connections=4) as endpoint:
         scores = endpoint.loglikelihood(requests)
@@ -455,7 +457,7 @@ def test_order_is_that_of_the_requests(server: Server) -> None:
 
 
 def test_connections_are_kept_open(server: Server) -> None:
-    requests = [TextRequest(context="the", continuations=("a", "b"))] * 10
+    requests = [TextScoreRequest(context="the", continuations=("a", "b"))] * 10
     with connect(server, num_connections=2) as endpoint:
         for _ in range(3):
             endpoint.loglikelihood(requests)

@@ -13,9 +13,9 @@ from trained import TrainedModel, pieces_of
 from tokenmill.config import build
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.inference.configs import EngineConfig, GenerateConfig
-from tokenmill.inference.decoding import Limits, Prompt
+from tokenmill.inference.decoding import Prompt, StoppingCriteria
 from tokenmill.inference.engine import Engine, load_engine
-from tokenmill.inference.requests import Request
+from tokenmill.inference.requests import ScoreRequest
 from tokenmill.inference.sampling import SamplingConfig
 from tokenmill.inference.writing import run
 from tokenmill.models.layer_configs import MambaConfig
@@ -37,14 +37,14 @@ def make_engine(**values: Any) -> Engine:
     return Engine(model, EngineConfig(**values))
 
 
-def make_requests(num: int) -> list[Request]:
+def make_requests(num: int) -> list[ScoreRequest]:
     draw = random.Random(0)
 
     def ids(longest: int) -> tuple[int, ...]:
         return tuple(draw.randrange(VOCAB) for _ in range(draw.randint(1, longest)))
 
     return [
-        Request(context=ids(40), continuations=tuple(ids(12) for _ in range(draw.randint(1, 5))))
+        ScoreRequest(context=ids(40), continuations=tuple(ids(12) for _ in range(draw.randint(1, 5))))
         for _ in range(num)
     ]
 
@@ -103,7 +103,7 @@ def test_a_continuation_that_comes_twice_has_one_score() -> None:
 def test_long_rows_are_scored_as_short_ones(
     num_shared: int, most_queries: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tokenmill.inference.packed._MOST_QUERIES", most_queries)
+    monkeypatch.setattr("tokenmill.inference.packed_rows._MAX_QUERIES", most_queries)
     text = tuple(range(5, 5 + num_shared))
     requests = [
         replace(request, context=text + request.context, num_shared=num_shared)
@@ -112,7 +112,7 @@ def test_long_rows_are_scored_as_short_ones(
     found = []
     for short_row in (0, 20, 1000):  # none, some and all of the rows are short
         monkeypatch.setattr("tokenmill.inference.requests.SHORT_ROW", short_row)
-        monkeypatch.setattr("tokenmill.inference.packed.SHORT_ROW", short_row)
+        monkeypatch.setattr("tokenmill.inference.packed_rows.SHORT_ROW", short_row)
         scores = make_engine(dtype="float64").loglikelihood(requests)
         found.append([score.logprob for of_request in scores for score in of_request])
     assert found[0] == pytest.approx(found[2], abs=1e-11)
@@ -123,7 +123,7 @@ def test_greedy_continuations_are_known() -> None:
     engine = make_engine()
     [(text,)] = engine.generate([Prompt(name="", ids=(1, 2, 3))], max_new_tokens=4, sampling=SamplingConfig())
     other = (text.ids[0], (text.ids[1] + 1) % VOCAB)
-    [scores] = engine.loglikelihood([Request(context=(1, 2, 3), continuations=(text.ids, other))])
+    [scores] = engine.loglikelihood([ScoreRequest(context=(1, 2, 3), continuations=(text.ids, other))])
     assert [score.is_greedy for score in scores] == [True, False]
 
 
@@ -161,7 +161,7 @@ def test_a_shared_beginning_is_read_once_and_changes_nothing(batch_tokens: int) 
     plain = make_requests(30)
     texts = [tuple(range(5, 5 + length)) for length in (0, 1, 37)]
     asked = [
-        Request(
+        ScoreRequest(
             context=texts[index % 3] + request.context,
             continuations=request.continuations,
             num_shared=len(texts[index % 3]),
@@ -181,7 +181,7 @@ def test_a_shared_beginning_is_read_once_and_changes_nothing(batch_tokens: int) 
 
 def test_all_of_a_context_may_be_shared() -> None:
     engine = make_engine(dtype="float64")
-    requests = [Request(context=(1, 2, 3), continuations=((n,),), num_shared=3) for n in range(4)]
+    requests = [ScoreRequest(context=(1, 2, 3), continuations=((n,),), num_shared=3) for n in range(4)]
     for request, (score,) in zip(requests, engine.loglikelihood(requests), strict=True):
         assert score.logprob == pytest.approx(oracle(engine, (1, 2, 3), request.continuations[0])[0])
 
@@ -206,7 +206,7 @@ def test_bfloat16_is_near() -> None:
 
 
 def test_fit_drops_the_beginning_of_the_context() -> None:
-    request = Request(context=(1, 2, 3, 4), continuations=((5,), (6, 7, 8)))
+    request = ScoreRequest(context=(1, 2, 3, 4), continuations=((5,), (6, 7, 8)))
     assert request.fit(6) == request
     assert request.fit(4).context == (3, 4)
     assert request.fit(3).context == (4,)
@@ -217,14 +217,14 @@ def test_fit_drops_the_beginning_of_the_context() -> None:
 @pytest.mark.parametrize(
     ("request_", "message"),
     [
-        (Request(context=(), continuations=((1,),)), "without context"),
-        (Request(context=(1,), continuations=()), "without context or without continuation"),
-        (Request(context=(1,), continuations=((2,), ())), "without continuation"),
-        (Request(context=(1,) * 9, continuations=((2,),)), "context is longer"),
-        (Request(context=(1,), continuations=((2, VOCAB),)), "not in the model's vocabulary"),
+        (ScoreRequest(context=(), continuations=((1,),)), "without context"),
+        (ScoreRequest(context=(1,), continuations=()), "without context or without continuation"),
+        (ScoreRequest(context=(1,), continuations=((2,), ())), "without continuation"),
+        (ScoreRequest(context=(1,) * 9, continuations=((2,),)), "context is longer"),
+        (ScoreRequest(context=(1,), continuations=((2, VOCAB),)), "not in the model's vocabulary"),
     ],
 )
-def test_requests_without_meaning_are_refused(request_: Request, message: str) -> None:
+def test_requests_without_meaning_are_refused(request_: ScoreRequest, message: str) -> None:
     with pytest.raises(InputError, match=message):
         make_engine(seq_len=8).loglikelihood([request_])
 
@@ -299,7 +299,7 @@ def test_a_text_ends_when_the_caller_says_so() -> None:
     engine = make_engine(dtype="float64")
     prompts = [Prompt(name=str(n), ids=(n + 1, 7)) for n in range(6)]
     free = engine.generate(prompts, max_new_tokens=12, sampling=SamplingConfig())
-    limits = Limits(max_new_tokens=12, is_over=lambda ids: sum(ids) % 4 == 0)
+    limits = StoppingCriteria(max_new_tokens=12, is_over=lambda ids: sum(ids) % 4 == 0)
     for index, (text,) in engine.texts(prompts, limits=limits, sampling=SamplingConfig()):
         [whole] = free[index]
         end = next((n for n in range(1, 13) if sum(whole.ids[:n]) % 4 == 0), 12)

@@ -9,7 +9,7 @@ import torch
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.decoding import Prompt
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.requests import Request
+from tokenmill.inference.requests import ScoreRequest
 from tokenmill.inference.sampling import SamplingConfig
 from tokenmill.models.layer_configs import LatentConfig
 from tokenmill.models.presets import preset
@@ -76,7 +76,7 @@ def test_log_likelihoods(case: str, dtype: str, tolerance: float) -> None:
     shared = tuple(range(40, 52))
     for num_shared in (0, len(shared)):
         requests = [
-            Request(context=shared + text, continuations=continuations, num_shared=num_shared)
+            ScoreRequest(context=shared + text, continuations=continuations, num_shared=num_shared)
             for text in TEXTS
         ]
         for request, scores in zip(requests, engine.loglikelihood(requests), strict=True):

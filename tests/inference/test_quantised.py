@@ -8,7 +8,7 @@ import torch
 from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.quantised import PackedLinear, packed_model
+from tokenmill.inference.quantised import QuantisedLinear, quantised_model
 from tokenmill.kernels.packed_products import unpacked
 from tokenmill.models.layer_configs import LatentConfig
 from tokenmill.models.presets import preset
@@ -33,7 +33,7 @@ def random_model(**options: object) -> Transformer:
 def test_a_packed_model_is_that_of_its_rounded_weights(options: dict[str, object]) -> None:
     packed = Engine(random_model(**options), EngineConfig(weights="int4")).model
     rounded = random_model(**options).eval()
-    layers = {name: each for name, each in packed.named_modules() if isinstance(each, PackedLinear)}
+    layers = {name: each for name, each in packed.named_modules() if isinstance(each, QuantisedLinear)}
     with torch.no_grad():
         for name, layer in layers.items():
             weight = rounded.embed.weight if name == "head" and rounded.head is None else None
@@ -56,6 +56,6 @@ def test_what_cannot_be_packed() -> None:
 @torch.inference_mode()
 def test_packing_while_loading_gives_the_same_model(options):
     whole, config = random_model(**options), EngineConfig(weights="int4")
-    early = Engine(packed_model(whole.config, whole.state_dict().items(), "int4"), config).model
+    early = Engine(quantised_model(whole.config, whole.state_dict().items(), "int4"), config).model
     late, ids = Engine(whole, config).model, torch.arange(30)[None]
     assert torch.equal(early.logits(early(ids)), late.logits(late(ids)))

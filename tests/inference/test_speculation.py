@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from tokenmill.inference.sampling import Array, SamplingConfig, distribution
-from tokenmill.inference.speculation import Choose, Drawn, Guesses, new_tokens
+from tokenmill.inference.speculation import Choose, DraftSample, DraftTokens, new_tokens
 
 VOCAB_SIZE, LENGTH = 3, 3
 SAMPLINGS = [
@@ -52,28 +52,28 @@ def probabilities_of(write: Callable[[Choose], Text]) -> dict[Text, float]:
     return found
 
 
-def drawn_guesses(text: Text, sampling: SamplingConfig, choose: Choose) -> Guesses:
-    drawn = list[Drawn]()
+def drawn_guesses(text: Text, sampling: SamplingConfig, choose: Choose) -> DraftTokens:
+    drawn = list[DraftSample]()
     for _ in range(LENGTH - len(text)):
         weights = table((*text, *(one.token for one in drawn)), sampling, seed=2)
-        drawn.append(Drawn(choose(len(text) + len(drawn), "draft", weights), weights))
-    return Guesses(ids=tuple(one.token for one in drawn[:-1]), drawn=tuple(drawn))
+        drawn.append(DraftSample(choose(len(text) + len(drawn), "draft", weights), weights))
+    return DraftTokens(ids=tuple(one.token for one in drawn[:-1]), drawn=tuple(drawn))
 
 
-def certain_guesses(text: Text, sampling: SamplingConfig, choose: Choose) -> Guesses:
-    return Guesses(ids=(sum(text) % VOCAB_SIZE, 1)[: LENGTH - len(text) - 1])
+def certain_guesses(text: Text, sampling: SamplingConfig, choose: Choose) -> DraftTokens:
+    return DraftTokens(ids=(sum(text) % VOCAB_SIZE, 1)[: LENGTH - len(text) - 1])
 
 
-def tree_of_guesses(text: Text, sampling: SamplingConfig, choose: Choose) -> Guesses:
+def tree_of_guesses(text: Text, sampling: SamplingConfig, choose: Choose) -> DraftTokens:
     """Two tokens for the next place, and behind the second of them two again."""
     count = (4, 2, 0)[len(text)]
-    return Guesses(ids=(sum(text) % 2, 2, 1, 0)[:count], parents=(0, 0, 2, 2)[:count])
+    return DraftTokens(ids=(sum(text) % 2, 2, 1, 0)[:count], parents=(0, 0, 2, 2)[:count])
 
 
 @pytest.mark.parametrize("guess", [drawn_guesses, certain_guesses, tree_of_guesses])
 @pytest.mark.parametrize("sampling", SAMPLINGS, ids=str)
 def test_texts_have_the_probabilities_of_the_model(
-    sampling: SamplingConfig, guess: Callable[[Text, SamplingConfig, Choose], Guesses]
+    sampling: SamplingConfig, guess: Callable[[Text, SamplingConfig, Choose], DraftTokens]
 ) -> None:
     def write(choose: Choose) -> Text:
         text = Text()

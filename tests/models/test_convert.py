@@ -373,9 +373,9 @@ def changed(folder: Path, **values: Any) -> None:
         ),
         (
             {"hidden_act": "gelu"},
-            r"not built here(.|\n)*config\.json, hidden_act\n  expected: silu\n  got: gelu",
+            r"unsupported(.|\n)*config\.json, hidden_act\n  expected: silu\n  got: gelu",
         ),
-        ({"rope_parameters": {"rope_type": "longrope"}}, r"not built here(.|\n)*got: longrope"),
+        ({"rope_parameters": {"rope_type": "longrope"}}, r"unsupported(.|\n)*got: longrope"),
         ({"num_hidden_layers": 4}, r"lacks tensors(.|\n)*model\.layers\.3(.|\n)*and 6 more"),
         ({"num_hidden_layers": 2}, r"has tensors of unknown use(.|\n)*model\.layers\.2"),
         ({"intermediate_size": 40}, r"another shape(.|\n)*expected: \(40, 32\)\n  got: \(48, 32\)"),
@@ -392,12 +392,12 @@ def test_what_does_not_fit_is_refused(tmp_path: Path, values: dict[str, Any], me
     ("case", "values", "message"),
     [
         ("mamba2", {"time_step_limit": [0.0, 0.5]}, r"bounds of the steps(.|\n)*time_step_limit(.|\n)*0\.5"),
-        ("gemma3", {"hidden_activation": "relu"}, r"not built here(.|\n)*hidden_act(.|\n)*got: relu"),
+        ("gemma3", {"hidden_activation": "relu"}, r"unsupported(.|\n)*hidden_act(.|\n)*got: relu"),
         ("gemma3", {"layer_types": KINDS[:2]}, r"layer_types(.|\n)*3 times"),
-        ("llama", {"rope_parameters": {"mrope_section": [1]}}, r"not built here(.|\n)*mrope_section"),
-        ("llama", {"partial_rotary_factor": 0.5}, r"not built here(.|\n)*partial_rotary_factor"),
-        ("mamba2", {"use_bias": True}, r"not built here(.|\n)*use_bias"),
-        ("mamba2", {"num_heads": 4}, r"another shape"),
+        ("llama", {"rope_parameters": {"mrope_section": [1]}}, r"unsupported(.|\n)*mrope_section"),
+        ("llama", {"partial_rotary_factor": 0.5}, r"unsupported(.|\n)*partial_rotary_factor"),
+        ("mamba2", {"use_bias": True}, r"unsupported(.|\n)*use_bias"),
+        ("mamba2", {"num_heads": 4}, r"shape does not match"),
         ("mixtral", {"num_local_experts": 5}, r"lacks tensors(.|\n)*experts\.4\.w1(.|\n)*and 6 more"),
     ],
 )
@@ -578,7 +578,7 @@ def test_mamba_2_as_its_authors_publish_it(tmp_path: Path) -> None:
     with torch.no_grad():
         assert (ours.logits(ours(ids)) - theirs(ids).logits).abs().max() < 1e-5
     (tmp_path / "config.json").write_text(json.dumps({**content, "attn_layer_idx": [1]}))
-    with pytest.raises(FormatError, match=r"not built here[^$]*attn_layer_idx \[1\]"):
+    with pytest.raises(FormatError, match=r"unsupported[^$]*attn_layer_idx \[1\]"):
         HfModel(str(tmp_path))
 
 

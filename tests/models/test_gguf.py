@@ -225,8 +225,8 @@ def test_heads_of_keys_that_are_not_said(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("values", "message"),
     [
-        ({"attention.scale": 0.5}, r"not built here(.|\n)*llama\.attention\.scale(.|\n)*got: 0\.5"),
-        ({"expert_group_scale": 8.0}, r"not built here(.|\n)*llama\.expert_group_scale(.|\n)*got: 8\.0"),
+        ({"attention.scale": 0.5}, r"unsupported(.|\n)*llama\.attention\.scale(.|\n)*got: 0\.5"),
+        ({"expert_group_scale": 8.0}, r"unsupported(.|\n)*llama\.expert_group_scale(.|\n)*got: 8\.0"),
         ({"rope.dimension_count": 4}, r"several widths(.|\n)*rope\.dimension_count(.|\n)*expected: 8"),
         ({"rope.scaling.type": "longrope"}, r"stretching(.|\n)*got: longrope"),
         ({"attention.sliding_window": [1, 2]}, r"differs between blocks(.|\n)*sliding_window"),
@@ -265,11 +265,11 @@ def test_files_that_are_no_models(tmp_path: Path, model: Transformer) -> None:
     with pytest.raises(InputError, match="a file of a model is missing"):
         GgufModel(str(path))
     path.write_bytes(b"GGUX" + bytes(64))
-    with pytest.raises(FormatError, match=r"no GGUF file, or a part of one(.|\n)*m\.gguf"):
+    with pytest.raises(FormatError, match=r"not a GGUF file, or a truncated one(.|\n)*m\.gguf"):
         GgufModel(str(path))
     write(path, model)
     path.write_bytes(path.read_bytes()[:3000])
-    with pytest.raises(FormatError, match=r"no GGUF file, or a part of one(.|\n)*m\.gguf"):
+    with pytest.raises(FormatError, match=r"not a GGUF file, or a truncated one(.|\n)*m\.gguf"):
         GgufModel(str(path))
     write(path, model, architecture="gpt2")
     with pytest.raises(FormatError, match=r"unknown architecture(.|\n)*llama, qwen2, (.|\n)*got: gpt2"):

@@ -163,7 +163,7 @@ def test_matrices_of_few_bits(tmp_path: Path, dtype: str, tied_embeddings: bool)
 
 @pytest.mark.parametrize("options", [{"sliding_window": 8}, {"no_rope_layers": (0,)}, {"qk_norm": "all"}])
 def test_options_that_it_cannot_say(tmp_path: Path, options: dict[str, Any]) -> None:
-    with pytest.raises(FormatError, match=rf"(?s){next(iter(options))}|no name for here"):
+    with pytest.raises(FormatError, match=rf"(?s){next(iter(options))}|has no GGUF name"):
         write(tmp_path / "m.gguf", Transformer(replace(PLAIN, **options)))
     assert not list(tmp_path.iterdir())
 

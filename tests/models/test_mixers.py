@@ -248,13 +248,13 @@ def test_operations_count_active_experts_alone() -> None:
         (lambda: replace(EXPERTS, num_active=5), r"more experts than there are(.|\n)*num_experts=4"),
         (lambda: replace(EXPERTS, num_experts=0), r"not positive(.|\n)*num_experts"),
         (lambda: replace(EXPERTS, balance_loss=-1.0), r"negative(.|\n)*balance_loss"),
-        (lambda: replace(EXPERTS, capacity_factor=0.0), "takes no token"),
+        (lambda: replace(EXPERTS, capacity_factor=0.0), "capacity is not positive"),
         (lambda: replace(MAMBA, num_groups=3), r"do not divide into groups(.|\n)*num_heads=4"),
         (lambda: replace(MAMBA, state_size=0), r"not positive(.|\n)*state_size"),
         (lambda: MambaConfig(num_heads=1, min_dt=1.0), r"wrong order(.|\n)*min_dt"),
         (lambda: replace(CONFIG, attention_layers=(0,)), r"blocks that attend(.|\n)*a model with mamba"),
         (lambda: replace(CONFIG, mamba=MAMBA, attention_layers=(2,)), r"blocks that attend(.|\n)*got: 2"),
-        (lambda: replace(CONFIG, intermediate_size=0), "without gated layers"),
+        (lambda: replace(CONFIG, intermediate_size=0), "may have no MLP"),
     ],
 )
 def test_sizes_that_do_not_fit(make: Any, message: str) -> None:

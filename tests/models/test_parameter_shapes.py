@@ -7,10 +7,10 @@ import pytest
 import torch
 
 from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig
-from tokenmill.models.module_shapes import layout_on_paper, pieces
+from tokenmill.models.module_shapes import meta_layout, pieces
 from tokenmill.models.parameter_shapes import block_pieces, end_pieces
 from tokenmill.models.presets import PRESETS
-from tokenmill.models.transformer import Block, Transformer
+from tokenmill.models.transformer import DecoderBlock, Transformer
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import Chunk
 
@@ -57,12 +57,12 @@ def test_shapes_are_those_of_the_modules(name, tp, ep):
         config = replace(config, mamba=replace(config.mamba, num_groups=2))
     with torch.device("meta"):
         assert config.num_parameters == sum(value.numel() for value in Transformer(config).parameters())
-    layout = layout_on_paper(Mesh(dp=ep, tp=tp, ep=ep))
+    layout = meta_layout(Mesh(dp=ep, tp=tp, ep=ep))
     kinds = {(config.attends(layer), config.has_experts(layer)): layer for layer in range(config.num_layers)}
     with torch.device("meta"):
         for layer in kinds.values():
             found = block_pieces(config, layer, tp=tp, ep=ep)
-            assert Counter(found) == Counter(pieces(Block(config, layer, layout)))
+            assert Counter(found) == Counter(pieces(DecoderBlock(config, layer, layout)))
         for has_embedding, has_head in ((True, True), (True, False), (False, True)):
             chunk = Chunk(first_layer=0, end_layer=0, has_embedding=has_embedding, has_head=has_head)
             ends = end_pieces(config, tp=tp, has_embedding=has_embedding, has_head=has_head)

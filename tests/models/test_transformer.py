@@ -11,7 +11,7 @@ from tokenmill.errors import ConfigError, FormatError
 from tokenmill.kernels.attention import attention
 from tokenmill.models.layer_configs import MambaConfig
 from tokenmill.models.parameters import initialise
-from tokenmill.models.rotation import all_tables
+from tokenmill.models.rope import all_tables
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 

@@ -10,17 +10,17 @@ from tokenmill.inference.batching import Batcher, TextRequest
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.decoding import Generated, Prompt
 from tokenmill.inference.engine import Engine, Score
-from tokenmill.inference.requests import Request
+from tokenmill.inference.requests import ScoreRequest
 from tokenmill.inference.sampling import SamplingConfig
 from tokenmill.parallel.collectives import World
 
 SHARED = tuple(range(3, 23))
 
 
-def asked() -> list[Request]:
+def asked() -> list[ScoreRequest]:
     """Requests of all kinds: one continuation and several, with a shared beginning and without."""
     return [
-        Request(
+        ScoreRequest(
             context=(SHARED if number % 2 else ()) + tuple(range(1, 2 + number)),
             continuations=tuple(tuple(range(7, 7 + length)) for length in range(1, 2 + number % 3)),
             num_shared=len(SHARED) if number % 2 else 0,

@@ -1,17 +1,29 @@
-"""Inference: a trained model scores texts and writes them.
+"""Inference: log-likelihood scoring and text generation.
 
-    checkpoint ─ stage ─┐                          (one rank's layers, or all)
-                        ├─ engine ─ loglikelihood ──▶ scores of continuations  (requests)
-    token ids ──────────┘     └──── generate ───────▶ text                     (decoding, kv_cache, sampling)
-    requests that come and go ─ batching ─ paged_model ─▶ text         (plain_decoder, compiled_decoder)
-    served model ─ endpoint ─────── the same, of texts
+    loading               loading (checkpoint, HF folder or GGUF ─▶ engine), memory_check, quantised, configs
+    scoring               engine.loglikelihood ─▶ requests ─▶ packed_rows ─▶ stage (one rank's layers)
+    static batching       engine.generate ─▶ decoding ─▶ stage, kv_cache
+    continuous batching   batching (scheduler) ─▶ paged_model ─▶ stage, cpu_decoder or compiled_decoder;
+                          its KV cache: pages (allocator), paged_cache (tensors, attention)
+    speculative decoding  speculation (verification), drafts, medusa; all within continuous batching
+    logits to text        sampling, detokenise (stop strings, streaming)
+    remote models         endpoint: scoring and generation through an OpenAI-compatible API
+
+Jobs, each with an entry ``run``:
+
+    batch                 batch_shard ─▶ batch_rows ─▶ batch_backends ─▶ batch_answers; options: batch_config;
+                          a backend is batching with batch_body, or endpoint with batch_server
+    writing               generation from the prompts of a config, implemented in continuations
+    gptq                  quantisation of a checkpoint
+    medusa_training       training of Medusa heads
 
 >>> from tokenmill.inference.engine import Engine, EngineConfig
->>> from tokenmill.inference.requests import Request
+>>> from tokenmill.inference.requests import ScoreRequest
 >>> from tokenmill.models.presets import preset
 >>> from tokenmill.models.transformer import Transformer
 >>> engine = Engine(Transformer(preset("test", vocab_size=64)), EngineConfig())
->>> [(likely, unlikely)] = engine.loglikelihood([Request(context=(1, 2), continuations=((3,), (4, 5)))])
+>>> request = ScoreRequest(context=(1, 2), continuations=((3,), (4, 5)))
+>>> [(likely, unlikely)] = engine.loglikelihood([request])
 >>> likely.logprob > unlikely.logprob
 True
 """

@@ -1,7 +1,7 @@
-"""Rows of a batch: requests made of documents or of a batch file's lines, and outputs made of their answers.
+"""Rows of the batch job: documents or batch file lines to requests, and answers to outputs.
 
-Both kinds become requests of OpenAI's API, so that a served model gets them as they are and our own engine
-reads one form. Source: OpenAI's API reference, "Batch" and "Create chat completion".
+Both become OpenAI requests, so that the two backends take one format. Source: OpenAI's API reference, "Batch"
+and "Create chat completion".
 """
 
 import hashlib
@@ -20,58 +20,50 @@ from tokenmill.data.readers import read_documents
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task
 from tokenmill.inference.batch_config import BatchConfig
-from tokenmill.inference.endpoint import draw_fields
+from tokenmill.inference.endpoint import MAX_STOPS, sampling_fields
 
 Answer = Mapping[str, Any]
-"""``response``, the body of OpenAI's answer; or ``reason``, a word, and ``error`` of a row without one."""
+"""``response``, an OpenAI response body; or, for a failure, a one-word ``reason`` and the ``error``."""
 _FIELD = re.compile(r"\{([A-Za-z_][\w.-]*)\}")
 _APIS = {"/v1/completions": "completions", "/v1/chat/completions": "chat"}
-MAX_STOPS = 4
-"""Some servers refuse more. Texts are cut here in any case."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Asked:
-    """A request."""
+class BatchRequest:
+    """Request for one row."""
 
     row: int
-    """Number of its row in the shard."""
+    """Index of the row in the shard."""
     name: str
-    """Identity of the row, which seeds the draws."""
+    """Identity of the row, which seeds the sampling."""
     api: str
     """completions or chat."""
     body: Mapping[str, Any]
-    """The request in OpenAI's words."""
+    """OpenAI request body."""
 
     @property
     def digest(self) -> str:
-        """Tells the request from others."""
+        """Hash of the request."""
         return hashlib.sha256(json.dumps([self.api, self.body], sort_keys=True).encode()).hexdigest()[:16]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Row:
-    """A row as it was read."""
+class BatchRow:
+    """Input row with its request."""
 
     document: Document
     """The row; of a batch file the text is the ``custom_id``."""
-    asked: Asked | None
-    """Its request; None if there is none."""
+    asked: BatchRequest | None
     failure: Answer
-    """Why not."""
+    """Reason why ``asked`` is None."""
 
 
-def failed(reason: str, error: str) -> Answer:
-    """A row without an answer.
-
-    Args:
-        reason: a word, which groups such rows.
-        error: what happened.
-    """
+def failure(reason: str, error: str) -> Answer:
+    """Answer of a failed row; failures are grouped by the one-word ``reason``."""
     return {"reason": reason, "error": error}
 
 
-def read_rows(config: BatchConfig, task: Task, account: Account) -> Iterator[Row]:
+def read_rows(config: BatchConfig, task: Task, account: Account) -> Iterator[BatchRow]:
     """Rows of a shard, in the same order whenever they are read.
 
     Raises:
@@ -83,18 +75,20 @@ def read_rows(config: BatchConfig, task: Task, account: Account) -> Iterator[Row
     pieces = pieces_of(task, config.reader.input)
     for number, document in enumerate(read_documents(pieces, reader, account)):
         try:
-            asked = _of_line(document, number) if is_batch else _of_document(document, number, config)
+            request = (
+                _line_request(document, number) if is_batch else _document_request(document, number, config)
+            )
         except _NoRequestError as error:
-            yield Row(document=document, asked=None, failure=failed(*error.args))
+            yield BatchRow(document=document, asked=None, failure=failure(*error.args))
         else:
-            yield Row(document=document, asked=asked, failure={})
+            yield BatchRow(document=document, asked=request, failure={})
 
 
 class _NoRequestError(Exception):
-    """A row that nothing can be asked of: reason and explanation."""
+    """A row cannot be made into a request; the arguments are reason and explanation."""
 
 
-def _of_document(document: Document, number: int, config: BatchConfig) -> Asked:
+def _document_request(document: Document, number: int, config: BatchConfig) -> BatchRequest:
     if config.column in document.metadata:
         raise ConfigError(
             "the answers would replace a column",
@@ -102,7 +96,7 @@ def _of_document(document: Document, number: int, config: BatchConfig) -> Asked:
             got=config.column,
             fix="--set jobs.JOB.config.column=OTHER",
         )
-    prompt = _filled(config.prompt, document, config.reader.text_key)
+    prompt = _render(config.prompt, document, config.reader.text_key)
     body: dict[str, Any] = {"max_tokens": config.max_new_tokens, "temperature": config.sampling.temperature}
     if config.as_chat:
         system = [{"role": "system", "content": config.system}] if config.system else []
@@ -111,55 +105,57 @@ def _of_document(document: Document, number: int, config: BatchConfig) -> Asked:
         body["prompt"] = prompt
     if config.stops:
         body["stop"] = list(config.stops[: MAX_STOPS if config.endpoint else None])
-    body |= draw_fields(config.sampling, document.id)
-    return Asked(row=number, name=document.id, api="chat" if config.as_chat else "completions", body=body)
+    body |= sampling_fields(config.sampling, document.id)
+    return BatchRequest(
+        row=number, name=document.id, api="chat" if config.as_chat else "completions", body=body
+    )
 
 
-def _filled(template: str, document: Document, text_key: str) -> str:
-    """The template with a row's fields; what a field holds is never taken for another one."""
+def _render(template: str, document: Document, text_key: str) -> str:
+    """Fill a template with a row's fields; placeholders inside their values are not expanded."""
     known = {text_key: document.text, "text": document.text, "id": document.id, "url": document.url}
 
     def value_of(field: re.Match[str]) -> str:
         value = known.get(field[1]) if field[1] in known else find_text(document.metadata, field[1])
         if value is None:
-            there = [*known, *(name for name, value in document.metadata.items() if value is not None)]
-            raise _NoRequestError("no_field", f"the row has no {field[1]!r}; it has {', '.join(there)}")
+            available = [*known, *(name for name, value in document.metadata.items() if value is not None)]
+            raise _NoRequestError("no_field", f"the row has no {field[1]!r}; it has {', '.join(available)}")
         return value if isinstance(value, str) else storage.dump_json(value).decode().strip()
 
     return _FIELD.sub(value_of, template)
 
 
-def _of_line(line: Document, number: int) -> Asked:
+def _line_request(line: Document, number: int) -> BatchRequest:
     body, api = line.metadata.get("body"), _APIS.get(line.url)
     if api is None or line.metadata.get("method", "POST") != "POST":
         got = f"{line.metadata.get('method')} {line.url}"
         raise _NoRequestError("no_request", f"{got!r}, expected POST to {' or '.join(_APIS)}")
     if not isinstance(body, dict):
         raise _NoRequestError("no_request", "a line without a body")
-    return Asked(row=number, name=line.text, api=api, body=body)
+    return BatchRequest(row=number, name=line.text, api=api, body=body)
 
 
-def checked(answer: Answer) -> Answer:
+def reject_empty(answer: Answer) -> Answer:
     """The answer, or a failure if it holds no text."""
     if "reason" in answer:
         return answer
-    text, finish_reason = said(answer)
+    text, finish_reason = answer_text(answer)
     choices = answer["response"].get("choices") or [{}]
     if text.strip() or (choices[0].get("message") or {}).get("tool_calls"):
         return answer
-    return failed("empty", f"the model has said nothing; finish_reason: {finish_reason or 'none'}")
+    return failure("empty", f"the model generated no text; finish_reason: {finish_reason or 'none'}")
 
 
-def said(answer: Answer) -> tuple[str, str]:
-    """Text of an answer, and why it ended."""
+def answer_text(answer: Answer) -> tuple[str, str]:
+    """Text and finish reason of an answer."""
     choice = (answer["response"].get("choices") or [{}])[0]
-    holder = choice.get("message") or choice
-    return holder.get("text") or holder.get("content") or "", choice.get("finish_reason") or ""
+    message = choice.get("message") or choice
+    return message.get("text") or message.get("content") or "", choice.get("finish_reason") or ""
 
 
 def with_answer(document: Document, answer: Answer, config: BatchConfig) -> Document:
     """The row's document with the columns of its answer."""
-    text, finish_reason = said(answer)
+    text, finish_reason = answer_text(answer)
     column = config.column
     columns: dict[str, Any] = {
         f"{column}_finish_reason": finish_reason,
@@ -172,7 +168,7 @@ def with_answer(document: Document, answer: Answer, config: BatchConfig) -> Docu
     return replace(document, metadata={**document.metadata, column: text, **columns})
 
 
-def result_line(row: Row, answer: Answer) -> bytes:
+def result_line(row: BatchRow, answer: Answer) -> bytes:
     """A line of a batch file's results."""
     is_answered = "reason" not in answer
     name = row.document.text

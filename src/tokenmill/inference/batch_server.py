@@ -1,4 +1,4 @@
-"""A server that a task starts on its node, and ends: any program with an OpenAI-compatible API."""
+"""Lifecycle of an OpenAI-compatible server that a task runs on its node."""
 
 import contextlib
 import os
@@ -27,10 +27,10 @@ code=0
 while kill -0 $server 2>/dev/null; do wait $server; code=$?; done
 exit $code
 """
-"""Ends the server with the task, even if that is killed: its end of the pipe closes then."""
+"""Wrapper that stops the server when the task's pipe closes, so even if the task is killed."""
 _GRACE_SECONDS = 20
 _POLL_SECONDS = 0.2
-_SHOWN_BYTES = 2000
+_TAIL_BYTES = 2000
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,21 +38,14 @@ class ServerConfig:
     """A program that serves a model."""
 
     command: str
-    """Its words, as a shell reads them; ``{port}`` stands for a free port. For example
+    """Command line, split as by a shell; ``{port}`` is replaced by a free port. For example
     ``/opt/vllm/bin/vllm serve MODEL --host 127.0.0.1 --port {port}``."""
     start_seconds: float = 1800.0
-    """Longest time until it answers."""
+    """Timeout for the server to become ready."""
 
 
 class Server:
-    """A running server.
-
-    Args:
-        config: what is started.
-
-    Attributes:
-        port: where it listens.
-    """
+    """Server process that listens on ``port``."""
 
     def __init__(self, config: ServerConfig) -> None:
         self._config, self.port = config, _free_port()
@@ -67,16 +60,9 @@ class Server:
         )
 
     def wait(self, url: str) -> None:
-        """Wait until it answers.
-
-        Args:
-            url: an address that it knows once it is ready.
-
-        Raises:
-            EndpointError: it has ended, or does not answer in time.
-        """
+        """Wait until ``url`` responds; raises EndpointError if the server exits or times out."""
         end = time.monotonic() + self._config.start_seconds
-        while not _answers(url):
+        while not _is_ready(url):
             if (code := self._process.poll()) is not None:
                 raise EndpointError(
                     "the server ended before it answered",
@@ -95,21 +81,17 @@ class Server:
             time.sleep(_POLL_SECONDS)
 
     def check(self) -> None:
-        """Notice that it has ended.
-
-        Raises:
-            EndpointError: it has.
-        """
+        """Raise EndpointError if the server has exited."""
         if (code := self._process.poll()) is not None:
             raise EndpointError(
                 "the server has ended while it was needed",
                 where=f"server.command: {self._config.command}",
                 got=f"exit code {code}\n{self._tail()}",
-                fix="see its last lines; answers that were known are kept",
+                fix="see its last lines; finished answers are saved",
             )
 
     def close(self) -> None:
-        """End it with all that it has started."""
+        """Stop the server and its child processes."""
         assert self._process.stdin
         self._process.stdin.close()
         with contextlib.suppress(subprocess.TimeoutExpired):
@@ -120,22 +102,22 @@ class Server:
         self._log.close()
 
     def _tail(self) -> str:
-        """The last that it printed."""
+        """End of the server's output."""
         size = self._log.seek(0, os.SEEK_END)
-        self._log.seek(max(size - _SHOWN_BYTES, 0))
+        self._log.seek(max(size - _TAIL_BYTES, 0))
         return self._log.read().decode(errors="replace").strip() or "it has printed nothing"
 
 
 @contextlib.contextmanager
 def serving(config: ServerConfig | None, base_url: str) -> Iterator[tuple[str, Server | None]]:
-    """The address of a served model, and the server if it is started here, which ends with the block.
+    """Yield a served model's URL, and the server if one is started for the ``with`` block.
 
     Args:
-        config: what is started; None: it runs elsewhere.
-        base_url: its address, with ``{port}`` if it is started.
+        config: server to start; None: it already runs.
+        base_url: its URL, with ``{port}`` if it is started here.
 
     Raises:
-        EndpointError: it has ended, or does not answer in time.
+        EndpointError: the server exits or times out.
     """
     if config is None:
         yield base_url, None
@@ -150,13 +132,13 @@ def serving(config: ServerConfig | None, base_url: str) -> Iterator[tuple[str, S
 
 
 def _free_port() -> int:
-    with socket.socket() as found:
-        found.bind(("127.0.0.1", 0))
-        return int(found.getsockname()[1])
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return int(probe.getsockname()[1])
 
 
-def _answers(url: str) -> bool:
-    """Whether a server is there and ready, though it may refuse to answer without a key."""
+def _is_ready(url: str) -> bool:
+    """Whether a server responds, even if only to demand a key."""
     try:
         with build_opener(ProxyHandler({})).open(url, timeout=10):
             return True

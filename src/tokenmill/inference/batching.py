@@ -1,12 +1,12 @@
-"""Continuous batching: texts begin and end at any time, and every forward pass serves all that are there.
+"""Continuous batching: sequences join and leave at any step, and each forward pass serves all running ones.
 
-    waiting ──pages free──▶ reading its prompt, part by part ──▶ growing, a token a pass ──▶ over
-       ▲                                                            │
-       └──────────────── pages are needed by older texts ◀──────────┘
+    waiting ──pages free──▶ chunked prefill ──▶ decode, one token per step ──▶ finished
+       ▲                                                  │
+       └──── preempted: older sequences need its pages ◀──┘
 
-A text depends on its request alone: its draws are seeded by its name and the number of its
-tokens, and no text sees another. A draft, see ``speculation``, guesses further tokens, which are read in the
-same pass. A model with LongRoPE reads a text anew where it becomes longer than its original sequences.
+A sequence depends only on its request: sampling is seeded by its name and token index, and no sequence
+attends to another. Draft tokens (see ``speculation``) are verified in the same pass. With LongRoPE a sequence
+is recomputed when it outgrows the model's original length.
 """
 
 from collections import deque
@@ -20,45 +20,42 @@ import torch
 from torch import Tensor
 
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.inference.decoding import IsOver
+from tokenmill.inference.decoding import StopCondition
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.paged_model import PagedModel, Reading, Scores
+from tokenmill.inference.paged_model import PagedModel, SequenceInput, SequenceOutput
 from tokenmill.inference.pages import PAGE_SIZE, Pages, next_key, page_keys
 from tokenmill.inference.sampling import Array, SamplingConfig, distribution
-from tokenmill.inference.speculation import Draws, Guesses, greedy_tokens, new_tokens
+from tokenmill.inference.speculation import DraftTokens, SeededSampler, greedy_tokens, new_tokens
 
 MAX_ROWS = 256
-"""Texts that grow at once."""
+"""Default limit on running sequences."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class TextRequest:
-    """A text to go on with."""
+    """Generation request."""
 
     name: str
-    """Name that seeds the draws."""
+    """Name that seeds the sampling."""
     ids: tuple[int, ...]
     """Token ids, at least one."""
     max_new_tokens: int
-    """Most new tokens."""
     sampling: SamplingConfig = field(default_factory=SamplingConfig)
-    """Choice of the next token."""
     stop_ids: tuple[int, ...] = ()
-    """Tokens that end the text."""
-    is_over: IsOver | None = None
-    """Asked after every token."""
+    """Tokens that end the sequence."""
+    is_over: StopCondition | None = None
+    """Stop condition, checked after every token."""
     num_top: int | None = None
-    """Most probable tokens whose log-probabilities are wanted at every place, beside that of the chosen one;
-    None: no log-probabilities."""
+    """Number of top log-probabilities to return per token, beside the chosen token's; None: none at all."""
     allowed: Callable[[Sequence[int]], npt.NDArray[np.bool_] | None] | None = None
     """Mask [V] of the ids that may follow the new tokens so far, one at least; None: all may."""
     score_temperature: float = 1.0
-    """Divides the logits of which log-probabilities are made."""
+    """Temperature of the returned log-probabilities."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class TokenScore:
-    """Log-probabilities at the place of a token, in nats."""
+    """Log-probabilities at one position, in nats."""
 
     logprob: float
     """Of the token."""
@@ -66,19 +63,18 @@ class TokenScore:
     """Ids and log-probabilities of the most probable tokens."""
 
 
-class GrowingText:
-    """A text that a ``Batcher`` continues.
-
-    Args:
-        request: what was asked.
+class SequenceState:
+    """State of a ``request`` in a ``Batcher``.
 
     Attributes:
-        request: what was asked.
-        ids: its new tokens so far, the stopping token not included.
-        scores: for each of them what was asked of log-probabilities.
-        finish_reason: eos_token, stop, length or cancelled; empty while it grows.
-        state: state [H] of the model that gave the last token; None at the beginning.
-        num_switches: lengths at which texts are read anew that it had passed when it was last begun.
+        ids: generated tokens, without the stop token.
+        scores: their log-probabilities, if requested.
+        finish_reason: eos_token, stop, length or cancelled; empty until then.
+        state: hidden state [H] that produced the last token.
+        pages: page table.
+        keys: prefix hashes of the full pages.
+        num_read: tokens in the KV cache.
+        num_switches: LongRoPE switch lengths that it exceeded when it was last admitted.
     """
 
     def __init__(self, request: TextRequest) -> None:
@@ -90,76 +86,87 @@ class GrowingText:
         self.pages: list[int] = []
         self.keys: list[bytes] = []
         self.num_read = self.num_switches = 0
-        self._num_named = 0
+        self._num_cached_pages = 0
 
     @property
     def num_tokens(self) -> int:
-        """Tokens of the prompt and the text so far."""
+        """Prompt tokens plus generated tokens."""
         return len(self.request.ids) + len(self.ids)
 
     @property
     def num_left(self) -> int:
-        """Tokens that the model has not read."""
+        """Tokens not yet in the KV cache."""
         return self.num_tokens - self.num_read
 
     def begin(self, pages: list[int], *, num_known: int) -> None:
-        """Take pages, the first of which hold what the model has read of them before."""
-        self.pages, self.num_read, self._num_named = pages, num_known * PAGE_SIZE, num_known
+        """Assign pages, of which the first ``num_known`` come from the prefix cache."""
+        self.pages, self.num_read, self._num_cached_pages = pages, num_known * PAGE_SIZE, num_known
 
     def name_pages(self, pages: Pages) -> None:
-        """Make pages known that have been read to their end."""
-        for place in range(self._num_named, self.num_read // PAGE_SIZE):
-            if place == len(self.keys):
+        """Add newly filled pages to the prefix cache."""
+        for index in range(self._num_cached_pages, self.num_read // PAGE_SIZE):
+            if index == len(self.keys):
                 before = self.keys[-1] if self.keys else bytes(self.num_switches)
-                self.keys.append(next_key(before, self.part(place * PAGE_SIZE, (place + 1) * PAGE_SIZE)))
-            pages.name(self.pages[place], self.keys[place])
-            self._num_named = place + 1
+                self.keys.append(next_key(before, self.part(index * PAGE_SIZE, (index + 1) * PAGE_SIZE)))
+            pages.name(self.pages[index], self.keys[index])
+            self._num_cached_pages = index + 1
 
     def part(self, start: int, end: int) -> list[int]:
-        """Some tokens of the prompt and the text."""
+        """Slice of the prompt and generated tokens."""
         prompt = self.request.ids
         return [*prompt[start:end], *self.ids[max(start - len(prompt), 0) : max(end - len(prompt), 0)]]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Planned:
-    """A text in the next pass."""
+class ScheduledSequence:
+    """Sequence scheduled for the next forward pass."""
 
-    text: GrowingText
-    """The text."""
+    text: SequenceState
     end: int
-    """Number of its tokens that are then read."""
+    """Its tokens in the KV cache after the pass, without draft tokens."""
     num_guesses: int = 0
-    """Most guesses that are read behind them."""
+    """Maximum draft tokens after them."""
 
     @property
     def is_complete(self) -> bool:
-        """Whether the text gets a new token."""
+        """Whether the sequence gets a new token."""
         return self.end == self.text.num_tokens
+
+    def model_input(self, guesses: DraftTokens) -> SequenceInput:
+        """Scheduled tokens, followed by the draft tokens."""
+        sequence = self.text
+        return SequenceInput(
+            pages=sequence.pages,
+            start=sequence.num_read,
+            ids=[*sequence.part(sequence.num_read, self.end), *guesses.ids],
+            num_scored=len(guesses.ids) + 1 if self.is_complete else 0,
+            parents=guesses.parents,
+            text_len=sequence.num_tokens,
+        )
 
 
 class Draft(Protocol):
-    """Guesses tokens.
+    """Proposer of draft tokens for speculative decoding.
 
     Attributes:
-        num_tokens: most tokens that are guessed at once.
-        switch_len: as in ``TransformerConfig``, where a model guesses; others lack it.
+        num_tokens: maximum draft tokens per step.
+        switch_len: optional; that of a draft model's ``TransformerConfig``.
     """
 
     num_tokens: int
 
     def begin(self, num_pages: int, vocab_size: int) -> None:
-        """Prepare for texts in so many pages, and for a model with so many ids."""
+        """Prepare for the target model's number of pages and vocabulary."""
 
-    def guess(self, planned: Sequence[Planned]) -> list[Guesses]:
-        """Guesses for every text, none for those that get no new token."""
+    def guess(self, planned: Sequence[ScheduledSequence]) -> list[DraftTokens]:
+        """Draft tokens for each sequence; none for those that get no new token."""
 
 
 def check_speculation(engine: Engine) -> None:
-    """Refuse a model that cannot take back a wrong guess; raises ConfigError."""
+    """Raise ConfigError for a model that cannot roll back a rejected draft token."""
     if engine.model.config.mamba is not None:
         raise ConfigError(
-            "speculative decoding with Mamba-2, whose state cannot forget a wrong guess",
+            "speculative decoding with Mamba-2, whose state cannot be rolled back",
             where="--draft",
             expected="a model and a draft whose blocks all attend",
             fix="leave out --draft",
@@ -167,27 +174,26 @@ def check_speculation(engine: Engine) -> None:
 
 
 class Batcher:
-    """Texts of one model that grow together.
+    """Continuous batching scheduler of one model.
 
     Args:
-        engine: the model.
-        max_rows: most texts at once.
-        draft: guesses tokens; None: every pass gives a text one token.
+        max_rows: maximum running sequences.
+        draft: proposer for speculative decoding; None: one token per sequence and step.
 
     Raises:
         ConfigError: there is a draft for a model with Mamba-2.
 
     Attributes:
-        max_tokens: most tokens of a prompt and its text.
-        num_preempted: how often a text lost its pages and was read again.
-        num_steps: how often a text got new tokens.
-        num_guessed: tokens that texts got beyond one a step.
+        max_tokens: maximum length of a sequence, prompt included.
+        num_preempted: preemptions, each of which costs a new prefill.
+        num_steps: sampling steps, summed over sequences.
+        num_guessed: accepted draft tokens.
     """
 
     def __init__(self, engine: Engine, *, max_rows: int = MAX_ROWS, draft: Draft | None = None) -> None:
         if draft is not None:
             check_speculation(engine)
-        self._shares = engine.model.config.mamba is None  # pages do not hold the state behind a beginning
+        self._caches_prefixes = engine.model.config.mamba is None  # pages hold no Mamba state
         self.engine, self._max_rows, self._draft = engine, max_rows, draft
         self.num_preempted = self.num_steps = self.num_guessed = 0
         num_pages = -(-engine.cache_tokens // PAGE_SIZE)
@@ -198,31 +204,31 @@ class Batcher:
             draft.begin(num_pages, engine.vocab_size)
             switches.add(getattr(draft, "switch_len", 0))
         self._switches = sorted(switches - {0})
-        self._waiting: deque[GrowingText] = deque()
-        self._rows: list[GrowingText] = []
+        self._waiting: deque[SequenceState] = deque()
+        self._running: list[SequenceState] = []
 
     @property
     def num_waiting(self) -> int:
-        """Texts that have not begun, or lost their pages."""
+        """Sequences that are not yet admitted, or preempted."""
         return len(self._waiting)
 
     @property
     def num_growing(self) -> int:
-        """Texts that are read or grow."""
-        return len(self._rows)
+        """Sequences in prefill or decode."""
+        return len(self._running)
 
     def check(self, request: TextRequest) -> None:
-        """Refuse a request that cannot be answered.
+        """Validate a request.
 
         Raises:
-            ConfigError: a value of the sampling has no meaning.
-            InputError: the prompt is empty, too long, or holds an id that the model does not know.
+            ConfigError: a value of the sampling is invalid.
+            InputError: the prompt is empty, too long, or holds an id outside the vocabulary.
         """
         request.sampling.check()
         self.engine.check_prompt(request.name, request.ids)
         if len(request.ids) >= self.max_tokens:
             raise InputError(
-                "a prompt does not fit into the memory for keys and values",
+                "a prompt does not fit into the KV cache",
                 where=request.name,
                 expected=f"at most {self.max_tokens - 1} tokens",
                 got=f"{len(request.ids)} tokens",
@@ -231,19 +237,19 @@ class Batcher:
         if request.max_new_tokens < 1:
             raise InputError("no new token is asked for", where="max_new_tokens", expected="1 or more")
 
-    def add(self, request: TextRequest) -> GrowingText:
-        """Take a request; its text grows with the next calls of ``step``. Raises what ``check`` raises."""
+    def add(self, request: TextRequest) -> SequenceState:
+        """Queue a request for the next calls of ``step``; raises what ``check`` raises."""
         self.check(request)
-        text = GrowingText(request)
-        self.add_text(text)
-        return text
+        sequence = SequenceState(request)
+        self.add_text(sequence)
+        return sequence
 
-    def add_text(self, text: GrowingText) -> None:
-        """Take a text whose request was checked."""
+    def add_text(self, text: SequenceState) -> None:
+        """Queue a sequence whose request was already checked."""
         self._waiting.append(text)
 
-    def cancel(self, text: GrowingText) -> None:
-        """End a text that nobody waits for."""
+    def cancel(self, text: SequenceState) -> None:
+        """Abort a sequence."""
         if not text.finish_reason:
             text.finish_reason = "cancelled"
             self._remove(text)
@@ -251,176 +257,165 @@ class Batcher:
                 self._waiting.remove(text)
 
     @torch.inference_mode()
-    def step(self) -> list[GrowingText]:
-        """Run the model once; returns the texts that have new tokens or are over."""
-        planned = self._plan()
-        if not planned:
+    def step(self) -> list[SequenceState]:
+        """Run one forward pass; returns the sequences that got new tokens or finished."""
+        scheduled = self._schedule()
+        if not scheduled:
             return []
-        guesses = [Guesses()] * len(planned)
+        guesses = [DraftTokens()] * len(scheduled)
         if self._draft is not None:
-            planned = [self._with_guesses(each, self._draft.num_tokens) for each in planned]
-            guesses = self._draft.guess(planned)
-        scores = self._model.read([_reading(*each) for each in zip(planned, guesses, strict=True)])
-        complete = [each.text for each in planned if each.is_complete]
-        for each, guessed, scored in zip(planned, guesses, scores, strict=True):
-            text = each.text
-            text.num_read = each.end
+            scheduled = [self._reserve_draft_slots(each, self._draft.num_tokens) for each in scheduled]
+            guesses = self._draft.guess(scheduled)
+        scores = self._model.read(
+            [each.model_input(draft) for each, draft in zip(scheduled, guesses, strict=True)]
+        )
+        complete = [each.text for each in scheduled if each.is_complete]
+        for each, draft, output in zip(scheduled, guesses, scores, strict=True):
+            sequence = each.text
+            sequence.num_read = each.end
             if each.is_complete:
-                self._grow(text, guessed, scored)
-                text.num_read = max(each.end, text.num_tokens - 1)  # guesses that stay have been read
-            if self._shares:
-                text.name_pages(self._pages)
-            if text.finish_reason:
-                self._remove(text)
+                self._sample(sequence, draft, output)
+                sequence.num_read = max(each.end, sequence.num_tokens - 1)  # accepted drafts are cached
+            if self._caches_prefixes:
+                sequence.name_pages(self._pages)
+            if sequence.finish_reason:
+                self._remove(sequence)
         return complete
 
-    def _plan(self) -> list[Planned]:
-        """Texts of the next pass.
-
-        First those that grow, which wait for nothing; what is left of a pass goes to prompts.
-        """
-        for row in [row for row in self._rows if row.num_switches != self._num_switches(row)]:
-            self._put_back(row)
-        growing = [row for row in self._rows if row.num_left == 1]
-        planned = [
-            Planned(text=text, end=text.num_tokens)
-            for text in growing
-            if text in self._rows and self._has_room(text)
+    def _schedule(self) -> list[ScheduledSequence]:
+        """Schedule all decodes, then fill the remaining token budget with prefill chunks."""
+        for row in [row for row in self._running if row.num_switches != self._num_switches(row)]:
+            self._preempt(row)
+        decoding = [row for row in self._running if row.num_left == 1]
+        scheduled = [
+            ScheduledSequence(text=sequence, end=sequence.num_tokens)
+            for sequence in decoding
+            if sequence in self._running and self._reserve_page(sequence)
         ]
-        num_read = len(planned) * (1 + (self._draft.num_tokens if self._draft else 0))
-        budget = max(self.engine.batch_tokens - num_read, PAGE_SIZE)
+        num_decoded = len(scheduled) * (1 + (self._draft.num_tokens if self._draft else 0))
+        budget = max(self.engine.batch_tokens - num_decoded, PAGE_SIZE)
         self._admit()
-        for text in [row for row in self._rows if row.num_left > 1]:
-            length = min(text.num_left, budget)
+        for sequence in [row for row in self._running if row.num_left > 1]:
+            length = min(sequence.num_left, budget)
             if length:
-                planned.append(Planned(text=text, end=text.num_read + length))
+                scheduled.append(ScheduledSequence(text=sequence, end=sequence.num_read + length))
                 budget -= length
-        return planned
+        return scheduled
 
-    def _with_guesses(self, planned: Planned, most: int) -> Planned:
-        """Let tokens be guessed as far as the text may grow and free pages reach."""
-        text = planned.text
-        if not planned.is_complete:
-            return planned
-        most = min(
-            most, text.request.max_new_tokens - len(text.ids) - 1, self.max_tokens - text.num_tokens - 1
+    def _reserve_draft_slots(self, scheduled: ScheduledSequence, limit: int) -> ScheduledSequence:
+        """Allow as many draft tokens as the length limits and the free pages do."""
+        sequence = scheduled.text
+        if not scheduled.is_complete:
+            return scheduled
+        limit = min(
+            limit,
+            sequence.request.max_new_tokens - len(sequence.ids) - 1,
+            self.max_tokens - sequence.num_tokens - 1,
         )
-        for switch in self._switches[text.num_switches :]:  # guesses beyond it would be read otherwise
-            most = min(most, switch - text.num_tokens)
+        for switch in self._switches[sequence.num_switches :]:  # tokens beyond it need other RoPE factors
+            limit = min(limit, switch - sequence.num_tokens)
         while (
-            len(text.pages) * PAGE_SIZE < text.num_tokens + most and (page := self._pages.take()) is not None
+            len(sequence.pages) * PAGE_SIZE < sequence.num_tokens + limit
+            and (page := self._pages.take()) is not None
         ):
-            text.pages.append(page)
-        return replace(planned, num_guesses=min(most, len(text.pages) * PAGE_SIZE - text.num_tokens))
+            sequence.pages.append(page)
+        return replace(
+            scheduled, num_guesses=min(limit, len(sequence.pages) * PAGE_SIZE - sequence.num_tokens)
+        )
 
-    def _has_room(self, text: GrowingText) -> bool:
-        """Give a growing text a page where it needs one, if need be those of the text that came last."""
-        while len(text.pages) * PAGE_SIZE < text.num_tokens:
+    def _reserve_page(self, sequence: SequenceState) -> bool:
+        """Allocate a page if needed, preempting the newest sequences; False if this one was preempted."""
+        while len(sequence.pages) * PAGE_SIZE < sequence.num_tokens:
             page = self._pages.take()
             if page is not None:
-                text.pages.append(page)
+                sequence.pages.append(page)
                 continue
-            last = self._rows[-1]
-            self._put_back(last)
-            if last is text:
+            last = self._running[-1]
+            self._preempt(last)
+            if last is sequence:
                 return False
         return True
 
-    def _put_back(self, text: GrowingText) -> None:
-        """Let a text wait, which is then read again."""
-        self._pages.release(text.pages)
-        self._model.forget(text.pages)
-        text.begin([], num_known=0)
-        self._rows.remove(text)
-        self._waiting.appendleft(text)
+    def _preempt(self, sequence: SequenceState) -> None:
+        """Free a sequence's pages and put it at the front of the queue."""
+        self._remove(sequence)
+        sequence.begin([], num_known=0)
+        self._waiting.appendleft(sequence)
         self.num_preempted += 1
 
-    def _num_switches(self, text: GrowingText) -> int:
-        """Lengths at which texts are read anew that a text has passed."""
-        return sum(text.num_tokens > switch for switch in self._switches)
+    def _num_switches(self, sequence: SequenceState) -> int:
+        """Number of LongRoPE switch lengths that a sequence exceeds."""
+        return sum(sequence.num_tokens > switch for switch in self._switches)
 
     def _admit(self) -> None:
-        """Let waiting texts begin, in their order, as long as there is memory for their prompts."""
-        read = {key for row in self._rows for key in row.keys[row.num_read // PAGE_SIZE :]}
-        while self._waiting and len(self._rows) < self._max_rows:
-            text = self._waiting[0]
-            text.num_switches = self._num_switches(text)
-            first = bytes(text.num_switches)  # so that no text takes pages that were read otherwise
-            if self._shares:  # the last token is always read
-                text.keys = page_keys(text.part(0, text.num_tokens - 1), first)
-            known = self._pages.find(text.keys)
-            num_new = -(-text.num_tokens // PAGE_SIZE) - len(known)
-            is_being_read = len(known) < len(text.keys) and text.keys[len(known)] in read
-            if is_being_read or num_new > self._pages.num_free:
-                self._pages.release(known)
+        """Admit waiting sequences in order, while there are pages for their prompts."""
+        in_flight = {key for row in self._running for key in row.keys[row.num_read // PAGE_SIZE :]}
+        while self._waiting and len(self._running) < self._max_rows:
+            sequence = self._waiting[0]
+            sequence.num_switches = self._num_switches(sequence)
+            salt = bytes(sequence.num_switches)  # pages are shared only under the same RoPE factors
+            if self._caches_prefixes:  # the last token is always computed, for its logits
+                sequence.keys = page_keys(sequence.part(0, sequence.num_tokens - 1), salt)
+            cached = self._pages.find(sequence.keys)
+            num_new = -(-sequence.num_tokens // PAGE_SIZE) - len(cached)
+            awaits_prefix = len(cached) < len(sequence.keys) and sequence.keys[len(cached)] in in_flight
+            if awaits_prefix or num_new > self._pages.num_free:
+                self._pages.release(cached)
                 return
             taken = [self._pages.take() for _ in range(num_new)]
-            text.begin([*known, *(page for page in taken if page is not None)], num_known=len(known))
-            read.update(text.keys[len(known) :])
-            self._rows.append(self._waiting.popleft())
+            sequence.begin([*cached, *(page for page in taken if page is not None)], num_known=len(cached))
+            in_flight.update(sequence.keys[len(cached) :])
+            self._running.append(self._waiting.popleft())
 
-    def _grow(self, text: GrowingText, guesses: Guesses, scores: Scores) -> None:
-        """Choose the next tokens of a text, until it is over."""
-        request = text.request
+    def _sample(self, sequence: SequenceState, guesses: DraftTokens, output: SequenceOutput) -> None:
+        """Sample a sequence's next tokens, verifying its draft tokens."""
+        request = sequence.request
 
-        def logits_of(place: int) -> Array:
-            found = scores.logits[place].cpu()
+        def logits_of(node: int) -> Array:
+            row = output.logits[node].cpu()
             # a conversion by torch would wake its other threads
-            logits_v = (found if found.dtype == torch.float32 else found.double()).numpy()
-            mask = request.allowed(text.ids) if request.allowed else None
+            logits_v = (row if row.dtype == torch.float32 else row.double()).numpy()
+            mask = request.allowed(sequence.ids) if request.allowed else None
             return logits_v if mask is None else np.where(mask, logits_v, -np.inf)
 
-        path, end, sampling = list[int](), text.num_tokens, request.sampling
+        path, end, sampling = list[int](), sequence.num_tokens, request.sampling
         if sampling.temperature:
-            draws = Draws(seed=sampling.seed, name=request.name)
+            draws = SeededSampler(seed=sampling.seed, name=request.name)
             tokens = new_tokens(
-                lambda at: distribution(logits_of(at), sampling), guesses, len(text.ids), draws
+                lambda at: distribution(logits_of(at), sampling), guesses, len(sequence.ids), draws
             )
         else:
             tokens = greedy_tokens(logits_of, guesses)
-        for place, token in tokens:
-            path.append(place)
-            self._add_token(text, token, scores.logits[place])
-            if text.finish_reason:
+        for node, token in tokens:
+            path.append(node)
+            self._add_token(sequence, token, output.logits[node])
+            if sequence.finish_reason:
                 break
-        text.state = scores.states[path[-1]]
-        self._model.keep(text.pages, end, path[1:])
+        sequence.state = output.states[path[-1]]
+        self._model.keep(sequence.pages, end, path[1:])
         self.num_steps += 1
         self.num_guessed += len(path) - 1
 
-    def _add_token(self, text: GrowingText, token: int, logits_v: Tensor) -> None:
-        """Add the next token of a text, and say why the text is over if it is."""
-        request = text.request
+    def _add_token(self, sequence: SequenceState, token: int, logits_v: Tensor) -> None:
+        """Append a token, and set the finish reason if it ends the sequence."""
+        request = sequence.request
         if token in request.stop_ids:
-            text.finish_reason = "eos_token"
+            sequence.finish_reason = "eos_token"
             return
         if request.num_top is not None:
             logprobs = (logits_v.double() / request.score_temperature).log_softmax(dim=-1)
-            values, places = logprobs.topk(request.num_top)
-            top = tuple(zip(places.tolist(), values.tolist(), strict=True))
-            text.scores.append(TokenScore(logprob=float(logprobs[token]), top=top))
-        text.ids.append(token)
-        if request.is_over is not None and request.is_over(text.ids):
-            text.finish_reason = "stop"
-        elif len(text.ids) >= request.max_new_tokens or text.num_tokens >= self.max_tokens:
-            text.finish_reason = "length"
+            values, ids = logprobs.topk(request.num_top)
+            top = tuple(zip(ids.tolist(), values.tolist(), strict=True))
+            sequence.scores.append(TokenScore(logprob=float(logprobs[token]), top=top))
+        sequence.ids.append(token)
+        if request.is_over is not None and request.is_over(sequence.ids):
+            sequence.finish_reason = "stop"
+        elif len(sequence.ids) >= request.max_new_tokens or sequence.num_tokens >= self.max_tokens:
+            sequence.finish_reason = "length"
 
-    def _remove(self, text: GrowingText) -> None:
-        """Let go of a text that is over."""
-        self._pages.release(text.pages)
-        self._model.forget(text.pages)
-        text.pages = []
-        self._rows = [row for row in self._rows if row is not text]
-
-
-def _reading(planned: Planned, guesses: Guesses) -> Reading:
-    """Tokens of a text that the model reads next."""
-    text, num_guesses = planned.text, len(guesses.ids)
-    return Reading(
-        pages=text.pages,
-        start=text.num_read,
-        ids=[*text.part(text.num_read, planned.end), *guesses.ids],
-        num_scored=num_guesses + 1 if planned.is_complete else 0,
-        parents=guesses.parents,
-        text_len=text.num_tokens,
-    )
+    def _remove(self, sequence: SequenceState) -> None:
+        """Take a sequence out of the batch and free its pages."""
+        self._pages.release(sequence.pages)
+        self._model.forget(sequence.pages)
+        sequence.pages = []
+        self._running = [row for row in self._running if row is not sequence]

@@ -1,10 +1,10 @@
 """Decoding by one graph of ``torch.compile``, replayed as CUDA graphs on a GPU.
 
-A pass gives each of B texts one token, which attends to K slots. The graph is compiled once, for any B and K.
-Both are padded to powers of two, so that a GPU meets few static shapes and records one CUDA graph for each.
-Padding repeats the last text, which writes the same keys to the same slot.
+A pass gives each of B sequences one token, which attends to K slots. The graph is compiled once, for any B
+and K. Both are padded to powers of two, so that a GPU meets few static shapes and records one CUDA graph for
+each. Padding repeats the last sequence, which writes the same keys to the same slot.
 
-Shapes: N heads, KVH heads of keys, D head_dim, H hidden_size, V vocab_size.
+Shapes: N heads, KVH KV heads, D head_dim, H hidden_size, V vocab_size.
 """
 
 import functools
@@ -15,22 +15,18 @@ import torch
 from torch import Tensor
 
 from tokenmill.errors import ConfigError
-from tokenmill.inference.paged_cache import PageMemory, Part
+from tokenmill.inference.paged_cache import PagedSpan, PageMemory
 from tokenmill.kernels.attention import ScoreOptions, attention
 from tokenmill.kernels.jit import power_of_two
-from tokenmill.models.rotation import all_tables
+from tokenmill.models.rope import all_tables
 from tokenmill.models.transformer import Transformer
 
-MIN_TEXTS, MIN_SLOTS = 2, 64
+MIN_SEQUENCES, MIN_SLOTS = 2, 64
 """Smallest shapes; torch would compile a graph of its own for a size of one."""
 
 
 class CompiledDecoder:
-    """Passes of one new token for each text; it is compiled when it is made.
-
-    Args:
-        model: the model.
-        memory: keys and values of all texts, still unused.
+    """Decode step of one token per sequence; compiled on construction, while ``memory`` is still unused.
 
     Raises:
         ConfigError: the model cannot be one graph, or the compiler fails.
@@ -53,7 +49,7 @@ class CompiledDecoder:
         mode = "reduce-overhead" if self._device.type == "cuda" else "default"
         self._graph = torch.compile(self._forward, fullgraph=True, mode=mode)
         try:
-            self.read([0], [Part(pages=[0], start=0, end=1)], [1])
+            self.read([0], [PagedSpan(pages=[0], start=0, end=1)], [1])
         except torch._dynamo.exc.BackendCompilerFailed as error:
             raise ConfigError(
                 "torch cannot compile the model here",
@@ -64,10 +60,10 @@ class CompiledDecoder:
 
     @torch.inference_mode()
     def read(
-        self, ids: Sequence[int], parts: Sequence[Part], text_lens: Sequence[int]
+        self, ids: Sequence[int], parts: Sequence[PagedSpan], text_lens: Sequence[int]
     ) -> tuple[Tensor, Tensor]:
-        """Scores [B, V] and states [B, H], given each text's new token, its part and its length."""
-        rows = [min(row, len(ids) - 1) for row in range(max(power_of_two(len(ids)), MIN_TEXTS))]
+        """Logits [B, V] and hidden states [B, H], given each sequence's new token, span and length."""
+        rows = [min(row, len(ids) - 1) for row in range(max(power_of_two(len(ids)), MIN_SEQUENCES))]
         slots_bk = np.empty(
             (len(ids), max(power_of_two(max(part.end for part in parts)), MIN_SLOTS)), np.int64
         )
@@ -87,22 +83,22 @@ class CompiledDecoder:
 
     def _forward(self, tokens_b3: Tensor, slots_bk: Tensor) -> tuple[Tensor, Tensor]:
         model = self._model
-        ids_b1, places_b1, lengths_b1 = torch.split(tokens_b3, 1, dim=1)
-        distance_bk = places_b1 - torch.arange(slots_bk.shape[1], device=self._device)
+        ids_b1, positions_b1, lengths_b1 = torch.split(tokens_b3, 1, dim=1)
+        distance_bk = positions_b1 - torch.arange(slots_bk.shape[1], device=self._device)
         masks = distance_bk >= 0, (distance_bk >= 0) & (distance_bk < model.config.sliding_window)
         states_bh = model(
             ids_b1,
-            positions=places_b1,
+            positions=positions_b1,
             attend=tuple(functools.partial(_attend, mask[:, None, None]) for mask in masks),
             cache=_Cache(self._memory, slots_bk),
-            rope=all_tables(model.config, places_b1, model.embed.weight.dtype, lengths_b1),
+            rope=all_tables(model.config, positions_b1, model.embed.weight.dtype, lengths_b1),
         )[:, 0]
         logits_bv = model.logits(states_bh)
         return logits_bv.to(torch.promote_types(logits_bv.dtype, torch.float32)), states_bh
 
 
 class _Cache:
-    """Slots [B, K] of a pass; the last one of each text is that of its new token."""
+    """Slots [B, K] of a pass; the last one of each sequence is that of its new token."""
 
     def __init__(self, memory: PageMemory, slots_bk: Tensor) -> None:
         self._memory, self._slots_bk = memory, slots_bk

@@ -1,4 +1,4 @@
-"""Texts that a model writes after the prompts of a config."""
+"""Implementation of the generation job ``writing.run``."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -7,30 +7,32 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
 from tokenmill.inference.configs import GenerateConfig
-from tokenmill.inference.decoding import Limits, Prompt
+from tokenmill.inference.decoding import Prompt, StoppingCriteria
+from tokenmill.inference.detokenise import cut_at, new_text, stop_condition
 from tokenmill.inference.engine import load_engine, threads
-from tokenmill.inference.stops import cut_at, holds_one, new_text
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.prompts import Conversation, prompt_ids
 
 
 def write(config: GenerateConfig, task: Task) -> None:
     """Write the output of the job; raises what the entry ``writing.run`` raises."""
-    _check_counts(config)
+    for name, value in (("prompts", len(config.prompts)), ("num_samples", config.num_samples)):
+        if value < 1:
+            raise ConfigError("nothing to generate", where=name, expected="1 or more", got=str(value))
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
     engine = load_engine(task.inputs("checkpoint"), config.engine)
     engine.check_tokenizer(tokenizer)
-    mine = range(task.shard.index, len(config.prompts), task.num_shards)
-    prompts = [Prompt(name=str(index), ids=prompt_ids(tokenizer, config.prompts[index])) for index in mine]
-    _check_room(prompts, engine.seq_len, config.max_new_tokens, task)
+    indices = range(task.shard.index, len(config.prompts), task.num_shards)
+    prompts = [Prompt(name=str(index), ids=prompt_ids(tokenizer, config.prompts[index])) for index in indices]
+    _check_lengths(prompts, engine.seq_len, config.max_new_tokens, task)
     task.log.info("%d prompts, %d continuations each", len(prompts), config.num_samples)
     with threads(config.engine.num_threads):
-        limits = Limits(
+        limits = StoppingCriteria(
             max_new_tokens=config.max_new_tokens,
             stop_ids=tokenizer.special.stop_ids,
-            is_over=holds_one(tokenizer, config.stops),
+            is_over=stop_condition(tokenizer, config.stops),
         )
-        found = dict(
+        outputs = dict(
             engine.texts(prompts, limits=limits, sampling=config.sampling, num_samples=config.num_samples)
         )
     lines = [
@@ -42,8 +44,8 @@ def write(config: GenerateConfig, task: Task) -> None:
             "ids": generated.ids,
             "finish_reason": generated.finish_reason,
         }
-        for place, index in enumerate(mine)
-        for sample, generated in enumerate(found[place])
+        for offset, index in enumerate(indices)
+        for sample, generated in enumerate(outputs[offset])
     ]
     with task.output(f"text/{task.shard_name}.jsonl") as file:
         for line in lines:
@@ -51,21 +53,8 @@ def write(config: GenerateConfig, task: Task) -> None:
     _report(lines, task)
 
 
-def _check_counts(config: GenerateConfig) -> None:
-    for name, value in (
-        ("prompts", len(config.prompts)),
-        ("num_samples", config.num_samples),
-    ):
-        if value < 1:
-            raise ConfigError("nothing to generate", where=name, expected="1 or more", got=str(value))
-
-
-def _check_room(prompts: Sequence[Prompt], seq_len: int, max_new_tokens: int, task: Task) -> None:
-    """Refuse prompts that the model cannot read whole, and say which texts may end early.
-
-    Raises:
-        InputError: a prompt is as long as the model's limit, or longer.
-    """
+def _check_lengths(prompts: Sequence[Prompt], seq_len: int, max_new_tokens: int, task: Task) -> None:
+    """Raise InputError for a prompt that fills the context; warn of those whose output may be cut short."""
     for prompt in prompts:
         if len(prompt.ids) >= seq_len:
             raise InputError(

@@ -1,9 +1,9 @@
-"""Texts that grow together, a token at a time.
+"""Static batching: a fixed set of sequences is decoded in lockstep.
 
-    prompts, padded at their beginning ──prefill──▶ cache ──fork──▶ a row per text ──decode──▶ … ──▶ texts
+    left-padded prompts ──prefill──▶ KV cache ──fork──▶ a row per sample ──decode──▶ … ──▶ tokens
 
-Texts that are over leave the batch when half of it is. A beginning that all prompts share is read once.
-With LongRoPE a text is read anew where it becomes longer than the original sequences of the model.
+Finished sequences are dropped once they are half of the batch. A shared prefix is prefilled once.
+With LongRoPE a sequence is recomputed when it outgrows the model's original length.
 Shapes: B rows, S positions of a row, V vocab_size.
 """
 
@@ -20,20 +20,20 @@ from tokenmill.inference.kv_cache import Branches, StaticCache
 from tokenmill.inference.sampling import SamplingConfig, choose, uniform
 from tokenmill.inference.stage import Stage
 
-IsOver = Callable[[Sequence[int]], bool]
-"""Says of the new token ids of a text whether it is over."""
+StopCondition = Callable[[Sequence[int]], bool]
+"""Stop condition on a sequence's generated ids."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Prompt:
-    """A text to go on with."""
+    """Prompt to continue."""
 
     name: str
-    """Name that seeds the draws; unique."""
+    """Name that seeds the sampling; unique."""
     ids: tuple[int, ...]
     """Token ids, at least one."""
     num_shared: int = 0
-    """First tokens that other prompts begin with too: they are read once for all."""
+    """Length of a prefix shared with other prompts, which is prefilled once."""
 
     @property
     def prefix(self) -> tuple[int, ...]:
@@ -52,30 +52,24 @@ class Generated:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Limits:
-    """When a text ends."""
+class StoppingCriteria:
+    """Conditions that end a sequence."""
 
     max_new_tokens: int
-    """Most new tokens."""
     stop_id: int | None = None
-    """Token that ends a text."""
+    """Token that ends a sequence."""
     stop_ids: tuple[int, ...] = ()
     """Further ones: chat models end a turn and a document with different tokens."""
     max_positions: int = sys.maxsize
-    """Most tokens of a prompt and its text together."""
-    is_over: IsOver | None = None
-    """Asked after every token."""
+    """Maximum length of a sequence, prompt included."""
+    is_over: StopCondition | None = None
+    """Stop condition, checked after every token."""
 
 
 class Decoding:
-    """One batch of texts.
+    """One batch of ``num_samples`` sequences per prompt.
 
-    Args:
-        stage: the model.
-        prompts: what to continue, at least one; all with the same shared beginning.
-        num_samples: texts per prompt.
-        limits: when texts end.
-        prefix: what the model has read of the shared beginning; None: there is none.
+    There is at least one prompt. All have the same shared prefix, if any, and ``prefix`` is its KV cache.
     """
 
     def __init__(
@@ -83,49 +77,45 @@ class Decoding:
         stage: Stage,
         prompts: Sequence[Prompt],
         num_samples: int,
-        limits: Limits,
+        limits: StoppingCriteria,
         prefix: StaticCache | None = None,
     ) -> None:
         self._stage, self._limits, self._prefix = stage, limits, prefix
-        self._skipped = prefix.length if prefix else 0
-        self._own = [prompt.ids[self._skipped :] for prompt in prompts]
-        self._texts = [
-            _Text(f"{prompt.name}/{sample}", room=limits.max_positions - len(prompt.ids))
+        self._prefix_len = prefix.length if prefix else 0
+        self._suffixes = [prompt.ids[self._prefix_len :] for prompt in prompts]
+        self._sequences = [
+            _Sequence(f"{prompt.name}/{sample}", room=limits.max_positions - len(prompt.ids))
             for prompt in prompts
             for sample in range(num_samples)
         ]
         self._prompts, self._switch_len = prompts, stage.model.config.switch_len
         self._sources = [row for row in range(len(prompts)) for _ in range(num_samples)]
-        self._longest = max(map(len, self._own))
+        self._longest = max(map(len, self._suffixes))
 
     def run(self, sampling: SamplingConfig, batch_tokens: int) -> list[Generated]:
-        """Grow the texts until each is over or long enough.
-
-        Args:
-            sampling: how the next token is chosen.
-            batch_tokens: most positions of a forward pass over the prompts; a longer prompt runs alone.
-        """
-        limits, texts = self._limits, self._texts
-        rows = list(range(len(texts)))
+        """Generate to the end; prefill passes hold at most ``batch_tokens``, or a single longer prompt."""
+        limits, sequences = self._limits, self._sequences
+        rows = list(range(len(sequences)))
         logits = self._prefill(batch_tokens)
         for step in range(limits.max_new_tokens):
-            chosen = self._choose(logits, [texts[row].name for row in rows], sampling, step)
+            chosen = self._sample(logits, [sequences[row].name for row in rows], sampling, step)
             for row, token in zip(rows, chosen, strict=True):
-                texts[row].add(token, limits)
-            growing = [place for place, row in enumerate(rows) if not texts[row].finish_reason]
-            if not growing or step + 1 == limits.max_new_tokens:
+                sequences[row].add(token, limits)
+            running = [index for index, row in enumerate(rows) if not sequences[row].finish_reason]
+            if not running or step + 1 == limits.max_new_tokens:
                 break
-            if 2 * len(growing) <= len(rows):
-                self._keep(growing)
-                rows, chosen = [rows[place] for place in growing], [chosen[place] for place in growing]
+            if 2 * len(running) <= len(rows):
+                self._keep(running)
+                rows, chosen = [rows[index] for index in running], [chosen[index] for index in running]
             logits = self._decode(chosen)
             if self._switch_len:
-                self._read_anew(rows, logits)
+                self._recompute(rows, logits)
         return [
-            Generated(ids=tuple(text.ids), finish_reason=text.finish_reason or "length") for text in texts
+            Generated(ids=tuple(sequence.ids), finish_reason=sequence.finish_reason or "length")
+            for sequence in sequences
         ]
 
-    def _choose(
+    def _sample(
         self, logits_bv: Tensor | None, names: Sequence[str], sampling: SamplingConfig, step: int
     ) -> list[int]:
         """The next token of every row, known to all ranks."""
@@ -135,63 +125,63 @@ class Decoding:
             drawn = [uniform(sampling.seed, name, step) for name in names]
             picks = [choose(row, sampling, number) for row, number in zip(exact, drawn, strict=True)]
             chosen_b = self._tensor(picks)
-        return list(self._stage.everywhere(chosen_b, self._tensor([0] * len(names))).tolist())
+        return list(self._stage.broadcast(chosen_b, self._tensor([0] * len(names))).tolist())
 
     def _prefill(self, batch_tokens: int) -> Tensor | None:
-        """Read the prompts, each once; gives logits [B, V] on the last stage."""
+        """Prefill each prompt once; returns logits [B, V] on the last stage."""
         self._batch_tokens = batch_tokens
-        cache, logits = self._read_all(self._own)
-        lengths = self._tensor([len(self._own[row]) for row in self._sources])
-        self._position_b = lengths - 1 + self._skipped
+        cache, logits = self._prefill_all(self._suffixes)
+        lengths = self._tensor([len(self._suffixes[row]) for row in self._sources])
+        self._position_b = lengths - 1 + self._prefix_len
         columns = torch.arange(self._longest, device=self._stage.device)
-        self._held_bs = columns >= self._longest - lengths[:, None]
+        self._valid_bs = columns >= self._longest - lengths[:, None]
         self._cache = cache.fork(self._sources)
         return None if logits is None else logits[self._tensor(self._sources)]
 
-    def _read_all(self, prompts: Sequence[Sequence[int]]) -> tuple[StaticCache, Tensor | None]:
-        """As ``_read``, in parts that are not too large."""
+    def _prefill_all(self, prompts: Sequence[Sequence[int]]) -> tuple[StaticCache, Tensor | None]:
+        """As ``_prefill_batch``, in batches within the token budget."""
         step = max(self._batch_tokens // self._longest, 1)
         parts = [prompts[start : start + step] for start in range(0, len(prompts), step)]
-        caches, logits = zip(*map(self._read, parts), strict=True)
+        caches, logits = zip(*map(self._prefill_batch, parts), strict=True)
         return StaticCache.joined(caches), None if logits[0] is None else torch.cat(logits)
 
-    def _read(self, prompts: Sequence[Sequence[int]]) -> tuple[StaticCache, Tensor | None]:
+    def _prefill_batch(self, prompts: Sequence[Sequence[int]]) -> tuple[StaticCache, Tensor | None]:
         """Cache of some prompts, and on the last stage their logits [B, V]."""
         longest = self._longest
         padding = [longest - len(ids) for ids in prompts]
-        ids = [[0] * pad + list(own) for pad, own in zip(padding, prompts, strict=True)]
+        ids = [[0] * pad + list(prompt) for pad, prompt in zip(padding, prompts, strict=True)]
         columns = torch.arange(longest, device=self._stage.device)
         padding_b1 = self._tensor(padding)[:, None]
-        held_bs = columns >= padding_b1
+        valid_bs = columns >= padding_b1
         itself_ss = torch.eye(longest, dtype=torch.bool, device=self._stage.device)
-        mask_bss = held_bs[:, None, :].expand(-1, longest, -1).tril() | itself_ss
+        mask_bss = valid_bs[:, None, :].expand(-1, longest, -1).tril() | itself_ss
         cache = self._stage.cache(longest + self._limits.max_new_tokens)
-        positions_bs = (columns - padding_b1).clamp(min=0) + self._skipped
+        positions_bs = (columns - padding_b1).clamp(min=0) + self._prefix_len
         logits = self._forward(self._tensor(ids), positions_bs, mask_bss[:, None], cache)
         return cache, logits
 
     def _decode(self, chosen: Sequence[int]) -> Tensor | None:
-        """Read one more token per text; gives logits [B, V] on the last stage."""
+        """Decode one token per sequence; returns logits [B, V] on the last stage."""
         self._position_b = self._position_b + 1
-        self._held_bs = functional.pad(self._held_bs, (0, 1), value=True)
-        ids_b1, mask = self._tensor(chosen)[:, None], self._held_bs[:, None, None, :]
+        self._valid_bs = functional.pad(self._valid_bs, (0, 1), value=True)
+        ids_b1, mask = self._tensor(chosen)[:, None], self._valid_bs[:, None, None, :]
         return self._forward(ids_b1, self._position_b[:, None], mask, self._cache)
 
-    def _read_anew(self, rows: Sequence[int], logits_bv: Tensor | None) -> None:
-        """Read texts from their beginning that are now longer than the original sequences, by one token."""
-        ids = [[*self._prompts[self._sources[row]].ids, *self._texts[row].ids] for row in rows]
-        places = [
-            place
-            for place, (row, own) in enumerate(zip(rows, ids, strict=True))
-            if len(own) == self._switch_len + 1 and not self._texts[row].finish_reason
+    def _recompute(self, rows: Sequence[int], logits_bv: Tensor | None) -> None:
+        """Prefill again the sequences that have just crossed LongRoPE's switch length."""
+        ids = [[*self._prompts[self._sources[row]].ids, *self._sequences[row].ids] for row in rows]
+        indices = [
+            index
+            for index, (row, tokens) in enumerate(zip(rows, ids, strict=True))
+            if len(tokens) == self._switch_len + 1 and not self._sequences[row].finish_reason
         ]
-        if not places:
+        if not indices:
             return
         self._longest = self._cache.length
-        cache, fresh = self._read_all([ids[place] for place in places])
-        self._cache.replace(places, cache)
+        cache, fresh = self._prefill_all([ids[index] for index in indices])
+        self._cache.replace(indices, cache)
         if logits_bv is not None and fresh is not None:
-            logits_bv[self._tensor(places)] = fresh
+            logits_bv[self._tensor(indices)] = fresh
 
     def _forward(
         self, ids_bs: Tensor, positions_bs: Tensor, mask: Tensor, cache: StaticCache
@@ -207,26 +197,24 @@ class Decoding:
         hidden_bsh = self._stage.hidden(ids_bs, positions=positions_bs, **options)
         return None if hidden_bsh is None else self._stage.logits(hidden_bsh[:, -1])
 
-    def _keep(self, places: Sequence[int]) -> None:
-        """Let go of rows whose texts are over."""
-        kept = self._tensor(places)
-        self._cache = self._cache.fork(places)
-        self._position_b, self._held_bs = self._position_b[kept], self._held_bs[kept]
+    def _keep(self, indices: Sequence[int]) -> None:
+        """Drop all other rows."""
+        kept = self._tensor(indices)
+        self._cache = self._cache.fork(indices)
+        self._position_b, self._valid_bs = self._position_b[kept], self._valid_bs[kept]
 
     def _tensor(self, values: Sequence[int] | Sequence[Sequence[int]]) -> Tensor:
         return torch.tensor(values, dtype=torch.int64, device=self._stage.device)
 
 
-class _Text:
-    """A text that grows."""
-
+class _Sequence:
     def __init__(self, name: str, room: int) -> None:
-        self.name, self._room = name, room
+        self.name, self._max_new_tokens = name, room
         self.ids: list[int] = []
         self.finish_reason = ""
 
-    def add(self, token: int, limits: Limits) -> None:
-        """One more token, unless the text is over."""
+    def add(self, token: int, limits: StoppingCriteria) -> None:
+        """Append a token, unless the sequence has finished."""
         if self.finish_reason:
             return
         if token == limits.stop_id or token in limits.stop_ids:
@@ -235,5 +223,5 @@ class _Text:
         self.ids.append(token)
         if limits.is_over is not None and limits.is_over(self.ids):
             self.finish_reason = "stop"
-        elif len(self.ids) >= self._room:
+        elif len(self.ids) >= self._max_new_tokens:
             self.finish_reason = "length"

@@ -1,4 +1,4 @@
-"""Drafts that guess the next tokens of texts: by what the text repeats, a smaller model, or Medusa heads."""
+"""Drafts for speculative decoding: n-gram lookup, a smaller model, or Medusa heads."""
 
 import json
 from array import array
@@ -12,19 +12,19 @@ from torch import Tensor
 from tokenmill import storage
 from tokenmill.checkpoint import INDEX_NAME, Checkpoint, open_folder
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.inference.batching import Draft, GrowingText, Planned, check_speculation
+from tokenmill.inference.batching import Draft, ScheduledSequence, SequenceState, check_speculation
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.loading import LoadedModel, folder_of, load_model
 from tokenmill.inference.medusa import PREFIX, MedusaDraft, load_heads
-from tokenmill.inference.paged_model import PagedModel, Reading
+from tokenmill.inference.paged_model import PagedModel, SequenceInput
 from tokenmill.inference.sampling import distribution
-from tokenmill.inference.speculation import Drawn, Draws, Guesses
+from tokenmill.inference.speculation import DraftSample, DraftTokens, SeededSampler
 from tokenmill.tokens.tokenizer import Tokenizer
 
 NGRAM = "ngram"
 """Name of the draft that needs no model."""
 _NGRAM_TOKENS = (4, 3, 2)
-"""Tokens at the end of a text that are sought further up, the longest first."""
+"""Suffix lengths to search for earlier in the sequence, longest first."""
 
 
 def load_draft(name: str, num_tokens: int, model: LoadedModel, *, is_typical: bool = False) -> Draft:
@@ -32,9 +32,9 @@ def load_draft(name: str, num_tokens: int, model: LoadedModel, *, is_typical: bo
 
     Args:
         name: ngram, Medusa heads, or a smaller model as ``load_model`` takes it.
-        num_tokens: most tokens that are guessed at once.
-        model: the model that writes; the smaller one runs as it does.
-        is_typical: as in ``Guesses``; for Medusa heads alone.
+        num_tokens: maximum draft tokens per step.
+        model: the target model, whose engine options a draft model inherits.
+        is_typical: as in ``DraftTokens``; for Medusa heads alone.
 
     Raises:
         ConfigError: the smaller model has another vocabulary, or the heads belong to another model.
@@ -42,8 +42,8 @@ def load_draft(name: str, num_tokens: int, model: LoadedModel, *, is_typical: bo
     """
     heads = None if name in ("", NGRAM) else _heads_at(name)
     if heads is not None:
-        found = load_heads(heads, model.engine, where=name)
-        return MedusaDraft(model.engine, found, num_tokens, is_typical=is_typical)
+        medusa = load_heads(heads, model.engine, where=name)
+        return MedusaDraft(model.engine, medusa, num_tokens, is_typical=is_typical)
     if is_typical:
         raise ConfigError(
             "typical acceptance needs Medusa heads",
@@ -66,20 +66,16 @@ def _heads_at(name: str) -> Checkpoint | None:
         return None
     if INDEX_NAME not in storage.list_names(url):
         return None
-    found = open_folder(url)
-    return found if any(tensor.startswith(PREFIX) for tensor in found.names) else None
+    checkpoint = open_folder(url)
+    return checkpoint if any(tensor.startswith(PREFIX) for tensor in checkpoint.names) else None
 
 
 def check_vocabulary(tokenizer: Tokenizer, draft: Tokenizer, *, where: str) -> None:
-    """Refuse a draft whose tokens are others than those of the model.
-
-    Raises:
-        ConfigError: a token is missing, or has another id.
-    """
+    """Raise ConfigError if the draft lacks a token of the target model, or gives it another id."""
     if tokenizer.sha256 == draft.sha256:
         return
-    own, other = _ids(tokenizer), _ids(draft)
-    if different := sum(other.get(token) != place for token, place in own.items()):
+    own, other = _vocabulary(tokenizer), _vocabulary(draft)
+    if different := sum(other.get(token) != index for token, index in own.items()):
         raise ConfigError(
             "a draft with another vocabulary than the model",
             where=where,
@@ -89,21 +85,17 @@ def check_vocabulary(tokenizer: Tokenizer, draft: Tokenizer, *, where: str) -> N
         )
 
 
-def _ids(tokenizer: Tokenizer) -> Mapping[str, int]:
+def _vocabulary(tokenizer: Tokenizer) -> Mapping[str, int]:
     """Token -> id."""
     content: Any = json.loads(tokenizer.data)
     vocabulary = content["model"]["vocab"]
     if isinstance(vocabulary, list):  # of a unigram tokenizer: tokens and their scores
-        vocabulary = {token: place for place, (token, _) in enumerate(vocabulary)}
+        vocabulary = {token: index for index, (token, _) in enumerate(vocabulary)}
     return {**vocabulary, **{each["content"]: each["id"] for each in content.get("added_tokens") or ()}}
 
 
 class NgramDraft:
-    """Guesses that a text goes on as it did where its last tokens stood before, as in vLLM's n-gram proposer.
-
-    Args:
-        num_tokens: most tokens that are guessed at once.
-    """
+    """Prompt lookup, as in vLLM's n-gram proposer: up to ``num_tokens`` that followed the suffix before."""
 
     def __init__(self, num_tokens: int) -> None:
         self.num_tokens = num_tokens
@@ -111,18 +103,20 @@ class NgramDraft:
     def begin(self, num_pages: int, vocab_size: int) -> None:
         """Nothing needs to be prepared."""
 
-    def guess(self, planned: Sequence[Planned]) -> list[Guesses]:
-        """Guesses for every text."""
+    def guess(self, planned: Sequence[ScheduledSequence]) -> list[DraftTokens]:
+        """Draft tokens for each sequence."""
         return [
-            Guesses(ids=repeated(each.text.part(0, each.end), each.num_guesses) if each.num_guesses else ())
+            DraftTokens(
+                ids=ngram_lookup(each.text.part(0, each.end), each.num_guesses) if each.num_guesses else ()
+            )
             for each in planned
         ]
 
 
-def repeated(ids: Sequence[int], count: int) -> tuple[int, ...]:
-    """Tokens that followed the last place where a text had the tokens at its end; empty if there is none.
+def ngram_lookup(ids: Sequence[int], count: int) -> tuple[int, ...]:
+    """Tokens that followed the latest earlier occurrence of a sequence's suffix; empty if there is none.
 
-    >>> repeated([5, 6, 7, 8, 9, 5, 6], 3), repeated([1, 2, 1, 2], 5), repeated([1, 2, 3], 3)
+    >>> ngram_lookup([5, 6, 7, 8, 9, 5, 6], 3), ngram_lookup([1, 2, 1, 2], 5), ngram_lookup([1, 2, 3], 3)
     ((7, 8, 9), (1, 2, 1, 2, 1), ())
     """
     values = array("q", ids)
@@ -130,26 +124,22 @@ def repeated(ids: Sequence[int], count: int) -> tuple[int, ...]:
     for length in _NGRAM_TOKENS:
         if length >= len(ids):
             continue
-        sought = content[-length * width :]
-        found = content.rfind(sought, 0, len(content) - width)
-        while found > 0 and found % width:  # it begins within an id
-            found = content.rfind(sought, 0, found + len(sought) - 1)
-        if found >= 0:
-            after = found // width + length
-            return tuple(ids[after + place % (len(ids) - after)] for place in range(count))
+        suffix = content[-length * width :]
+        offset = content.rfind(suffix, 0, len(content) - width)
+        while offset > 0 and offset % width:  # it begins within an id
+            offset = content.rfind(suffix, 0, offset + len(suffix) - 1)
+        if offset >= 0:
+            after = offset // width + length
+            return tuple(ids[after + index % (len(ids) - after)] for index in range(count))
     return ()
 
 
 class ModelDraft:
-    """Draws guesses from a smaller model.
+    """Draft that samples up to ``num_tokens`` from a smaller model.
 
-    It reads all that the model reads, at the same time and into pages of the same numbers, so that both know
-    the same beginnings of texts. What it drew, and from what, decides on every token of a text: so the text
-    does not depend on how many tokens are guessed at once.
-
-    Args:
-        engine: the smaller model.
-        num_tokens: most tokens that are guessed at once.
+    It processes the same tokens as the target model, in step and with the same page numbers, so both cache
+    the same prefixes. Every token goes through rejection sampling against a draft sample, so the output does
+    not depend on ``num_tokens``.
     """
 
     def __init__(self, engine: Engine, num_tokens: int) -> None:
@@ -158,51 +148,41 @@ class ModelDraft:
         self.switch_len = engine.model.config.switch_len
 
     def begin(self, num_pages: int, vocab_size: int) -> None:
-        """Make the memory for keys and values."""
+        """Allocate the KV cache."""
         self._model, self._vocab_size = PagedModel(self._engine, num_pages), vocab_size
 
-    def guess(self, planned: Sequence[Planned]) -> list[Guesses]:
-        """Guesses for every text; texts with fewer of them wait for the others."""
-        drawn: list[list[Drawn]] = [[] for _ in planned]
-        readings = dict(enumerate(map(_reading, planned)))
-        while readings:
-            scores = self._model.read([*readings.values()])
-            for place, (logits_sv, _) in zip([*readings], scores, strict=True):
-                each, own = planned[place], drawn[place]
+    def guess(self, planned: Sequence[ScheduledSequence]) -> list[DraftTokens]:
+        """Draft tokens for each sequence; those that need fewer leave the batch early."""
+        drawn: list[list[DraftSample]] = [[] for _ in planned]
+        inputs = {index: each.model_input(DraftTokens()) for index, each in enumerate(planned)}
+        while inputs:
+            scores = self._model.read([*inputs.values()])
+            for index, (logits_sv, _) in zip([*inputs], scores, strict=True):
+                each, samples = planned[index], drawn[index]
                 if each.is_complete:
-                    own.append(self._drawn(each.text, len(own), logits_sv[0]))
-                if len(own) > each.num_guesses or not each.is_complete:
-                    del readings[place]
+                    samples.append(self._sample(each.text, len(samples), logits_sv[0]))
+                if len(samples) > each.num_guesses or not each.is_complete:
+                    del inputs[index]
                 else:
-                    readings[place] = _next(each, own)
-        return [Guesses(ids=tuple(one.token for one in own[:-1]), drawn=tuple(own)) for own in drawn]
+                    inputs[index] = _next_input(each, samples)
+        return [
+            DraftTokens(ids=tuple(sample.token for sample in samples[:-1]), drawn=tuple(samples))
+            for samples in drawn
+        ]
 
-    def _drawn(self, text: GrowingText, place: int, logits_v: Tensor) -> Drawn:
-        request = text.request
+    def _sample(self, sequence: SequenceState, offset: int, logits_v: Tensor) -> DraftSample:
+        request = sequence.request
         logits = np.full(self._vocab_size, -np.inf)  # models pad their vocabularies, each to its own size
         known = logits_v[: self._vocab_size].double().cpu().numpy()
         logits[: len(known)] = known
         probabilities = distribution(logits, request.sampling)
-        draws = Draws(seed=request.sampling.seed, name=request.name)
-        return Drawn(draws(len(text.ids) + place, "draft", probabilities), probabilities)
+        draws = SeededSampler(seed=request.sampling.seed, name=request.name)
+        return DraftSample(draws(len(sequence.ids) + offset, "draft", probabilities), probabilities)
 
 
-def _reading(planned: Planned) -> Reading:
-    """Tokens of a text that the model reads next, without guesses."""
-    text, end = planned.text, planned.end
-    ids = text.part(text.num_read, end)
-    return Reading(
-        pages=text.pages,
-        start=text.num_read,
-        ids=ids,
-        num_scored=int(planned.is_complete),
-        text_len=text.num_tokens,
-    )
-
-
-def _next(planned: Planned, drawn: Sequence[Drawn]) -> Reading:
-    """The last guess, behind which there may be another."""
-    start, text = planned.end + len(drawn) - 1, planned.text
-    return Reading(
-        pages=text.pages, start=start, ids=[drawn[-1].token], num_scored=1, text_len=text.num_tokens
+def _next_input(planned: ScheduledSequence, drawn: Sequence[DraftSample]) -> SequenceInput:
+    """Input that feeds the last draft token back."""
+    start, sequence = planned.end + len(drawn) - 1, planned.text
+    return SequenceInput(
+        pages=sequence.pages, start=start, ids=[drawn[-1].token], num_scored=1, text_len=sequence.num_tokens
     )

@@ -1,15 +1,15 @@
-"""A model behind an OpenAI-compatible HTTP API: what ``Engine`` is asked in tokens, asked in texts.
+"""Client of an OpenAI-compatible HTTP API: the operations of ``Engine``, on strings instead of tokens.
 
     texts ──▶ Endpoint ══ a few connections, kept open ══▶ POST {base_url}/completions
                  ▲                                                  │
-                 └── tried again ◀── refused for the moment, lost ──┴──▶ scores, texts
+                 └── retry ◀── transient error, lost connection ────┴──▶ scores, texts
 
-The server owns the tokenizer. So context and continuation go out as one text, and the tokens that come back
-are laid along it. One more token is generated and dropped: to some servers, 0 new tokens mean no limit.
+The server owns the tokenizer, so context and continuation are sent as one string and the echoed tokens are
+aligned with it. One more token is generated and dropped: to some servers, 0 new tokens mean no limit.
 
-``text_offset`` is not read: vLLM counts the token that begins every text in it, SGLang writes -1. The tokens'
-texts are added up instead. Where they do not make up the prompt, because decoding has lost spaces or parts of
-characters, the context is sent alone as well: the tokens that both answers begin with are its own.
+``text_offset`` is not used: vLLM counts the BOS token in it, SGLang returns -1. Token strings are
+concatenated instead. If they do not reproduce the prompt, because decoding lost spaces or partial characters,
+the context is also sent alone, and the common prefix of both responses counts as context.
 """
 
 import bisect
@@ -39,34 +39,33 @@ from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.sampling import SamplingConfig, uniform
 from tokenmill.telemetry import Counters, Number
 
-Asked = TypeVar("Asked")
-Found = TypeVar("Found")
+InputT = TypeVar("InputT")
+ResultT = TypeVar("ResultT")
 
 _PATHS = {"completions": "/completions", "chat": "/chat/completions"}
-_BUSY = (408, 425, 429, 500, 502, 503, 504)
-"""Refusals that another try may not meet."""
-_MISTAKES = {
+_RETRY_STATUSES = (408, 425, 429, 500, 502, 503, 504)
+"""Transient HTTP errors."""
+_CONFIG_FIXES = {
     401: "name the file of the key in the recipe (secrets: {NAME: FILE}) and set key_variable: NAME",
     403: "use a key that may ask this model",
     404: "check model, api, and base_url: it ends before /completions, as http://localhost:8000/v1 does",
 }
-"""Refusals that the config causes, and what to do."""
+"""HTTP errors caused by the config, with their fixes."""
 _ADDRESS = re.compile(r"https?://([^][\s/@?#:]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?(/[^\s?#]*)?")
-"""Without a password, which would stand in messages, and without a query."""
+"""Without a password, which would appear in messages, and without a query."""
 _CONNECT_SECONDS = 30.0
-"""Longest time until a connection stands."""
 _FIRST_PAUSE_SECONDS = 0.5
-_LONGEST_PAUSE_SECONDS = 60.0
+_MAX_PAUSE_SECONDS = 60.0
 MAX_STOPS = 4
-"""Some servers refuse more. Texts are cut here in any case."""
-_MOST_LETTERS = 400
-"""Of a server's own words in a message."""
+"""Some servers reject more stop strings; ``generate`` applies all of them to the response."""
+_MAX_QUOTED_CHARS = 400
+"""Limit on server output quoted in a message."""
 
 _log = logging.getLogger("tokenmill.endpoint")
 
 
-class _LostError(Exception):
-    """A try without a usable answer; ``pause`` is how many seconds the server wants to be left alone."""
+class _TransientError(Exception):
+    """Retryable failure; ``pause`` is the delay in seconds that the server asks for."""
 
     def __init__(self, text: str, pause: float = 0.0) -> None:
         super().__init__(f"{text}, not before {pause:.0f} s" if pause else text)
@@ -75,23 +74,21 @@ class _LostError(Exception):
 
 @dataclass(frozen=True, kw_only=True)
 class Clock:
-    """Time between the tries."""
+    """Time source for retries, in seconds."""
 
     now: Callable[[], float] = time.monotonic
-    """Seconds since some moment."""
     sleep: Callable[[float], None] = time.sleep
-    """Waits so many seconds."""
 
 
 SYSTEM_CLOCK = Clock()
 
 
 @dataclass(frozen=True, kw_only=True)
-class TextRequest:
-    """A context and what may follow it."""
+class TextScoreRequest:
+    """Context and continuations to score."""
 
     context: str
-    """Text before. It may be empty if the server puts a token of its own before every text."""
+    """May be empty if the server prepends a BOS token."""
     continuations: tuple[str, ...]
     """Texts to score, none of them empty."""
     name: str = ""
@@ -100,12 +97,12 @@ class TextRequest:
 
 @dataclass(frozen=True, kw_only=True)
 class TextScore:
-    """What a model says of a continuation."""
+    """Score of a continuation."""
 
     logprob: float
     """Log-probability in nats."""
     is_greedy: bool | None
-    """True if no other token was more probable at any place; None if the server does not tell."""
+    """Whether greedy decoding would produce it; None if the server does not report that."""
     num_tokens: int
     """Tokens that were scored."""
     is_straddling: bool
@@ -114,10 +111,10 @@ class TextScore:
 
 @dataclass(frozen=True, kw_only=True)
 class TextPrompt:
-    """A text to go on with."""
+    """Prompt to continue."""
 
     name: str
-    """Name that seeds the draws; unique."""
+    """Name that seeds the sampling; unique."""
     text: str
     """The text; a user's turn if the API is chat."""
 
@@ -127,24 +124,20 @@ class GeneratedText:
     """A generated continuation."""
 
     text: str
-    """New text without the stop; empty if the model has said nothing."""
+    """Generated text without the stop string; may be empty."""
     finish_reason: str
-    """In the server's words: stop, length, content_filter, ..."""
+    """As reported by the server: stop, length, content_filter, ..."""
 
 
 class Endpoint:
     """A served model; to be closed after use, by ``close`` or ``with``.
-
-    Args:
-        config: where it is served, and how hard it is asked.
-        clock: time between the tries.
 
     Attributes:
         counters: under ``endpoint/``: ``requests`` sent, ``retries`` among them, ``waited_seconds`` before
             those, ``prompt_tokens`` and ``completion_tokens`` as billed, ``straddling`` continuations.
 
     Raises:
-        ConfigError: a value of the config has no meaning, or there is no key.
+        ConfigError: a value of the config is invalid, or there is no key.
     """
 
     def __init__(self, config: EndpointConfig, clock: Clock = SYSTEM_CLOCK) -> None:
@@ -154,7 +147,7 @@ class Endpoint:
         self._url = config.base_url.rstrip("/") + _PATHS[config.api]
         self._connections = _Connections(self._url, key, config.timeout_seconds)
         self._redactor = Redactor([key])
-        self._clock, self._lock, self._is_ending = clock, threading.Lock(), False
+        self._clock, self._lock, self._is_cancelled = clock, threading.Lock(), False
 
     def __enter__(self) -> Self:
         return self
@@ -166,19 +159,14 @@ class Endpoint:
         """Close the connections. A later request opens new ones."""
         self._connections.close()
 
-    def loglikelihood(self, requests: Sequence[TextRequest]) -> list[tuple[TextScore, ...]]:
-        """Score the continuations of every request.
+    def loglikelihood(self, requests: Sequence[TextScoreRequest]) -> list[tuple[TextScore, ...]]:
+        """Scores of each request's continuations, in the order given.
 
-        Args:
-            requests: what to score. The continuations of one context are sent one after the other, for the
-                sake of servers that keep what they have read.
-
-        Returns:
-            for every request the scores of its continuations, in the order given.
+        The continuations of one context are sent in turn, to benefit from the server's prefix cache.
 
         Raises:
             ConfigError: the API is chat, or the server refuses the key or the model.
-            InputError: the server refuses a text, or does not say how probable it is.
+            InputError: the server rejects a text, or returns no log-probabilities.
             EndpointError: the server does not answer.
         """
         if self.config.api != "completions":
@@ -193,40 +181,40 @@ class Endpoint:
         for name, request in named:
             if not all(request.continuations):
                 raise InputError("a continuation without text", where=name)
-        scores = self._each(self._scores, named)
-        self._count("straddling", sum(score.is_straddling for found in scores for score in found))
+        scores = self._map(self._scores, named)
+        self._count("straddling", sum(score.is_straddling for group in scores for score in group))
         return scores
 
-    def _scores(self, named: tuple[str, TextRequest]) -> tuple[TextScore, ...]:
+    def _scores(self, named: tuple[str, TextScoreRequest]) -> tuple[TextScore, ...]:
         name, request = named
         context, scores = request.context, []
-        before: list[str] | None = None
+        context_tokens: list[str] | None = None
         for index, continuation in enumerate(request.continuations):
             echo = self._echo(f"{name}, continuation {index}", context + continuation)
-            place = _place(echo.tokens, context + continuation, len(context))
-            if place is None:
-                if before is None:
-                    before = self._echo(f"{name}, context", context).tokens if context else []
-                place = _place_after(echo.tokens, before)
-            scores.append(echo.score(*place))
+            boundary = _boundary(echo.tokens, context + continuation, len(context))
+            if boundary is None:
+                if context_tokens is None:
+                    context_tokens = self._echo(f"{name}, context", context).tokens if context else []
+                boundary = _boundary_after(echo.tokens, context_tokens)
+            scores.append(echo.score(*boundary))
         return tuple(scores)
 
     def _echo(self, name: str, text: str) -> "_Echo":
-        """What the server says of every token of a text."""
+        """Tokens and log-probabilities of a text."""
         body = {"prompt": text, "max_tokens": 1, "temperature": 0, "echo": True, "logprobs": 1}
         where = f"{self._url}, {name}"
         try:
-            choice, num_new = self._ask(name, body)
+            choice, num_new = self._complete(name, body)
         except InputError as error:
             if re.search("echo|logprob", error.got, re.IGNORECASE):
                 raise _unscorable(where, error.got) from error
             raise
-        found = choice.get("logprobs") or {}
-        tokens, logprobs = found.get("tokens") or [], found.get("token_logprobs") or []
+        echoed = choice.get("logprobs") or {}
+        tokens, logprobs = echoed.get("tokens") or [], echoed.get("token_logprobs") or []
         num = len(tokens) - num_new
         if num < 1 or len(logprobs) != len(tokens) or not str(choice.get("text")).startswith(text):
             raise _unscorable(where, "an answer without the prompt")
-        tops = found.get("top_logprobs") or [None] * num
+        tops = echoed.get("top_logprobs") or [None] * num
         return _Echo(where, tokens[:num], logprobs[:num], tops[:num])
 
     def generate(
@@ -238,21 +226,18 @@ class Endpoint:
         num_samples: int = 1,
         stops: Sequence[str] = (),
     ) -> list[tuple[GeneratedText, ...]]:
-        """Continue every prompt.
+        """Continuations of each prompt, in the order given.
 
         A server may have penalties and limits of its own: vLLM takes them from the model's
         ``generation_config.json`` unless it was started with ``--generation-config vllm``.
 
         Args:
-            prompts: what to continue.
-            max_new_tokens: most tokens of a continuation.
-            sampling: how the next token is chosen; not every server heeds the seed.
+            prompts: texts to continue.
+            max_new_tokens: maximum tokens of a continuation.
+            sampling: sampling options; not every server honours the seed.
             num_samples: continuations per prompt, a request each, because not every server gives several at
                 once. At temperature 0 they are equal, and one is asked for.
-            stops: texts that end a continuation.
-
-        Returns:
-            for every prompt its continuations, in the order given.
+            stops: stop strings.
 
         Raises:
             ConfigError: a value is out of range, or the server refuses the key or the model.
@@ -266,18 +251,20 @@ class Endpoint:
         if stops:
             body["stop"] = list(stops[:MAX_STOPS])
 
-        def write(drawn: tuple[TextPrompt, int]) -> GeneratedText:
-            prompt, sample = drawn
+        def generate_one(item: tuple[TextPrompt, int]) -> GeneratedText:
+            prompt, sample = item
             name = f"{prompt.name}/{sample}"
-            choice, _ = self._ask(name, body | self._prompt(prompt.text) | draw_fields(sampling, name))
-            return _cut(self._written(name, choice), stops)
+            choice, _ = self._complete(
+                name, body | self._prompt(prompt.text) | sampling_fields(sampling, name)
+            )
+            return _apply_stops(self._parse_choice(name, choice), stops)
 
-        texts = self._each(write, list(itertools.product(prompts, range(num_drawn))))
+        texts = self._map(generate_one, list(itertools.product(prompts, range(num_drawn))))
         starts = range(0, len(texts), num_drawn)
         return [tuple(texts[start : start + num_drawn]) * (num_samples // num_drawn) for start in starts]
 
     def answer(self, name: str, body: Mapping[str, Any]) -> dict[str, Any]:
-        """Whole answer of the server to a request of any fields; may be called from several threads.
+        """Send an arbitrary request and return the whole response; thread-safe.
 
         Args:
             name: for messages.
@@ -285,69 +272,69 @@ class Endpoint:
 
         Raises what ``generate`` raises.
         """
-        answer = self._insist(name, json.dumps({"model": self.config.model, **body}).encode())
+        answer = self._post_with_retries(name, json.dumps({"model": self.config.model, **body}).encode())
         if not isinstance(answer, dict):
-            raise self._odd(name, "one choice", "0 choices", answer)
+            raise self._unexpected(name, "one choice", "0 choices", answer)
         usage = answer.get("usage") or {}
         for kind in ("prompt_tokens", "completion_tokens"):
             self._count(kind, usage.get(kind) or 0)
         return answer
 
     def give_up(self) -> None:
-        """Let no request try again that runs in another thread."""
-        self._is_ending = True
+        """Stop the retries of requests that run in other threads."""
+        self._is_cancelled = True
 
     def _prompt(self, text: str) -> dict[str, Any]:
         if self.config.api == "chat":
             return {"messages": [{"role": "user", "content": text}]}
         return {"prompt": text}
 
-    def _written(self, name: str, choice: Mapping[str, Any]) -> GeneratedText:
-        holder = choice.get("message") if self.config.api == "chat" else choice
-        text = holder.get("text", holder.get("content", 0)) if isinstance(holder, dict) else 0
+    def _parse_choice(self, name: str, choice: Mapping[str, Any]) -> GeneratedText:
+        message = choice.get("message") if self.config.api == "chat" else choice
+        text = message.get("text", message.get("content", 0)) if isinstance(message, dict) else 0
         if not isinstance(text, str | None):
-            raise self._odd(name, "a text", "none", choice)
+            raise self._unexpected(name, "a text", "none", choice)
         return GeneratedText(text=text or "", finish_reason=str(choice.get("finish_reason") or ""))
 
-    def _each(self, work: Callable[[Asked], Found], asked: Sequence[Asked]) -> list[Found]:
-        """Results in the order of what is asked; requests run side by side."""
-        self._is_ending = False
+    def _map(self, work: Callable[[InputT], ResultT], items: Sequence[InputT]) -> list[ResultT]:
+        """Map concurrently, keeping the order."""
+        self._is_cancelled = False
         with ThreadPoolExecutor(self.config.num_connections) as pool:
             try:
-                return list(pool.map(work, asked))
+                return list(pool.map(work, items))
             except BaseException:
-                self._is_ending = True  # else an interrupt would wait for the retries of all the others
+                self._is_cancelled = True  # else an interrupt would wait for the retries of all the others
                 raise
 
-    def _ask(self, name: str, body: Mapping[str, Any]) -> tuple[dict[str, Any], int]:
+    def _complete(self, name: str, body: Mapping[str, Any]) -> tuple[dict[str, Any], int]:
         """The one choice of an answer, and how many tokens were generated for it."""
         answer = self.answer(name, body)
         choices = answer.get("choices")
-        found = [choice for choice in choices if choice] if isinstance(choices, list) else []
-        if len(found) != 1:
-            raise self._odd(name, "one choice", f"{len(found)} choices", answer)
+        valid = [choice for choice in choices if choice] if isinstance(choices, list) else []
+        if len(valid) != 1:
+            raise self._unexpected(name, "one choice", f"{len(valid)} choices", answer)
         num_new = (answer.get("usage") or {}).get("completion_tokens")
-        return found[0], 1 if num_new is None else num_new
+        return valid[0], 1 if num_new is None else num_new
 
-    def _odd(self, name: str, expected: str, got: str, answer: Any) -> InputError:
+    def _unexpected(self, name: str, expected: str, got: str, answer: Any) -> InputError:
         return InputError(
-            "the endpoint answers something else than it was asked",
+            "unexpected response from the endpoint",
             where=f"{self._url}, {name}",
             expected=expected,
-            got=f"{got}: {self._redactor.text(json.dumps(answer))[:_MOST_LETTERS]}",
+            got=f"{got}: {self._redactor.text(json.dumps(answer))[:_MAX_QUOTED_CHARS]}",
         )
 
-    def _insist(self, name: str, body: bytes) -> Any:
-        """Answer of the server, which is asked again as long as that may help."""
+    def _post_with_retries(self, name: str, body: bytes) -> Any:
+        """Post a request, retrying transient failures with backoff."""
         config, began = self.config, self._clock.now()
         for tries in itertools.count(1):
             self._count("requests")
             try:
-                return self._once(name, body)
-            except _LostError as error:
-                pause = error.pause + _pause(name, tries)
+                return self._post_once(name, body)
+            except _TransientError as error:
+                pause = error.pause + _backoff(name, tries)
                 seconds = self._clock.now() - began
-                if tries > config.num_retries or seconds + pause > config.total_seconds or self._is_ending:
+                if tries > config.num_retries or seconds + pause > config.total_seconds or self._is_cancelled:
                     raise EndpointError(
                         "the endpoint does not answer",
                         where=f"{self._url}, {name}",
@@ -360,7 +347,7 @@ class Endpoint:
             self._count("waited_seconds", pause)
         raise AssertionError("unreachable")
 
-    def _once(self, name: str, body: bytes) -> Any:
+    def _post_once(self, name: str, body: bytes) -> Any:
         try:
             status, headers, data = self._connections.post(body)
         except ssl.SSLCertVerificationError as error:
@@ -371,18 +358,20 @@ class Endpoint:
                 fix="name the file of the authority's certificate in the variable SSL_CERT_FILE",
             ) from error
         except (OSError, HTTPException) as error:
-            raise _LostError(f"{type(error).__name__}: {error}") from error
+            raise _TransientError(f"{type(error).__name__}: {error}") from error
         if status != 200:
-            said = f"{status} {self._redactor.text(_message(data))}".strip()[:_MOST_LETTERS]
-            if status in _BUSY:
-                raise _LostError(said, _retry_after(headers))
-            kind = ConfigError if status in _MISTAKES else InputError
-            fix = _MISTAKES.get(status, "change what the server complains about")
-            raise kind("the endpoint refuses a request", where=f"{self._url}, {name}", got=said, fix=fix)
+            message = f"{status} {self._redactor.text(_message(data))}".strip()[:_MAX_QUOTED_CHARS]
+            if status in _RETRY_STATUSES:
+                raise _TransientError(message, _retry_after(headers))
+            error_type = ConfigError if status in _CONFIG_FIXES else InputError
+            fix = _CONFIG_FIXES.get(status, "change what the server complains about")
+            raise error_type(
+                "the endpoint refuses a request", where=f"{self._url}, {name}", got=message, fix=fix
+            )
         try:
             return json.loads(data)
         except ValueError as error:
-            raise _LostError("an answer that is not JSON") from error
+            raise _TransientError("an answer that is not JSON") from error
 
     def _count(self, name: str, value: Number = 1) -> None:
         with self._lock:
@@ -391,27 +380,27 @@ class Endpoint:
 
 @dataclass(frozen=True)
 class _Echo:
-    """A text as the server reads it."""
+    """Echoed prompt, as the server tokenised it."""
 
     where: str
     tokens: list[str]
     logprobs: list[float | None]
     tops: list[dict[str, float] | None]
-    """Most probable tokens at every place."""
+    """Top log-probabilities at each position."""
 
     def score(self, first: int, is_straddling: bool) -> TextScore:
-        """Score of the tokens from one on."""
+        """Score of the tokens from index ``first`` on."""
         logprobs = [math.nan if value is None else value for value in self.logprobs[first:]]
-        for place, logprob in enumerate(logprobs, start=first):
+        for index, logprob in enumerate(logprobs, start=first):
             # the first token of all has none, unless the server puts another before it
             fix = (
-                "check the served model" if place else "begin the context with the token that ends documents"
+                "check the served model" if index else "begin the context with the token that ends documents"
             )
             if not math.isfinite(logprob):
                 raise InputError(
                     "the endpoint gives no log-probability of a token",
                     where=self.where,
-                    got=f"{self.logprobs[place]} for token {place}, {self.tokens[place]!r}",
+                    got=f"{self.logprobs[index]} for token {index}, {self.tokens[index]!r}",
                     fix=fix,
                 )
         tops = [max(top.values()) for top in self.tops[first:] if top]
@@ -425,7 +414,7 @@ class _Echo:
 
 
 class _Connections:
-    """Connections to one address, kept open between requests; a proxy of the environment is heeded."""
+    """Keep-alive connection pool for one URL; honours the proxy settings of the environment."""
 
     def __init__(self, url: str, key: str, timeout_seconds: float) -> None:
         self._parts, self._timeout_seconds = urlsplit(url), timeout_seconds
@@ -435,7 +424,7 @@ class _Connections:
         is_direct = proxy_bypass(self._parts.netloc)
         self._proxy = "" if is_direct else getproxies().get(self._parts.scheme, "")
         self._is_tunnel = self._parts.scheme == "https"
-        # a proxy is told the whole address, unless it only passes on what it cannot read
+        # a proxy needs the absolute URL, unless it only tunnels
         self._target = url if self._proxy and not self._is_tunnel else self._parts.path
         self._idle: list[HTTPConnection] = []
 
@@ -464,7 +453,7 @@ class _Connections:
         except ConnectionError:
             if is_new:
                 raise
-            connection.close()  # the server has closed it while it was idle, which is no fault
+            connection.close()  # the server closed the idle connection, which is not a failure
             return self._post(connection, body)
         return response.status, response.headers, response.read()
 
@@ -488,7 +477,7 @@ class _Connections:
 def _check(config: EndpointConfig) -> None:
     if not config.base_url.isascii() or not _ADDRESS.fullmatch(config.base_url):
         raise ConfigError(
-            "this is no address of an endpoint",
+            "invalid address of an endpoint",
             where="base_url",
             expected="http://HOST:PORT/v1 or https://..., without password and query",
         )
@@ -527,15 +516,15 @@ def _unscorable(where: str, got: str) -> InputError:
     )
 
 
-def _place(tokens: Sequence[str], text: str, border: int) -> tuple[int, bool] | None:
-    """First token that reaches beyond a border in a text, and if it begins before it.
+def _boundary(tokens: Sequence[str], text: str, border: int) -> tuple[int, bool] | None:
+    """Index of the first token that extends past a character offset, and whether it straddles it.
 
     Returns:
-        None if the tokens do not make up the text; a token before all of it is no part of it.
+        None if the tokens, without a possible BOS token, do not reproduce the text.
 
-    >>> _place(["<s>", "a", " b", "c"], "a bc", border=1)
+    >>> _boundary(["<s>", "a", " b", "c"], "a bc", border=1)
     (2, False)
-    >>> _place(["a b", "c"], "a bc", border=1)
+    >>> _boundary(["a b", "c"], "a bc", border=1)
     (0, True)
     """
     for skipped in (0, 1):
@@ -547,10 +536,10 @@ def _place(tokens: Sequence[str], text: str, border: int) -> tuple[int, bool] | 
     return None
 
 
-def _place_after(tokens: Sequence[str], before: Sequence[str]) -> tuple[int, bool]:
-    """First token that is not one of the context's, and if the context alone has others in its place.
+def _boundary_after(tokens: Sequence[str], before: Sequence[str]) -> tuple[int, bool]:
+    """Index of the first token that differs from the context's own, and whether it replaces one of them.
 
-    >>> _place_after(["Is", "it", "true"], before=["Is", "i"])
+    >>> _boundary_after(["Is", "it", "true"], before=["Is", "i"])
     (1, True)
     """
     shared = itertools.takewhile(lambda pair: pair[0] == pair[1], zip(tokens, before, strict=False))
@@ -558,8 +547,8 @@ def _place_after(tokens: Sequence[str], before: Sequence[str]) -> tuple[int, boo
     return first, first < len(before)
 
 
-def draw_fields(sampling: SamplingConfig, name: str) -> dict[str, Any]:
-    """Fields that say how a text is drawn; some servers refuse any top_k."""
+def sampling_fields(sampling: SamplingConfig, name: str) -> dict[str, Any]:
+    """Sampling fields of a request; top_k only if set, since some servers reject it."""
     if not sampling.temperature:
         return {}
     seed = int(uniform(sampling.seed, name, 0) * (1 << 31))
@@ -567,20 +556,20 @@ def draw_fields(sampling: SamplingConfig, name: str) -> dict[str, Any]:
     return {"top_p": sampling.top_p, "seed": seed, **top_k}
 
 
-def _cut(written: GeneratedText, stops: Sequence[str]) -> GeneratedText:
+def _apply_stops(generated: GeneratedText, stops: Sequence[str]) -> GeneratedText:
     """The text before the first stop in it."""
-    ends = [written.text.find(stop) for stop in stops if stop in written.text]
-    return GeneratedText(text=written.text[: min(ends)], finish_reason="stop") if ends else written
+    ends = [generated.text.find(stop) for stop in stops if stop in generated.text]
+    return GeneratedText(text=generated.text[: min(ends)], finish_reason="stop") if ends else generated
 
 
-def _pause(name: str, tries: int) -> float:
-    """Seconds to wait after so many tries: twice as long each time, less a part that the name decides."""
-    longest = min(_FIRST_PAUSE_SECONDS * 2.0 ** min(tries - 1, 10), _LONGEST_PAUSE_SECONDS)
+def _backoff(name: str, tries: int) -> float:
+    """Exponential backoff in seconds, with jitter seeded by the name."""
+    longest = min(_FIRST_PAUSE_SECONDS * 2.0 ** min(tries - 1, 10), _MAX_PAUSE_SECONDS)
     return longest * (1 - uniform(0, name, tries) / 2)
 
 
 def _retry_after(headers: Message) -> float:
-    """Seconds that a server wants to be left alone; a date is compared with the server's own clock.
+    """Retry-After in seconds; a date is compared with the server's own clock.
 
     >>> headers = Message()
     >>> headers["Date"] = "Sun, 06 Nov 1994 08:49:37 GMT"
@@ -599,17 +588,17 @@ def _retry_after(headers: Message) -> float:
 
 
 def _message(data: bytes) -> str:
-    """What a server says of a refusal, wherever its JSON holds it.
+    """Error message of a response, wherever its JSON holds it.
 
     >>> _message(b'{"error": {"message": "too long", "code": 400}}')
     'too long'
     """
     text = data.decode(errors="replace")
     try:
-        found = json.loads(text)
+        content = json.loads(text)
     except ValueError:
         return text
     for key in ("error", "detail", "message"):
-        if isinstance(found, dict):
-            found = found.get(key, found)
-    return found if isinstance(found, str) else json.dumps(found)
+        if isinstance(content, dict):
+            content = content.get(key, content)
+    return content if isinstance(content, str) else json.dumps(content)

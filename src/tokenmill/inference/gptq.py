@@ -1,9 +1,9 @@
-"""The job that rounds the weights of a model by GPTQ, so that its answers change little.
+"""Job that quantises a model's weights with GPTQ.
 
 checkpoint, tokens ──run──▶ checkpoint
 
-Block after block is run on the calibration tokens, as the rounded blocks before it pass them on. A finished
-block is saved, and a job that goes on begins behind it.
+Each block is calibrated on the outputs of the quantised blocks before it. Finished blocks are saved, and a
+resumed job continues after them.
 """
 
 import math
@@ -25,16 +25,16 @@ from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, threads
 from tokenmill.inference.quantised import linear_layers
 from tokenmill.kernels.gptq import gptq, nearest
-from tokenmill.models.attention import Call
-from tokenmill.models.packing import check_packable
+from tokenmill.models.attention import ForwardContext
+from tokenmill.models.quantise import check_packable
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear
 from tokenmill.tokens.shards import TokenShard, open_shards
 
 SCALES = "gptq."
-"""Beginning of the names of scales in a checkpoint, which the name of the weight follows."""
+"""Prefix of the scales in a checkpoint; the weight's name follows."""
 _MIN_BITS, _MAX_BITS = 2, 8
 _MAX_GROUP = 128
-_SEQUENCES = 8
+_BATCH_SIZE = 8
 """Sequences that pass through a block together."""
 
 
@@ -47,47 +47,47 @@ class GptqConfig:
     group_size: int = 0
     """Weights of a row that share a scale; divides the widths of all matrices. 0: at most 128 that do."""
     num_sequences: int = 128
-    """Sequences of the calibration."""
+    """Calibration sequences."""
     seq_len: int = 512
     """Tokens of a sequence."""
     act_order: bool = True
     """Begin with the columns whose inputs are largest."""
     damping: float = 0.01
-    """Share of the mean diagonal of the Hessian that is added to it."""
+    """Fraction of the Hessian's mean diagonal that is added to its diagonal."""
     rounding: str = "gptq"
     """``nearest``: round every weight by itself, to see what GPTQ gains."""
     engine: EngineConfig = field(default_factory=EngineConfig)
-    """Options of the engine."""
+    """Engine options."""
 
 
 @ports(lambda _: Ports(needs=("checkpoint", "tokens"), gives=("checkpoint",), packages=("torch",)))
 def run(config: GptqConfig, task: Task) -> None:
-    """Round the matrices of all blocks: ``checkpoint/``, with their scales beside the rounded weights.
+    """Quantise the matrices of all blocks: ``checkpoint/``, with scales beside the rounded weights.
 
     Inputs: ``checkpoint``, ``tokens``. The entry ``training.pretrained.run_export`` packs the result.
 
     Raises:
-        ConfigError: a value has no meaning, or the groups do not divide the matrices.
+        ConfigError: a value is invalid, or the groups do not divide the matrices.
         FormatError: the model has experts or Mamba-2.
         InputError: there are too few tokens.
-        TaskStopped: the end was announced; finished blocks are saved.
+        TaskStopped: a stop was requested; finished blocks are saved.
     """
     source = checkpoint.open_pieces(task.inputs("checkpoint"))
     engine = Engine.from_checkpoint(source, replace(config.engine, dtype="float32", weights=""))
     check_packable(engine.model.config)
     widths = {layer.weight.shape[1] for _, _, layer in linear_layers(engine.model)}
-    config = _checked(config, math.gcd(*widths))
+    config = _resolve(config, math.gcd(*widths))
     sha256 = source.state.extra.get("tokenizer_sha256", "")
     shards = open_shards([piece.url for piece in task.inputs("tokens")], tokenizer_sha256=sha256)
     with threads(config.engine.num_threads), torch.inference_mode():
-        _Rounding(config, task, engine).run(_sequences(shards, config), source)
+        _Quantiser(config, task, engine).run(_sequences(shards, config), source)
 
 
-def _checked(config: GptqConfig, width: int) -> GptqConfig:
-    """The config with a size of groups that divides the width that all matrices have in common."""
+def _resolve(config: GptqConfig, width: int) -> GptqConfig:
+    """Validate the config and choose a default group size; ``width`` is the gcd of all input widths."""
     if not config.group_size:
         config = replace(config, group_size=math.gcd(width, _MAX_GROUP))
-    facts = {
+    checks = {
         "bits": (_MIN_BITS <= config.bits <= _MAX_BITS, f"{_MIN_BITS} to {_MAX_BITS}"),
         "group_size": (
             config.group_size > 0 and not width % config.group_size,
@@ -98,32 +98,32 @@ def _checked(config: GptqConfig, width: int) -> GptqConfig:
         "damping": (config.damping >= 0, "0 or more"),
         "rounding": (config.rounding in ("gptq", "nearest"), "gptq or nearest"),
     }
-    for name, (is_good, expected) in facts.items():
-        if not is_good:
+    for name, (is_valid, expected) in checks.items():
+        if not is_valid:
             got = str(getattr(config, name))
             raise ConfigError("a value that GPTQ cannot use", where=name, expected=expected, got=got)
     return config
 
 
 def _sequences(shards: Sequence[TokenShard], config: GptqConfig) -> Tensor:
-    """Ids [sequences, S], from places that are spread evenly over the tokens."""
+    """Calibration ids [sequences, S], spread evenly over the tokens."""
     length = config.seq_len
-    places = [(shard, start) for shard in shards for start in range(0, shard.num_tokens - length + 1, length)]
-    if not places:
+    starts = [(shard, start) for shard in shards for start in range(0, shard.num_tokens - length + 1, length)]
+    if not starts:
         raise InputError(
             "no sequence to calibrate with",
             expected=f"a shard of {length} tokens",
             got=f"{sum(shard.num_tokens for shard in shards)} tokens in {len(shards)} shards",
             fix="give more documents, or a smaller seq_len",
         )
-    count = min(config.num_sequences, len(places))
-    chosen = [places[number * len(places) // count] for number in range(count)]
+    count = min(config.num_sequences, len(starts))
+    chosen = [starts[number * len(starts) // count] for number in range(count)]
     return torch.from_numpy(
         np.stack([shard.read(start, start + length).astype(np.int64) for shard, start in chosen])
     )
 
 
-class _Recorder(nn.Module):
+class _HessianRecorder(nn.Module):
     """A linear layer that adds up 2 x xᵀ of its inputs."""
 
     def __init__(self, layer: ColumnLinear | RowLinear) -> None:
@@ -133,7 +133,6 @@ class _Recorder(nn.Module):
         self.total = torch.zeros(width, width, device=layer.weight.device)
 
     def forward(self, inputs: Tensor) -> Tensor:
-        """As the layer."""
         rows = inputs.flatten(0, -2)
         self.total.addmm_(rows.t(), rows, alpha=2)
         self.num_inputs += len(rows)
@@ -141,26 +140,26 @@ class _Recorder(nn.Module):
         return outputs
 
 
-class _Rounding:
-    """A model whose blocks are rounded one after the other."""
+class _Quantiser:
+    """Block-by-block quantisation of a model."""
 
     def __init__(self, config: GptqConfig, task: Task, engine: Engine) -> None:
         self._config, self._task, self._model = config, task, engine.model
         self._device = engine.stage.device
         self._folder = storage.join(task.progress_url, "rounded")
-        self._calls: list[Call] = []
+        self._calls: list[ForwardContext] = []
 
     def run(self, ids_bs: Tensor, source: Checkpoint) -> None:
-        """Round all blocks and give the checkpoint out."""
+        """Quantise all blocks and publish the checkpoint."""
         task, model = self._task, self._model
-        states, entries, rows = self._first_states(ids_bs), [], []
+        states, entries, rows = self._first_inputs(ids_bs), [], []
         for number, (layer, block) in enumerate(model.layers.items()):
             url = storage.join(self._folder, f"block-{number:05d}.json")
             if storage.exists(url):
                 entry = storage.read_json(url)
                 self._restore(entry, f"layers.{layer}.", block)
             else:
-                entry = self._round(number, f"layers.{layer}.", block, states)
+                entry = self._quantise_block(number, f"layers.{layer}.", block, states)
                 storage.write_atomic(url, storage.dump_json(entry))
             entries.append(entry["shard"])
             rows.append((layer, *(f"{share:.3%}" for share in entry["errors"])))
@@ -169,60 +168,62 @@ class _Rounding:
             if task.stop_requested() and number + 1 < len(model.layers):
                 raise TaskStopped
         task.report.table("GPTQ", columns=("block", "error", "rounded to the nearest"), rows=rows)
-        self._give(source, entries)
+        self._publish(source, entries)
 
-    def _first_states(self, ids_bs: Tensor) -> list[Tensor]:
-        """What the first block gets, a few sequences each; the model says it itself."""
-        found: list[Tensor] = []
+    def _first_inputs(self, ids_bs: Tensor) -> list[Tensor]:
+        """Inputs of the first block, in batches, captured from the model's forward pass."""
+        inputs: list[Tensor] = []
 
-        def keep(block: nn.Module, x_bsh: Tensor, call: Call) -> Tensor:
+        def keep(block: nn.Module, x_bsh: Tensor, call: ForwardContext) -> Tensor:
             if block is next(iter(self._model.layers.values())):
-                found.append(x_bsh)
+                inputs.append(x_bsh)
                 self._calls.append(call)
             return x_bsh
 
-        for part in torch.split(ids_bs, _SEQUENCES):
+        for part in torch.split(ids_bs, _BATCH_SIZE):
             self._model(part.to(self._device), through=keep)
-        return found
+        return inputs
 
-    def _round(self, number: int, prefix: str, block: nn.Module, states: Sequence[Tensor]) -> dict[str, Any]:
-        """Round the matrices of a block and save it; returns what the index needs, and errors of outputs."""
-        places = linear_layers(block)
-        recorders = [_Recorder(layer) for _, _, layer in places]
-        for (parent, name, _), recorder in zip(places, recorders, strict=True):
+    def _quantise_block(
+        self, number: int, prefix: str, block: nn.Module, states: Sequence[Tensor]
+    ) -> dict[str, Any]:
+        """Quantise and save a block; returns its index entry and relative output errors."""
+        layers = linear_layers(block)
+        recorders = [_HessianRecorder(layer) for _, _, layer in layers]
+        for (parent, name, _), recorder in zip(layers, recorders, strict=True):
             setattr(parent, name, recorder)
         for part in states:
             block(part, self._calls[0])
-        for parent, name, layer in places:
+        for parent, name, layer in layers:
             setattr(parent, name, layer)
         names = {id(value): name for name, value in block.named_parameters()}
         scales, errors = {}, np.zeros(3)
-        for (_, _, layer), recorder in zip(places, recorders, strict=True):
+        for (_, _, layer), recorder in zip(layers, recorders, strict=True):
             key = f"{SCALES}{prefix}{names[id(layer.weight)]}"
-            scales[key], found = self._round_one(layer.weight, recorder.total / recorder.num_inputs)
-            errors += found
+            scales[key], squares = self._quantise_weight(layer.weight, recorder.total / recorder.num_inputs)
+            errors += squares
         values = {f"model.{prefix}{name}": value for name, value in block.state_dict().items()} | scales
         boxes = {name: Box.whole(value) for name, value in values.items()}
         shard = checkpoint.write_shard(self._folder, number, boxes)
         return {"shard": shard, "errors": (errors[:2] / errors[2]).tolist()}
 
-    def _round_one(self, weight: Tensor, hessian: Tensor) -> tuple[Tensor, tuple[float, float, float]]:
-        """Round a weight in its place.
+    def _quantise_weight(self, weight: Tensor, hessian: Tensor) -> tuple[Tensor, tuple[float, float, float]]:
+        """Quantise a weight in place.
 
         Returns:
-            Its scales, and squares of the outputs' errors, those of rounding to the nearest, the outputs.
+            Its scales, and the squared norms of GPTQ's output error, round-to-nearest's, and the outputs.
         """
         config = self._config
         options = {"bits": config.bits, "group_size": config.group_size}
-        found = gptq(weight, hessian, **options, by_size=config.act_order, damping=config.damping)
+        result = gptq(weight, hessian, **options, by_size=config.act_order, damping=config.damping)
 
         def square(change: Tensor) -> float:
             return float((change @ hessian * change).sum())
 
-        plain = nearest(weight, found.scales, config.bits)
-        squares = square(found.weight - weight), square(plain - weight), square(weight)
-        weight.copy_(plain if config.rounding == "nearest" else found.weight)
-        return found.scales, squares
+        plain = nearest(weight, result.scales, config.bits)
+        squares = square(result.weight - weight), square(plain - weight), square(weight)
+        weight.copy_(plain if config.rounding == "nearest" else result.weight)
+        return result.scales, squares
 
     def _restore(self, entry: Mapping[str, Any], prefix: str, block: nn.Module) -> None:
         """Give a block the weights that an earlier attempt has saved."""
@@ -230,8 +231,8 @@ class _Rounding:
         for name, value in block.state_dict().items():
             value.copy_(saved[f"model.{prefix}{name}"])
 
-    def _give(self, source: Checkpoint, entries: list[dict[str, Any]]) -> None:
-        """Save what lies outside the blocks, and the index of all."""
+    def _publish(self, source: Checkpoint, entries: list[dict[str, Any]]) -> None:
+        """Save the tensors outside the blocks and the index, and adopt all files as outputs."""
         model, config = self._model, self._config
         others = {
             f"model.{name}": Box.whole(value)

@@ -1,8 +1,8 @@
-"""Keys and values of the tokens a model has read, in buffers of fixed size.
+"""KV cache in fixed-size buffers, for scoring and static batching.
 
 Shapes: B rows, N query heads, KVH key-value heads, D head dimension, S new tokens, K tokens held so far.
 
-    prompt ──prefill──▶ [B, KVH, max_len, D] ──fork──▶ rows that share the prompt go on alone
+    prompt ──prefill──▶ [B, KVH, max_len, D] ──fork──▶ a row per sample
     prefix ──prefill──▶ [1, KVH, P, D] ──Branches──▶ every row attends to it and to its own tokens
 """
 
@@ -59,20 +59,20 @@ class StaticCache:
         end = self.length + key.shape[2]
         if end > self.max_len:
             raise InputError("the key-value cache is full", expected=f"at most {self.max_len}", got=str(end))
-        keys = self._filled(self._keys, layer, key, end)
-        values = self._filled(self._values, layer, value, end)
+        keys = self._append(self._keys, layer, key, end)
+        values = self._append(self._values, layer, value, end)
         if layer == self._last:
             self.length = end
         return keys, values
 
     def held(self, layer: int) -> tuple[Tensor, Tensor]:
-        """All keys and values of a layer [B, KVH, K, D], which has some."""
+        """Cached keys and values [B, KVH, K, D] of a layer that has been updated."""
         key, value = self._keys[layer], self._values[layer]
         assert key is not None
         assert value is not None
         return key[:, :, : self.length], value[:, :, : self.length]
 
-    def _filled(self, buffers: dict[int, Tensor | None], layer: int, new_bhsd: Tensor, end: int) -> Tensor:
+    def _append(self, buffers: dict[int, Tensor | None], layer: int, new_bhsd: Tensor, end: int) -> Tensor:
         buffer = buffers[layer]
         if buffer is None:
             rows, heads, _, head_dim = new_bhsd.shape
@@ -82,17 +82,17 @@ class StaticCache:
         return buffer[:, :, :end]
 
     def replace(self, rows: Sequence[int], new: Self) -> None:
-        """Put the rows of another cache of the same length in the place of some."""
-        places = torch.tensor(rows)
+        """Overwrite some rows with those of another cache of the same length."""
+        indices = torch.tensor(rows)
         for own, other in ((self._keys, new._keys), (self._values, new._values)):
             for layer, buffer in own.items():
                 source = other[layer]
                 assert buffer is not None
                 assert source is not None
-                buffer[places.to(buffer.device), :, : self.length] = source[:, :, : self.length]
+                buffer[indices.to(buffer.device), :, : self.length] = source[:, :, : self.length]
 
     def fork(self, rows: Sequence[int]) -> Self:
-        """Copy of the cache whose row ``i`` continues row ``rows[i]``: what was read once serves many."""
+        """Copy of the cache whose row ``i`` continues row ``rows[i]``."""
         fork = type(self)(self._keys, self.max_len)
         fork.length = self.length
         fork._keys = {layer: _take(buffer, rows) for layer, buffer in self._keys.items()}
@@ -103,7 +103,7 @@ class StaticCache:
 
     @classmethod
     def joined(cls, parts: Sequence[Self]) -> Self:
-        """The rows of several caches of one size and length, one after the other; the parts are used up."""
+        """Concatenate the rows of caches of equal size and length, emptying them."""
         if len(parts) == 1:
             return parts[0]
         whole = cls(parts[0]._keys, parts[0].max_len)
@@ -123,14 +123,14 @@ def _join(buffers: Sequence[Tensor | None]) -> Tensor:
 
 
 class Branches:
-    """Rows that go on from one text, whose keys and values are held once.
+    """Cascade attention: rows that continue one prefix, whose keys and values are stored once.
 
-    A row attends to the text and to its own tokens in two parts, which are merged by their log-sum-exp. The
-    queries of all rows meet the text's keys in one product.
+    A row attends to the prefix and to its own tokens separately, and the results are merged by their
+    log-sum-exp. The queries of all rows meet the prefix's keys in one matrix product.
 
     Args:
-        prefix: what the model has read of the text, one row.
-        own: keeps the rows' own tokens, for rows that grow; None: they come once.
+        prefix: KV cache of the prefix, one row.
+        own: KV cache of the rows' own tokens; None for a single forward pass.
         mask: [B, 1, S, K] bool, which of a row's own tokens a query may attend to, each to one at least;
             None: causal.
     """
@@ -149,35 +149,25 @@ class Branches:
     def attend(
         self, query: Tensor, key: Tensor, value: Tensor, options: ScoreOptions | None = None
     ) -> Tensor:
-        """Mix the values of the text and of the rows' own tokens.
-
-        Args:
-            query: [B, N, S, D].
-            key: of the layer that was updated last, [B, KVH, K, D].
-            value: the same.
-            options: of the scores.
-
-        Returns:
-            [B, N, S, D].
-        """
+        """Attention [B, N, S, D] over the prefix and the rows' own keys, in the layer updated last."""
         soft_cap = options.soft_cap if options else 0.0
         rows, heads, length, head_dim = query.shape
         together = query.transpose(0, 1).reshape(1, heads, rows * length, head_dim)
-        text, text_lse = attention_with_lse(together, *self._prefix.held(self._layer), soft_cap=soft_cap)
-        text = text.view(heads, rows, length, head_dim).transpose(0, 1)
-        text_lse = text_lse.view(heads, rows, length).transpose(0, 1)
+        prefix, prefix_lse = attention_with_lse(together, *self._prefix.held(self._layer), soft_cap=soft_cap)
+        prefix = prefix.view(heads, rows, length, head_dim).transpose(0, 1)
+        prefix_lse = prefix_lse.view(heads, rows, length).transpose(0, 1)
         own = attention_with_lse(
             query, key, value, causal=self._mask is None, mask=self._mask, soft_cap=soft_cap
         )
-        return merged((text, text_lse), own, options)
+        return merge_attention((prefix, prefix_lse), own, options)
 
 
-def merged(
+def merge_attention(
     first: tuple[Tensor, Tensor], second: tuple[Tensor, Tensor], options: ScoreOptions | None = None
 ) -> Tensor:
-    """Attention over two sets of keys, of what ``attention_with_lse`` gives for each: [..., D] and [...]."""
+    """Merge two results of ``attention_with_lse``, [..., D] and [...], over disjoint sets of keys."""
     if options is not None and options.sinks is not None:
-        first = with_sinks(first, options.sinks)  # which belong to one of the two
+        first = with_sinks(first, options.sinks)  # sinks count once
     (mixed, lse), (other, other_lse) = first, second
     share = torch.sigmoid(other_lse - lse)[..., None].to(mixed.dtype)  # e^other / (e^other + e^first)
     return torch.lerp(mixed, other, share)

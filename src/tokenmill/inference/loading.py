@@ -1,8 +1,8 @@
-"""A model and its tokenizer from whatever people have: no recipe and no import is needed.
+"""Loading of a model and its tokenizer from any supported format, without a recipe or an import job.
 
 checkpoint, run, RUN:job.port          ─┐
-folder of Hugging Face, hf://OWNER/NAME ├──▶ engine, tokenizer
-file of GGUF                           ─┘
+Hugging Face folder, hf://OWNER/NAME    ├──▶ engine, tokenizer
+GGUF file                              ─┘
 """
 
 import re
@@ -17,7 +17,7 @@ from tokenmill.executors.run_state import folders_of
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import DTYPES, Engine, check_engine
 from tokenmill.inference.memory_check import check_memory
-from tokenmill.inference.quantised import packed_model
+from tokenmill.inference.quantised import quantised_model
 from tokenmill.models.convert import CONFIG_NAME, HfModel, shapes_of
 from tokenmill.models.gguf import GgufModel, parts_of
 from tokenmill.models.transformer import Transformer
@@ -34,14 +34,11 @@ _RUN_FILE = "run.json"
 
 @dataclass(frozen=True, kw_only=True)
 class LoadedModel:
-    """A model that can be asked."""
+    """Engine, tokenizer and short name of a model."""
 
     engine: Engine
-    """The model."""
     tokenizer: Tokenizer
-    """Its tokenizer."""
     name: str
-    """A short name."""
 
 
 def load_model(
@@ -50,31 +47,31 @@ def load_model(
     """Load a model.
 
     Args:
-        place: a checkpoint, a run folder, ``RUN:job.port``, a folder of Hugging Face or a GGUF file.
+        place: a checkpoint, a run folder, ``RUN:job.port``, a Hugging Face folder or a GGUF file.
         config: engine options.
         tokenizer: its file, its folder or ``RUN:job.port``; empty: the model's own.
-        known: a tokenizer that is taken if a checkpoint was trained with it, which then needs no copy.
+        known: a loaded tokenizer, reused if the checkpoint was trained with it.
 
     Raises:
         ConfigError: the model does not fit into memory.
         InputError: there is no model, or no tokenizer.
         FormatError: a file is damaged, or the model is of a family that is not known.
-        IdentityError: the tokenizer is another one than that of the training.
+        IdentityError: the model was trained with another tokenizer.
     """
     check_engine(config)
     url = folder_of(place, "checkpoint")
     names = set(storage.list_names(url))
-    given = _tokenizer_at(folder_of(tokenizer, "tokenizer")) if tokenizer else None
+    explicit = _tokenizer_at(folder_of(tokenizer, "tokenizer")) if tokenizer else None
     if INDEX_NAME in names:
         checkpoint = open_folder(url)
-        engine = _trained(checkpoint, config, place)
+        engine = _checkpoint_engine(checkpoint, config, place)
         if known is not None and known.sha256 == checkpoint.state.extra.get("tokenizer_sha256"):
-            given = given or known
-        found = given or _tokenizer_of_training(url, place)
-        engine.check_tokenizer(found)
+            explicit = explicit or known
+        loaded = explicit or _tokenizer_of_training(url, place)
+        engine.check_tokenizer(loaded)
     elif CONFIG_NAME in names:
-        engine = _external(HfModel(url), config, place)
-        found = given or _tokenizer_at(url)
+        engine = _external_engine(HfModel(url), config, place)
+        loaded = explicit or _tokenizer_at(url)
     else:
         files = (
             [url] if url.endswith(".gguf") else [f"{url}/{name}" for name in names if name.endswith(".gguf")]
@@ -87,41 +84,40 @@ def load_model(
                 got=", ".join(sorted(names)[:8]) or "nothing",
             )
         model = GgufModel(files[0])
-        engine = _external(model, config, place)
-        found = given or _packed_tokenizer(model, files[0])
-    return LoadedModel(engine=engine, tokenizer=found, name=_name_of(place))
+        engine = _external_engine(model, config, place)
+        loaded = explicit or _gguf_tokenizer(model, files[0])
+    return LoadedModel(engine=engine, tokenizer=loaded, name=_name_of(place))
 
 
-def _trained(checkpoint: Checkpoint, config: EngineConfig, place: str) -> Engine:
-    """Engine of a checkpoint."""
+def _checkpoint_engine(checkpoint: Checkpoint, config: EngineConfig, place: str) -> Engine:
     sizes = TransformerConfig(**checkpoint.state.model)
     check_memory(sizes, config, where=place)
     if not config.weights:
         return Engine.from_checkpoint(checkpoint, config)
     dtype = DTYPES[config.dtype]
     tensors = ((name, checkpoint.read(f"model.{name}").to(config.device, dtype)) for name in shapes_of(sizes))
-    return Engine(packed_model(sizes, tensors, config.weights), config, checkpoint.state)
+    return Engine(quantised_model(sizes, tensors, config.weights), config, checkpoint.state)
 
 
-def _external(model: HfModel | GgufModel, config: EngineConfig, place: str) -> Engine:
-    """Engine of a model that was not trained here; its weights get their dtype one by one."""
+def _external_engine(model: HfModel | GgufModel, config: EngineConfig, place: str) -> Engine:
+    """Engine of an external model; weights are cast one at a time."""
     check_memory(model.config, config, where=place)
     tensors = ((name, value.to(config.device, DTYPES[config.dtype])) for name, value in model.tensors())
     if config.weights:
-        made = packed_model(model.config, tensors, config.weights)
+        decoder = quantised_model(model.config, tensors, config.weights)
     else:
-        made = Transformer.from_tensors(model.config, dict(tensors))
-    return Engine(made, replace(config, seq_len=config.seq_len or model.seq_len))
+        decoder = Transformer.from_tensors(model.config, dict(tensors))
+    return Engine(decoder, replace(config, seq_len=config.seq_len or model.seq_len))
 
 
 def folder_of(place: str, port: str) -> str:
-    """Folder or file that a name leads to; of a run the last result of its jobs.
+    """Resolve a name to a folder or file; for a run, the last output of its jobs on a port.
 
     Raises:
         InputError: the run has no such result.
     """
-    if found := _RESULT.fullmatch(place):
-        run, job, port = found.groups()
+    if match := _RESULT.fullmatch(place):
+        run, job, port = match.groups()
         if storage.exists(storage.join(run, _RUN_FILE)):
             return _results(run, port, place, job)[-1]
     url = place if "://" in place else storage.absolute(place)
@@ -132,19 +128,19 @@ def folder_of(place: str, port: str) -> str:
 
 def _results(run: str, port: str, place: str, job: str = "") -> list[str]:
     """Folders that the complete jobs of a run have written to a port, in order of the jobs."""
-    found = []
+    folders = []
     for folder in folders_of(run, job).values():
         outputs: Sequence[Mapping[str, str]] = (folder.manifest() or {}).get("outputs", ())
         paths = {item["path"].rpartition("/")[0] for item in outputs if item["name"].startswith(f"{port}/")}
-        found += [folder.at(path) for path in sorted(paths)]
-    if not found:
+        folders += [folder.at(path) for path in sorted(paths)]
+    if not folders:
         raise InputError(
             f"the run has no {port} yet",
             where=place,
             expected=f"a complete job that writes one{f', not {job}' if job else ''}",
             fix=f"tokenmill status {run}",
         )
-    return found
+    return folders
 
 
 def _tokenizer_at(url: str) -> Tokenizer:
@@ -162,8 +158,8 @@ def _tokenizer_of_training(url: str, place: str) -> Tokenizer:
     beside = f"{url.rstrip('/').rpartition('/')[0]}/tokenizer"
     if TOKENIZER_NAME in storage.list_names(beside):
         return _tokenizer_at(beside)
-    if (found := _RUN.fullmatch(url)) and storage.exists(storage.join(found[1], _RUN_FILE)):
-        return _tokenizer_at(_results(found[1], "tokenizer", place)[-1])
+    if (match := _RUN.fullmatch(url)) and storage.exists(storage.join(match[1], _RUN_FILE)):
+        return _tokenizer_at(_results(match[1], "tokenizer", place)[-1])
     raise InputError(
         "a checkpoint without its tokenizer",
         where=place,
@@ -172,8 +168,8 @@ def _tokenizer_of_training(url: str, place: str) -> Tokenizer:
     )
 
 
-def _packed_tokenizer(model: GgufModel, url: str) -> Tokenizer:
-    """Tokenizer within a GGUF file, or the one that lies beside it."""
+def _gguf_tokenizer(model: GgufModel, url: str) -> Tokenizer:
+    """Tokenizer stored beside a GGUF file, or else within it."""
     if TOKENIZER_NAME in storage.list_names(url.rpartition("/")[0]):
         return _tokenizer_at(url.rpartition("/")[0])
     files = tokenizer_files(model.metadata, where=url)

@@ -1,4 +1,4 @@
-"""The job that trains Medusa heads on a model that stays as it is (arXiv:2401.10774, section 2.2.1).
+"""Job that trains Medusa heads on a frozen model (arXiv:2401.10774, section 2.2.1).
 
 checkpoint, tokens ──run──▶ heads
 """
@@ -22,8 +22,8 @@ from tokenmill.inference.medusa import PREFIX, MedusaHeads
 from tokenmill.kernels.adamw import Constants, Tensors, update_together
 from tokenmill.tokens.shards import TokenShard, open_shards
 
-_LATER_HEADS = 0.8
-"""Weight of a head's loss beside that of the head before it."""
+_LOSS_DECAY = 0.8
+"""Weight of a head's loss relative to the previous head's."""
 _BETA1, _BETA2 = 0.9, 0.999
 _MOMENTS = ("means", "squares")
 
@@ -33,7 +33,7 @@ class MedusaConfig:
     """Config of ``run``."""
 
     num_heads: int = 3
-    """Heads; each guesses a token further on."""
+    """Number of heads; each predicts one token further ahead."""
     num_steps: int = 1000
     """Optimizer steps."""
     batch_size: int = 8
@@ -41,25 +41,25 @@ class MedusaConfig:
     seq_len: int = 512
     """Tokens of a sequence."""
     learning_rate: float = 1e-3
-    """Learning rate of Adam at the beginning; it falls to zero in a line."""
+    """Initial learning rate of Adam; it decays linearly to zero."""
     save_every_steps: int = 50
-    """Steps after which the heads are saved, to go on from there."""
+    """Steps between checkpoints."""
     seed: int = 0
     """Seed of the order of sequences."""
     engine: EngineConfig = field(default_factory=EngineConfig)
-    """Options of the engine."""
+    """Engine options."""
 
 
 @ports(lambda _: Ports(needs=("checkpoint", "tokens"), gives=("heads",), packages=("torch",)))
 def run(config: MedusaConfig, task: Task) -> None:
-    """Train heads, or go on with a training that was stopped: ``heads/``, a checkpoint of the heads alone.
+    """Train heads, or resume their training: ``heads/``, a checkpoint of only the heads.
 
     Inputs: ``checkpoint``, ``tokens``.
 
     Raises:
-        ConfigError: a size has no meaning, or the tokens are of another tokenizer than the model's.
+        ConfigError: a size is invalid, or the tokens are of another tokenizer than the model's.
         InputError: there are too few tokens.
-        TaskStopped: the end was announced; the heads are saved.
+        TaskStopped: a stop was requested; the heads are saved.
     """
     for name in ("num_heads", "num_steps", "batch_size", "save_every_steps"):
         if getattr(config, name) < 1:
@@ -91,7 +91,7 @@ class _Sequences:
 
     def _order_of(self, epoch: int) -> list[int]:
         order = np.random.default_rng([self._config.seed, epoch]).permutation(len(self._all))
-        return [int(place) for place in order]
+        return [int(index) for index in order]
 
     def batch(self, step: int) -> Tensor:
         """Ids [B, S] of a step."""
@@ -103,7 +103,7 @@ class _Sequences:
 
 
 class _Training:
-    """Heads, their optimizer, and what is saved of both."""
+    """Heads, their optimizer and their checkpoints."""
 
     def __init__(self, config: MedusaConfig, task: Task, engine: Engine, sequences: _Sequences) -> None:
         self._config, self._task, self._model, self._sequences = config, task, engine.model, sequences
@@ -117,27 +117,25 @@ class _Training:
         self._folder = storage.join(task.progress_url, "heads")
 
     def run(self) -> None:
-        """Train, save, and give the heads out."""
+        """Train, save and publish the heads."""
         config, task = self._config, self._task
         step = self._restore()
         while step < config.num_steps:
-            loss = self._learn(step)
+            loss = self._train_step(step)
             step += 1
             is_stopped = task.stop_requested()
             if step % config.save_every_steps == 0 or step == config.num_steps or is_stopped:
                 shares = ", ".join(f"{share:.0%}" for share in self._accuracy(step))
-                task.log.info("step %d: loss %.3f, guessed right by head: %s", step, loss, shares)
-                task.tell(f"step {step} of {config.num_steps}, loss {loss:.3f}, guessed right {shares}")
+                task.log.info("step %d: loss %.3f, accuracy by head: %s", step, loss, shares)
+                task.tell(f"step {step} of {config.num_steps}, loss {loss:.3f}, accuracy {shares}")
                 self._save(step)
             if is_stopped and step < config.num_steps:
                 raise TaskStopped
         saved = checkpoint.open_folder(checkpoint.step_folder(self._folder, step))
         for name, url in saved.files.items():
             task.adopt(url, f"heads/{name}", sha256=saved.sha256_of(name))
-        columns = ("head", "tokens ahead", "guessed right")
-        rows = [
-            (place, place + 1, f"{share:.1%}") for place, share in enumerate(self._accuracy(step), start=1)
-        ]
+        columns = ("head", "tokens ahead", "accuracy")
+        rows = [(head, head + 1, f"{share:.1%}") for head, share in enumerate(self._accuracy(step), start=1)]
         task.report.table("Medusa heads", columns=columns, rows=rows)
 
     def _states(self, ids_bs: Tensor) -> Tensor:
@@ -147,15 +145,15 @@ class _Training:
         states_nth: Tensor = self._heads(own_bsh.flatten(0, 1).float())
         return states_nth.to(own_bsh.dtype).view(-1, *own_bsh.shape)
 
-    def _learn(self, step: int) -> float:
+    def _train_step(self, step: int) -> float:
         """One step; returns the loss of a token, averaged over heads."""
         ids_bs = self._sequences.batch(step).to(self._device)
         states_nbsh = self._states(ids_bs)
         total = torch.zeros((), device=self._device)
-        weights = [_LATER_HEADS**place for place in range(len(states_nbsh))]
-        for place, (states_bsh, weight) in enumerate(zip(states_nbsh, weights, strict=True), start=2):
-            labels_bs = ids_bs[:, place:]
-            loss = self._model.loss(states_bsh[:, :-place].contiguous(), labels_bs.contiguous())
+        weights = [_LOSS_DECAY**offset for offset in range(len(states_nbsh))]
+        for offset, (states_bsh, weight) in enumerate(zip(states_nbsh, weights, strict=True), start=2):
+            labels_bs = ids_bs[:, offset:]
+            loss = self._model.loss(states_bsh[:, :-offset].contiguous(), labels_bs.contiguous())
             total = total + loss * (weight / labels_bs.numel() / sum(weights))
         values = [*self._parameters.values()]
         gradients = torch.autograd.grad(total, values)
@@ -173,26 +171,24 @@ class _Training:
 
     @torch.no_grad()
     def _accuracy(self, step: int) -> list[float]:
-        """Share of the tokens of the next sequence that each head guesses."""
+        """Top-1 accuracy of each head on the next sequence."""
         ids_1s = self._sequences.batch(step)[:1].to(self._device)
         states_n1sh = self._states(ids_1s)
         return [
             float(
-                (self._model.logits(states[:, :-place]).argmax(dim=-1) == ids_1s[:, place:]).double().mean()
+                (self._model.logits(states[:, :-offset]).argmax(dim=-1) == ids_1s[:, offset:]).double().mean()
             )
-            for place, states in enumerate(states_n1sh, start=2)
+            for offset, states in enumerate(states_n1sh, start=2)
         ]
 
     def _save(self, step: int) -> None:
-        """Save the heads, and what the optimizer knows as long as it goes on."""
+        """Save the heads and, before the last step, the optimizer state."""
         tensors = {f"{PREFIX}{name}": value.detach() for name, value in self._parameters.items()}
         if step < self._config.num_steps:
             for kind, values in self._moments.items():
                 tensors |= {f"{kind}.{name}": value for name, value in values.items()}
-        folder, tokens = (
-            checkpoint.step_folder(self._folder, step),
-            self._config.batch_size * self._config.seq_len,
-        )
+        folder = checkpoint.step_folder(self._folder, step)
+        tokens = self._config.batch_size * self._config.seq_len
         sizes = {"num_heads": self._config.num_heads, "hidden_size": self._model.config.hidden_size}
         boxes = {name: Box.whole(value.cpu()) for name, value in tensors.items()}
         state = State(step=step, consumed_tokens=step * tokens, model=sizes, extra={})
@@ -202,7 +198,7 @@ class _Training:
                 checkpoint.remove(checkpoint.step_folder(self._folder, other))
 
     def _restore(self) -> int:
-        """Go on from the last saved step; returns its number."""
+        """Load the last checkpoint; returns its step."""
         steps = checkpoint.list_steps(self._folder)
         if not steps:
             return 0
@@ -212,12 +208,12 @@ class _Training:
             for kind, values in self._moments.items():
                 for name, value in values.items():
                     value.copy_(saved.read(f"{kind}.{name}"))
-        self._task.log.info("going on from step %d", steps[-1])
+        self._task.log.info("resuming from step %d", steps[-1])
         return steps[-1]
 
 
 def _constants(step: int, config: MedusaConfig) -> Constants:
-    """Numbers of an update."""
+    """Adam hyperparameters of a step."""
     return Constants(
         beta1=_BETA1,
         beta2=_BETA2,

@@ -1,4 +1,4 @@
-"""The check, before a model is loaded, that it fits into the memory of its device."""
+"""Check that a model fits into its device's memory before it is loaded."""
 
 import contextlib
 import re
@@ -33,7 +33,7 @@ def weight_bytes(model: TransformerConfig, config: EngineConfig) -> int:
 
 
 def check_memory(model: TransformerConfig, config: EngineConfig, *, where: str) -> None:
-    """Refuse a model whose weights alone need more memory than there is.
+    """Reject a model whose weights alone need more memory than there is.
 
     Raises:
         ConfigError: it does not fit; the message names options with which it would.
@@ -56,14 +56,14 @@ def check_memory(model: TransformerConfig, config: EngineConfig, *, where: str) 
 
 
 def free_bytes(device: torch.device, root: Path = Path("/")) -> int | None:
-    """Memory that this process can get on a device; None if the system does not say."""
+    """Memory available to this process on a device; None if unknown."""
     if device.type == "cuda":
         return torch.cuda.mem_get_info(device)[0]
     return min(_limits(root), default=None) if device.type == "cpu" else None
 
 
 def _limits(root: Path) -> Iterator[int]:
-    """Available memory, and limits of control groups, by which SLURM and containers confine: cgroups(7)."""
+    """Available memory, and the cgroup limits that SLURM and containers set: cgroups(7)."""
     for kibibytes in re.findall(r"MemAvailable: +(\d+)", _text(root / "proc/meminfo")):
         yield 1024 * int(kibibytes)
     for controller, group in re.findall(r"(?m)^\d+:(memory|):/(.*)$", _text(root / "proc/self/cgroup")):

@@ -1,13 +1,13 @@
-"""Keys and values of many texts in pages, and attention over them.
+"""Paged KV cache, and attention over it.
 
-One forward pass reads parts of several texts, one behind the other in a single sequence:
+A forward pass concatenates the new tokens of several sequences:
 
-    text a, its next token       a              ─┐ texts with one new position attend together
-    text b, its next token       b              ─┘
-    text c, part of its prompt   c c c c c c    ── alone
+    a, decode          a              ─┐ attend as one batch
+    b, decode          b              ─┘
+    c, prefill chunk   c c c c c c    ── attends alone
 
-Shapes: T new positions of all texts, B texts with one, K positions that the longest of them attends to, N
-heads, KVH heads of keys, D head_dim.
+Shapes: T new positions of all sequences, B sequences with one, K positions that the longest of them attends
+to, N heads, KVH KV heads, D head_dim.
 """
 
 import itertools
@@ -25,17 +25,17 @@ from tokenmill.models.mamba import MambaState
 
 
 @dataclass(frozen=True, kw_only=True)
-class Part:
-    """New positions of a text."""
+class PagedSpan:
+    """New positions of a sequence."""
 
     pages: Sequence[int]
     """Its pages, those of the new positions included."""
     start: int
-    """Positions that were read before."""
+    """Cached positions before the pass."""
     end: int
-    """Positions that are read after the pass."""
+    """Cached positions after the pass."""
     parents: Sequence[int] = ()
-    """Where the last positions are a tree: which of them, from 1, stands before each; 0: none of them."""
+    """If the last positions form a tree: the parent of each, from 1; 0: the token before the tree."""
 
     @property
     def length(self) -> int:
@@ -44,15 +44,15 @@ class Part:
 
     @property
     def places(self) -> list[int]:
-        """Places of the new positions in their text."""
+        """Position ids of the new tokens."""
         first = self.end - len(self.parents)
         return [*range(self.start, first), *(first - 1 + depth for depth in depths(self.parents))]
 
     @property
     def slots(self) -> list[int]:
-        """Places in memory of all positions up to the end."""
+        """Cache slots of all positions up to ``end``."""
         pages = self.pages[: -(-self.end // PAGE_SIZE)]
-        return [page * PAGE_SIZE + place for page in pages for place in range(PAGE_SIZE)][: self.end]
+        return [page * PAGE_SIZE + offset for page in pages for offset in range(PAGE_SIZE)][: self.end]
 
     @property
     def seen(self) -> list[npt.NDArray[np.int64]]:
@@ -62,18 +62,15 @@ class Part:
         paths = [slots[:first]]
         for number, parent in enumerate(self.parents):
             paths.append(np.append(paths[parent], slots[first + number]))
-        return [*(slots[: place + 1] for place in range(self.start, first)), *paths[1:]]
+        return [*(slots[: position + 1] for position in range(self.start, first)), *paths[1:]]
 
 
 class PageMemory:
     """Keys and values of all layers.
 
-    Args:
-        num_pages: number of pages.
-
     Attributes:
         num_slots: positions of all pages.
-        states: first page of a text -> layer -> state of Mamba-2; such texts share no pages.
+        states: first page of a sequence -> layer -> state of Mamba-2; such sequences share no pages.
     """
 
     def __init__(self, num_pages: int) -> None:
@@ -89,13 +86,13 @@ class PageMemory:
         return self._layers[layer]
 
     def write(self, layer: int, slots_t: Tensor, key: Tensor, value: Tensor) -> None:
-        """Keep keys and values [1, KVH, T, D] of a layer."""
+        """Store keys and values [1, KVH, T, D] of a layer."""
         new_key, new_value = key[0].transpose(0, 1), value[0].transpose(0, 1)
         for memory, new in zip(self.of(layer, new_key, new_value), (new_key, new_value), strict=True):
             memory.index_copy_(0, slots_t, new)
 
     def move(self, sources: Sequence[int], targets: Sequence[int]) -> None:
-        """Copy what lies in some slots to others, in all layers."""
+        """Copy slots, in all layers."""
         for memory in itertools.chain(*self._layers.values()):
             memory[list(targets)] = memory[list(sources)]
 
@@ -113,37 +110,39 @@ class PagedPass:
 
     Args:
         memory: keys and values.
-        parts: new positions; texts with a single one come first.
-        device: where the model is.
-        window: most positions that a token attends to in blocks with a sliding window; 0: there are none.
+        parts: new positions; sequences with a single one come first.
+        device: the model's device.
+        window: maximum positions that a token attends to in blocks with a sliding window; 0: there are none.
     """
 
-    def __init__(self, memory: PageMemory, parts: Sequence[Part], device: torch.device, window: int) -> None:
+    def __init__(
+        self, memory: PageMemory, parts: Sequence[PagedSpan], device: torch.device, window: int
+    ) -> None:
         self._memory, self._layer, self._window = memory, 0, window
         self._parts = parts
         self._masks: dict[tuple[int, int], Tensor | None] = {}
-        self._num_single = next((place for place, part in enumerate(parts) if part.length > 1), len(parts))
+        self._num_single = next((index for index, part in enumerate(parts) if part.length > 1), len(parts))
         slots = [part.slots for part in parts]
-        new = [slot for part, own in zip(parts, slots, strict=True) for slot in own[part.start :]]
+        new = [slot for part, row in zip(parts, slots, strict=True) for slot in row[part.start :]]
         self._new_t = torch.tensor(new, device=device)
         single = slots[: self._num_single]
         longest = max(map(len, single), default=0)
-        self._slots_bk = torch.tensor([own + [0] * (longest - len(own)) for own in single], device=device)
-        self._ends_b = torch.tensor([len(own) for own in single], device=device)
-        self._is_even = all(len(own) == longest for own in single)
+        self._slots_bk = torch.tensor([row + [0] * (longest - len(row)) for row in single], device=device)
+        self._ends_b = torch.tensor([len(row) for row in single], device=device)
+        self._is_even = all(len(row) == longest for row in single)
         self._long = [
-            (part, torch.tensor([own], device=device))
-            for part, own in zip(parts[self._num_single :], slots[self._num_single :], strict=True)
+            (part, torch.tensor([row], device=device))
+            for part, row in zip(parts[self._num_single :], slots[self._num_single :], strict=True)
         ]
 
     def update(self, layer: int, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
-        """Keep keys and values [1, KVH, T, D] of a layer, which attends next."""
+        """Store keys and values [1, KVH, T, D] of the layer that attends next."""
         self._layer = layer
         self._memory.write(layer, self._new_t, key, value)
         return key, value
 
     def states(self, layer: int, num_positions: int) -> list[tuple[int, MambaState]]:
-        """New positions of each text, and its state in a layer of Mamba-2."""
+        """New positions of each sequence, and its state in a layer of Mamba-2."""
         kept = self._memory.states
         return [
             (part.length, kept.setdefault(part.pages[0], {}).setdefault(layer, {})) for part in self._parts
@@ -152,38 +151,38 @@ class PagedPass:
     def attend(
         self, query: Tensor, key: Tensor, value: Tensor, options: ScoreOptions | None = None
     ) -> Tensor:
-        """Let every new position attend to its text up to itself; [1, N, T, D] as the query."""
+        """Let every new position attend to its sequence up to itself; [1, N, T, D] as the query."""
         return self._attend(query, options, window=0)
 
-    def attend_near(
+    def attend_window(
         self, query: Tensor, key: Tensor, value: Tensor, options: ScoreOptions | None = None
     ) -> Tensor:
         """As ``attend``, within the sliding window."""
         return self._attend(query, options, window=self._window)
 
     def _attend(self, query: Tensor, options: ScoreOptions | None, window: int) -> Tensor:
-        results, place = [], self._num_single
-        if place:
-            results.append(self._attend_single(query[:, :, :place], options, window))
+        results, start = [], self._num_single
+        if start:
+            results.append(self._attend_single(query[:, :, :start], options, window))
         for part, slots_1k in self._long:
             keys, values = self._memory.read(self._layer, slots_1k)
-            if (place, window) not in self._masks:  # all layers share them
-                self._masks[place, window] = _mask(part, window, query.device)
-            mask = self._masks[place, window]
-            results.append(attention(query[:, :, place : place + part.length], keys, values, mask, options))
-            place += part.length
+            if (start, window) not in self._masks:  # all layers share them
+                self._masks[start, window] = _mask(part, window, query.device)
+            mask = self._masks[start, window]
+            results.append(attention(query[:, :, start : start + part.length], keys, values, mask, options))
+            start += part.length
         return results[0] if len(results) == 1 else torch.cat(results, dim=2)
 
     def _attend_single(self, query: Tensor, options: ScoreOptions | None, window: int) -> Tensor:
-        """Attention of texts with one new position each, [1, N, B, D]."""
+        """Attention of sequences with one new position each, [1, N, B, D]."""
         keys, values = self._memory.read(self._layer, self._slots_bk)
         query_bnsd = query[0].transpose(0, 1)[:, :, None]
         mask = None
         if not self._is_even or window:
-            places = torch.arange(keys.shape[2], device=query.device)
-            mask = places < self._ends_b[:, None]
+            positions = torch.arange(keys.shape[2], device=query.device)
+            mask = positions < self._ends_b[:, None]
             if window:
-                mask = mask & (places >= self._ends_b[:, None] - window)
+                mask = mask & (positions >= self._ends_b[:, None] - window)
             mask = mask[:, None, None]
         if options is None:  # heads that share keys are queries of one head: nothing is repeated
             rows, heads, _, width = query_bnsd.shape
@@ -196,35 +195,35 @@ class PagedPass:
 
 
 def depths(parents: Sequence[int]) -> list[int]:
-    """Places of the tokens of a tree on their paths, from 1.
+    """Depth of each node of a tree, from 1.
 
     >>> depths([0, 0, 1, 3])
     [1, 1, 2, 3]
     """
-    found = [0]
+    result = [0]
     for parent in parents:
-        found.append(found[parent] + 1)
-    return found[1:]
+        result.append(result[parent] + 1)
+    return result[1:]
 
 
-def _mask(part: Part, window: int, device: torch.device) -> Tensor | None:
-    """Mask [S, K] of the new positions of a text; None: all up to their own."""
+def _mask(part: PagedSpan, window: int, device: torch.device) -> Tensor | None:
+    """Mask [S, K] of a sequence's new positions; None: causal."""
     if not part.parents:
-        return _near(part.length, part.end, window, device)
+        return _window_mask(part.length, part.end, window, device)
     mask = causal_mask(part.length, part.end, torch.device("cpu"))
     count, first = len(part.parents), part.end - len(part.parents)
     for number, parent in enumerate(part.parents):  # a token of a tree attends to its own path
         mask[number - count, first:] = mask[parent - 1 - count, first:] if parent else False
         mask[number - count, first + number] = True
     if window:
-        places = torch.tensor([*range(part.start), *part.places])
-        mask &= places > places[-part.length :, None] - window
+        positions = torch.tensor([*range(part.start), *part.places])
+        mask &= positions > positions[-part.length :, None] - window
     return mask.to(device)
 
 
-def _near(num_queries: int, num_keys: int, window: int, device: torch.device) -> Tensor | None:
-    """Mask of the last positions of a text within a window; None: all up to their own."""
+def _window_mask(num_queries: int, num_keys: int, window: int, device: torch.device) -> Tensor | None:
+    """Sliding-window mask of a sequence's last positions; None: causal."""
     if not window or num_keys <= window:
         return None
-    places = torch.arange(num_keys, device=device)
-    return causal_mask(num_queries, num_keys, device) & (places > places[-num_queries:, None] - window)
+    positions = torch.arange(num_keys, device=device)
+    return causal_mask(num_queries, num_keys, device) & (positions > positions[-num_queries:, None] - window)

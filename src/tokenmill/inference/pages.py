@@ -1,10 +1,10 @@
-"""Pages of a cache of keys and values, and which texts use them; it needs no torch.
+"""Page allocator of the KV cache, with prefix caching. Imports no torch.
 
-    ids of text a   [ 5 9 … ][ 8 8 … ][ 1 ]     pages 4 7 9      a page: PAGE_SIZE positions
-    ids of text b   [ 5 9 … ][ 8 8 … ][ 3 6 ]   pages 4 7 2      a beginning that both have lies there once
+    sequence a   [ 5 9 … ][ 8 8 … ][ 1 ]     pages 4 7 9      a page: PAGE_SIZE positions
+    sequence b   [ 5 9 … ][ 8 8 … ][ 3 6 ]   pages 4 7 2      a common prefix is stored once
 
-A page whose positions have all been read is known by its ids and those before it. It stays known when no text
-uses it, until its memory is needed: the next text with this beginning need not read it again.
+A full page is cached under a hash of its ids and all before it. It stays cached when unused, until its memory
+is needed, so a later sequence with this prefix skips that part of the prefill.
 """
 
 import hashlib
@@ -16,11 +16,7 @@ PAGE_SIZE = 16
 
 
 def page_keys(ids: Sequence[int], first: bytes = b"") -> list[bytes]:
-    """A name for every full page of a text, which depends on all ids up to the end of the page.
-
-    Args:
-        ids: the text.
-        first: tells texts apart that the model reads otherwise.
+    """Prefix hash of each full page; the salt ``first`` separates sequences that are computed differently.
 
     >>> one, other = page_keys(range(40)), page_keys([*range(32), 7])
     >>> len(one), one == other, one == page_keys([1, *range(39)])
@@ -33,66 +29,62 @@ def page_keys(ids: Sequence[int], first: bytes = b"") -> list[bytes]:
 
 
 def next_key(before: bytes, ids: Sequence[int]) -> bytes:
-    """Name of a page with these ids behind the page of a name, which is empty for the first one."""
+    """Hash of a page, chained to that of the previous page (empty for the first)."""
     return hashlib.blake2b(before + array("q", ids).tobytes(), digest_size=16).digest()
 
 
 class Pages:
-    """Pages by number: free ones, used ones, and known ones that nobody uses.
-
-    Args:
-        count: number of pages.
-    """
+    """Reference-counted pool of ``count`` pages: free, in use, or cached and unused."""
 
     def __init__(self, count: int) -> None:
         self._free = list(range(count))[::-1]
-        self._users: Counter[int] = Counter()
-        self._known: dict[bytes, int] = {}
+        self._ref_counts: Counter[int] = Counter()
+        self._cached: dict[bytes, int] = {}
         self._keys: dict[int, bytes] = {}
-        self._idle: OrderedDict[int, None] = OrderedDict()
+        self._evictable: OrderedDict[int, None] = OrderedDict()
 
     @property
     def num_free(self) -> int:
         """Pages that can be taken."""
-        return len(self._free) + len(self._idle)
+        return len(self._free) + len(self._evictable)
 
     def take(self) -> int | None:
-        """A page to write to: a free one, else the known one that was not used for the longest time."""
+        """Allocate a free page, or else evict the least recently used cached one."""
         if self._free:
             page = self._free.pop()
-        elif self._idle:
-            page, _ = self._idle.popitem(last=False)
-            del self._known[self._keys.pop(page)]
+        elif self._evictable:
+            page, _ = self._evictable.popitem(last=False)
+            del self._cached[self._keys.pop(page)]
         else:
             return None
-        self._users[page] = 1
+        self._ref_counts[page] = 1
         return page
 
     def find(self, keys: Iterable[bytes]) -> list[int]:
-        """Known pages of a text's beginning, which it uses from now on."""
-        found = []
+        """Acquire the cached pages of the longest matching prefix."""
+        pages = []
         for key in keys:
-            page = self._known.get(key)
+            page = self._cached.get(key)
             if page is None:
                 break
-            self._idle.pop(page, None)
-            self._users[page] += 1
-            found.append(page)
-        return found
+            self._evictable.pop(page, None)
+            self._ref_counts[page] += 1
+            pages.append(page)
+        return pages
 
     def name(self, page: int, key: bytes) -> None:
-        """Make a page known whose positions have all been read, unless another one has the same."""
-        if key not in self._known and page not in self._keys:
-            self._known[key], self._keys[page] = page, key
+        """Add a full page to the prefix cache, unless its key is already there."""
+        if key not in self._cached and page not in self._keys:
+            self._cached[key], self._keys[page] = page, key
 
     def release(self, pages: Iterable[int]) -> None:
-        """Let go of pages that a text used."""
+        """Drop one reference to each page."""
         for page in pages:
-            self._users[page] -= 1
-            if self._users[page]:
+            self._ref_counts[page] -= 1
+            if self._ref_counts[page]:
                 continue
-            del self._users[page]
+            del self._ref_counts[page]
             if page in self._keys:
-                self._idle[page] = None
+                self._evictable[page] = None
             else:
                 self._free.append(page)

@@ -1,4 +1,4 @@
-"""What a model is asked to score, and how requests become rows.
+"""Scoring requests, and their layout in rows and batches.
 
 Continuations of one context share a row. The context comes once, then every continuation but its last
 token; a mask lets a continuation see the context and itself, and positions restart after the context::
@@ -7,8 +7,8 @@ token; a mask lets a continuation see the context and itself, and positions rest
     continuation  a0 a1 a2        row        c0 c1 c2 a0 a1 b0        positions  0 1 2 3 4 3
     continuation  b0 b1           scored at        c2 a0 a1 b0        so c2 predicts a0 and b0
 
-Only the scored positions meet the output layer. The result is that of one forward per continuation. What
-requests have in common at their beginning is not in their rows: it is read once, into a cache.
+Only scored positions pass the output layer. The result equals that of one forward pass per continuation.
+A prefix that requests share is not in their rows: it is prefilled once, into a KV cache.
 """
 
 import itertools
@@ -21,22 +21,22 @@ Ids = tuple[int, ...]
 
 ROW_MULTIPLE = 16
 """Rows of a matrix product come in multiples of this: on common CPUs the rounding of a row then does not
-depend on how many others stand beside it, so results do not change with the batch."""
+depend on the number of rows, so results do not change with the batch."""
 
 SHORT_ROW = 384
-"""Tokens of a row whose scores a CPU makes faster all at once than torch's kernel does block by block."""
+"""Row length up to which explicit attention scores are faster on a CPU than torch's fused kernel."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Request:
-    """A context and what may follow it."""
+class ScoreRequest:
+    """Context and continuations to score."""
 
     context: Ids
     """Token ids, at least one."""
     continuations: tuple[Ids, ...]
     """Token ids of each continuation, at least one each."""
     num_shared: int = 0
-    """First tokens of the context that other requests begin with too: they are read once for all."""
+    """Length of a prefix shared with other requests, which is prefilled once."""
 
     @property
     def prefix(self) -> Ids:
@@ -48,8 +48,8 @@ class Request:
         """True if causal order alone does not keep the continuations apart."""
         return sum(len(continuation) > 1 for continuation in self.continuations) > 1
 
-    def fit(self, seq_len: int) -> "Request":
-        """Request whose context has lost as many first tokens as its longest continuation demands.
+    def fit(self, seq_len: int) -> "ScoreRequest":
+        """Truncate the context on the left so that the longest continuation fits.
 
         Raises:
             InputError: a continuation leaves no room for any context.
@@ -67,33 +67,29 @@ class Request:
         return replace(self, context=self.context[-room:], num_shared=0)
 
     def is_long(self, switch_len: int) -> bool | None:
-        """Whether the texts of all continuations have more tokens than a length; None: some have.
-
-        Args:
-            switch_len: the length; 0: none is too long.
-        """
+        """Whether the inputs of all continuations exceed ``switch_len`` (0: never); None if only some do."""
         ends = {len(self.context) + len(each) - 1 > switch_len > 0 for each in self.continuations}
         return ends.pop() if len(ends) == 1 else None
 
-    def apart(self) -> "list[Request]":
+    def apart(self) -> "list[ScoreRequest]":
         """A request for every continuation."""
         return [replace(self, continuations=(continuation,)) for continuation in self.continuations]
 
 
-class Row:
+class ScoreRow:
     """The row that the continuations of a request share, without what is cached.
 
     Attributes:
         ids: token ids.
-        positions: places of the tokens in their text.
+        positions: position ids.
         branches: 0 for the context, then the number of the continuation.
         is_branched: causal order alone does not keep the continuations apart.
-        end: most positions that a continuation and its context have.
-        scored_at: for every target the place in the row that predicts it.
+        end: maximum positions that a continuation and its context have.
+        scored_at: for each target, the index in the row that predicts it.
         targets: tokens of all continuations, one after the other.
     """
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: ScoreRequest) -> None:
         skipped, end = len(request.prefix), len(request.context)
         self.ids = list(request.context[skipped:])
         self.positions = list(range(skipped, end))
@@ -112,18 +108,18 @@ class Row:
         self.end = max(self.positions) + 1
 
 
-def row_length(request: Request) -> int:
+def row_length(request: ScoreRequest) -> int:
     """Tokens of a request's row."""
     tails = sum(len(continuation) - 1 for continuation in request.continuations)
     return len(request.context) - len(request.prefix) + tails
 
 
 def by_prefix(prefixes: Sequence[Ids]) -> Iterator[tuple[Ids, list[int]]]:
-    """Prefixes and the places at which each stands, in order of first appearance."""
-    places: dict[Ids, list[int]] = {}
+    """Distinct prefixes with their indices, in order of first appearance."""
+    indices: dict[Ids, list[int]] = {}
     for index, prefix in enumerate(prefixes):
-        places.setdefault(prefix, []).append(index)
-    yield from places.items()
+        indices.setdefault(prefix, []).append(index)
+    yield from indices.items()
 
 
 def batches(indices: Iterable[int], lengths: Mapping[int, int], budget: int) -> Iterator[list[int]]:
@@ -143,7 +139,7 @@ def batches(indices: Iterable[int], lengths: Mapping[int, int], budget: int) -> 
 
 
 def packs(indices: Iterable[int], lengths: Mapping[int, int], budget: int) -> Iterator[list[int]]:
-    """Indices of rows that run together one behind the other, longest first: at most ``budget`` tokens.
+    """Indices of rows that are packed together, longest first: at most ``budget`` tokens.
 
     Packs are about equally long, because products with few rows are slow.
 
@@ -155,12 +151,12 @@ def packs(indices: Iterable[int], lengths: Mapping[int, int], budget: int) -> It
     pack: list[int] = []
     total = 0
     order = sorted(indices, key=lambda index: (-lengths[index], index))
-    left = sum(lengths[index] for index in order)
+    remaining = sum(lengths[index] for index in order)
     for index in order:
-        wanted = left / -(-left // budget)  # of this pack, all that are left being alike
-        if pack and (total >= wanted or total + lengths[index] > budget):
+        target = remaining / -(-remaining // budget)  # even share of the remaining packs
+        if pack and (total >= target or total + lengths[index] > budget):
             yield pack
-            left -= total
+            remaining -= total
             pack, total = [], 0
         pack.append(index)
         total += lengths[index]
@@ -168,16 +164,8 @@ def packs(indices: Iterable[int], lengths: Mapping[int, int], budget: int) -> It
         yield pack
 
 
-def plan(requests: Sequence[Request], budget: int) -> Iterator[tuple[Ids, list[list[int]]]]:
-    """Which requests run together.
-
-    Args:
-        requests: what is asked.
-        budget: most tokens of a forward pass.
-
-    Yields:
-        a prefix, and packs of indices of the requests that go on from it.
-    """
+def plan(requests: Sequence[ScoreRequest], budget: int) -> Iterator[tuple[Ids, list[list[int]]]]:
+    """Yield each shared prefix with packs of its requests' indices, of at most ``budget`` tokens."""
     lengths = {index: row_length(request) for index, request in enumerate(requests)}
     for prefix, indices in by_prefix([request.prefix for request in requests]):
         # apart, so that a row's attention kernel does not depend on others

@@ -22,7 +22,7 @@ Array = npt.NDArray[np.float64]
 
 @dataclass(frozen=True, kw_only=True)
 class SamplingConfig:
-    """Choice of the next token."""
+    """Sampling options."""
 
     temperature: float = 0.0
     """Divides the logits; 0 takes the most probable token."""
@@ -31,14 +31,10 @@ class SamplingConfig:
     top_p: float = 1.0
     """Probability that the kept tokens must reach, in (0, 1]."""
     seed: int = 0
-    """Seed of the draws."""
+    """Sampling seed."""
 
     def check(self) -> None:
-        """Refuse values that have no meaning.
-
-        Raises:
-            ConfigError: a value is out of its range.
-        """
+        """Raise ConfigError if a value is out of range."""
         ranges = [
             ("temperature", "0 or more", self.temperature, self.temperature >= 0),
             ("top_k", "0 or more", self.top_k, self.top_k >= 0),
@@ -52,12 +48,7 @@ class SamplingConfig:
 
 
 def uniform(seed: int, request: str, step: int) -> float:
-    """Uniform number in [0, 1), a pure function of its arguments.
-
-    Args:
-        seed: seed of the run.
-        request: name of the text being generated.
-        step: number of tokens generated before.
+    """Uniform number in [0, 1), a pure function of seed, request name and index of the generated token.
 
     >>> uniform(0, "a", 0) == uniform(0, "a", 0) != uniform(0, "a", 1)
     True
@@ -67,14 +58,7 @@ def uniform(seed: int, request: str, step: int) -> float:
 
 
 def distribution(logits: Array, config: SamplingConfig) -> Array:
-    """Probabilities of the next token under temperature, top-k and top-p.
-
-    Args:
-        logits: unnormalised log-probabilities [V].
-        config: how to choose.
-
-    Returns:
-        probabilities [V], float64; of tokens with equal logits the lower id comes first.
+    """Probabilities [V], float64, after temperature, top-k and top-p; ties go to the lower id.
 
     >>> config = SamplingConfig(temperature=1.0, top_k=2)
     >>> distribution(np.log([0.1, 0.3, 0.6]), config).round(3).tolist()
@@ -89,7 +73,7 @@ def distribution(logits: Array, config: SamplingConfig) -> Array:
     if not config.top_k and config.top_p == 1:
         weights /= weights.sum()
         return weights
-    order = _likeliest(logits, config.top_k) if config.top_k else np.argsort(-logits, kind="stable")
+    order = _top_k(logits, config.top_k) if config.top_k else np.argsort(-logits, kind="stable")
     kept = weights[order]
     kept /= kept.sum()
     if config.top_p < 1:
@@ -100,30 +84,24 @@ def distribution(logits: Array, config: SamplingConfig) -> Array:
     return probabilities
 
 
-def _likeliest(logits: Array, count: int) -> npt.NDArray[np.int64]:
-    """Ids of the most probable tokens, the lower one of two equal ones first."""
+def _top_k(logits: Array, count: int) -> npt.NDArray[np.int64]:
+    """Ids of the most probable tokens; ties go to the lower id."""
     if count < len(logits):
-        least = np.partition(logits, len(logits) - count)[len(logits) - count]
-        found = np.flatnonzero(logits >= least)
+        threshold = np.partition(logits, len(logits) - count)[len(logits) - count]
+        ids = np.flatnonzero(logits >= threshold)
     else:
-        found = np.arange(len(logits))
-    return found[np.argsort(-logits[found], kind="stable")][:count]
+        ids = np.arange(len(logits))
+    return ids[np.argsort(-logits[ids], kind="stable")][:count]
 
 
 def choose(logits: Array, config: SamplingConfig, uniform_number: float) -> int:
-    """Id of the next token.
-
-    Args:
-        logits: unnormalised log-probabilities [V].
-        config: how to choose.
-        uniform_number: in [0, 1); see ``uniform``.
-    """
+    """Sample a token id from logits [V], with a number from ``uniform``."""
     return draw(distribution(logits, config), uniform_number)
 
 
 def draw(probabilities: Array, uniform_number: float) -> int:
-    """The place [V] at which the sum of probabilities, whatever it is in all, passes a share in [0, 1)."""
+    """Inverse CDF of unnormalised probabilities [V] at a number in [0, 1)."""
     possible = np.flatnonzero(probabilities > 0)  # ten times as fast as without the comparison
-    reached = np.cumsum(probabilities[possible])
-    place = int(np.searchsorted(reached, uniform_number * reached[-1], side="right"))
-    return int(possible[min(place, len(possible) - 1)])
+    cumulative = np.cumsum(probabilities[possible])
+    index = int(np.searchsorted(cumulative, uniform_number * cumulative[-1], side="right"))
+    return int(possible[min(index, len(possible) - 1)])

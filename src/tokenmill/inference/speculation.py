@@ -1,15 +1,16 @@
-"""Speculative decoding: a draft guesses the next tokens, the model reads them all in one pass.
+"""Speculative decoding: a draft proposes tokens, and the target model verifies them in one pass.
 
-    … t          the text, whose last token the model has not read
-        a b c    guesses; the model reads t a b c and gives a distribution behind each of them
-    a b d        new tokens: behind b the model chose d, so that c is dropped
+    … t          the sequence, whose last token is not yet in the KV cache
+        a b c    draft tokens; the model runs on t a b c and gives a distribution after each
+    a b d        new tokens: after b the model chose d, so c is rejected
 
-A token is chosen as without a draft, and a guess stays where it is the one chosen. With guesses that were
-drawn from a distribution q, the model's being p, a guess x stays with probability min(1, p(x) / q(x)), and
-else max(p - q, 0) chooses (arXiv:2211.17192, section 2.3; arXiv:2302.01318, algorithm 2). Either way tokens
-have the distribution p, that is, the model's own.
+A token is sampled as without a draft, and a draft token is accepted if it matches. If draft tokens were
+sampled from a distribution q, and the target's is p, x is accepted with probability min(1, p(x) / q(x)), and
+otherwise resampled from max(p - q, 0) (arXiv:2211.17192, section 2.3; arXiv:2302.01318, algorithm 2). Either
+way the tokens follow p.
 
-Several tokens may be guessed for one place: guesses are then a tree, and the text follows one of its paths.
+Draft tokens may form a tree, of which one path is accepted. Node 0 is the sequence's last token, node n the
+n-th draft token.
 """
 
 import math
@@ -22,104 +23,97 @@ import numpy as np
 from tokenmill.inference.sampling import Array, draw, uniform
 
 _EPSILON, _DELTA = 0.09, 0.3
-"""Constants of typical acceptance, as in Medusa's own code for texts."""
+"""Constants of typical acceptance, as in Medusa's reference code."""
 Choose = Callable[[int, str, Array], int]
-"""Draws a place of a distribution, given the number of the token in its text and the name of the draw."""
+"""Samples an index, given the step, the purpose of the sample and a distribution."""
 
 
-class Drawn(NamedTuple):
-    """A guess that was drawn."""
+class DraftSample(NamedTuple):
+    """Draft token with the distribution [V] it was sampled from."""
 
     token: int
-    """The guess."""
     distribution: Array
-    """Distribution that it was drawn from, [V]."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Guesses:
-    """Tokens that may follow a text."""
+class DraftTokens:
+    """Draft tokens of one sequence."""
 
     ids: tuple[int, ...] = ()
-    """Those that the model reads."""
     parents: tuple[int, ...] = ()
-    """For each of them which stands before it: 0 for the end of the text, n for the n-th guess; empty: they
-    stand one behind the other."""
-    drawn: tuple[Drawn, ...] = ()
-    """Where they were drawn one behind the other, how each was, and the one that would follow; else empty."""
+    """Parent node of each token; empty for a chain."""
+    drawn: tuple[DraftSample, ...] = ()
+    """For a sampled chain, each token's sample and one more; else empty."""
     is_typical: bool = False
-    """Accept every guess that is likely enough: texts then have not the probabilities of the model."""
+    """Typical acceptance: accept any likely enough token, which changes the output distribution."""
 
     def after(self, place: int) -> dict[int, int]:
-        """Guesses behind the end of the text, 0, or behind the n-th guess: token -> number."""
+        """Children of a node: token -> node."""
         parents = self.parents or range(len(self.ids))
         pairs = enumerate(zip(self.ids, parents, strict=True), start=1)
         return {token: number for number, (token, parent) in pairs if parent == place}
 
 
 @dataclass(frozen=True, kw_only=True)
-class Draws:
-    """Draws of a text, each a function of its arguments alone."""
+class SeededSampler:
+    """Stateless sampler, keyed by a request's seed and name."""
 
     seed: int
-    """Seed of the request."""
     name: str
-    """Name of the request."""
 
     def __call__(self, step: int, purpose: str, probabilities: Array) -> int:
-        """Draw a place; without a purpose with the number that plain decoding uses."""
+        """Sample an index; an empty purpose uses the same random number as plain decoding."""
         name = f"{self.name}\0{purpose}" if purpose else self.name
         return draw(probabilities, uniform(self.seed, name, step))
 
 
 def new_tokens(
-    model_of: Callable[[int], Array], guesses: Guesses, first: int, choose: Choose
+    model_of: Callable[[int], Array], guesses: DraftTokens, first: int, choose: Choose
 ) -> Iterator[tuple[int, int]]:
-    """Next tokens of a text, one at least, each behind the number of the guess that it follows.
+    """Yield at least one new token, each as (node that it follows, token).
 
     Args:
-        model_of: the model's distribution [V] behind the text, 0, or the n-th guess, after temperature, top-k
-            and top-p.
-        guesses: what the model has read.
-        first: number of the first new token in its text.
-        choose: draws.
+        model_of: node -> target distribution [V], after temperature, top-k and top-p.
+        guesses: draft tokens.
+        first: number of tokens generated so far.
+        choose: sampler.
     """
-    place: int | None = 0
+    node: int | None = 0
     step = first
-    while place is not None:
-        model, after = model_of(place), guesses.after(place)
-        typical = _typical(model, after) if guesses.is_typical else None
-        drawn = guesses.drawn[place] if guesses.drawn else None
-        token = _next_token(model, drawn, step, choose) if typical is None else typical
-        yield place, token
-        place, step = after.get(token), step + 1
+    while node is not None:
+        target, children = model_of(node), guesses.after(node)
+        typical = _typical(target, children) if guesses.is_typical else None
+        drawn = guesses.drawn[node] if guesses.drawn else None
+        token = _next_token(target, drawn, step, choose) if typical is None else typical
+        yield node, token
+        node, step = children.get(token), step + 1
 
 
-def greedy_tokens(logits_of: Callable[[int], Array], guesses: Guesses) -> Iterator[tuple[int, int]]:
-    """``new_tokens`` at temperature 0, from scores: it needs no distribution and no draw."""
-    place: int | None = 0
-    while place is not None:
-        token = int(logits_of(place).argmax())
-        yield place, token
-        place = guesses.after(place).get(token)
+def greedy_tokens(logits_of: Callable[[int], Array], guesses: DraftTokens) -> Iterator[tuple[int, int]]:
+    """``new_tokens`` at temperature 0, directly from logits."""
+    node: int | None = 0
+    while node is not None:
+        token = int(logits_of(node).argmax())
+        yield node, token
+        node = guesses.after(node).get(token)
 
 
-def _typical(model: Array, guesses: Iterable[int]) -> int | None:
-    """The likeliest guess x, if p(x) > min(ε, δ e^-H(p)) (arXiv:2401.10774, section 2.3.1)."""
-    best = max(guesses, key=lambda token: model[token], default=None)
-    possible = model[model > 0]
+def _typical(target: Array, guesses: Iterable[int]) -> int | None:
+    """The likeliest draft token x, if p(x) > min(ε, δ e^-H(p)) (arXiv:2401.10774, section 2.3.1)."""
+    best = max(guesses, key=lambda token: target[token], default=None)
+    possible = target[target > 0]
     entropy = -float((possible * np.log(possible)).sum())
     limit = min(_EPSILON, _DELTA * math.exp(-entropy))
-    return best if best is not None and model[best] > limit else None
+    return best if best is not None and target[best] > limit else None
 
 
-def _next_token(model: Array, drawn: Drawn | None, step: int, choose: Choose) -> int:
-    """A token of the model's distribution, the drawn one as often as possible."""
+def _next_token(target: Array, drawn: DraftSample | None, step: int, choose: Choose) -> int:
+    """Rejection sampling: a token of the target distribution, the draft's as often as possible."""
     if drawn is None:
-        return choose(step, "", model)
+        return choose(step, "", target)
     token, draft = drawn
-    share = min(model[token] / draft[token], 1.0)
-    rest = np.maximum(model - draft, 0.0)
-    if choose(step, "keep", np.array([1.0 - share, share])) or not rest.any():
+    acceptance = min(target[token] / draft[token], 1.0)
+    residual = np.maximum(target - draft, 0.0)
+    if choose(step, "keep", np.array([1.0 - acceptance, acceptance])) or not residual.any():
         return token
-    return choose(step, "", rest)
+    return choose(step, "", residual)

@@ -1,9 +1,9 @@
-"""A model run forward: all of it, or the layers of one rank, which passes on what it computed.
+"""Forward pass of one pipeline stage, which may be the whole model.
 
-    ids ──▶ first stage ──states──▶ … ──▶ last stage ──▶ scores, chosen tokens ──everywhere──▶ all ranks
+    ids ──▶ first stage ──states──▶ … ──▶ last stage ──▶ scores, sampled tokens ──broadcast──▶ all ranks
 
-Ranks of a gang run the same calls in the same order. Nobody waits for an answer before the next call, so
-that the stages work at the same time. Without other ranks nothing is sent, and the code is the same.
+Ranks of a gang make the same calls in the same order. Sends are asynchronous, so the stages overlap.
+A single rank runs the same code and sends nothing.
 
 Shapes: B rows, S positions of a row, H hidden_size, R scored positions, V vocab_size.
 """
@@ -18,9 +18,9 @@ from torch import Tensor, nn
 
 from tokenmill.checkpoint import Checkpoint
 from tokenmill.inference.kv_cache import StaticCache
-from tokenmill.models.attention import Call
+from tokenmill.models.attention import ForwardContext
 from tokenmill.models.parameters import exact_names, fill_buffers, placements, set_dtype
-from tokenmill.models.rotation import all_tables
+from tokenmill.models.rope import all_tables
 from tokenmill.models.transformer import Transformer, with_shared_parts
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import (
@@ -37,25 +37,21 @@ from tokenmill.parallel.parts import vocabulary_part
 from tokenmill.parallel.pipeline_parallel import chunks_of_rank
 
 _CACHED_VALUES = 1 << 18
-"""Scores that stay in a processor's cache while they are added up."""
+"""Logits that fit into the CPU cache during a reduction."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Scored:
-    """What the output layer says of some tokens."""
+class TargetScores:
+    """Scores of target tokens."""
 
     logprob: Tensor
     """[T] float64: log-probability of every token in nats."""
     is_first: Tensor
-    """[T] bool: no token is more probable, and none of a lower id as probable."""
+    """[T] bool: the token is the argmax; ties go to the lower id."""
 
 
 class Stage:
-    """The layers of this rank.
-
-    Args:
-        model: they, on their device; in a layout, one chunk a rank.
-    """
+    """This rank's chunk of a model, already on its device."""
 
     def __init__(self, model: Transformer) -> None:
         self.model = model
@@ -88,9 +84,8 @@ class Stage:
             ids_bs: token ids.
             positions: [B, S] or [1, S].
             wanted: [R] int64, the positions whose states are needed: the last block leaves out the others
-                behind attention. None: all.
-            lengths: [B, S] or [B, 1], tokens of the text that each stands in, which LongRoPE asks for; None:
-                a row is a text up to its last position.
+                after attention. None: all.
+            lengths: for LongRoPE, as in ``rotary_tables``.
             options: as for ``Transformer.forward``.
 
         Raises:
@@ -107,7 +102,7 @@ class Stage:
         self._send(states_bsh.contiguous())
         return None
 
-    def _through(self, wanted_r: Tensor, block: nn.Module, x_bsh: Tensor, call: Call) -> Tensor:
+    def _through(self, wanted_r: Tensor, block: nn.Module, x_bsh: Tensor, call: ForwardContext) -> Tensor:
         is_last = block is self._last
         passed: Tensor = block(x_bsh, replace(call, wanted=wanted_r) if is_last else call)
         return passed
@@ -120,63 +115,52 @@ class Stage:
 
     def _send(self, states_bsh: Tensor) -> None:
         self._sent = [(tensor, pending) for tensor, pending in self._sent if not pending.is_done]
-        while len(self._sent) > self._pp.size:  # as many as the stages behind can be busy with
+        while len(self._sent) > self._pp.size:  # at most one in flight per stage
             self._sent.pop(0)[1].wait()
         self._sent.append((states_bsh, start_send(states_bsh, self._pp, to=self._pp.rank + 1)))
 
     def logits(self, states_rh: Tensor) -> Tensor:
-        """Scores [R, V] of the whole vocabulary, in at least float32, on every rank of the last stage."""
-        logits_rv = self._own_logits(states_rh)
+        """Logits [R, V] of the whole vocabulary, in at least float32, on every rank of the last stage."""
+        logits_rv = self._local_logits(states_rh)
         if self._tp.size == 1:
             return logits_rv
         return all_gather(logits_rv.t().contiguous(), self._tp, sizes=self._num_ids).t()
 
-    def _own_logits(self, states_rh: Tensor) -> Tensor:
+    def _local_logits(self, states_rh: Tensor) -> Tensor:
         logits_rv = self.model.logits(states_rh)
         return logits_rv.to(torch.promote_types(logits_rv.dtype, torch.float32))
 
-    def scored(self, states_rh: Tensor, rows_t: Tensor, ids_t: Tensor) -> Scored:
-        """What the states of some positions say of tokens.
-
-        Args:
-            states_rh: states after the last norm.
-            rows_t: for every token the row of the state that predicts it.
-            ids_t: the tokens.
-        """
-        logits_rv = self._own_logits(states_rh)
+    def scored(self, states_rh: Tensor, rows_t: Tensor, ids_t: Tensor) -> TargetScores:
+        """Score the tokens ``ids_t``; ``rows_t`` is the row of the hidden state that predicts each."""
+        logits_rv = self._local_logits(states_rh)
         num_ids = logits_rv.shape[1]
-        top_r, own_sum_r = _top_and_sum(logits_rv)
+        top_r, local_sum_r = _top_and_sum(logits_rv)
         best_r = all_reduce(top_r.clone(), self._tp, operation="max")
-        sum_r = all_reduce(own_sum_r * (top_r - best_r).exp(), self._tp)
-        own_t = ids_t - self._first_id
-        is_own_t = (own_t >= 0) & (own_t < num_ids)
-        found_t = logits_rv[rows_t, own_t.clamp(0, num_ids - 1)].where(is_own_t, 0.0)
-        found_t = all_reduce(found_t, self._tp)
-        is_best_t = found_t == best_r[rows_t]
+        sum_r = all_reduce(local_sum_r * (top_r - best_r).exp(), self._tp)
+        local_t = ids_t - self._first_id
+        is_local_t = (local_t >= 0) & (local_t < num_ids)
+        logit_t = logits_rv[rows_t, local_t.clamp(0, num_ids - 1)].where(is_local_t, 0.0)
+        logit_t = all_reduce(logit_t, self._tp)
+        is_best_t = logit_t == best_r[rows_t]
         first_t = torch.full_like(ids_t, self.model.config.vocab_size)
-        rows = rows_t[is_best_t]  # finding the place of the largest value costs more than finding the value
-        places = logits_rv[rows].argmax(dim=-1) + self._first_id
-        first_t[is_best_t] = places.where(top_r[rows] == best_r[rows], self.model.config.vocab_size)
+        rows = rows_t[is_best_t]  # argmax costs more than max, so only where needed
+        best_ids = logits_rv[rows].argmax(dim=-1) + self._first_id
+        first_t[is_best_t] = best_ids.where(top_r[rows] == best_r[rows], self.model.config.vocab_size)
         first_t = all_reduce(first_t, self._tp, operation="min")
-        logprob_t = (found_t - best_r[rows_t]).double() - sum_r.double().log()[rows_t]
-        return Scored(logprob=logprob_t, is_first=first_t == ids_t)
+        logprob_t = (logit_t - best_r[rows_t]).double() - sum_r.double().log()[rows_t]
+        return TargetScores(logprob=logprob_t, is_first=first_t == ids_t)
 
-    def everywhere(self, values: Tensor | None, like: Tensor) -> Tensor:
-        """Give all stages what the last one has.
-
-        Args:
-            values: on the last stage; None elsewhere.
-            like: a tensor of the same shape and dtype, on every rank.
-        """
+    def broadcast(self, values: Tensor | None, like: Tensor) -> Tensor:
+        """Broadcast the last stage's values; other stages pass None, and ``like`` gives shape and dtype."""
         if self._pp.size == 1:
             assert values is not None
             return values
-        given = torch.empty_like(like) if values is None else values.contiguous()
-        return broadcast(given, self._pp, source=self._pp.size - 1)
+        buffer = torch.empty_like(like) if values is None else values.contiguous()
+        return broadcast(buffer, self._pp, source=self._pp.size - 1)
 
 
 def _top_and_sum(logits_rv: Tensor) -> tuple[Tensor, Tensor]:
-    """The largest score of every row, and the sum of e^(score - largest): [R] each."""
+    """Maximum logit of each row, and the sum of e^(logit - maximum): [R] each."""
     num_rows, num_ids = logits_rv.shape
     # a power of two, so that rows in multiples of 16 are always added up in equal parts
     step = 1 << max(_CACHED_VALUES // num_ids, 1).bit_length() - 1 if logits_rv.is_cpu else max(num_rows, 1)
@@ -188,12 +172,7 @@ def _top_and_sum(logits_rv: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def load_stage(checkpoint: Checkpoint, world: World, dtype: torch.dtype) -> Stage:
-    """The layers of this rank with their weights; only its own bytes are read.
-
-    Args:
-        checkpoint: a checkpoint of any layout.
-        world: all ranks; pipeline and tensor parallel ones divide the model.
-        dtype: of weights and activations.
+    """Load this rank's shard from a checkpoint of any layout, reading only its own bytes.
 
     Raises:
         ConfigError: the model cannot be divided so.
@@ -204,7 +183,7 @@ def load_stage(checkpoint: Checkpoint, world: World, dtype: torch.dtype) -> Stag
     [chunk] = chunks_of_rank(config.num_layers, layout.pp)
     with torch.device("meta"):
         model = Transformer(config, layout, chunk)
-    values = _own_values(checkpoint, model, dtype)
+    values = _local_tensors(checkpoint, model, dtype)
     fill_buffers(model, torch.device("cpu"))
     model.load_state_dict({**dict(model.named_buffers()), **values}, assign=True)
     model = set_dtype(model, dtype).to(world.device).eval().requires_grad_(False)
@@ -212,7 +191,7 @@ def load_stage(checkpoint: Checkpoint, world: World, dtype: torch.dtype) -> Stag
     return Stage(model)
 
 
-def _own_values(checkpoint: Checkpoint, model: Transformer, dtype: torch.dtype) -> Mapping[str, Tensor]:
+def _local_tensors(checkpoint: Checkpoint, model: Transformer, dtype: torch.dtype) -> Mapping[str, Tensor]:
     """Parameters, each converted as it is read, and the buffers that the checkpoint has."""
     stored = {name: f"model.{name}" for name, _ in model.named_buffers()}
     values = {name: checkpoint.read(key) for name, key in stored.items() if key in checkpoint.names}

@@ -1,4 +1,4 @@
-"""The job that lets a model write: prompts of a config become texts.
+"""Generation job: completes the prompts of a config.
 
 checkpoint, tokenizer, prompts ──run──▶ text/<shard>.jsonl
 """
@@ -15,10 +15,10 @@ def run(config: GenerateConfig, task: Task) -> None:
     Inputs: ``checkpoint``, ``tokenizer``. Of several shards each takes its share of the prompts.
 
     Raises:
-        ConfigError: a value of the config has no meaning.
+        ConfigError: a value of the config is invalid.
         IdentityError: the tokenizer is not the model's.
         InputError: there is no checkpoint or no tokenizer.
     """
-    from tokenmill.inference.continuations import write  # torch takes seconds to import, and plans do without
+    from tokenmill.inference.continuations import write  # deferred: torch takes seconds to import
 
     write(config, task)

@@ -1,7 +1,7 @@
-"""Attention of one block of a decoder, and what all blocks of a forward pass share.
+"""Attention layer, and the context that all blocks of a forward pass share.
 
 Shape letters as in ``transformer``: B batch, S positions of this call, P those of the residual stream, K
-positions that can be attended, H hidden_size, N heads, KVH heads of keys, D head_dim, F channels of heads.
+positions that can be attended, H hidden_size, N heads, KVH KV heads, D head_dim, F channels of heads.
 """
 
 from collections.abc import Callable
@@ -14,42 +14,39 @@ from torch import Tensor, nn
 from tokenmill.kernels.attention import ScoreOptions
 from tokenmill.kernels.rope import rotate_heads
 from tokenmill.models.norms import AllHeadsNorm, HeadNorm, head_norm
-from tokenmill.models.parameters import Draw, constant
-from tokenmill.models.rotation import Tables
+from tokenmill.models.parameters import Initialiser, constant
+from tokenmill.models.rope import RopeTables
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import Part, divide, equal_part, key_part
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, columns, enter
 
 Attend = Callable[..., Tensor]
-"""Mixes values: queries [B, N, S, D], keys and values [B, KVH, K, D] to [B, N, S, D].
+"""Attention function: queries [B, N, S, D], keys and values [B, KVH, K, D] to [B, N, S, D].
 
-Where scores have options, see ``ScoreOptions``, they are given by the keyword ``options``."""
+``ScoreOptions``, if the model has any, are passed as the keyword ``options``."""
 
 
-class Cache(Protocol):
-    """Keeps the keys and values of earlier calls."""
+class KVCache(Protocol):
+    """Cache of the keys and values of earlier forward passes."""
 
     def update(self, layer: int, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
-        """Add keys and values [B, KVH, S, D] of a layer; give all that may be attended [B, KVH, K, D]."""
+        """Append a layer's keys and values [B, KVH, S, D]; return all to attend to, [B, KVH, K, D]."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Call:
+class ForwardContext:
     """Values that all blocks of one forward pass share."""
 
-    rope: tuple[Tables, Tables]
-    """Cosines and sines of the positions, [B, 1, S, D] each, or [1, 1, S, D] where all rows have the same: of
-    most blocks, and of those with the sliding window."""
+    rope: tuple[RopeTables, RopeTables]
+    """RoPE tables of full-attention blocks and of sliding-window blocks, [B or 1, 1, S, D] each."""
     attend: tuple[Attend, Attend]
-    """Attention in most blocks, and in those with the sliding window."""
-    cache: Cache | None = None
-    """Keys and values of earlier calls."""
+    """Attention functions of full-attention blocks and of sliding-window blocks."""
+    cache: KVCache | None = None
     wanted: Tensor | None = None
-    """[R] int64: positions that go on behind attention, for the last block; None: all. Not with sequence
-    parallelism."""
+    """[R] int64: positions the last block keeps after attention; None: all. Not with sequence parallelism."""
     query_factors: Tensor | None = None
-    """[B or 1, 1, S, 1]: factors of the rotated queries; None: there are none."""
+    """[B or 1, 1, S, 1]: scale of the queries after RoPE, if any."""
 
 
 class Attention(nn.Module):
@@ -76,9 +73,9 @@ class Attention(nn.Module):
             heads, _ = _head_parts(config, layout, 1)
             self.sinks = nn.Parameter(torch.empty(heads.length))
             self.placements = {"sinks": Placement(shape=(heads.size,), offset=(heads.start,))}
-            self.draws: dict[str, Draw] = {"sinks": constant(0.0)}
+            self.draws: dict[str, Initialiser] = {"sinks": constant(0.0)}
 
-    def forward(self, x_bph: Tensor, call: Call) -> Tensor:
+    def forward(self, x_bph: Tensor, call: ForwardContext) -> Tensor:
         """Map [B, P, H] to [B, P, H]."""
         q_bsf, k_bsf, v_bsf = columns(enter(x_bph, self._layout), (self.query, self.key, self.value))
         if self.query_norm is not None and self.key_norm is not None:
@@ -101,16 +98,16 @@ class Attention(nn.Module):
 
 
 def _head_parts(config: TransformerConfig, layout: Layout, unit: int) -> tuple[Part, Part]:
-    """A rank's heads of queries and of keys, each of so many indices."""
-    number, tp = config.num_kv_heads, layout.tp
-    if not layout.uneven_heads or number < tp.size or config.qk_norm == "all":
-        return equal_part(config.num_heads, tp, unit=unit, what="num_heads"), key_part(number, unit, tp)
-    start, end = divide(number, tp.size, tp.rank)
-    units = unit * config.num_heads // number, unit
-    queries, keys = (Part(size=number * each, start=start * each, end=end * each) for each in units)
+    """This rank's query heads and KV heads, with ``unit`` indices per head."""
+    num_kv_heads, tp = config.num_kv_heads, layout.tp
+    if not layout.uneven_heads or num_kv_heads < tp.size or config.qk_norm == "all":
+        return equal_part(config.num_heads, tp, unit=unit, what="num_heads"), key_part(num_kv_heads, unit, tp)
+    start, end = divide(num_kv_heads, tp.size, tp.rank)
+    units = unit * config.num_heads // num_kv_heads, unit
+    queries, keys = (Part(size=num_kv_heads * each, start=start * each, end=end * each) for each in units)
     return queries, keys
 
 
 def times(values: Tensor, factor: float) -> Tensor:
-    """The values times a factor, which is mostly one."""
+    """Multiply by a factor; free if it is one."""
     return values if factor == 1 else values * factor

@@ -1,7 +1,7 @@
-"""Models in folders of Hugging Face: a config and weights, both ways, on the CPU.
+"""Import and export of Hugging Face (HF) model folders, on the CPU.
 
-``families.py`` says which of our tensors make up each of theirs. Reading cuts and stacks by that table,
-writing joins by it, one tensor after the other: a model need not fit into memory twice.
+``families.tensor_table`` maps each HF tensor to tokenmill parameters. Import splits and stacks by that table,
+export concatenates. Both work tensor by tensor, so a model need not fit into memory twice.
 """
 
 import json
@@ -16,111 +16,113 @@ from torch import Tensor
 
 from tokenmill import storage
 from tokenmill.errors import FormatError
+from tokenmill.models.dequantise import DequantisedWeights
 from tokenmill.models.families import read_config, tensor_table, write_config
-from tokenmill.models.packed_weights import UnpackedWeights
-from tokenmill.models.packing import Packing, check_packable, is_packed
+from tokenmill.models.hf_variants import (
+    StateSpacesWeights,
+    TextModelWeights,
+    as_transformers,
+    has_text_part,
+    is_state_spaces,
+)
 from tokenmill.models.parameters import exact_names
-from tokenmill.models.state_spaces import UsualNames, as_transformers, is_state_spaces
-from tokenmill.models.tensor_names import Part
-from tokenmill.models.text_part import TextPart, has_text_part
+from tokenmill.models.quantise import QuantisedFormat, check_packable, is_packed
+from tokenmill.models.tensor_names import TensorPart
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.models.weight_files import INDEX_NAME, ONE_FILE, WeightFiles, Weights
+from tokenmill.models.weight_files import INDEX_NAME, ONE_FILE, WeightFiles, WeightSource
 
 CONFIG_NAME = "config.json"
-_DERIVED = "rotary_emb.inv_freq"
-"""Ending of the names of rotary frequencies, which old files hold though the config gives them."""
+_INV_FREQ = "rotary_emb.inv_freq"
+"""Suffix of the RoPE frequencies that old files store, although they follow from the config."""
 _DTYPE_NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16", torch.float16: "float16"}
 
 
 class HfModel:
-    """A model in a folder of Hugging Face, be it local, in a store or on the Hub.
-
-    Args:
-        folder_url: the folder.
+    """Model in a Hugging Face folder: local, in an object store or on the Hub.
 
     Raises:
         InputError: a file is missing.
         FormatError: the family is not known, or a file is damaged.
 
     Attributes:
-        config: sizes of the model.
-        seq_len: positions that it was trained with.
+        config: model config.
+        seq_len: training sequence length.
     """
 
     def __init__(self, folder_url: str) -> None:
         self._url = folder_url
         where = storage.join(folder_url, CONFIG_NAME)
         content = _read_json(where)
-        weights: Weights
+        weights: WeightSource
         if is_state_spaces(content):
             content = as_transformers(content, where=where)
-            weights = UsualNames(WeightFiles(folder_url))
+            weights = StateSpacesWeights(WeightFiles(folder_url))
         elif has_text_part(content):
-            part = TextPart(WeightFiles(folder_url), content)
+            part = TextModelWeights(WeightFiles(folder_url), content)
             content, weights = part.content, part
         else:
             weights = WeightFiles(folder_url)
         self.config, self.seq_len = read_config(content, where=where)
         if options := content.get("quantization_config"):
-            weights = UnpackedWeights(weights, options, where=folder_url)
+            weights = DequantisedWeights(weights, options, where=folder_url)
         self._weights = weights
-        first = self.config.num_layers  # behind the others lie blocks that guess further tokens
-        guessing = range(first, first + int(content.get("num_nextn_predict_layers") or 0))
-        unused = tuple(f"model.layers.{layer}." for layer in guessing)
+        first = self.config.num_layers  # multi-token prediction blocks follow the regular ones
+        mtp_layers = range(first, first + int(content.get("num_nextn_predict_layers") or 0))
+        unused = tuple(f"model.layers.{layer}." for layer in mtp_layers)
         self._names = {
-            name for name in weights.names if not name.endswith(_DERIVED) and not name.startswith(unused)
+            name for name in weights.names if not name.endswith(_INV_FREQ) and not name.startswith(unused)
         }
 
     def tensors(self) -> Iterator[tuple[str, Tensor]]:
         """Name -> weight in the dtype of the file, one after another.
 
         Raises:
-            FormatError: tensors are missing, are there that belong to nothing, or have other shapes.
+            FormatError: tensors are missing or unexpected, or have the wrong shape.
         """
         table, shapes = tensor_table(self.config), shapes_of(self.config)
         if self.config.tied_embeddings:
             self._check_tied_head(next(iter(table)))  # the embedding is the first
         check_names(self._names, table, where=self._url)
-        yield from assembled(table, shapes, self._weights.read, where=self._url)
+        yield from assemble_parameters(table, shapes, self._weights.read, where=self._url)
 
     def _check_tied_head(self, embedding: str) -> None:
-        """Pass over a tied output layer that is in the files as well, if it is the embedding."""
+        """Skip a stored copy of a tied output layer, provided it equals the embedding."""
         head = "lm_head.weight"
         if head not in self._names or embedding not in self._names:
             return
         if not torch.equal(self._weights.read(head), self._weights.read(embedding)):
             raise FormatError(
-                "a model whose output layer is the embedding has another one beside it",
+                "the embeddings are tied, but the stored output layer differs",
                 where=f"{self._url}, {head}",
                 expected=f"the values of {embedding}",
-                got="others",
+                got="different values",
                 fix=f"to use it set tie_word_embeddings to false in {CONFIG_NAME}; else remove it",
             )
         self._names.remove(head)
 
 
-def assembled(
-    table: Mapping[str, tuple[Part, ...]],
+def assemble_parameters(
+    table: Mapping[str, tuple[TensorPart, ...]],
     shapes: Mapping[str, tuple[int, ...]],
     read: Callable[[str], Tensor],
     *,
     where: str,
 ) -> Iterator[tuple[str, Tensor]]:
-    """Our tensors, one after another, from those of a file.
+    """Yield tokenmill parameters from the tensors of a file.
 
     Args:
-        table: name of each of their tensors -> ours that make it up.
-        shapes: name -> shape of ours.
-        read: gives one of their tensors by its name.
+        table: stored tensor -> the parameters it holds.
+        shapes: parameter -> shape.
+        read: returns a stored tensor by name.
         where: the model, for messages.
 
     Raises:
-        FormatError: a tensor has another shape.
+        FormatError: a tensor has the wrong shape.
     """
     stacked: dict[str, list[Tensor]] = {}
-    for theirs, parts in table.items():
-        pieces = _cut(read(theirs), parts, shapes, where=f"{where}, {theirs}")
+    for stored_name, parts in table.items():
+        pieces = _split(read(stored_name), parts, shapes, where=f"{where}, {stored_name}")
         for part, piece in zip(parts, pieces, strict=True):
             if part.expert is None:
                 yield part.name, piece
@@ -130,35 +132,33 @@ def assembled(
                 yield part.name, torch.stack(stacked.pop(part.name))
 
 
-def _cut(
-    value: Tensor, parts: tuple[Part, ...], shapes: Mapping[str, tuple[int, ...]], *, where: str
+def _split(
+    value: Tensor, parts: tuple[TensorPart, ...], shapes: Mapping[str, tuple[int, ...]], *, where: str
 ) -> tuple[Tensor, ...]:
-    """Our pieces of one of their tensors."""
-    wanted = [shapes[part.name] if part.expert is None else shapes[part.name][1:] for part in parts]
-    whole = (sum(shape[0] for shape in wanted), *wanted[0][1:])
+    """Split a stored tensor into tokenmill parameters."""
+    part_shapes = [_part_shape(part, shapes) for part in parts]
+    expected = (sum(shape[0] for shape in part_shapes), *part_shapes[0][1:])
     if parts[0].is_stacked:
-        first, *others = wanted[0]
-        whole = (first, *reversed(others[1:]), others[0] * len(parts))
-    if tuple(value.shape) != whole:
+        first, *others = part_shapes[0]
+        expected = (first, *reversed(others[1:]), others[0] * len(parts))
+    if tuple(value.shape) != expected:
         raise FormatError(
-            "a tensor of another shape than the config says",
+            "a tensor's shape does not match the config",
             where=where,
-            expected=str(whole),
+            expected=str(expected),
             got=str(tuple(value.shape)),
         )
     if parts[0].is_stacked:
-        mixed = (value[..., start :: len(parts)] for start in range(len(parts)))
-        return tuple((piece.transpose(1, 2) if piece.ndim > 2 else piece).contiguous() for piece in mixed)
-    pieces = torch.split(value, [shape[0] for shape in wanted])
-    return tuple(_in_order(piece, part.order) for piece, part in zip(pieces, parts, strict=True))
+        interleaved = (value[..., start :: len(parts)] for start in range(len(parts)))
+        return tuple(
+            (piece.transpose(1, 2) if piece.ndim > 2 else piece).contiguous() for piece in interleaved
+        )
+    pieces = torch.split(value, [shape[0] for shape in part_shapes])
+    return tuple(_permute_heads(piece, part.order) for piece, part in zip(pieces, parts, strict=True))
 
 
 def check_names(found: Iterable[str], wanted: Iterable[str], *, where: str) -> None:
-    """Refuse a model whose tensors are not just those that its config asks for.
-
-    Raises:
-        FormatError: tensors are missing, or are there that belong to nothing.
-    """
+    """Raise FormatError if tensors are missing or unexpected."""
     missing, unknown = sorted(set(wanted) - set(found)), sorted(set(found) - set(wanted))
     for problem, names in (("lacks tensors", missing), ("has tensors of unknown use", unknown)):
         if names:
@@ -170,14 +170,14 @@ def check_names(found: Iterable[str], wanted: Iterable[str], *, where: str) -> N
 
 
 def shapes_of(config: TransformerConfig) -> dict[str, tuple[int, ...]]:
-    """Name -> shape of every parameter of a model, and of what is kept beside them."""
+    """Name -> shape of every parameter and persistent buffer."""
     with torch.device("meta"):
         model = Transformer(config)
     return {name: tuple(value.shape) for name, value in model.state_dict().items()}
 
 
 def exact_names_of(config: TransformerConfig) -> set[str]:
-    """Names of what stays in at least float32."""
+    """Names of the tensors that stay in at least float32."""
     with torch.device("meta"):
         return exact_names(Transformer(config))
 
@@ -189,45 +189,45 @@ def hf_files(
     seq_len: int,
     dtype: torch.dtype,
     file_bytes: int = 5_000_000_000,
-    packing: Packing | None = None,
+    packing: QuantisedFormat | None = None,
 ) -> Iterator[tuple[str, bytes]]:
-    """Files of a folder of Hugging Face, the index and the config last.
+    """Files of a Hugging Face folder, the index and the config last.
 
     Args:
-        config: sizes of the model.
-        read: gives a parameter by its name.
-        seq_len: positions that it was trained with.
+        config: model config.
+        read: returns a parameter by name.
+        seq_len: training sequence length.
         dtype: of the tensors in the files.
-        file_bytes: most bytes of tensors in a file, before they are packed.
-        packing: packs the matrices of linear layers; None: they have the dtype.
+        file_bytes: maximum tensor bytes per file, before quantisation.
+        packing: quantises the weights of linear layers; None: they are stored in ``dtype``.
 
     Yields:
         File name and content.
 
     Raises:
-        FormatError: no family of models has the options of this one, or their dtype.
+        FormatError: no family has this model's options, or the dtype is not supported.
     """
     if dtype not in _DTYPE_NAMES:
         raise FormatError(
-            "a dtype that models are not kept in",
+            "unsupported export dtype",
             where="dtype",
             expected=", ".join(_DTYPE_NAMES.values()),
             got=str(dtype),
         )
-    read = without_factors(config, read)
+    read = fold_mup_factors(config, read)
     content = write_config(config, seq_len=seq_len, dtype=_DTYPE_NAMES[dtype])
     if packing is not None:
         check_packable(config)
         content["quantization_config"] = dict(packing.options)
     table, shapes = tensor_table(config), shapes_of(config)
-    groups = _groups(table, shapes, dtype.itemsize, file_bytes)
+    groups = _file_groups(table, shapes, dtype.itemsize, file_bytes)
     weight_map: dict[str, str] = {}
     total = 0
     for number, names in enumerate(groups, start=1):
         file = ONE_FILE if len(groups) == 1 else f"model-{number:05d}-of-{len(groups):05d}.safetensors"
         tensors: dict[str, Tensor] = {}
         for name in names:
-            value = joined(table[name], read)
+            value = join_parameters(table[name], read)
             if packing is not None and is_packed(name, value.shape):
                 tensors |= packing.pack(name, value)
             else:
@@ -241,8 +241,8 @@ def hf_files(
     yield CONFIG_NAME, _dump(content)
 
 
-def without_factors(config: TransformerConfig, read: Callable[[str], Tensor]) -> Callable[[str], Tensor]:
-    """Parameters that hold the factors of muP themselves: others know no such factors."""
+def fold_mup_factors(config: TransformerConfig, read: Callable[[str], Tensor]) -> Callable[[str], Tensor]:
+    """Wrap ``read`` to fold the muP factors into the weights: other libraries have no such factors."""
     if config.mup_base_hidden_size and config.norm_adds_one:
         raise FormatError(
             "norms whose weights cannot hold the factors of muP",
@@ -250,7 +250,7 @@ def without_factors(config: TransformerConfig, read: Callable[[str], Tensor]) ->
             expected="false with mup_base_hidden_size",
             got="true",
         )
-    scaled_query = "query" if config.qk_norm == "none" else "query_norm"  # a norm takes factors away
+    scaled_query = "query" if config.qk_norm == "none" else "query_norm"  # a norm would cancel the factor
     factors = {
         r"^norm\.weight$": 1 / config.width_factor,
         r"\.router\.weight$": 1 / config.width_factor,
@@ -264,31 +264,34 @@ def without_factors(config: TransformerConfig, read: Callable[[str], Tensor]) ->
     return scaled
 
 
-def _groups(
-    table: Mapping[str, tuple[Part, ...]], shapes: Mapping[str, tuple[int, ...]], itemsize: int, limit: int
+def _file_groups(
+    table: Mapping[str, tuple[TensorPart, ...]],
+    shapes: Mapping[str, tuple[int, ...]],
+    itemsize: int,
+    limit: int,
 ) -> list[list[str]]:
     groups: list[list[str]] = [[]]
-    held = 0
+    group_bytes = 0
     for name, parts in table.items():
         size = _num_values(parts, shapes) * itemsize
-        if groups[-1] and held + size > limit:
+        if groups[-1] and group_bytes + size > limit:
             groups.append([])
-            held = 0
+            group_bytes = 0
         groups[-1].append(name)
-        held += size
+        group_bytes += size
     return groups
 
 
-def _num_values(parts: tuple[Part, ...], shapes: Mapping[str, tuple[int, ...]]) -> int:
-    def values(part: Part) -> int:
-        shape = shapes[part.name]
-        return torch.Size(shape if part.expert is None else shape[1:]).numel()
-
-    return sum(map(values, parts))
+def _num_values(parts: tuple[TensorPart, ...], shapes: Mapping[str, tuple[int, ...]]) -> int:
+    return sum(torch.Size(_part_shape(part, shapes)).numel() for part in parts)
 
 
-def joined(parts: tuple[Part, ...], read: Callable[[str], Tensor]) -> Tensor:
-    """One of their tensors, from ours by their names."""
+def _part_shape(part: TensorPart, shapes: Mapping[str, tuple[int, ...]]) -> tuple[int, ...]:
+    return shapes[part.name] if part.expert is None else shapes[part.name][1:]
+
+
+def join_parameters(parts: tuple[TensorPart, ...], read: Callable[[str], Tensor]) -> Tensor:
+    """Build a stored tensor from tokenmill parameters."""
     if parts[0].is_stacked:
         values = [read(part.name) for part in parts]
         values = [value.transpose(1, 2) if value.ndim > 2 else value for value in values]
@@ -296,13 +299,13 @@ def joined(parts: tuple[Part, ...], read: Callable[[str], Tensor]) -> Tensor:
     pieces = []
     for part in parts:
         value = read(part.name) if part.expert is None else read(part.name)[part.expert]
-        back = None if part.order is None else sorted(range(len(part.order)), key=part.order.__getitem__)
-        pieces.append(_in_order(value, back))
+        inverse = None if part.order is None else sorted(range(len(part.order)), key=part.order.__getitem__)
+        pieces.append(_permute_heads(value, inverse))
     return pieces[0] if len(pieces) == 1 else torch.cat(pieces)
 
 
-def _in_order(value: Tensor, order: Sequence[int] | None) -> Tensor:
-    """The rows of each head in another order."""
+def _permute_heads(value: Tensor, order: Sequence[int] | None) -> Tensor:
+    """Permute the rows within each head."""
     if order is None:
         return value
     heads = value.view(-1, len(order), *value.shape[1:])
@@ -311,12 +314,12 @@ def _in_order(value: Tensor, order: Sequence[int] | None) -> Tensor:
 
 def _read_json(url: str) -> dict[str, Any]:
     try:
-        found = json.loads(storage.read_bytes(url))
+        content = json.loads(storage.read_bytes(url))
     except ValueError as error:
-        raise FormatError("this is no JSON", where=url, got=str(error)) from error
-    if not isinstance(found, dict):
-        raise FormatError("this is no JSON object", where=url, got=type(found).__name__)
-    return found
+        raise FormatError("invalid JSON", where=url, got=str(error)) from error
+    if not isinstance(content, dict):
+        raise FormatError("not a JSON object", where=url, got=type(content).__name__)
+    return content
 
 
 def _dump(content: Mapping[str, Any]) -> bytes:

@@ -1,4 +1,4 @@
-"""Sizes of numbers by the name of their dtype. It needs no torch."""
+"""Element sizes by dtype name. Imports no torch."""
 
 Dtype = object
 """A dtype of torch, or its name."""
@@ -15,10 +15,10 @@ def dtype_name(dtype: Dtype) -> str:
 
 
 def bytes_of(dtype: Dtype) -> int:
-    """Bytes of a number."""
+    """Bytes per element."""
     return _BYTES[dtype_name(dtype)]
 
 
 def exact_bytes(dtype: Dtype) -> int:
-    """Bytes of a number that is kept in at least float32 where others have this dtype."""
+    """Bytes per element of a tensor that stays in at least float32 in a model of this dtype."""
     return max(_BYTES["float32"], bytes_of(dtype))

@@ -1,4 +1,4 @@
-"""A mixture of experts in place of a block's gated layer: every token goes to a few of many small networks.
+"""Mixture of experts (MoE) in place of a block's MLP.
 
 Shape letters, used as suffixes:
 
@@ -25,7 +25,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.kernels.grouped_mm import grouped_mm
 from tokenmill.kernels.swiglu import swiglu
 from tokenmill.models.layer_configs import ExpertsConfig
-from tokenmill.models.parameters import Draw, constant
+from tokenmill.models.parameters import Initialiser, constant, replicated_in_region
 from tokenmill.parallel.collectives import all_reduce
 from tokenmill.parallel.expert_parallel import Exchange
 from tokenmill.parallel.layout import Layout, Placement
@@ -33,29 +33,23 @@ from tokenmill.parallel.parts import equal_part, expert_part
 from tokenmill.parallel.tensor_parallel import ColumnLinear, enter, leave
 
 _GATE_SLOPE = 1.702
-"""Of the sigmoid in the gate of gpt-oss, which comes near GELU's."""
+"""Slope of the sigmoid in the gate of gpt-oss, which approximates GELU."""
 
 
 @dataclass
 class LossScale:
-    """What the gradient of a loss inside a block is multiplied by: one over the valid labels of a step."""
+    """Gradient scale of auxiliary losses: one over the number of valid labels in a step."""
 
     value: float = 1.0
 
 
 class Router(nn.Module):
-    """Chooses experts for tokens; its products are in at least float32.
-
-    Args:
-        hidden_size: H.
-        config: the experts.
-        layout: the ranks.
-        score_factor: of all scores.
+    """Top-k router; computes in at least float32 and multiplies its logits by ``score_factor``.
 
     Attributes:
-        placements: parameter name -> where it lies.
-        bias: [E], added to scores where experts are chosen.
-        score_bias: [E], added to what scores are made of, in models whose router has a bias.
+        placements: parameter name -> its placement.
+        bias: [E], added to the scores for the choice of experts only.
+        score_bias: [E], added to the logits, in models whose router has a bias.
         exact: buffers that stay in at least float32.
     """
 
@@ -68,28 +62,14 @@ class Router(nn.Module):
         super().__init__()
         self._config, self._layout, self._score_factor = config, layout, score_factor
         self.weight = nn.Parameter(torch.empty(config.num_experts, hidden_size))
-        # Within the tensor parallel region each rank sees the gradient of its own columns of the experts.
-        sums = ("tp",) if layout.tp.size > 1 else ()
-        self.placements = {
-            "weight": Placement(
-                shape=(config.num_experts, hidden_size),
-                offset=(0, 0),
-                sums=sums,
-                is_owner=layout.tp.rank == 0,
-            )
-        }
+        self.placements = {"weight": replicated_in_region((config.num_experts, hidden_size), layout)}
         self.score_bias = nn.Parameter(torch.empty(config.num_experts)) if config.has_biases else None
         if self.score_bias is not None:
-            shape = (config.num_experts,)
-            self.placements["score_bias"] = replace(self.placements["weight"], shape=shape, offset=(0,))
+            self.placements["score_bias"] = replicated_in_region((config.num_experts,), layout)
         self.register_buffer("bias", torch.zeros(config.num_experts))
 
     def forward(self, x_bsh: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        """Choose.
-
-        Returns:
-            gates [T, k]; experts [T, k] int64; the scalar whose gradient balances the experts.
-        """
+        """Return gates [T, k], experts [T, k] int64, and the scalar auxiliary loss."""
         config = self._config
         exact = torch.promote_types(x_bsh.dtype, torch.float32)
         logits_bse = functional.linear(x_bsh.to(exact), self.weight.to(exact)) * self._score_factor
@@ -97,15 +77,15 @@ class Router(nn.Module):
             logits_bse = logits_bse + self.score_bias.to(exact)
         scores_bse = logits_bse.softmax(dim=-1) if config.score == "softmax" else logits_bse.sigmoid()
         with torch.no_grad():
-            chosen_bsk = self._choice(scores_bse + self.bias)
+            chosen_bsk = self._top_experts(scores_bse + self.bias)
         gates_bsk = scores_bse.gather(-1, chosen_bsk)
         if config.normalise_gates:
             gates_bsk = gates_bsk / gates_bsk.sum(dim=-1, keepdim=True)
         loss = self._loss(logits_bse, scores_bse, chosen_bsk)
         return (gates_bsk * config.gate_scale).flatten(0, 1), chosen_bsk.flatten(0, 1), loss
 
-    def _choice(self, scores_bse: Tensor) -> Tensor:
-        """Experts [B, S, k] of the highest scores within the groups of each token."""
+    def _top_experts(self, scores_bse: Tensor) -> Tensor:
+        """Top-k experts [B, S, k] within each token's best groups."""
         config = self._config
         if config.num_active_groups < config.num_groups:
             groups_bsge = scores_bse.view(*scores_bse.shape[:2], config.num_groups, -1)
@@ -116,7 +96,7 @@ class Router(nn.Module):
         return scores_bse.topk(config.num_active, dim=-1).indices
 
     def _loss(self, logits_bse: Tensor, scores_bse: Tensor, chosen_bsk: Tensor) -> Tensor:
-        """Balance of each sequence and z-loss, summed over tokens of this rank."""
+        """Per-sequence balance loss plus z-loss, summed over this rank's tokens."""
         config = self._config
         loss = logits_bse.new_zeros(())
         if self._layout.tp.rank:  # its gradient counts once
@@ -143,20 +123,14 @@ class Router(nn.Module):
 
 
 class Experts(nn.Module):
-    """The networks behind a router.
-
-    Args:
-        hidden_size: H.
-        config: the experts.
-        layout: the ranks.
-        score_factor: of all scores of the router.
+    """MoE layer: router, routed experts and shared expert; ``score_factor`` as in ``Router``.
 
     Raises:
         ConfigError: the ranks cannot divide the experts.
 
     Attributes:
-        placements: parameter name -> where it lies.
-        counts: [E] int64: tokens of this rank that went to each expert since ``start_step``.
+        placements: parameter name -> its placement.
+        counts: [E] int64: this rank's tokens routed to each expert since ``finish_step``.
         loss_scale: set before a backward pass.
     """
 
@@ -177,59 +151,60 @@ class Experts(nn.Module):
         self._config, self._layout = config, layout
         self.loss_scale = LossScale()
         self.router = Router(hidden_size, config, layout, score_factor=score_factor)
-        mine = expert_part(config.num_experts, layout.expert)
+        local = expert_part(config.num_experts, layout.expert)
         part = equal_part(config.intermediate_size, layout.tp, what="intermediate_size of experts")
-        number, width = mine.length, part.length
-        self.gate = nn.Parameter(torch.empty(number, width, hidden_size))
-        self.up = nn.Parameter(torch.empty(number, width, hidden_size))
-        self.down = nn.Parameter(torch.empty(number, hidden_size, width))
+        num_local, width = local.length, part.length
+        self.gate = nn.Parameter(torch.empty(num_local, width, hidden_size))
+        self.up = nn.Parameter(torch.empty(num_local, width, hidden_size))
+        self.down = nn.Parameter(torch.empty(num_local, hidden_size, width))
         is_expert = layout.expert.size > 1
         inner = Placement(
             shape=(config.num_experts, part.size, hidden_size),
-            offset=(mine.start, part.start, 0),
+            offset=(local.start, part.start, 0),
             is_expert=is_expert,
         )
         outer = Placement(
             shape=(config.num_experts, hidden_size, part.size),
-            offset=(mine.start, 0, part.start),
+            offset=(local.start, 0, part.start),
             is_expert=is_expert,
         )
         self.placements = {"gate": inner, "up": inner, "down": outer}
-        self.draws: dict[str, Draw] = {}
+        self.draws: dict[str, Initialiser] = {}
         self.gate_bias: nn.Parameter | None = None
         if config.has_biases:
-            self._add_biases(number, width)
-        self.shared = _Shared(hidden_size, config, layout) if config.shared_intermediate_size else None
+            self._add_biases(num_local, width)
+        self.shared = _SharedExpert(hidden_size, config, layout) if config.shared_intermediate_size else None
         self.register_buffer("counts", torch.zeros(config.num_experts, dtype=torch.int64), persistent=False)
 
-    def _add_biases(self, number: int, width: int) -> None:
+    def _add_biases(self, num_local: int, width: int) -> None:
         """Biases of this rank's experts."""
-        self.gate_bias = nn.Parameter(torch.empty(number, width))
-        self.up_bias = nn.Parameter(torch.empty(number, width))
-        self.down_bias = nn.Parameter(torch.empty(number, self.down.shape[1]))
+        self.gate_bias = nn.Parameter(torch.empty(num_local, width))
+        self.up_bias = nn.Parameter(torch.empty(num_local, width))
+        self.down_bias = nn.Parameter(torch.empty(num_local, self.down.shape[1]))
         for name in ("gate", "up", "down"):
-            place = self.placements[name]
-            self.placements[f"{name}_bias"] = replace(place, shape=place.shape[:2], offset=place.offset[:2])
+            placement = self.placements[name]
+            self.placements[f"{name}_bias"] = replace(
+                placement, shape=placement.shape[:2], offset=placement.offset[:2]
+            )
             self.draws[f"{name}_bias"] = constant(0.0)
         if self._layout.tp.size > 1:
             last = self.placements["down_bias"]
             is_owner = self._layout.tp.rank == 0
             self.placements["down_bias"] = replace(last, sums=("tp",), is_owner=is_owner)
 
-    def _results(self, rows: Tensor, exchange: Exchange) -> Tensor:
-        """Results of the rows' experts."""
-        gate, up = (self._product(rows, weight, exchange) for weight in (self.gate, self.up))
+    def _run_experts(self, rows: Tensor, exchange: Exchange) -> Tensor:
+        """Pass each row through its expert."""
+        ends = exchange.ends
+        gate, up = (grouped_mm(rows, weight, ends) for weight in (self.gate, self.up))
         if self.gate_bias is None:
-            return self._product(self._gated(gate, up), self.down, exchange)
-        places = torch.arange(len(rows), device=rows.device, dtype=exchange.ends.dtype)
-        expert_of_row = torch.searchsorted(exchange.ends, places, right=True)
+            return grouped_mm(self._activation(gate, up), self.down, ends)
+        indices = torch.arange(len(rows), device=rows.device, dtype=ends.dtype)
+        expert_of_row = torch.searchsorted(ends, indices, right=True)
         gate, up = gate + self.gate_bias[expert_of_row], up + self.up_bias[expert_of_row]
-        share = 1 / self._layout.tp.size  # all ranks hold the last bias, and their results add up
-        return (
-            self._product(self._gated(gate, up), self.down, exchange) + self.down_bias[expert_of_row] * share
-        )
+        share = 1 / self._layout.tp.size  # every rank adds the down bias, and their outputs are summed
+        return grouped_mm(self._activation(gate, up), self.down, ends) + self.down_bias[expert_of_row] * share
 
-    def _gated(self, gate: Tensor, up: Tensor) -> Tensor:
+    def _activation(self, gate: Tensor, up: Tensor) -> Tensor:
         limit = self._config.swiglu_limit
         if not limit:
             return swiglu(gate, up)
@@ -251,39 +226,33 @@ class Experts(nn.Module):
         if torch.is_grad_enabled():
             self.counts += exchange.counts
         rows = exchange.send(x_bsh.flatten(0, 1))
-        results_tkh = exchange.bring_back(self._results(rows, exchange))
+        results_tkh = exchange.bring_back(self._run_experts(rows, exchange))
         mixed_th = (results_tkh * gates_tk[..., None].to(results_tkh.dtype)).sum(dim=1)
         mixed_bsh = mixed_th.view_as(x_bsh)
         if self.shared is not None:
             mixed_bsh = mixed_bsh + self.shared(x_bsh)
         if loss.requires_grad:
-            mixed_bsh = _attach(mixed_bsh, loss, self.loss_scale)
+            mixed_bsh = _AuxiliaryLoss.apply(mixed_bsh, loss, self.loss_scale)  # type: ignore[no-untyped-call]
         return leave(mixed_bsh, self._layout)
 
-    @staticmethod
-    def _product(rows: Tensor, weights: Tensor, exchange: Exchange) -> Tensor:
-        return grouped_mm(rows, weights, exchange.ends)
-
     def _within_capacity(self, experts_tk: Tensor, batch_size: int) -> Tensor:
-        """Experts, with ``num_experts`` where one has its fill of a sequence: first come, first served."""
+        """Mark with ``num_experts`` the tokens that overflow an expert's capacity in their sequence."""
         config = self._config
         per_sequence = experts_tk.reshape(batch_size, -1)
         capacity = math.ceil((config.capacity_factor or 0.0) * per_sequence.shape[1] / config.num_experts)
         ones = functional.one_hot(per_sequence, config.num_experts)
-        place = (ones.cumsum(dim=1) * ones).sum(dim=-1)
-        return per_sequence.masked_fill(place > capacity, config.num_experts).view_as(experts_tk)
+        arrival = (ones.cumsum(dim=1) * ones).sum(dim=-1)
+        return per_sequence.masked_fill(arrival > capacity, config.num_experts).view_as(experts_tk)
 
     @torch.no_grad()
     def finish_step(self, *, moves: bool = True) -> dict[str, float]:
-        """Move the biases towards balance by the counts of the whole step, and forget these.
-
-        All ranks must call it alike.
+        """Update the router bias from the step's token counts, then reset them. A collective.
 
         Args:
-            moves: false: only forget, because the step was not taken.
+            moves: False: only reset, because the step was skipped.
 
         Returns:
-            ``least`` and ``most``: load of an expert in even shares; ``entropy`` of the loads, in nats.
+            ``least`` and ``most``: expert load relative to the mean; ``entropy`` of the loads, in nats.
         """
         counts = all_reduce(self.counts.clone(), self._layout.data).to(torch.float64)
         self.counts.zero_()
@@ -295,8 +264,8 @@ class Experts(nn.Module):
         return {"least": load.min().item(), "most": load.max().item(), "entropy": entropy.item()}
 
 
-class _Shared(nn.Module):
-    """The expert that every token goes to, within the region of the others."""
+class _SharedExpert(nn.Module):
+    """Expert for all tokens; runs in the tensor parallel region of the routed ones."""
 
     def __init__(self, hidden_size: int, config: ExpertsConfig, layout: Layout) -> None:
         super().__init__()
@@ -311,13 +280,9 @@ class _Shared(nn.Module):
         return functional.linear(swiglu(self.gate(x_bsh), self.up(x_bsh)), self.down)
 
 
-def _attach(values: Tensor, loss: Tensor, scale: LossScale) -> Tensor:
-    """The values, through which the gradient of a loss enters as well."""
-    result: Tensor = _Attach.apply(values, loss, scale)  # type: ignore[no-untyped-call]  # torch's
-    return result
+class _AuxiliaryLoss(torch.autograd.Function):
+    """Identity on the values, whose backward pass also backpropagates the loss."""
 
-
-class _Attach(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, values: Tensor, loss: Tensor, scale: LossScale) -> Tensor:
         ctx.scale, ctx.dtype = scale, loss.dtype

@@ -1,9 +1,9 @@
-"""Models as Hugging Face has them: their configs, as options of ours and back.
+"""Conversion between a Hugging Face (HF) ``config.json`` and ``TransformerConfig``.
 
     config.json ──► family_table: names and values ──► TransformerConfig
-                    family_options: rotation, windows, experts
+                    family_options: RoPE, windows, experts
 
-What a config says and is not understood here is refused where it would change what the model computes.
+An unsupported value is rejected if it would change what the model computes.
 """
 
 import functools
@@ -24,30 +24,30 @@ from tokenmill.models.family_options import (
     write_factors,
     write_latent,
     write_layers,
-    write_longrope,
+    write_rope,
     write_window_rope,
 )
 from tokenmill.models.family_table import FAMILIES, SIZES, Family
 from tokenmill.models.layer_configs import MambaConfig
-from tokenmill.models.tensor_names import Part
+from tokenmill.models.tensor_names import TensorPart
 from tokenmill.models.transformer_config import TransformerConfig
 
 _MAMBA_NEUTRAL = {"hidden_act": "silu", "use_bias": False, "use_conv_bias": True}
-_OFF = ("attn_logit_softcapping", "final_logit_softcapping")
-"""Keys whose null says that there is none, where a missing key has the family's default."""
+_NULL_IS_OFF = ("attn_logit_softcapping", "final_logit_softcapping")
+"""Keys for which null means off, while a missing key means the family's default."""
 _MAMBA_SEQ_LEN = 2048
-"""Positions that the published models of Mamba-2 were trained with; their configs do not say."""
+"""Training sequence length of the published Mamba-2 models, which their configs omit."""
 
 
 def read_config(theirs: Mapping[str, Any], *, where: str) -> tuple[TransformerConfig, int]:
-    """Our sizes of a model, and the positions that it was trained with.
+    """Model config and training sequence length of an HF config.
 
     Args:
         theirs: content of a ``config.json``.
         where: its name, for messages.
 
     Raises:
-        FormatError: the family is not known, a value is missing, or one asks for what is not built here.
+        FormatError: the family is unknown, or a value is missing or not supported.
     """
     name = theirs.get("model_type")
     if name not in FAMILIES:
@@ -55,122 +55,115 @@ def read_config(theirs: Mapping[str, Any], *, where: str) -> tuple[TransformerCo
             "a model of an unknown family", where=where, expected=", ".join(FAMILIES), got=str(name)
         )
     family = FAMILIES[str(name)]
-    theirs = {key: 0.0 if value is None and key in _OFF else value for key, value in theirs.items()}
+    theirs = {key: 0.0 if value is None and key in _NULL_IS_OFF else value for key, value in theirs.items()}
     theirs = {**family.defaults, **{key: value for key, value in theirs.items() if value is not None}}
     for key, value in (_MAMBA_NEUTRAL if name == "mamba2" else family.neutral).items():
         if theirs.get(key, value) != value:
             raise FormatError(
-                "a model that computes what is not built here",
+                "unsupported model option",
                 where=f"{where}, {key}",
                 expected=str(value),
                 got=str(theirs[key]),
             )
     try:
         if name == "mamba2":
-            return _of_mamba(theirs, where), int(theirs.get("max_position_embeddings", _MAMBA_SEQ_LEN))
-        return _of_attention(theirs, family, where), int(theirs["max_position_embeddings"])
+            return _read_mamba(theirs, where), int(theirs.get("max_position_embeddings", _MAMBA_SEQ_LEN))
+        return _read_attention(theirs, family, where), int(theirs["max_position_embeddings"])
     except KeyError as error:
         raise FormatError("a config lacks a value", where=where, expected=str(error.args[0])) from error
 
 
-def _of_attention(theirs: Mapping[str, Any], family: Family, where: str) -> TransformerConfig:
-    num_heads = int(theirs["num_attention_heads"])
-    usual = {
+def _read_attention(hf_config: Mapping[str, Any], family: Family, where: str) -> TransformerConfig:
+    num_heads = int(hf_config["num_attention_heads"])
+    defaults = {
         "num_key_value_heads": num_heads,
-        "head_dim": int(theirs["hidden_size"]) // num_heads,
+        "head_dim": int(hf_config["hidden_size"]) // num_heads,
         "tie_word_embeddings": False,
     }
-    theirs = {**usual, **theirs}
-    options = {name: theirs[key] for key, ours in SIZES.items() for name in ours}
-    for key, ours in family.keys.items():
-        options |= dict.fromkeys(ours, theirs[key]) if key in theirs else {}
+    hf_config = {**defaults, **hf_config}
+    options = {name: hf_config[key] for key, names in SIZES.items() for name in names}
+    for key, names in family.keys.items():
+        options |= dict.fromkeys(names, hf_config[key]) if key in hf_config else {}
     return TransformerConfig(
         **{
             **options,
             **family.options,
-            **read_rope(theirs, family, where),
-            **read_layers(theirs, family, where),
-            **read_experts(theirs, family, where),
-            **read_factors(theirs, family),
-            **read_latent(theirs, family),
+            **read_rope(hf_config, family, where),
+            **read_layers(hf_config, family, where),
+            **read_experts(hf_config, family, where),
+            **read_factors(hf_config, family),
+            **read_latent(hf_config, family),
         }
     )
 
 
-def _of_mamba(theirs: Mapping[str, Any], where: str) -> TransformerConfig:
-    least, most = theirs.get("time_step_limit", (0.0, math.inf))
-    most = math.inf if isinstance(most, Mapping) else most  # infinity, as newer files have it
-    if (least, most) != (0.0, math.inf):
+def _read_mamba(hf_config: Mapping[str, Any], where: str) -> TransformerConfig:
+    low, high = hf_config.get("time_step_limit", (0.0, math.inf))
+    high = math.inf if isinstance(high, Mapping) else high  # infinity, as newer files have it
+    if (low, high) != (0.0, math.inf):
         raise FormatError(
-            "bounds of the steps of Mamba are not built here",
+            "time step limits of Mamba are not supported",
             where=f"{where}, time_step_limit",
             expected="0 and infinity",
-            got=f"{least} and {most}",
+            got=f"{low} and {high}",
         )
     mamba = MambaConfig(
-        num_heads=int(theirs["num_heads"]),
-        head_dim=int(theirs["head_dim"]),
-        state_size=int(theirs["state_size"]),
-        num_groups=int(theirs["n_groups"]),
-        conv_size=int(theirs["conv_kernel"]),
-        min_dt=float(theirs["time_step_min"]),
-        max_dt=float(theirs["time_step_max"]),
+        num_heads=int(hf_config["num_heads"]),
+        head_dim=int(hf_config["head_dim"]),
+        state_size=int(hf_config["state_size"]),
+        num_groups=int(hf_config["n_groups"]),
+        conv_size=int(hf_config["conv_kernel"]),
+        min_dt=float(hf_config["time_step_min"]),
+        max_dt=float(hf_config["time_step_max"]),
     )
     return TransformerConfig(
-        vocab_size=int(theirs["vocab_size"]),
-        hidden_size=int(theirs["hidden_size"]),
-        num_layers=int(theirs["num_hidden_layers"]),
+        vocab_size=int(hf_config["vocab_size"]),
+        hidden_size=int(hf_config["hidden_size"]),
+        num_layers=int(hf_config["num_hidden_layers"]),
         num_heads=mamba.num_heads,  # no block attends: any numbers would do
         num_kv_heads=mamba.num_heads,
         head_dim=64,
         intermediate_size=0,
-        norm_eps=float(theirs["layer_norm_epsilon"]),
-        tied_embeddings=bool(theirs.get("tie_word_embeddings", False)),
+        norm_eps=float(hf_config["layer_norm_epsilon"]),
+        tied_embeddings=bool(hf_config.get("tie_word_embeddings", False)),
         mamba=mamba,
     )
 
 
 def write_config(config: TransformerConfig, *, seq_len: int, dtype: str) -> dict[str, Any]:
-    """Content of a ``config.json``: of the family that has just the options of a model.
-
-    Args:
-        config: our sizes.
-        seq_len: positions that it was trained with.
-        dtype: of its tensors.
-
-    Raises:
-        FormatError: no family has these options together.
-    """
+    """Content of ``config.json`` in the family that ``family_of`` picks; raises what that raises."""
     return _write(config, family_of(config), seq_len=seq_len, dtype=dtype)
 
 
 def _write(config: TransformerConfig, name: str, *, seq_len: int, dtype: str) -> dict[str, Any]:
-    """The content as a family has it, whether it can say all options or not."""
-    theirs: dict[str, Any] = {
+    """Content of ``config.json`` in a family, without the options that it cannot express."""
+    hf_config: dict[str, Any] = {
         "architectures": [FAMILIES[name].architecture],
         "model_type": name,
         "dtype": dtype,
-        "torch_dtype": dtype,  # of readers before transformers 4.56
+        "torch_dtype": dtype,  # for transformers before 4.56
         "vocab_size": config.vocab_size,
         "hidden_size": config.hidden_size,
         "num_hidden_layers": config.num_layers,
         **FAMILIES[name].neutral,
         "max_position_embeddings": seq_len,
         "tie_word_embeddings": config.tied_embeddings,
-        "pad_token_id": None,  # that of a family may be beyond the vocabulary
+        "pad_token_id": None,  # a family's default may be outside the vocabulary
     }
-    return theirs | (_write_mamba(config) if name == "mamba2" else _write_attention(config, FAMILIES[name]))
+    return hf_config | (
+        _write_mamba(config) if name == "mamba2" else _write_attention(config, FAMILIES[name])
+    )
 
 
 def _write_attention(config: TransformerConfig, family: Family) -> dict[str, Any]:
-    keys, rotating = {**SIZES, **family.keys}, config.rope_dim or config.head_dim
-    rope = _write_rope(config)
-    values = {key: getattr(config, ours[0]) for key, ours in keys.items()}
+    keys, rope_dim = {**SIZES, **family.keys}, config.rope_dim or config.head_dim
+    rope = write_rope(config)
+    values = {key: getattr(config, names[0]) for key, names in keys.items()}
     return {
-        **{key: None if key in _OFF and not value else value for key, value in values.items()},
+        **{key: None if key in _NULL_IS_OFF and not value else value for key, value in values.items()},
         **(write_window_rope(config, rope) if family.has_window_theta else rope),
         **write_factors(config, family),
-        **({"partial_rotary_factor": rotating / config.head_dim} if family.rotates_part else {}),
+        **({"partial_rotary_factor": rope_dim / config.head_dim} if family.rotates_part else {}),
         **write_layers(config, family),
         **write_experts(config, family),
         **write_latent(config, family),
@@ -197,7 +190,7 @@ def _write_mamba(config: TransformerConfig) -> dict[str, Any]:
 
 @functools.lru_cache(maxsize=64)
 def family_of(config: TransformerConfig) -> str:
-    """Name of the first family whose config says just the options of a model.
+    """First family whose ``config.json`` preserves all options of a model in a round trip.
 
     Raises:
         FormatError: no family has these options together.
@@ -207,13 +200,13 @@ def family_of(config: TransformerConfig) -> str:
         if (name == "mamba2") != (config.mamba is not None):
             continue
         try:
-            found, _ = read_config(_write(config, name, seq_len=1, dtype=""), where=name)
-        except (ConfigError, FormatError):  # the family cannot even say it
+            restored, _ = read_config(_write(config, name, seq_len=1, dtype=""), where=name)
+        except (ConfigError, FormatError):  # the family cannot express it
             continue
-        if without_training(found) == wanted:
+        if without_training(restored) == wanted:
             return name
-    usual = {field.name: field.default for field in fields(config) if field.default is not MISSING}
-    differing = [name for name, value in usual.items() if getattr(config, name) != value]
+    defaults = {field.name: field.default for field in fields(config) if field.default is not MISSING}
+    differing = [name for name, value in defaults.items() if getattr(config, name) != value]
     raise FormatError(
         "no family of models has these options together",
         where="config.json",
@@ -223,11 +216,11 @@ def family_of(config: TransformerConfig) -> str:
 
 
 def without_training(config: TransformerConfig) -> TransformerConfig:
-    """The same sizes without what is of training alone, and without sizes that nothing has."""
+    """Normalise a config for comparison: reset training-only options and unused sizes."""
     config = replace(config, mup_base_hidden_size=0, mup_base_head_dim=0)
     if config.experts is not None:
         experts = replace(config.experts, balance_loss=0.0, z_loss=0.0)
-        if config.latent is not None:  # the one family whose files have a place for the biases
+        if config.latent is not None:  # only this family stores the router bias
             experts = replace(experts, bias_rate=0.0)
         width = config.intermediate_size if config.num_dense_layers else experts.intermediate_size
         config = replace(config, experts=experts, intermediate_size=width)
@@ -236,29 +229,6 @@ def without_training(config: TransformerConfig) -> TransformerConfig:
     return config
 
 
-def tensor_table(config: TransformerConfig) -> dict[str, tuple[Part, ...]]:
-    """Name of each of their tensors -> ours that make it up, one after the other."""
+def tensor_table(config: TransformerConfig) -> dict[str, tuple[TensorPart, ...]]:
+    """HF tensor name -> the parameters it holds, in order."""
     return tensor_names.tensor_table(config, FAMILIES[family_of(config)])
-
-
-def _write_rope(config: TransformerConfig) -> dict[str, Any]:
-    """Options of the rotation in both spellings: ``rope_parameters`` is that of transformers 5."""
-    theta = {"rope_theta": config.rope_theta}
-    if config.rope_scaling == "none":
-        return {**theta, "rope_scaling": None, "rope_parameters": {**theta, "rope_type": "default"}}
-    if config.rope_scaling == "longrope":
-        return write_longrope(config)
-    rope: dict[str, Any] = {"rope_type": config.rope_scaling, "factor": config.rope_factor}
-    if config.rope_scaling != "linear":
-        rope["original_max_position_embeddings"] = config.rope_original_seq_len
-    if config.rope_scaling == "llama3":
-        rope |= {"low_freq_factor": config.rope_min_turns, "high_freq_factor": config.rope_max_turns}
-    if config.rope_scaling == "yarn":
-        rope |= {"beta_slow": config.rope_min_turns, "beta_fast": config.rope_max_turns}
-        rope |= {"attention_factor": config.rope_magnitude} if config.rope_magnitude else {}
-        rope |= {} if config.rope_truncate else {"truncate": False}
-        rope |= {"mscale_all_dim": config.rope_score_mscale} if config.rope_score_mscale else {}
-        if config.query_growth:  # llama.cpp's converter takes the magnitude from mscale_all_dim alone
-            mscale = float(config.rope_magnitude == 1)
-            rope |= {"llama_4_scaling_beta": config.query_growth, "mscale": 1.0, "mscale_all_dim": mscale}
-    return {**theta, "rope_scaling": rope, "rope_parameters": {**theta, **rope}}

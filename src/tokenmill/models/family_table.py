@@ -1,8 +1,8 @@
-"""Table of the families of decoders that Hugging Face has and that are built here.
+"""Table of the supported Hugging Face (HF) model families.
 
-An entry maps names and values: keys of ``config.json`` to options of ``TransformerConfig``, and modules of a
-block to ours. What a family computes otherwise than Llama is in those options; no code asks for a family.
-Sources: configuration_*.py and modeling_*.py of transformers 5.
+An entry maps keys of ``config.json`` to fields of ``TransformerConfig``, and HF modules of a block to
+tokenmill modules. All differences from Llama are options; the decoder never branches on a family. Sources:
+configuration_*.py and modeling_*.py of transformers 5.
 """
 
 from collections.abc import Mapping
@@ -25,7 +25,7 @@ SIZES: Names = MappingProxyType(
         "tie_word_embeddings": ("tied_embeddings",),
     }
 )
-"""Keys that all families with attention have -> our fields."""
+"""Keys common to all families with attention -> ``TransformerConfig`` fields."""
 _BIASES = {"attention_bias": ("qkv_bias", "output_bias")}
 _HEADS = {
     f"self_attn.{letter}_proj": (f"attention.{name}",)
@@ -33,83 +33,82 @@ _HEADS = {
 }
 _HEAD_NORMS = {"self_attn.q_norm": ("attention.query_norm",), "self_attn.k_norm": ("attention.key_norm",)}
 _ATTENTION = {**_HEADS, "self_attn.o_proj": ("attention.output",)}
-_GATED = {"mlp.gate_proj": ("mlp.gate",), "mlp.up_proj": ("mlp.up",), "mlp.down_proj": ("mlp.down",)}
-_FUSED_GATED = {"mlp.gate_up_proj": ("mlp.gate", "mlp.up"), "mlp.down_proj": ("mlp.down",)}
+_MLP = {"mlp.gate_proj": ("mlp.gate",), "mlp.up_proj": ("mlp.up",), "mlp.down_proj": ("mlp.down",)}
+_FUSED_MLP = {"mlp.gate_up_proj": ("mlp.gate", "mlp.up"), "mlp.down_proj": ("mlp.down",)}
 _NORMS = {"input_layernorm": ("attention_norm",), "post_attention_layernorm": ("mlp_norm",)}
-_LLAMA = {**_NORMS, **_ATTENTION, **_GATED}
+_LLAMA = {**_NORMS, **_ATTENTION, **_MLP}
 
 
 @dataclass(frozen=True, kw_only=True)
 class ExpertNames:
-    """Names of a family for its mixture of experts."""
+    """Config keys and module names of a family's MoE layer."""
 
     keys: Names
     """Field of ``ExpertsConfig`` -> keys of the config that may hold it, the one to write first."""
     router: str
     """Module of the router."""
     experts: Mapping[str, str] = field(default_factory=lambda: MappingProxyType({}))
-    """Module of an expert, its number being {} -> our parameter."""
+    """HF module of an expert, with {} for its index -> tokenmill parameter."""
     stacked: Names = field(default_factory=lambda: MappingProxyType({}))
-    """Tensor of all experts, its matrices transposed -> ours, which alternate in its last dim."""
+    """HF tensor of all experts, transposed -> the parameters interleaved in its last dim."""
     shared: str = ""
-    """Module of the expert that every token goes to."""
+    """Module of the shared expert."""
     shared_count: str = ""
-    """Key of the config: how many times as wide as the others that one is."""
+    """Config key: width of the shared expert, in multiples of a routed one."""
     dense_count: str = ""
-    """Key of the config: number of first blocks without experts; empty: ``mlp_only_layers`` lists them."""
+    """Config key: number of leading dense blocks; empty: ``mlp_only_layers`` lists them."""
     choice_bias: str = ""
-    """Tensor that is added to scores where experts are chosen."""
+    """Tensor added to the scores for the choice of experts."""
     options: Mapping[str, Any] = field(default_factory=lambda: MappingProxyType({}))
     """Fields of ``ExpertsConfig`` that have one value in all models of the family."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Family:
-    """Names and values of one family."""
+    """Mapping between one HF ``model_type`` and tokenmill; the defaults describe Llama."""
 
     architecture: str
-    """Class of transformers."""
+    """Model class in transformers."""
     modules: Names = field(default_factory=lambda: MappingProxyType(_LLAMA))
-    """Module of a block -> ours that make it up, one after the other."""
+    """HF module of a block -> the tokenmill modules that it concatenates."""
     vectors: Mapping[str, str] = field(default_factory=lambda: MappingProxyType({}))
-    """Tensor of a block that is no module's weight or bias -> ours."""
+    """HF tensor of a block that is not a module's weight or bias -> tokenmill parameter."""
     keys: Names = field(default_factory=lambda: MappingProxyType({}))
-    """Further keys of the config -> our fields that have their value."""
+    """Config keys beyond ``SIZES`` -> the ``TransformerConfig`` fields they set."""
     options: Mapping[str, Any] = field(default_factory=lambda: MappingProxyType({}))
-    """Our fields that have one value in all models of the family."""
+    """``TransformerConfig`` fields that are fixed for the family."""
     defaults: Mapping[str, Any] = field(default_factory=lambda: MappingProxyType({}))
-    """Meaning of keys that a config lacks."""
+    """Values of missing config keys."""
     neutral: Mapping[str, Any] = field(default_factory=lambda: MappingProxyType({"hidden_act": "silu"}))
-    """Keys of the config that may have no other value."""
+    """Config key -> its only supported value."""
     window: Literal["none", "all", "by_layer"] = "none"
     """Blocks with a sliding window: none, all, or those that ``layer_types`` names."""
     has_window_switch: bool = False
     """There is no window without ``use_sliding_window``."""
     scalings: tuple[str, ...] = ("default", "linear", "llama3", "yarn")
-    """Ways to stretch rotary wave lengths."""
+    """Supported RoPE scaling types."""
     old_longrope: tuple[str, ...] = ()
     """Earlier names of longrope."""
     skips_rotation: bool = False
-    """Some blocks do not rotate, those with 0 in ``no_rope_layers``."""
+    """Blocks with 0 in ``no_rope_layers`` have no RoPE."""
     rotates_part: bool = False
-    """A share of the dims of a head rotates, ``partial_rotary_factor``."""
+    """RoPE covers only ``partial_rotary_factor`` of a head."""
     rotates_neighbours: bool = False
-    """Dim 2i turns with 2i + 1, and not with the one half of the rotating dims further."""
+    """Interleaved RoPE: dim 2i pairs with 2i + 1, instead of i with i + rope_dim / 2."""
     has_window_theta: bool = False
-    """Blocks with the sliding window have a base of rotary wave lengths of their own."""
+    """Sliding-window blocks have their own RoPE base."""
     has_query_growth: bool = False
-    """Queries grow with their position, by ``llama_4_scaling_beta`` among the options of the rotation."""
+    """Queries are scaled by position, by the RoPE key ``llama_4_scaling_beta``."""
     has_latent: bool = False
-    """Keys and values are made of a short vector for each position."""
+    """Multi-head latent attention."""
     has_root_factors: bool = False
     """The embedding is multiplied by √hidden_size, and scores are divided by √query_pre_attn_scalar."""
     experts: ExpertNames | None = None
-    """Names of the experts."""
 
 
 _GEMMA2 = {
     **_ATTENTION,
-    **_GATED,
+    **_MLP,
     "input_layernorm": ("attention_norm",),
     "post_attention_layernorm": ("attention_end_norm",),
     "pre_feedforward_layernorm": ("mlp_norm",),
@@ -136,7 +135,7 @@ _QWEN3 = {**_LLAMA, **_HEAD_NORMS}
 _OLMO = {
     **_ATTENTION,
     **_HEAD_NORMS,
-    **_GATED,
+    **_MLP,
     "post_attention_layernorm": ("attention_end_norm",),
     "post_feedforward_layernorm": ("mlp_end_norm",),
 }
@@ -168,7 +167,7 @@ FAMILIES: Mapping[str, Family] = MappingProxyType(
                 },
             ),
         ),
-        "mamba2": Family(architecture="Mamba2ForCausalLM"),  # its names stand in tensor_names.py
+        "mamba2": Family(architecture="Mamba2ForCausalLM"),  # tensor names: see tensor_names.py
         "qwen3": Family(
             architecture="Qwen3ForCausalLM",
             modules=_QWEN3,
@@ -237,7 +236,7 @@ FAMILIES: Mapping[str, Family] = MappingProxyType(
                 **_NORMS,
                 "self_attn.qkv_proj": ("attention.query", "attention.key", "attention.value"),
                 "self_attn.o_proj": ("attention.output",),
-                **_FUSED_GATED,
+                **_FUSED_MLP,
             },
             window="all",
             scalings=("default", "longrope"),
@@ -248,7 +247,7 @@ FAMILIES: Mapping[str, Family] = MappingProxyType(
             architecture="Glm4ForCausalLM",
             modules={
                 **_ATTENTION,
-                **_FUSED_GATED,
+                **_FUSED_MLP,
                 "input_layernorm": ("attention_norm",),
                 "post_self_attn_layernorm": ("attention_end_norm",),
                 "post_attention_layernorm": ("mlp_norm",),
@@ -326,7 +325,7 @@ FAMILIES: Mapping[str, Family] = MappingProxyType(
         ),
         "deepseek_v3": Family(
             architecture="DeepseekV3ForCausalLM",
-            modules={**_NORMS, **_LATENT, **_GATED},
+            modules={**_NORMS, **_LATENT, **_MLP},
             defaults={
                 "n_group": 8,
                 "topk_group": 4,
@@ -369,4 +368,4 @@ FAMILIES: Mapping[str, Family] = MappingProxyType(
         ),
     }
 )
-"""Name of a family, ``model_type`` of its configs -> names and values."""
+"""Families by ``model_type``."""

@@ -1,7 +1,7 @@
 """Models in GGUF files, the format of llama.cpp (ggml repository, docs/gguf.md).
 
-Weights are unpacked from any of its block formats to float32. ``gguf_table`` says which of our tensors make
-up those of a file, ``gguf_config`` what the metadata mean.
+Weights of any block format are dequantised to float32. ``gguf_table`` maps the tensors, ``gguf_config`` the
+metadata.
 """
 
 import re
@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from tokenmill.errors import FormatError
-from tokenmill.models.convert import assembled, check_names, shapes_of
+from tokenmill.models.convert import assemble_parameters, check_names, shapes_of
 from tokenmill.models.gguf_config import (
     FACTORS,
     LONGROPE_FACTORS,
@@ -38,44 +38,44 @@ def parts_of(url: str) -> list[str]:
     >>> parts_of("small.gguf")
     ['small.gguf']
     """
-    found = re.fullmatch(r"(.*)-\d{5}-of-(\d{5})\.gguf", url)
-    if not found:
+    match = re.fullmatch(r"(.*)-\d{5}-of-(\d{5})\.gguf", url)
+    if not match:
         return [url]
-    return [f"{found[1]}-{number:05d}-of-{found[2]}.gguf" for number in range(1, int(found[2]) + 1)]
+    return [f"{match[1]}-{number:05d}-of-{match[2]}.gguf" for number in range(1, int(match[2]) + 1)]
 
 
 class GgufModel:
-    """A model in GGUF, be it local, in a store or on the Hub.
+    """GGUF model: local, in an object store or on the Hub.
 
     Args:
         url: the file, or any of several into which it is split.
 
     Raises:
         InputError: there is no such file.
-        FormatError: it is no GGUF file, or holds an architecture that is not known here.
+        FormatError: it is not a GGUF file, or its architecture is unknown.
         MissingExtraError: the package gguf is not installed.
 
     Attributes:
-        metadata: what the file says of itself, plain values by the file's own keys.
-        config: sizes of the model.
-        seq_len: positions that it was trained with.
+        metadata: the file's metadata as plain values.
+        config: model config.
+        seq_len: training sequence length.
     """
 
     def __init__(self, url: str) -> None:
         self._url, self._copies = url, LocalCopies()
         files = [GgufFile(self._copies.path_of(part), where=part) for part in parts_of(url)]
         self._packed = {name: tensor for file in files for name, tensor in file.tensors.items()}
-        self.metadata = files[0].metadata  # the others repeat nothing
+        self.metadata = files[0].metadata  # only the first part has them
         metadata = Metadata(self.metadata, where=url)
         self._architecture = ARCHITECTURES[metadata.architecture]
         shapes = {name: tensor.shape for name, tensor in self._packed.items()}
         self.config = read_sizes(metadata, shapes, where=url)
         if FACTORS in self._packed:
-            factors = self._unpacked(FACTORS, self._packed.pop(FACTORS))
+            factors = self._dequantise(FACTORS, self._packed.pop(FACTORS))
             self.config = with_factors(self.config, factors, where=url)
-        if found := [name for name in LONGROPE_FACTORS if name in self._packed]:
-            check_names(found, LONGROPE_FACTORS, where=url)
-            factors_of_each = [self._unpacked(name, self._packed.pop(name)) for name in found]
+        if factor_names := [name for name in LONGROPE_FACTORS if name in self._packed]:
+            check_names(factor_names, LONGROPE_FACTORS, where=url)
+            factors_of_each = [self._dequantise(name, self._packed.pop(name)) for name in factor_names]
             self.config = with_longrope(self.config, metadata, factors_of_each)
         self.seq_len = int(metadata.number("context_length"))
 
@@ -83,23 +83,23 @@ class GgufModel:
         """Name -> weight in float32, one after another.
 
         Raises:
-            FormatError: a tensor is missing, belongs to nothing, or has another shape or an unknown format.
+            FormatError: a tensor is missing or unexpected, or has the wrong shape or an unknown format.
         """
         table, halves = tensor_table(self.config, self._architecture), _HALVES
-        found = {name.replace(half, "attn_kv_b") for name in self._packed for half in halves if half in name}
-        found |= {name for name in self._packed if not any(half in name for half in halves)}
-        check_names(found, table, where=self._url)
-        yield from assembled(table, shapes_of(self.config), self._read, where=self._url)
+        names = {name.replace(half, "attn_kv_b") for name in self._packed for half in halves if half in name}
+        names |= {name for name in self._packed if not any(half in name for half in halves)}
+        check_names(names, table, where=self._url)
+        yield from assemble_parameters(table, shapes_of(self.config), self._read, where=self._url)
 
     def _read(self, name: str) -> Tensor:
-        """A tensor as our modules have it, rows aside."""
+        """A tensor in tokenmill's convention, except for the row order."""
         if name in self._packed:
-            value = torch.from_numpy(self._unpacked(name, self._packed[name]))
+            value = torch.from_numpy(self._dequantise(name, self._packed[name]))
             return from_file(name, value, self._architecture)
         keys, values = (self._read(name.replace("attn_kv_b", half)) for half in _HALVES)
         return torch.cat([keys.transpose(1, 2), values], dim=1).flatten(0, 1)
 
-    def _unpacked(self, name: str, packed: PackedTensor) -> "np.ndarray[Any, Any]":
+    def _dequantise(self, name: str, packed: PackedTensor) -> "np.ndarray[Any, Any]":
         """Values of a tensor in float32."""
         try:
             return packed.unpacked()

@@ -1,8 +1,8 @@
-"""Sizes of a model from the metadata of its GGUF file (ggml repository, docs/gguf.md), and back.
+"""Model config from GGUF metadata (ggml repository, docs/gguf.md).
 
-Every value under the name of the architecture must be understood: one that is passed over may change what the
-model computes. The tensors say the rest: which matrices have a bias, and by which factors Llama 3.1 and later
-stretch their wave lengths (``rope_freqs.weight``).
+Every key under the architecture's prefix must be understood: an ignored one may change what the model
+computes. Biases, and the RoPE scaling of Llama 3.1 and later (``rope_freqs.weight``), follow from the
+tensors.
 """
 
 import math
@@ -16,7 +16,7 @@ import torch
 from tokenmill.errors import FormatError
 from tokenmill.models.gguf_table import ARCHITECTURES, Architecture
 from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig, MambaConfig
-from tokenmill.models.rotation import rotary_frequencies, rotary_magnitude
+from tokenmill.models.rope import rotary_frequencies, rotary_magnitude
 from tokenmill.models.transformer_config import TransformerConfig
 
 FACTORS = "rope_freqs.weight"
@@ -32,23 +32,16 @@ _NEUTRAL: Mapping[str, Any] = {
     "rope.scaling.yarn_ext_factor": 1.0,
 }
 """Values that change nothing."""
-_LONGEST = 1 << 20
+_MAX_ORIGINAL_SEQ_LEN = 1 << 20
 _SIGMOID = 2
 """Value of ``expert_gating_func``."""
 
 
 class Metadata:
-    """Values of a GGUF file under the name of its architecture.
-
-    Args:
-        values: all metadata of the file.
-        where: the file, for messages.
+    """Metadata under the prefix of a GGUF file's ``architecture``; tracks which keys were read.
 
     Raises:
-        FormatError: the architecture is not known.
-
-    Attributes:
-        architecture: its name.
+        FormatError: the architecture is unknown.
     """
 
     def __init__(self, values: Mapping[str, Any], *, where: str) -> None:
@@ -79,7 +72,7 @@ class Metadata:
         value = self._required(name) if default is None else self._values.get(name, default)
         if not isinstance(value, (int, float)):
             raise FormatError(
-                "a value that differs between blocks is not built here",
+                "per-block values are not supported",
                 where=f"{self._where}, {name}",
                 expected="a number",
                 got=str(value)[:100],
@@ -87,13 +80,13 @@ class Metadata:
         return value
 
     def word(self, key: str, default: str) -> str:
-        """A word."""
+        """A string."""
         name = f"{self.architecture}.{key}"
         self._read.add(name)
         return str(self._values.get(name, default))
 
     def has(self, key: str) -> bool:
-        """Whether the file says a value."""
+        """Whether the file has a key."""
         return f"{self.architecture}.{key}" in self._values
 
     def items(self, key: str) -> list[Any] | None:
@@ -105,11 +98,7 @@ class Metadata:
         return list(self._values[name])
 
     def check_all_read(self) -> None:
-        """Refuse values that were not asked for.
-
-        Raises:
-            FormatError: there is one that may change what the model computes.
-        """
+        """Raise FormatError if a key that was not read may change what the model computes."""
         prefix = f"{self.architecture}."
         for name, value in self._values.items():
             key = name.removeprefix(prefix)
@@ -118,7 +107,7 @@ class Metadata:
             if key in _NEUTRAL and value == _NEUTRAL[key]:
                 continue
             raise FormatError(
-                "a GGUF model with an option that is not built here",
+                "unsupported GGUF option",
                 where=f"{self._where}, {name}",
                 expected=str(_NEUTRAL.get(key, "no such value")),
                 got=str(value)[:100],
@@ -126,15 +115,10 @@ class Metadata:
 
 
 def read_sizes(metadata: Metadata, shapes: Mapping[str, tuple[int, ...]], *, where: str) -> TransformerConfig:
-    """Our sizes of a model, without the factors of rotary frequencies, which are tensors.
-
-    Args:
-        metadata: values of the file.
-        shapes: name of a tensor of the file -> its shape.
-        where: the file, for messages.
+    """Model config from metadata and tensor shapes, without the RoPE factors, which are tensors.
 
     Raises:
-        FormatError: a value is missing, or asks for what is not built here.
+        FormatError: a value is missing or not supported.
     """
     architecture = ARCHITECTURES[metadata.architecture]
     if "token_embd.weight" not in shapes:
@@ -143,12 +127,12 @@ def read_sizes(metadata: Metadata, shapes: Mapping[str, tuple[int, ...]], *, whe
         "vocab_size": shapes["token_embd.weight"][0],
         "hidden_size": int(metadata.number("embedding_length")),
         "num_layers": int(metadata.number("block_count")),
-        "norm_eps": shortest(metadata.number("attention.layer_norm_rms_epsilon")),
+        "norm_eps": shortest_decimal(metadata.number("attention.layer_norm_rms_epsilon")),
         "tied_embeddings": "output.weight" not in shapes,
         "intermediate_size": int(metadata.number("feed_forward_length")),
     }
     if metadata.architecture == "mamba2":
-        values |= _recurrence(metadata)
+        values |= _mamba(metadata)
     else:
         values |= _heads(metadata, shapes, values["hidden_size"], where)
         values |= _blocks(metadata, architecture, values["num_layers"])
@@ -157,7 +141,7 @@ def read_sizes(metadata: Metadata, shapes: Mapping[str, tuple[int, ...]], *, whe
         values |= _factors(architecture, values)
     for key, name in architecture.keys.items():
         if metadata.has(key):
-            values[name] = shortest(metadata.number(key))
+            values[name] = shortest_decimal(metadata.number(key))
     config = TransformerConfig(**{**values, **architecture.options})
     metadata.check_all_read()
     return config
@@ -166,7 +150,7 @@ def read_sizes(metadata: Metadata, shapes: Mapping[str, tuple[int, ...]], *, whe
 def _heads(
     metadata: Metadata, shapes: Mapping[str, tuple[int, ...]], hidden_size: int, where: str
 ) -> dict[str, Any]:
-    """Heads, and what the tensors say of them."""
+    """Attention sizes, and the biases that the tensors show."""
     architecture = ARCHITECTURES[metadata.architecture]
     num_heads = int(metadata.number("attention.head_count"))
     num_kv_heads = int(metadata.number("attention.head_count_kv", num_heads))
@@ -175,27 +159,32 @@ def _heads(
     if rank := int(metadata.number("attention.kv_lora_rank")) if architecture.has_latent else 0:
         head_dim = int(metadata.number("attention.key_length_mla", head_dim))
         value_dim = int(metadata.number("attention.value_length_mla", value_dim))
-    turning = int(metadata.number("rope.dimension_count", head_dim))
-    for key, found in (("attention.value_length", value_dim), ("rope.dimension_count", turning)):
-        if found != head_dim and not (rank or (architecture.rotates_part and key.startswith("rope"))):
+    rope_dim = int(metadata.number("rope.dimension_count", head_dim))
+    for key, width in (("attention.value_length", value_dim), ("rope.dimension_count", rope_dim)):
+        if width != head_dim and not (rank or (architecture.rotates_part and key.startswith("rope"))):
             raise FormatError(
-                "heads of several widths are not built here",
+                "heads of several widths are not supported",
                 where=f"{where}, {key}",
                 expected=str(head_dim),
-                got=str(found),
+                got=str(width),
             )
     if rank:
         latent = LatentConfig(
             rank=rank, value_dim=value_dim, query_rank=int(metadata.number("attention.q_lora_rank", 0))
         )
-        sharpening = shortest(metadata.number("rope.scaling.yarn_log_multiplier", 0) / 0.1)
-        heads = {"num_heads": num_heads, "num_kv_heads": num_heads, "head_dim": head_dim, "rope_dim": turning}
-        return {**heads, "latent": latent, "rope_score_mscale": sharpening}
+        mscale = shortest_decimal(metadata.number("rope.scaling.yarn_log_multiplier", 0) / 0.1)
+        heads = {
+            "num_heads": num_heads,
+            "num_kv_heads": num_heads,
+            "head_dim": head_dim,
+            "rope_dim": rope_dim,
+        }
+        return {**heads, "latent": latent, "rope_score_mscale": mscale}
     return {
         "num_heads": num_heads,
         "num_kv_heads": num_kv_heads,
         "head_dim": head_dim,
-        "rope_dim": 0 if turning == head_dim else turning,
+        "rope_dim": 0 if rope_dim == head_dim else rope_dim,
         "qkv_bias": any(f"blk.0.{name}.bias" in shapes for name in ("attn_q", "attn_qkv")),
         "output_bias": "blk.0.attn_output.bias" in shapes,
         "mlp_bias": "blk.0.ffn_up.bias" in shapes,
@@ -203,23 +192,25 @@ def _heads(
 
 
 def _blocks(metadata: Metadata, architecture: Architecture, num_layers: int) -> dict[str, Any]:
-    """The rotation, and which blocks have a sliding window."""
+    """RoPE bases, blocks without RoPE, and blocks with a sliding window."""
     theta = float(metadata.number("rope.freq_base", 10_000.0))
     layers = range(1, num_layers + 1)
-    found: dict[str, Any] = {"rope_theta": theta}
+    options: dict[str, Any] = {"rope_theta": theta}
     if every := architecture.still_every:
         rotates = metadata.items("attention.rope_pattern") or [layer % every for layer in layers]
-        found["no_rope_layers"] = tuple(layer for layer in range(num_layers) if not rotates[layer])
+        options["no_rope_layers"] = tuple(layer for layer in range(num_layers) if not rotates[layer])
     window = int(metadata.number("attention.sliding_window", 0))
-    near = architecture.window_theta
-    near_theta = float(metadata.number("rope.freq_base_swa", theta if near is None else near))
+    default_theta = architecture.window_theta
+    window_theta = float(
+        metadata.number("rope.freq_base_swa", theta if default_theta is None else default_theta)
+    )
     if not window:
-        return found
-    found["sliding_window"] = window
+        return options
+    options["sliding_window"] = window
     if every := architecture.window_every:
         slides = metadata.items("attention.sliding_window_pattern") or [layer % every for layer in layers]
-        found["full_layers"] = tuple(layer for layer in range(num_layers) if not slides[layer])
-    return found | {"window_rope_theta": near_theta}
+        options["full_layers"] = tuple(layer for layer in range(num_layers) if not slides[layer])
+    return options | {"window_rope_theta": window_theta}
 
 
 def _experts(metadata: Metadata, architecture: Architecture, intermediate_size: int) -> dict[str, Any]:
@@ -235,7 +226,7 @@ def _experts(metadata: Metadata, architecture: Architecture, intermediate_size: 
         shared_intermediate_size=int(metadata.number("expert_shared_count", 0)) * width,
         score="sigmoid" if metadata.number("expert_gating_func", 1) == _SIGMOID else "softmax",
         normalise_gates=bool(metadata.number("expert_weights_norm", not architecture.has_latent)),
-        gate_scale=shortest(metadata.number("expert_weights_scale", 1)) or 1.0,
+        gate_scale=shortest_decimal(metadata.number("expert_weights_scale", 1)) or 1.0,
         num_groups=int(metadata.number("expert_group_count", 1)) or 1,
         num_active_groups=int(metadata.number("expert_group_used_count", 1)) or 1,
         **architecture.experts,
@@ -247,14 +238,14 @@ def _factors(architecture: Architecture, values: Mapping[str, Any]) -> dict[str,
     """Factors that llama.cpp takes from the sizes."""
     if not architecture.has_root_factors:
         return {}
-    found = {"embedding_factor": math.sqrt(values["hidden_size"])}
+    options = {"embedding_factor": math.sqrt(values["hidden_size"])}
     if values["num_layers"] == architecture.num_layers_of_largest:
-        found["attention_scale"] = (values["hidden_size"] // values["num_heads"]) ** -0.5
-    return found
+        options["attention_scale"] = (values["hidden_size"] // values["num_heads"]) ** -0.5
+    return options
 
 
-def _recurrence(metadata: Metadata) -> dict[str, Any]:
-    """Sizes of Mamba-2, whose blocks neither attend nor have a gated layer."""
+def _mamba(metadata: Metadata) -> dict[str, Any]:
+    """Sizes of Mamba-2, whose blocks have neither attention nor an MLP."""
     inner, heads = int(metadata.number("ssm.inner_size")), int(metadata.number("ssm.time_step_rank"))
     mamba = MambaConfig(
         num_heads=heads,
@@ -268,37 +259,37 @@ def _recurrence(metadata: Metadata) -> dict[str, Any]:
 
 
 def _scaling(metadata: Metadata, where: str, *, has_factors: bool) -> dict[str, Any]:
-    """Options of the stretched rotation; a factor without a type is linear, as in llama.cpp."""
+    """RoPE scaling options; a factor without a type is linear, as in llama.cpp."""
     factor = metadata.number("rope.scaling.factor", metadata.number("rope.scale_linear", 0))
-    kind = metadata.word("rope.scaling.type", "linear")
+    rope_type = metadata.word("rope.scaling.type", "linear")
     original = metadata.number("rope.scaling.original_context_length", metadata.number("context_length"))
-    sharpening = metadata.number("rope.scaling.attn_factor", 1)
+    attn_factor = metadata.number("rope.scaling.attn_factor", 1)
     truncates = metadata.number("rope.scaling.yarn_truncate", metadata.architecture != "gpt-oss")
     turns = [
         metadata.number(f"rope.scaling.yarn_beta_{end}", value) for end, value in (("slow", 1), ("fast", 32))
     ]
     if has_factors:  # see with_longrope
         return {}
-    if kind not in ("none", "linear", "yarn"):
+    if rope_type not in ("none", "linear", "yarn"):
         raise FormatError(
-            "a stretching of rotary wave lengths that is not built here",
+            "unsupported RoPE scaling",
             where=f"{where}, rope.scaling.type",
             expected="none, linear, yarn",
-            got=kind,
+            got=rope_type,
         )
-    if kind == "none" or factor in (0, 1):
+    if rope_type == "none" or factor in (0, 1):
         return {}
-    if kind == "linear":
-        return {"rope_scaling": kind, "rope_factor": shortest(factor)}
-    magnitude = 0.0 if sharpening == 1 else sharpening * (0.1 * math.log(factor) + 1)
+    if rope_type == "linear":
+        return {"rope_scaling": rope_type, "rope_factor": shortest_decimal(factor)}
+    magnitude = 0.0 if attn_factor == 1 else attn_factor * (0.1 * math.log(factor) + 1)
     if metadata.architecture == "mistral3":
         if mscale := metadata.number("rope.scaling.yarn_log_multiplier", 0):
-            magnitude = sharpening * (0.1 * math.log(factor) + 1) / (0.1 * mscale * math.log(factor) + 1)
-    elif metadata.has("rope.scaling.yarn_log_multiplier"):  # of DeepSeek-V3, which sharpens scores instead
+            magnitude = attn_factor * (0.1 * math.log(factor) + 1) / (0.1 * mscale * math.log(factor) + 1)
+    elif metadata.has("rope.scaling.yarn_log_multiplier"):  # DeepSeek-V3 scales attention scores instead
         magnitude = 1.0
     return {
-        "rope_scaling": kind,
-        "rope_factor": shortest(factor),
+        "rope_scaling": rope_type,
+        "rope_factor": shortest_decimal(factor),
         "rope_original_seq_len": int(original),
         "rope_min_turns": float(turns[0]),
         "rope_max_turns": float(turns[1]),
@@ -310,31 +301,30 @@ def _scaling(metadata: Metadata, where: str, *, has_factors: bool) -> dict[str, 
 def with_factors(
     config: TransformerConfig, factors: "np.ndarray[Any, Any]", *, where: str
 ) -> TransformerConfig:
-    """Sizes with the stretching of Llama 3 that gives the factors of ``rope_freqs.weight``.
+    """Config with the Llama 3 RoPE scaling that reproduces ``rope_freqs.weight``.
 
-    llama.cpp's converter keeps the factors and forgets how long the original sequences were; a power of two
-    that gives just these factors is found again.
+    llama.cpp's converter stores the factors but not the original sequence length, so powers of two are tried.
 
     Raises:
-        FormatError: no such stretching gives them.
+        FormatError: no such RoPE scaling gives them.
     """
     if np.all(factors == 1):
         return config
     plain = rotary_frequencies(config, torch.float64, torch.device("cpu")).numpy()
     length = 1024
-    while config.rope_scaling == "none" and factors.shape == plain.shape and length <= _LONGEST:
-        stretched = replace(
+    while config.rope_scaling == "none" and factors.shape == plain.shape and length <= _MAX_ORIGINAL_SEQ_LEN:
+        scaled = replace(
             config,
             rope_scaling="llama3",
-            rope_factor=shortest(float(factors.max())),
+            rope_factor=shortest_decimal(float(factors.max())),
             rope_original_seq_len=length,
         )
-        found = rotary_frequencies(stretched, torch.float64, torch.device("cpu")).numpy()
-        if np.allclose(plain / found, factors, rtol=1e-4):
-            return stretched
+        frequencies = rotary_frequencies(scaled, torch.float64, torch.device("cpu")).numpy()
+        if np.allclose(plain / frequencies, factors, rtol=1e-4):
+            return scaled
         length *= 2
     raise FormatError(
-        "factors of rotary wave lengths that are not those of Llama 3",
+        "RoPE factors that are not those of Llama 3",
         where=f"{where}, {FACTORS}",
         expected=f"{len(plain)} factors from 1 up, as its low_freq_factor 1 and high_freq_factor 4 give them",
         got=", ".join(f"{value:g}" for value in factors.flatten()[:8]),
@@ -344,19 +334,14 @@ def with_factors(
 def with_longrope(
     config: TransformerConfig, metadata: Metadata, factors: "Sequence[np.ndarray[Any, Any]]"
 ) -> TransformerConfig:
-    """Sizes with the stretching of LongRoPE.
-
-    Args:
-        config: sizes without it.
-        metadata: values of the file.
-        factors: tensors ``LONGROPE_FACTORS``.
+    """Config with LongRoPE, given the tensors ``LONGROPE_FACTORS``.
 
     Raises:
-        ConfigError: there are more or fewer factors than rotating pairs.
+        ConfigError: there is not one factor per rotary pair.
     """
     original = int(metadata.number("rope.scaling.original_context_length"))
-    short, long = (tuple(map(shortest, each.flatten().tolist())) for each in factors)
-    usual = replace(
+    short, long = (tuple(map(shortest_decimal, each.flatten().tolist())) for each in factors)
+    scaled = replace(
         config,
         rope_scaling="longrope",
         rope_factor=metadata.number("context_length") / original,
@@ -365,10 +350,10 @@ def with_longrope(
         rope_long_factors=long,
     )
     magnitude = metadata.number("rope.scaling.attn_factor", 1)
-    is_usual = math.isclose(magnitude, rotary_magnitude(usual), rel_tol=1e-6)
-    return usual if is_usual else replace(usual, rope_magnitude=shortest(magnitude))
+    is_default = math.isclose(magnitude, rotary_magnitude(scaled), rel_tol=1e-6)
+    return scaled if is_default else replace(scaled, rope_magnitude=shortest_decimal(magnitude))
 
 
-def shortest(value: float) -> float:
-    """The decimal number that a float32 was written for: 9.999999747378752e-06 is 1e-05."""
+def shortest_decimal(value: float) -> float:
+    """Shortest decimal that rounds to the same float32: 9.999999747378752e-06 is 1e-05."""
     return float(np.format_float_positional(np.float32(value), unique=True))

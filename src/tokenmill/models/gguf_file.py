@@ -1,7 +1,7 @@
-"""Content of a GGUF file: metadata as plain values, and packed tensors (ggml repository, docs/gguf.md).
+"""GGUF parser: metadata as plain values, and quantised tensors (ggml repository, docs/gguf.md).
 
-The package gguf reads the same, but needs seconds for the words of a vocabulary, and unpacks few rows at a
-time; its arithmetic of the block formats is used here.
+The reader of the package gguf takes seconds for a vocabulary and dequantises few rows at a time, so only its
+block arithmetic is used.
 """
 
 import math
@@ -22,18 +22,14 @@ _NUMBERS = {0: "B", 1: "b", 2: "H", 3: "h", 4: "I", 5: "i", 6: "f", 7: "?", 10: 
 """Type of a value -> code of ``struct``."""
 _STRING, _ARRAY = 8, 9
 _PLAIN = {0: np.float32, 1: np.float16}
-"""Type of a tensor whose numbers are not packed."""
+"""Types of unquantised tensors."""
 _CHUNK_BYTES = 1 << 22
-"""Packed bytes that are unpacked at once."""
+"""Bytes dequantised at once."""
 _MAX_DIMS = 4
 
 
 def library() -> Any:
-    """The package gguf.
-
-    Raises:
-        MissingExtraError: it is not installed.
-    """
+    """Import the package gguf; raises MissingExtraError."""
     try:
         import gguf
         import gguf.quants
@@ -47,18 +43,13 @@ class PackedTensor:
     """A tensor as the file holds it."""
 
     shape: tuple[int, ...]
-    """Its shape, rows first."""
+    """Rows first."""
     kind: int
     """Block format, one of GGMLQuantizationType."""
     data: npt.NDArray[np.uint8]
-    """Its bytes."""
 
     def unpacked(self) -> npt.NDArray[np.float32]:
-        """Its values.
-
-        Raises:
-            ValueError: the block format is not known.
-        """
+        """Dequantised values; raises ValueError for an unknown block format."""
         if self.kind in _PLAIN:
             return self.data.view(_PLAIN[self.kind]).astype(np.float32).reshape(self.shape)
         name = library().GGMLQuantizationType(self.kind).name
@@ -76,14 +67,10 @@ class PackedTensor:
 
 
 class GgufFile:
-    """A GGUF file.
-
-    Args:
-        path: the file.
-        where: its name, for messages.
+    """Memory-mapped GGUF file.
 
     Raises:
-        FormatError: it is no GGUF file, or a part of one.
+        FormatError: it is not a GGUF file, or truncated.
         MissingExtraError: the package gguf is not installed.
 
     Attributes:
@@ -98,20 +85,22 @@ class GgufFile:
                 self._data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
             if self._data[:4] != _MAGIC:
                 raise ValueError(f"the file begins with {self._data[:4]!r}, not with {_MAGIC!r}")
-            self._place = 4
+            self._offset = 4
             version = self._number("I")
             if version not in _VERSIONS:
                 raise ValueError(f"version {version}; known are {_VERSIONS}")
             num_tensors, num_values = self._number("Q"), self._number("Q")
-            self.metadata: Mapping[str, Any] = {self._text(): self._value() for _ in range(num_values)}
-            places = [self._tensor_place() for _ in range(num_tensors)]
+            self.metadata: Mapping[str, Any] = {
+                self._string(): self._typed_value(self._number("I")) for _ in range(num_values)
+            }
+            infos = [self._tensor_info() for _ in range(num_tensors)]
             alignment = int(self.metadata.get("general.alignment", 32))
-            first = -(-self._place // alignment) * alignment
+            first = -(-self._offset // alignment) * alignment
             self.tensors = {
-                name: self._tensor(shape, kind, first + offset, sizes) for name, shape, kind, offset in places
+                name: self._tensor(shape, kind, first + offset, sizes) for name, shape, kind, offset in infos
             }
         except (ValueError, struct.error, KeyError, OverflowError, MemoryError) as error:
-            problem = "this is no GGUF file, or a part of one"
+            problem = "not a GGUF file, or a truncated one"
             raise FormatError(problem, where=where, got=str(error)) from error
 
     def _tensor(
@@ -123,39 +112,35 @@ class GgufFile:
             shape=shape, kind=kind, data=np.frombuffer(self._data, np.uint8, count=size, offset=start)
         )
 
-    def _tensor_place(self) -> tuple[str, tuple[int, ...], int, int]:
+    def _tensor_info(self) -> tuple[str, tuple[int, ...], int, int]:
         """Name, shape, block format and offset."""
-        name, num_dims = self._text(), self._number("I")
+        name, num_dims = self._string(), self._number("I")
         if num_dims > _MAX_DIMS:
             raise ValueError(f"a tensor of {num_dims} dims")
         shape = tuple(self._number("Q") for _ in range(num_dims))[::-1]
         return name, shape, self._number("I"), self._number("Q")
 
     def _number(self, code: str) -> Any:
-        """The next number."""
-        [value] = struct.unpack_from(f"<{code}", self._data, self._place)
-        self._place += struct.calcsize(code)
+        [value] = struct.unpack_from(f"<{code}", self._data, self._offset)
+        self._offset += struct.calcsize(code)
         return value
 
-    def _text(self) -> str:
+    def _string(self) -> str:
         length = self._number("Q")
-        start, self._place = self._place, self._place + length
-        if self._place > len(self._data):
-            raise ValueError("the file ends within a text")
-        return self._data[start : self._place].decode()
+        start, self._offset = self._offset, self._offset + length
+        if self._offset > len(self._data):
+            raise ValueError("the file ends within a string")
+        return self._data[start : self._offset].decode()
 
-    def _value(self) -> Any:
-        return self._of_kind(self._number("I"))
-
-    def _of_kind(self, kind: int) -> Any:
+    def _typed_value(self, kind: int) -> Any:
         if kind == _STRING:
-            return self._text()
+            return self._string()
         if kind != _ARRAY:
             return self._number(_NUMBERS[kind])
         kind, length = self._number("I"), self._number("Q")
         if kind not in _NUMBERS:
-            return [self._of_kind(kind) for _ in range(length)]
+            return [self._typed_value(kind) for _ in range(length)]
         code = f"<{length}{_NUMBERS[kind]}"
-        values = struct.unpack_from(code, self._data, self._place)
-        self._place += struct.calcsize(code)
+        values = struct.unpack_from(code, self._data, self._offset)
+        self._offset += struct.calcsize(code)
         return list(values)

@@ -1,7 +1,7 @@
-"""Table of the architectures of llama.cpp that are read and written here, and of the names of their tensors.
+"""Table of the supported llama.cpp architectures and their tensor names.
 
-An entry holds what llama.cpp's own code gives a model beside the metadata of its file. Sources: the folders
-src/models and conversion of llama.cpp.
+An entry holds what llama.cpp hard-codes rather than reads from the metadata. Sources: the folders src/models
+and conversion of llama.cpp.
 """
 
 import re
@@ -15,7 +15,7 @@ from torch import Tensor
 from tokenmill.errors import FormatError
 from tokenmill.models.family_table import Family, Names
 from tokenmill.models.parameter_shapes import block_pieces
-from tokenmill.models.tensor_names import Part, row_order
+from tokenmill.models.tensor_names import TensorPart, row_order
 from tokenmill.models.transformer_config import TransformerConfig
 
 _HALVES = Family(architecture="")
@@ -24,40 +24,38 @@ _PAIRS = Family(architecture="", rotates_neighbours=True)
 
 @dataclass(frozen=True, kw_only=True)
 class Architecture:
-    """Names and values of one architecture."""
+    """Mapping between one llama.cpp architecture and tokenmill."""
 
     options: Mapping[str, Any] = field(default_factory=lambda: MappingProxyType({}))
-    """Our fields that have one value in all its models."""
+    """``TransformerConfig`` fields that are fixed for the architecture."""
     keys: Mapping[str, str] = field(default_factory=lambda: MappingProxyType({}))
-    """Key of the metadata -> our field that has its value."""
+    """Metadata key -> the ``TransformerConfig`` field it sets."""
     names: Names = field(default_factory=lambda: MappingProxyType({}))
-    """Modules of a block that have another meaning than in most architectures -> ours that make it up."""
+    """Overrides of the common names: GGUF module of a block -> the tokenmill modules it concatenates."""
     experts: Mapping[str, Any] = field(default_factory=lambda: MappingProxyType({}))
     """Fields of ``ExpertsConfig`` that have one value in all its models."""
     order: Family = _HALVES
     """A family with the same order of dims in a head."""
     rotates_part: bool = False
-    """A part of the dims of a head rotates."""
+    """RoPE may cover only part of a head."""
     has_longrope: bool = False
-    """Rotary wave lengths may be stretched by LongRoPE."""
     has_latent: bool = False
-    """Keys and values are made of a short vector for each position."""
+    """Multi-head latent attention."""
     shifts_norms: bool = False
     """Files hold the weights of norms plus one."""
     window_every: int = 0
-    """Of blocks with a sliding window every so many one has none."""
+    """With a sliding window, every n-th block has full attention."""
     window_theta: float | None = 0.0
-    """Base of the rotation in blocks with a sliding window, not stretched; 0: as elsewhere; None: the same
-    base."""
+    """Unscaled RoPE base of sliding-window blocks; 0: RoPE as in other blocks; None: their base, unscaled."""
     still_every: int = 0
-    """Every so many blocks one does not rotate."""
+    """Every n-th block has no RoPE."""
     has_root_factors: bool = False
     """The embedding is multiplied by √hidden_size."""
     num_layers_of_largest: int = 0
     """Blocks of its largest model, whose scores are divided by √(hidden_size / num_heads)."""
 
 
-_GATED_IN_ONE = {"ffn_gate": (), "ffn_up": ("mlp.gate", "mlp.up")}
+_FUSED_MLP = {"ffn_gate": (), "ffn_up": ("mlp.gate", "mlp.up")}
 _GEMMA = {"norms": "both", "norm_adds_one": True, "activation": "gelu_tanh"}
 _CAPS = {"attn_logit_softcapping": "attention_soft_cap", "final_logit_softcapping": "logit_soft_cap"}
 ARCHITECTURES: Mapping[str, Architecture] = MappingProxyType(
@@ -87,10 +85,10 @@ ARCHITECTURES: Mapping[str, Architecture] = MappingProxyType(
                 "attn_k": (),
                 "attn_v": (),
                 "attn_qkv": ("attention.query", "attention.key", "attention.value"),
-                **_GATED_IN_ONE,
+                **_FUSED_MLP,
             },
         ),
-        "glm4": Architecture(options={"norms": "both"}, order=_PAIRS, rotates_part=True, names=_GATED_IN_ONE),
+        "glm4": Architecture(options={"norms": "both"}, order=_PAIRS, rotates_part=True, names=_FUSED_MLP),
         "gemma2": Architecture(
             options=_GEMMA,
             keys=_CAPS,
@@ -119,7 +117,7 @@ ARCHITECTURES: Mapping[str, Architecture] = MappingProxyType(
         "mistral3": Architecture(order=_PAIRS, keys={"attention.temperature_scale": "query_growth"}),
     }
 )
-"""Name of an architecture, ``general.architecture`` of its files -> names and values."""
+"""Architectures by ``general.architecture``."""
 
 _ENDS = {"token_embd.weight": "embed.weight", "output_norm.weight": "norm.weight"}
 _MODULES: Names = {
@@ -162,18 +160,20 @@ _TENSORS = {
     "ssm_norm.weight": "mamba.norm",
 }
 KEYS_AND_VALUES = "attn_kv_b.weight"
-"""Tensor that newer files have in two: ``attn_k_b.weight``, its matrices transposed, ``attn_v_b.weight``."""
+"""Tensor that newer files split into ``attn_k_b.weight`` (transposed) and ``attn_v_b.weight``."""
 
 
-def tensor_table(config: TransformerConfig, architecture: Architecture) -> dict[str, tuple[Part, ...]]:
-    """Name of each tensor of a file -> ours that make it up, one after the other."""
-    table: dict[str, tuple[Part, ...]] = {theirs: (Part(name=ours),) for theirs, ours in _ENDS.items()}
+def tensor_table(config: TransformerConfig, architecture: Architecture) -> dict[str, tuple[TensorPart, ...]]:
+    """GGUF tensor name -> the parameters it holds, in order."""
+    table: dict[str, tuple[TensorPart, ...]] = {
+        stored: (TensorPart(name=parameter),) for stored, parameter in _ENDS.items()
+    }
     if not config.tied_embeddings:
-        table["output.weight"] = (Part(name="head.weight"),)
+        table["output.weight"] = (TensorPart(name="head.weight"),)
     for layer in range(config.num_layers):
-        for theirs, parts in _block(config, architecture, layer):
-            table[f"blk.{layer}.{theirs}"] = tuple(
-                Part(name=f"layers.{layer}.{name}", order=row_order(name, config, architecture.order))
+        for stored, parts in _block(config, architecture, layer):
+            table[f"blk.{layer}.{stored}"] = tuple(
+                TensorPart(name=f"layers.{layer}.{name}", order=row_order(name, config, architecture.order))
                 for name in parts
             )
     return table
@@ -182,24 +182,24 @@ def tensor_table(config: TransformerConfig, architecture: Architecture) -> dict[
 def _block(
     config: TransformerConfig, architecture: Architecture, layer: int
 ) -> Iterator[tuple[str, tuple[str, ...]]]:
-    """Names within a block: all that it has."""
+    """GGUF names and parameter names of all tensors of a block."""
     known = {piece.name for piece in block_pieces(config, layer, tp=1, ep=1)}
     if config.experts is not None and config.has_experts(layer) and config.experts.score == "sigmoid":
         known.add("mlp.router.bias")
     names = {**_MODULES, **architecture.names}
     if config.mamba is not None:
         names["attn_norm"] = ("mamba_norm",)
-    for module, ours in names.items():
-        for end in ("weight", "bias"):
-            if ours and f"{ours[0]}.{end}" in known:
-                yield f"{module}.{end}", tuple(f"{name}.{end}" for name in ours)
-    for theirs, name in _TENSORS.items():
+    for module, modules in names.items():
+        for suffix in ("weight", "bias"):
+            if modules and f"{modules[0]}.{suffix}" in known:
+                yield f"{module}.{suffix}", tuple(f"{name}.{suffix}" for name in modules)
+    for stored, name in _TENSORS.items():
         if name in known:
-            yield theirs, (name,)
+            yield stored, (name,)
 
 
 def from_file(name: str, value: Tensor, architecture: Architecture) -> Tensor:
-    """A tensor as our modules have it, rows aside."""
+    """Convert a stored tensor to tokenmill's convention, except for the row order."""
     if architecture.shifts_norms and name.endswith("norm.weight"):
         return value - 1
     if name.endswith(".ssm_a"):
@@ -212,7 +212,7 @@ def from_file(name: str, value: Tensor, architecture: Architecture) -> Tensor:
 def to_file(
     name: str, value: Tensor, architecture: Architecture, config: TransformerConfig
 ) -> Iterator[tuple[str, Tensor]]:
-    """Undo ``from_file``; gives name and value, of ``KEYS_AND_VALUES`` the newer two."""
+    """Inverse of ``from_file``; yields name and value, and two of them for ``KEYS_AND_VALUES``."""
     if architecture.shifts_norms and name.endswith("norm.weight"):
         value = value + 1
     elif name.endswith((".ssm_a", ".ssm_d")):
@@ -230,33 +230,27 @@ def to_file(
     yield name, value
 
 
-def their_name(name: str) -> str:
-    """Name in files of Llama and Qwen of one of our parameters.
+def gguf_name(name: str) -> str:
+    """Name of a tokenmill parameter in GGUF files of Llama and Qwen.
 
-    >>> their_name("layers.3.attention.query.weight"), their_name("embed.weight")
+    >>> gguf_name("layers.3.attention.query.weight"), gguf_name("embed.weight")
     ('blk.3.attn_q.weight', 'token_embd.weight')
 
     Raises:
         FormatError: there is none.
     """
-    for theirs, ours in {**_ENDS, "output.weight": "head.weight"}.items():
-        if name == ours:
-            return theirs
-    found = re.fullmatch(r"layers\.(\d+)\.(.+)\.(weight|bias)", name)
-    modules = [theirs for theirs, ours in _MODULES.items() if found and ours == (found[2],)]
-    if not found or not modules:
-        raise FormatError("a parameter that GGUF files have no name for here", where=name)
-    return f"blk.{found[1]}.{modules[0]}.{found[3]}"
+    for stored, native in {**_ENDS, "output.weight": "head.weight"}.items():
+        if name == native:
+            return stored
+    match = re.fullmatch(r"layers\.(\d+)\.(.+)\.(weight|bias)", name)
+    modules = [stored for stored, native in _MODULES.items() if match and native == (match[2],)]
+    if not match or not modules:
+        raise FormatError("a parameter has no GGUF name", where=name)
+    return f"blk.{match[1]}.{modules[0]}.{match[3]}"
 
 
 def to_pairs(name: str, weight: Tensor, config: TransformerConfig) -> Tensor:
-    """Rows of a matrix as files of Llama have them: what rotates together lies side by side.
-
-    Args:
-        name: in the file.
-        weight: with the rows in our order.
-        config: sizes of the model.
-    """
+    """Reorder the rows of the GGUF tensor ``name`` for interleaved RoPE, as files of Llama store them."""
     num_heads = {"attn_q": config.num_heads, "attn_k": config.num_kv_heads}.get(name.split(".")[-2])
     if num_heads is None:
         return weight

@@ -1,7 +1,7 @@
-"""Models as GGUF files, which llama.cpp and what is built on it run (ggml repository, docs/gguf.md).
+"""Export to GGUF, the format of llama.cpp (ggml repository, docs/gguf.md).
 
-The metadata are written first and read again by ``gguf_config.py``: where they do not say all that the model
-computes, no file is made. Then one tensor follows the other, so that the model need not fit into memory.
+The metadata are first read back by ``gguf_config``: if they lose an option of the model, no file is written.
+Tensors are then streamed, so the model need not fit into memory.
 """
 
 from collections.abc import Callable, Mapping
@@ -14,17 +14,18 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from tokenmill.errors import ConfigError, FormatError, MissingExtraError
-from tokenmill.models.convert import joined, shapes_of, without_factors
+from tokenmill.errors import ConfigError, FormatError
+from tokenmill.models.convert import fold_mup_factors, join_parameters, shapes_of
 from tokenmill.models.families import without_training
 from tokenmill.models.gguf_config import FACTORS, LONGROPE_FACTORS, Metadata, read_sizes
+from tokenmill.models.gguf_file import library
 from tokenmill.models.gguf_table import ARCHITECTURES, Architecture, tensor_table, to_file
 from tokenmill.models.layer_configs import ExpertsConfig, MambaConfig
-from tokenmill.models.rotation import rotary_frequencies, rotary_magnitude
+from tokenmill.models.rope import rotary_frequencies, rotary_magnitude
 from tokenmill.models.transformer_config import TransformerConfig
 
 PACKED = ("q8_0", "q5_0", "q4_1", "q4_0")
-"""Block formats of few bits a weight: 8.5, 5.5, 5 and 4.5."""
+"""Quantised block formats; bits per weight: 8.5, 5.5, 5 and 4.5."""
 _FORMATS = {
     torch.float32: ("F32", 0),
     torch.float16: ("F16", 1),
@@ -36,7 +37,7 @@ _FORMATS = {
 }
 """Dtype or block format of the matrices -> its name in GGML and ``general.file_type``."""
 _EXACT = ("_norm.weight", "ffn_gate_inp.weight", "ssm_conv1d.weight")
-"""Endings of matrices that llama.cpp keeps in float32."""
+"""Suffixes of matrices that llama.cpp keeps in float32."""
 
 
 def write_gguf(
@@ -52,28 +53,24 @@ def write_gguf(
 
     Args:
         path: the file, which must not exist.
-        config: sizes of the model.
-        read: gives a parameter by its name.
-        seq_len: positions that it was trained with.
-        dtype: of the matrices, or one of ``PACKED``; vectors stay in float32. As llama.cpp does, scores are
-            made with at least eight bits, and matrices whose rows are no whole blocks stay in float16.
+        config: model config.
+        read: returns a parameter by name.
+        seq_len: training sequence length.
+        dtype: of the matrices, or one of ``PACKED``; vectors stay in float32. As in llama.cpp, the output
+            layer keeps at least eight bits, and matrices whose rows are not whole blocks use float16.
         vocabulary: metadata of the tokenizer, see ``tokens.gguf_vocabulary``.
 
     Raises:
-        FormatError: llama.cpp's architectures that are known here lack an option of the model.
+        FormatError: no supported architecture has all options of the model.
         MissingExtraError: the package gguf is not installed.
     """
-    try:
-        import gguf
-        import gguf.quants
-    except ImportError as error:
-        raise MissingExtraError.of("gguf", "gguf", "models.gguf_writer") from error
-    read = without_factors(config, read)
-    config = _without_endless_window(without_training(config), seq_len)
-    factors = _factors(config)
-    said = _unstretched(config) if factors else config  # the factors say the rest
-    name, metadata = _found(said, seq_len, has_longrope=config.rope_scaling == "longrope")
-    metadata |= _of_longrope(config, name)
+    gguf = library()
+    read = fold_mup_factors(config, read)
+    config = _without_unused_window(without_training(config), seq_len)
+    factors = _rope_factors(config)
+    described = _without_rope_scaling(config) if factors else config  # the factors carry the scaling
+    name, metadata = _pick_architecture(described, seq_len, has_longrope=config.rope_scaling == "longrope")
+    metadata |= _longrope_metadata(config, name)
     architecture = ARCHITECTURES[name]
     table, shapes = tensor_table(config, architecture), _shapes(config, architecture)
 
@@ -83,76 +80,77 @@ def write_gguf(
         writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
     for key, value in {**metadata, **vocabulary}.items():
         _add(writer, key, value)
-    kinds = _kinds(shapes, dtype, gguf)
+    types = _tensor_types(shapes, dtype, gguf)
     for tensor, value in factors.items():
         writer.add_tensor_info(tensor, value.shape, value.dtype, value.nbytes)
     for name, shape in shapes.items():
-        block, num_bytes = gguf.GGML_QUANT_SIZES[kinds[name]]
-        item = np.dtype(np.float32)  # which says nothing where the format is given
-        writer.add_tensor_info(name, shape, item, prod(shape) // block * num_bytes, raw_dtype=kinds[name])
+        block, num_bytes = gguf.GGML_QUANT_SIZES[types[name]]
+        item = np.dtype(np.float32)  # ignored, because raw_dtype is given
+        writer.add_tensor_info(name, shape, item, prod(shape) // block * num_bytes, raw_dtype=types[name])
     writer.write_header_to_file(path)
     writer.write_kv_data_to_file()
     writer.write_ti_data_to_file()
     for value in factors.values():
         writer.write_tensor_data(value)
-    for theirs, parts in table.items():
-        for name, value in to_file(theirs, joined(parts, read).float(), architecture, config):
-            writer.write_tensor_data(gguf.quants.quantize(value.contiguous().numpy(), kinds[name]))
+    for stored, parts in table.items():
+        for name, value in to_file(stored, join_parameters(parts, read).float(), architecture, config):
+            writer.write_tensor_data(gguf.quants.quantize(value.contiguous().numpy(), types[name]))
     writer.close()
 
 
 def _shapes(config: TransformerConfig, architecture: Architecture) -> dict[str, tuple[int, ...]]:
     """Name -> shape of every tensor of the file."""
-    ours = shapes_of(config)
+    shapes = shapes_of(config)
 
     def read(name: str) -> Tensor:
-        return torch.empty(ours[name], device="meta")
+        return torch.empty(shapes[name], device="meta")
 
     table = tensor_table(config, architecture)
     return {
         name: tuple(value.shape)
-        for theirs, parts in table.items()
-        for name, value in to_file(theirs, joined(parts, read), architecture, config)
+        for stored, parts in table.items()
+        for name, value in to_file(stored, join_parameters(parts, read), architecture, config)
     }
 
 
-def _kinds(shapes: Mapping[str, tuple[int, ...]], dtype: torch.dtype | str, gguf: Any) -> dict[str, Any]:
+def _tensor_types(
+    shapes: Mapping[str, tuple[int, ...]], dtype: torch.dtype | str, gguf: Any
+) -> dict[str, Any]:
     """Name -> format of every tensor, one of GGMLQuantizationType."""
-    kinds, wanted = gguf.GGMLQuantizationType, gguf.GGMLQuantizationType[_FORMATS[dtype][0]]
-    scores = "output.weight" if "output.weight" in shapes else "token_embd.weight"
+    types, wanted = gguf.GGMLQuantizationType, gguf.GGMLQuantizationType[_FORMATS[dtype][0]]
+    head = "output.weight" if "output.weight" in shapes else "token_embd.weight"
 
     def kind(name: str, shape: tuple[int, ...]) -> Any:
-        if _is_exact(name, shape):
-            return kinds.F32
-        found = kinds.Q8_0 if name == scores and dtype in PACKED else wanted
-        return kinds.F16 if shape[-1] % gguf.GGML_QUANT_SIZES[found][0] else found
+        if len(shape) < 2 or not name.endswith(".weight") or name.endswith(_EXACT):
+            return types.F32
+        chosen = types.Q8_0 if name == head and dtype in PACKED else wanted
+        return types.F16 if shape[-1] % gguf.GGML_QUANT_SIZES[chosen][0] else chosen
 
     return {name: kind(name, shape) for name, shape in shapes.items()}
 
 
-def _is_exact(name: str, shape: tuple[int, ...]) -> bool:
-    """Whether llama.cpp wants a tensor in float32, whatever the others are."""
-    return len(shape) < 2 or not name.endswith(".weight") or name.endswith(_EXACT)
-
-
-def _found(config: TransformerConfig, seq_len: int, *, has_longrope: bool) -> tuple[str, dict[str, Any]]:
-    """The first architecture whose metadata say all options of a model, and they."""
+def _pick_architecture(
+    config: TransformerConfig, seq_len: int, *, has_longrope: bool
+) -> tuple[str, dict[str, Any]]:
+    """Name and metadata of the first architecture that preserves all options of a model."""
     lost: dict[str, list[str]] = {}
     for name, architecture in ARCHITECTURES.items():
         if (name == "mamba2") != (config.mamba is not None) or has_longrope > architecture.has_longrope:
             continue
         metadata = _metadata(config, name, seq_len)
         try:
-            found = read_sizes(Metadata(metadata, where="GGUF"), _shapes(config, architecture), where="GGUF")
+            restored = read_sizes(
+                Metadata(metadata, where="GGUF"), _shapes(config, architecture), where="GGUF"
+            )
         except (ConfigError, FormatError):
             continue
-        found = without_training(found)
-        lost[name] = [key for key, value in vars(config).items() if vars(found)[key] != value]
+        restored = without_training(restored)
+        lost[name] = [key for key, value in vars(config).items() if vars(restored)[key] != value]
         if not lost[name]:
             return name, metadata
     nearest = min(lost.values(), key=len, default=[])
     raise FormatError(
-        "a model whose options a GGUF file cannot say here",
+        "GGUF cannot express the options of this model",
         where="format",
         expected=f"the options of one of {', '.join(ARCHITECTURES)}",
         got=", ".join(f"{name} {vars(config)[name]}" for name in nearest) or "others",
@@ -169,11 +167,15 @@ def _metadata(config: TransformerConfig, name: str, seq_len: int) -> dict[str, A
         "feed_forward_length": config.intermediate_size,
         "vocab_size": config.vocab_size,
         "attention.layer_norm_rms_epsilon": config.norm_eps,
-        **(_of_heads(config, architecture) if config.mamba is None else _of_recurrence(config.mamba)),
-        **{key: getattr(config, ours) for key, ours in architecture.keys.items()},
+        **(
+            _attention_metadata(config, architecture)
+            if config.mamba is None
+            else _mamba_metadata(config.mamba)
+        ),
+        **{key: getattr(config, field) for key, field in architecture.keys.items()},
     }
     if config.experts is not None:
-        values |= _of_experts(config.experts, config.num_dense_layers)
+        values |= _experts_metadata(config.experts, config.num_dense_layers)
     if config.rope_scaling in ("linear", "yarn"):
         values |= {"rope.scaling.type": config.rope_scaling, "rope.scaling.factor": config.rope_factor}
     if config.rope_scaling == "yarn":
@@ -187,7 +189,7 @@ def _metadata(config: TransformerConfig, name: str, seq_len: int) -> dict[str, A
     return {"general.architecture": name, **{f"{name}.{key}": value for key, value in values.items()}}
 
 
-def _of_heads(config: TransformerConfig, architecture: Architecture) -> dict[str, Any]:
+def _attention_metadata(config: TransformerConfig, architecture: Architecture) -> dict[str, Any]:
     values: dict[str, Any] = {
         "attention.head_count": config.num_heads,
         "attention.head_count_kv": config.num_kv_heads,
@@ -196,7 +198,7 @@ def _of_heads(config: TransformerConfig, architecture: Architecture) -> dict[str
         "rope.dimension_count": config.rope_dim or config.head_dim,
         "rope.freq_base": config.rope_theta,
     }
-    if config.sliding_window and architecture.window_every:  # llama.cpp knows none in the others
+    if config.sliding_window and architecture.window_every:  # other architectures have none
         layers = range(config.num_layers)
         values["attention.sliding_window"] = config.sliding_window
         values["attention.sliding_window_pattern"] = [config.window(layer) > 0 for layer in layers]
@@ -204,7 +206,7 @@ def _of_heads(config: TransformerConfig, architecture: Architecture) -> dict[str
             values["rope.freq_base_swa"] = config.window_rope_theta
     if (latent := config.latent) is None:
         return values
-    values |= {  # llama.cpp attends to the short vectors themselves, as if there were one head of them
+    values |= {  # llama.cpp attends to the latent vectors directly, as one KV head
         "attention.head_count_kv": 1,
         "attention.kv_lora_rank": latent.rank,
         "attention.key_length": latent.rank + config.rope_dim,
@@ -219,7 +221,7 @@ def _of_heads(config: TransformerConfig, architecture: Architecture) -> dict[str
     return values
 
 
-def _of_experts(experts: ExpertsConfig, num_dense_layers: int) -> dict[str, Any]:
+def _experts_metadata(experts: ExpertsConfig, num_dense_layers: int) -> dict[str, Any]:
     values: dict[str, Any] = {
         "expert_count": experts.num_experts,
         "expert_used_count": experts.num_active,
@@ -238,7 +240,7 @@ def _of_experts(experts: ExpertsConfig, num_dense_layers: int) -> dict[str, Any]
     return values
 
 
-def _of_recurrence(mamba: MambaConfig) -> dict[str, Any]:
+def _mamba_metadata(mamba: MambaConfig) -> dict[str, Any]:
     return {
         "attention.head_count": 0,
         "ssm.conv_kernel": mamba.conv_size,
@@ -249,14 +251,14 @@ def _of_recurrence(mamba: MambaConfig) -> dict[str, Any]:
     }
 
 
-def _without_endless_window(config: TransformerConfig, seq_len: int) -> TransformerConfig:
-    """Sizes without a window as long as any sequence, as Phi-3's: llama.cpp knows none in all blocks."""
+def _without_unused_window(config: TransformerConfig, seq_len: int) -> TransformerConfig:
+    """Drop a window that covers every sequence, as Phi-3's: llama.cpp has no window for all blocks."""
     longest = max(seq_len, round(config.rope_factor * config.switch_len))
-    is_endless = config.sliding_window >= longest and not config.full_layers
-    return replace(config, sliding_window=0, window_rope_theta=0.0) if is_endless else config
+    is_unused = config.sliding_window >= longest and not config.full_layers
+    return replace(config, sliding_window=0, window_rope_theta=0.0) if is_unused else config
 
 
-def _of_longrope(config: TransformerConfig, name: str) -> dict[str, Any]:
+def _longrope_metadata(config: TransformerConfig, name: str) -> dict[str, Any]:
     """Metadata beside the factors of LongRoPE."""
     if config.rope_scaling != "longrope":
         return {}
@@ -268,19 +270,19 @@ def _of_longrope(config: TransformerConfig, name: str) -> dict[str, Any]:
     }
 
 
-def _factors(config: TransformerConfig) -> "dict[str, np.ndarray[Any, Any]]":
-    """Divisors of the rotary frequencies, which stand for the stretching of Llama 3 and for LongRoPE."""
+def _rope_factors(config: TransformerConfig) -> "dict[str, np.ndarray[Any, Any]]":
+    """Divisors of the RoPE frequencies, by which GGUF stores Llama 3 scaling and LongRoPE."""
     if config.rope_scaling == "longrope":
         lists = config.rope_short_factors, config.rope_long_factors
         return {name: np.array(each, np.float32) for name, each in zip(LONGROPE_FACTORS, lists, strict=True)}
     if config.rope_scaling != "llama3":
         return {}
     device = torch.device("cpu")
-    plain = rotary_frequencies(_unstretched(config), torch.float64, device)
+    plain = rotary_frequencies(_without_rope_scaling(config), torch.float64, device)
     return {FACTORS: (plain / rotary_frequencies(config, torch.float64, device)).float().numpy()}
 
 
-def _unstretched(config: TransformerConfig) -> TransformerConfig:
+def _without_rope_scaling(config: TransformerConfig) -> TransformerConfig:
     return replace(
         config,
         rope_scaling="none",
@@ -293,7 +295,7 @@ def _unstretched(config: TransformerConfig) -> TransformerConfig:
 
 
 def _add(writer: Any, key: str, value: Any) -> None:
-    """Add a value in the type that llama.cpp expects of its kind."""
+    """Add a value with the GGUF type that llama.cpp expects for its Python type."""
     if key == "general.architecture":  # the writer has it
         return
     for kind, add in (

@@ -1,10 +1,10 @@
-"""Attention whose keys and values are made of one short vector for each position (arXiv:2405.04434, 2.1).
+"""Multi-head latent attention, MLA (arXiv:2405.04434, section 2.1).
 
-    x ─► query_down ─► norm ─► query_up ─► heads of queries: own dims, rotating dims
-    x ─► latent ─┬─► norm ─► key_value ──► heads: own dims of the key, value
-                 └─► rotating dims of the key, the same for all heads
+    x ─► query_down ─► norm ─► query_up ─► query heads: NoPE dims, RoPE dims
+    x ─► latent ─┬─► norm ─► key_value ──► heads: NoPE dims of the key, value
+                 └─► RoPE dims of the key, shared by all heads
 
-Shape letters as in ``attention``; R own dims of a head and T rotating ones, D = R + T.
+Shape letters as in ``attention``; R dims of a head without RoPE (NoPE), T with it, D = R + T.
 """
 
 import torch
@@ -12,40 +12,25 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from tokenmill.kernels.rope import rotate_heads
-from tokenmill.models.attention import Call, times
+from tokenmill.models.attention import ForwardContext, times
 from tokenmill.models.norms import HeadNorm
+from tokenmill.models.parameters import replicated_in_region
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.parallel.layout import Layout, Placement
+from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.parts import equal_part
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, enter
 
 _NORM_EPS = 1e-6
-"""Of the norms of short vectors, whatever the others have, as in DeepSeek-V3's own code."""
+"""Epsilon of the latent norms, regardless of ``norm_eps``, as in DeepSeek-V3's code."""
 
 
 class SharedLinear(nn.Module):
-    """A matrix that every tensor parallel rank holds whole and uses for its own heads: x Wᵀ, R → R.
-
-    Args:
-        in_features: columns.
-        out_features: rows.
-        layout: the ranks.
-
-    Attributes:
-        placements: parameter name -> where it lies.
-    """
+    """Linear layer that every tensor parallel rank holds whole and uses for its own heads: x Wᵀ, R → R."""
 
     def __init__(self, in_features: int, out_features: int, layout: Layout) -> None:
         super().__init__()
         self.weight = nn.Parameter(torch.empty(out_features, in_features))
-        self.placements = {
-            "weight": Placement(
-                shape=(out_features, in_features),
-                offset=(0, 0),
-                sums=("tp",) if layout.tp.size > 1 else (),
-                is_owner=layout.tp.rank == 0,
-            )
-        }
+        self.placements = {"weight": replicated_in_region((out_features, in_features), layout)}
 
     def forward(self, inputs: Tensor) -> Tensor:
         """Map [..., in_features] to [..., out_features]."""
@@ -53,19 +38,19 @@ class SharedLinear(nn.Module):
 
 
 class LatentAttention(nn.Module):
-    """Causal attention of one block; a rank has some heads, and all of the short vectors."""
+    """Causal attention of one block; a rank has some heads, and all of the latent vectors."""
 
     def __init__(self, config: TransformerConfig, layer: int, layout: Layout) -> None:
         super().__init__()
         latent = config.latent
         assert latent is not None
         self.layer, self._layout, self._score_factor = layer, layout, config.score_factor
-        self._turning, self._value_dim = config.rope_dim, latent.value_dim
-        self._own, self._rank = config.head_dim - config.rope_dim, latent.rank
+        self._rope_dim, self._value_dim = config.rope_dim, latent.value_dim
+        self._nope_dim, self._rank = config.head_dim - config.rope_dim, latent.rank
         width, tp = config.hidden_size, layout.tp
         queries, pairs, values = (
             equal_part(config.num_heads, tp, unit=unit, what="num_heads")
-            for unit in (config.head_dim, self._own + latent.value_dim, latent.value_dim)
+            for unit in (config.head_dim, self._nope_dim + latent.value_dim, latent.value_dim)
         )
         self.query: ColumnLinear | None = None
         self.query_down: SharedLinear | None = None
@@ -80,18 +65,18 @@ class LatentAttention(nn.Module):
         self.key_value = ColumnLinear(latent.rank, pairs)
         self.output = RowLinear(values, width, layout)
 
-    def forward(self, x_bph: Tensor, call: Call) -> Tensor:
+    def forward(self, x_bph: Tensor, call: ForwardContext) -> Tensor:
         """Map [B, P, H] to [B, P, H]."""
         x_bsh = enter(x_bph, self._layout)
-        q_bnsd = self._heads(times(self._queries(x_bsh), self._score_factor), self._own + self._turning)
-        short_bsr, turning_bst = torch.split(self.latent(x_bsh), [self._rank, self._turning], dim=-1)
-        pairs = self._heads(self.key_value(self.latent_norm(short_bsr)), self._own + self._value_dim)
-        k_bnsr, v_bnsv = torch.split(pairs, [self._own, self._value_dim], dim=-1)
-        q_bnsr, q_bnst = torch.split(q_bnsd, [self._own, self._turning], dim=-1)
-        q_bnst, k_b1st = rotate_heads(q_bnst, turning_bst[:, None], *call.rope[0])
+        q_bnsd = self._heads(times(self._queries(x_bsh), self._score_factor), self._nope_dim + self._rope_dim)
+        latent_bsr, rope_bst = torch.split(self.latent(x_bsh), [self._rank, self._rope_dim], dim=-1)
+        pairs = self._heads(self.key_value(self.latent_norm(latent_bsr)), self._nope_dim + self._value_dim)
+        k_bnsr, v_bnsv = torch.split(pairs, [self._nope_dim, self._value_dim], dim=-1)
+        q_bnsr, q_bnst = torch.split(q_bnsd, [self._nope_dim, self._rope_dim], dim=-1)
+        q_bnst, k_b1st = rotate_heads(q_bnst, rope_bst[:, None], *call.rope[0])
         q_bnsd = torch.cat([q_bnsr, q_bnst], dim=-1)
         k_bnsd = torch.cat([k_bnsr, k_b1st.expand(*k_bnsr.shape[:-1], -1)], dim=-1)
-        v_bnsd = functional.pad(v_bnsv, (0, q_bnsd.shape[-1] - self._value_dim))  # kernels know one width
+        v_bnsd = functional.pad(v_bnsv, (0, q_bnsd.shape[-1] - self._value_dim))  # kernels need equal widths
         if call.cache is not None:
             k_bnsd, v_bnsd = call.cache.update(self.layer, k_bnsd, v_bnsd)
         mixed_bnsv = call.attend[0](q_bnsd, k_bnsd, v_bnsd)[..., : self._value_dim]
@@ -99,13 +84,13 @@ class LatentAttention(nn.Module):
         return mixed
 
     def _queries(self, x_bsh: Tensor) -> Tensor:
-        found: Tensor
+        q_bsf: Tensor
         if self.query is not None:
-            found = self.query(x_bsh)
-            return found
+            q_bsf = self.query(x_bsh)
+            return q_bsf
         assert self.query_down is not None
-        found = self.query_up(self.query_down_norm(self.query_down(x_bsh)))
-        return found
+        q_bsf = self.query_up(self.query_down_norm(self.query_down(x_bsh)))
+        return q_bsf
 
     @staticmethod
     def _heads(x_bsf: Tensor, width: int) -> Tensor:

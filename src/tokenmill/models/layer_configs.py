@@ -1,4 +1,4 @@
-"""Sizes and options of layers that some models have: experts, Mamba-2, short vectors. It needs no torch."""
+"""Configs of optional layers: experts, latent attention, Mamba-2. Imports no torch."""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -8,43 +8,39 @@ from tokenmill.errors import ConfigError
 
 @dataclass(frozen=True, kw_only=True)
 class ExpertsConfig:
-    """Sizes and habits of a mixture of experts.
-
-    Raises:
-        ConfigError: they do not fit each other.
-    """
+    """Mixture-of-experts options; invalid ones raise ConfigError."""
 
     num_experts: int
-    """Experts of a layer, E."""
+    """Experts per layer, E."""
     num_active: int
-    """Experts of a token, k."""
+    """Experts per token, k."""
     intermediate_size: int
     """Width of an expert."""
     shared_intermediate_size: int = 0
-    """Width of the expert that every token goes to; 0: none."""
+    """Width of the shared expert; 0: none."""
     score: Literal["softmax", "sigmoid"] = "softmax"
-    """Function that turns a router's score into a gate."""
+    """Function that turns router logits into gates."""
     normalise_gates: bool = True
     """The gates of a token add up to one."""
     gate_scale: float = 1.0
     """Factor of all gates."""
     bias_rate: float = 0.0
-    """Change of an expert's bias per step towards balance; the bias chooses, but is no part of a gate."""
+    """Update per step of the load-balancing bias, which affects the choice of experts but not the gates."""
     balance_loss: float = 0.0
     """Weight of the balance loss of each sequence, per token."""
     z_loss: float = 0.0
-    """Weight of the squared log-sum-exp of a token's scores."""
+    """Weight of the squared log-sum-exp of a token's router logits."""
     num_groups: int = 1
-    """Groups of experts that lie one after the other, as in DeepSeek-V3 (arXiv:2412.19437, section 2.1.2)."""
+    """Groups of consecutive experts, as in DeepSeek-V3 (arXiv:2412.19437, section 2.1.2)."""
     num_active_groups: int = 1
-    """Groups of a token: those whose two best experts have the highest scores together."""
+    """Groups per token, ranked by the summed scores of their two best experts."""
     has_biases: bool = False
     """Router and experts have biases, as in gpt-oss."""
     swiglu_limit: float = 0.0
     """l: gates g up to l and values u within ±l make g σ(1.702 g) (u + 1), as in gpt-oss; 0: SwiGLU."""
     capacity_factor: float | None = None
-    """An expert takes at most this many times its even share of a sequence's tokens, the first ones; None: it
-    takes all."""
+    """Tokens of a sequence that an expert accepts, in multiples of an even share; later ones are dropped.
+    None: no limit."""
 
     def __post_init__(self) -> None:
         for name in ("num_experts", "num_active", "intermediate_size", "num_groups", "num_active_groups"):
@@ -64,14 +60,14 @@ class ExpertsConfig:
             )
         if self.num_experts % self.num_groups or self.num_active_groups > self.num_groups:
             raise ConfigError(
-                "groups that the experts do not have",
+                "invalid expert groups",
                 where="num_groups",
                 expected=f"a divisor of num_experts={self.num_experts}, and num_active_groups at most that",
                 got=f"{self.num_groups}, of which {self.num_active_groups}",
             )
         if self.capacity_factor is not None and not self.capacity_factor > 0:
             raise ConfigError(
-                "a capacity that takes no token", where="capacity_factor", got=str(self.capacity_factor)
+                "the expert capacity is not positive", where="capacity_factor", got=str(self.capacity_factor)
             )
 
     def num_parameters(self, hidden_size: int) -> int:
@@ -88,28 +84,22 @@ class ExpertsConfig:
 
 @dataclass(frozen=True, kw_only=True)
 class LatentConfig:
-    """Sizes of attention whose keys and values are made of one short vector for each position.
-
-    Raises:
-        ConfigError: a size is not positive.
-    """
+    """Sizes of multi-head latent attention; invalid ones raise ConfigError."""
 
     rank: int
-    """Width of the vector that keys and values are made of."""
+    """Width of the latent vector of keys and values."""
     value_dim: int
     """Width of a head's values."""
     query_rank: int = 0
-    """Width of the vector that queries are made of; 0: they are made of the residual stream."""
+    """Width of the latent vector of queries; 0: they are projected from the residual stream."""
 
     def __post_init__(self) -> None:
         for name, value in vars(self).items():
             if value < (name != "query_rank"):
-                raise ConfigError(
-                    "a size of short vectors is not positive", where=f"latent.{name}", got=str(value)
-                )
+                raise ConfigError("a latent size is not positive", where=f"latent.{name}", got=str(value))
 
     def num_matrix_parameters(self, hidden_size: int, num_heads: int, *, own: int, turning: int) -> int:
-        """Parameters of a layer in matrices, for heads of so many own and rotating dims."""
+        """Matrix parameters of a layer whose heads have ``own`` dims without RoPE and ``turning`` with."""
         queries = num_heads * (own + turning)
         low = self.query_rank * (hidden_size + queries) if self.query_rank else hidden_size * queries
         shared = hidden_size * (self.rank + turning) + self.rank * num_heads * (own + self.value_dim)
@@ -118,11 +108,7 @@ class LatentConfig:
 
 @dataclass(frozen=True, kw_only=True)
 class MambaConfig:
-    """Sizes of Mamba-2.
-
-    Raises:
-        ConfigError: they do not fit each other.
-    """
+    """Sizes of Mamba-2; invalid ones raise ConfigError."""
 
     num_heads: int
     """Heads, N."""
@@ -133,11 +119,11 @@ class MambaConfig:
     num_groups: int = 1
     """Groups of heads that share b and c, G; divides num_heads."""
     conv_size: int = 4
-    """Positions that a convolution sees, its own included."""
+    """Kernel size of the causal convolution."""
     min_dt: float = 1e-3
-    """Smallest step at the start of training."""
+    """Smallest initial time step."""
     max_dt: float = 0.1
-    """Largest step at the start of training."""
+    """Largest initial time step."""
 
     def __post_init__(self) -> None:
         for name, value in vars(self).items():

@@ -1,4 +1,4 @@
-"""Mamba-2 in the place of attention (arXiv:2405.21060, section 7): a state that runs along the sequence.
+"""Mamba-2, a state space layer in place of attention (arXiv:2405.21060, section 7).
 
 Shape letters, used as suffixes:
 
@@ -13,9 +13,8 @@ Shape letters, used as suffixes:
 
 A tensor parallel rank has some groups with their heads, so that the norm needs no other rank. If there are
 fewer groups than ranks, as in most published models, ranks share a group: each has all its keys and queries
-and some of its heads, and the norm adds up the squares of all. Under context
-parallelism every rank scans its chunks from a state of zeros; states and decays then go to all ranks, and
-what the states before a chunk add to it is added.
+and some of its heads, and the norm sums squares across them. With context parallelism every rank scans its
+chunks from a zero state, gathers all final states and decays, and adds the contribution of earlier chunks.
 """
 
 import math
@@ -33,7 +32,7 @@ from tokenmill.kernels.ssd import ssd, ssd_decay, ssd_reference
 from tokenmill.models.layer_configs import MambaConfig
 from tokenmill.models.norms import norm_over_ranks
 from tokenmill.models.parameter_shapes import EXACT_IN_MAMBA
-from tokenmill.models.parameters import Draw, constant
+from tokenmill.models.parameters import Initialiser, constant
 from tokenmill.parallel.autograd_collectives import gather_seq
 from tokenmill.parallel.context_parallel import join_parts
 from tokenmill.parallel.layout import Layout, Placement
@@ -49,11 +48,11 @@ class StateCache(Protocol):
     """A cache that keeps states of Mamba-2 beside keys and values."""
 
     def states(self, layer: int, num_positions: int) -> Sequence[tuple[int, MambaState]]:
-        """Length and state of each text, which lie one behind the other in the positions of a call."""
+        """Length and state of each sequence; the sequences are concatenated in the forward pass."""
 
 
 class _Convolution(nn.Module):
-    """Each channel convolved by itself over this and earlier positions."""
+    """Causal depthwise convolution."""
 
     def __init__(self, part: Part, size: int) -> None:
         super().__init__()
@@ -62,7 +61,7 @@ class _Convolution(nn.Module):
         bias = Placement(shape=(part.size,), offset=(part.start,), sums=part.sums, is_owner=part.is_owner)
         weight = replace(bias, shape=(part.size, 1, size), offset=(part.start, 0, 0))
         self.placements = {"weight": weight, "bias": bias}
-        self.draws: dict[str, Draw] = {"weight": _uniform(1 / math.sqrt(size))}
+        self.draws: dict[str, Initialiser] = {"weight": _uniform(1 / math.sqrt(size))}
 
     def forward(self, x_bsc: Tensor, before_bkc: Tensor) -> Tensor:
         """Convolve [B, S, C] after the positions before it [B, size - 1, C]."""
@@ -74,18 +73,12 @@ class _Convolution(nn.Module):
 class Mamba(nn.Module):
     """Mamba-2 of one block; a rank has some groups of heads.
 
-    Args:
-        hidden_size: H.
-        config: sizes.
-        norm_eps: added to the mean of squares in the gated norm.
-        layout: the ranks.
-
     Raises:
         ConfigError: the ranks cannot divide the groups.
 
     Attributes:
-        placements: parameter name -> where it lies.
-        draws: parameter name -> its first values.
+        placements: parameter name -> its placement.
+        draws: parameter name -> its initialiser.
         exact: parameters that stay in at least float32.
     """
 
@@ -113,26 +106,26 @@ class Mamba(nn.Module):
         for name in self.exact:
             self.register_parameter(name, nn.Parameter(torch.empty(heads.length)))
             self.placements[name] = of_head
-        self.draws: dict[str, Draw] = {
+        self.draws: dict[str, Initialiser] = {
             "a_log": _log_uniform_a,
             "d": constant(1.0),
             "dt_bias": _dt_bias(config.min_dt, config.max_dt),
         }
 
     def forward(self, x_bph: Tensor, texts: Sequence[tuple[int, MambaState]] = ()) -> Tensor:
-        """Map [B, P, H] of the residual stream to the same; ``texts`` of a ``StateCache`` are continued."""
+        """Map [B, P, H] to [B, P, H], continuing the sequences ``texts`` of a ``StateCache``."""
         u_bsh = enter(x_bph, self._layout)
         x_bsf, b_bsf, c_bsf = (
-            _continued(convolution, part, name, texts) if texts else self._convolve(convolution, part)
+            _convolve_cached(convolution, part, name, texts) if texts else self._convolve(convolution, part)
             for name, convolution in (("x", self.conv_x), ("b", self.conv_b), ("c", self.conv_c))
             for part in [getattr(self, name)(u_bsh)]
         )
         exact = torch.promote_types(u_bsh.dtype, torch.float32)
         dt_bsn = functional.softplus(self.dt(u_bsh).to(exact) + self.get_parameter("dt_bias"))
-        x_bsnp = _divided(x_bsf, self._config.head_dim)
-        b_bsgd, c_bsgd = (_divided(part, self._config.state_size) for part in (b_bsf, c_bsf))
+        x_bsnp = _split_heads(x_bsf, self._config.head_dim)
+        b_bsgd, c_bsgd = (_split_heads(part, self._config.state_size) for part in (b_bsf, c_bsf))
         inputs = x_bsnp, dt_bsn, b_bsgd, c_bsgd
-        y_bsnp = self._scan_on(inputs, texts) if texts else self._scan(*inputs)
+        y_bsnp = self._scan_cached(inputs, texts) if texts else self._scan(*inputs)
         y_bsnp = y_bsnp + (self.get_parameter("d")[:, None] * x_bsnp).to(y_bsnp.dtype)
         gated_bsf = y_bsnp.flatten(2) * functional.silu(self.z(u_bsh))
         per_group = gated_bsf.view(*b_bsgd.shape[:3], -1)
@@ -145,15 +138,15 @@ class Mamba(nn.Module):
         return result
 
     def _chunks(self, part: Tensor) -> list[Tensor]:
-        """What lies together in the sequence, [B, S, …] each."""
+        """Split into this rank's contiguous chunks, [B, S, …] each."""
         return list(part.chunk(len(chunk_ids(self._layout)), dim=1))
 
     def _convolve(self, convolution: _Convolution, part: Tensor) -> Tensor:
         """A convolution over the whole sequence, of which this rank has some chunks."""
         reach = self._config.conv_size - 1
-        nothing = part.new_zeros(len(part), reach, part.shape[2])
+        zeros = part.new_zeros(len(part), reach, part.shape[2])
         if self._layout.cp.size == 1:
-            result: Tensor = convolution(part, nothing)
+            result: Tensor = convolution(part, zeros)
             return result
         chunks = self._chunks(part)
         if chunks[0].shape[1] < reach:
@@ -164,17 +157,19 @@ class Mamba(nn.Module):
                 got=str(chunks[0].shape[1]),
                 fix="use fewer context parallel ranks",
             )
-        ends = in_order(torch.stack([chunk[:, chunk.shape[1] - reach :] for chunk in chunks]), self._layout)
-        # Every rank's graph holds the whole of it, because all must take part in the way back.
-        before = torch.cat([nothing[None], ends[:-1]])
+        ends = gather_chunks(
+            torch.stack([chunk[:, chunk.shape[1] - reach :] for chunk in chunks]), self._layout
+        )
+        # Every rank's graph uses the whole gather, because all ranks must join its backward pass.
+        before = torch.cat([zeros[None], ends[:-1]])
         parts = zip(chunks, chunk_ids(self._layout), strict=True)
         return torch.cat([convolution(chunk, before[number]) for chunk, number in parts], dim=1)
 
-    def _scan_on(self, inputs: Sequence[Tensor], texts: Sequence[tuple[int, MambaState]]) -> Tensor:
-        """The scan of each text from its state, which is updated."""
+    def _scan_cached(self, inputs: Sequence[Tensor], sequences: Sequence[tuple[int, MambaState]]) -> Tensor:
+        """Scan each sequence from its cached state, and update that."""
         a_n, outputs = -self.get_parameter("a_log").exp(), []
-        pieces = (torch.split(each, [length for length, _ in texts], dim=1) for each in inputs)
-        for (length, state), (x, dt, b, c) in zip(texts, zip(*pieces, strict=True), strict=True):
+        pieces = (torch.split(each, [length for length, _ in sequences], dim=1) for each in inputs)
+        for (length, state), (x, dt, b, c) in zip(sequences, zip(*pieces, strict=True), strict=True):
             y_bsnp, state["scan"] = (ssd if length > 1 else ssd_reference)(
                 x, dt, a_n, b, c, state.get("scan")
             )
@@ -187,63 +182,65 @@ class Mamba(nn.Module):
         if self._layout.cp.size == 1:
             return ssd(x_bsnp, dt_bsn, a_n, b_bsgd, c_bsgd)[0]
         pieces = list(zip(*map(self._chunks, (x_bsnp, dt_bsn, b_bsgd, c_bsgd)), strict=True))
-        found = [ssd(x, dt, a_n, b, c) for x, dt, b, c in pieces]
-        states = in_order(torch.stack([state for _, state in found]), self._layout)
-        decays = in_order(torch.stack([ssd_decay(dt, a_n) for _, dt, _, _ in pieces]), self._layout)
-        starts = _starts(states, decays)
+        scans = [ssd(x, dt, a_n, b, c) for x, dt, b, c in pieces]
+        states = gather_chunks(torch.stack([state for _, state in scans]), self._layout)
+        decays = gather_chunks(torch.stack([ssd_decay(dt, a_n) for _, dt, _, _ in pieces]), self._layout)
+        starts = _initial_states(states, decays)
         outputs = []
-        for number, (y_bsnp, _), (_, dt, _, c) in zip(chunk_ids(self._layout), found, pieces, strict=True):
-            outputs.append(y_bsnp + _from_before(starts[number], dt * a_n, c).to(y_bsnp.dtype))
+        for number, (y_bsnp, _), (_, dt, _, c) in zip(chunk_ids(self._layout), scans, pieces, strict=True):
+            outputs.append(y_bsnp + _carried_output(starts[number], dt * a_n, c).to(y_bsnp.dtype))
         return torch.cat(outputs, dim=1)
 
 
-def _continued(
-    convolution: _Convolution, part: Tensor, name: str, texts: Sequence[tuple[int, MambaState]]
+def _convolve_cached(
+    convolution: _Convolution, part: Tensor, name: str, sequences: Sequence[tuple[int, MambaState]]
 ) -> Tensor:
-    """A convolution of each text behind its last inputs, which its state keeps under a name."""
-    nothing, outputs = part.new_zeros(len(part), convolution.weight.shape[2] - 1, part.shape[2]), []
-    for (length, state), piece in zip(texts, torch.split(part, [n for n, _ in texts], dim=1), strict=True):
-        before = state.get(name, nothing)
+    """Convolve each sequence after its last inputs, which are cached in ``state[name]``."""
+    zeros, outputs = part.new_zeros(len(part), convolution.weight.shape[2] - 1, part.shape[2]), []
+    for (length, state), piece in zip(
+        sequences, torch.split(part, [n for n, _ in sequences], dim=1), strict=True
+    ):
+        before = state.get(name, zeros)
         outputs.append(convolution(piece, before))
         state[name] = torch.cat([before, piece], dim=1)[:, length:].clone()
     return torch.cat(outputs, dim=1)
 
 
-def _starts(states: Tensor, decays: Tensor) -> Tensor:
-    """The state before each chunk, from what each ends with by itself, and what it leaves of a state."""
+def _initial_states(states: Tensor, decays: Tensor) -> Tensor:
+    """State before each chunk, from the chunks' final states (scanned from zero) and total decays."""
     starts = [torch.zeros_like(states[0])]
     for state, decay in zip(states[:-1], decays[:-1], strict=True):
         starts.append(decay[..., None, None] * starts[-1] + state)
     return torch.stack(starts)
 
 
-def _from_before(start_bnpd: Tensor, logs_bsn: Tensor, c_bsgd: Tensor) -> Tensor:
-    """What the state before a chunk adds to its outputs, [B, S, N, P]."""
+def _carried_output(start_bnpd: Tensor, logs_bsn: Tensor, c_bsgd: Tensor) -> Tensor:
+    """Contribution [B, S, N, P] of a chunk's initial state to its outputs."""
     repeats = logs_bsn.shape[2] // c_bsgd.shape[2]
     c_bsnd = c_bsgd.to(start_bnpd.dtype).repeat_interleave(repeats, dim=2)
     read_bsnp = torch.einsum("bsnd,bnpd->bsnp", c_bsnd, start_bnpd)
     return read_bsnp * logs_bsn.cumsum(dim=1).exp()[..., None]
 
 
-def _divided(part: Tensor, width: int) -> Tensor:
+def _split_heads(part: Tensor, width: int) -> Tensor:
     return part.reshape(*part.shape[:2], -1, width)
 
 
 def chunk_ids(layout: Layout) -> list[int]:
-    """Numbers, in the order of the sequence, of the chunks that a context parallel rank has."""
+    """Indices in the sequence of this context parallel rank's chunks."""
     rank, size = layout.cp.rank, layout.cp.size
     if layout.context_order == "zigzag" and size > 1:
         return [rank, 2 * size - 1 - rank]
     return [rank]
 
 
-def in_order(mine: Tensor, layout: Layout) -> Tensor:
-    """What all ranks have of each of their chunks [chunks here, …], in the order of the sequence: V → R."""
+def gather_chunks(mine: Tensor, layout: Layout) -> Tensor:
+    """Gather per-chunk values [local chunks, …] from all ranks, in sequence order: V → R."""
     gathered = gather_seq(mine, layout.cp, dim=0)
     return join_parts(gathered.chunk(layout.cp.size), layout.context_order, dim=0)
 
 
-def _uniform(bound: float) -> Draw:
+def _uniform(bound: float) -> Initialiser:
     def draw(shape: Shape, generator: torch.Generator) -> Tensor:
         return torch.empty(shape, device="cpu").uniform_(-bound, bound, generator=generator)
 
@@ -251,15 +248,15 @@ def _uniform(bound: float) -> Draw:
 
 
 def _log_uniform_a(shape: Shape, generator: torch.Generator) -> Tensor:
-    """Logarithms of rates 1 … 16, drawn evenly (state-spaces/mamba, Mamba2)."""
+    """Logarithms of rates uniform in 1 … 16 (state-spaces/mamba, Mamba2)."""
     return torch.empty(shape, device="cpu").uniform_(1, 16, generator=generator).log()
 
 
-def _dt_bias(least: float, most: float) -> Draw:
-    """Inverse of softplus of steps drawn evenly on a logarithmic scale (arXiv:2312.00752, section 3.6)."""
+def _dt_bias(min_dt: float, max_dt: float) -> Initialiser:
+    """Inverse softplus of log-uniform time steps (arXiv:2312.00752, section 3.6)."""
 
     def draw(shape: Shape, generator: torch.Generator) -> Tensor:
-        bounds = math.log(least), math.log(most)
+        bounds = math.log(min_dt), math.log(max_dt)
         dt = torch.empty(shape, device="cpu").uniform_(*bounds, generator=generator).exp()
         return dt + (-(-dt).expm1()).log()
 

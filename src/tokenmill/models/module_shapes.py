@@ -1,19 +1,19 @@
-"""Shapes of the parameters of modules, and layouts of ranks that do not exist, to make such modules for."""
+"""Parameter shapes of real modules, and process-free layouts to build them with on the meta device."""
 
 from collections.abc import Iterable, Sequence
 
 import torch
 from torch import nn
 
-from tokenmill.models.parameter_shapes import Piece
+from tokenmill.models.parameter_shapes import ParameterShard
 from tokenmill.models.parameters import exact_names, placements
 from tokenmill.parallel.collectives import Group
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.mesh import Mesh
 
 
-def layout_on_paper(mesh: Mesh, rank: int = 0, *, sequence_parallel: bool = False) -> Layout:
-    """The layout of a rank of which no process exists; only sizes and places are of use."""
+def meta_layout(mesh: Mesh, rank: int = 0, *, sequence_parallel: bool = False) -> Layout:
+    """Layout of a rank without process groups; only group sizes and ranks are usable."""
 
     def group(members: Sequence[int]) -> Group:
         return Group(rank=members.index(rank), ranks=tuple(members), device=torch.device("meta"))
@@ -39,11 +39,11 @@ def layout_on_paper(mesh: Mesh, rank: int = 0, *, sequence_parallel: bool = Fals
     )
 
 
-def pieces(module: nn.Module) -> tuple[Piece, ...]:
+def pieces(module: nn.Module) -> tuple[ParameterShard, ...]:
     """Parameters of a module, as one rank holds them."""
     exact, places, tied = exact_names(module), placements(module), getattr(module, "tied", {})
     return tuple(
-        Piece(
+        ParameterShard(
             name=name,
             shape=tuple(value.shape),
             is_exact=name in exact,

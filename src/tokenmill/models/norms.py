@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from tokenmill.kernels.norm import add_rms_norm, rms_norm
-from tokenmill.models.parameters import Draw, constant
+from tokenmill.models.parameters import Initialiser, constant, replicated_in_region
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.autograd_collectives import copy_in, sum_out
 from tokenmill.parallel.collectives import Group
@@ -20,33 +20,20 @@ from tokenmill.parallel.tensor_parallel import replicated
 
 
 class RMSNorm(nn.Module):
-    """Root mean square norm with a weight.
-
-    Args:
-        hidden_size: H.
-        eps: added to the mean of squares.
-        layout: the ranks.
-        adds_one: the factor is one more than the weight, as in Gemma.
-
-    Attributes:
-        placements: parameter name -> where it lies.
-        draws: parameter name -> its first values.
-    """
+    """Root mean square norm; with ``adds_one`` it scales by 1 + weight, as in Gemma."""
 
     def __init__(self, hidden_size: int, eps: float, layout: Layout, *, adds_one: bool = False) -> None:
         super().__init__()
         self.weight = nn.Parameter(torch.empty(hidden_size))
         self.eps, self._adds_one = eps, adds_one
         self.placements = {"weight": replicated((hidden_size,), layout)}
-        self.draws: dict[str, Draw] = {"weight": constant(0.0 if adds_one else 1.0)}
+        self.draws: dict[str, Initialiser] = {"weight": constant(0.0 if adds_one else 1.0)}
 
     def forward(self, inputs: Tensor) -> Tensor:
         """Normalise [..., H]."""
         if not self._adds_one:
             return rms_norm(inputs, self.weight, self.eps)
-        exact = torch.promote_types(
-            inputs.dtype, torch.float32
-        )  # a short dtype would round what is added to one
+        exact = torch.promote_types(inputs.dtype, torch.float32)  # low precision would round 1 + weight
         return rms_norm(inputs.to(exact), 1 + self.weight.to(exact), self.eps).to(inputs.dtype)
 
     def add(self, inputs: Tensor, stream: Tensor) -> tuple[Tensor, Tensor]:
@@ -62,13 +49,7 @@ class HeadNorm(RMSNorm):
 
     def __init__(self, head_dim: int, eps: float, layout: Layout, *, adds_one: bool = False) -> None:
         super().__init__(head_dim, eps, layout, adds_one=adds_one)
-        # Each tensor parallel rank sees the gradient of its own heads.
-        self.placements["weight"] = Placement(
-            shape=(head_dim,),
-            offset=(0,),
-            sums=("tp",) if layout.tp.size > 1 else (),
-            is_owner=layout.tp.rank == 0,
-        )
+        self.placements["weight"] = replicated_in_region((head_dim,), layout)
 
     def forward(self, inputs: Tensor) -> Tensor:
         """Normalise [B, S, F]."""
@@ -77,16 +58,7 @@ class HeadNorm(RMSNorm):
 
 
 class AllHeadsNorm(nn.Module):
-    """Norm over all heads of all tensor parallel ranks, of which this one has some.
-
-    Args:
-        part: channels here.
-        eps: added to the mean of squares.
-        layout: the ranks.
-
-    Attributes:
-        placements: parameter name -> where it lies.
-    """
+    """Norm over the heads of all tensor parallel ranks; ``part`` is this rank's channels."""
 
     def __init__(self, part: Part, eps: float, layout: Layout) -> None:
         super().__init__()
@@ -106,7 +78,7 @@ class AllHeadsNorm(nn.Module):
 
 
 def norm_over_ranks(inputs: Tensor, eps: float, group: Group) -> Tensor:
-    """Normalise vectors [..., F] of which every rank of a group has as many channels."""
+    """Normalise vectors that are sharded evenly over a group, [..., F] on each rank."""
     exact = inputs.to(torch.promote_types(inputs.dtype, torch.float32))
     squares = exact.square().sum(dim=-1, keepdim=True)
     # the sum is used on every rank, so its gradients add up too

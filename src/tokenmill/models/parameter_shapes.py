@@ -1,7 +1,6 @@
-"""Shapes of a decoder's parameters on the first tensor parallel rank, which has most of the vocabulary.
+"""Parameter shapes on the first tensor parallel rank, which has the largest vocabulary shard.
 
-Plans need them before anything starts, and torch takes seconds to import. A test holds them against the
-modules themselves.
+Computed without torch, which takes seconds to import, for planning. A test compares them with the modules.
 """
 
 import math
@@ -25,13 +24,12 @@ EXACT_IN_MAMBA = ("a_log", "d", "dt_bias")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Piece:
+class ParameterShard:
     """Part of a parameter that a rank holds."""
 
     name: str
-    """Name of the parameter."""
     shape: Shape
-    """Shape here."""
+    """Local shape."""
     is_exact: bool = False
     """It stays in at least float32."""
     is_expert: bool = False
@@ -41,18 +39,12 @@ class Piece:
 
     @property
     def size(self) -> int:
-        """Numbers here."""
+        """Number of local elements."""
         return math.prod(self.shape)
 
 
-def block_pieces(config: TransformerConfig, layer: int, *, tp: int, ep: int) -> Iterator[Piece]:
-    """Parameters of a block.
-
-    Args:
-        config: sizes of the model.
-        layer: number of the block.
-        tp: tensor parallel ranks.
-        ep: expert parallel ranks.
+def block_pieces(config: TransformerConfig, layer: int, *, tp: int, ep: int) -> Iterator[ParameterShard]:
+    """Parameters of a block, with ``tp`` tensor parallel and ``ep`` expert parallel ranks.
 
     Raises:
         ConfigError: heads, channels, groups or experts cannot be divided so.
@@ -60,7 +52,7 @@ def block_pieces(config: TransformerConfig, layer: int, *, tp: int, ep: int) -> 
     width, ranks = config.hidden_size, RankOf(tp)
     has_first, has_last = config.norms != "after", config.norms != "before"
     if config.mamba is not None and not config.attends(layer):
-        yield Piece(name="mamba_norm.weight", shape=(width,))
+        yield ParameterShard(name="mamba_norm.weight", shape=(width,))
         yield from _mamba(width, config.mamba, ranks)
     else:
         yield from _norm("attention_norm", width, is_there=has_first)
@@ -79,28 +71,30 @@ def block_pieces(config: TransformerConfig, layer: int, *, tp: int, ep: int) -> 
     yield from _linear("mlp.down", width, channels, bias=config.mlp_bias)
 
 
-def end_pieces(config: TransformerConfig, *, tp: int, has_embedding: bool, has_head: bool) -> Iterator[Piece]:
-    """Embedding, last norm and output layer, where they are; arguments and errors as for ``block_pieces``."""
+def end_pieces(
+    config: TransformerConfig, *, tp: int, has_embedding: bool, has_head: bool
+) -> Iterator[ParameterShard]:
+    """Embedding, final norm and output layer, if present; arguments and errors as in ``block_pieces``."""
     shape = (vocabulary_part(config.vocab_size, RankOf(tp)).length, config.hidden_size)
     if has_embedding:
-        yield Piece(name="embed.weight", shape=shape)
+        yield ParameterShard(name="embed.weight", shape=shape)
     if has_head:
-        yield Piece(name="norm.weight", shape=(config.hidden_size,))
-        yield Piece(name="head.weight", shape=shape, is_tied=config.tied_embeddings)
+        yield ParameterShard(name="norm.weight", shape=(config.hidden_size,))
+        yield ParameterShard(name="head.weight", shape=shape, is_tied=config.tied_embeddings)
 
 
-def _norm(name: str, width: int, *, is_there: bool) -> Iterator[Piece]:
+def _norm(name: str, width: int, *, is_there: bool) -> Iterator[ParameterShard]:
     if is_there:
-        yield Piece(name=f"{name}.weight", shape=(width,))
+        yield ParameterShard(name=f"{name}.weight", shape=(width,))
 
 
-def _linear(name: str, rows: int, columns: int, *, bias: bool = False) -> Iterator[Piece]:
-    yield Piece(name=f"{name}.weight", shape=(rows, columns))
+def _linear(name: str, rows: int, columns: int, *, bias: bool = False) -> Iterator[ParameterShard]:
+    yield ParameterShard(name=f"{name}.weight", shape=(rows, columns))
     if bias:
-        yield Piece(name=f"{name}.bias", shape=(rows,))
+        yield ParameterShard(name=f"{name}.bias", shape=(rows,))
 
 
-def _attention(config: TransformerConfig, ranks: RankOf) -> Iterator[Piece]:
+def _attention(config: TransformerConfig, ranks: RankOf) -> Iterator[ParameterShard]:
     width = config.hidden_size
     queries = equal_part(config.num_heads, ranks, unit=config.head_dim, what="num_heads").length
     keys = key_part(config.num_kv_heads, config.head_dim, ranks).length
@@ -113,11 +107,11 @@ def _attention(config: TransformerConfig, ranks: RankOf) -> Iterator[Piece]:
 
     if config.attention_sinks:
         heads = equal_part(config.num_heads, ranks, what="num_heads").length
-        yield Piece(name="attention.sinks", shape=(heads,))
+        yield ParameterShard(name="attention.sinks", shape=(heads,))
 
 
-def _latent(config: TransformerConfig, ranks: RankOf) -> Iterator[Piece]:
-    """Attention with short vectors, of which every rank has all."""
+def _latent(config: TransformerConfig, ranks: RankOf) -> Iterator[ParameterShard]:
+    """Latent attention; the down projections are replicated."""
     latent, width = config.latent, config.hidden_size
     assert latent is not None
     heads = equal_part(config.num_heads, ranks, what="num_heads").length
@@ -135,33 +129,33 @@ def _latent(config: TransformerConfig, ranks: RankOf) -> Iterator[Piece]:
     yield from _linear("attention.output", width, heads * latent.value_dim)
 
 
-def _experts(width: int, config: ExpertsConfig, ranks: RankOf, ep: int) -> Iterator[Piece]:
+def _experts(width: int, config: ExpertsConfig, ranks: RankOf, ep: int) -> Iterator[ParameterShard]:
     number = expert_part(config.num_experts, RankOf(ep)).length
     inner = equal_part(config.intermediate_size, ranks, what="intermediate_size of experts").length
-    yield Piece(name="mlp.router.weight", shape=(config.num_experts, width))
+    yield ParameterShard(name="mlp.router.weight", shape=(config.num_experts, width))
     if config.has_biases:
-        yield Piece(name="mlp.router.score_bias", shape=(config.num_experts,))
+        yield ParameterShard(name="mlp.router.score_bias", shape=(config.num_experts,))
     for name, rows, columns in (("gate", inner, width), ("up", inner, width), ("down", width, inner)):
-        yield Piece(name=f"mlp.{name}", shape=(number, rows, columns), is_expert=ep > 1)
+        yield ParameterShard(name=f"mlp.{name}", shape=(number, rows, columns), is_expert=ep > 1)
         if config.has_biases:
-            yield Piece(name=f"mlp.{name}_bias", shape=(number, rows), is_expert=ep > 1)
+            yield ParameterShard(name=f"mlp.{name}_bias", shape=(number, rows), is_expert=ep > 1)
     if config.shared_intermediate_size:
         shared = equal_part(config.shared_intermediate_size, ranks, what="shared_intermediate_size").length
         yield from _linear("mlp.shared.gate", shared, width)
         yield from _linear("mlp.shared.up", shared, width)
-        yield Piece(name="mlp.shared.down", shape=(width, shared))
+        yield ParameterShard(name="mlp.shared.down", shape=(width, shared))
 
 
-def _mamba(width: int, config: MambaConfig, ranks: RankOf) -> Iterator[Piece]:
+def _mamba(width: int, config: MambaConfig, ranks: RankOf) -> Iterator[ParameterShard]:
     groups = group_part(config.num_groups, config.state_size, ranks).length
     heads = equal_part(config.num_heads, ranks, what="num_heads of Mamba").length
     inner = heads * config.head_dim
-    yield Piece(name="mamba.norm", shape=(inner,))
+    yield ParameterShard(name="mamba.norm", shape=(inner,))
     for name in EXACT_IN_MAMBA:
-        yield Piece(name=f"mamba.{name}", shape=(heads,), is_exact=True)
+        yield ParameterShard(name=f"mamba.{name}", shape=(heads,), is_exact=True)
     for name, rows in (("z", inner), ("x", inner), ("b", groups), ("c", groups), ("dt", heads)):
         yield from _linear(f"mamba.{name}", rows, width)
     for name, channels in (("conv_x", inner), ("conv_b", groups), ("conv_c", groups)):
-        yield Piece(name=f"mamba.{name}.weight", shape=(channels, 1, config.conv_size))
-        yield Piece(name=f"mamba.{name}.bias", shape=(channels,))
+        yield ParameterShard(name=f"mamba.{name}.weight", shape=(channels, 1, config.conv_size))
+        yield ParameterShard(name=f"mamba.{name}.bias", shape=(channels,))
     yield from _linear("mamba.output", width, inner)

@@ -1,4 +1,4 @@
-"""Parameters of a model by name: where a rank's pieces lie, and their first values.
+"""Placement, initialisation and dtypes of a model's parameters.
 
 Modules that own parameters may have ``placements`` (parameter -> Placement; without it they are whole) and
 ``draws`` (parameter -> Draw; without it the values are those of ``initialise``).
@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
-from tokenmill.parallel.layout import Placement
+from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import Shape
 
 _WRITE_TO_RESIDUAL = (
@@ -27,12 +27,21 @@ _WRITE_TO_RESIDUAL = (
 OUTSIDE_WIDTH = r"(^|\.)(embed|head|router|conv_[xbc])\.weight$"
 """Matrices with at most one dim that grows with the width of a model; to muP all others are hidden ones."""
 
-Draw = Callable[[Shape, torch.Generator], Tensor]
-"""Makes all values of a whole parameter, float32 on the CPU."""
+Initialiser = Callable[[Shape, torch.Generator], Tensor]
+"""Initialiser: returns a whole parameter, float32 on the CPU."""
+
+
+def replicated_in_region(shape: Shape, layout: Layout) -> Placement:
+    """Placement of a parameter that is replicated inside a tensor parallel region.
+
+    Each rank sees the gradient of its own heads or columns only, so gradients are summed.
+    """
+    sums = ("tp",) if layout.tp.size > 1 else ()
+    return Placement(shape=shape, offset=(0,) * len(shape), sums=sums, is_owner=layout.tp.rank == 0)
 
 
 def placements(model: nn.Module) -> dict[str, Placement]:
-    """Where every parameter of a model, by name, lies in the whole one."""
+    """Parameter name -> placement of this rank's shard in the whole parameter."""
     result = {}
     for prefix, module in model.named_modules():
         known: Mapping[str, Placement] = getattr(module, "placements", {})
@@ -52,7 +61,7 @@ def initialise(model: nn.Module, *, seed: int) -> None:
 
     Args:
         model: a model with a ``config``; its parameters are overwritten. Its ``tied`` names parameters that
-            begin with the values of others.
+            start as copies of another one.
         seed: seed of the run.
     """
     config: Any = model.config
@@ -60,7 +69,7 @@ def initialise(model: nn.Module, *, seed: int) -> None:
     draws = _draws(model)
     for name, placement in placements(model).items():
         source = tied.get(name, name)
-        draw = draws.get(name) or _usual(source, placement.shape, config)
+        draw = draws.get(name) or _default_draw(source, placement.shape, config)
         whole = draw(placement.shape, _generator(source, seed))
         parameter = model.get_parameter(name)
         box = tuple(
@@ -73,7 +82,7 @@ def initialise(model: nn.Module, *, seed: int) -> None:
 
 
 def fill_buffers(model: nn.Module, device: torch.device) -> None:
-    """Give every buffer memory on a device, and zeros; for a model made on the meta device."""
+    """Allocate zeroed buffers on a device, for a model built on the meta device."""
     for module in model.modules():
         for name, buffer in list(module.named_buffers(recurse=False)):
             setattr(module, name, torch.zeros_like(buffer, device=device))
@@ -83,7 +92,7 @@ ModelT = TypeVar("ModelT", bound=nn.Module)
 
 
 def set_dtype(model: ModelT, dtype: torch.dtype) -> ModelT:
-    """Give all floating parameters and buffers a dtype; what modules call ``exact`` at least float32."""
+    """Cast floating parameters and buffers; those in a module's ``exact`` stay in at least float32."""
     exact = torch.promote_types(dtype, torch.float32)
     kept = {
         id(value): value.data.to(exact)
@@ -106,8 +115,8 @@ def exact_names(model: nn.Module) -> set[str]:
     }
 
 
-def normal(deviation: float) -> Draw:
-    """Normal values cut at three deviations."""
+def normal(deviation: float) -> Initialiser:
+    """Normal initialiser, truncated at three standard deviations."""
 
     def draw(shape: Shape, generator: torch.Generator) -> Tensor:
         values = torch.empty(shape, dtype=torch.float32, device="cpu")
@@ -117,8 +126,8 @@ def normal(deviation: float) -> Draw:
     return draw
 
 
-def constant(value: float) -> Draw:
-    """One value everywhere."""
+def constant(value: float) -> Initialiser:
+    """Constant initialiser."""
 
     def draw(shape: Shape, _: torch.Generator) -> Tensor:
         return torch.full(shape, value, dtype=torch.float32, device="cpu")
@@ -126,7 +135,7 @@ def constant(value: float) -> Draw:
     return draw
 
 
-def _draws(model: nn.Module) -> dict[str, Draw]:
+def _draws(model: nn.Module) -> dict[str, Initialiser]:
     return {
         f"{prefix}.{name}" if prefix else name: draw
         for prefix, module in model.named_modules()
@@ -134,7 +143,7 @@ def _draws(model: nn.Module) -> dict[str, Draw]:
     }
 
 
-def _usual(name: str, shape: Shape, config: Any) -> Draw:
+def _default_draw(name: str, shape: Shape, config: Any) -> Initialiser:
     if len(shape) == 1:
         return constant(0.0 if name.endswith("bias") else 1.0)
     divisor = 2 * config.num_layers if name.endswith(_WRITE_TO_RESIDUAL) else 1

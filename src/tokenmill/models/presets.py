@@ -62,7 +62,7 @@ PRESETS: Mapping[str, TransformerConfig] = MappingProxyType(
         "smollm2-360m": replace(_llama(960, 32, (15, 5), 2560), rope_theta=100_000.0),
         # ten million parameters with 4096 ids, for CPUs
         "llama-10m": _llama(256, 12, (4, 2), 704),
-        # Llama 3.2 1B, its config.json, without the stretched rotation
+        # Llama 3.2 1B, its config.json, without RoPE scaling
         "llama-1b": replace(_llama(2048, 16, (32, 8), 8192), rope_theta=500_000.0),
         # Llama 3 8B and 70B (arXiv:2407.21783, table 3)
         "llama-8b": replace(_llama(4096, 32, (32, 8), 14_336), rope_theta=500_000.0, tied_embeddings=False),
@@ -80,14 +80,10 @@ PRESETS: Mapping[str, TransformerConfig] = MappingProxyType(
 
 
 def preset(name: str, vocab_size: int) -> TransformerConfig:
-    """Sizes of a named model.
+    """Config of a model in ``PRESETS``.
 
     >>> preset("test", 512).hidden_size
     32
-
-    Args:
-        name: a key of ``PRESETS``.
-        vocab_size: number of token ids.
 
     Raises:
         ConfigError: no such preset.

@@ -1,7 +1,7 @@
-"""Which of our tensors make up each tensor of a Hugging Face folder, and in which order its rows are.
+"""Mapping of Hugging Face (HF) tensors to tokenmill parameters, with their row order.
 
-Dim i of a head turns here with dim i + D/2 (kernels/rope.py). A family whose neighbours turn together, or
-that rotates the first dims of a head alone, has the rows of its query and key matrices in another order.
+RoPE pairs dim i of a head with dim i + D/2 (kernels/rope.py). Families with interleaved or partial RoPE store
+the rows of their query and key matrices in another order.
 """
 
 from collections.abc import Iterator
@@ -29,82 +29,78 @@ _ROTATED = ("attention.query.", "attention.key.", "attention.query_norm.", "atte
 
 
 @dataclass(frozen=True, kw_only=True)
-class Part:
-    """One of our tensors, or one expert of it, within one of theirs."""
+class TensorPart:
+    """A tokenmill parameter, or one expert of it, within a stored tensor."""
 
     name: str
-    """Name of our parameter."""
     expert: int | None = None
-    """Which of its experts; None: all of it."""
+    """Index of the expert; None: the whole parameter."""
     order: tuple[int, ...] | None = None
-    """For each row of a head here its row there; None: the same."""
+    """Stored row of each row of a head; None: same order."""
     is_stacked: bool = False
-    """Their tensor has the matrices of all experts transposed, and our parts alternate in its last dim."""
+    """The stored tensor holds all experts, transposed, with the parts interleaved in its last dim."""
 
 
-def tensor_table(config: TransformerConfig, family: Family) -> dict[str, tuple[Part, ...]]:
-    """Name of each of their tensors -> ours that make it up, one after the other."""
+def tensor_table(config: TransformerConfig, family: Family) -> dict[str, tuple[TensorPart, ...]]:
+    """HF tensor name -> the parameters it holds, in order."""
     is_mamba = config.mamba is not None
     first, last = _MAMBA_ENDS if is_mamba else _ENDS
-    table: dict[str, tuple[Part, ...]] = {
-        f"{first}.weight": (Part(name="embed.weight"),),
-        f"{last}.weight": (Part(name="norm.weight"),),
+    table: dict[str, tuple[TensorPart, ...]] = {
+        f"{first}.weight": (TensorPart(name="embed.weight"),),
+        f"{last}.weight": (TensorPart(name="norm.weight"),),
     }
     if not config.tied_embeddings:
-        table["lm_head.weight"] = (Part(name="head.weight"),)
+        table["lm_head.weight"] = (TensorPart(name="head.weight"),)
     trunk = first.partition(".")[0]
+    mamba = {hf_name: tuple(TensorPart(name=name) for name in names) for hf_name, names in _MAMBA.items()}
     for layer in range(config.num_layers):
-        block = _mamba_block() if is_mamba else _block(config, family, layer)
-        for theirs, parts in block:
-            table[f"{trunk}.layers.{layer}.{theirs}"] = tuple(
+        block = mamba.items() if is_mamba else _block(config, family, layer)
+        for hf_name, parts in block:
+            table[f"{trunk}.layers.{layer}.{hf_name}"] = tuple(
                 replace(part, name=f"layers.{layer}.{part.name}") for part in parts
             )
     return table
 
 
-def _mamba_block() -> Iterator[tuple[str, tuple[Part, ...]]]:
-    """Their names within a block of Mamba-2, and our parts."""
-    for theirs, ours in _MAMBA.items():
-        yield theirs, tuple(Part(name=name) for name in ours)
-
-
-def _block(config: TransformerConfig, family: Family, layer: int) -> Iterator[tuple[str, tuple[Part, ...]]]:
-    """Their names within a block that attends, and our parts: all that the block has."""
+def _block(
+    config: TransformerConfig, family: Family, layer: int
+) -> Iterator[tuple[str, tuple[TensorPart, ...]]]:
+    """HF names and parts of all tensors of an attention block."""
     known = {piece.name for piece in block_pieces(config, layer, tp=1, ep=1)}
-    for theirs, ours in family.modules.items():
+    for hf_name, modules in family.modules.items():
         for kind in ("weight", "bias"):
-            names = [f"{name}.{kind}" for name in ours]
+            names = [f"{name}.{kind}" for name in modules]
             if names[0] not in known:
                 continue
             yield (
-                f"{theirs}.{kind}",
-                tuple(Part(name=name, order=row_order(name, config, family)) for name in names),
+                f"{hf_name}.{kind}",
+                tuple(TensorPart(name=name, order=row_order(name, config, family)) for name in names),
             )
-    for theirs, name in family.vectors.items():
-        yield theirs, (Part(name=name),)
+    for hf_name, name in family.vectors.items():
+        yield hf_name, (TensorPart(name=name),)
     if config.experts is None or family.experts is None or not config.has_experts(layer):
         return
     yield from _expert_parts(config.experts, family.experts)
 
 
-def _expert_parts(config: ExpertsConfig, names: ExpertNames) -> Iterator[tuple[str, tuple[Part, ...]]]:
-    yield f"{names.router}.weight", (Part(name="mlp.router.weight"),)
+def _expert_parts(config: ExpertsConfig, names: ExpertNames) -> Iterator[tuple[str, tuple[TensorPart, ...]]]:
+    yield f"{names.router}.weight", (TensorPart(name="mlp.router.weight"),)
     if config.has_biases:
-        yield f"{names.router}.bias", (Part(name="mlp.router.score_bias"),)
+        yield f"{names.router}.bias", (TensorPart(name="mlp.router.score_bias"),)
     if names.choice_bias:
-        yield names.choice_bias, (Part(name="mlp.router.bias"),)
-    for theirs, ours in names.stacked.items():
-        yield theirs, tuple(Part(name=name, is_stacked=True) for name in ours)
+        yield names.choice_bias, (TensorPart(name="mlp.router.bias"),)
+    for hf_name, parameters in names.stacked.items():
+        yield hf_name, tuple(TensorPart(name=name, is_stacked=True) for name in parameters)
     for expert in range(config.num_experts):
         for module, name in names.experts.items():
-            yield f"{module.format(expert)}.weight", (Part(name=name, expert=expert),)
+            yield f"{module.format(expert)}.weight", (TensorPart(name=name, expert=expert),)
     if config.shared_intermediate_size and names.shared:
         for kind, name in (("gate", "gate.weight"), ("up", "up.weight"), ("down", "down")):
-            yield f"{names.shared}.{kind}_proj.weight", (Part(name=f"mlp.shared.{name}"),)
+            yield f"{names.shared}.{kind}_proj.weight", (TensorPart(name=f"mlp.shared.{name}"),)
 
 
 def row_order(name: str, config: TransformerConfig, family: Family) -> tuple[int, ...] | None:
-    """For each row of a head here its row there, of one of our parameters; None: the same."""
+    """Stored row of each row of a parameter's heads; None: same order."""
     if config.latent is None:
         return head_order(config, family) if name.startswith(_ROTATED) else None
     kept = {
@@ -119,7 +115,7 @@ def row_order(name: str, config: TransformerConfig, family: Family) -> tuple[int
 
 
 def head_order(config: TransformerConfig, family: Family) -> tuple[int, ...] | None:
-    """For each dim of a head here its dim there; None: they are the same.
+    """Stored dim of each dim of a head; None: same order.
 
     >>> from tokenmill.models.family_table import FAMILIES
     >>> from tokenmill.models.presets import preset
@@ -127,12 +123,12 @@ def head_order(config: TransformerConfig, family: Family) -> tuple[int, ...] | N
     >>> config.head_dim, head_order(config, FAMILIES["phi3"]), head_order(config, FAMILIES["glm4"])
     (8, (0, 1, 4, 5, 2, 3, 6, 7), (0, 2, 4, 5, 1, 3, 6, 7))
     """
-    rotating = config.rope_dim or config.head_dim
-    if rotating == config.head_dim and not family.rotates_neighbours:
+    rope_dim = config.rope_dim or config.head_dim
+    if rope_dim == config.head_dim and not family.rotates_neighbours:
         return None
-    pairs = range(rotating // 2)
-    one, other = [*pairs], [pair + rotating // 2 for pair in pairs]
+    pairs = range(rope_dim // 2)
+    one, other = [*pairs], [pair + rope_dim // 2 for pair in pairs]
     if family.rotates_neighbours:
         one, other = [2 * pair for pair in pairs], [2 * pair + 1 for pair in pairs]
-    middle = rotating + (config.head_dim - rotating) // 2
-    return (*one, *range(rotating, middle), *other, *range(middle, config.head_dim))
+    middle = rope_dim + (config.head_dim - rope_dim) // 2
+    return (*one, *range(rope_dim, middle), *other, *range(middle, config.head_dim))

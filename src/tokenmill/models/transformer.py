@@ -1,6 +1,6 @@
 """A decoder of the Llama family (arXiv:2302.13971, section 2.2): pre-norm, RoPE, grouped heads, SwiGLU.
 
-What its relatives do otherwise are options of ``TransformerConfig``; no code here asks for a family.
+Other families differ by options of ``TransformerConfig``; no code here branches on a family.
 
 Shape letters, used as suffixes:
 
@@ -24,13 +24,13 @@ from tokenmill.errors import ConfigError, FormatError
 from tokenmill.kernels.attention import ScoreOptions, attention, causal_mask, soft_capped
 from tokenmill.kernels.cross_entropy import Rows, cross_entropy
 from tokenmill.kernels.swiglu import swiglu
-from tokenmill.models.attention import Attend, Attention, Cache, Call, times
+from tokenmill.models.attention import Attend, Attention, ForwardContext, KVCache, times
 from tokenmill.models.experts import Experts
 from tokenmill.models.latent_attention import LatentAttention
 from tokenmill.models.mamba import Mamba, StateCache
 from tokenmill.models.norms import RMSNorm
 from tokenmill.models.parameters import fill_buffers, initialise
-from tokenmill.models.rotation import Tables, all_tables, query_factors
+from tokenmill.models.rope import RopeTables, all_tables, query_factors
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import Group, World, all_reduce
 from tokenmill.parallel.layout import Layout
@@ -47,7 +47,7 @@ from tokenmill.parallel.tensor_parallel import (
 
 
 class MLP(nn.Module):
-    """Gated layer of one block; a rank has some channels."""
+    """Gated MLP of one block; a rank has some channels."""
 
     def __init__(self, config: TransformerConfig, layout: Layout) -> None:
         super().__init__()
@@ -78,8 +78,8 @@ def _norm(config: TransformerConfig, layout: Layout) -> RMSNorm:
     return RMSNorm(config.hidden_size, config.norm_eps, layout, adds_one=config.norm_adds_one)
 
 
-class Block(nn.Module):
-    """Attention or Mamba-2, then gated layer or experts, each between norms, added to the residual stream."""
+class DecoderBlock(nn.Module):
+    """Attention or Mamba-2, then MLP or experts, each between norms, added to the residual stream."""
 
     def __init__(self, config: TransformerConfig, layer: int, layout: Layout) -> None:
         super().__init__()
@@ -87,24 +87,24 @@ class Block(nn.Module):
         self.mamba: Mamba | None = None
         self.mlp: MLP | Experts | None = None
         self._factor, self._layer = config.residual_factor, layer
-        first = config.norms != "after"
-        last = config.norms != "before"
+        pre_norm = config.norms != "after"
+        post_norm = config.norms != "before"
         if config.mamba is not None and not config.attends(layer):
             self.mamba_norm = _norm(config, layout)
             self.mamba = Mamba(config.hidden_size, config.mamba, config.norm_eps, layout)
         else:
-            self.attention_norm = _norm(config, layout) if first else None
-            kind = Attention if config.latent is None else LatentAttention
-            self.attention = kind(config, layer, layout)
-            self.attention_end_norm = _norm(config, layout) if last else None
+            self.attention_norm = _norm(config, layout) if pre_norm else None
+            attention_class = Attention if config.latent is None else LatentAttention
+            self.attention = attention_class(config, layer, layout)
+            self.attention_end_norm = _norm(config, layout) if post_norm else None
         if config.has_mlp(layer):
-            self.mlp_norm = _norm(config, layout) if first else None
+            self.mlp_norm = _norm(config, layout) if pre_norm else None
             self.mlp = MLP(config, layout) if not config.has_experts(layer) else _experts(config, layout)
-            self.mlp_end_norm = _norm(config, layout) if last else None
+            self.mlp_end_norm = _norm(config, layout) if post_norm else None
 
-    def forward(self, x_bph: Tensor, call: Call) -> Tensor:
-        """Map [B, P, H] to [B, P, H], or to the positions that are wanted, [B, R, H]."""
-        mixed_bph = self._mixed(x_bph, call)
+    def forward(self, x_bph: Tensor, call: ForwardContext) -> Tensor:
+        """Map [B, P, H] to [B, P, H], or to [B, R, H] with ``call.wanted``."""
+        mixed_bph = self._mix(x_bph, call)
         if call.wanted is not None:
             x_bph, mixed_bph = x_bph[:, call.wanted], mixed_bph[:, call.wanted]
         mixed_bph = times(mixed_bph, self._factor)
@@ -119,16 +119,13 @@ class Block(nn.Module):
             added_bph = self.mlp_end_norm(added_bph)
         return x_bph + times(added_bph, self._factor)
 
-    def _mixed(self, x_bph: Tensor, call: Call) -> Tensor:
+    def _mix(self, x_bph: Tensor, call: ForwardContext) -> Tensor:
         """Output of attention or Mamba-2, [B, P, H]."""
         mixed_bph: Tensor
         if self.mamba is not None:
-            texts = (
-                ()
-                if call.cache is None
-                else cast("StateCache", call.cache).states(self._layer, x_bph.shape[1])
-            )
-            mixed_bph = self.mamba(self.mamba_norm(x_bph), texts)
+            cache = cast("StateCache | None", call.cache)
+            sequences = () if cache is None else cache.states(self._layer, x_bph.shape[1])
+            mixed_bph = self.mamba(self.mamba_norm(x_bph), sequences)
             return mixed_bph
         assert self.attention is not None
         normed_bph = x_bph if self.attention_norm is None else self.attention_norm(x_bph)
@@ -136,30 +133,25 @@ class Block(nn.Module):
         return mixed_bph if self.attention_end_norm is None else self.attention_end_norm(mixed_bph)
 
 
-Through = Callable[[nn.Module, Tensor, Call], Tensor]
-"""Passes through one block; may keep less for the backward pass than the block itself would."""
+BlockWrapper = Callable[[nn.Module, Tensor, ForwardContext], Tensor]
+"""Wrapper around the call of a block, for example for activation checkpointing."""
 
 
 class Transformer(nn.Module):
-    """The decoder, or what one rank of a layout holds of it.
+    """The decoder, or one rank's shard of it.
 
-    Its weights are drawn from seed 0; ``initialise`` draws others. Made on the meta device it has none.
-    Parameters bear the names of the whole model, whichever layers are here.
+    Weights are initialised from seed 0, except on the meta device; ``initialise`` takes another seed.
+    Parameters have the names of the whole model, whichever layers are local.
 
-    A tied output layer uses the embedding's weight itself where no layout is given. In a layout it is a leaf
-    of its own, ``head.weight``, named in ``tied``: the two gradients are then added in one order wherever the
-    two lie, and both leaves stay equal.
-
-    Args:
-        config: sizes.
-        layout: this rank's groups; None: a single process that need not train.
-        chunk: layers here; None: all.
+    Without a layout, a tied output layer uses the embedding's weight. With one it is a separate leaf,
+    ``head.weight``: the two gradients are then summed in the same order on any ranks, and both leaves stay
+    equal.
 
     Attributes:
-        config: sizes.
-        layout: this rank's groups.
-        chunk: layers here.
-        tied: parameter -> parameter of which it is a copy, and which may lie on another rank.
+        config: model config.
+        layout: this rank's groups; by default a single process that need not train.
+        chunk: local layers; by default all.
+        tied: parameter -> the parameter it copies, which may be on another rank.
 
     Raises:
         ConfigError: heads, channels or vocabulary cannot be divided among the tensor parallel ranks.
@@ -176,7 +168,9 @@ class Transformer(nn.Module):
         if self.chunk.has_embedding:
             self.embed = VocabularyEmbedding(config.vocab_size, config.hidden_size, self.layout)
         layers = range(self.chunk.first_layer, self.chunk.end_layer)
-        self.layers = nn.ModuleDict({str(layer): Block(config, layer, self.layout) for layer in layers})
+        self.layers = nn.ModuleDict(
+            {str(layer): DecoderBlock(config, layer, self.layout) for layer in layers}
+        )
         self.head: ColumnLinear | None = None
         if self.chunk.has_head:
             self.norm = _norm(config, self.layout)
@@ -193,7 +187,7 @@ class Transformer(nn.Module):
             self.head.placements["weight"] = replace(self.head.placements["weight"], is_owner=False)
 
     def share_tied(self) -> None:
-        """Let a tied output layer lie in the memory of the embedding, if both are here.
+        """Make a tied output layer share the embedding's memory, if both are local.
 
         To be called when the model is on its device: moving it gives every parameter its own memory.
         """
@@ -220,27 +214,27 @@ class Transformer(nn.Module):
         positions: Tensor | None = None,
         mask: Tensor | None = None,
         attend: Attend | tuple[Attend, Attend] | None = None,
-        cache: Cache | None = None,
-        rope: tuple[Tables, Tables] | None = None,
-        through: Through | None = None,
+        cache: KVCache | None = None,
+        rope: tuple[RopeTables, RopeTables] | None = None,
+        through: BlockWrapper | None = None,
     ) -> Tensor:
-        """Output of the last block here, after the last norm and the factor of scores if those are here.
+        """Output of the last local block; in the chunk with the head, after final norm and logit scale.
 
         Args:
-            inputs: ids [B, S] int64, or what the chunk before gave, [B, P, H].
+            inputs: ids [B, S] int64, or the output of the previous chunk, [B, P, H].
             positions: [B, S] or [1, S] int64; None: 0 … S-1. Needed with a cache or context parallelism.
             mask: [B, 1, S, K] bool, True where a query may attend; None: causal, last query at last key.
-            attend: attends in the place of ``mask``; needed with context parallelism, where keys lie on other
-                ranks. A pair where the model has a sliding window: in blocks without it, and with it.
+            attend: attention function, instead of ``mask``; needed with context parallelism, where keys are
+                on other ranks. With a sliding window a pair: for blocks without it, and with it.
             cache: keys and values of earlier positions.
-            rope: ``all_tables`` of the positions, to make them once; None: they are made in every call.
-            through: passes through the blocks; None: as they are.
+            rope: precomputed ``all_tables`` of the positions; None: computed in every call.
+            through: wraps the call of each block.
 
         Returns:
             [B, P, H].
 
         Raises:
-            ConfigError: the model has Mamba-2, which knows neither a cache of keys alone nor a mask.
+            ConfigError: the model has Mamba-2, which supports neither a plain KV cache nor a mask.
         """
         _check_mamba(self.config, cache, mask)
         assert positions is not None or (cache is None and self.layout.cp.size == 1)
@@ -252,8 +246,8 @@ class Transformer(nn.Module):
         if positions is None:
             positions = torch.arange(self._seq_len(inputs), device=inputs.device)[None]
         if attend is None:
-            attend = self._ways_to_attend(positions, mask, is_cached=cache is not None)
-        call = Call(
+            attend = self._attention_functions(positions, mask, is_cached=cache is not None)
+        call = ForwardContext(
             rope=rope or all_tables(self.config, positions, x_bph.dtype),
             attend=attend if isinstance(attend, tuple) else (attend, attend),
             cache=cache,
@@ -265,10 +259,10 @@ class Transformer(nn.Module):
             return x_bph
         return times(self.norm(x_bph), self.config.output_factor)
 
-    def _ways_to_attend(
+    def _attention_functions(
         self, positions: Tensor, mask: Tensor | None, *, is_cached: bool
     ) -> tuple[Attend, Attend]:
-        """Attention to all keys of a mask, and to those of them in the sliding window."""
+        """Full and sliding-window attention under a mask."""
         whole, window = functools.partial(attention, mask=mask), self.config.sliding_window
         if not window:
             return whole, whole
@@ -302,21 +296,17 @@ class Transformer(nn.Module):
         )
 
     def logits(self, hidden: Tensor) -> Tensor:
-        """Scores [..., V] of hidden states [..., H], in the model's dtype, for this rank's vocabulary."""
+        """Logits [..., V] of hidden states [..., H], in the model's dtype, for this rank's vocabulary."""
         cap = self.config.logit_soft_cap
-        scores = functional.linear(hidden, self.embed.weight) if self.head is None else self.head(hidden)
-        return soft_capped(scores, cap) if cap else scores
+        logits = functional.linear(hidden, self.embed.weight) if self.head is None else self.head(hidden)
+        return soft_capped(logits, cap) if cap else logits
 
     @classmethod
     def from_tensors(cls, config: TransformerConfig, tensors: Mapping[str, Tensor]) -> "Transformer":
         """A decoder that uses the given weights, without a copy; buffers that are not given are zeros.
 
-        Args:
-            config: sizes.
-            tensors: name of a parameter or buffer -> value.
-
         Raises:
-            FormatError: a name or a shape does not belong to a decoder of these sizes.
+            FormatError: a name or a shape does not match the config.
         """
         with torch.device("meta"):
             model = cls(config)
@@ -332,7 +322,7 @@ class Transformer(nn.Module):
 
 
 def with_shared_parts(layout: Layout, world: World, config: TransformerConfig) -> Layout:
-    """The layout with the groups of ranks that share heads of a model; all ranks must call it alike."""
+    """Add the groups of ranks that share KV heads or Mamba groups to a layout. A collective."""
     layout = with_key_group(layout, world, config.num_kv_heads)
     if config.mamba is None:
         return layout
@@ -344,7 +334,7 @@ def _reduce(group: Group, tensor: Tensor, operation: str) -> Tensor:
 
 
 def _windowed(mask: Tensor | None, positions: Tensor, window: int) -> Tensor | None:
-    """A mask, None being the causal one, without keys that lie outside the window of a query."""
+    """Restrict a mask (None: causal) to the sliding window."""
     seq_len = positions.shape[1]
     if not window or seq_len <= window:
         return mask
@@ -352,11 +342,11 @@ def _windowed(mask: Tensor | None, positions: Tensor, window: int) -> Tensor | N
     return mask & (positions[:, None, :, None] - positions[:, None, None, :] < window)
 
 
-def _check_mamba(config: TransformerConfig, cache: Cache | None, mask: Tensor | None) -> None:
+def _check_mamba(config: TransformerConfig, cache: KVCache | None, mask: Tensor | None) -> None:
     if config.mamba is None or (mask is None and (cache is None or isinstance(cache, StateCache))):
         return
     raise ConfigError(
-        "Mamba-2 sees all positions before, and keeps no keys",
+        "Mamba-2 supports neither an attention mask nor a plain KV cache",
         where="mamba",
         expected="no mask, and no cache but one that keeps its states",
         got="a cache" if mask is None else "a mask",
@@ -373,10 +363,10 @@ def _attend_cached(
     mask: Tensor | None,
     window: int,
 ) -> Tensor:
-    """Attend to a cache within a window: its keys stand in the order of positions, the queries at its end."""
+    """Sliding-window attention over a cache whose keys are in position order and end at the queries."""
     num_queries, num_keys = query.shape[2], key.shape[2]
     if num_keys > window:
-        places = torch.arange(num_keys, device=query.device)
+        positions = torch.arange(num_keys, device=query.device)
         mask = causal_mask(num_queries, num_keys, query.device) if mask is None else mask
-        mask = mask & (places[-num_queries:, None] - places < window)
+        mask = mask & (positions[-num_queries:, None] - positions < window)
     return attention(query, key, value, mask, options)

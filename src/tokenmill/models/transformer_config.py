@@ -46,7 +46,7 @@ class TransformerConfig:
     head_dim: int
     """Width of a head; even."""
     intermediate_size: int
-    """Width of the gated layer; 0: there is none, as in a model of Mamba-2 alone."""
+    """Width of the MLP; 0: there is none, as in a model of Mamba-2 alone."""
     norm_eps: float = 1e-5
     """Added to the mean of squares in each norm."""
     tied_embeddings: bool = True
@@ -56,82 +56,81 @@ class TransformerConfig:
     output_bias: bool = False
     """The output of attention has a bias."""
     mlp_bias: bool = False
-    """The three matrices of the gated layer have a bias."""
+    """The three matrices of the MLP have a bias."""
     norms: Literal["before", "after", "both"] = "before"
-    """Where blocks have norms: before attention and the gated layer, after them, as in OLMo 2
+    """Position of norms: before attention and the MLP, after them, as in OLMo 2
     (arXiv:2501.00656, section 3.1), or both, as in Gemma 2."""
     norm_adds_one: bool = False
-    """The factors of norms are one more than their weights, as in Gemma."""
+    """Norms scale by 1 + weight, as in Gemma."""
     qk_norm: Literal["none", "head", "all"] = "none"
     """Norms of queries and keys: of each head by itself, as in Qwen3, or of all heads together, as in
     OLMo 2."""
     activation: Literal["silu", "gelu_tanh"] = "silu"
-    """Gate of the gated layer; gelu_tanh is GELU's approximation by tanh, as in Gemma."""
+    """Activation of the MLP; gelu_tanh is the tanh approximation of GELU, as in Gemma."""
     attention_scale: float = 0.0
-    """Factor of attention's scores; 0: 1 / √head_dim."""
+    """Scale of attention scores; 0: 1 / √head_dim."""
     attention_soft_cap: float = 0.0
-    """c: attention's scores s become c tanh(s / c), as in Gemma 2 (arXiv:2408.00118, section 2); 0: not."""
+    """c: attention scores s become c tanh(s / c), as in Gemma 2 (arXiv:2408.00118, section 2); 0: off."""
     attention_sinks: bool = False
     """Every head has one more key without a value, whose score is a parameter, as in gpt-oss."""
     latent: LatentConfig | None = None
-    """Keys and values are made of a short vector for each position, as in DeepSeek-V3."""
+    """Multi-head latent attention, as in DeepSeek-V3."""
     logit_soft_cap: float = 0.0
-    """The same as attention_soft_cap for the output layer's scores."""
+    """As attention_soft_cap, for the logits."""
     embedding_factor: float = 1.0
-    """Factor of the embedding's vectors where the residual stream begins."""
+    """Scale of the embeddings."""
     residual_factor: float = 1.0
-    """Factor of all that blocks add to the residual stream."""
+    """Scale of each layer's output before it is added to the residual stream."""
     logit_divisor: float = 1.0
-    """Divisor of the output layer's scores."""
+    """Divisor of the logits."""
     sliding_window: int = 0
     """Keys that a query may attend, its own included; 0: all up to its own."""
     full_layers: tuple[int, ...] = ()
     """Blocks without the sliding window, numbered from 0."""
     no_rope_layers: tuple[int, ...] = ()
-    """Blocks whose queries and keys are not rotated, as in SmolLM3."""
+    """Blocks without RoPE, as in SmolLM3."""
     rope_dim: int = 0
-    """Dims of a head that rotate, the first ones of each half of it; 0: all."""
+    """Dims of a head with RoPE, the first ones of each half; 0: all."""
     window_rope_theta: float = 0.0
-    """Base of the rotary wave lengths, not stretched, in blocks with the sliding window; 0: as elsewhere."""
+    """RoPE base of sliding-window blocks, used without scaling; 0: RoPE as in other blocks."""
     rope_theta: float = 10_000.0
-    """Base of the rotary wave lengths."""
+    """RoPE base."""
     rope_scaling: str = "none"
-    """How wave lengths are stretched for sequences longer than those of training: none, linear (all alike),
-    llama3 (long ones alone), yarn (long ones alone, and scores sharpened), longrope (each by a factor of its
-    own, which depends on the length of the sequence)."""
+    """RoPE scaling for sequences longer than in training: none, linear (all wavelengths alike), llama3 (only
+    long ones), yarn (only long ones, and sharper attention), longrope (a factor for each, which depends on
+    the sequence length)."""
     rope_factor: float = 1.0
-    """How many times longer the longest wave lengths become."""
+    """Scaling factor of the longest wavelengths."""
     rope_original_seq_len: int = 0
-    """Positions of a sequence before stretching, for llama3, yarn and longrope."""
+    """Sequence length before RoPE scaling, for llama3, yarn and longrope."""
     rope_short_factors: tuple[float, ...] = ()
-    """With longrope, how many times longer the wave of each rotating pair of dims becomes in sequences of up
-    to rope_original_seq_len positions."""
+    """With longrope, scaling factor of each rotary pair in sequences up to rope_original_seq_len."""
     rope_long_factors: tuple[float, ...] = ()
     """The same in longer sequences, from their first position on."""
     rope_min_turns: float = 1.0
-    """Wave lengths with fewer turns in rope_original_seq_len are stretched in full."""
+    """Wavelengths with fewer turns in rope_original_seq_len are scaled in full."""
     rope_max_turns: float = 4.0
-    """Wave lengths with more turns in rope_original_seq_len stay as they are."""
+    """Wavelengths with more turns in rope_original_seq_len stay as they are."""
     rope_magnitude: float = 0.0
     """Factor of cosines and sines; 0: with yarn 0.1 ln(rope_factor) + 1, with longrope
     √(1 + ln(rope_factor) / ln(rope_original_seq_len))."""
     rope_truncate: bool = True
-    """With yarn the bounds of stretched wave lengths are rounded outwards to whole pairs of dims."""
+    """With yarn the bounds of scaled wavelengths are rounded outwards to whole pairs of dims."""
     rope_score_mscale: float = 0.0
-    """m: with yarn, attention's scores times (0.1 m ln(rope_factor) + 1)², as in DeepSeek-V3; 0: not."""
+    """m: with yarn, attention scores times (0.1 m ln(rope_factor) + 1)², as in DeepSeek-V3; 0: off."""
     query_growth: float = added(0.0)
-    """β: queries at position p times 1 + β ln(1 + ⌊p / rope_original_seq_len⌋), as in Ministral 3; 0: not."""
+    """β: queries at position p times 1 + β ln(1 + ⌊p / rope_original_seq_len⌋), as in Ministral 3; 0: off."""
     experts: ExpertsConfig | None = None
-    """A mixture of experts in place of the gated layer."""
+    """A mixture of experts in place of the MLP."""
     num_dense_layers: int = 0
-    """First blocks that keep the gated layer."""
+    """Leading blocks with a dense MLP instead of experts."""
     mamba: MambaConfig | None = None
     """Mamba-2 in the place of attention."""
     attention_layers: tuple[int, ...] = ()
-    """Blocks that attend though there is mamba, numbered from 0: a hybrid."""
+    """Attention blocks of a hybrid model with mamba, numbered from 0."""
     mup_base_hidden_size: int = 0
-    """Width at which muP (arXiv:2203.03466) and the usual parametrisation are the same, so that what is best
-    there is best for this model; all inner widths are taken to grow like hidden_size. 0: no muP."""
+    """Width at which muP (arXiv:2203.03466) equals the standard parametrisation, and from which tuned
+    hyperparameters transfer; all inner widths are assumed to grow like hidden_size. 0: no muP."""
     mup_base_head_dim: int = 0
     """With muP, head_dim at that width; 0: that of this model, which then has more heads."""
 
@@ -173,13 +172,12 @@ class TransformerConfig:
         self._check_latent()
 
     def _check_options(self) -> None:
-        """Refuse words and lists that mean nothing."""
-        words = {
+        choices = {
             "norms": ("before", "after", "both"),
             "qk_norm": ("none", "head", "all"),
             "activation": ("silu", "gelu_tanh"),
         }
-        for name, known in words.items():
+        for name, known in choices.items():
             if getattr(self, name) not in known:
                 raise ConfigError(
                     "no such option", where=name, expected=", ".join(known), got=str(vars(self)[name])
@@ -188,35 +186,32 @@ class TransformerConfig:
             outside = [layer for layer in vars(self)[name] if not 0 <= layer < self.num_layers]
             if outside:
                 raise ConfigError(
-                    "blocks are named that do not exist",
+                    "block indices out of range",
                     where=name,
                     expected=f"numbers below num_layers={self.num_layers}",
                     got=", ".join(map(str, outside)),
                 )
         if self.norm_adds_one and self.qk_norm == "all":
             raise ConfigError(
-                "a norm over all heads has plain weights",
+                "a norm over all heads does not support norm_adds_one",
                 where="qk_norm",
                 expected="none or head with norm_adds_one",
                 got=self.qk_norm,
             )
         if self.mamba is not None and (self.norms != "before" or self.norm_adds_one):
-            raise ConfigError(
-                "blocks of Mamba have plain norms before them alone", where="norms", got=self.norms
-            )
+            raise ConfigError("Mamba blocks support only plain pre-norms", where="norms", got=self.norms)
         if self.rope_dim % 2 or self.rope_dim > self.head_dim:
             raise ConfigError(
-                "a number of rotating dims that a head does not have",
+                "invalid number of RoPE dims",
                 where="rope_dim",
                 expected=f"an even number up to head_dim={self.head_dim}",
                 got=str(self.rope_dim),
             )
 
     def _check_latent(self) -> None:
-        """Refuse options of heads that a model with short vectors does not have."""
         if self.latent is None:
             return
-        others = {
+        unsupported = {
             "num_kv_heads": self.num_kv_heads != self.num_heads,
             "qk_norm": self.qk_norm != "none",
             "qkv_bias": self.qkv_bias or self.output_bias,
@@ -225,16 +220,16 @@ class TransformerConfig:
             "attention_sinks": self.has_score_options,
             "mamba": self.mamba is not None,
         }
-        for name in [name for name, is_there in others.items() if is_there]:
+        for name in [name for name, is_set in unsupported.items() if is_set]:
             raise ConfigError(
-                "an option that attention with short vectors does not have",
+                "latent attention does not support this option",
                 where=name,
                 expected=f"{self.num_heads}, as num_heads" if name == "num_kv_heads" else "its default",
                 got=str(vars(self)[name]),
             )
         if not 0 < self.rope_dim < self.head_dim or self.latent.value_dim > self.head_dim:
             raise ConfigError(
-                "heads that short vectors cannot make",
+                "invalid head sizes for latent attention",
                 where="rope_dim",
                 expected=f"between 0 and head_dim={self.head_dim}, and latent.value_dim at most that",
                 got=f"rope_dim {self.rope_dim}, latent.value_dim {self.latent.value_dim}",
@@ -244,19 +239,17 @@ class TransformerConfig:
         outside = [layer for layer in self.attention_layers if not 0 <= layer < self.num_layers]
         if outside or (self.attention_layers and self.mamba is None):
             raise ConfigError(
-                "blocks that attend are named where there are none",
+                "invalid attention layers",
                 where="attention_layers",
                 expected=f"numbers below num_layers={self.num_layers}, in a model with mamba",
                 got=", ".join(map(str, outside or self.attention_layers)),
             )
         if not self.intermediate_size and self.mamba is None:
-            raise ConfigError(
-                "a model without gated layers is one of mamba", where="intermediate_size", got="0"
-            )
+            raise ConfigError("only a model with mamba may have no MLP", where="intermediate_size", got="0")
 
     @property
     def width_factor(self) -> float:
-        """How many times wider than the base of muP, k; one without muP."""
+        """Width multiplier k of muP; one without muP."""
         return self.hidden_size / self.mup_base_hidden_size if self.mup_base_hidden_size else 1.0
 
     @property
@@ -280,7 +273,7 @@ class TransformerConfig:
 
     @property
     def output_factor(self) -> float:
-        """Factor of what the output layer gets."""
+        """Scale of the output layer's input."""
         return 1 / (self.width_factor * self.logit_divisor)
 
     def window(self, layer: int) -> int:
@@ -292,25 +285,25 @@ class TransformerConfig:
         return self.mamba is None or layer in self.attention_layers
 
     def has_experts(self, layer: int) -> bool:
-        """Whether a block has a mixture of experts in place of the gated layer."""
+        """Whether a block has a mixture of experts in place of the MLP."""
         return self.experts is not None and layer >= self.num_dense_layers
 
     def has_mlp(self, layer: int) -> bool:
-        """Whether a block has a gated layer or experts."""
+        """Whether a block has an MLP or experts."""
         return self.has_experts(layer) or self.intermediate_size > 0
 
     def _check_rope(self) -> None:
-        kinds = ("none", "linear", "llama3", "yarn", "longrope")
-        if self.rope_scaling not in kinds:
+        rope_types = ("none", "linear", "llama3", "yarn", "longrope")
+        if self.rope_scaling not in rope_types:
             raise ConfigError(
-                "no such stretching of rotary wave lengths",
+                "unknown RoPE scaling",
                 where="rope_scaling",
-                expected=", ".join(kinds),
+                expected=", ".join(rope_types),
                 got=self.rope_scaling,
             )
         if self.rope_scaling == "yarn" and self.latent is None and self.rope_dim not in (0, self.head_dim):
             raise ConfigError(
-                "yarn is built for heads that rotate as a whole",
+                "yarn does not support partial RoPE",
                 where="rope_dim",
                 expected=f"0 or head_dim={self.head_dim}",
                 got=str(self.rope_dim),
@@ -334,20 +327,19 @@ class TransformerConfig:
             )
         if self.rope_min_turns >= self.rope_max_turns:
             raise ConfigError(
-                "the bounds of stretched wave lengths are in the wrong order",
+                "the bounds of RoPE scaling are in the wrong order",
                 where="rope_max_turns",
                 expected=f"more than rope_min_turns={self.rope_min_turns:g}",
                 got=f"{self.rope_max_turns:g}",
             )
 
     def _check_factors(self) -> None:
-        """Refuse lists of factors that are not those of the rotating pairs."""
         wanted = (self.rope_dim or self.head_dim) // 2 if self.rope_scaling == "longrope" else 0
         for name in ("rope_short_factors", "rope_long_factors"):
             factors = getattr(self, name)
             if len(factors) != wanted or not all(factor > 0 for factor in factors):
                 raise ConfigError(
-                    "factors that do not fit the rotating pairs of dims",
+                    "LongRoPE factors do not match the rotary pairs",
                     where=name,
                     expected=f"{wanted} positive numbers with rope_scaling {self.rope_scaling}",
                     got=f"{len(factors)}: {', '.join(map(str, factors[:4]))}",
@@ -355,7 +347,7 @@ class TransformerConfig:
 
     @property
     def switch_len(self) -> int:
-        """Most positions of a sequence that is read with the short factors; 0: its length changes nothing."""
+        """Sequence length beyond which LongRoPE switches to its long factors; 0: no LongRoPE."""
         return self.rope_original_seq_len if self.rope_scaling == "longrope" else 0
 
     @property
@@ -426,16 +418,10 @@ class TransformerConfig:
 def check_tensor_parallel(
     config: TransformerConfig, tp: int, *, seq_len: int, sequence_parallel: bool = False
 ) -> None:
-    """Refuse a number of tensor parallel ranks before anything starts.
-
-    Args:
-        config: sizes of the model.
-        tp: number of ranks.
-        seq_len: tokens of a sequence on a rank.
-        sequence_parallel: sequences are divided among these ranks.
+    """Check that a model can be sharded over ``tp`` ranks; ``seq_len`` is the length on one rank.
 
     Raises:
-        ConfigError: heads, channels, vocabulary or sequence cannot be divided so.
+        ConfigError: heads, channels, vocabulary or, with sequence parallelism, the sequence do not divide.
     """
     group = RankOf(tp)
     equal_part(config.num_heads, group, what="num_heads")

@@ -24,28 +24,21 @@ _LAYOUTS = ((INDEX_NAME, ONE_FILE), ("pytorch_model.bin.index.json", "pytorch_mo
 """Index and single file of each format, the one to prefer first."""
 
 
-class Weights(Protocol):
+class WeightSource(Protocol):
     """Tensors by their names."""
 
     names: list[str]
-    """All names."""
 
     def read(self, name: str) -> Tensor:
-        """A tensor, as it is kept."""
+        """A tensor, as stored."""
 
 
 class WeightFiles:
-    """Tensors in a folder of Hugging Face.
-
-    Args:
-        folder_url: the folder.
+    """Tensors of a Hugging Face folder, listed in ``names``.
 
     Raises:
         InputError: there are no weights.
         FormatError: a file is damaged.
-
-    Attributes:
-        names: names of all tensors.
     """
 
     def __init__(self, folder_url: str) -> None:
@@ -74,12 +67,12 @@ class WeightFiles:
 
     def _names_in(self, url: str) -> list[str]:
         if url.endswith(".bin"):
-            return list(self._of_pytorch(url))
-        with self._of_safetensors(url) as file:
+            return list(self._open_pytorch(url))
+        with self._open_safetensors(url) as file:
             return list(file.keys())
 
     def read(self, name: str) -> Tensor:
-        """A tensor, as it is kept.
+        """A tensor, as stored.
 
         Raises:
             InputError: its file is missing.
@@ -87,32 +80,32 @@ class WeightFiles:
         """
         url = self._files[name]
         if url.endswith(".bin"):
-            return self._of_pytorch(url)[name]
-        with self._of_safetensors(url) as file:
+            return self._open_pytorch(url)[name]
+        with self._open_safetensors(url) as file:
             value: Tensor = file.get_tensor(name)
         return value
 
-    def _of_safetensors(self, url: str) -> Any:
+    def _open_safetensors(self, url: str) -> Any:
         try:
             return safetensors.safe_open(str(self._copies.path_of(url)), framework="pt")
         except safetensors.SafetensorError as error:
             raise FormatError("a file of weights is damaged", where=url, got=str(error)) from error
 
-    def _of_pytorch(self, url: str) -> Mapping[str, Tensor]:
+    def _open_pytorch(self, url: str) -> Mapping[str, Tensor]:
         """Tensors of a pickled file, in which nothing but tensors is accepted; the last file stays open."""
         if self._opened[0] != url:
-            self._opened = (url, _unpickled(self._copies.path_of(url), url))
+            self._opened = (url, _load_pickle(self._copies.path_of(url), url))
         return self._opened[1]
 
 
-def _unpickled(path: Path, url: str) -> Mapping[str, Tensor]:
+def _load_pickle(path: Path, url: str) -> Mapping[str, Tensor]:
     try:
         try:
-            found = torch.load(path, map_location="cpu", weights_only=True, mmap=True)
+            tensors = torch.load(path, map_location="cpu", weights_only=True, mmap=True)
         except RuntimeError as error:
             if "mmap" not in str(error):
                 raise
-            found = torch.load(path, map_location="cpu", weights_only=True)  # PyTorch's format before 1.6
+            tensors = torch.load(path, map_location="cpu", weights_only=True)  # PyTorch's format before 1.6
     except pickle.UnpicklingError as error:
         raise FormatError(
             "a file of weights holds more than tensors, and was not run",
@@ -122,13 +115,15 @@ def _unpickled(path: Path, url: str) -> Mapping[str, Tensor]:
         ) from error
     except (RuntimeError, EOFError) as error:
         raise FormatError("a file of weights is damaged", where=url, got=str(error)[:300]) from error
-    if not isinstance(found, Mapping) or not all(isinstance(value, Tensor) for value in found.values()):
-        raise FormatError("a file of weights holds no tensors by names", where=url, got=type(found).__name__)
-    return found
+    if not isinstance(tensors, Mapping) or not all(isinstance(value, Tensor) for value in tensors.values()):
+        raise FormatError(
+            "a file of weights holds no tensors by names", where=url, got=type(tensors).__name__
+        )
+    return tensors
 
 
 class LocalCopies:
-    """Files on a local disk: those that lie elsewhere are copied once, and go when this object goes."""
+    """Local paths of files; remote ones are downloaded once and deleted with this object."""
 
     def __init__(self) -> None:
         self._folder: Path | None = None
@@ -152,10 +147,10 @@ class LocalCopies:
                 )
             return path
         if url not in self._paths:
-            self._paths[url] = _from_hub(url) if url.startswith("hf://") else self._copied(url)
+            self._paths[url] = _from_hub(url) if url.startswith("hf://") else self._download(url)
         return self._paths[url]
 
-    def _copied(self, url: str) -> Path:
+    def _download(self, url: str) -> Path:
         if self._folder is None:
             self._folder = Path(tempfile.mkdtemp(prefix="tokenmill-model-"))
             weakref.finalize(self, shutil.rmtree, self._folder, ignore_errors=True)
@@ -171,9 +166,9 @@ def _from_hub(url: str) -> Path:
         import huggingface_hub
     except ImportError as error:
         raise MissingExtraError.of("huggingface-hub", "remote", url) from error
-    place: Any = huggingface_hub.HfFileSystem().resolve_path(url)
+    resolved: Any = huggingface_hub.HfFileSystem().resolve_path(url)
     return Path(
         huggingface_hub.hf_hub_download(
-            place.repo_id, place.path_in_repo, repo_type=place.repo_type, revision=place.revision
+            resolved.repo_id, resolved.path_in_repo, repo_type=resolved.repo_type, revision=resolved.revision
         )
     )

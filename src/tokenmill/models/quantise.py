@@ -1,4 +1,4 @@
-"""Weights packed into few bits, as ``packed_weights`` and other programs read them.
+"""Quantised export formats, as ``dequantise`` and other libraries read them.
 
 nf4    bitsandbytes (arXiv:2305.14314, sections 3 and 3.2): blocks of 64 values, whose scales are packed too
 gptq   first version of the format of AutoGPTQ: integers and zero points in words of 32 bits
@@ -23,24 +23,24 @@ _DECADES = 7
 _WORD_BITS = 32
 
 
-class Packing(Protocol):
-    """A way to pack weights."""
+class QuantisedFormat(Protocol):
+    """Quantised storage format."""
 
     @property
     def options(self) -> Mapping[str, Any]:
         """Content of ``quantization_config``."""
 
     def pack(self, name: str, weight: Tensor) -> dict[str, Tensor]:
-        """Name -> tensor of what stands for a weight [out, in] with a name that ends with ``.weight``."""
+        """Tensors by name that store a weight [out, in]; ``name`` ends with ``.weight``."""
 
 
 def is_packed(name: str, shape: tuple[int, ...]) -> bool:
-    """Whether a tensor is the matrix of a linear layer within a block: embeddings and scores stay exact."""
+    """Whether a tensor is the weight of a linear layer in a block; embedding and head are not quantised."""
     return bool(re.search(r"\.layers\.\d+\..+\.weight$", name)) and len(shape) == 2
 
 
 def check_packable(config: TransformerConfig) -> None:
-    """Refuse models whose matrices others do not expect packed; raises FormatError."""
+    """Raise FormatError for a model that other libraries cannot load quantised."""
     if config.experts is not None or config.mamba is not None:
         raise FormatError(
             "a model that cannot be packed into a folder",
@@ -52,14 +52,14 @@ def check_packable(config: TransformerConfig) -> None:
 
 @dataclass(frozen=True)
 class Nf4:
-    """NF4 with packed scales, byte for byte as bitsandbytes makes it.
+    """NF4 with double quantisation, byte for byte as bitsandbytes writes it.
 
     Only scales within 0.1 % of the middle between two codes may get the other one: bitsandbytes finds the
     nearest by a table, and misses some.
     """
 
     dtype: str
-    """Of what stays unpacked, and of products."""
+    """Dtype of unquantised tensors and of computation."""
 
     @property
     def options(self) -> Mapping[str, Any]:
@@ -75,10 +75,10 @@ class Nf4:
         }
 
     def pack(self, name: str, weight: Tensor) -> dict[str, Tensor]:
-        """As ``Packing.pack``."""
+        """As ``QuantisedFormat.pack``."""
         blocks = _blocks(weight.to(getattr(torch, self.dtype)).float().flatten(), _BLOCK)
         scales = blocks.abs().amax(1)
-        places = nf4_places(blocks * (1 / scales.clamp(min=1e-38))[:, None]).flatten()[: weight.numel()]
+        indices = nf4_places(blocks * (1 / scales.clamp(min=1e-38))[:, None]).flatten()[: weight.numel()]
         offset = scales.mean()
         outer = _blocks(scales - offset, _SCALE_BLOCK)
         largest = outer.abs().amax(1)
@@ -94,7 +94,7 @@ class Nf4:
             "nested_offset": offset.item(),
         }
         return {
-            name: (places[::2] << 4 | places[1::2])[:, None],
+            name: (indices[::2] << 4 | indices[1::2])[:, None],
             f"{name}.absmax": codes.to(torch.uint8).flatten()[: len(scales)],
             f"{name}.quant_map": torch.tensor(NF4),
             f"{name}.nested_absmax": largest,
@@ -107,14 +107,14 @@ class Nf4:
 
 @dataclass(frozen=True)
 class Gptq:
-    """Weights that GPTQ has rounded, with zero points in the middle of the range."""
+    """GPTQ weights with symmetric zero points."""
 
     bits: int
     """Bits of an integer, 2 to 8."""
     group_size: int
     """Columns that share a scale."""
     scales: Callable[[str], Tensor]
-    """Gives the scales [out, groups] of a weight by its name."""
+    """Returns the scales [out, groups] of a weight by name."""
 
     @property
     def options(self) -> Mapping[str, Any]:
@@ -124,17 +124,17 @@ class Gptq:
             "checkpoint_format": "gptq",
             "bits": self.bits,
             "group_size": self.group_size,
-            "desc_act": False,  # groups are neighbours, in whatever order their columns were rounded
+            "desc_act": False,  # groups are contiguous, in whatever order their columns were quantised
             "sym": True,
             "lm_head": False,
         }
 
     def pack(self, name: str, weight: Tensor) -> dict[str, Tensor]:
-        """As ``Packing.pack``."""
+        """As ``QuantisedFormat.pack``."""
         middle = 2 ** (self.bits - 1)
         scales, num_columns = self.scales(name).float(), weight.shape[1]
         integers = (weight.float() / scales.repeat_interleave(self.group_size, 1)).round() + middle
-        zeros = torch.full(scales.t().shape, middle - 1)  # this version of the format keeps one less
+        zeros = torch.full(scales.t().shape, middle - 1)  # version 1 of the format stores zero - 1
         module = name.removesuffix(".weight")
         return {
             f"{module}.qweight": to_words(integers.long().t(), self.bits),
@@ -159,10 +159,10 @@ def to_words(values: Tensor, bits: int) -> Tensor:
             fix="round to 4 or 8 bits",
         )
     words = torch.zeros(len(values) * bits // _WORD_BITS, values.shape[1], dtype=torch.int64)
-    places = torch.arange(len(values)) * bits
-    for shift in range(_WORD_BITS):  # values that begin at one bit of their words lie in different ones
-        chosen = places % _WORD_BITS == shift
-        first = places[chosen] // _WORD_BITS
+    offsets = torch.arange(len(values)) * bits
+    for shift in range(_WORD_BITS):  # values with the same shift are in different words
+        chosen = offsets % _WORD_BITS == shift
+        first = offsets[chosen] // _WORD_BITS
         words[first] |= values[chosen] << shift
         if shift + bits > _WORD_BITS:
             words[first + 1] |= values[chosen] >> (_WORD_BITS - shift)

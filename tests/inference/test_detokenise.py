@@ -2,7 +2,7 @@
 
 import pytest
 
-from tokenmill.inference.text_stream import TextStream
+from tokenmill.inference.detokenise import TextStream
 from tokenmill.tokens.tokenizer import TrainOptions, train
 
 TEXT = "A word, größer 東京 🚀 Question: and more. Questions"

@@ -1,11 +1,11 @@
-"""Rows of many requests, one behind the other in a single sequence, so that no padding is computed.
+"""Sequence packing for scoring: rows are concatenated, so only attention sees padding.
 
     row a   ┐                              products, norms: [1, T]
     row b b ├─▶  a b b c c c  ─ attention ▶  a . .  ─▶  a b b c c c
     row c c c┘                               b b .      [B, S], padded to the longest row, masked
                                              c c c
 
-Shapes: T tokens of all rows, B rows, S tokens of the longest, N heads, KVH heads of keys, D head_dim.
+Shapes: T tokens of all rows, B rows, S tokens of the longest, N heads, KVH KV heads, D head_dim.
 """
 
 from collections.abc import Sequence
@@ -15,23 +15,23 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tokenmill.inference.kv_cache import StaticCache, merged
-from tokenmill.inference.requests import ROW_MULTIPLE, SHORT_ROW, Row
+from tokenmill.inference.kv_cache import StaticCache, merge_attention
+from tokenmill.inference.requests import ROW_MULTIPLE, SHORT_ROW, ScoreRow
 from tokenmill.kernels.attention import ScoreOptions, attention, attention_with_lse
 from tokenmill.kernels.one_thread import machine_code, rows_of
 
-_MOST_QUERIES = 48
-"""Queries of a row whose scores are made at once: fewer leave out more keys, but make small products."""
+_MAX_QUERIES = 48
+"""Queries of a row per attention block: smaller blocks skip more keys, but make small matrix products."""
 
 
-class Packed:
-    """Some rows as one sequence.
+class PackedScoreRows:
+    """Rows packed into one sequence.
 
     Args:
         rows: the rows; they need not be of one length, but the longest first saves time.
-        device: where the model is.
-        prefix: what the model has read of the text that all rows go on from; None: there is none.
-        window: most positions a token may attend to; 0: all. Not together with a prefix.
+        device: the model's device.
+        prefix: KV cache of the prefix that all rows share, if any.
+        window: maximum positions a token may attend to; 0: all. Not together with a prefix.
         has_options: attention has ``ScoreOptions``.
 
     Attributes:
@@ -42,7 +42,7 @@ class Packed:
 
     def __init__(
         self,
-        rows: Sequence[Row],
+        rows: Sequence[ScoreRow],
         device: torch.device,
         prefix: StaticCache | None = None,
         window: int = 0,
@@ -51,11 +51,11 @@ class Packed:
     ) -> None:
         assert prefix is None or not window
         self._prefix, self._layer = prefix, 0
-        self._heads: _Heads | None = None
+        self._blocks: _BlockAttention | None = None
         lengths = [len(row.ids) for row in rows]
         total, longest = sum(lengths), max(lengths)
         self._is_short = device.type == "cpu" and longest <= SHORT_ROW and not has_options
-        first = int(self._is_short and prefix is not None)  # before it the text has a place, as one more key
+        first = int(self._is_short and prefix is not None)  # the prefix takes slot 0, as one more key
         longest += first
         longest += -longest % ROW_MULTIPLE if self._is_short else 0
         self.starts = [sum(lengths[:index]) for index in range(len(rows))]
@@ -64,16 +64,20 @@ class Packed:
         flat = (
             [value for row in rows for value in row.ids],
             [value for row in rows for value in row.positions],
-            [place for start, length in zip(starts, lengths, strict=True) for place in _run(start, length)],
+            [
+                slot
+                for start, length in zip(starts, lengths, strict=True)
+                for slot in range(start, start + length)
+            ],
         )
-        ids, positions, places = (torch.tensor([*part, *padding], device=device) for part in flat)
+        ids, positions, slots = (torch.tensor([*part, *padding], device=device) for part in flat)
         self.ids, self.positions = ids[None], positions[None]
-        self._places_t = places
+        self._slots_t = slots
         self._shape = len(rows), longest
         self._ends = [first + length for length in lengths]
-        # where a padded row has no token it repeats the first one of all, which nobody attends to
+        # padding repeats the first token, and is masked
         self._tokens = torch.zeros(len(rows) * longest, dtype=torch.int64, device=device)
-        self._tokens[places[:total]] = torch.arange(total, device=device)
+        self._tokens[slots[:total]] = torch.arange(total, device=device)
         needs_mask = self._is_short or window or any(row.is_branched for row in rows)
         self._mask = _mask(rows, longest, device, first, window) if needs_mask else None
 
@@ -90,23 +94,23 @@ class Packed:
     def attend(
         self, query: Tensor, key: Tensor, value: Tensor, options: ScoreOptions | None = None
     ) -> Tensor:
-        """Let every token attend to its row, and to the text before all rows; [1, N, T, D] as the query."""
-        text, soft_cap = None, options.soft_cap if options else 0.0
+        """Let every token attend to its row, and to the prefix before all rows; [1, N, T, D] as the query."""
+        prefix, soft_cap = None, options.soft_cap if options else 0.0
         if self._prefix is not None:
-            text = attention_with_lse(query, *self._prefix.held(self._layer), soft_cap=soft_cap)
+            prefix = attention_with_lse(query, *self._prefix.held(self._layer), soft_cap=soft_cap)
         if self._is_short:
-            self._heads = self._heads or self._find_heads(query.shape[1], key.shape[1], query.dtype)
-            return self._heads.attend(query, key, value, text)
+            self._blocks = self._blocks or self._plan_blocks(query.shape[1], key.shape[1], query.dtype)
+            return self._blocks.attend(query, key, value, prefix)
         rows, keys, values = map(self._padded, (query, key, value))
-        if text is None:
+        if prefix is None:
             return self._flat(attention(rows, keys, values, self._mask, options))
         mixed, lse = attention_with_lse(
             rows, keys, values, causal=self._mask is None, mask=self._mask, soft_cap=soft_cap
         )
-        return merged(text, (self._flat(mixed), self._flat(lse[..., None])[..., 0]), options)
+        return merge_attention(prefix, (self._flat(mixed), self._flat(lse[..., None])[..., 0]), options)
 
-    def _find_heads(self, num_heads: int, num_kv_heads: int, dtype: torch.dtype) -> "_Heads":
-        """Where the heads of the rows lie, for attention that makes all scores of some queries at once."""
+    def _plan_blocks(self, num_heads: int, num_kv_heads: int, dtype: torch.dtype) -> "_BlockAttention":
+        """Precompute the gather indices and biases of blockwise attention."""
         assert self._mask is not None
         num_rows, longest = self._shape
         device = self._tokens.device
@@ -115,20 +119,22 @@ class Packed:
         heads = self._tokens.view(num_rows, 1, longest) * num_kv_heads + kv_heads
         bias = torch.zeros(self._mask.shape, dtype=dtype, device=device).masked_fill_(~self._mask, -torch.inf)
         results, blocks, num_results = torch.zeros_like(heads), [], 0
-        step = -(-longest // -(-longest // _MOST_QUERIES))
+        step = -(-longest // -(-longest // _MAX_QUERIES))
         step += -step % ROW_MULTIPLE
         for start in range(0, longest, step):
             end = min(start + step, longest)
             # rows come longest first: the others end before this block
             reached = max(row for row, stop in enumerate(self._ends, start=1) if stop > start)
             part = heads[:reached, :, start:end]
-            places = torch.arange(part.numel(), device=device).view(part.shape) + num_results
-            results[:reached, :, start:end] = places
+            indices = torch.arange(part.numel(), device=device).view(part.shape) + num_results
+            results[:reached, :, start:end] = indices
             num_results += part.numel()
             added = bias[:reached, :, start:end, None, :end].expand(-1, num_kv_heads, -1, group, -1)
             blocks.append((part.flatten(), added.flatten(0, 1).flatten(1, 2)))
-        row_t, place_t = self._places_t // longest, self._places_t % longest
-        return _Heads(keys=heads.flatten(), results=results[row_t, :, place_t].flatten(), blocks=blocks)
+        row_t, column_t = self._slots_t // longest, self._slots_t % longest
+        return _BlockAttention(
+            keys=heads.flatten(), results=results[row_t, :, column_t].flatten(), blocks=blocks
+        )
 
     def _padded(self, values: Tensor) -> Tensor:
         """[1, N, T, D] to [B, N, S, D]."""
@@ -138,15 +144,14 @@ class Packed:
     def _flat(self, values: Tensor) -> Tensor:
         """[B, N, S, D] to [1, N, T, D]."""
         rows = values.transpose(0, 1).flatten(1, 2)
-        return rows.index_select(1, self._places_t)[None]
+        return rows.index_select(1, self._slots_t)[None]
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Heads:
-    """Where rows lie in [T KVH, …], all that one head of keys serves together, and what scores get added.
+class _BlockAttention:
+    """Blockwise attention for short rows on a CPU; indices are into [T KVH, …], query heads grouped.
 
-    Queries come in blocks, each of the rows that reach it, with their keys up to its end: no query sees later
-    ones. Q queries of a block, G = N / KVH.
+    A block holds Q queries of each row that reaches it, and the keys up to its end. G = N / KVH.
     """
 
     keys: Tensor
@@ -156,11 +161,13 @@ class _Heads:
     blocks: Sequence[tuple[Tensor, Tensor]]
     """Queries [B KVH Q], and what is added to their scores [B KVH, Q G, K], B being the rows of the block."""
 
-    def attend(self, query: Tensor, key: Tensor, value: Tensor, text: tuple[Tensor, Tensor] | None) -> Tensor:
-        """Attention; with ``text``, what a text before all rows gives, and its log-sum-exp.
+    def attend(
+        self, query: Tensor, key: Tensor, value: Tensor, prefix: tuple[Tensor, Tensor] | None
+    ) -> Tensor:
+        """Attention; ``prefix`` is the output and log-sum-exp of attention over a shared prefix.
 
-        The text counts as one more key in the first place of every row: its score is the log-sum-exp of its
-        scores, its value what it gives.
+        The prefix acts as one more key in slot 0 of every row, with its log-sum-exp as the score and its
+        output as the value.
         """
         num_heads, head_dim = query.shape[1], query.shape[-1]
         num_matrices, group = len(self.blocks[0][1]), num_heads // key.shape[1]
@@ -170,30 +177,30 @@ class _Heads:
             for heads in (key, value)
         )
         mixed = flat.new_empty((sum(len(queries) for queries, _ in self.blocks), group * head_dim))
-        lse = None if text is None else text[1][0].t().reshape(-1, group)
+        lse = None if prefix is None else prefix[1][0].t().reshape(-1, group)
         shares, end = [], 0
-        for of_queries, bias in self.blocks:
-            start, end = end, end + len(of_queries)
-            queries = flat.index_select(0, of_queries).view(len(bias), -1, head_dim)
-            seen, values_seen = (heads[: len(bias), : bias.shape[-1]] for heads in (keys, values))
-            scores = torch.baddbmm(bias, queries, seen.transpose(1, 2), alpha=head_dim**-0.5)
+        for indices, bias in self.blocks:
+            start, end = end, end + len(indices)
+            queries = flat.index_select(0, indices).view(len(bias), -1, head_dim)
+            keys_seen, values_seen = (heads[: len(bias), : bias.shape[-1]] for heads in (keys, values))
+            scores = torch.baddbmm(bias, queries, keys_seen.transpose(1, 2), alpha=head_dim**-0.5)
             if lse is not None:
-                scores[..., 0] = lse.index_select(0, of_queries).view(scores.shape[:2])
+                scores[..., 0] = lse.index_select(0, indices).view(scores.shape[:2])
             weights = scores.softmax(dim=-1)
             if lse is not None:
                 shares.append(weights[..., 0].reshape(-1, group).clone())
                 weights[..., 0] = 0.0
             torch.bmm(weights, values_seen, out=mixed[start:end].view(queries.shape))
-        if text is not None and (kernels := machine_code(text[0].transpose(1, 2))):
-            given = rows_of(text[0].transpose(1, 2), group, head_dim)
+        if prefix is not None and (kernels := machine_code(prefix[0].transpose(1, 2))):
+            output = rows_of(prefix[0].transpose(1, 2), group, head_dim)
             parts = torch.cat(shares).numpy(), rows_of(mixed, group, head_dim)
-            kernels.add_shares(given, *parts, self.results.numpy())
-            return text[0]
+            kernels.add_shares(output, *parts, self.results.numpy())
+            return prefix[0]
         result = mixed.index_select(0, self.results).view(1, -1, num_heads, head_dim).transpose(1, 2)
-        if text is None:
+        if prefix is None:
             return result
         share = torch.cat(shares).index_select(0, self.results).view(1, -1, num_heads, 1)
-        return result.addcmul_(text[0], share.transpose(1, 2))
+        return result.addcmul_(prefix[0], share.transpose(1, 2))
 
 
 def _by_key_head(heads: Tensor, group: int) -> Tensor:
@@ -201,18 +208,14 @@ def _by_key_head(heads: Tensor, group: int) -> Tensor:
     return heads[0].transpose(0, 1).reshape(-1, group * heads.shape[-1])
 
 
-def _run(start: int, length: int) -> range:
-    return range(start, start + length)
-
-
-def _mask(rows: Sequence[Row], longest: int, device: torch.device, first: int, window: int) -> Tensor:
+def _mask(rows: Sequence[ScoreRow], longest: int, device: torch.device, first: int, window: int) -> Tensor:
     """[B, 1, S, S]: a continuation sees the context and itself, padding itself alone."""
     branches = [[*[-1] * first, *row.branches, *[-1] * (longest - first - len(row.branches))] for row in rows]
     branch_bs = torch.tensor(branches, device=device)
     own_bss = branch_bs[:, :, None] == branch_bs[:, None, :]
     mask_bss = (own_bss | (branch_bs == 0)[:, None, :]).tril()
     if window:
-        places = [[*row.positions, *[0] * (longest - len(row.positions))] for row in rows]
-        position_bs = torch.tensor(places, device=device)
+        positions = [[*row.positions, *[0] * (longest - len(row.positions))] for row in rows]
+        position_bs = torch.tensor(positions, device=device)
         mask_bss &= position_bs[:, :, None] - position_bs[:, None, :] < window
     return mask_bss[:, None]

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from tokenmill.errors import ConfigError
 from tokenmill.kernels.rope import rope_tables
-from tokenmill.models.rotation import rotary_frequencies, rotary_magnitude, rotary_tables
+from tokenmill.models.rope import rotary_frequencies, rotary_magnitude, rotary_tables
 from tokenmill.models.transformer_config import TransformerConfig
 
 PLAIN = TransformerConfig(

@@ -1,4 +1,4 @@
-"""Weights that a model keeps in few bits, unpacked when they are read.
+"""Dequantisation of Hugging Face weights as they are read.
 
 ``quantization_config`` in a ``config.json`` names the method; tensors beside the packed one hold scales, zero
 points and the like. Each method here is a row of ``METHODS``: which tensors make up one weight, and how.
@@ -17,54 +17,46 @@ import torch
 from torch import Tensor
 
 from tokenmill.errors import FormatError
-from tokenmill.models.weight_files import Weights
+from tokenmill.models.weight_files import WeightSource
 
 Parts = Mapping[str, Tensor]
-"""Ending of a name -> tensor."""
+"""Suffix of a name -> tensor."""
 Options = Mapping[str, Any]
 """Content of ``quantization_config``."""
-_OF_ACTIVATIONS = (".input_scale", ".activation_scale", ".k_scale", ".v_scale")
-"""Endings of scales that no weight needs."""
+_ACTIVATION_SCALES = (".input_scale", ".activation_scale", ".k_scale", ".v_scale")
+"""Suffixes of activation scales, which are ignored."""
 _WORD_BITS = 32
 _MIN_BITS, _MAX_BITS = 2, 8
-"""Of GPTQ."""
+"""Bit widths of GPTQ."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class _Method:
-    """A way to pack one weight."""
+    """Storage format of a quantised weight."""
 
     mark: str
-    """Ending of a tensor that every packed weight has, and no other."""
+    """Suffix of a tensor that every packed weight has, and no other."""
     others: tuple[str, ...]
-    """Endings of the further tensors that it may have."""
+    """Suffixes of the further tensors that it may have."""
     unpack: Callable[[Parts, Options], Tensor]
-    """Gives the weight in float32."""
+    """Returns the weight in float32."""
     weight: str = ".weight"
-    """Ending of the weight's own name."""
+    """Suffix of the weight's own name."""
 
 
-class UnpackedWeights:
-    """Weights of a model with the packed ones unpacked, under the names that they have in a plain model.
-
-    Args:
-        weights: the tensors as they are kept.
-        options: content of ``quantization_config``.
-        where: the model, for messages.
+class DequantisedWeights:
+    """Dequantising view of weights, under the ``names`` that they have in an unquantised model.
 
     Raises:
-        FormatError: the method is not known.
-
-    Attributes:
-        names: names of all tensors.
+        FormatError: the quantisation method is unknown.
     """
 
-    def __init__(self, weights: Weights, options: Options, *, where: str) -> None:
+    def __init__(self, weights: WeightSource, options: Options, *, where: str) -> None:
         self._weights, self._options, self._where = weights, options, where
         name = str(options.get("quant_method"))
         if name not in METHODS:
             raise FormatError(
-                "weights that are packed in an unknown way",
+                "unknown quantisation method",
                 where=f"{where}, quantization_config.quant_method",
                 expected=", ".join(METHODS),
                 got=name,
@@ -75,19 +67,17 @@ class UnpackedWeights:
         for method in METHODS[name]:
             for mark in [each for each in weights.names if each.endswith(method.mark)]:
                 module = mark.removesuffix(method.mark)
-                parts = {ending: f"{module}{ending}" for ending in (method.mark, *method.others)}
-                parts = {ending: part for ending, part in parts.items() if part in known}
+                parts = {suffix: f"{module}{suffix}" for suffix in (method.mark, *method.others)}
+                parts = {suffix: part for suffix, part in parts.items() if part in known}
                 self._packed.setdefault(f"{module}{method.weight}", (method, parts))
         taken = {part for _, parts in self._packed.values() for part in parts.values()}
-        plain = [each for each in weights.names if each not in taken and not each.endswith(_OF_ACTIVATIONS)]
+        plain = [
+            each for each in weights.names if each not in taken and not each.endswith(_ACTIVATION_SCALES)
+        ]
         self.names = [*plain, *self._packed]
 
     def read(self, name: str) -> Tensor:
-        """A tensor; in float32 if it was packed.
-
-        Raises:
-            FormatError: it is packed in a way that is not built here, or damaged.
-        """
+        """A tensor, in float32 if it was quantised; raises FormatError if unsupported or damaged."""
         if name not in self._packed:
             return self._weights.read(name)
         method, parts = self._packed[name]
@@ -106,23 +96,23 @@ class UnpackedWeights:
 
 
 def _scaled(parts: Parts, options: Options) -> Tensor:
-    """Values in eight bits times the scale of all, of their row or of their block."""
+    """Eight-bit values with a scale per tensor, row or block."""
     values = parts[".weight"].float()
     scale = parts[".weight_scale_inv" if ".weight_scale_inv" in parts else ".weight_scale"].float()
     if ".weight_zero_point" in parts:
-        values = values - _spread(parts[".weight_zero_point"].float(), values.shape, _block(options))
-    return values * _spread(scale, values.shape, _block(options))
+        values = values - _broadcast(parts[".weight_zero_point"].float(), values.shape, _block_size(options))
+    return values * _broadcast(scale, values.shape, _block_size(options))
 
 
-def _block(options: Options) -> Sequence[int]:
+def _block_size(options: Options) -> Sequence[int]:
     """Rows and columns that share a scale; empty: it is not by blocks."""
     groups = [group.get("weights") or {} for group in options.get("config_groups", {}).values()]
-    given = options.get("weight_block_size") or next((group.get("block_structure") for group in groups), None)
-    return tuple(map(int, given)) if given else ()
+    size = options.get("weight_block_size") or next((group.get("block_structure") for group in groups), None)
+    return tuple(map(int, size)) if size else ()
 
 
-def _spread(scale: Tensor, shape: torch.Size, block: Sequence[int]) -> Tensor:
-    """Scales laid over the values that they belong to."""
+def _broadcast(scale: Tensor, shape: torch.Size, block: Sequence[int]) -> Tensor:
+    """Expand scales so that they broadcast over the values."""
     if scale.numel() == 1:
         return scale.reshape(1, 1)
     if scale.shape[0] == shape[0]:
@@ -134,7 +124,7 @@ def _spread(scale: Tensor, shape: torch.Size, block: Sequence[int]) -> Tensor:
 # Several values in a word of 32 bits
 
 
-def _words(packed: Tensor, bits: int, axis: int) -> Tensor:
+def _unpack_words(packed: Tensor, bits: int, axis: int) -> Tensor:
     """Values of words, the lowest bits first, laid out along an axis."""
     if _WORD_BITS % bits:
         raise ValueError(f"values of {bits} bits")
@@ -145,11 +135,11 @@ def _words(packed: Tensor, bits: int, axis: int) -> Tensor:
     return values.flatten(axis, axis + 1)
 
 
-def _stream(packed: Tensor, bits: int) -> Tensor:
-    """As ``_words`` along the first axis, of values that may begin in one word and end in the next."""
-    places = torch.arange(len(packed) * _WORD_BITS // bits) * bits
+def _unpack_stream(packed: Tensor, bits: int) -> Tensor:
+    """As ``_unpack_words`` along the first axis, of values that may begin in one word and end in the next."""
+    offsets = torch.arange(len(packed) * _WORD_BITS // bits) * bits
     words = torch.cat([packed, packed[:1]]).long() & 0xFFFFFFFF  # nothing is read from the last
-    first, shifts = places // _WORD_BITS, (places % _WORD_BITS).view(-1, *[1] * (packed.ndim - 1))
+    first, shifts = offsets // _WORD_BITS, (offsets % _WORD_BITS).view(-1, *[1] * (packed.ndim - 1))
     return (words[first] | words[first + 1] << _WORD_BITS) >> shifts & ((1 << bits) - 1)
 
 
@@ -157,10 +147,10 @@ def _gptq(parts: Parts, options: Options) -> Tensor:
     bits = int(options["bits"])
     if not _MIN_BITS <= bits <= _MAX_BITS:
         raise ValueError(f"values of {bits} bits")
-    values, scales = _stream(parts[".qweight"], bits), parts[".scales"].float()
-    zeros = _stream(parts[".qzeros"].t(), bits).t()[:, : scales.shape[1]]
+    values, scales = _unpack_stream(parts[".qweight"], bits), parts[".scales"].float()
+    zeros = _unpack_stream(parts[".qzeros"].t(), bits).t()[:, : scales.shape[1]]
     if options.get("checkpoint_format", "gptq") == "gptq":
-        zeros = zeros + 1  # the first version of the format keeps one less
+        zeros = zeros + 1  # version 1 of the format stores zero - 1
     groups = parts.get(".g_idx")
     if groups is None:
         groups = torch.arange(len(values)) // (len(values) // len(scales))
@@ -174,11 +164,11 @@ _AWQ_ORDER = (0, 4, 1, 5, 2, 6, 3, 7)
 def _awq(parts: Parts, options: Options) -> Tensor:
     bits = int(options.get("bits", options.get("w_bit", 4)))
     if bits != 4 or str(options.get("version", "gemm")).lower() != "gemm":
-        raise ValueError(f"version {options.get('version')} with {bits} bits, where gemm with 4 is built")
+        raise ValueError(f"version {options.get('version')} with {bits} bits; only gemm with 4 is supported")
     scales = parts[".scales"].float()
 
     def in_order(packed: Tensor) -> Tensor:
-        values = _words(packed, bits, 1)
+        values = _unpack_words(packed, bits, 1)
         return values.view(len(values), -1, 8)[:, :, list(_AWQ_ORDER)].reshape(values.shape)
 
     values, zeros = in_order(parts[".qweight"]), in_order(parts[".qzeros"])
@@ -188,16 +178,16 @@ def _awq(parts: Parts, options: Options) -> Tensor:
 
 def _compressed(parts: Parts, options: Options) -> Tensor:
     """Signed values in words along the rows, with a scale for each group of columns."""
-    found = {int((group.get("weights") or {})["num_bits"]) for group in options["config_groups"].values()}
-    if len(found) != 1 or ".weight_g_idx" in parts:
-        raise ValueError(f"columns out of order, or several widths: {sorted(found)} bits")
-    bits = found.pop()
+    widths = {int((group.get("weights") or {})["num_bits"]) for group in options["config_groups"].values()}
+    if len(widths) != 1 or ".weight_g_idx" in parts:
+        raise ValueError(f"columns out of order, or several widths: {sorted(widths)} bits")
+    bits = widths.pop()
     num_rows, num_columns = parts[".weight_shape"].tolist()
-    values = _words(parts[".weight_packed"], bits, 1)[:, :num_columns] - (1 << (bits - 1))
+    values = _unpack_words(parts[".weight_packed"], bits, 1)[:, :num_columns] - (1 << (bits - 1))
     scales = parts[".weight_scale"].float()
     size = -(-num_columns // scales.shape[1])
     if ".weight_zero_point" in parts:
-        zeros = _words(parts[".weight_zero_point"], bits, 0)[:num_rows] - (1 << (bits - 1))
+        zeros = _unpack_words(parts[".weight_zero_point"], bits, 0)[:num_rows] - (1 << (bits - 1))
         values = values - zeros.repeat_interleave(size, 1)[:, :num_columns]
     return values * scales.repeat_interleave(size, 1)[:, :num_columns]
 
@@ -209,18 +199,18 @@ _MAX_INT8 = 127
 
 
 def _four_bits(parts: Parts, _: Options) -> Tensor:
-    """NF4 or FP4: places in a table of 16 values, the high half of a byte first, scaled by blocks."""
-    [kept] = [value for name, value in parts.items() if name.startswith(_STATE)]
-    state = json.loads(bytes(kept.tolist()))
+    """NF4 or FP4: indices into a table of 16 values, high nibble first, scaled per block."""
+    [raw_state] = [value for name, value in parts.items() if name.startswith(_STATE)]
+    state = json.loads(bytes(raw_state.tolist()))
     packed = parts[".weight"].flatten().view(torch.uint8)
-    places = torch.stack([packed >> 4, packed & 15], dim=1).flatten()
+    codes = torch.stack([packed >> 4, packed & 15], dim=1).flatten()
     scales = parts[".weight.absmax"]
-    if ".weight.nested_absmax" in parts:  # the scales are packed themselves
+    if ".weight.nested_absmax" in parts:  # double quantisation
         outer = parts[".weight.nested_absmax"].repeat_interleave(int(state["nested_blocksize"]))
         table = parts[".weight.nested_quant_map"]
         scales = table[scales.long()] * outer[: len(scales)] + float(state["nested_offset"])
-    spread = scales.float().repeat_interleave(int(state["blocksize"]))[: len(places)]
-    values = parts[".weight.quant_map"].float()[places.long()] * spread
+    spread = scales.float().repeat_interleave(int(state["blocksize"]))[: len(codes)]
+    values = parts[".weight.quant_map"].float()[codes.long()] * spread
     shape = torch.Size(state["shape"])
     return values[: shape.numel()].view(shape)
 
@@ -278,4 +268,4 @@ METHODS: Mapping[str, tuple[_Method, ...]] = MappingProxyType(
         ),
     }
 )
-"""``quant_method`` of a config -> ways in which its weights may be packed."""
+"""``quant_method`` of a config -> its storage formats."""

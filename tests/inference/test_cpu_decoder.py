@@ -5,7 +5,7 @@ import torch
 
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, threads
-from tokenmill.inference.paged_model import PagedModel, Reading
+from tokenmill.inference.paged_model import PagedModel, SequenceInput
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 
@@ -51,16 +51,16 @@ def test_same_scores(options: dict[str, object]) -> None:
     ids = torch.randint(80, (60,), generator=torch.Generator().manual_seed(1)).tolist()
     for is_plain in (True, False):
         model = PagedModel(engine(**options), num_pages=8)
-        assert model._plain is not None
+        assert model._cpu is not None
         if not is_plain:
-            model._plain = None
-        long = Reading(pages=[5, 2, 7], start=0, ids=ids[:30], num_scored=0, text_len=35)
-        short = Reading(pages=[4], start=0, ids=ids[30:33], num_scored=1)
+            model._cpu = None
+        long = SequenceInput(pages=[5, 2, 7], start=0, ids=ids[:30], num_scored=0, text_len=35)
+        short = SequenceInput(pages=[4], start=0, ids=ids[30:33], num_scored=1)
         scores = model.read([long, short])
-        guessed = Reading(pages=[5, 2, 7], start=30, ids=ids[40:45], num_scored=4, text_len=35)
-        following = Reading(pages=[4], start=3, ids=ids[33:34], num_scored=1)
+        guessed = SequenceInput(pages=[5, 2, 7], start=30, ids=ids[40:45], num_scored=4, text_len=35)
+        following = SequenceInput(pages=[4], start=3, ids=ids[33:34], num_scored=1)
         scores += model.read([guessed, following])
-        tree = Reading(pages=[4], start=4, ids=ids[50:56], num_scored=6, parents=[0, 0, 1, 2, 4])
+        tree = SequenceInput(pages=[4], start=4, ids=ids[50:56], num_scored=6, parents=[0, 0, 1, 2, 4])
         scores += model.read([tree])
         found.append(torch.cat([each.logits for each in scores]))
     assert found[0].shape == (12, 80)
@@ -72,7 +72,7 @@ def test_same_scores(options: dict[str, object]) -> None:
     "options", [{"sliding_window": 8}, {"norms": "after"}, {"rope_score_mscale": 1.0, "rope_factor": 2.0}]
 )
 def test_other_models_are_left_to_torch(options: dict[str, object]) -> None:
-    assert PagedModel(engine(**options), num_pages=8)._plain is None
+    assert PagedModel(engine(**options), num_pages=8)._cpu is None
 
 
 @pytest.mark.parametrize("weights", ["", "int8", "int4", "nf4"])
@@ -80,18 +80,20 @@ def test_scores_do_not_depend_on_the_pass_in_any_bit(weights):
     model = PagedModel(engine(weights, hidden_size=64, head_dim=64), num_pages=16)
     ids = torch.randint(80, (90,), generator=torch.Generator().manual_seed(1)).tolist()
     alone = [
-        model.read([Reading(pages=range(6), start=place, ids=[token], num_scored=1)])[0].logits
+        model.read([SequenceInput(pages=range(6), start=place, ids=[token], num_scored=1)])[0].logits
         for place, token in enumerate(ids)
     ]
-    other = Reading(pages=[15], start=0, ids=ids[:7], num_scored=1)
+    other = SequenceInput(pages=[15], start=0, ids=ids[:7], num_scored=1)
     with threads(3):
-        _, whole = model.read([other, Reading(pages=range(12, 6, -1), start=0, ids=ids, num_scored=90)])
+        _, whole = model.read([other, SequenceInput(pages=range(12, 6, -1), start=0, ids=ids, num_scored=90)])
     assert torch.equal(torch.cat(alone), whole.logits)
 
 
 def test_tokens_given_one_by_one():
     model = PagedModel(engine(), num_pages=2)
-    states = model._plain.read([3, 4], [0, 1], [[1], [1]], [2, 2])
-    assert torch.equal(states, model.read([Reading(pages=[0], start=0, ids=[3, 4], num_scored=2)])[0].states)
+    states = model._cpu.read([3, 4], [0, 1], [[1], [1]], [2, 2])
+    assert torch.equal(
+        states, model.read([SequenceInput(pages=[0], start=0, ids=[3, 4], num_scored=2)])[0].states
+    )
     with pytest.raises(IndexError, match="outside the memory"):
-        model._plain.read([3], [0], [[2]], [1])
+        model._cpu.read([3], [0], [[2]], [1])

@@ -1,4 +1,4 @@
-"""A shard of a batch: ask what is not known yet, in any order, then write all rows in theirs."""
+"""One shard of the batch job: generate the missing answers in any order, then write rows in input order."""
 
 import contextlib
 import time
@@ -14,14 +14,14 @@ from tokenmill.data.writers import PortWriter
 from tokenmill.errors import InputError
 from tokenmill.executors.job import Task
 from tokenmill.inference.batch_answers import Answers
+from tokenmill.inference.batch_backends import open_backend
 from tokenmill.inference.batch_config import BatchConfig
-from tokenmill.inference.batch_models import opened
 from tokenmill.inference.batch_rows import (
     Answer,
-    Asked,
-    Row,
-    checked,
+    BatchRequest,
+    BatchRow,
     read_rows,
+    reject_empty,
     result_line,
     with_answer,
 )
@@ -32,7 +32,7 @@ _LOG_SECONDS = 30.0
 def write(config: BatchConfig, task: Task) -> None:
     """Write the output of the job; raises what the entry ``batch.run`` raises."""
     with Answers(task) as answers:
-        tally = _ask(config, task, answers)
+        tally = _generate(config, task, answers)
         tally.check(task)
         rows = ((row, _answer(row, answers)) for row in read_rows(config, task, Account()))
         if config.format == "openai":
@@ -48,7 +48,6 @@ class _Tally:
     """Counts of rows by outcome."""
 
     num_rows: int = 0
-    """Rows that were read."""
     num_known: int = 0
     """Rows that an earlier attempt had answered."""
     failures: Counter[str] = field(default_factory=Counter)
@@ -63,11 +62,7 @@ class _Tally:
             self.examples.setdefault(answer["reason"], f"{name}: {answer['error']}")
 
     def check(self, task: Task) -> None:
-        """Refuse a shard with too many rows without an answer.
-
-        Raises:
-            InputError: there are more than the job tolerates.
-        """
+        """Log the failures; raises InputError if there are more than the job tolerates."""
         share = task.job.tolerance.broken_share
         for reason, example in self.examples.items():
             task.log.warning("%d rows have no answer, %s: %s", self.failures[reason], reason, example)
@@ -79,12 +74,12 @@ class _Tally:
                 expected=f"at most {share:.3g} of {self.num_rows:,} rows",
                 got=", ".join(f"{count:,} {reason}" for reason, count in self.failures.most_common())
                 + f"; {self.examples[reason]}",
-                fix=f"mend the rows or the config; or go on without them, what was answered is kept: "
+                fix=f"fix the rows or the config; or continue without them, finished answers are saved: "
                 f"--set jobs.{task.job.name}.tolerance.broken_share=1",
             )
 
     def report(self, task: Task) -> None:
-        """Counters as of a block, and a figure."""
+        """Report the counters of a pipeline block, and a chart of failures."""
         task.counters.add("batch/documents_in", self.num_rows)
         task.counters.add("batch/documents_out", self.num_rows - self.failures.total())
         for reason, count in sorted(self.failures.items()):
@@ -94,26 +89,28 @@ class _Tally:
             task.report.bars("Why rows have no answer", unit="rows", rows=rows, by_value=True)
 
 
-def _ask(config: BatchConfig, task: Task, answers: Answers) -> _Tally:
+def _generate(config: BatchConfig, task: Task, answers: Answers) -> _Tally:
     """Answer all rows that no earlier attempt has answered."""
     tally, account = _Tally(), account_of(task)
-    left = _left(read_rows(config, task, account), answers, tally)
-    num_answered, told_at = 0, time.monotonic()
-    with opened(config, task) as model, contextlib.closing(left):
-        for asked, found in model.answers(left):
-            answers.add(asked.row, asked.digest, found)
+    pending = _pending_requests(read_rows(config, task, account), answers, tally)
+    num_answered, logged_at = 0, time.monotonic()
+    with open_backend(config, task) as model, contextlib.closing(pending):
+        for request, answer in model.answers(pending):
+            answers.add(request.row, request.digest, answer)
             num_answered += 1
-            tally.add(asked.name, checked(found))
-            if time.monotonic() - told_at >= _LOG_SECONDS:
+            tally.add(request.name, reject_empty(answer))
+            if time.monotonic() - logged_at >= _LOG_SECONDS:
                 task.log.info("%d rows answered", num_answered)
-                told_at = time.monotonic()
+                logged_at = time.monotonic()
     task.log.info("%d rows answered, %d were known before", num_answered, tally.num_known)
     report_reading(task, account)
     return tally
 
 
-def _left(rows: Iterator[Row], answers: Answers, tally: _Tally) -> Generator[Asked, None, None]:
-    """Requests of rows whose answers are not known."""
+def _pending_requests(
+    rows: Iterator[BatchRow], answers: Answers, tally: _Tally
+) -> Generator[BatchRequest, None, None]:
+    """Requests without a saved answer."""
     for row in rows:
         tally.num_rows += 1
         if row.asked is None:
@@ -122,18 +119,18 @@ def _left(rows: Iterator[Row], answers: Answers, tally: _Tally) -> Generator[Ask
             yield row.asked
         else:
             tally.num_known += 1
-            tally.add(row.asked.name, checked(known))
+            tally.add(row.asked.name, reject_empty(known))
 
 
-def _answer(row: Row, answers: Answers) -> Answer:
+def _answer(row: BatchRow, answers: Answers) -> Answer:
     if row.asked is None:
         return row.failure
     answer = answers.get(row.asked.row, row.asked.digest)
     assert answer is not None, "the input has changed while it was read"
-    return checked(answer)
+    return reject_empty(answer)
 
 
-def _write_documents(rows: Iterator[tuple[Row, Answer]], config: BatchConfig, task: Task) -> None:
+def _write_documents(rows: Iterator[tuple[BatchRow, Answer]], config: BatchConfig, task: Task) -> None:
     """Documents with their answers, and rejected ones with the reason."""
     samples, writer = Samples(), config.writer
     with contextlib.ExitStack() as stack:
@@ -146,7 +143,7 @@ def _write_documents(rows: Iterator[tuple[Row, Answer]], config: BatchConfig, ta
             if "reason" not in answer:
                 document = with_answer(row.document, answer, config)
                 kept.write(document)
-                samples.keep(_shown(document, config))
+                samples.keep(_report_sample(document, config))
                 task.counters.add("batch/tokens", document.metadata[f"{config.column}_num_tokens"] or 0)
                 continue
             row.document.metadata |= {"rejected_by": "batch", **answer}
@@ -157,7 +154,7 @@ def _write_documents(rows: Iterator[tuple[Row, Answer]], config: BatchConfig, ta
     task.report.texts("Rows without an answer", items=samples.rejected)
 
 
-def _shown(document: Document, config: BatchConfig) -> Document:
+def _report_sample(document: Document, config: BatchConfig) -> Document:
     """The answer as a document of its own, for the report."""
     text = document.text if config.column == "text" else document.metadata[config.column]
     return Document(id=document.id, text=text, url=document.url)

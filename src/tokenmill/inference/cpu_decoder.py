@@ -1,9 +1,9 @@
-"""A plain decoder on a CPU: a whole forward pass is one program of machine code, see ``pass_program``.
+"""CPU fast path: a whole forward pass is one program of Numba kernels, see ``kernels.pass_program``.
 
-    norm ─▶ q k v ─▶ rotate, keep ─▶ attend ─▶ output, add ─▶ norm ─▶ gate up ─▶ swiglu ─▶ down, add
+    norm ─▶ q k v ─▶ RoPE, cache ─▶ attend ─▶ output, add ─▶ norm ─▶ gate up ─▶ swiglu ─▶ down, add
 
-The scores of a token are the same to the last bit whatever else a pass holds, and however a prompt is
-divided. Shapes: T new tokens of any texts, H hidden_size, V vocab_size.
+A token's logits are bitwise independent of the rest of the batch and of the chunking of the prefill.
+Shapes: T new tokens of any sequences, H hidden_size, V vocab_size.
 """
 
 import importlib
@@ -17,10 +17,10 @@ import torch
 from torch import Tensor
 
 from tokenmill.errors import MissingExtraError
-from tokenmill.inference.paged_cache import PageMemory, Part
+from tokenmill.inference.paged_cache import PagedSpan, PageMemory
 from tokenmill.inference.pages import PAGE_SIZE
-from tokenmill.inference.quantised import PackedLinear
-from tokenmill.models.rotation import rotary_tables
+from tokenmill.inference.quantised import QuantisedLinear
+from tokenmill.models.rope import rotary_tables
 from tokenmill.models.transformer import Transformer
 
 MAX_TOKENS = 64
@@ -28,17 +28,14 @@ MAX_TOKENS = 64
 Product = Callable[[Any, Any], object]
 """Multiplies rows [T, I] by a weight into rows [T, O]."""
 _OPTIONS = ("norm_eps", "tied_embeddings", "qkv_bias", "qk_norm")
-"""Options of a model that this decoder has, beside sizes and those of the rotation."""
+"""Supported model options, beside sizes and RoPE options."""
 _PROGRAM = "tokenmill.kernels.pass_program"
 
 
-def plain_decoder(model: Transformer, memory: PageMemory, num_positions: int) -> "PlainDecoder | None":
-    """A decoder for a model on a CPU in float32, if it is whole and has no rare options, and Numba is there.
+def cpu_decoder(model: Transformer, memory: PageMemory, num_positions: int) -> "CpuDecoder | None":
+    """Decoder for sequences of up to ``num_positions``, or None if the fast path does not apply.
 
-    Args:
-        model: the model.
-        memory: keys and values of all texts.
-        num_positions: most positions of a text.
+    It needs Numba and an unsharded float32 model on a CPU, with supported options only.
     """
     config, weight = model.config, model.embed.weight if model.chunk.has_embedding else None
     changed = [
@@ -46,7 +43,7 @@ def plain_decoder(model: Transformer, memory: PageMemory, num_positions: int) ->
         for field in fields(config)
         if field.default is not MISSING and getattr(config, field.name) != field.default
     ]
-    is_whole = model.layout.tp.size == model.layout.pp.size == 1 and weight is not None
+    is_whole = model.layout.tp.size == model.layout.pp.size == 1
     if (
         not is_whole
         or weight is None
@@ -60,11 +57,11 @@ def plain_decoder(model: Transformer, memory: PageMemory, num_positions: int) ->
         importlib.import_module(_PROGRAM)
     except MissingExtraError:
         return None
-    return PlainDecoder(model, memory, num_positions)
+    return CpuDecoder(model, memory, num_positions)
 
 
-class PlainDecoder:
-    """Passes over new tokens; arguments as for ``plain_decoder``."""
+class CpuDecoder:
+    """Forward passes over new tokens; arguments as for ``cpu_decoder``."""
 
     def __init__(self, model: Transformer, memory: PageMemory, num_positions: int) -> None:
         config = model.config
@@ -72,9 +69,9 @@ class PlainDecoder:
         self._num_slots = memory.num_slots
         positions, half = torch.arange(num_positions)[None], config.head_dim // 2
         self._switch_len = config.switch_len
-        lengths = [0, self._switch_len + 1] if self._switch_len else [0]  # short texts, then long ones
+        lengths = [0, self._switch_len + 1] if self._switch_len else [0]  # LongRoPE: short, then long
         tables = [rotary_tables(config, positions, torch.float32, torch.tensor([[each]])) for each in lengths]
-        self._turns = torch.cat([torch.stack(pair, dim=3)[0, 0, ..., :half] for pair in tables]).numpy()
+        self._rope = torch.cat([torch.stack(pair, dim=3)[0, 0, ..., :half] for pair in tables]).numpy()
         stream, normed, logits = map(_buffer, (config.hidden_size, config.hidden_size, config.vocab_size))
         self._stream, self._normed, self._logits = stream.numpy(), normed.numpy(), logits.numpy()
         self._blocks, self._head = (importlib.import_module(_PROGRAM).Program() for _ in range(2))
@@ -91,39 +88,39 @@ class PlainDecoder:
         """States [T, H] after the last norm.
 
         Args:
-            ids: new tokens; those of one text stand in their order.
-            places: position of each in its text.
-            pages: pages of each one's text.
-            text_lens: tokens of each one's text.
+            ids: new tokens, in order within each sequence.
+            places: position of each in its sequence.
+            pages: pages of each one's sequence.
+            text_lens: length of each one's sequence.
         """
         parts = [
-            Part(pages=own, start=place, end=place + 1) for place, own in zip(places, pages, strict=True)
+            PagedSpan(pages=own, start=place, end=place + 1) for place, own in zip(places, pages, strict=True)
         ]
         return torch.from_numpy(self.states(ids, parts, text_lens))
 
     def states(
-        self, ids: Sequence[int], parts: Sequence[Part], text_lens: Sequence[int]
+        self, ids: Sequence[int], parts: Sequence[PagedSpan], text_lens: Sequence[int]
     ) -> npt.NDArray[np.float32]:
-        """States [T, H] after the last norm, given new tokens, their parts, and the length of each text."""
+        """States [T, H] after the last norm, given new tokens and each sequence's span and length."""
         seen = [slots for part in parts for slots in part.seen]
         if any(page * PAGE_SIZE >= self._num_slots for part in parts for page in part.pages):
-            raise IndexError("a page lies outside the memory")  # machine code would not notice
-        places = [
-            place + self._num_positions * (0 < self._switch_len < length)
+            raise IndexError("a page is outside the memory")  # the kernels do not check bounds
+        positions = [
+            position + self._num_positions * (0 < self._switch_len < length)
             for part, length in zip(parts, text_lens, strict=True)
-            for place in part.places
+            for position in part.places
         ]
         # copies are NumPy's: torch's would wake its own threads, which then compete with those of the pass
         states_th = self._embedding[list(ids)]
         for start in range(0, len(ids), MAX_TOKENS):
             rows, count = slice(start, start + MAX_TOKENS), min(MAX_TOKENS, len(ids) - start)
             self._stream[:count] = states_th[rows]
-            self._blocks.run(count, seen[rows], self._turns[places[rows]])
+            self._blocks.run(count, seen[rows], self._rope[positions[rows]])
             states_th[rows] = self._normed[:count]
         return states_th
 
     def logits(self, states_rh: Tensor) -> Tensor:
-        """Scores [R, V] of what follows some states."""
+        """Logits [R, V] of hidden states."""
         logits_rv = np.empty((len(states_rh), self._logits.shape[1]), np.float32)
         for start in range(0, len(logits_rv), MAX_TOKENS):
             rows = states_rh.numpy()[start : start + MAX_TOKENS]
@@ -159,7 +156,7 @@ def _add_blocks(program: Any, model: Any, memory: PageMemory, stream: Tensor, no
 
 
 def _weight(layer: Any) -> Any:
-    return layer.packed if isinstance(layer, PackedLinear) else layer.weight.detach().contiguous()
+    return layer.packed if isinstance(layer, QuantisedLinear) else layer.weight.detach().contiguous()
 
 
 def _buffer(width: int) -> Tensor:

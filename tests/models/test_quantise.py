@@ -10,10 +10,10 @@ import torch
 
 from tokenmill.errors import FormatError
 from tokenmill.models.convert import HfModel, hf_files
+from tokenmill.models.dequantise import DequantisedWeights
 from tokenmill.models.layer_configs import MambaConfig
-from tokenmill.models.packed_weights import UnpackedWeights
-from tokenmill.models.packing import Gptq, Nf4
 from tokenmill.models.presets import preset
+from tokenmill.models.quantise import Gptq, Nf4
 from tokenmill.models.transformer import Transformer
 
 OF_BITSANDBYTES = {
@@ -64,7 +64,7 @@ def test_gptq_is_read_again(bits: int) -> None:
     assert parts["x.qzeros"].shape == (3, 64 * bits // 32)
 
     kept = SimpleNamespace(names=[*parts], read=parts.__getitem__)
-    found = UnpackedWeights(kept, packing.options, where="x")
+    found = DequantisedWeights(kept, packing.options, where="x")
     assert found.names == ["x.weight"]
     assert torch.equal(found.read("x.weight"), weight)
     if bits == 3:

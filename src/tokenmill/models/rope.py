@@ -1,11 +1,11 @@
-"""Cosines and sines of rotary positions, with wave lengths stretched for longer sequences.
+"""Tables of rotary position embeddings (RoPE), with scaling for long sequences.
 
     none     ω_i = θ^(-2i / D)
     linear   ω_i / s                                                        (arXiv:2306.15595, equation 4)
     llama3   ω_i if it turns often in the original sequence, ω_i / s if seldom, and between in proportion to
              its turns                                                      (arXiv:2407.21783, section 3.4.3)
     yarn     the same, in proportion to i, and cosines and sines times m    (arXiv:2309.00071, section 3)
-    longrope ω_i / λ_i, the λ being others in sequences longer than the original ones, and cosines and sines
+    longrope ω_i / λ_i, with different λ beyond the original sequence length, and cosines and sines
              times m                                                        (arXiv:2402.13753, section 3)
 
 Where the papers leave the bounds open they are those of Hugging Face's modeling_rope_utils.py.
@@ -21,7 +21,7 @@ from torch.nn import functional
 from tokenmill.kernels.rope import rope_frequencies, tables_of
 from tokenmill.models.transformer_config import TransformerConfig
 
-Tables = tuple[Tensor, Tensor]
+RopeTables = tuple[Tensor, Tensor]
 """Cosines and sines, [B, 1, S, D] each."""
 
 
@@ -36,11 +36,11 @@ def rotary_tables(
     """Cosines and sines for positions.
 
     Args:
-        config: the model's.
+        config: model config.
         positions: [B, S] int64.
         dtype: of the result; angles are computed in at least float32.
-        lengths: [B, S] or [B, 1] int64, positions of the whole sequence that each stands in, which longrope
-            asks for; None: a row is a sequence up to its last position.
+        lengths: [B, S] or [B, 1] int64, length of each position's sequence, for LongRoPE; None: the row's
+            last position + 1.
         in_window: for blocks with the sliding window, which may have a base of their own.
 
     Returns:
@@ -60,8 +60,8 @@ def rotary_tables(
 
 def all_tables(
     config: TransformerConfig, positions: Tensor, dtype: torch.dtype, lengths: Tensor | None = None
-) -> tuple[Tables, Tables]:
-    """Cosines and sines of most blocks, and of those with the sliding window; as in ``rotary_tables``."""
+) -> tuple[RopeTables, RopeTables]:
+    """``rotary_tables`` of full-attention blocks and of sliding-window blocks."""
     tables = rotary_tables(config, positions, dtype, lengths)
     if not config.window_rope_theta:
         return tables, tables
@@ -99,64 +99,58 @@ def rotary_magnitude(config: TransformerConfig) -> float:
 def rotary_frequencies(
     config: TransformerConfig, dtype: torch.dtype, device: torch.device, *, is_long: bool = False
 ) -> Tensor:
-    """Radians per position of every pair of dims.
-
-    Args:
-        config: the model's.
-        dtype: at least float32.
-        device: where they are made.
-        is_long: with longrope, those of sequences longer than the original ones.
+    """Radians per position of every pair of dims, in at least float32; ``is_long``: LongRoPE's long factors.
 
     Returns:
-        [D / 2], zeros for pairs that do not rotate; of heads made of short vectors the rotating pairs alone.
+        [D / 2], zero for pairs without RoPE; with latent attention only the rotary pairs.
     """
-    frequencies = _rotating(config, dtype, device, is_long=is_long)
+    frequencies = _scaled_frequencies(config, dtype, device, is_long=is_long)
     if config.latent is not None:
         return frequencies
     return functional.pad(frequencies, (0, config.head_dim // 2 - len(frequencies)))
 
 
-def _rotating(
+def _scaled_frequencies(
     config: TransformerConfig, dtype: torch.dtype, device: torch.device, *, is_long: bool
 ) -> Tensor:
     """Radians per position of the pairs that rotate."""
     frequencies = rope_frequencies(_num_dims(config), config.rope_theta, dtype, device)
     if config.rope_scaling == "none":
         return frequencies
-    if config.rope_scaling == "longrope":  # in the order of transformers: the last bit counts far behind
+    if config.rope_scaling == "longrope":  # operation order of transformers: far positions amplify rounding
         factors = torch.tensor(config.rope_long_factors if is_long else config.rope_short_factors)
         exponents = torch.arange(0, _num_dims(config), 2, device=device).to(dtype) / _num_dims(config)
         return 1.0 / (factors.to(device, dtype) * config.rope_theta**exponents)
-    stretched = frequencies / config.rope_factor
+    scaled = frequencies / config.rope_factor
     if config.rope_scaling == "linear":
-        return stretched
-    kept = _kept_llama3(config, frequencies) if config.rope_scaling == "llama3" else _kept_yarn(config, dtype)
+        return scaled
+    kept = _llama3_ramp(config, frequencies) if config.rope_scaling == "llama3" else _yarn_ramp(config, dtype)
     kept = kept.to(device)
-    return kept * frequencies + (1.0 - kept) * stretched
+    return kept * frequencies + (1.0 - kept) * scaled
 
 
 def _num_dims(config: TransformerConfig) -> int:
     return config.rope_dim or config.head_dim
 
 
-def _kept_llama3(config: TransformerConfig, frequencies: Tensor) -> Tensor:
-    """Share of each frequency that stays, by its turns in the original sequence."""
+def _llama3_ramp(config: TransformerConfig, frequencies: Tensor) -> Tensor:
+    """Weight of each unscaled frequency, by its rotations in the original sequence."""
     turns = frequencies * config.rope_original_seq_len / (2 * math.pi)
     share = (turns - config.rope_min_turns) / (config.rope_max_turns - config.rope_min_turns)
     return share.clamp(0.0, 1.0)
 
 
-def _kept_yarn(config: TransformerConfig, dtype: torch.dtype) -> Tensor:
-    """Share of each frequency that stays, by its place between two bounds."""
+def _yarn_ramp(config: TransformerConfig, dtype: torch.dtype) -> Tensor:
+    """Weight of each unscaled frequency, by its index between two bounds."""
 
-    def place(turns: float) -> float:
-        """Which pair of dims, as a fraction, turns so often in the original sequence."""
+    def pair_index(turns: float) -> float:
+        """Fractional index of the pair that rotates so often in the original sequence."""
         wave = config.rope_original_seq_len / (turns * 2 * math.pi)
         return _num_dims(config) * math.log(wave) / (2 * math.log(config.rope_theta))
 
-    first, last = place(config.rope_max_turns), place(config.rope_min_turns)
+    first, last = pair_index(config.rope_max_turns), pair_index(config.rope_min_turns)
     if config.rope_truncate:
         first, last = math.floor(first), math.ceil(last)
     first, last = max(first, 0), min(last, _num_dims(config) - 1)
-    places = torch.arange(_num_dims(config) // 2).to(dtype)
-    return 1.0 - ((places - first) / max(last - first, 0.001)).clamp(0.0, 1.0)
+    indices = torch.arange(_num_dims(config) // 2).to(dtype)
+    return 1.0 - ((indices - first) / max(last - first, 0.001)).clamp(0.0, 1.0)

@@ -9,7 +9,7 @@ from torch import Tensor
 from transformers.integrations.mxfp4 import convert_moe_packed_tensors
 
 from tokenmill.errors import FormatError
-from tokenmill.models.packed_weights import UnpackedWeights
+from tokenmill.models.dequantise import DequantisedWeights
 
 ROWS, COLUMNS, GROUP = 16, 32, 8
 """Outputs and inputs of the layer, and inputs that share a scale."""
@@ -49,7 +49,7 @@ def words(values: Tensor, bits: int, order: tuple[int, ...] | None = None) -> Te
 
 
 def unpacked(kept: Kept, **options: Any) -> Tensor:
-    weights = UnpackedWeights(kept, options, where="model")
+    weights = DequantisedWeights(kept, options, where="model")
     assert sorted(weights.names) == ["layer.weight", "norm.weight"]
     assert torch.equal(weights.read("norm.weight"), torch.ones(3))
     return weights.read("layer.weight")
@@ -113,7 +113,7 @@ def test_mxfp4_as_transformers_unpacks_it() -> None:
     blocks = torch.randint(0, 256, (3, ROWS, 2, 16), generator=GENERATOR, dtype=torch.uint8)
     exponents = torch.randint(110, 140, (3, ROWS, 2), generator=GENERATOR, dtype=torch.uint8)
     kept = Kept(experts_blocks=blocks, experts_scales=exponents)
-    weights = UnpackedWeights(kept, {"quant_method": "mxfp4"}, where="model")
+    weights = DequantisedWeights(kept, {"quant_method": "mxfp4"}, where="model")
     assert sorted(weights.names) == ["experts", "norm.weight"]
     found = weights.read("experts")
     assert found.shape == (3, 64, ROWS)
@@ -189,7 +189,7 @@ def test_what_is_not_built(options: dict[str, Any], message: str) -> None:
         layer__scales=torch.ones(1, ROWS),
     )
     with pytest.raises(FormatError, match=message):
-        UnpackedWeights(kept, options, where="model").read("layer.weight")
+        DequantisedWeights(kept, options, where="model").read("layer.weight")
 
 
 @pytest.mark.parametrize(
@@ -202,4 +202,4 @@ def test_what_is_not_built(options: dict[str, Any], message: str) -> None:
 def test_what_a_damaged_model_lacks(tensors: dict[str, Tensor], options: dict[str, Any]) -> None:
     kept = Kept(**{f"layer__{name}": value for name, value in tensors.items()})
     with pytest.raises(FormatError, match=r"cannot be unpacked[^$]*layer\.weight"):
-        UnpackedWeights(kept, options, where="model").read("layer.weight")
+        DequantisedWeights(kept, options, where="model").read("layer.weight")

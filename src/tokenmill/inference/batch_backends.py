@@ -1,7 +1,6 @@
-"""Who answers the rows of a batch: a model of this process, or a served one.
+"""Backends of the batch job: a model in this process, or a served one.
 
-Both take requests as long as there are some and give answers as they are known, in any order, so that no row
-waits for another's end.
+Both pull requests as capacity frees up and yield answers in completion order, so no row waits for another.
 """
 
 import contextlib
@@ -16,9 +15,9 @@ from tokenmill.errors import ConfigError, FormatError, InputError, TokenmillErro
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.inference.batch_body import response, text_request
 from tokenmill.inference.batch_config import BatchConfig
-from tokenmill.inference.batch_rows import Answer, Asked, failed
+from tokenmill.inference.batch_rows import Answer, BatchRequest, failure
 from tokenmill.inference.batch_server import Server, serving
-from tokenmill.inference.batching import Batcher, GrowingText
+from tokenmill.inference.batching import Batcher, SequenceState
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.endpoint import Endpoint
 from tokenmill.inference.engine import Engine, load_engine, threads
@@ -26,20 +25,20 @@ from tokenmill.telemetry import Counters
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 
-Answered = Iterator[tuple[Asked, Answer]]
+AnswerStream = Iterator[tuple[BatchRequest, Answer]]
 _CHECK_SECONDS = 2.0
 
 
-class Model(Protocol):
-    """Somebody who answers."""
+class BatchBackend(Protocol):
+    """Model that answers batch requests."""
 
-    def answers(self, asked: Iterator[Asked]) -> Answered:
-        """Requests with their answers, as they become known; no more are taken than run at once."""
+    def answers(self, asked: Iterator[BatchRequest]) -> AnswerStream:
+        """Yield requests with their answers as they complete; pull only as many as can run at once."""
 
 
 @contextlib.contextmanager
-def opened(config: BatchConfig, task: Task) -> Iterator[Model]:
-    """The model that a task asks.
+def open_backend(config: BatchConfig, task: Task) -> Iterator[BatchBackend]:
+    """Open the backend of a task.
 
     Raises:
         ConfigError: there is both a checkpoint and an endpoint, or neither; or the job is a gang.
@@ -52,17 +51,19 @@ def opened(config: BatchConfig, task: Task) -> Iterator[Model]:
         engine = load_engine(task.inputs("checkpoint"), config.engine)
         engine.check_tokenizer(tokenizer)
         with threads(config.engine.num_threads):
-            yield OwnModel(engine, tokenizer, config, functools.partial(_go_on, task))
+            yield EngineBackend(engine, tokenizer, config, functools.partial(_check_running, task))
         return
     with serving(config.server, config.endpoint.base_url) as (url, server):
-        served = ServedModel(replace(config.endpoint, base_url=url), functools.partial(_go_on, task, server))
+        served = EndpointBackend(
+            replace(config.endpoint, base_url=url), functools.partial(_check_running, task, server)
+        )
         with contextlib.closing(served):
             yield served
         task.counters.merge(served.counters)
 
 
-def _go_on(task: Task, server: Server | None = None) -> None:
-    """Notice that the task is to end, or that its server has."""
+def _check_running(task: Task, server: Server | None = None) -> None:
+    """Raise if the task was asked to stop, or its server has exited."""
     if task.stop_requested():
         raise TaskStopped
     if server:
@@ -86,47 +87,35 @@ def _check(config: BatchConfig, task: Task) -> None:
         )
 
 
-class OwnModel:
-    """A model of this process, which answers many rows in each of its passes.
-
-    Args:
-        engine: the model.
-        tokenizer: its tokenizer.
-        config: what requests do not say themselves.
-        check: called again and again; raises if there is no use in going on.
-    """
+class EngineBackend:
+    """Model in this process, with continuous batching; ``check`` is called every step and raises to abort."""
 
     def __init__(
         self, engine: Engine, tokenizer: Tokenizer, config: BatchConfig, check: Callable[[], None]
     ) -> None:
         self._engine, self._tokenizer, self._config, self._check = engine, tokenizer, config, check
 
-    def answers(self, asked: Iterator[Asked]) -> Answered:
-        """As ``Model``."""
+    def answers(self, asked: Iterator[BatchRequest]) -> AnswerStream:
+        """As ``BatchBackend``."""
         batcher = Batcher(self._engine, max_rows=self._config.max_rows)
-        growing: dict[GrowingText, Asked] = {}
+        running: dict[SequenceState, BatchRequest] = {}
         while True:
-            for one in islice(asked, self._config.max_rows - len(growing)):
+            for request in islice(asked, self._config.max_rows - len(running)):
                 try:
-                    growing[batcher.add(text_request(one, self._tokenizer, self._config))] = one
+                    running[batcher.add(text_request(request, self._tokenizer, self._config))] = request
                 except (ConfigError, FormatError, InputError) as error:
-                    yield one, _refused(error)
-            if not growing:
+                    yield request, _refused(error)
+            if not running:
                 return
             self._check()
-            for text in batcher.step():
-                if text.finish_reason:
-                    one = growing.pop(text)
-                    yield one, {"response": response(one, text, self._tokenizer, self._config)}
+            for sequence in batcher.step():
+                if sequence.finish_reason:
+                    request = running.pop(sequence)
+                    yield request, {"response": response(request, sequence, self._tokenizer, self._config)}
 
 
-class ServedModel:
-    """A model behind an OpenAI-compatible API, which gets several requests at once.
-
-    Args:
-        config: where it is served.
-        check: as for ``OwnModel``.
-    """
+class EndpointBackend:
+    """Model behind an OpenAI-compatible API, with concurrent requests; ``check`` as in ``EngineBackend``."""
 
     def __init__(self, config: EndpointConfig, check: Callable[[], None]) -> None:
         self._endpoints = {api: Endpoint(replace(config, api=api)) for api in ("completions", "chat")}
@@ -136,24 +125,24 @@ class ServedModel:
     @property
     def counters(self) -> Counters:
         """Requests, retries and tokens; see ``Endpoint``."""
-        found = Counters()
+        total = Counters()
         for endpoint in self._endpoints.values():
-            found.merge(endpoint.counters)
-        return found
+            total.merge(endpoint.counters)
+        return total
 
     def close(self) -> None:
-        """Leave it alone; what runs is given up."""
+        """Close the connections and abandon running requests."""
         for endpoint in self._endpoints.values():
             endpoint.give_up()
             endpoint.close()
         self._pool.shutdown(wait=False, cancel_futures=True)
 
-    def answers(self, asked: Iterator[Asked]) -> Answered:
-        """As ``Model``."""
-        running: dict[Future[Answer], Asked] = {}
+    def answers(self, asked: Iterator[BatchRequest]) -> AnswerStream:
+        """As ``BatchBackend``."""
+        running: dict[Future[Answer], BatchRequest] = {}
         while True:
-            for one in islice(asked, self._num_connections - len(running)):
-                running[self._pool.submit(self._ask, one)] = one
+            for request in islice(asked, self._num_connections - len(running)):
+                running[self._pool.submit(self._request, request)] = request
             if not running:
                 return
             done, _ = wait(running, timeout=_CHECK_SECONDS, return_when=FIRST_COMPLETED)
@@ -161,12 +150,12 @@ class ServedModel:
             for future in done:
                 yield running.pop(future), future.result()
 
-    def _ask(self, asked: Asked) -> Answer:
+    def _request(self, request: BatchRequest) -> Answer:
         try:
-            return {"response": self._endpoints[asked.api].answer(asked.name, asked.body)}
-        except InputError as error:  # the server has something against this row alone
+            return {"response": self._endpoints[request.api].answer(request.name, request.body)}
+        except InputError as error:  # the server rejects only this row
             return _refused(error)
 
 
 def _refused(error: TokenmillError) -> Answer:
-    return failed("refused", " ".join(str(error).split()))
+    return failure("refused", " ".join(str(error).split()))
