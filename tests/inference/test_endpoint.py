@@ -451,7 +451,8 @@ def test_order_is_that_of_the_requests(server: Server) -> None:
     server.turns = [request.context + " ab" for request in requests][::-1]
     with connect(server, num_connections=4) as endpoint:
         scores = endpoint.loglikelihood(requests)
-    assert not server.turns
+    with server.turn:  # the server ends a turn after it has responded
+        assert server.turn.wait_for(lambda: not server.turns, 10)
     for request, [found] in zip(requests, scores, strict=True):
         assert is_same(found, oracle(request.context, " ab", start=False))
 

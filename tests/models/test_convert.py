@@ -355,7 +355,7 @@ def test_files_may_be_of_a_short_dtype(tmp_path: Path) -> None:
     assert json.loads((tmp_path / "ours" / "config.json").read_bytes())["dtype"] == "bfloat16"
     for name, value in HfModel(str(tmp_path / "ours")).tensors():
         assert torch.equal(value, ours.get_parameter(name).bfloat16()), name
-    with pytest.raises(FormatError, match=r"models are not kept in(.|\n)*got: torch\.int8"):
+    with pytest.raises(FormatError, match=r"unsupported export dtype(.|\n)*got: torch\.int8"):
         next(hf_files(ours.config, lambda name: torch.zeros(1), seq_len=8, dtype=torch.int8))
 
 
@@ -378,7 +378,7 @@ def changed(folder: Path, **values: Any) -> None:
         ({"rope_parameters": {"rope_type": "longrope"}}, r"unsupported(.|\n)*got: longrope"),
         ({"num_hidden_layers": 4}, r"lacks tensors(.|\n)*model\.layers\.3(.|\n)*and 6 more"),
         ({"num_hidden_layers": 2}, r"has tensors of unknown use(.|\n)*model\.layers\.2"),
-        ({"intermediate_size": 40}, r"another shape(.|\n)*expected: \(40, 32\)\n  got: \(48, 32\)"),
+        ({"intermediate_size": 40}, r"shape does not match(.|\n)*expected: \(40, 32\)\n  got: \(48, 32\)"),
     ],
 )
 def test_what_does_not_fit_is_refused(tmp_path: Path, values: dict[str, Any], message: str) -> None:
@@ -391,7 +391,7 @@ def test_what_does_not_fit_is_refused(tmp_path: Path, values: dict[str, Any], me
 @pytest.mark.parametrize(
     ("case", "values", "message"),
     [
-        ("mamba2", {"time_step_limit": [0.0, 0.5]}, r"bounds of the steps(.|\n)*time_step_limit(.|\n)*0\.5"),
+        ("mamba2", {"time_step_limit": [0.0, 0.5]}, r"time step limits(.|\n)*time_step_limit(.|\n)*0\.5"),
         ("gemma3", {"hidden_activation": "relu"}, r"unsupported(.|\n)*hidden_act(.|\n)*got: relu"),
         ("gemma3", {"layer_types": KINDS[:2]}, r"layer_types(.|\n)*3 times"),
         ("llama", {"rope_parameters": {"mrope_section": [1]}}, r"unsupported(.|\n)*mrope_section"),
@@ -467,7 +467,7 @@ def test_kinds_of_blocks_that_are_not_built(tmp_path: Path) -> None:
 def test_dense_layers_behind_experts_are_refused(tmp_path: Path) -> None:
     their_model("qwen3_moe with a dense layer").save_pretrained(tmp_path)
     changed(tmp_path, mlp_only_layers=[1])
-    with pytest.raises(FormatError, match=r"blocks without experts behind others(.|\n)*got: \[1\]"):
+    with pytest.raises(FormatError, match=r"dense blocks after MoE blocks(.|\n)*got: \[1\]"):
         HfModel(str(tmp_path))
 
 
@@ -484,7 +484,7 @@ def test_damaged_folders(tmp_path: Path) -> None:
     with pytest.raises(InputError, match=r"without the weights of a model(.|\n)*model\.safetensors"):
         HfModel(str(tmp_path))
     (tmp_path / "config.json").write_text("{")
-    with pytest.raises(FormatError, match=r"no JSON(.|\n)*config\.json"):
+    with pytest.raises(FormatError, match=r"invalid JSON(.|\n)*config\.json"):
         HfModel(str(tmp_path))
 
 
@@ -538,7 +538,7 @@ def test_a_tied_head_may_be_written_as_well(tmp_path: Path) -> None:
     tensors["lm_head.weight"][0, 0] += 1
     path.write_bytes(safetensors.torch.save(tensors))
     with pytest.raises(
-        FormatError, match=r"has another one beside it(.|\n)*lm_head(.|\n)*tie_word_embeddings"
+        FormatError, match=r"stored output layer differs(.|\n)*lm_head(.|\n)*tie_word_embeddings"
     ):
         dict(HfModel(str(tmp_path)).tensors())
 

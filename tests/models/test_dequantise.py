@@ -176,7 +176,7 @@ def test_rows_of_int8() -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"quant_method": "aqlm"}, "unknown way[^$]*got: aqlm[^$]*bfloat16"),
+        ({"quant_method": "aqlm"}, "unknown quantisation method[^$]*got: aqlm[^$]*bfloat16"),
         ({"quant_method": "gptq", "bits": 9}, "cannot be unpacked[^$]*layer.weight[^$]*9 bits"),
         ({"quant_method": "gptq"}, "no tensor or option 'bits'"),
         ({"quant_method": "awq", "version": "gemv"}, "version gemv"),

@@ -228,8 +228,8 @@ def test_heads_of_keys_that_are_not_said(tmp_path: Path) -> None:
         ({"attention.scale": 0.5}, r"unsupported(.|\n)*llama\.attention\.scale(.|\n)*got: 0\.5"),
         ({"expert_group_scale": 8.0}, r"unsupported(.|\n)*llama\.expert_group_scale(.|\n)*got: 8\.0"),
         ({"rope.dimension_count": 4}, r"several widths(.|\n)*rope\.dimension_count(.|\n)*expected: 8"),
-        ({"rope.scaling.type": "longrope"}, r"stretching(.|\n)*got: longrope"),
-        ({"attention.sliding_window": [1, 2]}, r"differs between blocks(.|\n)*sliding_window"),
+        ({"rope.scaling.type": "longrope"}, r"RoPE scaling(.|\n)*got: longrope"),
+        ({"attention.sliding_window": [1, 2]}, r"per-block values(.|\n)*sliding_window"),
     ],
 )
 def test_options_that_are_not_built(

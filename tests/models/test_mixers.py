@@ -252,8 +252,14 @@ def test_operations_count_active_experts_alone() -> None:
         (lambda: replace(MAMBA, num_groups=3), r"do not divide into groups(.|\n)*num_heads=4"),
         (lambda: replace(MAMBA, state_size=0), r"not positive(.|\n)*state_size"),
         (lambda: MambaConfig(num_heads=1, min_dt=1.0), r"wrong order(.|\n)*min_dt"),
-        (lambda: replace(CONFIG, attention_layers=(0,)), r"blocks that attend(.|\n)*a model with mamba"),
-        (lambda: replace(CONFIG, mamba=MAMBA, attention_layers=(2,)), r"blocks that attend(.|\n)*got: 2"),
+        (
+            lambda: replace(CONFIG, attention_layers=(0,)),
+            r"invalid attention layers(.|\n)*a model with mamba",
+        ),
+        (
+            lambda: replace(CONFIG, mamba=MAMBA, attention_layers=(2,)),
+            r"invalid attention layers(.|\n)*got: 2",
+        ),
         (lambda: replace(CONFIG, intermediate_size=0), "may have no MLP"),
     ],
 )

@@ -176,7 +176,7 @@ class ListCache:
 def test_mamba_knows_neither_a_cache_nor_a_mask(name: str) -> None:
     model = Transformer(replace(CONFIG, mamba=MambaConfig(num_heads=4, head_dim=4, state_size=4)))
     values: dict[str, Any] = {"cache": ListCache(), "mask": torch.ones(2, 1, *IDS.shape[1:] * 2).bool()}
-    with pytest.raises(ConfigError, match=rf"Mamba-2 sees all positions before(.|\n)*got: a {name}"):
+    with pytest.raises(ConfigError, match=rf"Mamba-2 supports neither(.|\n)*got: a {name}"):
         model(IDS, positions=torch.zeros_like(IDS), **{name: values[name]})
 
 

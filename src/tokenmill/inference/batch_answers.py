@@ -12,7 +12,7 @@ import json
 import tempfile
 import time
 from array import array
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, BinaryIO, Self
 
 from tokenmill import storage
@@ -37,8 +37,8 @@ class Answers:
         self._num_files, self._synced_at = 0, time.monotonic()
 
     def __enter__(self) -> Self:
-        for line in self._read_journal():
-            self._index(json.loads(line)["row"], line)
+        for name in storage.list_names(self._folder):
+            self._load_journal(name)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
@@ -86,19 +86,18 @@ class Answers:
         self._num_files += 1
         return storage.join(self._folder, f"{self._task.attempt}-{self._num_files:06d}.jsonl")
 
-    def _read_journal(self) -> Iterator[bytes]:
-        """Lines of earlier attempts; damaged ones are logged and skipped."""
-        for name in storage.list_names(self._folder):
-            num_damaged = 0
-            with storage.open_input(storage.join(self._folder, name)) as file:
-                for stored in file:
-                    checksum, _, line = stored.partition(b" ")
-                    if checksum == _checksum(line):
-                        yield line
-                    else:
-                        num_damaged += 1
-            if num_damaged:
-                self._task.log.warning("%s: %d answers are damaged and asked again", name, num_damaged)
+    def _load_journal(self, name: str) -> None:
+        """Index a file of an earlier attempt; damaged lines are logged and skipped."""
+        num_damaged = 0
+        with storage.open_input(storage.join(self._folder, name)) as file:
+            for stored in file:
+                checksum, _, line = stored.partition(b" ")
+                if checksum == _checksum(line):
+                    self._index(json.loads(line)["row"], line)
+                else:
+                    num_damaged += 1
+        if num_damaged:
+            self._task.log.warning("%s: %d answers are damaged and asked again", name, num_damaged)
 
 
 def _checksum(line: bytes) -> bytes:
