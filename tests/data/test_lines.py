@@ -7,9 +7,9 @@ import pytest
 
 from tokenmill.data.filters.fineweb_quality import FineWebQuality, FineWebQualityConfig, count_lines
 from tokenmill.data.filters.gopher_quality import count_marks
-from tokenmill.data.lines import break_width, is_new, new_set, num_characters, stripped
-from tokenmill.data.word_hashes import BLANKS
+from tokenmill.data.lines import break_width, is_new, new_set, num_characters, strip_span
 from tokenmill.data.words import bytes_of, lexicon
+from tokenmill.data.words.hashes import BLANKS
 
 LETTERS = [
     "a",
@@ -42,7 +42,7 @@ def texts(seed: int) -> list[str]:
 def test_ends_and_characters(seed: int) -> None:
     for text in texts(seed):
         data = bytes_of(text)
-        first, last = stripped(data, 0, len(data), BLANKS)
+        first, last = strip_span(data, 0, len(data), BLANKS)
         assert data[first:last].tobytes().decode() == text.strip()
         assert num_characters(data, 0, len(data)) == len(text)
 

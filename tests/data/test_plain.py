@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from tokenmill.data.document import Document
-from tokenmill.data.plain import bytes_of, join_lines, lines_of, own_pieces, plain, plain_of
+from tokenmill.data.plain import bytes_of, join_lines, lines_of, plain, plain_of, source_pieces
 
 PARTS = [
     "a",
@@ -63,11 +63,11 @@ def test_texts_are_cut_where_their_plain_forms_are() -> None:
         form = plain_of(Document(id="", text=text))
         cuts = sorted(chance.choices(range(len(form.text) + 1), k=3))
         pieces = [form.text[a:b] for a, b in zip([0, *cuts], [*cuts, len(form.text)], strict=True)]
-        own = own_pieces(form, pieces)
+        own = source_pieces(form, pieces)
         assert "".join(own) == text
         assert ["".join(piece.split()) for piece in own] == ["".join(piece.split()) for piece in pieces]
-    assert own_pieces(plain_of(Document(id="", text="a \r\nb")), ["a", "\n", "b"]) == ["a", " \r\n", "b"]
-    assert own_pieces(plain_of(Document(id="", text=" ")), []) == []
+    assert source_pieces(plain_of(Document(id="", text="a \r\nb")), ["a", "\n", "b"]) == ["a", " \r\n", "b"]
+    assert source_pieces(plain_of(Document(id="", text=" ")), []) == []
 
 
 def test_lines_keep_their_ends() -> None:

@@ -30,7 +30,7 @@ def test_a_recipe_names_its_sections() -> None:
 
 
 def test_nothing_starts_where_nothing_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ahead, "_is_beside_source", lambda signature: True)
+    monkeypatch.setattr(ahead, "_is_cached", lambda signature: True)
     monkeypatch.setattr(subprocess, "Popen", None)
     ahead.compile_ahead(["gopher_quality"])
 
@@ -39,7 +39,7 @@ def test_children_work_and_progress_is_printed(tmp_path: Path) -> None:
     program = f"""
 from pathlib import Path
 from tokenmill.native import ahead
-ahead._SECONDS = 0
+ahead._PROGRESS_SECONDS = 0
 ahead._compile([Path({str(tmp_path)!r}, str(number)).touch for number in range(5)])
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import tokenmill
-from tokenmill.native.cache import digest_of, forget_old
+from tokenmill.native.cache import digest_of, remove_stale
 
 SOURCE = Path(tokenmill.__file__).parents[1]
 KERNELS = """
@@ -18,8 +18,8 @@ def inner(x):
 """
 CALLER = """
 from pathlib import Path
-from tokenmill.native.cache import forget_old
-forget_old(Path(__file__).parent)
+from tokenmill.native.cache import remove_stale
+remove_stale(Path(__file__).parent)
 from tokenmill.native import compiled
 from inner import inner
 
@@ -51,18 +51,18 @@ def test_code_is_kept_while_nothing_changes(tmp_path: Path) -> None:
     (tmp_path / "__pycache__").mkdir()
     code = tmp_path / "__pycache__" / "k.1.nbc"
     code.write_bytes(b"x")
-    forget_old.cache_clear()
-    assert forget_old(tmp_path)  # of nobody knows which sources
+    remove_stale.cache_clear()
+    assert remove_stale(tmp_path)  # of nobody knows which sources
     code.write_bytes(b"x")
-    forget_old.cache_clear()
-    assert not forget_old(tmp_path)
+    remove_stale.cache_clear()
+    assert not remove_stale(tmp_path)
     assert code.exists()
     (tmp_path / "other.py").write_text("no kernel")
-    forget_old.cache_clear()
-    assert not forget_old(tmp_path)
+    remove_stale.cache_clear()
+    assert not remove_stale(tmp_path)
     (tmp_path / "k.py").write_text("@compiled\nmore")
-    forget_old.cache_clear()
-    assert forget_old(tmp_path)
+    remove_stale.cache_clear()
+    assert remove_stale(tmp_path)
     assert not code.exists()
 
 
@@ -75,6 +75,6 @@ def test_a_folder_that_cannot_be_written_is_left_alone(
         raise PermissionError
 
     monkeypatch.setattr(Path, "mkdir", refuse)
-    forget_old.cache_clear()
-    assert not forget_old(tmp_path)
+    remove_stale.cache_clear()
+    assert not remove_stale(tmp_path)
     assert len(digest_of(tmp_path)) == 64

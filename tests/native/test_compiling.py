@@ -21,14 +21,14 @@ def counted():
     return child
 
 os.fork = counted
-save = compiling.CompiledApart.save_overload
+save = compiling.ForkingCache.save_overload
 
 def noted(self, sig, data):
     with open(__file__ + ".log", "a") as file:
         print(self.kernel.__name__, file=file)
     save(self, sig, data)
 
-compiling.CompiledApart.save_overload = noted
+compiling.ForkingCache.save_overload = noted
 
 @native.compiled
 def inner(x):

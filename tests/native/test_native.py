@@ -50,7 +50,7 @@ def test_lean_kernels_give_no_arrays_and_call_lean_ones_alone() -> None:
 
 def test_the_check_sees_arrays() -> None:
     hints = typing.get_type_hints(
-        kernels_of(importlib.import_module("tokenmill.data.word_table"))["scan"].py_func
+        kernels_of(importlib.import_module("tokenmill.data.words.table"))["scan"].py_func
     )
     assert arrays_in(hints["return"])
 

@@ -1,27 +1,21 @@
-"""Lines of a text in machine code: over UTF-8, with Python's white space and line ends."""
+"""Kernels for lines of UTF-8 text, with Python's definitions of whitespace and line breaks."""
 
 import numpy as np
 
-from tokenmill.data.word_hashes import ONE, Bytes, Hashes, blank_width
+from tokenmill.data.words.hashes import ONE, Bytes, Hashes, blank_width
 from tokenmill.native import compiled, compiled_lean
 
 
 @compiled_lean
 def blank_at(data: Bytes, place: int, kinds: Bytes) -> int:
-    """Bytes of the white space character at a place, 0 if there is none.
-
-    Args:
-        data: UTF-8.
-        place: first byte of a character.
-        kinds: BLANKS.
-    """
+    """Faster ``blank_width`` that first checks ``kinds``, the BLANKS table."""
     width = kinds[data[place]]
     return width if width <= 1 else blank_width(data, place)
 
 
 @compiled_lean
 def break_width(data: Bytes, place: int) -> int:
-    """Bytes of the end of line at a place, 0 if there is none; as Python's ``str.splitlines``."""
+    """Width in bytes of the line break at an offset, or 0; follows ``str.splitlines``."""
     byte = data[place]
     if byte <= 0x1E:
         if byte == 0x0D:
@@ -35,8 +29,8 @@ def break_width(data: Bytes, place: int) -> int:
 
 
 @compiled_lean
-def stripped(data: Bytes, start: int, end: int, kinds: Bytes) -> tuple[int, int]:
-    """The span without white space at its ends."""
+def strip_span(data: Bytes, start: int, end: int, kinds: Bytes) -> tuple[int, int]:
+    """The span without whitespace at its ends."""
     while start < end and blank_at(data, start, kinds) > 0:
         start += blank_at(data, start, kinds)
     while end > start:
@@ -51,20 +45,16 @@ def stripped(data: Bytes, start: int, end: int, kinds: Bytes) -> tuple[int, int]
 
 @compiled_lean
 def num_characters(data: Bytes, start: int, end: int) -> int:
-    """Characters of a span."""
+    """Number of characters in a span."""
     count = 0
-    for place in range(start, end):
-        count += data[place] & 0xC0 != 0x80
+    for pos in range(start, end):
+        count += data[pos] & 0xC0 != 0x80
     return count
 
 
 @compiled
 def new_set(size: int) -> Hashes:
-    """An empty open-addressed set of hashes.
-
-    Args:
-        size: most hashes that it must hold.
-    """
+    """An empty open-addressed set with a capacity of ``size`` hashes."""
     slots = 4
     while slots < 2 * size:
         slots *= 2
@@ -73,11 +63,11 @@ def new_set(size: int) -> Hashes:
 
 @compiled_lean
 def is_new(key: np.uint64, keys: Hashes) -> bool:
-    """Whether a hash is not in an open-addressed set yet; it is afterwards."""
+    """Add a hash to an open-addressed set; return whether it was absent."""
     mask = np.uint64(len(keys) - 1)
     slot = key & mask
     while keys[slot] != key and keys[slot] != 0:
         slot = (slot + ONE) & mask
-    fresh = keys[slot] == 0
+    was_absent = keys[slot] == 0
     keys[slot] = key
-    return bool(fresh)
+    return bool(was_absent)

@@ -1,4 +1,4 @@
-"""Files as arrays of bytes, mapped into memory where that can be, so that processes of a node share them."""
+"""Files as byte arrays, memory-mapped if local so that the processes of a node share them."""
 
 import struct
 from dataclasses import dataclass
@@ -12,11 +12,11 @@ from tokenmill.errors import FormatError, VersionError
 
 
 @dataclass(frozen=True, kw_only=True)
-class Format:
-    """A binary file that begins with eight bytes of its own and its version."""
+class BinaryFormat:
+    """A binary file format that begins with a magic number and a version."""
 
     name: str
-    """What it is, with its article, as messages say it."""
+    """Name for messages, with its article."""
     magic: bytes
     """The first eight bytes."""
     version: int
@@ -25,13 +25,13 @@ class Format:
     """Fields at the start of the file; the first two are the magic and the version."""
 
 
-def map_format(url: str, kind: Format) -> tuple[tuple[Any, ...], npt.NDArray[np.uint8]]:
-    """Fields after the version, and all bytes of a file.
+def map_format(url: str, kind: BinaryFormat) -> tuple[tuple[Any, ...], npt.NDArray[np.uint8]]:
+    """Header fields after the version, and all bytes of a file.
 
     Raises:
         InputError: the file is missing, a folder, or not readable.
-        FormatError: the file is of another kind, or shorter than its header.
-        VersionError: it is of another version.
+        FormatError: the file has another format, or is shorter than its header.
+        VersionError: it has another version.
     """
     stored = map_file(url)
     if len(stored) < kind.header.size or bytes(stored[:8]) != kind.magic:
@@ -45,7 +45,7 @@ def map_format(url: str, kind: Format) -> tuple[tuple[Any, ...], npt.NDArray[np.
 
 
 def map_file(url: str) -> npt.NDArray[np.uint8]:
-    """Bytes of a file: of a local one they are read as they are used, others are read whole.
+    """Bytes of a file: memory-mapped if it is local, otherwise read whole.
 
     Raises:
         InputError: the file is missing, a folder, or not readable.
@@ -55,5 +55,5 @@ def map_file(url: str) -> npt.NDArray[np.uint8]:
     with storage.open_input(url) as file:
         if not file.seek(0, 2):
             return np.empty(0, np.uint8)  # an empty file cannot be mapped
-        # a plain array over the map: slices of numpy's own class cost several times as much
+        # a plain ndarray view: slicing np.memmap is several times slower
         return np.asarray(np.memmap(file, np.uint8, "r"))

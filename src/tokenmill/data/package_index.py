@@ -23,11 +23,8 @@ class Archive:
     """A file of the package index."""
 
     package: str
-    """Name of the package."""
     version: str
-    """Pinned version."""
     file: str
-    """File name."""
     sha256: str
     """Checksum in hexadecimal digits."""
     licence: str
@@ -40,12 +37,7 @@ class Archive:
 
 
 def download(archive: Archive, folder: Path, environment: Mapping[str, str] | None = None) -> None:
-    """Let pip download an archive to a folder.
-
-    Args:
-        archive: the file wanted.
-        folder: where it goes.
-        environment: environment variables of pip; None: those of this process.
+    """Download an archive to a folder with pip; ``environment`` defaults to that of this process.
 
     Raises:
         InputError: no network, no such file, or a wrong checksum.
@@ -55,26 +47,23 @@ def download(archive: Archive, folder: Path, environment: Mapping[str, str] | No
     kind = ["--only-binary", ":all:", *WHEEL_PLATFORM] if archive.is_wheel else ["--no-binary", ":all:"]
     command = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--no-build-isolation"]
     command += ["--require-hashes", "--dest", str(folder), *kind, "--requirement", str(requirements)]
-    done = subprocess.run(command, capture_output=True, text=True, env=environment, check=False)
-    if done.returncode == 0:
+    process = subprocess.run(command, capture_output=True, text=True, env=environment, check=False)
+    if process.returncode == 0:
         return
-    lines = [line.strip() for line in done.stderr.splitlines() if line.strip()]
-    if "DO NOT MATCH THE HASHES" in done.stderr:
+    lines = [line.strip() for line in process.stderr.splitlines() if line.strip()]
+    if "DO NOT MATCH THE HASHES" in process.stderr:
         got = next((line for line in reversed(lines) if line.startswith("Got")), "another checksum")
         raise _failure(archive, "has a wrong checksum", got.removeprefix("Got").strip(), archive.sha256)
-    errors = [line for line in lines if line.startswith("ERROR")] or lines or [f"exit code {done.returncode}"]
+    errors = (
+        [line for line in lines if line.startswith("ERROR")] or lines or [f"exit code {process.returncode}"]
+    )
     raise _failure(archive, "could not be downloaded", errors[0])
 
 
 def obtain_archive(
     archive: Archive, folder: Path, *, download: Callable[[Archive, Path], object] = download
 ) -> Path:
-    """Path of an archive in a folder; it is downloaded if it is missing or broken.
-
-    Args:
-        archive: the file wanted.
-        folder: where archives are kept; it exists.
-        download: puts the archive into a scratch folder.
+    """Path of an archive in an existing folder; if missing or corrupt, it is fetched with ``download``.
 
     Raises:
         StorageError: the disk is full.
@@ -85,11 +74,11 @@ def obtain_archive(
         return target
     with _full_disk(folder), tempfile.TemporaryDirectory(prefix="download-", dir=folder) as scratch:
         download(archive, Path(scratch))
-        fresh = Path(scratch) / archive.file
-        found = storage.sha256_of(str(fresh)) if fresh.exists() else f"no file {archive.file}"
-        if found != archive.sha256:
-            raise _failure(archive, "has a wrong checksum", found, expected=archive.sha256)
-        os.replace(fresh, target)
+        downloaded = Path(scratch) / archive.file
+        checksum = storage.sha256_of(str(downloaded)) if downloaded.exists() else f"no file {archive.file}"
+        if checksum != archive.sha256:
+            raise _failure(archive, "has a wrong checksum", checksum, expected=archive.sha256)
+        os.replace(downloaded, target)
     return target
 
 

@@ -1,10 +1,10 @@
-"""Lists of unwanted places of the web, compiled to one file that all processes of a node map into memory.
+"""URL blocklists, compiled into one file that all processes of a node memory-map.
 
-Version 1, little-endian: magic ``TMURLS``, version, CRC-32 of what follows, bytes of a JSON object; the
-object (numbers of domains and URLs; words); sorted 64-bit hashes of the domains, then of the URLs. A name
-that is not on the list is taken for one that is with a probability of the list's length over 2 ** 64.
+Version 1, little-endian: magic ``TMURLS``, version, CRC-32 of the body, size of a JSON object; the object
+(counts of domains and URLs; words); sorted 64-bit hashes of the domains, then of the URLs. The false positive
+rate is the list's length divided by 2 ** 64.
 
-Files to compile are told by their names, each may be gzipped; lines that begin with # are comments::
+Source files are recognised by name and may be gzipped; lines that begin with # are comments::
 
     CATEGORY/domains  CATEGORY/urls       as in the lists of the University of Toulouse (dsi.ut-capitole.fr)
     hard_words  soft_words  substrings    see ``filters.url``
@@ -24,19 +24,19 @@ import numpy.typing as npt
 from tokenmill import storage
 from tokenmill.data.document import Sink
 from tokenmill.data.formats.lines import text_lines
-from tokenmill.data.mapped import Format, map_format
+from tokenmill.data.mapped import BinaryFormat, map_format
 from tokenmill.errors import FormatError, InputError
 
 _HEADER = struct.Struct("<8sIIQ")
-_FORMAT = Format(name="a compiled list of URLs", magic=b"TMURLS\0\0", version=1, header=_HEADER)
+_FORMAT = BinaryFormat(name="a compiled list of URLs", magic=b"TMURLS\0\0", version=1, header=_HEADER)
 WORDS = ("hard_words", "soft_words", "substrings")
-PLACES = ("domains", "urls")
+HASHED = ("domains", "urls")
 Hashes = npt.NDArray[np.uint64]
 
 
 @dataclass(kw_only=True)
 class UrlList:
-    """A list ready to be asked."""
+    """A loaded blocklist."""
 
     hashes: dict[str, Hashes]
     """Sorted hashes of ``domains`` and ``urls``."""
@@ -46,19 +46,19 @@ class UrlList:
     def holds(self, kind: str, name: str) -> bool:
         """Whether a domain or URL, in lower case, is on the list."""
         table, value = self.hashes[kind], np.uint64(name_hash(name))
-        place = int(np.searchsorted(table, value))
-        return place < len(table) and bool(table[place] == value)
+        index = int(np.searchsorted(table, value))
+        return index < len(table) and bool(table[index] == value)
 
 
 def kind_of(name: str) -> tuple[str, str]:
-    """What a file holds, by its logical name, and the folder it lies in; ("", "") if its name does not tell.
+    """List kind and category folder of a file, from its logical name; ("", "") if not recognised.
 
     >>> kind_of("blacklists/adult/domains.gz"), kind_of("mine.txt"), kind_of("README")
     (('domains', 'adult'), ('domains', ''), ('', ''))
     """
     folder, _, base = name.removesuffix(".gz").rpartition("/")
     category = folder.rpartition("/")[2]
-    if base in (*PLACES, *WORDS):
+    if base in (*HASHED, *WORDS):
         return base, category
     return ("domains", category) if base.endswith(".txt") else ("", "")
 
@@ -72,61 +72,55 @@ def read_lines(url: str) -> Iterator[str]:
 
 
 def plain_url(url: str) -> str:
-    """A URL without protocol, leading www and closing slash."""
+    """A URL without scheme, leading www and trailing slash."""
     return url.split("://", 1)[-1].removeprefix("www.").rstrip("/")
 
 
 def write_list(sink: Sink, hashes: dict[str, Hashes], words: dict[str, set[str]]) -> None:
-    """Write a compiled list.
-
-    Args:
-        sink: where to.
-        hashes: sorted hashes of ``domains`` and ``urls``.
-        words: ``hard_words``, ``soft_words`` and ``substrings``.
-    """
-    facts = {kind: len(hashes[kind]) for kind in PLACES} | {
+    """Write a compiled list; ``hashes`` (sorted) and ``words`` are keyed as in ``UrlList``."""
+    meta = {kind: len(hashes[kind]) for kind in HASHED} | {
         kind: sorted(words.get(kind, ())) for kind in WORDS
     }
-    head = json.dumps(facts).encode()
+    head = json.dumps(meta).encode()
     head += b" " * (-len(head) % 8)
-    body = head + b"".join(np.asarray(hashes[kind], "<u8").tobytes() for kind in PLACES)
+    body = head + b"".join(np.asarray(hashes[kind], "<u8").tobytes() for kind in HASHED)
     sink.write(_HEADER.pack(_FORMAT.magic, _FORMAT.version, zlib.crc32(body), len(head)) + body)
 
 
 def open_list(url: str) -> UrlList:
-    """A compiled list; of a local file all processes share the pages.
+    """Open a compiled list; processes share the memory of a local file.
 
     Raises:
         InputError: it is missing.
-        FormatError: it is no compiled list, or damaged.
-        VersionError: it is of another version.
+        FormatError: it is not a compiled list, or is damaged.
+        VersionError: it has another version.
     """
     if not storage.exists(url):
         raise InputError(
             "the compiled list of URLs is missing",
             where=url,
-            fix="compile one with the entry tokenmill.data.url_lists.run_compile",
+            fix="compile one with the entry tokenmill.data.url_jobs.run_compile",
         )
     (checksum, head_bytes), file = map_format(url, _FORMAT)
     body = file[_HEADER.size :]
     if zlib.crc32(body.data) != checksum:
         raise FormatError("a compiled list of URLs is damaged", where=url, fix="compile it again")
-    facts = json.loads(bytes(body[:head_bytes]))
-    numbers = body[head_bytes:].view("<u8")
-    tables = {"domains": numbers[: facts["domains"]], "urls": numbers[facts["domains"] :]}
-    return UrlList(hashes=tables, words={kind: frozenset(facts[kind]) for kind in WORDS})
+    meta = json.loads(bytes(body[:head_bytes]))
+    hashes = body[head_bytes:].view("<u8")
+    tables = {"domains": hashes[: meta["domains"]], "urls": hashes[meta["domains"] :]}
+    return UrlList(hashes=tables, words={kind: frozenset(meta[kind]) for kind in WORDS})
 
 
 def list_of(domains: Iterable[str], urls: Iterable[str]) -> UrlList:
-    """A list of a few names."""
-    given = {"domains": domains, "urls": urls}
+    """Build a small list in memory."""
+    names = {"domains": domains, "urls": urls}
     return UrlList(
         hashes={
-            kind: np.unique(np.array([name_hash(name) for name in given[kind]], np.uint64)) for kind in given
+            kind: np.unique(np.array([name_hash(name) for name in names[kind]], np.uint64)) for kind in names
         }
     )
 
 
 def name_hash(name: str) -> int:
-    """Hash of a domain or URL as the list holds it."""
+    """64-bit hash of a domain or URL."""
     return int.from_bytes(blake2b(name.encode("utf-8", "surrogatepass"), digest_size=8).digest(), "little")

@@ -1,11 +1,11 @@
-"""Functions as machine code, by Numba, and other optional packages.
+"""Numba kernels, and imports of optional packages.
 
     function ──> compiled ──> its first call ──> code on disk? ──> runs
                                                    │ no                ▲
                                                    └─> a child compiles┘
 
-Numba itself is imported at the first call of any kernel. Missing packages give a clear error, untyped ones
-get a type.
+``pending`` defers importing Numba until the first kernel call, ``compiling`` compiles in child processes,
+``cache`` removes stale compiled code, and ``ahead`` precompiles the kernels of a recipe.
 
 >>> optional("math", "an example").sqrt(16)
 4.0
@@ -18,23 +18,18 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from tokenmill.errors import MissingExtraError
-from tokenmill.native.cache import forget_old
-from tokenmill.native.compiling import CompiledApart
+from tokenmill.native.cache import remove_stale
+from tokenmill.native.compiling import ForkingCache
 from tokenmill.native.pending import kernel_of
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 _REORDERED = frozenset({"reassoc", "contract", "nsz"})
-"""Flags of LLVM; those that would let it forget NaNs are missing."""
+"""LLVM fast-math flags, without those that assume no NaNs."""
 
 
 def optional(module: str, purpose: str, extra: str = "data") -> Any:
-    """Import a module of an extra.
-
-    Args:
-        module: dotted name.
-        purpose: what needs it, for the error message.
-        extra: the extra that installs it.
+    """Import a module that the extra ``extra`` installs; ``purpose`` names the feature in the error.
 
     Raises:
         MissingExtraError: the package is not installed.
@@ -46,39 +41,39 @@ def optional(module: str, purpose: str, extra: str = "data") -> Any:
 
 
 def compiled(function: Function) -> Function:
-    """Compile a function over numpy arrays to machine code, at its first call and cached on disk."""
+    """Compile a function over numpy arrays with Numba on its first call, and cache it on disk."""
     return _compiled(function)
 
 
 def compiled_lean(function: Function) -> Function:
-    """``compiled``, without counting references to arrays: a small function is called in a third of the time.
+    """``compiled`` without reference counting of arrays, which makes calls of small functions 3x faster.
 
-    For functions that give numbers or nothing, make no arrays (Numba refuses to compile those that do) and
-    call only such functions: who calls them holds the arrays as long as they run.
+    The function must return only scalars, allocate no arrays (Numba rejects that) and call only lean
+    functions. The caller keeps the arrays alive.
     """
     return _compiled(function, _nrt=False)
 
 
 def compiled_numeric(function: Function) -> Function:
-    """``compiled_lean`` for sums and products of many numbers, which vector instructions then make.
+    """``compiled_lean`` with vectorised floating-point sums and products.
 
-    Rounding may differ from what is written: sums are taken in another order, products are fused with them.
+    Rounding may differ from the source: sums are reordered and multiply-adds are fused.
     """
     return _compiled(function, _nrt=False, fastmath=set(_REORDERED), error_model="numpy")
 
 
 def _compiled(function: Function, **options: Any) -> Function:
-    if importlib.util.find_spec("numba") is None:  # an error now, and not in the middle of a run
+    if importlib.util.find_spec("numba") is None:  # fail at import, not in the middle of a run
         _numba(function)
     return cast("Function", kernel_of(function, functools.partial(_dispatcher, function, options)))
 
 
 def _dispatcher(function: Function, options: Mapping[str, Any]) -> Any:
     numba = _numba(function)
-    forget_old(Path(__file__).parents[1])
+    remove_stale(Path(__file__).parents[1])
     kernel = numba.njit(cache=True, nogil=True, **options)(function)
-    if hasattr(kernel, "_cache"):  # not where Numba is told to compile nothing
-        kernel._cache = CompiledApart(kernel)
+    if hasattr(kernel, "_cache"):  # absent with NUMBA_DISABLE_JIT
+        kernel._cache = ForkingCache(kernel)
         kernel.get_call_template = functools.partial(_call_template, numba, kernel.get_call_template)
     return kernel
 
@@ -86,7 +81,7 @@ def _dispatcher(function: Function, options: Mapping[str, Any]) -> Any:
 def _call_template(
     numba: Any, resolve: Callable[..., Any], types: Sequence[Any], named: Mapping[str, Any]
 ) -> Any:
-    """Let kernels call others for any integer, where Numba compiles one more for each that is a constant."""
+    """Drop literal types in calls between kernels, or Numba would compile the callee once per constant."""
     plain = numba.types.unliteral
     return resolve(tuple(map(plain, types)), {name: plain(kind) for name, kind in named.items()})
 

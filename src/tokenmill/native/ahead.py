@@ -1,4 +1,4 @@
-"""Kernels of a recipe compiled ahead, several at a time, while its first tasks start.
+"""Precompiles the kernels of a recipe in parallel while its first tasks start.
 
     names in a recipe ──> sections of signatures.txt ──> kernels that are not on disk ──> a child for each
 
@@ -26,33 +26,33 @@ from types import ModuleType
 from typing import Any
 
 from tokenmill.native import optional
-from tokenmill.native.cache import forget_old
+from tokenmill.native.cache import remove_stale
 from tokenmill.native.compiling import start_child
 
 SIGNATURES = Path(__file__).with_name("signatures.txt")
 PACKAGE = Path(__file__).parents[1]
 _MAX_CHILDREN = 8
 """A child takes about 250 MB."""
-_SECONDS = 5.0
-"""Between two lines of progress."""
+_PROGRESS_SECONDS = 5.0
+"""Interval between progress lines."""
 
 
 def compile_ahead(recipe: object, *, is_here: bool = True) -> None:
-    """Start compiling what a recipe needs and this machine lacks; lines on stderr say how far that is.
+    """Start compiling a recipe's uncached kernels in the background, with progress on stderr.
 
     Args:
         recipe: entries and configs of its jobs, in mappings and sequences.
         is_here: whether tasks run on this machine; if not, they compile what they need themselves.
     """
     names = set(_texts(recipe))
-    forget_old(PACKAGE)
-    if all(map(_is_beside_source, signatures(names))):
+    remove_stale(PACKAGE)
+    if all(map(_is_cached, signatures(names))):
         return
     if not is_here:
         print("kernels are compiled by the first tasks, which takes some minutes once", file=sys.stderr)
         return
     command = [sys.executable, "-m", __name__, *sorted(names & sections().keys())]
-    # a session of its own: Ctrl-C is for this process, which then ends it
+    # a new session, so that Ctrl-C reaches only this process, which then terminates the child
     process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True)
     atexit.register(process.terminate)
     threading.Thread(target=_relay, args=[process], name="compile-ahead", daemon=True).start()
@@ -67,7 +67,7 @@ def _texts(value: object) -> Iterator[str]:
 
 
 def _relay(process: subprocess.Popen[str]) -> None:
-    """Print through this process, whose stderr may be a board of progress."""
+    """Print the child's output through this process, whose stderr may be a live progress display."""
     with process:
         for line in process.stdout or ():
             print(line, end="", file=sys.stderr, flush=True)
@@ -76,13 +76,13 @@ def _relay(process: subprocess.Popen[str]) -> None:
 @functools.cache
 def sections() -> dict[str, list[str]]:
     """Name of an entry or kind of block -> its kernels with types."""
-    found: dict[str, list[str]] = {}
+    by_section: dict[str, list[str]] = {}
     for line in SIGNATURES.read_text().splitlines():
         if line.startswith("["):
-            kernels = found[line[1:-1]] = []
+            kernels = by_section[line[1:-1]] = []
         elif line:
             kernels.append(line)
-    return found
+    return by_section
 
 
 def signatures(names: set[str]) -> list[str]:
@@ -90,14 +90,14 @@ def signatures(names: set[str]) -> list[str]:
     return list(dict.fromkeys(line for name, lines in sections().items() if name in names for line in lines))
 
 
-def _is_beside_source(signature: str) -> bool:
-    """Whether a kernel is compiled for any types; only Numba knows more, and where else code may lie."""
+def _is_cached(signature: str) -> bool:
+    """Whether ``__pycache__`` has the kernel for any types; an exact check would need to import Numba."""
     *folders, module, name = signature.partition("(")[0].split(".")[1:]
     return any(PACKAGE.joinpath(*folders, "__pycache__").glob(f"{module}.{name}-*.nbi"))
 
 
 def main(names: Sequence[str]) -> None:
-    """Compile the missing kernels of some sections, unless another process is at it."""
+    """Compile the missing kernels of some sections, unless another process is already doing so."""
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):
             file = stack.enter_context((PACKAGE / "__pycache__" / "ahead.lock").open("w"))
@@ -110,27 +110,27 @@ def main(names: Sequence[str]) -> None:
         _compile([functools.partial(kernel.compile, types) for kernel, types in missing])
 
 
-def _compile(works: Sequence[Callable[[], object]]) -> None:
-    """Do each work in a child, with as many at a time as there are cores."""
+def _compile(calls: Sequence[Callable[[], object]]) -> None:
+    """Run each callable in a child process, as many at a time as there are cores."""
     at_once, due, started = min(len(os.sched_getaffinity(0)), _MAX_CHILDREN), 0.0, 0
-    for done in range(len(works)):
-        while started < min(done + at_once, len(works)):
-            start_child(works[started])
+    for done in range(len(calls)):
+        while started < min(done + at_once, len(calls)):
+            start_child(calls[started])
             started += 1
         if time.monotonic() >= due:
-            print(f"compiling kernels, once for this machine: {done} of {len(works)}", flush=True)
-            due = time.monotonic() + _SECONDS
+            print(f"compiling kernels, once for this machine: {done} of {len(calls)}", flush=True)
+            due = time.monotonic() + _PROGRESS_SECONDS
         os.wait()
-    if works:
-        print(f"compiling kernels, once for this machine: done, {len(works)}", flush=True)
+    if calls:
+        print(f"compiling kernels, once for this machine: done, {len(calls)}", flush=True)
 
 
 def kernel_and_types(signature: str) -> tuple[Any, tuple[Any, ...]]:
     """A kernel and the types of its arguments."""
     path, _, types = signature.partition("(")
     module, _, name = path.rpartition(".")
-    found = importlib.import_module(module)
-    return getattr(found, name), eval(f"({types[:-1]},)", _names(found))  # noqa: S307 - a file of this package
+    imported = importlib.import_module(module)
+    return getattr(imported, name), eval(f"({types[:-1]},)", _names(imported))  # noqa: S307 - a file of this package
 
 
 def _names(module: ModuleType) -> dict[str, Any]:
@@ -153,13 +153,13 @@ def _readonly(array: Any) -> Any:
 
 
 def signature_of(kernel: Any, types: Sequence[Any]) -> str:
-    """A kernel with types, as ``signatures.txt`` has it."""
-    return f"{kernel.__module__}.{kernel.__qualname__}({', '.join(map(_spelled, types))})"
+    """Format a kernel and its argument types as a line of ``signatures.txt``."""
+    return f"{kernel.__module__}.{kernel.__qualname__}({', '.join(map(_format_type, types))})"
 
 
-def _spelled(kind: Any) -> str:
+def _format_type(kind: Any) -> str:
     if hasattr(kind, "instance_class"):
-        return f"{kind.instance_class.__name__}({', '.join(map(_spelled, kind.types))})"
+        return f"{kind.instance_class.__name__}({', '.join(map(_format_type, kind.types))})"
     if not hasattr(kind, "mutable") or not hasattr(kind, "layout"):
         return str(kind)
     text = f"{kind.dtype}[{':, ' * (kind.ndim - 1)}{'::1' if kind.layout == 'C' else ':'}]"

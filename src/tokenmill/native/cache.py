@@ -1,8 +1,7 @@
-"""Machine code on disk that fits the kernels' sources.
+"""Invalidation of Numba's disk cache.
 
-Numba looks whether a kernel's own file has changed, and not the files of the kernels that it calls: after a
-change of one of those, code from before would go on. So the code of all is forgotten when any source
-has changed.
+Numba checks only a kernel's own source file, not the files of the kernels that it calls, so it can run stale
+code. The whole cache is therefore cleared when any file with kernels changes or moves.
 """
 
 import contextlib
@@ -12,28 +11,25 @@ import os
 import tempfile
 from pathlib import Path
 
-_MARK = "kernels"
+_DIGEST_FILE = "kernels"
 _DECORATORS = (b"@compiled", b"@intrinsic", b"@_instructions")
 
 
 @functools.cache
-def forget_old(folder: Path) -> bool:
-    """Remove the compiled code below a package's folder if it is of other sources; True if some was removed.
+def remove_stale(folder: Path) -> bool:
+    """Clear the compiled code below a package's folder if its sources changed; True if any was removed.
 
-    Looks once per process. Processes may do this at once: code that vanishes is compiled again. Where the
-    folder is read-only, nothing is done: Numba keeps the code elsewhere, and installed files change together.
-
-    Args:
-        folder: of the package.
+    Checks once per process. Concurrent calls are safe: removed code is compiled again. A read-only folder is
+    left alone: Numba then caches elsewhere, and installed files all change together.
     """
-    mark = folder / "__pycache__" / _MARK
+    stamp = folder / "__pycache__" / _DIGEST_FILE
     wanted = digest_of(folder)
     with contextlib.suppress(OSError):
-        if mark.read_text() == wanted:
+        if stamp.read_text() == wanted:
             return False
     removed = [path for path in folder.rglob("__pycache__/*.nb[ic]") if _remove(path)]
     with contextlib.suppress(OSError):
-        _write(mark, wanted)
+        _write(stamp, wanted)
     return bool(removed)
 
 
@@ -55,9 +51,9 @@ def _remove(path: Path) -> bool:
     return True
 
 
-def _write(mark: Path, text: str) -> None:
-    mark.parent.mkdir(exist_ok=True)
-    descriptor, name = tempfile.mkstemp(dir=mark.parent)
+def _write(stamp: Path, text: str) -> None:
+    stamp.parent.mkdir(exist_ok=True)
+    descriptor, name = tempfile.mkstemp(dir=stamp.parent)
     with os.fdopen(descriptor, "w") as file:
         file.write(text)
-    Path(name).replace(mark)
+    Path(name).replace(stamp)

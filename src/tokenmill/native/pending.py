@@ -1,8 +1,7 @@
-"""Kernels before their first call, when Numba is not imported yet.
+"""Placeholders for kernels, which defer importing Numba until the first kernel call.
 
-Importing Numba takes about a second, which commands that only plan or wait would pay for nothing. So the
-first call of any kernel imports it. All kernels become dispatchers of Numba then, which take their place in
-the modules that hold them, and later calls are calls of dispatchers.
+The import takes about a second, which commands that only plan or wait should not pay. On the first call, all
+placeholders in modules are replaced by Numba dispatchers, so later calls have no overhead.
 """
 
 import functools
@@ -12,18 +11,13 @@ import types
 from collections.abc import Callable
 from typing import Any
 
-_PENDING: list["Pending"] = []
+_PENDING: list["PendingKernel"] = []
 _LOCK = threading.RLock()
 _is_first_call_over = threading.Event()
 
 
-class Pending:
-    """Stands for a dispatcher until the first call, and goes on working for those who keep it longer.
-
-    Args:
-        function: source of the kernel.
-        make: gives the dispatcher.
-    """
+class PendingKernel:
+    """Proxy for the dispatcher of ``function`` that ``make`` builds; stays valid after it is replaced."""
 
     def __init__(self, function: Callable[..., Any], make: Callable[[], Any]) -> None:
         functools.update_wrapper(self, function)
@@ -42,7 +36,7 @@ class Pending:
 
     def __getattr__(self, name: str) -> Any:
         """An attribute of the dispatcher, such as ``_numba_type_``, by which other kernels can call it."""
-        if name.startswith("__"):  # asked for by whoever inspects modules, which is no reason to import Numba
+        if name.startswith("__"):  # introspection should not import Numba
             raise AttributeError(name)
         return getattr(self.dispatcher(), name)
 
@@ -54,11 +48,11 @@ class Pending:
 
 
 def kernel_of(function: Callable[..., Any], make: Callable[[], Any]) -> Any:
-    """The dispatcher of a function, or a ``Pending`` that stands for it until a kernel is called."""
+    """The dispatcher of a function, or a ``PendingKernel`` if no kernel has been called yet."""
     with _LOCK:
         if _is_first_call_over.is_set():
             return make()
-        _PENDING.append(Pending(function, make))
+        _PENDING.append(PendingKernel(function, make))
         return _PENDING[-1]
 
 
@@ -74,9 +68,9 @@ def make_all() -> None:
 
 
 def _replace_in_modules() -> None:
-    """Put dispatchers where modules hold what stands for them."""
+    """Replace the placeholders in all module namespaces by their dispatchers."""
     own = [pending.py_func.__globals__ for pending in _PENDING]  # some modules are not in sys.modules
     for names in [*own, *(getattr(module, "__dict__", {}) for module in list(sys.modules.values()))]:
         for name, value in list(names.items()):
-            if type(value) is Pending:
+            if type(value) is PendingKernel:
                 names[name] = value.made

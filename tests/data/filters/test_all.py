@@ -14,14 +14,14 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tokenmill.data.chunks import ngram_hashes
 from tokenmill.data.decontaminate import Item, write_index
 from tokenmill.data.document import Document
-from tokenmill.data.fasttext_training import ModelShape, Weights
 from tokenmill.data.filters.base import Block
 from tokenmill.data.pipeline import BLOCKS, BlockConfig
 from tokenmill.data.plain import plain
+from tokenmill.data.trained.fasttext_training import FastTextWeights, ModelShape
 from tokenmill.data.words import lexicon, words_of
+from tokenmill.data.words.chunks import ngram_hashes
 
 Judged = dict[str, tuple[str, str, str]]
 
@@ -110,7 +110,7 @@ def _index(folder: Path) -> str:
 
 def _classifier(folder: Path) -> str:
     draw = np.random.default_rng(1)
-    weights = Weights(
+    weights = FastTextWeights(
         shape=ModelShape(dim=4, num_buckets=50),
         words=[(b"the", 9), (b"river", 2), (b"</s>", 1)],
         labels=[("good", 5), ("bad", 4)],

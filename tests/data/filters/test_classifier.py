@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from tokenmill.data.document import Document
-from tokenmill.data.fasttext_training import ModelShape, Weights
 from tokenmill.data.filters.classifier import Classifier, ClassifierConfig, LabelScore, cut
+from tokenmill.data.trained.fasttext_training import FastTextWeights, ModelShape
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.values import Place
 
@@ -15,7 +15,7 @@ GOOD, BAD = "sun sun sun", "mud mud mud"
 @pytest.fixture
 def model_path(tmp_path: Path) -> str:
     """A classifier that is sure of two words."""
-    weights = Weights(
+    weights = FastTextWeights(
         shape=ModelShape(dim=2, num_buckets=1, max_chain=1),
         words=[(b"sun", 3), (b"mud", 2), (b"</s>", 1)],
         labels=[("good", 5), ("bad", 4)],

@@ -50,5 +50,5 @@ def test_nothing_is_left() -> None:
 
 @pytest.mark.parametrize("share", [0.0, 1.5])
 def test_wrong_share(share: float) -> None:
-    with pytest.raises(ConfigError, match="no share"):
+    with pytest.raises(ConfigError, match="out of range"):
         build(SymbolLinesConfig, {"min_symbol_share": share}, "recipe.yaml")

@@ -49,10 +49,10 @@ def test_wrong_lists(tmp_path: Path) -> None:
     with pytest.raises(InputError, match="is missing"):
         ToxicWords(ToxicWordsConfig(list_path=str(tmp_path / "none.txt")))
     for name, content, message in (
-        ("weight", "word\theavy\n", "weight is no number"),
+        ("weight", "word\theavy\n", "weight is not a number"),
         ("empty", "# nothing\n", "is empty"),
         ("symbols", "***\n", "without words"),
-        ("long", "a b c d e f g h i\n", "of too many"),
+        ("long", "a b c d e f g h i\n", "or too many"),
     ):
         path = tmp_path / f"{name}.txt"
         path.write_text(content)

@@ -13,7 +13,7 @@ from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.stats.collect import StatisticsConfig, SummaryConfig, run, run_merge
 from tokenmill.data.stats.groups import domain_of, group_of, suffix_of
 from tokenmill.data.stats.measures import MEASURES, measure
-from tokenmill.data.stats.tally import Tallies, Tally
+from tokenmill.data.stats.tally import MeasureTally, Tallies
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.executors.job import Piece, Task
 
@@ -73,7 +73,7 @@ def test_domains(url: str, domain: str, suffix: str) -> None:
 
 
 def test_quantiles_lie_within_a_bin() -> None:
-    tally = Tally()
+    tally = MeasureTally()
     values = [float(value) for value in range(1, 1001)]
     for value in values:
         tally.add(value, MEASURES["words"].bins.place(value))
@@ -85,7 +85,7 @@ def test_quantiles_lie_within_a_bin() -> None:
 
 
 def test_what_most_documents_have_exactly_is_the_median() -> None:
-    tally = Tally()
+    tally = MeasureTally()
     for value in [0.0] * 9 + [0.5]:
         tally.add(value, MEASURES["blank_share"].bins.place(value))
     assert [tally.quantile("blank_share", share) for share in (0.05, 0.5, 0.9)] == [0, 0, 0]

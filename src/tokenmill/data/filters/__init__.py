@@ -3,6 +3,9 @@
     documents ──> judge(document) ──> None     ──> documents
                                  └──> "reason" ──> rejected, counted by reason
 
+``base`` defines ``Block`` and ``Filter``; ``custom``, ``call`` and ``custom_code`` run user code. The other
+modules hold the built-in blocks with their configs, which ``data.pipeline`` lists.
+
 >>> from tokenmill.data.document import Document
 >>> from tokenmill.data.filters.gopher_quality import GopherQuality, GopherQualityConfig
 >>> GopherQuality(GopherQualityConfig()).judge(Document(id="a", text="Too short."))

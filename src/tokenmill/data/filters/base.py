@@ -1,4 +1,4 @@
-"""What every block shares: counting, timing, and the account of what it drops."""
+"""Base classes of blocks, which count documents, time themselves and record drops."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -12,30 +12,27 @@ OnDrop = Callable[[Document, str, str], None]
 
 
 def _ignore(document: Document, block: str, reason: str) -> None:
-    """Default of a block outside a pipeline."""
+    """Default ``on_drop``, for a block outside a pipeline."""
 
 
 @dataclass(kw_only=True)
 class Tally:
-    """What went through a block."""
+    """Counters of one block."""
 
     documents_in: int = 0
-    """Documents taken."""
     documents_out: int = 0
-    """Documents given."""
     bytes_in: int = 0
-    """UTF-8 bytes of the texts taken."""
+    """UTF-8 bytes of text, as is ``bytes_out``."""
     bytes_out: int = 0
-    """UTF-8 bytes of the texts given."""
     seconds: float = 0.0
     """CPU time of this block alone, in seconds."""
     dropped: dict[str, int] = field(default_factory=dict)
     """Documents dropped, by reason."""
     events: dict[str, int] = field(default_factory=dict)
-    """Anything else that a block counts."""
+    """Block-specific counters."""
 
     def event(self, name: str, count: int = 1) -> None:
-        """Count something that is not a document."""
+        """Increment a block-specific counter."""
         self.events[name] = self.events.get(name, 0) + count
 
     def write(self, counters: Counters, name: str) -> None:
@@ -49,11 +46,7 @@ class Tally:
 
 
 class Block:
-    """A transformation of a stream of documents; write ``process``.
-
-    Args:
-        name: how the report calls it.
-    """
+    """A transformation of a document stream, called ``name`` in reports. Subclasses implement ``process``."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -63,16 +56,16 @@ class Block:
         """Index in the config's list of blocks; errors name it in their fix."""
 
     def process(self, documents: Iterator[Document]) -> Iterator[Document]:
-        """Turn documents into documents; call ``drop`` for those that leave."""
+        """Transform the documents; call ``drop`` for each one that is removed."""
         raise NotImplementedError
 
     def drop(self, document: Document, reason: str) -> None:
-        """Account for a document that leaves here."""
+        """Record a dropped document."""
         self.tally.dropped[reason] = self.tally.dropped.get(reason, 0) + 1
         self.on_drop(document, self.name, reason)
 
     def run(self, documents: Iterator[Document]) -> Iterator[Document]:
-        """``process`` with counts and CPU time; that of earlier and later blocks is not counted."""
+        """Run ``process``, recording counts and the CPU time of this block alone."""
         tally = self.tally
         outputs = self.process(self._counted_inputs(documents))
         while True:
@@ -104,7 +97,7 @@ class Block:
 
 
 class Filter(Block):
-    """A block that keeps or drops; write ``judge``."""
+    """A block that keeps or drops each document. Subclasses implement ``judge``."""
 
     def judge(self, document: Document) -> str | None:
         """None to keep the document, or the reason to drop it; may change its text or metadata."""

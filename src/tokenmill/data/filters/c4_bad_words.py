@@ -1,8 +1,8 @@
-"""C4's rule on bad words: a page that holds one of a list goes.
+"""C4's bad words rule: drops pages that contain a listed word.
 
-The list that C4 used is the "List of Dirty, Naughty, Obscene or Otherwise Bad Words" (CC BY 4.0, one file a
-language, https://github.com/LDNOOBW/List-of-Dirty-Naughty-Obscene-and-Otherwise-Bad-Words); it is not shipped
-here, any list can be given.
+C4 used the "List of Dirty, Naughty, Obscene or Otherwise Bad Words" (CC BY 4.0, one file per language,
+https://github.com/LDNOOBW/List-of-Dirty-Naughty-Obscene-and-Otherwise-Bad-Words). It is not shipped here;
+any list can be used.
 
 Raffel et al. 2020, JMLR 21(140), section 2.2; languages without spaces: Xue et al. 2021, "mT5", section 3.1.
 """
@@ -16,13 +16,13 @@ from typing import Literal
 from tokenmill import storage
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.languages import DEFAULT, check_code
 from tokenmill.data.plain import plain_of
+from tokenmill.data.words.languages import DEFAULT, check_code
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.values import Place
 
 WITHOUT_SPACES = ("ja", "th", "zh")
-"""Languages in which a bad word may stand anywhere."""
+"""Languages in which bad words match without word boundaries."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,42 +30,34 @@ class C4BadWordsConfig:
     """Settings of the bad words filter."""
 
     kind: Literal["c4_bad_words"] = "c4_bad_words"
-    """Names the block."""
+    """Block type."""
     lists: Mapping[str, str] = field(default_factory=dict)
-    """Language -> path of its list, one word or phrase a line."""
+    """Language -> path of its list, one word or phrase per line."""
     allowed: Mapping[str, tuple[str, ...]] = field(
         default_factory=lambda: {"ja": ("sm", "グロ", "女の子"), "zh": ("性",)}
     )
     """Language -> words of its list that are allowed; the default ones are parts of common words."""
     keep_fraction: float = 0.0
-    """Share of documents with bad words that stay, chosen by a hash of their text; 0 to 1."""
+    """Share of documents with bad words to keep, chosen by a hash of their text; 0 to 1."""
     missing_language: Literal["keep", "stop"] = "stop"
-    """What to do with a document in a language without a list."""
+    """Action for a document whose language has no list."""
     language: str = ""
-    """Whose list is used; empty: the document's own, or English where it does not say."""
+    """Language whose list is used; empty: the document's language, or English if it has none."""
 
     def __post_init__(self) -> None:
-        """Refuse what is no language; raises what ``check_code`` raises."""
+        """Raise ConfigError for an unknown language code."""
         for code in (*self.lists, self.language):
             check_code(code, f"{self.kind}.lists")
 
     def check_files(self, place: Place) -> None:
-        """Look for the lists when a recipe is read.
-
-        Raises:
-            InputError: one is missing.
-        """
+        """Raise InputError if a local list is missing; called when a recipe is loaded."""
         for code, path in self.lists.items():
             if storage.is_local(path) and not storage.exists(path):
                 raise _missing(code, str(place.at("lists", code)), path)
 
 
 class C4BadWords(Filter):
-    """Drops documents that hold a bad word.
-
-    Raises:
-        ConfigError: there is no list at all.
-    """
+    """Drops documents that contain a bad word. Raises ConfigError if no list is configured."""
 
     def __init__(self, config: C4BadWordsConfig) -> None:
         super().__init__(config.kind)
@@ -73,7 +65,7 @@ class C4BadWords(Filter):
             raise ConfigError(
                 "no list of bad words",
                 where=f"{config.kind}.lists",
-                fix="--set jobs.JOB.config.blocks.N.lists.en=FILE, and so for each language",
+                fix="--set jobs.JOB.config.blocks.N.lists.en=FILE, and likewise for each language",
             )
         self._config = config
         allowed = {word for words in config.allowed.values() for word in words}
@@ -82,10 +74,10 @@ class C4BadWords(Filter):
         }
 
     def judge(self, document: Document) -> str | None:
-        """Look for the words of the document's language.
+        """Search for the bad words of the document's language.
 
         Raises:
-            ConfigError: its language has no list, and the settings ask to stop then.
+            ConfigError: the language has no list and ``missing_language`` is ``stop``.
         """
         config = self._config
         language = config.language or str(document.metadata.get("language") or DEFAULT)
@@ -135,6 +127,6 @@ def _pattern(language: str, path: str, allowed: set[str]) -> re.Pattern[str]:
 
 
 def share_of(text: str) -> float:
-    """A number from 0 to 1 that is a function of the text alone."""
+    """Hash of a text, scaled to the range 0 to 1."""
     digest = blake2b(text.encode("utf-8", "surrogatepass"), digest_size=8, person=b"badwords").digest()
     return int.from_bytes(digest, "little") / 2**64

@@ -1,4 +1,4 @@
-"""The rule of multilingual C4: a page holds some long lines.
+"""Multilingual C4's rule that a page must have several long lines.
 
 Xue et al. 2021, "mT5", NAACL, section 3.1: three lines of at least 200 characters.
 """
@@ -17,11 +17,11 @@ class C4ParagraphsConfig:
     """Settings of the paragraphs filter."""
 
     kind: Literal["c4_paragraphs"] = "c4_paragraphs"
-    """Names the block."""
+    """Block type."""
     min_paragraphs: int = 3
-    """Fewest long lines."""
+    """Minimum number of long lines."""
     min_characters: int = 200
-    """Fewest characters of a long line."""
+    """Minimum number of characters of a long line."""
 
 
 class C4Paragraphs(Filter):
@@ -32,7 +32,7 @@ class C4Paragraphs(Filter):
         self._config = config
 
     def judge(self, document: Document) -> str | None:
-        """Look at the longest lines."""
+        """Check the longest lines."""
         config = self._config
         longest = nlargest(config.min_paragraphs, map(len, plain_of(document).text.split("\n")))
         if len(longest) < config.min_paragraphs or (longest and longest[-1] < config.min_characters):

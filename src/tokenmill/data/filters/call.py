@@ -21,19 +21,15 @@ Judge = Callable[[Document], Any]
 
 @dataclass(frozen=True, kw_only=True)
 class CallConfig:
-    """Settings of the function."""
+    """Settings of a custom function filter."""
 
     kind: Literal["lambda"] = "lambda"
-    """Names the block."""
+    """Block type."""
     function: str
     """Dotted name of ``judge(document)``: True or None keeps, False drops, a word drops for that reason."""
 
     def __post_init__(self) -> None:
-        """Import the function, so that a mistake stops the plan.
-
-        Raises:
-            ConfigError: there is no such function, or it does not take one document.
-        """
+        """Import the function, so that a mistake raises ConfigError at planning time."""
         find_function(self.function)
 
 
@@ -50,11 +46,7 @@ class Call(Filter):
 
 
 def find_function(name: str) -> Judge:
-    """Import a function of one document.
-
-    Raises:
-        ConfigError: there is none of this name, or it needs other parameters.
-    """
+    """Import a function; raises ConfigError if it is missing or does not take one document."""
     function = import_custom(name, "function", "lambda.function")
     check_takes_one(function, f"lambda.function: {name}", "judge(document) -> bool | str | None")
     return cast("Judge", function)

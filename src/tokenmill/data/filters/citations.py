@@ -1,4 +1,4 @@
-"""Removes marks of citation and of editing from texts, as the published code of C4 does.
+"""Removes citation and edit markers from texts, as the published code of C4 does.
 
 Raffel et al. 2020, "Exploring the Limits of Transfer Learning", JMLR 21(140), section 2.2. It drops nothing.
 """
@@ -19,10 +19,10 @@ _WIKI = (
 
 @dataclass(frozen=True, kw_only=True)
 class CitationsConfig:
-    """Settings of the removal."""
+    """Settings of citation removal."""
 
     kind: Literal["citations"] = "citations"
-    """Names the block."""
+    """Block type."""
     lists: bool = False
     """Remove lists and ranges of numbers as well, such as [3, 4] and [5-7]; C4 leaves them."""
     wiki: bool = False
@@ -30,7 +30,7 @@ class CitationsConfig:
 
 
 class Citations(Filter):
-    """Removes marks of citation; counts them as ``marks``."""
+    """Removes citation markers; counts them as ``marks``."""
 
     def __init__(self, config: CitationsConfig) -> None:
         super().__init__(config.kind)

@@ -1,7 +1,7 @@
 """Keeps or removes texts by the labels of a fastText classifier, whole or by paragraph or sentence.
 
-Such classifiers choose what is like good examples: Brown et al. 2020, arXiv 2005.14165, appendix A; Li et al.
-2024, "DataComp-LM", arXiv 2406.11794, section 4.4. ``tokenmill.data.train_classifier`` trains one.
+Such classifiers select text that resembles good examples: Brown et al. 2020, arXiv 2005.14165, appendix A;
+Li et al. 2024, "DataComp-LM", arXiv 2406.11794, section 4.4. ``data.trained.train_classifier`` trains one.
 """
 
 import re
@@ -11,10 +11,10 @@ from typing import Literal
 
 from tokenmill import storage
 from tokenmill.data.document import Document
-from tokenmill.data.fasttext_model import check_labels, load_text_model, read_labels
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.plain import own_pieces, plain_of
-from tokenmill.data.word_rules import SENTENCE_ENDS
+from tokenmill.data.plain import plain_of, source_pieces
+from tokenmill.data.trained.fasttext_model import check_labels, load_text_model, read_labels
+from tokenmill.data.words.rules import SENTENCE_ENDS
 from tokenmill.errors import ConfigError
 from tokenmill.values import Place
 
@@ -26,7 +26,7 @@ _WIDE_ENDS = re.compile(r"(?<=[。！？])(?=\S)")
 
 @dataclass(frozen=True, kw_only=True)
 class LabelScore:
-    """A label and how sure the classifier must be of it."""
+    """A label and its score threshold."""
 
     label: str
     """Name of the label, without fastText's prefix."""
@@ -36,34 +36,34 @@ class LabelScore:
 
 @dataclass(frozen=True, kw_only=True)
 class ClassifierConfig:
-    """Settings of the filter; ``keep`` and ``remove`` exclude each other, with neither it only annotates."""
+    """Classifier settings. Set either ``keep`` or ``remove``; with neither, it only annotates."""
 
     kind: Literal["classifier"] = "classifier"
-    """Names the block."""
+    """Block type."""
     model_path: str
-    """Path of a fastText classifier; one on this node is shared by all processes."""
+    """Path of a fastText classifier; a local file is shared by all processes."""
     keep: tuple[LabelScore, ...] = ()
-    """Keep what has one of these labels."""
+    """Keep units that have one of these labels."""
     remove: tuple[LabelScore, ...] = ()
-    """Remove what has one of these labels."""
+    """Remove units that have one of these labels."""
     unit: Literal["document", "paragraph", "sentence"] = "document"
-    """What is judged; a document leaves when nothing of it is left."""
+    """Unit of classification; a document is dropped if all its units are removed."""
     join_lines: bool = False
-    """Take line ends out before judging instead of reading them as blanks, as datatrove does."""
+    """Delete newlines before classifying, as datatrove does, instead of treating them as spaces."""
     score_key: str = "classifier"
-    """Metadata key of the mean scores by label; empty: they are not kept."""
+    """Metadata key of the mean scores by label; empty: do not store them."""
 
     @property
     def labels(self) -> list[str]:
-        """Labels that decide."""
+        """Labels used by ``keep`` or ``remove``."""
         return [item.label for item in self.keep + self.remove]
 
     def check_files(self, place: Place) -> None:
-        """Ask the model for its labels when a recipe is read, if it is here then.
+        """Check the labels when a recipe is loaded, if the model already exists locally.
 
         Raises:
-            ConfigError: it does not know one of those that decide.
-            InputError: the model is missing, or it is none.
+            ConfigError: the model lacks one of the labels.
+            InputError: the model is unreadable.
         """
         if self.labels and storage.is_local(self.model_path) and storage.exists(self.model_path):
             check_labels("label", self.labels, read_labels(self.model_path), place)
@@ -100,7 +100,7 @@ class Classifier(Filter):
         if not all(is_wanted):
             if self._config.unit != "document":
                 self.tally.event(f"{self._config.unit}s_removed", is_wanted.count(False))
-            text = "".join(compress(own_pieces(form, units), is_wanted))
+            text = "".join(compress(source_pieces(form, units), is_wanted))
             if not text.strip():
                 return "wanted_label_missing" if self._config.keep else "unwanted_label"
             document.text = text
@@ -114,7 +114,7 @@ class Classifier(Filter):
 
 
 def cut(text: str, unit: str) -> list[str]:
-    r"""Parts of a text that join to it again: itself, its non-blank lines, or its sentences.
+    r"""Split a text, losing no character, into one document, its non-blank lines or its sentences.
 
     >>> cut("One. Two?\n\nThree", "paragraph")
     ['One. Two?\n\n', 'Three']
@@ -124,6 +124,6 @@ def cut(text: str, unit: str) -> list[str]:
     if unit == "document":
         return [text]
     if unit == "paragraph":
-        starts = [0, *[found.start() for found in _PARAGRAPH_START.finditer(text)][1:]]
+        starts = [0, *[match.start() for match in _PARAGRAPH_START.finditer(text)][1:]]
         return [text[start:end] for start, end in pairwise([*starts, len(text)])]
-    return [part for found in _SENTENCE.findall(text) for part in _WIDE_ENDS.split(found) if part]
+    return [part for match in _SENTENCE.findall(text) for part in _WIDE_ENDS.split(match) if part]

@@ -1,7 +1,7 @@
-"""Programming language of a file by its name: a table that a person can read.
+"""Detects the programming language of a file from its name.
 
 Names of languages and their extensions are linguist's (github.com/github-linguist/linguist, languages.yml).
-Where several languages share an extension the table has the commonest, since no content is looked at:
+Content is not inspected, so a shared extension maps to its most common language:
 ``.h`` is C, ``.m`` Objective-C, ``.pl`` Perl, ``.v`` Verilog, ``.ts`` TypeScript, ``.cls`` TeX.
 """
 
@@ -156,13 +156,13 @@ _SHEBANG = re.compile(r"#![ \t]*(?:\S*/)?(?:env[ \t]+(?:-S[ \t]+)?)?(?:\S*/)?([A
 
 @lru_cache(maxsize=3)
 def table(text: str) -> Mapping[str, str]:
-    """Extension, name or program -> language; the first language that names one has it."""
-    found: dict[str, str] = {}
+    """Parse a table of extension, file name or interpreter -> language; the first entry wins."""
+    languages: dict[str, str] = {}
     for line in text.strip().splitlines():
         language, _, words = line.partition(": ")
         for word in words.split():
-            found.setdefault(word, language)
-    return found
+            languages.setdefault(word, language)
+    return languages
 
 
 LANGUAGES = frozenset(
@@ -172,7 +172,7 @@ LANGUAGES = frozenset(
 
 
 def language_of(path: str, text: str = "") -> str:
-    """Language of a file by its name, else by the program that its first line names; empty if unknown.
+    """Language of a file by its name, else by its shebang line; empty if unknown.
 
     >>> language_of("src/a.py"), language_of("Makefile"), language_of("bin/x", "#!/usr/bin/env bash")
     ('Python', 'Makefile', 'Shell')

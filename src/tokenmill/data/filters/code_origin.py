@@ -1,9 +1,9 @@
-"""Keeps files of wanted programming languages, and files whose licence allows it.
+"""Filters source files by programming language and by licence.
 
-Language by file name, after The Stack v2 (Lozhkov et al. 2024, arXiv 2402.19173, section 2.1, which asks
-linguist's port go-enry; here the table of ``code_languages``). Licences: what Blue Oak Council rates gold,
-silver or bronze together with public-domain dedications is permissive there; the list below is the common
-part of it, by SPDX id.
+Follows The Stack v2 (Lozhkov et al. 2024, arXiv 2402.19173, section 2.1), with the table of
+``code_languages`` instead of go-enry, a port of linguist. The paper counts public-domain dedications and
+licences rated gold, silver or bronze by the Blue Oak Council as permissive; PERMISSIVE has the SPDX ids of
+the common ones.
 """
 
 import re
@@ -26,25 +26,21 @@ _OPERATORS = re.compile(r"\(|\)|[^\s()]+")
 
 @dataclass(frozen=True, kw_only=True)
 class CodeLanguageConfig:
-    """Settings of the languages."""
+    """Settings of the programming language filter."""
 
     kind: Literal["code_language"] = "code_language"
-    """Names the block."""
+    """Block type."""
     languages: tuple[str, ...] = ()
-    """Languages to keep, as linguist writes them; empty: all that are known."""
+    """Languages to keep, spelled as in linguist; empty: all known languages."""
     path_key: str = "path"
-    """Metadata key of the file's path; without it the document's id is looked at."""
+    """Metadata key of the file's path; the document's id is used if it is absent."""
     language_key: str = "lang"
-    """Metadata key of a language that the source names, and that of the one found if it names none."""
+    """Metadata key of the language; filled with the detected language if the source has none."""
     keep_unknown: bool = False
     """Keep files whose language is not known."""
 
     def __post_init__(self) -> None:
-        """Refuse a language that is known under another spelling, since no file would have it.
-
-        Raises:
-            ConfigError: letters of another case.
-        """
+        """Reject a known language in the wrong letter case, which would match no file."""
         spelled = {name.lower(): name for name in LANGUAGES}
         for name in self.languages:
             known = spelled.get(name.lower(), name)
@@ -75,12 +71,12 @@ class CodeLanguage(Filter):
 
 @dataclass(frozen=True, kw_only=True)
 class CodeLicenceConfig:
-    """Settings of the licences."""
+    """Settings of the licence filter."""
 
     kind: Literal["code_licence"] = "code_licence"
-    """Names the block."""
+    """Block type."""
     licences: tuple[str, ...] = PERMISSIVE
-    """SPDX ids of the licences that allow the use."""
+    """SPDX ids of the allowed licences."""
     licence_key: str = "licence"
     """Metadata key of the SPDX expression, for example ``MIT OR GPL-2.0``."""
     keep_unknown: bool = False
@@ -88,7 +84,7 @@ class CodeLicenceConfig:
 
 
 class CodeLicence(Filter):
-    """Keeps what its licence allows: of alternatives one must, of licences that hold together all must."""
+    """Keeps files with an allowed licence: OR needs one allowed operand, AND needs all."""
 
     def __init__(self, config: CodeLicenceConfig) -> None:
         super().__init__(config.kind)
@@ -96,7 +92,7 @@ class CodeLicence(Filter):
         self._allowed = frozenset(name.lower() for name in config.licences)
 
     def judge(self, document: Document) -> str | None:
-        """Judge the expression."""
+        """Evaluate the licence expression."""
         expression = document.metadata.get(self._config.licence_key)
         if not isinstance(expression, str) or not expression.strip():
             return None if self._config.keep_unknown else "no_licence"
@@ -108,7 +104,7 @@ class CodeLicence(Filter):
 
 
 def is_allowed(expression: str, licences: frozenset[str]) -> bool:
-    """Whether an SPDX expression allows a use under some licences.
+    """Whether the allowed licences satisfy an SPDX expression.
 
     An exception (``WITH``) only adds permissions; ``+`` means this version or a later one.
 
@@ -117,39 +113,39 @@ def is_allowed(expression: str, licences: frozenset[str]) -> bool:
         licences: ids in lower case.
 
     Raises:
-        ValueError: it is no expression.
+        ValueError: the expression is malformed.
 
     >>> is_allowed("MIT AND (GPL-2.0+ OR Apache-2.0)", frozenset({"mit", "apache-2.0"}))
     True
     """
     tokens = _OPERATORS.findall(expression.lower())
-    value, rest = _either(tokens, licences)
+    value, rest = _parse_or(tokens, licences)
     if rest:
         raise ValueError(f"not a licence expression: {expression}")
     return value
 
 
-def _either(tokens: list[str], licences: frozenset[str]) -> tuple[bool, list[str]]:
-    value, tokens = _both(tokens, licences)
+def _parse_or(tokens: list[str], licences: frozenset[str]) -> tuple[bool, list[str]]:
+    value, tokens = _parse_and(tokens, licences)
     while tokens[:1] == ["or"]:
-        other, tokens = _both(tokens[1:], licences)
+        other, tokens = _parse_and(tokens[1:], licences)
         value = value or other
     return value, tokens
 
 
-def _both(tokens: list[str], licences: frozenset[str]) -> tuple[bool, list[str]]:
-    value, tokens = _one(tokens, licences)
+def _parse_and(tokens: list[str], licences: frozenset[str]) -> tuple[bool, list[str]]:
+    value, tokens = _parse_term(tokens, licences)
     while tokens[:1] == ["and"]:
-        other, tokens = _one(tokens[1:], licences)
+        other, tokens = _parse_term(tokens[1:], licences)
         value = value and other
     return value, tokens
 
 
-def _one(tokens: list[str], licences: frozenset[str]) -> tuple[bool, list[str]]:
+def _parse_term(tokens: list[str], licences: frozenset[str]) -> tuple[bool, list[str]]:
     if not tokens or tokens[0] in ("and", "or", "with", ")"):
         raise ValueError("a licence is missing")
     if tokens[0] == "(":
-        value, tokens = _either(tokens[1:], licences)
+        value, tokens = _parse_or(tokens[1:], licences)
         if tokens[:1] != [")"]:
             raise ValueError("a bracket is not closed")
         return value, tokens[1:]
@@ -158,6 +154,6 @@ def _one(tokens: list[str], licences: frozenset[str]) -> tuple[bool, list[str]]:
 
 
 def path_of(document: Document, key: str) -> str:
-    """Path of a file of code."""
+    """Path of a source file from its metadata, else the document's id."""
     path = document.metadata.get(key)
     return path if isinstance(path, str) and path else document.id

@@ -1,9 +1,9 @@
-"""Drops files of code that are data, generated, or encoded.
+"""Drops source files that are data, generated, or encoded.
 
 Lozhkov et al. 2024, "StarCoder 2 and The Stack v2", arXiv 2402.19173, section 2.1, basic and
-language-specific filters: lines, marks of generated files, share of letters, encoded data, data files, HTML
-and text files, all with the paper's numbers, read in a copy of its text. The paper also drops what go-enry
-calls generated, a longer list of rules than the marks here.
+language-specific filters: lines, markers of generated files, share of letters, encoded data, data files, HTML
+and text files. All thresholds were checked against a copy of the paper. It also drops files that go-enry
+detects as generated, which uses more rules than the markers here.
 """
 
 import re
@@ -44,41 +44,41 @@ class CodeQualityConfig:
     """Settings of the rules; 0 switches a rule off."""
 
     kind: Literal["code_quality"] = "code_quality"
-    """Names the block."""
+    """Block type."""
     max_lines: int = 100_000
-    """Most lines."""
+    """Maximum number of lines."""
     max_mean_line_length: float = 100.0
-    """Longest mean line in characters; not asked of the languages that hold data or markup."""
+    """Maximum mean line length in characters; data and markup languages are exempt."""
     max_line_length: int = 1_000
     """Longest line in characters."""
     max_line_length_markup: int = 100_000
-    """Longest line in characters of the languages that hold data or markup."""
+    """Longest line in characters, for data and markup languages."""
     min_alphabetic_share: float = 0.25
-    """Least share of letters among all characters."""
+    """Smallest share of letters among all characters."""
     generated_lines: int = 5
-    """First lines in which a file may say that it is generated."""
+    """Number of leading lines searched for markers of generated files."""
     generated_marks: bool = False
-    """Heed ``DO NOT EDIT`` and marks of common generators as well, in part what go-enry does."""
+    """Also detect ``DO NOT EDIT`` and the markers of common generators, a subset of go-enry's rules."""
     max_encoded_length: int = 1024
     """Longest run of base64, hexadecimal or Unicode escapes, in characters."""
     max_encoded_share: float = 0.5
     """Largest share of such runs among all characters."""
     max_data_lines: int = 512
-    """Most lines of text, JSON, YAML, OWL and DOT files."""
+    """Maximum number of lines of text, JSON, YAML, OWL and DOT files."""
     min_visible_characters: int = 100
-    """Fewest visible characters of HTML."""
+    """Minimum number of visible characters of HTML."""
     min_visible_share: float = 0.2
-    """Least share of visible characters of HTML."""
+    """Smallest share of visible characters of HTML."""
     text_names: bool = True
-    """Of text files keep requirements, readme, notes, todo, description and cmakelists alone."""
+    """Drop text files other than requirements, readme, notes, todo, description and cmakelists."""
     path_key: str = "path"
-    """Metadata key of the file's path; without it the document's id is looked at."""
+    """Metadata key of the file's path; the document's id is used if it is absent."""
     language_key: str = "lang"
-    """Metadata key of the language; without it the file's name tells it."""
+    """Metadata key of the language; it is detected from the file name if absent."""
 
 
 class CodeQuality(Filter):
-    """Drops files that are no code to learn from."""
+    """Drops source files that are unsuitable for training."""
 
     def __init__(self, config: CodeQualityConfig) -> None:
         super().__init__(config.kind)
@@ -161,7 +161,7 @@ def encoded_runs(text: str) -> Iterator[int]:
 
 
 def visible_text(html: str) -> str:
-    """What a reader of a page sees, roughly: no tags, scripts or styles, and blanks once.
+    """Approximate visible text of a page: no tags, scripts or styles, and whitespace collapsed.
 
     >>> visible_text("<p>Two <b>words</b>.<script>x()</script>")
     'Two words .'

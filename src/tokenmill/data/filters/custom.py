@@ -1,4 +1,4 @@
-"""Custom blocks: dataclasses of yours, which a recipe names by their dotted name.
+"""Custom blocks: user-defined dataclasses that a recipe refers to by dotted name.
 
     # mine/rules.py, below a folder of PYTHONPATH         # the recipe
     @dataclass(frozen=True, kw_only=True)                 blocks:
@@ -10,8 +10,8 @@
 
 A class with ``process(documents)``, from an iterator of documents to another, may change and split them.
 Every attempt at a shard creates a new object; state may be kept in it from one document to the next. A job's
-identity holds the name and the settings of a class, not its code: a finished job is not run again after a
-change of the code alone.
+identity includes the name and settings of a class but not its code, so changing only the code does not
+rerun a finished job.
 """
 
 import dataclasses
@@ -33,7 +33,7 @@ _EXPECTED = {
     "process": "process(self, documents) -> Iterator[Document]",
 }
 _PLAIN = (str, int, float, bool, type(None), Any, list, dict)
-_HOLDERS = (list, tuple, dict, Sequence, Mapping, typing.Union, types.UnionType)
+_CONTAINERS = (list, tuple, dict, Sequence, Mapping, typing.Union, types.UnionType)
 
 
 class Judge(Protocol):
@@ -47,22 +47,18 @@ class Transform(Protocol):
     """A custom class that changes, splits or drops documents."""
 
     def process(self, documents: Iterator[Document]) -> Iterable[Document]:
-        """Documents that go on to the next block."""
+        """Documents to pass to the next block."""
 
 
 def find_class(name: str, where: str) -> type[Any]:
-    """Custom dataclass of a dotted name.
-
-    Raises:
-        ConfigError: there is none, or it cannot be a block.
-    """
+    """Import a custom dataclass; raises ConfigError if it is missing or is not a valid block."""
     cls: type[Any] = import_custom(name, "class", where)
     _check_class(cls, name, where)
     return cls
 
 
 def _check_class(cls: type[Any], name: str, where: str) -> None:
-    """Refuse a class that cannot be a block."""
+    """Reject a class that cannot be a block."""
     if "__dataclass_fields__" not in vars(cls):
         raise ConfigError(
             f"{name} is not a dataclass",
@@ -82,7 +78,7 @@ def _check_class(cls: type[Any], name: str, where: str) -> None:
 
 
 def _check_fields(cls: type[Any], name: str, where: str) -> None:
-    """Refuse fields that YAML cannot express, and the name ``kind``, which the recipe needs."""
+    """Reject fields that YAML cannot express, and the name ``kind``, which the recipe needs."""
     hints = typing.get_type_hints(cls, include_extras=True)
     for item in dataclasses.fields(cls):
         if item.init and item.name == "kind":
@@ -101,7 +97,7 @@ def _is_plain(kind: Any) -> bool:
     origin = typing.get_origin(kind)
     if origin is Annotated:
         return _is_plain(typing.get_args(kind)[0])
-    if origin in _HOLDERS:
+    if origin in _CONTAINERS:
         return all(part is ... or _is_plain(part) for part in typing.get_args(kind))
     return origin is Literal or kind in _PLAIN or dataclasses.is_dataclass(kind)
 
@@ -110,11 +106,15 @@ def _is_plain(kind: Any) -> bool:
 def _with_kind(cls: Any, name: str) -> type[Any]:
     """The same dataclass with a field ``kind``, by which workers find it again."""
     kind = ("kind", Literal[name], dataclasses.field(default=name, kw_only=True))
-    found = dataclasses.make_dataclass(
+    subclass = dataclasses.make_dataclass(
         cls.__name__, [kind], bases=(cls,), frozen=cls.__dataclass_params__.frozen
     )
-    found.__module__, found.__qualname__, found.__doc__ = cls.__module__, cls.__qualname__, cls.__doc__
-    return found
+    subclass.__module__, subclass.__qualname__, subclass.__doc__ = (
+        cls.__module__,
+        cls.__qualname__,
+        cls.__doc__,
+    )
+    return subclass
 
 
 def _find(name: str, known: Iterable[str], place: Place) -> type[Any]:
@@ -181,7 +181,7 @@ class CustomTransform(Block):
         super().__init__(name)
         self._custom, self._class = custom, name
         self._last: Document | None = None
-        self._error_above: Exception | None = None
+        self._upstream_error: Exception | None = None
 
     def process(self, documents: Iterator[Document]) -> Iterator[Document]:
         """Documents that the custom object yields.
@@ -191,33 +191,33 @@ class CustomTransform(Block):
             ConfigError: it yields something other than documents.
         """
         try:
-            given = self._custom.process(self._watched(documents))
-            if not isinstance(given, Iterable):
-                raise self._no_document(given)
-            for document in given:
+            result = self._custom.process(self._track(documents))
+            if not isinstance(result, Iterable):
+                raise self._no_document(result)
+            for document in result:
                 if not isinstance(document, Document):
                     raise self._no_document(document)
                 yield document
         except (TokenmillError, MemoryError):
             raise
         except Exception as error:
-            if error is self._error_above:
+            if error is self._upstream_error:
                 raise
             raise locate(error, self._class, self._last) from error
 
-    def _watched(self, documents: Iterator[Document]) -> Iterator[Document]:
+    def _track(self, documents: Iterator[Document]) -> Iterator[Document]:
         """The same documents; remembers the last one, and an error raised by an earlier block."""
         try:
             for self._last in documents:
                 yield self._last
         except Exception as error:
-            self._error_above = error
+            self._upstream_error = error
             raise
 
-    def _no_document(self, given: object) -> ConfigError:
+    def _no_document(self, result: object) -> ConfigError:
         return ConfigError(
             "process yields something that is not a document",
             where=self._class,
             expected="an iterator of documents: yield each one to keep",
-            got=f"{repr(given)[:100]} ({type(given).__name__})",
+            got=f"{repr(result)[:100]} ({type(result).__name__})",
         )

@@ -18,15 +18,15 @@ _PATH = "PYTHONPATH"
 
 
 def import_custom(name: str, what: str, where: str) -> Any:
-    """Custom function or class of a dotted name.
+    """Import a custom function or class by dotted name.
 
     Args:
         name: ``module.attribute``, or with more dots.
         what: ``function`` or ``class``.
-        where: its place in the recipe, for messages.
+        where: location in the recipe, for messages.
 
     Raises:
-        ConfigError: the module is not found, fails at its import, or lacks the name.
+        ConfigError: the module is not found, fails to import, or lacks the name.
     """
     module_name, _, attribute = name.rpartition(".")
     if not module_name:
@@ -50,21 +50,21 @@ def import_custom(name: str, what: str, where: str) -> Any:
         raise ConfigError(
             f"{module_name} cannot be imported", where=where, got=f"{type(error).__name__}: {error}"
         ) from error
-    found = getattr(module, attribute, None)
-    if inspect.isclass(found) if what == "class" else callable(found) and not inspect.isclass(found):
-        return found
+    value = getattr(module, attribute, None)
+    if inspect.isclass(value) if what == "class" else callable(value) and not inspect.isclass(value):
+        return value
     is_wanted = inspect.isclass if what == "class" else inspect.isfunction
     known = [key for key, item in vars(module).items() if is_wanted(item) and item.__module__ == module_name]
     fix = nearest(attribute, known)
-    if inspect.isfunction(found):
+    if inspect.isfunction(value):
         fix = f"{{kind: lambda, function: {name}}}"
-    elif inspect.isclass(found):
+    elif inspect.isclass(value):
         fix = f"{{kind: {name}}}"
     raise ConfigError(
         f"no {what} {attribute!r} in {module_name}",
         where=where,
         expected=", ".join(known) or f"a {what} in {module.__file__}",
-        got=f"a {type(found).__name__.replace('type', 'class')}" if found is not None else "",
+        got=f"a {type(value).__name__.replace('type', 'class')}" if value is not None else "",
         fix=fix,
     )
 
@@ -74,7 +74,7 @@ def _no_module(module: str, missing: str, where: str) -> ConfigError:
     searched = variable(_PATH)
     parts = module.split(".")
     here = Path.cwd()
-    found = [
+    roots = [
         folder
         for folder in (here, *here.parents)
         if folder.joinpath(*parts).with_suffix(".py").is_file() or folder.joinpath(*parts).is_dir()
@@ -84,8 +84,8 @@ def _no_module(module: str, missing: str, where: str) -> ConfigError:
         fix = near
     elif allocated_tasks():
         fix = f"environment: [{_PATH}] in the site's file, which passes the variable on to jobs"
-    elif found:
-        fix = f"export {_PATH}={shlex.quote(str(found[0]))}{rest}"
+    elif roots:
+        fix = f"export {_PATH}={shlex.quote(str(roots[0]))}{rest}"
     else:
         fix = f"export {_PATH}=FOLDER{rest}, where FOLDER holds {'/'.join(parts)}.py"
     return ConfigError(
@@ -98,16 +98,7 @@ def _no_module(module: str, missing: str, where: str) -> ConfigError:
 
 
 def check_takes_one(function: Callable[..., Any], where: str, expected: str) -> None:
-    """Refuse a function that cannot be called with one value.
-
-    Args:
-        function: ``judge`` or ``process``.
-        where: its place, for messages.
-        expected: its signature, for messages.
-
-    Raises:
-        ConfigError: it needs other arguments.
-    """
+    """Raise ConfigError unless the function takes one argument; ``expected`` is the signature to show."""
     try:
         inspect.signature(function).bind(None)
     except TypeError as error:
@@ -123,39 +114,39 @@ def call_judge(judge: Callable[[Document], Any], name: str, document: Document) 
     Args:
         judge: returns True or None to keep, False or a reason word to drop.
         name: dotted name of the code, for messages.
-        document: may be changed by it.
+        document: ``judge`` may modify it.
 
     Raises:
         TokenmillError: the code raised an error; names the line of code and the document.
         ConfigError: it returned anything else.
     """
     try:
-        answer = judge(document)
+        verdict = judge(document)
     except (TokenmillError, MemoryError):
         raise
     except Exception as error:
         raise locate(error, name, document) from error
-    if answer is None or answer is True:
+    if verdict is None or verdict is True:
         return None
-    if answer is False:
+    if verdict is False:
         return "not_kept"
-    if not isinstance(answer, str):
+    if not isinstance(verdict, str):
         raise ConfigError(
             "judge returned neither a truth value nor a reason",
             where=f"{name} on {document.id}",
             expected="True, False, None or a reason word",
-            got=f"{answer!r} ({type(answer).__name__})",
+            got=f"{verdict!r} ({type(verdict).__name__})",
         )
-    check_reason(answer, name)
-    return answer
+    check_reason(verdict, name)
+    return verdict
 
 
 def locate(error: Exception, name: str, document: Document | None) -> TokenmillError:
-    """Error that names the custom code that raised another one, its line and the document."""
+    """Wrap an exception from custom code in an error that names the code, its line and the document."""
     frames = traceback.extract_tb(error.__traceback__)[1:]  # the first is ours
     own = [frame for frame in frames if frame.filename == frames[0].filename]
-    places = [f"{own[-1].filename} line {own[-1].lineno}"] if own else []
-    places += [f"document {document.id}"] if document is not None else []
+    locations = [f"{own[-1].filename} line {own[-1].lineno}"] if own else []
+    locations += [f"document {document.id}"] if document is not None else []
     return TokenmillError(
-        f"{name} raised {type(error).__name__}", where=", ".join(places), got=str(error) or repr(error)
+        f"{name} raised {type(error).__name__}", where=", ".join(locations), got=str(error) or repr(error)
     )

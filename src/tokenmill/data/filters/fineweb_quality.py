@@ -11,11 +11,11 @@ import numpy.typing as npt
 
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.languages import check_code
 from tokenmill.data.lines import blank_at, is_new, new_set
-from tokenmill.data.word_hashes import BLANKS, PRIME, SEED, Bytes, mixed
-from tokenmill.data.word_rules import SENTENCE_ENDS
 from tokenmill.data.words import words_of
+from tokenmill.data.words.hashes import BLANKS, PRIME, SEED, Bytes, mix_hash
+from tokenmill.data.words.languages import check_code
+from tokenmill.data.words.rules import SENTENCE_ENDS
 from tokenmill.native import compiled, compiled_lean
 
 
@@ -24,11 +24,11 @@ class FineWebQualityConfig:
     """Settings of the FineWeb filter; ratios from 0 to 1."""
 
     kind: Literal["fineweb_quality"] = "fineweb_quality"
-    """Names the block."""
+    """Block type."""
     min_punctuated_line_ratio: float = 0.12
     """Smallest share of lines that end in a mark of ``stop_characters``."""
     stop_characters: tuple[str, ...] = ()
-    """What a line may end in; empty: Unicode's sentence terminals."""
+    """Characters that count as line-ending punctuation; empty: Unicode's sentence terminals."""
     max_short_line_ratio: float = 0.67
     """Largest share of short lines."""
     short_line_length: int = 30
@@ -36,12 +36,12 @@ class FineWebQualityConfig:
     max_duplicate_characters: float = 0.01
     """Largest share of characters in lines that repeat an earlier one."""
     max_newline_ratio: float = 0.3
-    """Most line ends per word."""
+    """Maximum number of line ends per word."""
     language: str = ""
-    """Whose words are counted; empty: the document's own, or English where it does not say."""
+    """Language for word splitting; empty: the document's language, or English if it has none."""
 
     def __post_init__(self) -> None:
-        """Refuse what is no language; raises what ``check_code`` raises."""
+        """Raise ConfigError for an unknown language code."""
         check_code(self.language, f"{self.kind}.language")
 
 
@@ -71,7 +71,7 @@ class FineWebQuality(Filter):
             return "too_many_short_lines"
         if repeated / (characters - newlines) > config.max_duplicate_characters:
             return "duplicate_characters"
-        if newlines / words.at_least <= config.max_newline_ratio:  # then it is for all words, too
+        if newlines / words.min_count <= config.max_newline_ratio:  # the true ratio can only be lower
             return None
         return "too_many_newlines" if newlines / len(words) > config.max_newline_ratio else None
 
@@ -80,13 +80,13 @@ class FineWebQuality(Filter):
 def count_lines(
     data: Bytes, kinds: Bytes, stops: Bytes, ends: npt.NDArray[np.int64], short_line: int
 ) -> tuple[int, int, int, int, int, int]:
-    """Lines that are not blank, those that end in a mark, short ones; newlines, characters, repeated ones.
+    """Counts of non-blank, punctuated and short lines, newlines, characters, and repeated characters.
 
     Args:
         data: UTF-8.
         kinds: BLANKS.
-        stops: marks, one after the other.
-        ends: where each mark ends.
+        stops: punctuation marks, concatenated.
+        ends: end offset of each mark.
         short_line: longest short line, in characters.
     """
     newlines = 0
@@ -109,7 +109,7 @@ def count_lines(
             lines += 1
             punctuated += ends_in(data, start, end, stops, ends)
             short += size <= short_line
-            repeated += 0 if is_new(mixed(value), keys) else size
+            repeated += 0 if is_new(mix_hash(value), keys) else size
         start = end + 1
     return lines, punctuated, short, newlines, characters + newlines, repeated
 

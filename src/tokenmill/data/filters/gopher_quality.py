@@ -11,10 +11,10 @@ import numpy as np
 
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.languages import check_code
 from tokenmill.data.lines import blank_at, break_width
-from tokenmill.data.word_hashes import BLANKS, Bytes
 from tokenmill.data.words import Words, word_hash, words_of
+from tokenmill.data.words.hashes import BLANKS, Bytes
+from tokenmill.data.words.languages import check_code
 from tokenmill.native import compiled_lean
 
 BULLET, ELLIPSIS = 1, 2
@@ -26,37 +26,37 @@ class GopherQualityConfig:
     """Settings of the Gopher quality filter; ratios from 0 to 1."""
 
     kind: Literal["gopher_quality"] = "gopher_quality"
-    """Names the block."""
+    """Block type."""
     min_words: int = 50
-    """Fewest words that are not symbols."""
+    """Minimum number of words that are not symbols."""
     max_words: int = 100_000
-    """Most words that are not symbols."""
+    """Maximum number of words that are not symbols."""
     min_mean_word_length: float = 3
     """Smallest mean length of words that are not symbols, in characters."""
     max_mean_word_length: float = 10
     """Largest mean length of words that are not symbols, in characters."""
     max_symbol_ratio: float = 0.1
-    """Most hash signs, and most ellipses, per word."""
+    """Maximum number of hash signs per word, and of ellipses per word."""
     max_bullet_line_ratio: float = 0.9
     """Largest share of lines that begin with a bullet."""
     max_ellipsis_line_ratio: float = 0.3
     """Largest share of lines that end in an ellipsis."""
     min_alphabetic_ratio: float = 0.8
-    """Smallest share of words that hold a letter."""
+    """Smallest share of words that contain a letter."""
     min_stop_words: int = 2
-    """Fewest distinct stop words."""
+    """Minimum number of distinct stop words."""
     stop_words: tuple[str, ...] = ("the", "be", "to", "of", "and", "that", "have", "with")
     """Stop words; case matters."""
     language: str = ""
-    """Whose words are counted; empty: the document's own, or English where it does not say."""
+    """Language for word splitting; empty: the document's language, or English if it has none."""
 
     def __post_init__(self) -> None:
-        """Refuse what is no language; raises what ``check_code`` raises."""
+        """Raise ConfigError for an unknown language code."""
         check_code(self.language, f"{self.kind}.language")
 
 
 class GopherQuality(Filter):
-    """Drops documents whose words and lines are not those of prose."""
+    """Drops documents whose word and line statistics are unlike prose."""
 
     def __init__(self, config: GopherQualityConfig) -> None:
         super().__init__(config.kind)
@@ -70,12 +70,12 @@ class GopherQuality(Filter):
 
     def _by_words(self, words: Words) -> str | None:
         config = self._config
-        spoken, characters = words.spoken
-        if spoken < max(config.min_words, 1):
+        num_words, characters = words.non_symbols
+        if num_words < max(config.min_words, 1):
             return "too_few_words"
-        if spoken > config.max_words:
+        if num_words > config.max_words:
             return "too_many_words"
-        mean_length = characters / spoken
+        mean_length = characters / num_words
         if mean_length < config.min_mean_word_length:
             return "words_too_short"
         return "words_too_long" if mean_length > config.max_mean_word_length else None
@@ -101,54 +101,52 @@ class GopherQuality(Filter):
 
 @compiled_lean
 def count_marks(data: Bytes, kinds: Bytes) -> tuple[int, int, int, int, int]:
-    """Hash signs, ellipses, lines, lines that begin with a bullet, lines that end in an ellipsis.
+    """Counts of hash signs, ellipses, lines, bullet lines and lines that end in an ellipsis.
 
-    Args:
-        data: UTF-8.
-        kinds: BLANKS.
+    ``data`` is UTF-8 and ``kinds`` is BLANKS.
     """
     hashes = ellipses = lines = bullet_lines = ellipsis_lines = 0
-    place = dots = 0
+    pos = dots = 0
     begun = ending = False
     open_line = False
-    while place < len(data):
-        byte = data[place]
+    while pos < len(data):
+        byte = data[pos]
         if 0x23 < byte < 0x80 and byte not in (0x2D, 0x2E):  # most characters
             begun, ending, dots, open_line = True, False, 0, True
-            place += 1
-            while place < len(data) and 0x2E < data[place] < 0x80:
-                place += 1
+            pos += 1
+            while pos < len(data) and 0x2E < data[pos] < 0x80:
+                pos += 1
             continue
         if byte == 0x20:
             dots, open_line = 0, True
-            place += 1
+            pos += 1
             continue
-        width = break_width(data, place)
+        width = break_width(data, pos)
         if width:
             lines += 1
             ellipsis_lines += ending
             begun, ending, dots, open_line = False, False, 0, False
-            place += width
+            pos += width
             continue
         open_line = True
-        width = blank_at(data, place, kinds)
+        width = blank_at(data, pos, kinds)
         if width:
             dots = 0
-            place += width
+            pos += width
             continue
-        mark = mark_at(data, place)
+        mark = mark_at(data, pos)
         hashes += byte == 0x23
         dots = dots + 1 if byte == 0x2E else 0
         ellipses += mark == ELLIPSIS or (dots > 0 and dots % 3 == 0)
         bullet_lines += mark == BULLET and not begun
         begun, ending = True, mark == ELLIPSIS or dots >= 3
-        place += 3 if mark and byte >= 0x80 else 1
+        pos += 3 if mark and byte >= 0x80 else 1
     return hashes, ellipses, lines + open_line, bullet_lines, ellipsis_lines + ending
 
 
 @compiled_lean
 def mark_at(data: Bytes, place: int) -> int:
-    """BULLET or ELLIPSIS of one character at a place, or 0."""
+    """BULLET or ELLIPSIS of one character at an offset, or 0."""
     byte = data[place]
     if byte == 0x2D:
         return BULLET

@@ -12,10 +12,10 @@ import numpy.typing as npt
 
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.languages import check_code
-from tokenmill.data.lines import is_new, new_set, num_characters, stripped
-from tokenmill.data.word_hashes import BLANKS, HASH_BASE, ONE, PRIME, SEED, Bytes, Hashes, Ints, mixed
+from tokenmill.data.lines import is_new, new_set, num_characters, strip_span
 from tokenmill.data.words import Words, words_of
+from tokenmill.data.words.hashes import BLANKS, HASH_BASE, ONE, PRIME, SEED, Bytes, Hashes, Ints, mix_hash
+from tokenmill.data.words.languages import check_code
 from tokenmill.native import compiled, compiled_lean
 
 
@@ -24,7 +24,7 @@ class GopherRepetitionConfig:
     """Settings of the Gopher repetition filter; fractions from 0 to 1."""
 
     kind: Literal["gopher_repetition"] = "gopher_repetition"
-    """Names the block."""
+    """Block type."""
     max_duplicate_lines: float = 0.3
     """Largest fraction of lines that repeat an earlier one."""
     max_duplicate_paragraphs: float = 0.3
@@ -45,10 +45,10 @@ class GopherRepetitionConfig:
     )
     """(n, largest fraction of characters in n-grams that repeat an earlier one)."""
     language: str = ""
-    """Whose words are counted; empty: the document's own, or English where it does not say."""
+    """Language for word splitting; empty: the document's language, or English if it has none."""
 
     def __post_init__(self) -> None:
-        """Refuse what is no language; raises what ``check_code`` raises."""
+        """Raise ConfigError for an unknown language code."""
         check_code(self.language, f"{self.kind}.language")
 
 
@@ -69,7 +69,7 @@ class GopherRepetition(Filter):
 
     def _by_lines(self, data: Bytes, size: int) -> str | None:
         config = self._config
-        paragraphs, repeated, characters = count_repeated(data, *stripped(data, 0, len(data), BLANKS), 2)
+        paragraphs, repeated, characters = count_repeated(data, *strip_span(data, 0, len(data), BLANKS), 2)
         if repeated / paragraphs > config.max_duplicate_paragraphs:
             return "duplicate_paragraphs"
         if characters / size > config.max_duplicate_paragraph_characters:
@@ -85,60 +85,56 @@ class GopherRepetition(Filter):
             return None
         sums, ends = joined_hashes(words.hashes, words.powers, words.lengths)
         shorter, repeats = 0, 0
-        for n, most in self._config.top_ngrams:
+        for n, limit in self._config.top_ngrams:
             # no n-gram is more frequent than the most frequent shorter one
-            if 0 < shorter <= n and repeats * (longest_ngram(ends, n) + n - 1) / size <= most:
+            if 0 < shorter <= n and repeats * (longest_ngram(ends, n) + n - 1) / size <= limit:
                 continue
             shorter, (characters, repeats) = n, top_ngram(words.ids, words.lengths, n)
-            if characters * repeats / size > most:
+            if characters * repeats / size > limit:
                 return f"top_{n}_gram"
         if not self._config.duplicate_ngrams:
             return None
         powers = powers_to(longest_ngram(ends, max(n for n, _ in self._config.duplicate_ngrams)))
-        for n, most in self._config.duplicate_ngrams:
-            if duplicate_ngram_characters(sums, ends, powers, n) / size > most:
+        for n, limit in self._config.duplicate_ngrams:
+            if duplicate_ngram_characters(sums, ends, powers, n) / size > limit:
                 return f"duplicate_{n}_grams"
         return None
 
 
 @compiled
 def count_repeated(data: Bytes, start: int, end: int, newlines: int) -> tuple[int, int, int]:
-    """Pieces between newlines, how many of them repeat an earlier one, and the characters of those.
+    """Counts of pieces, repeated pieces and their characters in the UTF-8 span [start, end).
 
-    Args:
-        data: UTF-8.
-        start: first byte.
-        end: byte after the last.
-        newlines: least number of them, in a row, between pieces.
+    Pieces are separated by at least ``newlines`` consecutive newlines.
     """
     breaks = 1
-    for place in range(start, end):
-        breaks += data[place] == 0x0A
+    for pos in range(start, end):
+        breaks += data[pos] == 0x0A
     keys = new_set(breaks)
     pieces = repeated = characters = 0
     while start <= end:
-        value, size, place = SEED, 0, start
+        value, size, pos = SEED, 0, start
         row = 0
-        while place < end:
-            byte = data[place]
-            row = row_of_newlines(data, place, end) if byte == 0x0A else 0
+        while pos < end:
+            byte = data[pos]
+            row = row_of_newlines(data, pos, end) if byte == 0x0A else 0
             if row >= newlines:
                 break
             value = (value ^ np.uint64(byte)) * PRIME
             size += byte & 0xC0 != 0x80
             row = 0
-            place += 1
+            pos += 1
         pieces += 1
-        if not is_new(mixed(value), keys):
+        if not is_new(mix_hash(value), keys):
             repeated += 1
             characters += size
-        start = place + row if row else end + 1
+        start = pos + row if row else end + 1
     return pieces, repeated, characters
 
 
 @compiled_lean
 def row_of_newlines(data: Bytes, place: int, end: int) -> int:
-    """Newlines in a row from a place on."""
+    """Number of consecutive newlines at an offset."""
     last = place
     while last < end and data[last] == 0x0A:
         last += 1
@@ -147,24 +143,21 @@ def row_of_newlines(data: Bytes, place: int, end: int) -> int:
 
 @compiled
 def top_ngram(ids: Ints, lengths: Ints, n: int) -> tuple[int, int]:
-    """Characters of the most frequent n-gram, words joined by spaces, and its count; the first of equals.
+    """Length, with spaces, and count of the most frequent word n-gram; the earliest wins a tie.
 
-    Args:
-        ids: W: numbers of words.
-        lengths: W: word lengths in characters.
-        n: words of an n-gram.
+    ``ids`` and ``lengths`` are the arrays of ``Words``.
     """
     num_ngrams = len(ids) - n + 1
     if num_ngrams <= 0:
         return 0, 0
-    firsts = new_places(num_ngrams)
+    firsts = new_slots(num_ngrams)
     values, counts = np.empty(num_ngrams, np.uint64), np.zeros(num_ngrams, np.int32)
     mask = np.uint64(len(firsts) - 1)
     best, best_count = 0, 0
     for start in range(num_ngrams):
         value = np.uint64(n)
-        for place in range(start, start + n):
-            value = (value ^ np.uint64(ids[place])) * np.uint64(0x9FB21C651E98DF25)
+        for pos in range(start, start + n):
+            value = (value ^ np.uint64(ids[pos])) * np.uint64(0x9FB21C651E98DF25)
             value ^= value >> np.uint64(28)
         values[start] = value
         slot = value & mask
@@ -177,24 +170,18 @@ def top_ngram(ids: Ints, lengths: Ints, n: int) -> tuple[int, int]:
         if counts[first] > best_count or (counts[first] == best_count and first < best):
             best, best_count = first, counts[first]
     characters = n - 1
-    for place in range(best, best + n):
-        characters += lengths[place]
+    for pos in range(best, best + n):
+        characters += lengths[pos]
     return characters, best_count
 
 
 @compiled
 def joined_hashes(hashes: Hashes, powers: Hashes, lengths: Ints) -> tuple[Hashes, npt.NDArray[np.int64]]:
-    """[W + 1]: hash of all words before each, joined, and their characters.
-
-    Args:
-        hashes: W: joinable word hashes.
-        powers: W: powers for joining.
-        lengths: W: word lengths in characters.
-    """
+    """Joined hash and length in characters of each prefix of W words, both [W + 1]; see ``Words``."""
     sums, ends = np.zeros(len(hashes) + 1, np.uint64), np.zeros(len(hashes) + 1, np.int64)
-    for place in range(len(hashes)):
-        sums[place + 1] = sums[place] * powers[place] + hashes[place]
-        ends[place + 1] = ends[place] + lengths[place]
+    for pos in range(len(hashes)):
+        sums[pos + 1] = sums[pos] * powers[pos] + hashes[pos]
+        ends[pos + 1] = ends[pos] + lengths[pos]
     return sums, ends
 
 
@@ -202,8 +189,8 @@ def joined_hashes(hashes: Hashes, powers: Hashes, lengths: Ints) -> tuple[Hashes
 def longest_ngram(ends: npt.NDArray[np.int64], n: int) -> int:
     """Characters of the longest n-gram."""
     longest = ends[-1] if len(ends) <= n else 0
-    for place in range(n, len(ends)):
-        longest = max(longest, ends[place] - ends[place - n])
+    for pos in range(n, len(ends)):
+        longest = max(longest, ends[pos] - ends[pos - n])
     return longest
 
 
@@ -211,25 +198,20 @@ def longest_ngram(ends: npt.NDArray[np.int64], n: int) -> int:
 def powers_to(last: int) -> Hashes:
     """HASH_BASE to the power of 0, 1 and so on."""
     powers = np.ones(last + 1, np.uint64)
-    for place in range(last):
-        powers[place + 1] = powers[place] * np.uint64(HASH_BASE)
+    for pos in range(last):
+        powers[pos + 1] = powers[pos] * np.uint64(HASH_BASE)
     return powers
 
 
 @compiled
 def duplicate_ngram_characters(sums: Hashes, ends: npt.NDArray[np.int64], powers: Hashes, n: int) -> int:
-    """Characters, spaces left out, of n-grams that repeat an earlier one; repeats do not overlap.
+    """Characters, without spaces, in word n-grams that repeat an earlier one; repeats do not overlap.
 
-    N-grams are equal when their joined characters are.
-
-    Args:
-        sums: [W + 1]: of ``joined_hashes``.
-        ends: [W + 1]: of ``joined_hashes``.
-        powers: of ``powers_to``, as far as the longest n-gram.
-        n: words of an n-gram.
+    N-grams are equal when their concatenated characters are. ``sums`` and ``ends`` come from
+    ``joined_hashes``, and ``powers`` from ``powers_to`` for the longest n-gram.
     """
     num_ngrams = len(ends) - n
-    seen = new_places(num_ngrams)
+    seen = new_slots(num_ngrams)
     mask = np.uint64(len(seen) - 1)
     characters = start = 0
     while start < num_ngrams:
@@ -252,8 +234,8 @@ def duplicate_ngram_characters(sums: Hashes, ends: npt.NDArray[np.int64], powers
 
 
 @compiled
-def new_places(size: int) -> Ints:
-    """Free slots for that many places, counted from 1, at most half of them in use."""
+def new_slots(size: int) -> Ints:
+    """An empty hash table that is at most half full with ``size`` entries, which are 1-based indices."""
     slots = 4
     while slots < 2 * size:
         slots *= 2

@@ -1,7 +1,7 @@
-"""Mends texts whose bytes were read in a wrong encoding, with ftfy.
+"""Fixes mojibake, text decoded with the wrong encoding, with ftfy.
 
-Speer 2019, "ftfy", doi 10.5281/zenodo.2591652. What a model should learn as it is stays by default: curly
-quotes, ligatures, full-width characters. It drops nothing.
+Speer 2019, "ftfy", doi 10.5281/zenodo.2591652. The defaults keep characters that a model should learn: curly
+quotes, ligatures, full-width characters. No document is dropped.
 """
 
 import re
@@ -12,30 +12,30 @@ from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.native import optional
 
-# ASCII without these is what ftfy would return: no entity, escape or control character to work on.
+# ftfy does not change ASCII text without entities, escapes or control characters.
 _SUSPECT = re.compile(r"[&\x00-\x08\x0b\x0c\r\x0e-\x1f\x7f]")
 
 
 @dataclass(frozen=True, kw_only=True)
 class MendTextConfig:
-    """Settings of ftfy, by its own names."""
+    """Options of ftfy, under their original names."""
 
     kind: Literal["ftfy"] = "ftfy"
-    """Names the block."""
+    """Block type."""
     unescape_html: Literal["auto"] | bool = "auto"
     """Decode entities such as ``&amp;``; auto: in texts without ``<``."""
     remove_terminal_escapes: bool = True
-    """Remove colours of terminals."""
+    """Remove terminal escape sequences such as colours."""
     fix_encoding: bool = True
     """Undo wrong decodings: ``âœ”`` becomes ``✔``."""
     restore_byte_a0: bool = True
-    """Take a space for byte A0 where that makes a decoding work."""
+    """Treat a space as byte A0 if that makes a decoding work."""
     replace_lossy_sequences: bool = True
-    """Mend what is certain of a text that lost bytes."""
+    """Fix the recoverable parts of a text that lost bytes."""
     decode_inconsistent_utf8: bool = True
-    """Mend parts of a text alone."""
+    """Fix mojibake that affects only part of a text."""
     fix_c1_controls: bool = True
-    """Take C1 control characters for Windows-1252."""
+    """Interpret C1 control characters as Windows-1252."""
     fix_latin_ligatures: bool = False
     """Replace ligatures by letters."""
     fix_character_width: bool = False
@@ -49,25 +49,25 @@ class MendTextConfig:
     remove_control_chars: bool = True
     """Remove control characters without a use in text."""
     normalization: Literal["NFC", "NFD", "NFKC", "NFKD"] | None = None
-    """Unicode normal form; null: as it is."""
+    """Unicode normal form; null: no normalisation."""
 
 
 class MendText(Filter):
-    """Mends texts; counts those that changed as ``mended``."""
+    """Fixes texts; counts those that changed as ``mended``."""
 
     def __init__(self, config: MendTextConfig) -> None:
         super().__init__(config.kind)
-        self._ftfy = optional("ftfy", "mending of texts")
+        self._ftfy = optional("ftfy", "fixing text encodings")
         values = asdict(config)
         del values["kind"]
         self._settings = self._ftfy.TextFixerConfig(**values, explain=False)
 
     def judge(self, document: Document) -> None:
-        """Mend the text."""
+        """Fix the text."""
         text = document.text
         if text.isascii() and not _SUSPECT.search(text):
             return
-        mended = self._ftfy.fix_text(text, self._settings)
-        if mended != text:
-            document.text = mended
+        fixed = self._ftfy.fix_text(text, self._settings)
+        if fixed != text:
+            document.text = fixed
             self.tally.event("mended")

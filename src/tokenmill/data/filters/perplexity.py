@@ -1,8 +1,8 @@
-"""Scores texts by a KenLM language model, names their bucket and keeps the wanted ones.
+"""Scores texts with a KenLM language model, assigns them to buckets and keeps the wanted ones.
 
-Wenzek et al. 2020, "CCNet", arXiv 1911.00359, sections 3.3 and 4: a 5-gram model with modified Kneser-Ney
-smoothing of Wikipedia; perplexity over all lines of a document; head, middle and tail are thirds of it all.
-Heafield 2011, "KenLM: Faster and Smaller Language Model Queries". ``tokenmill.data.train_kenlm`` trains one.
+Wenzek et al. 2020, "CCNet", arXiv 1911.00359, sections 3.3 and 4: a 5-gram model of Wikipedia with modified
+Kneser-Ney smoothing; perplexity over all lines of a document; head, middle and tail are thirds of the corpus.
+Heafield 2011, "KenLM: Faster and Smaller Language Model Queries". ``data.trained.train_kenlm`` trains one.
 """
 
 import functools
@@ -13,9 +13,9 @@ from typing import Any, Literal
 
 from tokenmill import storage
 from tokenmill.data.document import Document
-from tokenmill.data.fasttext_model import local_file
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.plain import plain_of
+from tokenmill.data.trained.fasttext_model import local_file
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.native import optional
 
@@ -31,20 +31,20 @@ _PUNCTUATION = str.maketrans(
 
 @dataclass(frozen=True, kw_only=True)
 class PerplexityConfig:
-    """Settings of the filter."""
+    """Settings of the perplexity filter."""
 
     kind: Literal["perplexity"] = "perplexity"
-    """Names the block."""
+    """Block type."""
     model_path: str
-    """Path of a KenLM model, .arpa or .bin; a binary one on this node is shared by all processes."""
+    """Path of a KenLM model, .arpa or .bin; a local binary model is shared by all processes."""
     normalise: bool = True
     """Normalise as CCNet does: lower case, no accents, digits as 0, plain punctuation."""
     sentencepiece_path: str = ""
-    """Model that cuts lines into pieces, if the language model is one of pieces; empty: white space cuts."""
+    """SentencePiece model that the language model was trained with; empty: split at whitespace."""
     head_below: float = 0.0
-    """Perplexity below which a text is of the head; 0 with ``tail_above`` 0: buckets are not named."""
+    """Texts below this perplexity are in the head; if this and ``tail_above`` are 0, there are no buckets."""
     tail_above: float = 0.0
-    """Perplexity from which on a text is of the tail."""
+    """Texts at or above this perplexity are in the tail."""
     keep: tuple[Literal["head", "middle", "tail"], ...] = ()
     """Buckets to keep; empty: all."""
     min_perplexity: float = 0.0
@@ -54,7 +54,7 @@ class PerplexityConfig:
 
 
 class Perplexity(Filter):
-    """Annotates ``perplexity`` and ``perplexity_bucket``, and drops what is too high, too low or unwanted."""
+    """Annotates ``perplexity`` and ``perplexity_bucket``, and filters by both."""
 
     def __init__(self, config: PerplexityConfig) -> None:
         super().__init__(config.kind)
@@ -70,7 +70,7 @@ class Perplexity(Filter):
         self._pieces = _load_pieces(config.sentencepiece_path) if config.sentencepiece_path else None
 
     def judge(self, document: Document) -> str | None:
-        """Score the text; one without words has no perplexity and leaves."""
+        """Score the text; a text without words has no perplexity and is dropped."""
         config, value = self._config, self.perplexity(plain_of(document).text)
         if value is None:
             return "no_words"
@@ -85,7 +85,7 @@ class Perplexity(Filter):
         return "perplexity_too_high" if config.max_perplexity and value > config.max_perplexity else None
 
     def perplexity(self, text: str) -> float | None:
-        """``10 ** (-score / words)`` over all lines, each with its end as a word; None without words."""
+        """``10 ** (-score / words)`` over all lines, counting line ends as words; None without words."""
         total, num_words = 0.0, 0
         for line in text.split("\n"):
             words = self._words(line)
@@ -117,10 +117,10 @@ def normalise_line(line: str) -> str:
 
 @functools.lru_cache(maxsize=2)
 def load_kenlm(url: str) -> Any:
-    """A KenLM model, loaded once per process; of a local binary model all processes share the pages.
+    """A KenLM model, loaded once per process; processes share the memory of a local binary model.
 
     Raises:
-        InputError: no model is there, or it is not readable.
+        InputError: the model is missing or unreadable.
     """
     if not storage.exists(url):
         raise InputError(
@@ -128,7 +128,7 @@ def load_kenlm(url: str) -> Any:
             where=url,
             expected="a language model, .arpa or .bin",
             fix="--set jobs.JOB.config.blocks.N.model_path=FILE; the entry "
-            "tokenmill.data.train_kenlm.run trains one",
+            "tokenmill.data.trained.train_kenlm.run trains one",
         )
     kenlm = optional("kenlm", "perplexity", "classifiers")
     config = kenlm.Config()
@@ -149,10 +149,10 @@ def _load_pieces(url: str) -> Any:
             where=url,
             fix="--set jobs.JOB.config.blocks.N.sentencepiece_path=FILE",
         )
-    sentencepiece = optional("sentencepiece", "perplexity by pieces of words")
+    sentencepiece = optional("sentencepiece", "perplexity over subwords")
     stored = storage.read_bytes(url)
     try:
-        if not stored:  # which SentencePiece takes for a model
+        if not stored:  # SentencePiece would accept an empty file
             raise RuntimeError("no bytes")
         return sentencepiece.SentencePieceProcessor(model_proto=stored)
     except RuntimeError as error:

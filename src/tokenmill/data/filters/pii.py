@@ -1,8 +1,7 @@
-"""Replaces personal data in texts: e-mail addresses, public IPv4 addresses and, if wanted, telephone numbers.
+"""Replaces personal data: e-mail addresses, public IPv4 addresses and, optionally, telephone numbers.
 
-Penedo et al. 2024, "The FineWeb Datasets", arXiv 2406.17557. Replacements are addresses that belong to
-nobody; which one stands for a value is fixed by the value, so that the same address stays the same address in
-a text, and the order of documents does not matter.
+Penedo et al. 2024, "The FineWeb Datasets", arXiv 2406.17557. Replacements are unused addresses, chosen by a
+hash of the original, so equal addresses stay equal and the order of documents does not matter.
 """
 
 import re
@@ -24,15 +23,15 @@ _IPV4 = rf"(?:{_OCTET}\.){{3}}{_OCTET}"
 _LABEL = r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
 _DOMAIN = re.compile(rf"(?:{_LABEL}\.){{1,16}}{_LABEL}|\[{_IPV4}]")
 _ADDRESS = re.compile(rf"(?<![\d.]){_IPV4}(?!\d|\.\d)")
-_MOST_LOCAL = 64
+_MAX_LOCAL_LENGTH = 64
 """Longest local part of an address: RFC 5321, section 4.5.3.1.1."""
-# Without the country's code as it is written in North America, with it as ITU-T E.164 has it.
+# North American format without a country code, ITU-T E.164 with one.
 _PHONE = re.compile(
     r"(?<![\w.+-])(?:\+[1-9]\d{0,2}[ .-]?(?:\(0\)[ ]?)?(?:\(\d{1,4}\)|\d{1,4})(?:[ .-]?\d{2,4}){2,4}"
     r"|(?:1[ .-])?(?:\([2-9]\d{2}\) ?|[2-9]\d{2}[ .-])[2-9]\d{2}[ .-]\d{4})(?![\w-]|\.\d)",
     re.ASCII,
 )
-# IANA IPv4 Special-Purpose Address Registry, and multicast: such addresses are nobody's.
+# IANA IPv4 Special-Purpose Address Registry, and multicast: these identify no person.
 _NOT_PUBLIC = tuple(
     IPv4Network(network)
     for network in (
@@ -45,10 +44,10 @@ _NOT_PUBLIC = tuple(
 
 @dataclass(frozen=True, kw_only=True)
 class PiiConfig:
-    """Settings of the replacement."""
+    """Settings of personal data replacement."""
 
     kind: Literal["pii"] = "pii"
-    """Names the block."""
+    """Block type."""
     emails: bool = True
     """Replace e-mail addresses."""
     addresses: bool = True
@@ -58,9 +57,9 @@ class PiiConfig:
     phones: bool = False
     """Replace telephone numbers; published recipes do not, since many numbers look like them."""
     max_found: int = -1
-    """Drop documents in which more than so many are found; -1: none."""
+    """Drop documents with more matches than this; -1: no limit."""
     email_replacements: tuple[str, ...] = ("email@example.com", "firstname.lastname@example.org")
-    """What stands for an e-mail address."""
+    """Replacements for e-mail addresses."""
     address_replacements: tuple[str, ...] = (
         "22.214.171.124",
         "126.96.36.199",
@@ -69,16 +68,11 @@ class PiiConfig:
         "220.127.116.11",
         "18.104.22.168",
     )
-    """What stands for an IPv4 address: FineWeb's, which did not answer when they were chosen."""
+    """Replacements for IPv4 addresses: FineWeb's, which were unresponsive when chosen."""
     phone_replacements: tuple[str, ...] = ("202-555-0101", "202-555-0142", "202-555-0187")
-    """What stands for a telephone number: of the range that North America keeps for fiction."""
+    """Replacements for telephone numbers, from the North American range reserved for fiction."""
 
     def __post_init__(self) -> None:
-        """Refuse a replacement without a text to put in.
-
-        Raises:
-            ConfigError: a list is empty.
-        """
         for name in ("email_replacements", "address_replacements", "phone_replacements"):
             if not getattr(self, name):
                 raise ConfigError("no replacement is given", where=f"pii.{name}", expected="at least one")
@@ -92,19 +86,19 @@ class Pii(Filter):
         self._config = config
 
     def judge(self, document: Document) -> str | None:
-        """Replace what is found; addresses in e-mail domains go with them."""
+        """Replace all matches; an IP address inside an e-mail address is replaced along with it."""
         config, text = self._config, document.text
         before = sum(self.tally.events.values())
         if config.emails and "@" in text:
             text = self._replace("emails", text, emails(text), config.email_replacements)
         if config.addresses:
-            found = (match.span() for match in _ADDRESS.finditer(text) if self._is_wanted(match[0]))
-            text = self._replace("addresses", text, found, config.address_replacements)
+            spans = (match.span() for match in _ADDRESS.finditer(text) if self._is_wanted(match[0]))
+            text = self._replace("addresses", text, spans, config.address_replacements)
         if config.phones:
-            found = (match.span() for match in _PHONE.finditer(text) if 7 <= _digits(match[0]) <= 15)
-            text = self._replace("phones", text, found, config.phone_replacements)
-        found_here = sum(self.tally.events.values()) - before
-        if 0 <= config.max_found < found_here:
+            spans = (match.span() for match in _PHONE.finditer(text) if 7 <= _digits(match[0]) <= 15)
+            text = self._replace("phones", text, spans, config.phone_replacements)
+        num_found = sum(self.tally.events.values()) - before
+        if 0 <= config.max_found < num_found:
             return "too_much_personal_data"
         document.text = text
         return None
@@ -117,20 +111,20 @@ class Pii(Filter):
     def _replace(
         self, name: str, text: str, spans: Iterator[tuple[int, int]], replacements: tuple[str, ...]
     ) -> str:
-        parts, place, count = [], 0, 0
+        parts, pos, count = [], 0, 0
         for start, end in spans:
             if text[start:end] in replacements:  # from an earlier pass
                 continue
-            parts += [text[place:start], _choose(text[start:end], replacements)]
-            place, count = end, count + 1
+            parts += [text[pos:start], _choose(text[start:end], replacements)]
+            pos, count = end, count + 1
         if not count:
             return text
         self.tally.event(name, count)
-        return "".join([*parts, text[place:]])
+        return "".join([*parts, text[pos:]])
 
 
 def emails(text: str) -> Iterator[tuple[int, int]]:
-    """Spans of e-mail addresses; the time is linear in the text, whatever the text.
+    """Spans of e-mail addresses, in linear time for any text.
 
     >>> text = "Write to a.b@example.net, or <c@d.example>."
     >>> [text[start:end] for start, end in emails(text)]
@@ -142,23 +136,20 @@ def emails(text: str) -> Iterator[tuple[int, int]]:
         if at < last:
             continue
         domain = _DOMAIN.match(text, at + 1)
-        start = _local_start(text, max(last, at - _MOST_LOCAL), at) if domain else at
+        start = _local_start(text, max(last, at - _MAX_LOCAL_LENGTH), at) if domain else at
         if domain and start < at:
             last = domain.end()
             yield start, last
 
 
 def _local_start(text: str, first: int, at: int) -> int:
-    """Where the local part before an @ begins: at a letter, a digit or ``_``; the @ itself if nowhere."""
-    found = _LOCAL.search(text[first:at])
-    if found is None:
-        return at
-    local = found[0]
-    return at - len(local.lstrip("!#$%&'*+/=?^`{|}~-."))
+    """Start of the local part before an @, at a letter, a digit or ``_``; ``at`` if there is none."""
+    local = _LOCAL.search(text[first:at])
+    return at - len(local[0].lstrip("!#$%&'*+/=?^`{|}~-.")) if local else at
 
 
 def is_public(address: str) -> bool:
-    """Whether an IPv4 address may be somebody's.
+    """Whether an IPv4 address is outside the private and reserved ranges.
 
     >>> is_public("8.8.8.8"), is_public("192.168.0.1")
     (True, False)

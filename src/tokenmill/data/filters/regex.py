@@ -14,25 +14,21 @@ class RegexConfig:
     """Settings of the regular expression."""
 
     kind: Literal["regex"] = "regex"
-    """Names the block."""
+    """Block type."""
     pattern: str
-    """Python regular expression, searched for anywhere; flags stand in it, for example ``(?i)``."""
+    """Python regular expression, matched anywhere; use inline flags such as ``(?i)``."""
     target: Literal["text", "url"] = "text"
-    """Where to search."""
+    """Field to search."""
     drop: Literal["found", "not_found"] = "found"
-    """Which documents to drop."""
+    """Search result that drops a document."""
     min_matches: int = 1
-    """Matches, without overlap, that count as found."""
+    """Number of non-overlapping matches needed to count as found."""
     reason: str = ""
-    """Reason of the drops, a word; empty: ``found`` or ``not_found``."""
+    """Drop reason, one word; empty: ``found`` or ``not_found``."""
 
     def __post_init__(self) -> None:
-        """Compile the expression, so that a mistake stops the plan.
-
-        Raises:
-            ConfigError: the expression is none, the reason is no word, or no match is asked for.
-        """
-        compiled(self.pattern)
+        """Compile the expression, so that a mistake raises ConfigError at planning time."""
+        compile_pattern(self.pattern)
         check_reason(self.reason or self.drop, "regex.reason")
         if self.min_matches < 1:
             raise ConfigError("min_matches must be positive", where="regex", got=str(self.min_matches))
@@ -43,23 +39,19 @@ class Regex(Filter):
 
     def __init__(self, config: RegexConfig) -> None:
         super().__init__(config.kind)
-        self._config, self._pattern = config, compiled(config.pattern)
+        self._config, self._pattern = config, compile_pattern(config.pattern)
         self._reason = config.reason or config.drop
 
     def judge(self, document: Document) -> str | None:
         """Search until enough matches are found."""
         matches = self._pattern.finditer(getattr(document, self._config.target))
-        found = sum(1 for _, _ in zip(range(self._config.min_matches), matches, strict=False))
-        is_found = found == self._config.min_matches
+        count = sum(1 for _, _ in zip(range(self._config.min_matches), matches, strict=False))
+        is_found = count == self._config.min_matches
         return self._reason if is_found == (self._config.drop == "found") else None
 
 
-def compiled(pattern: str) -> re.Pattern[str]:
-    """A compiled expression.
-
-    Raises:
-        ConfigError: it is none.
-    """
+def compile_pattern(pattern: str) -> re.Pattern[str]:
+    """Compile a regular expression; raises ConfigError if it is invalid."""
     try:
         return re.compile(pattern)
     except re.error as error:
@@ -72,11 +64,7 @@ def compiled(pattern: str) -> re.Pattern[str]:
 
 
 def check_reason(reason: str, where: str) -> None:
-    """Refuse a reason that could not be part of a counter's name.
-
-    Raises:
-        ConfigError: it is no word of letters, digits and ``_``.
-    """
+    """Raise ConfigError unless a drop reason is valid in a counter's name: letters, digits and ``_``."""
     if not re.fullmatch(r"[A-Za-z0-9_]{1,64}", reason):
         raise ConfigError(
             "a reason must be a word", where=where, expected="letters, digits and _", got=repr(reason)

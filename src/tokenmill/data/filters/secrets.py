@@ -1,9 +1,9 @@
-"""Drops files that hold secrets, or puts a mark in their place.
+"""Drops files that contain secrets, or replaces the secrets with a placeholder.
 
-Rules with a fixed shape (a provider's prefix, a private key's frame) find secrets whatever their name; the
-last rule asks for a telling name and a value with the entropy of a random string. The shapes are those that
-providers publish for scanners; StarCoder (Li et al. 2023, arXiv 2305.06161, section 4) and The Stack v2
-(arXiv 2402.19173, section 3) take a trained model for it, which knows more kinds.
+Most rules match a fixed format that providers publish for scanners, such as a token prefix or a private key's
+header. The last matches a high-entropy value assigned to a name such as ``password``. StarCoder (Li et al.
+2023, arXiv 2305.06161, section 4) and The Stack v2 (arXiv 2402.19173, section 3) use a trained model instead,
+which detects more types.
 """
 
 import math
@@ -16,7 +16,7 @@ from typing import Literal
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 
-_SHAPES: tuple[tuple[str, tuple[str, ...], re.Pattern[str]], ...] = tuple(
+_FORMATS: tuple[tuple[str, tuple[str, ...], re.Pattern[str]], ...] = tuple(
     (name, tuple(marks.split()), re.compile(pattern))
     for name, marks, pattern in (
         ("aws_key", "AKIA ASIA", r"\b(?:AKIA|ASIA)[0-9A-Z]{16}\b"),
@@ -45,7 +45,7 @@ _SHAPES: tuple[tuple[str, tuple[str, ...], re.Pattern[str]], ...] = tuple(
         ),
     )
 )
-"""Kind of secret, texts of which one stands in every such secret, and its shape."""
+"""Type of secret, substrings of which every match contains one, and the pattern."""
 _ASSIGNED = re.compile(
     r"""(?i)(?<![a-z])(?:pass(?:word|wd)|secret|token|api_?key|auth_?key|access_?key|private_?key|client_?secret)"""
     r"""[\w-]{0,20}["']?\s{0,8}(?:=>|:=|=|:)\s{0,8}["']([A-Za-z0-9+/=_\-.~!@#$%^&*]{16,200})["']"""
@@ -57,20 +57,20 @@ _PLACEHOLDER = re.compile(
 
 @dataclass(frozen=True, kw_only=True)
 class SecretsConfig:
-    """Settings of the search."""
+    """Settings of the secrets filter."""
 
     kind: Literal["secrets"] = "secrets"
-    """Names the block."""
+    """Block type."""
     action: Literal["drop", "replace"] = "drop"
-    """Drop the file, or put ``replacement`` where the secret stands."""
+    """Drop the file, or replace each secret with ``replacement``."""
     replacement: str = "<SECRET>"
-    """What stands for a secret."""
+    """Placeholder for a secret."""
     min_entropy: float = 3.5
-    """Fewest bits per character of a value under a telling name; 0: such values are not looked at."""
+    """Minimum bits per character of a value assigned to a name such as ``password``; 0: skip this rule."""
 
 
 class Secrets(Filter):
-    """Finds secrets; counts them by kind."""
+    """Finds secrets and counts them by type."""
 
     def __init__(self, config: SecretsConfig) -> None:
         super().__init__(config.kind)
@@ -79,29 +79,29 @@ class Secrets(Filter):
     def judge(self, document: Document) -> str | None:
         """Drop at the first secret, or replace all."""
         text = document.text
-        found = sorted(secrets(text, self._config.min_entropy), key=lambda item: item[:2])
-        if not found:
+        matches = sorted(secrets(text, self._config.min_entropy), key=lambda item: item[:2])
+        if not matches:
             return None
-        for name in {item[2] for item in found}:
-            self.tally.event(f"found/{name}", sum(item[2] == name for item in found))
+        for _, _, name in matches:
+            self.tally.event(f"found/{name}")
         if self._config.action == "drop":
-            return found[0][2]
-        parts, place = [], 0
-        for start, end, _ in found:
-            if start >= place:
-                parts += [text[place:start], self._config.replacement]
-                place = end
-        document.text = "".join([*parts, text[place:]])
+            return matches[0][2]
+        parts, pos = [], 0
+        for start, end, _ in matches:
+            if start >= pos:
+                parts += [text[pos:start], self._config.replacement]
+                pos = end
+        document.text = "".join([*parts, text[pos:]])
         return None
 
 
 def secrets(text: str, min_entropy: float = 3.5) -> Iterator[tuple[int, int, str]]:
-    """Start, end and kind of secrets, kind by kind.
+    """Start, end and type of each secret, grouped by type.
 
     >>> list(secrets("id = AKIAIOSFODNN7EXAMPLA"))
     [(5, 25, 'aws_key')]
     """
-    for name, marks, pattern in _SHAPES:
+    for name, marks, pattern in _FORMATS:
         for match in pattern.finditer(text) if any(mark in text for mark in marks) else ():
             yield match.start(), match.end() if name != "private_key" else _key_end(text, match), name
     if min_entropy:
@@ -111,10 +111,10 @@ def secrets(text: str, min_entropy: float = 3.5) -> Iterator[tuple[int, int, str
 
 
 def _key_end(text: str, match: re.Match[str]) -> int:
-    """End of a private key: of its last frame line, or of the text if it is cut off."""
+    """End of a private key's END line, or of the text if the key is truncated."""
     closing = match[0].replace("BEGIN", "END")
-    place = text.find(closing, match.end())
-    return place + len(closing) if place >= 0 else len(text)
+    pos = text.find(closing, match.end())
+    return pos + len(closing) if pos >= 0 else len(text)
 
 
 def entropy(text: str) -> float:

@@ -10,20 +10,19 @@ from tokenmill.data.filters.base import Block
 from tokenmill.errors import ConfigError
 
 _ENDS = tuple(map(re.compile, (r"\n\s*\n", r"\n", r"[.!?。！？]\s*", r"\s")))
-"""Where a text may be split, the best places first."""
+"""Split points, in order of preference."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class SplitConfig:
-    """Settings of the block."""
+    """Settings of document splitting."""
 
     kind: Literal["split"] = "split"
-    """Names the block."""
+    """Block type."""
     max_characters: int = 20_000
     """Longest part, in characters; shorter documents stay as they are."""
 
     def __post_init__(self) -> None:
-        """Refuse parts without characters; raises ConfigError."""
         if self.max_characters < 1:
             raise ConfigError(
                 "parts need at least one character",
@@ -66,7 +65,7 @@ def parts_of(text: str, max_characters: int) -> Iterator[str]:
     start = 0
     while len(text) - start > max_characters:
         window = start + max_characters // 2, start + max_characters
-        ends = (max((found.end() for found in each.finditer(text, *window)), default=0) for each in _ENDS)
+        ends = (max((match.end() for match in regex.finditer(text, *window)), default=0) for regex in _ENDS)
         end = next(filter(None, ends), start + max_characters)
         yield text[start:end]
         start = end

@@ -1,8 +1,8 @@
-"""Keeps documents with a probability that grows with their score: a threshold with soft edges.
+"""Keeps documents with a probability that grows with their score: a soft threshold.
 
 GPT-3 kept a document when ``pareto(9) > 1 - score`` (Brown et al. 2020, arXiv 2005.14165, appendix A), so
-that some documents of low score stay as well. The draw here is a hash of the document's identity: the same
-documents are kept whatever the order and the shards.
+that some low-scoring documents are kept too. Here the random draw is a hash of the document's id, so the
+result does not depend on order or sharding.
 """
 
 import math
@@ -17,26 +17,26 @@ from tokenmill.errors import ConfigError
 
 @dataclass(frozen=True, kw_only=True)
 class StochasticConfig:
-    """Settings of the draw."""
+    """Settings of the stochastic filter."""
 
     kind: Literal["stochastic"] = "stochastic"
-    """Names the block."""
+    """Block type."""
     score_key: str
-    """Metadata key of the score; dots lead into mappings, as in ``classifier.good``."""
+    """Metadata key of the score; dots select nested keys, as in ``classifier.good``."""
     rule: Literal["pareto", "smooth"] = "pareto"
     """pareto: probability (2 - score) ** -alpha; smooth: 1 / (1 + exp((threshold - score) / width))."""
     alpha: float = 9.0
-    """Steepness of pareto; the larger, the fewer stay."""
+    """Steepness of ``pareto``; larger values keep fewer documents."""
     threshold: float = 0.5
-    """Score that is kept every second time by smooth."""
+    """Score at which ``smooth`` keeps half of the documents."""
     width: float = 0.05
-    """Softness of smooth in units of the score: four widths above the threshold 98 % stay."""
+    """Softness of ``smooth`` in score units: 98 % are kept at four widths above the threshold."""
     seed: int = 0
-    """Another seed gives other documents."""
+    """Random seed."""
 
 
 class Stochastic(Filter):
-    """Draws documents by their scores."""
+    """Samples documents by their scores."""
 
     def __init__(self, config: StochasticConfig) -> None:
         super().__init__(config.kind)
@@ -48,7 +48,7 @@ class Stochastic(Filter):
         self._config = config
 
     def judge(self, document: Document) -> str | None:
-        """Draw; a document without a score leaves."""
+        """Sample the document; one without a score is dropped."""
         score: Any = document.metadata
         for key in self._config.score_key.split("."):
             score = score.get(key) if isinstance(score, dict) else None
@@ -58,7 +58,7 @@ class Stochastic(Filter):
         return None if chance < self.probability(score) else "not_drawn"
 
     def probability(self, score: float) -> float:
-        """Probability that a document of this score stays."""
+        """Probability of keeping a document with this score."""
         config = self._config
         if config.rule == "pareto":
             return 1.0 if score >= 1 else float((2.0 - score) ** -config.alpha)

@@ -1,7 +1,7 @@
 """Removes lines without words: rules, bullets, tables of numbers.
 
-A line of nothing but symbols goes, as in datatrove's formatter of symbol lines; if wanted a line of nothing
-but numbers as well, as in RefinedWeb (Penedo et al. 2023, arXiv 2306.01116, appendix G.2). Blank lines stay.
+Removes lines of only symbols, like datatrove's symbol lines formatter, and optionally lines of only numbers,
+like RefinedWeb (Penedo et al. 2023, arXiv 2306.01116, appendix G.2). Blank lines are kept.
 """
 
 import re
@@ -22,26 +22,21 @@ _SYMBOL_CLASSES = "PSC"
 
 @dataclass(frozen=True, kw_only=True)
 class SymbolLinesConfig:
-    """Settings of the removal."""
+    """Settings of symbol line removal."""
 
     kind: Literal["symbol_lines"] = "symbol_lines"
-    """Names the block."""
+    """Block type."""
     min_symbol_share: float = 1.0
-    """Share of symbols among a line's characters, blanks aside, from which on it goes; 1: symbols alone."""
+    """Remove a line if at least this share of its non-blank characters are symbols."""
     numbers: bool = False
-    """Remove lines of numbers and symbols alone as well."""
+    """Also remove lines of only numbers and symbols."""
     replacement: str = ""
-    """Line that stands for each run of removed lines; empty: none."""
+    """Line that replaces each run of removed lines; empty: none."""
 
     def __post_init__(self) -> None:
-        """Refuse a share that is none.
-
-        Raises:
-            ConfigError: it does not lie in (0, 1].
-        """
         if not 0 < self.min_symbol_share <= 1:
             raise ConfigError(
-                "min_symbol_share is no share",
+                "min_symbol_share is out of range",
                 where="symbol_lines",
                 expected="above 0, at most 1",
                 got=str(self.min_symbol_share),
@@ -49,7 +44,7 @@ class SymbolLinesConfig:
 
 
 class SymbolLines(Filter):
-    """Removes lines without words; drops documents of which nothing is left."""
+    """Removes lines without words; drops documents that become empty."""
 
     def __init__(self, config: SymbolLinesConfig) -> None:
         super().__init__(config.kind)
@@ -57,35 +52,35 @@ class SymbolLines(Filter):
 
     def judge(self, document: Document) -> str | None:
         """Remove lines and keep the rest as it is."""
-        lines, saved = lines_of(plain_of(document))
-        kept = dict(self._kept(lines, saved))
+        lines, original = lines_of(plain_of(document))
+        kept = dict(self._kept(lines, original))
         if len(kept) == len(lines):
             return None
         self.tally.event("lines_dropped", len(lines) - len(kept))
         document.text = join_lines(document.text, kept)
         return None if document.text.strip() else "empty"
 
-    def _kept(self, lines: list[str], saved: list[str]) -> Iterator[tuple[int, str]]:
-        """Numbers and texts of the lines that stay, or stand for others."""
+    def _kept(self, lines: list[str], original: list[str]) -> Iterator[tuple[int, str]]:
+        """Line numbers and texts of the kept lines and the replacements."""
         was_removed = False
         for number, line in enumerate(lines):
             is_removed = self._is_symbols(line)
             if not is_removed:
-                yield number, saved[number]
+                yield number, original[number]
             elif self._config.replacement and not was_removed:
                 yield number, self._config.replacement
             was_removed = is_removed
 
     def _is_symbols(self, line: str) -> bool:
-        least = self._config.min_symbol_share
-        if least == 1 and _LETTERS.search(line):  # what most lines are
+        min_share = self._config.min_symbol_share
+        if min_share == 1 and _LETTERS.search(line):  # fast path for most lines
             return False
         characters = "".join(line.split())
         if not characters:
             return False
         if self._config.numbers and not _LETTERS.search(characters):
             return True
-        return sum(map(is_symbol, characters)) >= least * len(characters)
+        return sum(map(is_symbol, characters)) >= min_share * len(characters)
 
 
 @lru_cache(maxsize=1 << 16)

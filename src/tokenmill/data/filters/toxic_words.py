@@ -1,16 +1,15 @@
 """Scores texts by a list of words with weights, and drops those that score too high.
 
-A list is a text file, one word or phrase a line, with a weight behind a tab if it is not 1::
+A list is a text file with one word or phrase per line, then a tab and a weight unless that is 1::
 
     # any comment
     badword
     worse phrase<TAB>3.5
 
-The score is the sum of weights over the number of words; with threshold 0 the first word drops, as in C4
-(Raffel et al. 2020, JMLR 21(140), section 2.2). Texts and lists are compared in lower case, without
-diacritics and symbols. No list is shipped: what offends depends on language, place and purpose, and a list
-without context drops what minorities write about themselves (Dodge et al. 2021, arXiv 2104.08758, section
-5).
+The score is the sum of weights divided by the number of words; with threshold 0 any match drops the text, as
+in C4 (Raffel et al. 2020, JMLR 21(140), section 2.2). Matching ignores case, diacritics and symbols. No list
+is shipped: what offends depends on language, region and purpose, and a list without context drops what
+minorities write about themselves (Dodge et al. 2021, arXiv 2104.08758, section 5).
 """
 
 import functools
@@ -27,21 +26,21 @@ from tokenmill.data.filters.base import Filter
 from tokenmill.data.words import Hashes, lexicon, words_of
 from tokenmill.errors import ConfigError, InputError
 
-_MOST_PHRASE_WORDS = 8
+_MAX_PHRASE_WORDS = 8
 
 
 @dataclass(frozen=True, kw_only=True)
 class ToxicWordsConfig:
-    """Settings of the score."""
+    """Settings of the toxic words filter."""
 
     kind: Literal["toxic_words"] = "toxic_words"
-    """Names the block."""
+    """Block type."""
     list_path: str
-    """The list of words with weights."""
+    """Path of the weighted word list."""
     max_score: float = 0.01
     """Highest sum of weights per word of a text that is kept."""
     score_key: str = "toxicity"
-    """Metadata key of the score; empty: it is not kept."""
+    """Metadata key of the score; empty: do not store it."""
 
 
 class ToxicWords(Filter):
@@ -61,18 +60,14 @@ class ToxicWords(Filter):
         return "toxic_words" if score > self._config.max_score else None
 
     def _score(self, words: Hashes) -> float:
-        """Sum of the weights of all phrases found, over the number of words.
-
-        Args:
-            words: N: hashes of the normalised words in order.
-        """
+        """Total weight of the matching phrases per word, given the normalised word hashes in order."""
         total = 0.0
         for table, weights in self._phrases:
             length = table.shape[1]
             if len(words) < length:
                 continue
-            places = np.searchsorted(table[:, 0], words[: len(words) - length + 1])
-            total += _sum_of_matches(words, table, weights, places)
+            candidates = np.searchsorted(table[:, 0], words[: len(words) - length + 1])
+            total += _sum_of_matches(words, table, weights, candidates)
         return total / max(1, len(words))
 
 
@@ -80,25 +75,25 @@ Phrases = list[tuple[Hashes, npt.NDArray[np.float64]]]
 
 
 def _sum_of_matches(
-    words: Hashes, table: Hashes, weights: npt.NDArray[np.float64], places: npt.NDArray[np.intp]
+    words: Hashes, table: Hashes, weights: npt.NDArray[np.float64], candidates: npt.NDArray[np.intp]
 ) -> float:
-    """Weights of the phrases of one length that stand in a text.
+    """Total weight of the matches among phrases of one length.
 
     Args:
         words: N: hashes of the words.
         table: [phrases, length]: hashes of the phrases' words, sorted.
         weights: phrases: their weights.
-        places: first phrase that may stand at each word.
+        candidates: index of the first phrase that may begin at each word.
     """
-    inside = places < len(table)
-    starts = np.flatnonzero(inside)[table[places[inside], 0] == words[: len(places)][inside]]
+    inside = candidates < len(table)
+    starts = np.flatnonzero(inside)[table[candidates[inside], 0] == words[: len(candidates)][inside]]
     total = 0.0
     for start in starts.tolist():
-        place = int(places[start])
-        while place < len(table) and table[place, 0] == words[start]:
-            if np.array_equal(table[place], words[start : start + table.shape[1]]):
-                total += float(weights[place])
-            place += 1
+        index = int(candidates[start])
+        while index < len(table) and table[index, 0] == words[start]:
+            if np.array_equal(table[index], words[start : start + table.shape[1]]):
+                total += float(weights[index])
+            index += 1
     return total
 
 
@@ -109,29 +104,29 @@ def read_weights(path: str) -> Mapping[str, float]:
     Raises:
         InputError: there is no such file.
         FormatError: it is not UTF-8.
-        ConfigError: a weight is no number, or the list is empty.
+        ConfigError: a weight is not a number, or the list is empty.
     """
     if not storage.exists(path):
         raise InputError(
             "the list of words is missing",
             where=path,
-            expected="a word or phrase a line, and a tab and a weight if it is not 1",
+            expected="one word or phrase per line, optionally with a tab and a weight",
             fix="--set jobs.JOB.config.blocks.N.list_path=FILE",
         )
-    found: dict[str, float] = {}
+    weights: dict[str, float] = {}
     for number, line in enumerate(storage.read_text(path).splitlines(), 1):
         phrase, tab, weight = line.strip().partition("\t")
         if not phrase or phrase.startswith("#"):
             continue
         try:
-            found[phrase.strip()] = float(weight) if tab else 1.0
+            weights[phrase.strip()] = float(weight) if tab else 1.0
         except ValueError as error:
             raise ConfigError(
-                "a weight is no number", where=f"{path}, line {number}", expected="1.5", got=weight
+                "a weight is not a number", where=f"{path}, line {number}", expected="1.5", got=weight
             ) from error
-    if not found:
+    if not weights:
         raise ConfigError("the list of words is empty", where=path, expected="at least one word")
-    return found
+    return weights
 
 
 def _phrases(weights: Mapping[str, float]) -> Phrases:
@@ -139,17 +134,17 @@ def _phrases(weights: Mapping[str, float]) -> Phrases:
     by_length: dict[int, dict[tuple[int, ...], float]] = {}
     for phrase, weight in weights.items():
         hashes = tuple(lexicon().words(phrase).normal_hashes.tolist())
-        if not 0 < len(hashes) <= _MOST_PHRASE_WORDS:
+        if not 0 < len(hashes) <= _MAX_PHRASE_WORDS:
             raise ConfigError(
-                "a phrase without words, or of too many",
+                "a phrase has no words or too many",
                 where=repr(phrase),
-                expected=f"1 to {_MOST_PHRASE_WORDS} words",
+                expected=f"1 to {_MAX_PHRASE_WORDS} words",
                 got=str(len(hashes)),
             )
         by_length.setdefault(len(hashes), {})[hashes] = weight
-    found: Phrases = []
+    tables: Phrases = []
     for _, phrases in sorted(by_length.items()):
         rows = sorted(phrases.items())
         table = np.array([row for row, _ in rows], np.uint64)
-        found.append((table, np.array([weight for _, weight in rows])))
-    return found
+        tables.append((table, np.array([weight for _, weight in rows])))
+    return tables

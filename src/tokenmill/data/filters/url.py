@@ -1,4 +1,4 @@
-"""Drops documents by their URL, before anything is spent on their text.
+"""Drops documents by their URL, before any work on their text.
 
 Penedo et al. 2023, "The RefinedWeb Dataset for Falcon LLM", arXiv 2306.01116, appendix G.1.
 """
@@ -22,7 +22,7 @@ class UrlConfig:
     """Settings of the URL filter; all names in lower case."""
 
     kind: Literal["url"] = "url"
-    """Names the block."""
+    """Block type."""
     list_path: str = ""
     """Compiled list of domains, URLs and words, shared by all processes of a node; see ``data.url_lists``."""
     domains: tuple[str, ...] = ()
@@ -32,17 +32,17 @@ class UrlConfig:
     urls: tuple[str, ...] = ()
     """Banned URLs, without protocol and leading www."""
     hard_words: tuple[str, ...] = ()
-    """Words of which one is enough to drop a URL."""
+    """Words that each suffice to drop a URL."""
     soft_words: tuple[str, ...] = ()
-    """Words of which several together drop a URL."""
+    """Words that drop a URL if several occur together."""
     min_soft_words: int = 2
-    """How many soft words drop a URL."""
+    """Number of distinct soft words that drops a URL."""
     substrings: tuple[str, ...] = ()
-    """Banned parts of URLs, after everything but letters and digits is taken out."""
+    """Banned substrings of a URL reduced to its letters and digits."""
 
 
 class Url(Filter):
-    """Drops documents from unwanted places."""
+    """Drops documents with a banned URL."""
 
     def __init__(self, config: UrlConfig) -> None:
         super().__init__(config.kind)

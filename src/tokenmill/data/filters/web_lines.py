@@ -1,10 +1,10 @@
-"""Line-wise corrections of web pages: counters, calls to action, headings that shout.
+"""Line-wise corrections of web pages: counters, calls to action, upper-case headings.
 
 Penedo et al. 2023, "The RefinedWeb Dataset for Falcon LLM", arXiv 2306.01116, section 3.2 and appendix G.2:
-a line goes if it is mainly upper case, only numbers, a counter such as "3 likes", or one word; a line of at
-most ten words that begins or ends with, or holds, one of some phrases loses the phrase. If more than 5 % of
-the words of a document go, the document goes. The paper names the kinds with an example each; the lists below
-begin with its examples and are otherwise ours. Read in programs and notes that quote the paper.
+a line is removed if it is mainly upper case, only numbers, a counter such as "3 likes", or one word. Listed
+phrases are removed from the start, end or middle of lines of at most ten words. A document that loses more
+than 5 % of its words is dropped. The paper gives one example per type of phrase; the lists below begin with
+those and are otherwise ours. The rules were taken from code and notes that quote the paper.
 """
 
 import re
@@ -26,13 +26,13 @@ class WebLinesConfig:
     """Settings of the corrections."""
 
     kind: Literal["web_lines"] = "web_lines"
-    """Names the block."""
+    """Block type."""
     max_upper_share: float = 0.5
-    """Largest share of upper case among a line's letters; the paper says mainly."""
+    """Largest share of upper case among a line's letters; the paper only specifies "mainly"."""
     min_words: int = 2
-    """Fewest words of a line."""
+    """Minimum number of words of a line."""
     max_phrase_line_words: int = 10
-    """Most words of a line that loses phrases."""
+    """Phrases are removed only from lines of at most this many words."""
     starts: tuple[str, ...] = ("sign-in", "sign in", "log in", "login", "register", "subscribe", "share this")
     """Phrases that begin such a line."""
     ends: tuple[str, ...] = ("read more", "read more...", "read more…", "continue reading", "learn more")
@@ -40,11 +40,11 @@ class WebLinesConfig:
     holds: tuple[str, ...] = ("items in cart", "add to cart", "all rights reserved", "skip to content")
     """Phrases anywhere in such a line."""
     max_flagged_share: float = 0.05
-    """Largest share of words that go from a document that is kept."""
+    """Drop documents that lose more than this share of their words."""
 
 
 class WebLines(Filter):
-    """Removes lines that are no text of the page, and pages that are mostly such lines."""
+    """Removes boilerplate lines, and drops pages with too much boilerplate."""
 
     def __init__(self, config: WebLinesConfig) -> None:
         super().__init__(config.kind)
@@ -55,37 +55,37 @@ class WebLines(Filter):
         """Remove lines and phrases; blank lines stay."""
         kept: dict[int, str] = {}
         words = flagged = 0
-        lines, saved = lines_of(plain_of(document))
+        lines, original = lines_of(plain_of(document))
         for number, line in enumerate(lines):
             count = len(line.split())
             words += count
-            left = self._corrected(line, count) if count else line
-            if left.strip() or not count:
-                kept[number] = saved[number] if left is line else left
-            if left is not line:
-                flagged += count - len(left.split())
+            rest = self._correct(line, count) if count else line
+            if rest.strip() or not count:
+                kept[number] = original[number] if rest is line else rest
+            if rest is not line:
+                flagged += count - len(rest.split())
         if flagged > self._config.max_flagged_share * words:
             return "too_many_flagged_words"
-        if list(kept.values()) != saved:
+        if list(kept.values()) != original:
             document.text = join_lines(document.text, kept).strip("\r\n")
         return None if words else "empty"
 
-    def _corrected(self, line: str, num_words: int) -> str:
-        """What stays of a line that is not blank: the line itself, a part of it, or nothing."""
+    def _correct(self, line: str, num_words: int) -> str:
+        """Correct a non-blank line; return the line itself, a part of it, or an empty string."""
         if fault := self._fault(line.strip(), num_words):
             self.tally.event(f"lines_dropped/{fault}")
             return ""
         if num_words > self._config.max_phrase_line_words or not self._phrases.search(line):
             return line
-        left = " ".join(self._phrases.sub(" ", line).split())
-        if any(map(str.isalnum, left)):
+        rest = " ".join(self._phrases.sub(" ", line).split())
+        if any(map(str.isalnum, rest)):
             self.tally.event("lines_edited")
-            return left
+            return rest
         self.tally.event("lines_dropped/phrase")
         return ""
 
     def _fault(self, line: str, num_words: int) -> str:
-        """What is wrong with a line as a whole; empty if nothing."""
+        """Reason to remove a whole line; empty to keep it."""
         config = self._config
         upper = sum(map(str.isupper, line))
         letters = sum(map(str.isalpha, line))
@@ -99,7 +99,7 @@ class WebLines(Filter):
 
 
 def _pattern(config: WebLinesConfig) -> re.Pattern[str]:
-    """The phrases at their places, with the blanks around them."""
+    """Pattern for the phrases at the start, at the end or anywhere in a line."""
     starts, ends, holds = (
         "|".join(re.escape(phrase) for phrase in sorted(phrases, key=len, reverse=True)) or r"(?!)"
         for phrases in (config.starts, config.ends, config.holds)
@@ -108,7 +108,7 @@ def _pattern(config: WebLinesConfig) -> re.Pattern[str]:
 
 
 def _is_unspaced(line: str) -> bool:
-    """Whether a line is of a script without blanks: Chinese, Japanese, Thai, Lao, Khmer."""
+    """Whether a line uses a script without spaces: Chinese, Japanese, Thai, Lao, Khmer."""
     return any(
         "\u0e00" <= c <= "\u0eff" or "\u1780" <= c <= "\u17ff" or "\u2e80" <= c <= "\u9fff" for c in line
     )

@@ -1,6 +1,6 @@
-"""Statistics of documents: what is in a corpus, before anyone decides what leaves it.
+"""Corpus statistics: ``measures`` of each document, summed in a ``tally`` for each of its ``groups``.
 
-    documents ──collect.run──> values/NNNNN.parquet       one row a document
+    documents ──collect.run──> values/NNNNN.parquet       one row per document
                           └──> tallies/NNNNN.json         histograms, by group
     tallies ────collect.run_merge──> summary/summary.json, and the report with its plots
 

@@ -1,7 +1,7 @@
-"""Jobs: measure documents shard by shard, then put the histograms together.
+"""Jobs that measure documents shard by shard and then merge the histograms.
 
-Values of floating point are added in the order of shards, so a summary's means may differ in the last digits
-between shardings; counts, bins, smallest and largest do not.
+Floats are summed in shard order, so the last digits of means may depend on the sharding; counts, bins, minima
+and maxima do not.
 """
 
 from collections.abc import Callable
@@ -17,7 +17,7 @@ from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.reading_report import account_of, report_reading
 from tokenmill.data.stats.groups import Kind, domain_of, group_of, suffix_of
 from tokenmill.data.stats.measures import MEASURES, measure
-from tokenmill.data.stats.tally import Tallies, Tally
+from tokenmill.data.stats.tally import MeasureTally, Tallies
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
@@ -43,10 +43,10 @@ _PLOTTED = (
 
 @dataclass(frozen=True, kw_only=True)
 class StatisticsConfig:
-    """What is measured, and by what it is grouped."""
+    """Options for measuring and grouping documents."""
 
     reader: ReaderConfig = field(default_factory=lambda: ReaderConfig(input="documents"))
-    """How input files become documents."""
+    """Reader options."""
     groups: tuple[Kind, ...] = ("all", "domain", "suffix", "language")
     """Groups that get histograms of their own."""
     tokenizer_input: str = ""
@@ -57,12 +57,12 @@ class StatisticsConfig:
 
 @dataclass(frozen=True, kw_only=True)
 class SummaryConfig:
-    """What the summary shows."""
+    """Summary options."""
 
     input: str = ""
-    """Name of the input with tallies; may be empty if there is one."""
+    """Name of the input with tallies; may be empty if the job has only one input."""
     most_groups: int = 50
-    """Groups of a kind that the summary keeps, those with the most documents."""
+    """Maximum number of groups of each kind in the summary; those with the most documents are kept."""
 
 
 @ports(
@@ -83,10 +83,10 @@ def run(config: StatisticsConfig, task: Task) -> None:
     count_tokens = _counter(task, config.tokenizer_input) if config.tokenizer_input else None
     rows: list[dict[str, Any]] = []
     for document in read_documents(pieces_of(task, config.reader.input), config.reader, account):
-        found = measure(document, count_tokens)
-        tallies.add([(kind, group_of(kind, document)) for kind in config.groups], found)
+        values = measure(document, count_tokens)
+        tallies.add([(kind, group_of(kind, document)) for kind in config.groups], values)
         if config.values:
-            rows.append(_row(document, found))
+            rows.append(_row(document, values))
     with task.output(f"tallies/{task.shard_name}.json") as file:
         file.write(orjson.dumps(tallies.plain()))
     if config.values:
@@ -100,7 +100,7 @@ def _counter(task: Task, name: str) -> Callable[[str], int]:
     return lambda text: len(tokenizer.encode_batch([text])[0])
 
 
-def _row(document: Document, found: dict[str, float]) -> dict[str, Any]:
+def _row(document: Document, values: dict[str, float]) -> dict[str, Any]:
     language = document.metadata.get("language")
     return {
         "id": document.id,
@@ -108,7 +108,7 @@ def _row(document: Document, found: dict[str, float]) -> dict[str, Any]:
         "domain": domain_of(document.url),
         "suffix": suffix_of(document.url),
         "language": str(language) if language is not None else None,
-        **{name: found.get(name) for name in MEASURES},
+        **{name: values.get(name) for name in MEASURES},
     }
 
 
@@ -147,11 +147,8 @@ def _report(task: Task, tallies: Tallies, kinds: list[str]) -> None:
     everything = tallies.groups.get(("all", "all"), {})
     if everything:
         columns = ["measure", "unit", "documents", "mean", "deviation", "5 %", "median", "95 %", "largest"]
-        task.report.table(
-            "All documents",
-            columns=columns,
-            rows=[_summary(name, tally) for name, tally in _ordered(everything)],
-        )
+        rows = [_summary(name, everything[name]) for name in MEASURES if name in everything]
+        task.report.table("All documents", columns=columns, rows=rows)
     for name in _PLOTTED:
         if name in everything:
             task.report.bars(f"Histogram: {name}", unit="documents", rows=_histogram(name, everything[name]))
@@ -169,31 +166,23 @@ def _report_groups(task: Task, tallies: Tallies, kind: str) -> None:
     task.report.table(f"Means by {kind}", columns=[kind, *names], rows=means)
 
 
-def _mean(tally: Tally | None) -> float | None:
+def _mean(tally: MeasureTally | None) -> float | None:
     return round(tally.mean, 3) if tally is not None else None
 
 
-def _ordered(found: dict[str, Tally]) -> list[tuple[str, Tally]]:
-    return [(name, found[name]) for name in MEASURES if name in found]
-
-
-def _summary(name: str, tally: Tally) -> list[Any]:
-    figures = [
-        tally.mean,
-        tally.deviation,
-        *(tally.quantile(name, share) for share in (0.05, 0.5, 0.95)),
-        tally.high,
-    ]
+def _summary(name: str, tally: MeasureTally) -> list[Any]:
+    quantiles = [tally.quantile(name, share) for share in (0.05, 0.5, 0.95)]
+    figures = [tally.mean, tally.deviation, *quantiles, tally.high]
     return [name, MEASURES[name].unit, tally.count, *(float(f"{figure:.4g}") for figure in figures)]
 
 
-def _histogram(name: str, tally: Tally) -> list[tuple[str, int]]:
+def _histogram(name: str, tally: MeasureTally) -> list[tuple[str, int]]:
     """Bars from the first bin that has values to the last."""
     bins = MEASURES[name].bins
     first, last = min(tally.bins), max(tally.bins)
     step = -(-(last - first + 1) // 24)
     rows = [(f"{bins.first:.4g}", tally.bins[0])] if first == 0 else []
-    for place in range(max(first, 1), last + 1, step):
-        count = sum(tally.bins.get(index, 0) for index in range(place, place + step))
-        rows.append((f"{bins.edge(place):.4g} to {bins.edge(min(place + step, last + 1)):.4g}", count))
+    for start in range(max(first, 1), last + 1, step):
+        count = sum(tally.bins.get(index, 0) for index in range(start, start + step))
+        rows.append((f"{bins.edge(start):.4g} to {bins.edge(min(start + step, last + 1)):.4g}", count))
     return rows

@@ -1,4 +1,4 @@
-"""Which group a document belongs to: its domain, its suffix, its language."""
+"""Grouping of documents by domain, suffix or language."""
 
 import functools
 import ipaddress

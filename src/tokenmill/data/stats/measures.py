@@ -1,4 +1,4 @@
-"""What is measured of a document, and the bins that its histograms share.
+"""Per-document measures and their histogram bins.
 
 Bins are fixed, so histograms of shards add up to the histogram of the whole, whatever the sharding.
 """
@@ -29,11 +29,11 @@ class Bins:
     """Edges of a histogram: bin 0 holds values up to ``first``, bin i those in (edge i, edge i + 1]."""
 
     first: float
-    """The smallest value that is told apart: mostly 0, which many documents have exactly."""
+    """Upper edge of bin 0: usually 0, the exact value of many documents."""
     step: float
     """Width of a bin; with ``ratio`` the factor between its edges."""
     count: int
-    """Number of bins beside bin 0; larger values are counted in the last."""
+    """Number of bins after bin 0; the last also counts larger values."""
     ratio: bool = False
     """Whether edges grow by a factor."""
 
@@ -64,18 +64,16 @@ _LENGTH = Bins(first=1.0, step=2.0**0.25, count=64, ratio=True)
 
 @dataclass(frozen=True, kw_only=True)
 class Measure:
-    """One thing that is measured."""
+    """Definition of a measure."""
 
     of: str
-    """Room of the report: document, words, lines, paragraphs, sentences, language, tokens, perplexity."""
+    """Report section: document, words, lines, paragraphs, sentences, language, tokens, perplexity."""
     unit: str
-    """What the value counts."""
     bins: Bins
-    """Of its histogram."""
 
 
-def _measures(of: str, **found: tuple[str, Bins]) -> dict[str, Measure]:
-    return {name: Measure(of=of, unit=unit, bins=bins) for name, (unit, bins) in found.items()}
+def _measures(of: str, **specs: tuple[str, Bins]) -> dict[str, Measure]:
+    return {name: Measure(of=of, unit=unit, bins=bins) for name, (unit, bins) in specs.items()}
 
 
 MEASURES: Mapping[str, Measure] = {
@@ -117,51 +115,51 @@ MEASURES: Mapping[str, Measure] = {
     **_measures("tokens", tokens=("tokens", _COUNT), bytes_per_token=("bytes", _MEAN)),
     **_measures("perplexity", perplexity=("perplexity", _LENGTH)),
 }
-"""Everything that can be measured, in the order of the report."""
+"""All measures, in report order."""
 
 Encode = Callable[[str], int]
 
 
 def measure(document: Document, count_tokens: Encode | None = None) -> dict[str, float]:
-    """Measures of a document by name; those that its text or metadata do not tell are left out.
+    """Measures of a document by name, omitting those that are undefined for it.
 
     Args:
         document: text, and ``language_score`` and ``perplexity`` in its metadata if blocks wrote them.
         count_tokens: number of tokens of a text.
     """
     text = document.text
-    found = _of_characters(text) | _of_words(document) | _of_lines(plain_of(document).text)
+    values = _of_characters(text) | _of_words(document) | _of_lines(plain_of(document).text)
     for name in ("language_score", "perplexity"):
         value = document.metadata.get(name)
         if isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value):
-            found[name] = float(value)
+            values[name] = float(value)
     if count_tokens is not None and text:
         tokens = count_tokens(text)
-        found["tokens"] = float(tokens)
+        values["tokens"] = float(tokens)
         if tokens:
-            found["bytes_per_token"] = found["bytes"] / tokens
-    return found
+            values["bytes_per_token"] = values["bytes"] / tokens
+    return values
 
 
 def _of_characters(text: str) -> dict[str, float]:
-    found = {"characters": float(len(text)), "bytes": float(len(text.encode("utf-8", "replace")))}
+    values = {"characters": float(len(text)), "bytes": float(len(text.encode("utf-8", "replace")))}
     if text:
         codes = np.frombuffer(text.encode("utf-32-le", "surrogatepass"), np.uint32)
         counts = _count_classes(codes, _classes()) / len(text)
         names = ("blank_share", "digit_share", "uppercase_share", "mark_share")
-        found |= dict(zip(names, map(float, counts), strict=True))
-    return found
+        values |= dict(zip(names, map(float, counts), strict=True))
+    return values
 
 
 def _of_words(document: Document) -> dict[str, float]:
     words = words_of(document)
     count = len(words)
-    found = {"words": float(count)}
+    values = {"words": float(count)}
     if not count:
-        return found
+        return values
     lengths, flags = words.lengths, words.flags
     chunks = document.text.lower().split()
-    found |= {
+    values |= {
         "mean_word_length": float(lengths.mean()),
         "distinct_word_share": len(np.unique(words.hashes)) / count,
         "symbol_share": float((flags & SYMBOL != 0).mean()),
@@ -171,18 +169,18 @@ def _of_words(document: Document) -> dict[str, float]:
         "stop_word_share": sum(map(chunks.count, _STOP_WORDS)) / len(chunks),
     }
     sentences = int(sentences_per_line(words.flags, np.array([count], np.int64)).sum())
-    return found | {"sentences": float(sentences), "mean_sentence_words": count / max(sentences, 1)}
+    return values | {"sentences": float(sentences), "mean_sentence_words": count / max(sentences, 1)}
 
 
 def _of_lines(text: str) -> dict[str, float]:
     lines = [line for line in map(str.strip, text.split("\n")) if line]
     paragraphs = [part for part in text.split("\n\n") if part.strip()]
-    found = {"lines": float(len(lines)), "paragraphs": float(len(paragraphs))}
+    values = {"lines": float(len(lines)), "paragraphs": float(len(paragraphs))}
     if not lines:
-        return found
+        return values
     total = sum(map(len, lines))
     distinct = set(lines)
-    return found | {
+    return values | {
         "mean_line_length": total / len(lines),
         "short_line_share": sum(len(line) <= _SHORT_LINE for line in lines) / len(lines),
         "ended_line_share": sum(line.endswith(_LINE_ENDS) for line in lines) / len(lines),
@@ -195,7 +193,7 @@ def _of_lines(text: str) -> dict[str, float]:
 
 @functools.lru_cache(maxsize=1)
 def _classes() -> npt.NDArray[np.uint8]:
-    """Class of every character of the Unicode planes that texts are made of."""
+    """Class bits of each character in the first two Unicode planes."""
     classes = np.zeros(0x20000, np.uint8)
     for code in range(len(classes)):
         letter = chr(code)
@@ -211,16 +209,11 @@ def _classes() -> npt.NDArray[np.uint8]:
 
 @compiled
 def _count_classes(codes: npt.NDArray[np.uint32], classes: npt.NDArray[np.uint8]) -> npt.NDArray[np.int64]:
-    """Characters that are blank, a digit, upper case, punctuation or symbol.
-
-    Args:
-        codes: characters.
-        classes: bits by character; those beyond the table have none.
-    """
+    """Counts of whitespace, digits, upper case, and punctuation or symbols; skips codes beyond the table."""
     counts = np.zeros(4, np.int64)
     for code in codes:
         if code < len(classes):
             bits = classes[code]
-            for place in range(4):
-                counts[place] += (bits >> place) & 1
+            for bit in range(4):
+                counts[bit] += (bits >> bit) & 1
     return counts

@@ -1,4 +1,4 @@
-"""Histograms and moments of measures, by group; tallies add up."""
+"""Mergeable histograms and moments of measures, by group."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -12,43 +12,33 @@ FORMAT = 1
 
 
 @dataclass(kw_only=True)
-class Tally:
-    """Values of one measure in one group."""
+class MeasureTally:
+    """Count, sum, sum of squares, minimum, maximum and histogram of one measure in one group."""
 
     count: int = 0
-    """Number of values."""
     total: float = 0.0
-    """Their sum."""
     squares: float = 0.0
-    """Sum of their squares."""
     low: float = float("inf")
-    """The smallest."""
     high: float = float("-inf")
-    """The largest."""
     bins: dict[int, int] = field(default_factory=dict)
-    """Values in each bin that has any."""
+    """Bin index -> count, for non-empty bins."""
 
     def add(self, value: float, place: int) -> None:
-        """Count a value.
-
-        Args:
-            value: the value.
-            place: its bin.
-        """
+        """Count a value that falls into the bin with index ``place``."""
         self.count += 1
         self.total += value
         self.squares += value * value
         self.low, self.high = min(self.low, value), max(self.high, value)
         self.bins[place] = self.bins.get(place, 0) + 1
 
-    def merge(self, other: "Tally") -> None:
+    def merge(self, other: "MeasureTally") -> None:
         """Add the values of another tally."""
         self.count += other.count
         self.total += other.total
         self.squares += other.squares
         self.low, self.high = min(self.low, other.low), max(self.high, other.high)
-        for place, count in other.bins.items():
-            self.bins[place] = self.bins.get(place, 0) + count
+        for index, count in other.bins.items():
+            self.bins[index] = self.bins.get(index, 0) + count
 
     @property
     def mean(self) -> float:
@@ -61,20 +51,15 @@ class Tally:
         return max(self.squares / self.count - self.mean**2, 0.0) ** 0.5 if self.count else float("nan")
 
     def quantile(self, name: str, share: float) -> float:
-        """Value below which a share of the values lies, to the width of a bin.
-
-        Args:
-            name: the measure, which tells the bins.
-            share: from 0 to 1.
-        """
+        """Quantile at ``share`` (0 to 1), accurate to one bin of the measure ``name``."""
         bins = MEASURES[name].bins
-        left = share * self.count
-        for place in sorted(self.bins):
-            if left <= self.bins[place]:
-                inside = left / self.bins[place]
-                value = bins.edge(place) + inside * (bins.edge(place + 1) - bins.edge(place))
+        remaining = share * self.count
+        for index in sorted(self.bins):
+            if remaining <= self.bins[index]:
+                inside = remaining / self.bins[index]
+                value = bins.edge(index) + inside * (bins.edge(index + 1) - bins.edge(index))
                 return min(max(value, self.low), self.high)
-            left -= self.bins[place]
+            remaining -= self.bins[index]
         return self.high
 
 
@@ -82,34 +67,34 @@ class Tallies:
     """Tallies by (kind of group, group, measure)."""
 
     def __init__(self) -> None:
-        self.groups: dict[tuple[str, str], dict[str, Tally]] = {}
+        self.groups: dict[tuple[str, str], dict[str, MeasureTally]] = {}
         self.documents: dict[tuple[str, str], int] = {}
 
     def add(self, keys: Iterable[tuple[str, str]], values: Mapping[str, float]) -> None:
         """Count a document's measures in its groups."""
-        places = {name: MEASURES[name].bins.place(value) for name, value in values.items()}
+        indices = {name: MEASURES[name].bins.place(value) for name, value in values.items()}
         for key in keys:
             self.documents[key] = self.documents.get(key, 0) + 1
-            mine = self.groups.setdefault(key, {})
+            group = self.groups.setdefault(key, {})
             for name, value in values.items():
-                mine.setdefault(name, Tally()).add(value, places[name])
+                group.setdefault(name, MeasureTally()).add(value, indices[name])
 
     def merge(self, other: "Tallies") -> None:
         """Add the tallies of other documents."""
         for key, count in other.documents.items():
             self.documents[key] = self.documents.get(key, 0) + count
         for key, tallies in other.groups.items():
-            mine = self.groups.setdefault(key, {})
+            group = self.groups.setdefault(key, {})
             for name, tally in tallies.items():
-                mine.setdefault(name, Tally()).merge(tally)
+                group.setdefault(name, MeasureTally()).merge(tally)
 
     def largest(self, kind: str, most: int) -> list[str]:
-        """Groups of a kind with the most documents, the largest first; of equals the first by name."""
-        found = [(-count, group) for (other, group), count in self.documents.items() if other == kind]
-        return [group for _, group in sorted(found)[:most]]
+        """Up to ``most`` groups of a kind, by descending document count, then by name."""
+        ranked = [(-count, group) for (other, group), count in self.documents.items() if other == kind]
+        return [group for _, group in sorted(ranked)[:most]]
 
     def plain(self) -> dict[str, Any]:
-        """Plain values, the same for the same tallies."""
+        """Deterministic, JSON-serialisable form."""
         return {
             "format": FORMAT,
             "groups": [
@@ -128,15 +113,7 @@ class Tallies:
 
     @staticmethod
     def of(value: Mapping[str, Any], where: str) -> "Tallies":
-        """Tallies from plain values.
-
-        Args:
-            value: what ``plain`` gave.
-            where: the file, for the error.
-
-        Raises:
-            FormatError: it is not a tally file of this version.
-        """
+        """Inverse of ``plain``; raises FormatError, naming the file ``where``, for another format version."""
         if value.get("format") != FORMAT:
             raise FormatError(
                 "not statistics of this version",
@@ -149,7 +126,7 @@ class Tallies:
             key = (row["kind"], row["group"])
             tallies.documents[key] = row["documents"]
             tallies.groups[key] = {
-                name: Tally(**{**item, "bins": {int(place): count for place, count in item["bins"]}})
+                name: MeasureTally(**{**item, "bins": {int(index): count for index, count in item["bins"]}})
                 for name, item in row["measures"].items()
                 if name in MEASURES
             }

@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from tokenmill.data.chunks import chunk_layout, letters_of, ngram_hashes
+from tokenmill.data.words.chunks import chunk_layout, letters_of, ngram_hashes
 
 
 def layout(text: str, chunks: list[list[str]]) -> tuple[list[str], list[bool]]:

@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 
 from tokenmill.data.document import Document
-from tokenmill.data.languages import (
+from tokenmill.data.words import lexicon, word_hash, words_of
+from tokenmill.data.words.languages import (
     SEGMENTATION,
     UNICODE,
     check_code,
@@ -13,7 +14,6 @@ from tokenmill.data.languages import (
     segmenter,
     unicode_words,
 )
-from tokenmill.data.words import lexicon, word_hash, words_of
 from tokenmill.errors import ConfigError
 
 TEXTS = {

@@ -2,7 +2,7 @@ import time
 
 import pytest
 
-from tokenmill.data.word_rules import LONGEST_CHUNK, split_chunk
+from tokenmill.data.words.rules import MAX_CHUNK_BYTES, split_chunk
 
 # what spaCy 3.8's English tokenizer gives
 CASES = {
@@ -56,7 +56,7 @@ def test_no_character_is_lost(chunk: str) -> None:
 
 @pytest.mark.parametrize("unit", ["!", "a.", "(a)", "x:", "-", "a@", "é", "\U0001f600"])
 def test_long_chunks_take_linear_time(unit: str) -> None:
-    for size in (LONGEST_CHUNK, 200_000):
+    for size in (MAX_CHUNK_BYTES, 200_000):
         chunk = unit * (size // len(unit))
         started = time.process_time()
         words = split_chunk(chunk)

@@ -1,4 +1,4 @@
-"""Trains a language model with modified Kneser-Ney smoothing by KenLM's programs.
+"""Job that trains an n-gram language model with modified Kneser-Ney smoothing, using KenLM's programs.
 
     documents ──> normalised lines ──lmplz──> model.arpa ──build_binary──> model/model.bin
 
@@ -29,20 +29,20 @@ _RESERVED = {"<s>", "</s>", "<unk>"}
 
 @dataclass(frozen=True, kw_only=True)
 class TrainKenlmConfig:
-    """Settings of the training."""
+    """KenLM training options."""
 
     reader: ReaderConfig = field(default_factory=ReaderConfig)
-    """How input files become documents."""
+    """Reader options."""
     programs: str = ""
     """Folder with lmplz and build_binary; empty: they are on PATH."""
     order: int = 5
     """Longest n-gram of words, from 2 to 6."""
     prune: tuple[int, ...] = ()
-    """Counts up to which n-grams of each order are left out, as lmplz takes them; empty: none."""
+    """Pruning threshold for each n-gram order, as in lmplz --prune; empty: no pruning."""
     normalise: bool = True
     """Normalise lines as ``filters.perplexity`` does."""
     memory_bytes: int = 1_000_000_000
-    """Memory that lmplz sorts in."""
+    """Memory for sorting in lmplz."""
     structure: Literal["probing", "trie"] = "trie"
     """Structure of the binary model; a trie is smaller."""
     scratch: str = ""
@@ -54,7 +54,7 @@ def run(config: TrainKenlmConfig, task: Task) -> None:
     """Entry: train on the lines of all documents (sharding mode whole).
 
     Raises:
-        ConfigError: lmplz or build_binary is not there, or the order is out of range.
+        ConfigError: lmplz or build_binary is not found, or the order is out of range.
         InputError: there is no text, or too little for the smoothing.
     """
     if not 2 <= config.order <= 6:
@@ -75,14 +75,14 @@ def run(config: TrainKenlmConfig, task: Task) -> None:
         options += ["--discount_fallback", "--text", str(folder / "text"), "--arpa", str(arpa)]
         _run([lmplz, *options])
         _run([build_binary, "-T", name, config.structure, str(arpa), str(folder / FILE_NAME)])
-        with task.output(f"model/{FILE_NAME}") as output, (folder / FILE_NAME).open("rb") as made:
-            shutil.copyfileobj(made, output, 1 << 20)
+        with task.output(f"model/{FILE_NAME}") as output, (folder / FILE_NAME).open("rb") as model:
+            shutil.copyfileobj(model, output, 1 << 20)
     report_reading(task, account)
     task.counters.add("kenlm/lines", num_lines)
 
 
 def _write_lines(documents: Iterable[Document], path: Path, normalise: bool) -> int:
-    """Write the lines that have words; their number."""
+    """Write the lines that have words; return their number."""
     num_lines = 0
     with path.open("w", encoding="utf-8", errors="replace") as file:
         for line in (line for document in documents for line in document.text.split("\n")):
@@ -95,22 +95,22 @@ def _write_lines(documents: Iterable[Document], path: Path, normalise: bool) -> 
 
 
 def _program(name: str, config: TrainKenlmConfig) -> str:
-    found = shutil.which(name, path=config.programs or None)
-    if found is None:
+    path = shutil.which(name, path=config.programs or None)
+    if path is None:
         raise ConfigError(
-            f"KenLM's program {name} is not there",
+            f"KenLM's program {name} was not found",
             where=config.programs or "PATH",
             fix="build it with tools/build_kenlm, then --set jobs.JOB.config.programs=FOLDER/bin",
         )
-    return found
+    return path
 
 
 def _run(command: Sequence[str]) -> None:
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode:
+    process = subprocess.run(command, capture_output=True, text=True, check=False)
+    if process.returncode:
         raise InputError(
             f"{Path(command[0]).name} failed",
             where=" ".join(command),
-            got=done.stderr.strip()[-1500:] or f"exit status {done.returncode}",
+            got=process.stderr.strip()[-1500:] or f"exit status {process.returncode}",
             fix="give it more text, memory or scratch space",
         )

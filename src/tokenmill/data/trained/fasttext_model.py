@@ -1,8 +1,8 @@
-"""fastText's classifiers: reads their files (``.bin``, ``.ftz``) and scores texts, much faster than fastText.
+"""Reads fastText classifiers (``.bin``, ``.ftz``) and scores texts, much faster than fastText.
 
 The file is mapped into memory, so all processes of a node share one copy of it. Features and scores are those
-of fastText (``fasttext_kernel``, ``fasttext_output``). Models whose loss is one-against-all or negative
-sampling are left to fastText itself.
+of fastText (``fasttext_kernel``, ``fasttext_output``). Models with one-vs-all or negative sampling loss fall
+back to the fastText package.
 
 File format, little-endian: magic and version; thirteen settings; the dictionary (sizes, words and labels each
 with count and kind, then the n-gram buckets that were kept); the input matrix, dense or product-quantised;
@@ -22,9 +22,9 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill import storage
-from tokenmill.data import fasttext_kernel as kernel
-from tokenmill.data import fasttext_output as output
 from tokenmill.data.mapped import map_file
+from tokenmill.data.trained import fasttext_kernel as kernel
+from tokenmill.data.trained import fasttext_output as output
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.native import optional
 from tokenmill.values import Place, nearest
@@ -35,7 +35,7 @@ _HIERARCHICAL, _SOFTMAX, _SUPERVISED = 1, 3, 3
 _CENTROIDS = 256
 _HEADER = struct.Struct("<ii12idiiiqq")
 """Magic, version, settings, sizes of the dictionary."""
-_MOST_DECODED = 1 << 21  # numbers; a small matrix is faster without its codes
+_MAX_DECODED_ELEMENTS = 1 << 21  # a small quantised matrix is faster when decoded
 
 
 class HasLabels(Protocol):
@@ -47,7 +47,7 @@ class HasLabels(Protocol):
 
 
 class TextModel(HasLabels, Protocol):
-    """Gives labels to texts."""
+    """A text classifier."""
 
     def best(self, text: str) -> tuple[str, float]:
         """Likeliest label and its score; ``("", 0.0)`` if the text has no feature that the model knows."""
@@ -74,48 +74,41 @@ class _Settings(NamedTuple):
     threshold: float
 
 
-class _OtherLossError(Exception):
-    """The model is sound, and not of a kind that the kernel knows."""
+class _UnsupportedLossError(Exception):
+    """The model is valid, but the kernels do not support its loss."""
 
 
 class _Cursor:
-    """Reads a mapped file from front to end.
-
-    Args:
-        file: the file's bytes.
-    """
+    """Sequential reader of a mapped file."""
 
     def __init__(self, file: kernel.Bytes) -> None:
-        self.file, self.place = file, 0
+        self.file, self.offset = file, 0
 
     def unpack(self, form: str) -> tuple[Any, ...]:
         """Values of a struct format; raises ValueError at the file's end."""
         size = struct.calcsize(form)
         try:
-            values = struct.unpack_from(form, self.file.data, self.place)
+            values = struct.unpack_from(form, self.file.data, self.offset)
         except struct.error as error:
             raise ValueError("the file is cut off") from error
-        self.place += size
+        self.offset += size
         return values
 
     def array(self, dtype: str, *shape: int) -> npt.NDArray[Any]:
         """A view of the file; raises ValueError at its end."""
         count = int(np.prod(shape))
-        if min(shape) < 0 or self.place + count * np.dtype(dtype).itemsize > len(self.file):
+        if min(shape) < 0 or self.offset + count * np.dtype(dtype).itemsize > len(self.file):
             raise ValueError("the file is cut off")
-        values = np.frombuffer(self.file, dtype, count, self.place).reshape(shape)
-        self.place += values.nbytes
+        values = np.frombuffer(self.file, dtype, count, self.offset).reshape(shape)
+        self.offset += values.nbytes
         return values
 
 
 class FastTextModel:
-    """A model with softmax or hierarchical softmax. Not to be shared between threads.
-
-    Args:
-        file: content of the model file.
+    """A softmax or hierarchical softmax model, read from the bytes of its file. Not thread-safe.
 
     Raises:
-        ValueError: it is not such a file.
+        ValueError: the file is not a valid classifier.
     """
 
     def __init__(self, file: kernel.Bytes) -> None:
@@ -127,8 +120,8 @@ class FastTextModel:
         if settings.model != _SUPERVISED:
             raise ValueError("a fastText model of word vectors, not a classifier")
         if settings.loss not in (_HIERARCHICAL, _SOFTMAX):
-            raise _OtherLossError
-        if version == _VERSIONS[0]:  # models of that time have no character n-grams, whatever they say
+            raise _UnsupportedLossError
+        if version == _VERSIONS[0]:  # this version has no character n-grams, regardless of its settings
             settings = settings._replace(max_letters=0)
         self._words, self._shape, counts = _read_dictionary(cursor, settings)
         num_words = self._shape.num_words
@@ -139,10 +132,10 @@ class FastTextModel:
         self._rows = _read_rows(cursor, settings.dim, is_quantised)
         self._output = _read_output(cursor, settings, is_quantised, counts[num_words:])
         self._cache = kernel.new_cache(settings.dim)
-        self._run = kernel.new_run(settings.dim)
+        self._run = kernel.new_scan_state(settings.dim)
         self._chains = np.zeros(max(settings.max_chain, 1), np.uint64)
         self._mean = np.zeros(settings.dim, np.float64)
-        self._end_row = _place_of(b"</s>", self._words)
+        self._end_row = _word_index(b"</s>", self._words)
         self._end = kernel.scaled_row(self._rows, self._end_row, settings.dim)
 
     def best(self, text: str) -> tuple[str, float]:
@@ -160,7 +153,7 @@ class FastTextModel:
         return dict(zip(self.labels, values.tolist(), strict=True))
 
     def _read(self, text: str) -> int:
-        """Set the mean of the rows of all features of a text; the number of features."""
+        """Store the mean feature vector of a text in ``_mean``; return the number of features."""
         data = np.frombuffer(text.encode("utf-8", "replace"), np.uint8)
         cache, run, state = self._cache, self._run, self._run.state
         run.total[:], state[:] = self._end, 0
@@ -181,11 +174,7 @@ class FastTextModel:
 
 
 class _Wrapped:
-    """A model that fastText itself scores.
-
-    Args:
-        path: local path of the model file.
-    """
+    """A model scored by the fastText package, loaded from a local path."""
 
     def __init__(self, path: str) -> None:
         fasttext = optional("fasttext.FastText", "this kind of fastText model", "classifiers")
@@ -193,18 +182,16 @@ class _Wrapped:
         self.labels = tuple(label.removeprefix(LABEL_PREFIX) for label in self._model.get_labels())
 
     def best(self, text: str) -> tuple[str, float]:
-        """Likeliest label and its score."""
         return next(iter(self._predict(text, 1).items()), ("", 0.0))
 
     def scores(self, text: str) -> dict[str, float]:
-        """Score of every label."""
         return self._predict(text, -1)
 
-    def _predict(self, text: str, most: int) -> dict[str, float]:
+    def _predict(self, text: str, top_k: int) -> dict[str, float]:
         line = text.encode("utf-8", "replace").decode().replace("\n", " ") + "\n"
         # the wrapper's own predict fails with numpy 2, the bound method does not
-        found = self._model.f.predict(line, most, 0.0, "strict")
-        return {str(label).removeprefix(LABEL_PREFIX): min(float(score), 1.0) for score, label in found}
+        predictions = self._model.f.predict(line, top_k, 0.0, "strict")
+        return {str(label).removeprefix(LABEL_PREFIX): min(float(score), 1.0) for score, label in predictions}
 
 
 @functools.lru_cache(maxsize=4)
@@ -212,7 +199,7 @@ def load_text_model(url: str) -> TextModel:
     """A fastText classifier, loaded once per process; a local file's memory is shared by all processes.
 
     Raises:
-        InputError: no model is there, or it is not readable.
+        InputError: the model is missing or unreadable.
     """
     if not storage.exists(url):
         raise InputError(
@@ -226,14 +213,14 @@ def load_text_model(url: str) -> TextModel:
         return FastTextModel(map_file(url))
     except ValueError as error:
         raise InputError("the fastText model is not readable", where=url, got=str(error)) from error
-    except _OtherLossError:
+    except _UnsupportedLossError:
         with local_file(url) as path:
             return _Wrapped(path)
 
 
 @contextlib.contextmanager
 def local_file(url: str) -> Iterator[str]:
-    """Path of a file, or of a copy if it lies on an object store: fastText opens paths alone."""
+    """Local path of a file, or of a temporary copy if it is in an object store: fastText needs a path."""
     if storage.is_local(url):
         yield str(storage.local_path(url))
         return
@@ -251,7 +238,7 @@ class Labels(NamedTuple):
 
 
 def read_labels(path: str) -> HasLabels:
-    """Labels of a local model file; the model is loaded only if the file is none of fastText's usual ones.
+    """Labels of a local model file; loads the whole model only if its dictionary cannot be parsed.
 
     Raises:
         InputError: the file is not readable.
@@ -259,7 +246,7 @@ def read_labels(path: str) -> HasLabels:
     with storage.local_path(path).open("rb") as file:
         start = file.read(_HEADER.size)
         if len(start) < _HEADER.size or start[:4] != struct.pack("<i", _MAGIC):
-            return load_text_model(path)  # says what is wrong
+            return load_text_model(path)  # raises a precise error
         *_, size, num_words, _, _, _ = _HEADER.unpack(start)
         with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
             names = list(itertools.islice(_entries(data, _HEADER.size), max(size, 0)))[max(num_words, 0) :]
@@ -267,46 +254,36 @@ def read_labels(path: str) -> HasLabels:
     return Labels(labels) if len(labels) == size - num_words else load_text_model(path)
 
 
-def _entries(data: mmap.mmap, place: int) -> Iterator[bytes]:
-    """Words and labels of a dictionary; each ends with a zero, a count of eight bytes and a kind."""
-    while (end := data.find(b"\0", place)) >= 0:
-        yield data[place:end]
-        place = end + 10
+def _entries(data: mmap.mmap, offset: int) -> Iterator[bytes]:
+    """Words and labels of a dictionary; each is followed by a NUL, an 8-byte count and a type byte."""
+    while (end := data.find(b"\0", offset)) >= 0:
+        yield data[offset:end]
+        offset = end + 10
 
 
 def check_labels(what: str, wanted: Sequence[str], model: HasLabels, place: Place) -> None:
-    """Refuse labels that a model does not have.
-
-    Args:
-        what: what its labels are.
-        wanted: names.
-        model: a model.
-        place: where the names stand.
-
-    Raises:
-        ConfigError: the model does not know one.
-    """
+    """Raise ConfigError if the model lacks a wanted label; ``what`` is the message's noun for a label."""
     for name in wanted:
         if name not in model.labels:
             raise ConfigError(
                 f"the model does not know the {what} {name!r}",
                 where=str(place),
                 expected=" ".join(sorted(model.labels)),
-                fix=nearest(name, model.labels) or "use the model's own names: of most, en is English",
+                fix=nearest(name, model.labels) or "use the model's labels; in most models, en is English",
             )
 
 
 def _read_dictionary(
     cursor: _Cursor, settings: _Settings
 ) -> tuple[kernel.Dictionary, kernel.Shape, kernel.Longs]:
-    """The dictionary, the model's numbers, and how often each word and label was seen."""
+    """The dictionary, the hyperparameters, and the count of each word and label."""
     size, num_words, num_labels, _, num_kept = cursor.unpack("<iiiqq")
     if min(size, num_words, num_labels) < 0 or num_words + num_labels != size or size > len(cursor.file):
-        raise ValueError("the dictionary's sizes do not fit each other")
+        raise ValueError("the dictionary's sizes are inconsistent")
     starts, counts = np.empty(size, np.int64), np.empty(size, np.int64)
     lengths = np.empty(size, np.int32)
-    cursor.place = kernel.read_entries(cursor.file, cursor.place, starts, lengths, counts)
-    if cursor.place < 0:
+    cursor.offset = kernel.read_entries(cursor.file, cursor.offset, starts, lengths, counts)
+    if cursor.offset < 0:
         raise ValueError("the file is cut off")
     slots = np.full(_table_size(size), -1, np.int32)
     kernel.fill_slots(cursor.file, starts, lengths, slots)
@@ -318,15 +295,7 @@ def _read_dictionary(
     bits = np.zeros(num_buckets // 8 + 1 if num_kept >= 0 else 0, np.uint8)
     kernel.fill_kept(pairs[:, 0].copy(), pairs[:, 1].copy(), kept, bits)
     prefix = np.frombuffer(LABEL_PREFIX.encode(), np.uint8)
-    words = kernel.Dictionary(
-        file=cursor.file,
-        starts=starts,
-        lengths=lengths,
-        slots=slots,
-        kept=kept,
-        kept_bits=bits,
-        label_prefix=prefix,
-    )
+    words = kernel.Dictionary(cursor.file, starts, lengths, slots, kept, kept_bits=bits, label_prefix=prefix)
     shape = kernel.Shape(
         num_words=num_words,
         num_buckets=num_buckets,
@@ -342,45 +311,47 @@ def _table_size(count: int) -> int:
     return 1 << max(4, (2 * count).bit_length())
 
 
-def _place_of(word: bytes, words: kernel.Dictionary) -> int:
+def _word_index(word: bytes, words: kernel.Dictionary) -> int:
     for index in np.flatnonzero(words.lengths == len(word)):
         if bytes(words.file[words.starts[index] : words.starts[index] + len(word)]) == word:
             return int(index)
     return -1
 
 
-def _read_rows(cursor: _Cursor, dim: int, is_quantised: bool) -> kernel.Rows:
+def _read_rows(cursor: _Cursor, dim: int, is_quantised: bool) -> kernel.FastTextMatrix:
     if not is_quantised:
         num_rows, columns = cursor.unpack("<qq")
         if columns != dim:
             raise ValueError(f"a matrix with {columns} columns instead of {dim}")
-        nothing = np.empty((0, 0), np.uint8)
-        return kernel.Rows(
+        empty = np.empty((0, 0), np.uint8)
+        return kernel.FastTextMatrix(
             dense=cursor.array("<f4", num_rows, dim),
-            codes=nothing,
+            codes=empty,
             centroids=np.empty((0, 0, 0), np.float32),
-            norm_codes=nothing.reshape(0),
+            norm_codes=empty.reshape(0),
             norms=np.empty(0, np.float32),
         )
     has_norms, num_rows, columns, num_codes = cursor.unpack("<?qqi")
     if columns != dim or num_rows < 1 or num_codes % num_rows:
-        raise ValueError("the quantised matrix's sizes do not fit each other")
+        raise ValueError("the quantised matrix's sizes are inconsistent")
     codes = cursor.array("u1", num_rows, num_codes // num_rows)
     centroids = _read_quantiser(cursor)
     if len(centroids) != codes.shape[1]:
-        raise ValueError("the quantised matrix's sizes do not fit each other")
+        raise ValueError("the quantised matrix's sizes are inconsistent")
     norm_codes = cursor.array("u1", num_rows if has_norms else 0)
     norms = _read_quantiser(cursor).reshape(-1) if has_norms else np.empty(0, np.float32)
     dense = np.empty((0, dim), np.float32)
-    rows = kernel.Rows(dense=dense, codes=codes, centroids=centroids, norm_codes=norm_codes, norms=norms)
-    return rows._replace(dense=_decode(rows, dim)) if num_rows * dim <= _MOST_DECODED else rows
+    rows = kernel.FastTextMatrix(
+        dense=dense, codes=codes, centroids=centroids, norm_codes=norm_codes, norms=norms
+    )
+    return rows._replace(dense=_decode(rows, dim)) if num_rows * dim <= _MAX_DECODED_ELEMENTS else rows
 
 
 def _read_quantiser(cursor: _Cursor) -> npt.NDArray[np.float32]:
     """Centroids [parts, 256, part size] of a product quantiser; a shorter last part is filled with 0."""
     dim, parts, size, last = cursor.unpack("<iiii")
     if min(dim, parts, size, last) < 1 or (parts - 1) * size + last != dim:
-        raise ValueError("the quantiser's sizes do not fit each other")
+        raise ValueError("the quantiser's sizes are inconsistent")
     values = cursor.array("<f4", dim * _CENTROIDS)
     centroids = np.zeros((parts, _CENTROIDS, size), np.float32)
     split = (parts - 1) * _CENTROIDS * size
@@ -391,27 +362,27 @@ def _read_quantiser(cursor: _Cursor) -> npt.NDArray[np.float32]:
 
 def _read_output(
     cursor: _Cursor, settings: _Settings, is_quantised: bool, counts: kernel.Longs
-) -> output.Output:
+) -> output.FastTextOutput:
     (is_output_quantised,) = cursor.unpack("<?")
     rows = _read_rows(cursor, settings.dim, is_quantised and is_output_quantised)
     dense = np.array(rows.dense) if len(rows.dense) else _decode(rows, settings.dim)
     if len(dense) < len(counts):
         raise ValueError("the output matrix has too few rows")
     if settings.loss == _SOFTMAX or len(counts) < 2:
-        nothing = np.empty(0, np.int32)
-        return output.Output(rows=dense, left=nothing, right=nothing)
+        empty = np.empty(0, np.int32)
+        return output.FastTextOutput(rows=dense, left=empty, right=empty)
     left, right = _huffman_tree(counts.tolist())
-    return output.Output(rows=dense, left=left, right=right)
+    return output.FastTextOutput(rows=dense, left=left, right=right)
 
 
-def _decode(rows: kernel.Rows, dim: int) -> kernel.Floats:
+def _decode(rows: kernel.FastTextMatrix, dim: int) -> kernel.Floats:
     parts = np.arange(rows.codes.shape[1])
     dense = rows.centroids[parts, rows.codes].reshape(len(rows.codes), -1)[:, :dim]
     return np.array(dense * rows.norms[rows.norm_codes][:, None] if len(rows.norm_codes) else dense)
 
 
 def _huffman_tree(counts: list[int]) -> tuple[kernel.Ints, kernel.Ints]:
-    """Children of every node as fastText builds its tree: from counts in falling order, leaves first."""
+    """Children of each node of fastText's tree, built from descending counts; leaves come first."""
     size = len(counts)
     left, right = np.full(2 * size - 1, -1, np.int32), np.full(2 * size - 1, -1, np.int32)
     weights = [*counts, *[10**15] * (size - 1)]

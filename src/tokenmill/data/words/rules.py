@@ -1,11 +1,8 @@
-"""How a chunk between white space is cut into words: the rules of spaCy's English tokenizer, version 3.
+"""Reference implementation of spaCy 3's English tokenizer rules, as regular expressions.
 
-A chunk that is a known contraction, abbreviation or emoticon is taken as such. Otherwise prefixes and
-suffixes are taken off until nothing changes; what is left is a known form, a URL, or cut at its infixes. At
-the end, neighbours that together are a known form become that form.
-
-Characters, units and exceptions are a table of facts, ``english_words.json``. This module says the rules in
-regular expressions, and ``word_table`` says them again in machine code, for all but rare chunks.
+A known contraction, abbreviation or emoticon has a fixed split. From any other chunk, prefixes and suffixes
+are stripped until nothing changes; the remaining core is a known form, a URL, or is split at its infixes.
+Finally, adjacent words that make up a known form are merged into it.
 
 Honnibal et al., spaCy; its documentation, "Linguistic features: how spaCy's tokenizer works".
 """
@@ -16,8 +13,8 @@ import re
 from pathlib import Path
 from typing import Any
 
-LONGEST_CHUNK = 1024
-"""Bytes of UTF-8; what is longer between white space is no word, and is cut at this length first."""
+MAX_CHUNK_BYTES = 1024
+"""Longer chunks of UTF-8 are first cut into pieces of this size."""
 
 _TERMINALS = (  # Unicode property Sentence_Terminal
     "!.?"
@@ -38,18 +35,18 @@ SENTENCE_ENDS = frozenset(
     for first, last in re.findall("(.)(?:-(.))?", _TERMINALS)
     for code in range(ord(first), ord(last or first) + 1)
 )
-"""Characters that end a sentence, as Unicode has them."""
+"""Unicode's sentence terminals."""
 
-FACTS: dict[str, Any] = json.loads(Path(__file__).with_name("english_words.json").read_text(encoding="utf-8"))
-"""The table of characters, units and exceptions."""
-EXCEPTIONS: dict[str, tuple[str, ...]] = {chunk: tuple(words) for chunk, words in FACTS["exceptions"].items()}
-"""Chunks with words of their own."""
-SENTENCE_MARKS = frozenset(FACTS["sentence_ends"])
-"""Words after which spaCy's rule lets a sentence end: fewer than Unicode's."""
+SPACY: dict[str, Any] = json.loads(Path(__file__).with_name("english_words.json").read_text(encoding="utf-8"))
+"""spaCy's character classes, units and exceptions."""
+EXCEPTIONS: dict[str, tuple[str, ...]] = {chunk: tuple(words) for chunk, words in SPACY["exceptions"].items()}
+"""Chunk -> its fixed split into words."""
+SENTENCE_MARKS = frozenset(SPACY["sentence_ends"])
+"""Sentence terminals of spaCy's rule: fewer than Unicode's."""
 
-_LETTER, _LOWER, _UPPER = FACTS["letters"], FACTS["lower"], FACTS["upper"]
-_QUOTES, _PUNCTUATION, _ICONS = FACTS["quotes"], FACTS["punctuation"], FACTS["icons"]
-_UNITS, _CURRENCY, _HYPHENS = FACTS["units"], FACTS["currency"], FACTS["hyphens"]
+_LETTER, _LOWER, _UPPER = SPACY["letters"], SPACY["lower"], SPACY["upper"]
+_QUOTES, _PUNCTUATION, _ICONS = SPACY["quotes"], SPACY["punctuation"], SPACY["icons"]
+_UNITS, _CURRENCY, _HYPHENS = SPACY["units"], SPACY["currency"], SPACY["hyphens"]
 
 PREFIX = rf"§|%|=|[—–]|\+(?![0-9])|{_PUNCTUATION}|\.\.+|[{_QUOTES}]|{_CURRENCY}|[{_ICONS}]"
 SUFFIX = (
@@ -64,7 +61,7 @@ INFIX = (
     rf"|(?<=[{_LETTER}0-9])[:<>=/](?=[{_LETTER}])"
 )
 _LABEL = r"(?:[A-Za-z0-9\u00a1-\uffff][A-Za-z0-9\u00a1-\uffff_-]{0,62})?[A-Za-z0-9\u00a1-\uffff]\."
-_ADDRESS = (  # not of private networks
+_ADDRESS = (  # excludes private networks
     r"(?!(?:10|127)(?:\.\d{1,3}){3})(?!(?:169\.254|192\.168)(?:\.\d{1,3}){2})"
     r"(?!172\.(?:1[6-9]|2\d|3[0-1])(?:\.\d{1,3}){2})(?:[1-9]\d?|1\d\d|2[01]\d|22[0-3])"
     r"(?:\.(?:1?\d{1,2}|2[0-4]\d|25[0-5])){2}\.(?:[1-9]\d?|1\d\d|2[0-4]\d|25[0-4])"
@@ -74,28 +71,28 @@ URL = (
     r"(?::\d{2,5})?(?:[/?#]\S*)?\Z"
 )
 Span = tuple[int, int]
-_LONGEST_SUFFIX = 12  # but for dots
+_MAX_SUFFIX_LENGTH = 12  # not counting dots
 
 
-class Rules:
-    """The rules, compiled."""
+class RegexRules:
+    """Splits chunks with the regular expressions."""
 
     def __init__(self) -> None:
         self._prefix, self._suffix = re.compile(PREFIX), re.compile(SUFFIX)
         self._infix, self._url = re.compile(INFIX), re.compile(URL)
         self.joined = {
-            self._cut(known, {}): words for known, words in EXCEPTIONS.items() if self._cuts(known)
+            self._cut(known, {}): words for known, words in EXCEPTIONS.items() if self._would_split(known)
         }
-        """Words -> the known form that they become as neighbours."""
-        self._most_joined = max(map(len, self.joined))
+        """Adjacent words -> the known form that they merge into."""
+        self._max_joined = max(map(len, self.joined))
 
     def split(self, chunk: str) -> tuple[str, ...]:
-        """Words of a chunk that is not too long."""
+        """Words of a chunk of at most MAX_CHUNK_BYTES bytes."""
         if chunk in EXCEPTIONS:
             return EXCEPTIONS[chunk]
         return self._join(self._cut(chunk, EXCEPTIONS))
 
-    def _cuts(self, known: str) -> bool:
+    def _would_split(self, known: str) -> bool:
         return bool(self._prefix.match(known) or self._infix.search(known) or self._suffix.search(known))
 
     def _cut(self, chunk: str, known: dict[str, tuple[str, ...]]) -> tuple[str, ...]:
@@ -113,7 +110,7 @@ class Rules:
                 prefixes.append(core[:head])
                 return core[head:], prefixes, suffixes
             rest = core[head:]
-            suffix = self._suffix.search(rest, max(len(rest.rstrip(".")) - _LONGEST_SUFFIX, 0))
+            suffix = self._suffix.search(rest, max(len(rest.rstrip(".")) - _MAX_SUFFIX_LENGTH, 0))
             tail = head + suffix.start() if suffix else len(core)
             if suffix and core[:tail] in known:
                 suffixes.append(core[tail:])
@@ -142,42 +139,38 @@ class Rules:
         return (*words, core[start:]) if start < len(core) else tuple(words)
 
     def _join(self, words: tuple[str, ...]) -> tuple[str, ...]:
-        """Replace neighbours by the known form they are; the longest first, then the first."""
+        """Merge adjacent words into known forms: longest first, then leftmost."""
         spans = [
             (start, end)
             for start in range(len(words))
-            for end in range(start + 1, min(start + self._most_joined, len(words)) + 1)
+            for end in range(start + 1, min(start + self._max_joined, len(words)) + 1)
             if words[start:end] in self.joined
         ]
         if not spans:
             return words
         chosen: dict[int, int] = {}
         taken: set[int] = set()
-        for start, end in sorted(spans, key=_longest_first):
+        for start, end in sorted(spans, key=lambda span: (span[0] - span[1], span[0])):
             if start not in taken and end - 1 not in taken:
                 chosen[start] = end
             taken.update(range(start, end))
-        found: list[str] = []
-        place = 0
-        while place < len(words):
-            end = chosen.get(place, place + 1)
-            found += self.joined[words[place:end]] if place in chosen else words[place:end]
-            place = end
-        return tuple(found)
-
-
-def _longest_first(span: Span) -> Span:
-    return span[0] - span[1], span[0]
+        merged: list[str] = []
+        index = 0
+        while index < len(words):
+            end = chosen.get(index, index + 1)
+            merged += self.joined[words[index:end]] if index in chosen else words[index:end]
+            index = end
+        return tuple(merged)
 
 
 @functools.lru_cache(maxsize=1)
-def rules() -> Rules:
-    """The rules, compiled at their first use."""
-    return Rules()
+def rules() -> RegexRules:
+    """The shared instance, built on first use."""
+    return RegexRules()
 
 
 def split_chunk(chunk: str) -> tuple[str, ...]:
-    """Words of a text without white space.
+    """Words of a text without whitespace.
 
     >>> split_chunk("(don't:)")
     ('(', 'do', "n't", ':)')
@@ -187,19 +180,19 @@ def split_chunk(chunk: str) -> tuple[str, ...]:
     if chunk.isascii() and chunk.isalpha():
         return (chunk,)
     data = chunk.encode("utf-8", "surrogatepass")
-    if len(data) <= LONGEST_CHUNK:
+    if len(data) <= MAX_CHUNK_BYTES:
         return rules().split(chunk)
     return tuple(word for piece in pieces(data) for word in rules().split(piece))
 
 
 def pieces(data: bytes) -> list[str]:
-    """A long chunk of UTF-8 cut at LONGEST_CHUNK bytes, or at the character that ends after them."""
-    found: list[str] = []
+    """Cut UTF-8 every MAX_CHUNK_BYTES bytes, rounding up to a character boundary."""
+    parts: list[str] = []
     start = 0
     while start < len(data):
-        end = min(start + LONGEST_CHUNK, len(data))
+        end = min(start + MAX_CHUNK_BYTES, len(data))
         while end < len(data) and data[end] & 0xC0 == 0x80:
             end += 1
-        found.append(data[start:end].decode("utf-8", "surrogatepass"))
+        parts.append(data[start:end].decode("utf-8", "surrogatepass"))
         start = end
-    return found
+    return parts

@@ -1,8 +1,8 @@
-"""Trains classifiers of fastText's kind and writes them in fastText's format.
+"""Trains fastText classifiers deterministically and writes them in fastText's format.
 
-fastText trains with threads that overwrite each other, so two runs differ, and builds of its package are in
-use that cannot train at all. This is its algorithm, one example after another: the mean of the rows of a
-text's features, softmax, and steps along the gradient whose length falls to zero.
+fastText's training threads race, so two runs differ, and some builds of its package cannot train at all. This
+is the same algorithm in one thread: mean of the feature rows, softmax, and SGD with a learning rate that
+decays to zero.
 
 Joulin et al. 2016, "Bag of Tricks for Efficient Text Classification", arXiv 1607.01759, section 2.
 """
@@ -15,9 +15,9 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.data import fasttext_kernel as kernel
 from tokenmill.data.document import Sink
-from tokenmill.data.fasttext_model import LABEL_PREFIX
+from tokenmill.data.trained import fasttext_kernel as kernel
+from tokenmill.data.trained.fasttext_model import LABEL_PREFIX
 from tokenmill.native import compiled
 
 END = b"</s>"
@@ -30,9 +30,9 @@ class ModelShape:
     """Shape of a classifier."""
 
     dim: int = 32
-    """Length of a vector."""
+    """Embedding size."""
     num_buckets: int = 500_000
-    """Rows that n-grams share by their hash."""
+    """Hash buckets for n-grams."""
     max_chain: int = 2
     """Longest n-gram of words."""
     min_letters: int = 0
@@ -42,14 +42,14 @@ class ModelShape:
 
 
 def tokens_of(text: str) -> list[bytes]:
-    """Words of a text as fastText cuts them, but for those that it would take for an end or a label."""
+    """Words as fastText splits them, except those that it would read as an end of line or a label."""
     words = text.encode("utf-8", "replace").replace(b"\0", b" ").split()
     prefix = LABEL_PREFIX.encode()
     return [word for word in words if word != END and not word.startswith(prefix)]
 
 
 def vocabulary(texts: Iterable[str], min_count: int) -> list[tuple[bytes, int]]:
-    """Words that are seen often enough and how often, the most frequent first; the line's end among them."""
+    """Words with at least ``min_count`` occurrences, and END, with their counts; most frequent first."""
     counts: Counter[bytes] = Counter()
     for text in texts:
         counts.update(tokens_of(text))
@@ -59,52 +59,39 @@ def vocabulary(texts: Iterable[str], min_count: int) -> list[tuple[bytes, int]]:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Weights:
-    """A classifier."""
+class FastTextWeights:
+    """Parameters of a classifier."""
 
     shape: ModelShape
-    """Its shape."""
     words: Sequence[tuple[bytes, int]]
-    """Words and how often they were seen."""
+    """Words and their counts."""
     labels: Sequence[tuple[str, int]]
-    """Labels without prefix and how often they were seen, the most frequent first."""
+    """Labels without prefix and their counts, most frequent first."""
     rows: kernel.Floats
     """[words + buckets, dim]: vectors of the features."""
     outputs: kernel.Floats
     """[labels, dim]: vectors of the labels."""
 
     def write(self, sink: Sink, loss: str = "softmax") -> None:
-        """Write the model as fastText writes it.
-
-        Args:
-            sink: where to.
-            loss: name of the loss, as fastText calls it.
-        """
+        """Write the model in fastText's format; ``loss`` is a key of LOSSES."""
         shape = self.shape
         sink.write(struct.pack("<ii", _MAGIC, _VERSION))
-        numbers = [shape.dim, 5, 1, 1, 5, shape.max_chain, LOSSES[loss], _SUPERVISED]
-        letters = [shape.num_buckets, shape.min_letters, shape.max_letters]
-        sink.write(struct.pack("<12id", *numbers, *letters, 100, 1e-4))
+        settings = [shape.dim, 5, 1, 1, 5, shape.max_chain, LOSSES[loss], _SUPERVISED]
+        ngrams = [shape.num_buckets, shape.min_letters, shape.max_letters]
+        sink.write(struct.pack("<12id", *settings, *ngrams, 100, 1e-4))
         total = sum(count for _, count in self.words)
         num_words, num_labels = len(self.words), len(self.labels)
         sink.write(struct.pack("<iiiqq", num_words + num_labels, num_words, num_labels, total, -1))
         sink.write(b"".join(word + struct.pack("<bqb", 0, count, 0) for word, count in self.words))
-        labels = [(LABEL_PREFIX + label).encode() for label, _ in self.labels]
-        counts = [count for _, count in self.labels]
-        named = zip(labels, counts, strict=True)
-        sink.write(b"".join(label + struct.pack("<bqb", 0, count, 1) for label, count in named))
+        for label, count in self.labels:
+            sink.write((LABEL_PREFIX + label).encode() + struct.pack("<bqb", 0, count, 1))
         for matrix in (self.rows, self.outputs):
             sink.write(struct.pack("<?qq", False, *matrix.shape))
             sink.write(np.ascontiguousarray(matrix, "<f4").tobytes())
 
 
 class Features:
-    """Turns texts into the rows of their features.
-
-    Args:
-        words: the vocabulary.
-        shape: the model's shape.
-    """
+    """Maps texts to the row indices of their features, given the vocabulary ``words``."""
 
     def __init__(self, words: Sequence[tuple[bytes, int]], shape: ModelShape) -> None:
         text = b"".join(word for word, _ in words)
@@ -146,25 +133,25 @@ def train_epoch(
     labels: kernel.Longs,
     rates: kernel.Doubles,
 ) -> float:
-    """One pass over the examples (E); their mean loss in nats before each step.
+    """Run one epoch over E examples; return the mean loss in nats, measured before each update.
 
     Args:
-        rows: [R, dim]: vectors of the features; changed.
-        outputs: [L, dim]: vectors of the labels; changed.
-        features: F: rows of all examples' features.
-        ends: E: where each example's features end.
-        labels: E: label of each.
-        rates: E: step length at each.
+        rows: [R, dim]: feature vectors; updated in place.
+        outputs: [L, dim]: label vectors; updated in place.
+        features: F: row indices of all examples, concatenated.
+        ends: E: end of each example in ``features``.
+        labels: E: label indices.
+        rates: E: learning rates.
     """
     dim = rows.shape[1]
-    mean, slope = np.empty(dim, np.float32), np.empty(dim, np.float32)
+    mean, gradient = np.empty(dim, np.float32), np.empty(dim, np.float32)
     scores = np.empty(len(outputs), np.float32)
     loss, start = 0.0, 0
     for example in range(len(ends)):
         used = features[start : ends[example]]
         start = ends[example]
         mean[:] = 0
-        slope[:] = 0
+        gradient[:] = 0
         for row in used:
             mean += rows[row]
         mean /= np.float32(len(used))
@@ -174,11 +161,11 @@ def train_epoch(
         scores /= scores.sum()
         loss -= np.log(scores[labels[example]] + 1e-10)
         for label in range(len(outputs)):
-            wanted = 1.0 if label == labels[example] else 0.0
-            step = np.float32(rates[example] * (wanted - scores[label]))
-            slope += step * outputs[label]
+            target = 1.0 if label == labels[example] else 0.0
+            step = np.float32(rates[example] * (target - scores[label]))
+            gradient += step * outputs[label]
             outputs[label] += step * mean
-        slope /= np.float32(len(used))
+        gradient /= np.float32(len(used))
         for row in used:
-            rows[row] += slope
+            rows[row] += gradient
     return loss / len(ends)

@@ -11,9 +11,9 @@ import numpy as np
 import orjson
 import pytest
 
-from tokenmill.data import fasttext_kernel as kernel
-from tokenmill.data.fasttext_model import FastTextModel, _Wrapped, load_text_model, read_labels
-from tokenmill.data.fasttext_training import ModelShape, Weights
+from tokenmill.data.trained import fasttext_kernel as kernel
+from tokenmill.data.trained.fasttext_model import FastTextModel, _Wrapped, load_text_model, read_labels
+from tokenmill.data.trained.fasttext_training import FastTextWeights, ModelShape
 from tokenmill.errors import InputError
 
 ODD = [
@@ -47,7 +47,7 @@ def make(
         labels += [(f"label{index}", 300 - index) for index in range(295)]
     draw = np.random.default_rng(5)
     size = len(words) + shapes.num_buckets
-    weights = Weights(
+    weights = FastTextWeights(
         shape=shapes,
         words=[(word.encode(), 90 - index) for index, word in enumerate(words)],
         labels=labels,
@@ -130,7 +130,7 @@ def test_the_cache_changes_nothing(shared_data: Path) -> None:
     file = np.fromfile(shared_data / "lid" / "lid.176.ftz", np.uint8)
     known, fresh = FastTextModel(file), FastTextModel(file)
     fresh._cache = kernel.new_cache(16, most_bytes=1)  # begins anew all the time
-    fresh._run = kernel.new_run(16, most_chunks=3)  # stops all the time
+    fresh._run = kernel.new_scan_state(16, most_chunks=3)  # stops all the time
     text = " ".join(f"word{index % 700} Wort, mot{index}" for index in range(2000))
     assert known.scores(text) == known.scores(text) == fresh.scores(text)
     assert fresh.best(text) == known.best(text)

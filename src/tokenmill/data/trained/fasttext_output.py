@@ -6,19 +6,15 @@ Joulin et al. 2016, "Bag of Tricks for Efficient Text Classification", arXiv 160
 from typing import NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 
+from tokenmill.data.trained.fasttext_kernel import Doubles, Floats, Ints
 from tokenmill.native import compiled, compiled_lean
 
-Ints = npt.NDArray[np.int32]
-Floats = npt.NDArray[np.float32]
-Doubles = npt.NDArray[np.float64]
-
-_TINY = 1e-5  # fastText adds it before every logarithm
+_EPSILON = 1e-5  # fastText adds it before every logarithm
 
 
-class Output(NamedTuple):
-    """What turns a text's vector into scores of labels (L)."""
+class FastTextOutput(NamedTuple):
+    """Maps a text's vector to the scores of L labels."""
 
     rows: Floats
     """[L, dim] for softmax; [L - 1, dim], inner nodes, for hierarchical softmax."""
@@ -31,44 +27,34 @@ class Output(NamedTuple):
 @compiled_lean
 def _dot(rows: Floats, row: int, mean: Doubles) -> float:
     total = 0.0
-    for place in range(len(mean)):
-        total += rows[row, place] * mean[place]
+    for column in range(len(mean)):
+        total += rows[row, column] * mean[column]
     return total
 
 
 @compiled
-def label_scores(output: Output, mean: Doubles) -> Doubles:
-    """Score of every label: its probability, with fastText's small excess.
-
-    Args:
-        output: what turns a vector into scores.
-        mean: [dim]: the text's vector.
-    """
+def label_scores(output: FastTextOutput, mean: Doubles) -> Doubles:
+    """Probability of each label, with fastText's epsilon added, for a text's vector ``mean`` [dim]."""
     if len(output.left) == 0:
         values = np.empty(len(output.rows), np.float64)
         for label in range(len(values)):
             values[label] = _dot(output.rows, label, mean)
         values = np.exp(values - values.max())
-        scores: Doubles = values / values.sum() + _TINY
+        scores: Doubles = values / values.sum() + _EPSILON
         return scores
     num_labels = (len(output.left) + 1) // 2
     logs = np.zeros(len(output.left), np.float64)
     for node in range(len(output.left) - 1, num_labels - 1, -1):  # children come before their parents
         right = 1.0 / (1.0 + np.exp(-_dot(output.rows, node - num_labels, mean)))
-        logs[output.left[node]] = logs[node] + np.log(1.0 - right + _TINY)
-        logs[output.right[node]] = logs[node] + np.log(right + _TINY)
+        logs[output.left[node]] = logs[node] + np.log(1.0 - right + _EPSILON)
+        logs[output.right[node]] = logs[node] + np.log(right + _EPSILON)
     leaves: Doubles = np.exp(logs[:num_labels])
     return leaves
 
 
 @compiled
-def best_label(output: Output, mean: Doubles) -> tuple[int, float]:
-    """Label with the highest score, and the score.
-
-    Args:
-        output: what turns a vector into scores.
-        mean: [dim]: the text's vector.
-    """
+def best_label(output: FastTextOutput, mean: Doubles) -> tuple[int, float]:
+    """Index and score of the best label for a text's vector ``mean`` [dim]."""
     if len(output.left) == 0:
         scores = label_scores(output, mean)
         label = int(scores.argmax())
@@ -77,7 +63,7 @@ def best_label(output: Output, mean: Doubles) -> tuple[int, float]:
     nodes, logs = np.empty(len(output.left), np.int64), np.empty(len(output.left), np.float64)
     nodes[0], logs[0] = len(output.left) - 1, 0.0
     depth, best, best_log = 1, -1, -np.inf
-    while depth > 0:  # a branch that is already less likely than the best leaf is not entered
+    while depth > 0:  # depth first, pruning branches less likely than the best leaf
         depth -= 1
         node, log = nodes[depth], logs[depth]
         if log <= best_log:
@@ -89,6 +75,6 @@ def best_label(output: Output, mean: Doubles) -> tuple[int, float]:
         for turn in range(2):  # the likelier child is put on top
             goes_right = (turn == 1) == (right > 0.5)
             nodes[depth] = output.right[node] if goes_right else output.left[node]
-            logs[depth] = log + np.log((right if goes_right else 1.0 - right) + _TINY)
+            logs[depth] = log + np.log((right if goes_right else 1.0 - right) + _EPSILON)
             depth += 1
     return best, float(np.exp(best_log))

@@ -1,4 +1,4 @@
-"""Counts the words of documents to the table that ``filters.unigram`` reads."""
+"""Job that builds the word frequency table for ``filters.unigram``."""
 
 from collections import Counter
 from dataclasses import dataclass, field
@@ -16,19 +16,19 @@ FILE_NAME = "unigrams.csv"
 
 @dataclass(frozen=True, kw_only=True)
 class TrainUnigramConfig:
-    """Settings of the counting."""
+    """Word counting options."""
 
     reader: ReaderConfig = field(default_factory=ReaderConfig)
-    """How input files become documents."""
+    """Reader options."""
     min_count: int = 2
-    """Fewest occurrences of a word of the table."""
+    """Minimum count of a word in the table."""
     most_words: int = 1_000_000
-    """Words of the table, the most frequent ones."""
+    """Maximum number of words in the table; the most frequent are kept."""
 
 
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("unigrams",)))
 def run(config: TrainUnigramConfig, task: Task) -> None:
-    """Entry: words of all documents in lower case and how often they occur (sharding mode whole).
+    """Entry: count the lower-cased words of all documents (sharding mode whole).
 
     Raises:
         InputError: no word occurs often enough.

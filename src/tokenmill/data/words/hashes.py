@@ -1,6 +1,6 @@
-"""Hashes of chunks and words, and where a chunk ends, in machine code.
+"""Kernels that find chunk boundaries and compute 64-bit hashes of chunks and words.
 
-All are 64 bits. A word's can be joined: ``hash(ab) = hash(a) * HASH_BASE ** len(b) + hash(b)``.
+Word hashes are joinable: ``hash(ab) = hash(a) * HASH_BASE ** len(b) + hash(b)``.
 
 FNV-1a: Fowler, Noll and Vo, IETF draft-eastlake-fnv; final mixing: Steele et al. 2014, "Fast splittable
 pseudorandom number generators", OOPSLA.
@@ -11,14 +11,14 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.data.word_rules import LONGEST_CHUNK
+from tokenmill.data.words.rules import MAX_CHUNK_BYTES
 from tokenmill.native import compiled_lean
 
 Hashes = npt.NDArray[np.uint64]
 Ints = npt.NDArray[np.int32]
 Bytes = npt.NDArray[np.uint8]
-Whole = int | np.integer[Any]
-"""Machine code does not tell them apart."""
+Integer = int | np.integer[Any]
+"""Numba does not distinguish the two."""
 
 HASH_BASE = 0x9E3779B97F4A7C15
 SEED, PRIME, ONE = np.uint64(0xCBF29CE484222325), np.uint64(0x100000001B3), np.uint64(1)
@@ -28,7 +28,7 @@ _S29, _S32, _S27 = np.uint64(29), np.uint64(32), np.uint64(27)
 
 
 BLANKS = np.zeros(256, np.uint8)
-"""Bytes of the white space character that a byte begins, or may begin."""
+"""First byte -> width in bytes of the whitespace character that it may begin; ``kinds`` in kernels."""
 BLANKS[[*range(0x09, 0x0E), *range(0x1C, 0x21)]] = 1
 BLANKS[0xC2] = 2
 BLANKS[[0xE1, 0xE2, 0xE3]] = 3
@@ -40,8 +40,8 @@ def codes_of(text: str) -> Ints:
 
 
 @compiled_lean
-def blank_width(data: Bytes, place: Whole) -> int:
-    """Bytes of the white space character at a place; 0 if there is none. As Python's ``str.isspace``."""
+def blank_width(data: Bytes, place: Integer) -> int:
+    """Bytes of the whitespace character at an offset; 0 if there is none. As Python's ``str.isspace``."""
     byte = data[place]
     if byte <= 0x20:
         return 1 if byte == 0x20 or 0x09 <= byte <= 0x0D or 0x1C <= byte <= 0x1F else 0
@@ -56,7 +56,7 @@ def blank_width(data: Bytes, place: Whole) -> int:
 
 @compiled_lean
 def skip_blanks(data: Bytes, place: int) -> int:
-    """The first place from this one on that is not white space."""
+    """Offset of the next character that is not whitespace."""
     while place < len(data):
         width = blank_width(data, place)
         if width == 0:
@@ -66,7 +66,7 @@ def skip_blanks(data: Bytes, place: int) -> int:
 
 
 @compiled_lean
-def mixed(value: np.uint64) -> np.uint64:
+def mix_hash(value: np.uint64) -> np.uint64:
     """A hash whose every bit depends on every bit of the value; never 0."""
     value = (value ^ (value >> _S32)) * _MIX_1
     value = (value ^ (value >> _S29)) * _MIX_2
@@ -76,24 +76,18 @@ def mixed(value: np.uint64) -> np.uint64:
 
 @compiled_lean
 def chunk_end(data: Bytes, place: int, kinds: Bytes) -> tuple[int, np.uint64]:
-    """Where the chunk that begins at a place ends, and its hash.
-
-    Args:
-        data: UTF-8.
-        place: of the first byte.
-        kinds: [256]: bytes of the white space character that a byte begins, or may begin; see BLANKS.
-    """
-    value, last = SEED, min(len(data), place + LONGEST_CHUNK)
+    """End offset and hash of the chunk of UTF-8 that begins at ``place``; ``kinds`` is BLANKS."""
+    value, last = SEED, min(len(data), place + MAX_CHUNK_BYTES)
     while place < last:
         byte = data[place]
         if kinds[byte] and (kinds[byte] == 1 or blank_width(data, place) > 0):
-            return place, mixed(value)
+            return place, mix_hash(value)
         value = (value ^ np.uint64(byte)) * PRIME
         place += 1
     while place < len(data) and data[place] & 0xC0 == 0x80:
         value = (value ^ np.uint64(data[place])) * PRIME
         place += 1
-    return place, mixed(value)
+    return place, mix_hash(value)
 
 
 @compiled_lean
@@ -104,26 +98,26 @@ def hash_codes(codes: Ints) -> np.uint64:
 
 @compiled_lean
 def hash_span(codes: Ints, start: int, end: int) -> np.uint64:
-    """Hash of some of the code points; never 0."""
+    """Hash of the code points [start, end); never 0."""
     value = SEED
-    for place in range(start, end):
-        value = (value ^ np.uint64(codes[place])) * PRIME
-    return mixed(value)
+    for pos in range(start, end):
+        value = (value ^ np.uint64(codes[pos])) * PRIME
+    return mix_hash(value)
 
 
 @compiled_lean
-def joinable(codes: Ints, start: int, end: int) -> tuple[np.uint64, np.uint64]:
+def joinable_hash(codes: Ints, start: int, end: int) -> tuple[np.uint64, np.uint64]:
     """Joinable hash of the code points [start, end), and HASH_BASE to the power of their number."""
     value, power = np.uint64(0), ONE
-    for place in range(start, end):
-        value = value * _BASE + mixed(np.uint64(codes[place]) + _BASE)
+    for pos in range(start, end):
+        value = value * _BASE + mix_hash(np.uint64(codes[pos]) + _BASE)
         power *= _BASE
     return value, power
 
 
 @compiled_lean
-def place_of(codes: Ints, start: int, end: int, keys: Hashes) -> Whole:
-    """Place of the text [start, end) in an open-addressed set of hashes, or -1."""
+def find_slot(codes: Ints, start: int, end: int, keys: Hashes) -> Integer:
+    """Slot of the text [start, end) in an open-addressed set of hashes, or -1."""
     key = hash_span(codes, start, end)
     mask = np.uint64(len(keys) - 1)
     slot = key & mask

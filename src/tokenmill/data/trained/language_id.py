@@ -27,7 +27,7 @@ ARCHIVE = Archive(
 )
 
 
-def cached() -> Path:
+def cache_path() -> Path:
     """Path of the model in the user's cache folder; it need not exist."""
     folder = variable("XDG_CACHE_HOME")
     return (Path(folder) if folder else Path.home() / ".cache") / "tokenmill" / FILE_NAME
@@ -44,7 +44,7 @@ def obtain(*, is_needed: bool = True, setting: str = "model_path") -> bool:
         InputError: it cannot be downloaded, or its checksum is wrong.
         StorageError: the cache folder cannot be written.
     """
-    target = cached()
+    target = cache_path()
     if target.exists() and storage.sha256_of(str(target)) == SHA256:
         return True
     try:
@@ -66,9 +66,9 @@ def _download(target: Path) -> None:
         target.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(prefix="download-", dir=target.parent) as scratch:
             with zipfile.ZipFile(obtain_archive(ARCHIVE, Path(scratch))) as wheel:
-                fresh = Path(wheel.extract(MEMBER, scratch))
-            if (found := storage.sha256_of(str(fresh))) != SHA256:
-                raise InputError("wrong checksum", where=MEMBER, expected=SHA256, got=found)
-            os.replace(fresh, target)  # atomic, since other processes may do the same now
+                extracted = Path(wheel.extract(MEMBER, scratch))
+            if (checksum := storage.sha256_of(str(extracted))) != SHA256:
+                raise InputError("wrong checksum", where=MEMBER, expected=SHA256, got=checksum)
+            os.replace(extracted, target)  # atomic, since other processes may do the same now
     except OSError as error:
         raise StorageError("the cache folder cannot be written", where=str(target), got=str(error)) from error

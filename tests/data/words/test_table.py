@@ -1,4 +1,4 @@
-"""The rules in machine code against the same rules as regular expressions."""
+"""The compiled word rules against their reference, the regular expressions."""
 
 import gzip
 import importlib
@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tokenmill.data import words as module
-from tokenmill.data.word_rules import EXCEPTIONS, LONGEST_CHUNK, split_chunk
 from tokenmill.data.words import Lexicon, lexicon, normalise, split_words, word_hash
+from tokenmill.data.words.rules import EXCEPTIONS, MAX_CHUNK_BYTES, split_chunk
 
 ALPHABETS = (
     "abAB19.,:;'\"()-–—…/+$%=<>@#&*^~_|\\°CF’s€km8DO0pxv[]{}!?",
@@ -53,6 +53,14 @@ def test_random_chunks(alphabet: str) -> None:
     assert words.normal_hashes.tolist() == [int(module.hash_codes(module.codes_of(word))) for word in normals]
 
 
+def test_ordinary_chunks_do_not_fall_back_to_the_reference(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the tests here would compare the reference with itself."""
+    text = "(don't:) U.S. $5.50, 20km. well-known www.example.com/a me@x.org Zoë's…"
+    expected = list(map(len, split_words(text)))
+    monkeypatch.setattr(module, "split_chunk", None)
+    assert Lexicon().words(text).lengths.tolist() == expected
+
+
 def test_exceptions_and_addresses() -> None:
     chunks = [*EXCEPTIONS, *URLS.split()]
     for before, after in (("", ""), ("(", ")"), ("x-", "."), ('"', "'s,"), ("a/", ":)")):
@@ -69,14 +77,14 @@ def test_white_space_is_pythons() -> None:
 
 @pytest.mark.parametrize("unit", ["!", "a.", "x:", "é", "🎈", "中", "-a"])
 def test_long_chunks_are_cut_at_a_character(unit: str) -> None:
-    text = unit * (3 * LONGEST_CHUNK // len(unit.encode()) + 1)
+    text = unit * (3 * MAX_CHUNK_BYTES // len(unit.encode()) + 1)
     words = Lexicon().words(text)
     assert words.hashes.tolist() == [word_hash(word) for word in split_chunk(text)]
     assert int(words.lengths.sum()) == len(text)
 
 
 def test_a_text_of_more_chunks_than_fit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "MOST_CHUNKS", 16)
+    monkeypatch.setattr(module, "MAX_CHUNKS", 16)
     small = Lexicon()
     text = " ".join(f"word{number}, [{number}]" for number in range(500))
     assert small.words(text).hashes.tolist() == [word_hash(word) for word in split_words(text)]

@@ -76,7 +76,7 @@ def test_words_are_found_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_full_lexicon_starts_anew(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "MOST_CHUNKS", 16)
+    monkeypatch.setattr(module, "MAX_CHUNKS", 16)
     lexicon, chance = Lexicon(), random.Random(1)
     early = lexicon.words("to be or not to be")
     for _ in range(30):

@@ -1,12 +1,12 @@
-"""The English rules of ``word_rules`` in machine code, over code points below FEW_CHARACTERS.
+"""Compiled version of ``rules``, for code points below NUM_CODE_POINTS.
 
-What they leave to the regular expressions is small: addresses that are more than the name of a host, and
-neighbours that together may be a known form.
+A kernel returns -1 to fall back to the regular expressions: for IP addresses, and for chunks with too many
+candidates for merging.
 """
 
 import numpy as np
 
-from tokenmill.data.word_characters import (
+from tokenmill.data.words.characters import (
     ALPHABETIC,
     ARITHMETIC,
     BEFORE_DOT,
@@ -26,36 +26,36 @@ from tokenmill.data.word_characters import (
     UPPER,
     UPPER_OR_QUOTE,
     Characters,
-    form_place,
+    form_slot,
 )
-from tokenmill.data.word_hashes import Bytes, Hashes, Ints, Whole, place_of
+from tokenmill.data.words.hashes import Bytes, Hashes, Integer, Ints, find_slot
 from tokenmill.native import compiled_lean
 
 _DOT, _ELLIPSIS = 0x2E, 0x2026
-LONGEST_FORM, LONGEST_UNIT = 16, 8
-"""Characters, at least those of the longest exception and the longest unit."""
+MAX_FORM_LENGTH, MAX_UNIT_LENGTH = 16, 8
+"""Upper bounds on the length of an exception and of a unit, in characters."""
 
 
 @compiled_lean
-def _form(codes: Ints, start: int, end: int, keys: Hashes, likely: Bytes) -> Whole:
-    """Place of the text [start, end) among known forms, or -1."""
+def _find_form(codes: Ints, start: int, end: int, keys: Hashes, prefilter: Bytes) -> Integer:
+    """Slot of the text [start, end) among the known forms, or -1."""
     length = end - start
-    if length > LONGEST_FORM or not likely[form_place(codes[start], codes[end - 1], length)]:
+    if length > MAX_FORM_LENGTH or not prefilter[form_slot(codes[start], codes[end - 1], length)]:
         return -1
-    return place_of(codes, start, end, keys)
+    return find_slot(codes, start, end, keys)
 
 
 @compiled_lean
 def cut(codes: Ints, size: int, facts: Characters, ends: Ints, suffixes: Ints) -> int:
-    """Ends of a chunk's words by the English rules; their number, or -1 if it is left to the caller."""
-    classes, known, likely = facts.classes, facts.exceptions, facts.ends_of_forms
-    if _plain(codes, size, classes) and _form(codes, 0, size, known, likely) < 0:
+    """Write the end offsets of a chunk's words; return their number, or -1 to fall back."""
+    classes, known, prefilter = facts.classes, facts.exceptions, facts.ends_of_forms
+    if _is_plain(codes, size, classes) and _find_form(codes, 0, size, known, prefilter) < 0:
         ends[0] = size
         return 1
     start, end, count, num_suffixes = 0, size, 0, 0
-    while start < end and _form(codes, start, end, known, likely) < 0:
+    while start < end and _find_form(codes, start, end, known, prefilter) < 0:
         head = _prefix(codes, start, end, classes)
-        if head and start + head < end and _form(codes, start + head, end, known, likely) >= 0:
+        if head and start + head < end and _find_form(codes, start + head, end, known, prefilter) >= 0:
             start += head
             ends[count] = start
             count += 1
@@ -63,7 +63,7 @@ def cut(codes: Ints, size: int, facts: Characters, ends: Ints, suffixes: Ints) -
         tail = _suffix(codes, start + head, end, classes, facts.units)
         if not head and not tail:
             break
-        if tail and start < end - tail and _form(codes, start, end - tail, known, likely) >= 0:
+        if tail and start < end - tail and _find_form(codes, start, end - tail, known, prefilter) >= 0:
             head = 0
         if head:
             ends[count] = start + head
@@ -73,9 +73,9 @@ def cut(codes: Ints, size: int, facts: Characters, ends: Ints, suffixes: Ints) -
             num_suffixes += 1
         start, end = start + head, end - tail
     if start < end:
-        place = _form(codes, start, end, known, likely)
-        if place >= 0:
-            count = _known_ends(facts.exception_ends[place], start, ends, count)
+        slot = _find_form(codes, start, end, known, prefilter)
+        if slot >= 0:
+            count = _append_ends(facts.exception_ends[slot], start, ends, count)
         else:
             count = _cut_core(codes, start, end, classes, ends, count)
     for index in range(num_suffixes - 1 if count >= 0 else -1, -1, -1):
@@ -85,8 +85,8 @@ def cut(codes: Ints, size: int, facts: Characters, ends: Ints, suffixes: Ints) -
 
 
 @compiled_lean
-def _known_ends(known: Ints, start: int, ends: Ints, count: int) -> int:
-    """Write the ends of a known form's words; the count then."""
+def _append_ends(known: Ints, start: int, ends: Ints, count: int) -> int:
+    """Append the end offsets of a known form's words; return the new count."""
     for end in known:
         if end == 0:
             break
@@ -96,10 +96,10 @@ def _known_ends(known: Ints, start: int, ends: Ints, count: int) -> int:
 
 
 @compiled_lean
-def _plain(codes: Ints, size: int, classes: Ints) -> bool:
-    """Whether all are letters that no rule takes off."""
-    for place in range(size):  # noqa: SIM110 - machine code has no generators
-        if classes[codes[place]] & PLAIN != LETTER:
+def _is_plain(codes: Ints, size: int, classes: Ints) -> bool:
+    """Whether the chunk has only letters that no rule splits off."""
+    for pos in range(size):  # noqa: SIM110 - not supported by Numba
+        if classes[codes[pos]] & PLAIN != LETTER:
             return False
     return True
 
@@ -111,10 +111,10 @@ def _prefix(codes: Ints, start: int, end: int, classes: Ints) -> int:
     if classes[code] & PREFIX:
         return 1
     if code == _DOT:
-        place = start
-        while place < end and codes[place] == _DOT:
-            place += 1
-        return place - start if place - start > 1 else 0
+        pos = start
+        while pos < end and codes[pos] == _DOT:
+            pos += 1
+        return pos - start if pos - start > 1 else 0
     if code == 0x2B:
         return 0 if start + 1 < end and classes[codes[start + 1]] & DIGIT else 1
     return _dollar(codes, start, end)
@@ -122,7 +122,7 @@ def _prefix(codes: Ints, start: int, end: int, classes: Ints) -> int:
 
 @compiled_lean
 def _dollar(codes: Ints, start: int, end: int) -> int:
-    """Length of the US$, C$ or A$ at a place."""
+    """Length of the US$, C$ or A$ at an offset."""
     if start + 1 < end and codes[start] in (0x41, 0x43) and codes[start + 1] == 0x24:
         return 2
     if start + 2 < end and codes[start] == 0x55 and codes[start + 1] == 0x53 and codes[start + 2] == 0x24:
@@ -156,13 +156,9 @@ def _suffix(codes: Ints, start: int, end: int, classes: Ints, units: Hashes) -> 
         ):
             length = size
     if classes[code] & UNIT_END:
-        for size in range(LONGEST_UNIT, length, -1):
-            place = end - size - 1
-            if (
-                place >= start
-                and classes[codes[place]] & DIGIT
-                and place_of(codes, end - size, end, units) >= 0
-            ):
+        for size in range(MAX_UNIT_LENGTH, length, -1):
+            pos = end - size - 1
+            if pos >= start and classes[codes[pos]] & DIGIT and find_slot(codes, end - size, end, units) >= 0:
                 return size
     return length
 
@@ -170,11 +166,11 @@ def _suffix(codes: Ints, start: int, end: int, classes: Ints, units: Hashes) -> 
 @compiled_lean
 def _dots(codes: Ints, start: int, end: int, classes: Ints) -> int:
     """Length of the suffix that ends in a dot."""
-    place = end
-    while place > start and codes[place - 1] == _DOT:
-        place -= 1
-    if end - place > 1:
-        return end - place
+    pos = end
+    while pos > start and codes[pos - 1] == _DOT:
+        pos -= 1
+    if end - pos > 1:
+        return end - pos
     if end - 2 < start:
         return 0
     before = classes[codes[end - 2]]
@@ -188,22 +184,22 @@ def _dots(codes: Ints, start: int, end: int, classes: Ints) -> int:
 
 @compiled_lean
 def _cut_core(codes: Ints, start: int, end: int, classes: Ints, ends: Ints, count: int) -> int:
-    """Ends of the words of what is left without affixes; -1 if it is left to the caller."""
+    """Split the core, the chunk without affixes; return the new count of ends, or -1 to fall back."""
     url = _is_url(codes, start, end, classes)
     if url < 0:
         return -1
-    last, place = start, start
-    while place < end and not url:
+    last, pos = start, start
+    while pos < end and not url:
         length = 0
-        if classes[codes[place]] & INFIX:
-            length = _infix(codes, place, start, end, classes)
-        if length and place > start:
-            if last < place:
-                ends[count] = place
+        if classes[codes[pos]] & INFIX:
+            length = _infix(codes, pos, start, end, classes)
+        if length and pos > start:
+            if last < pos:
+                ends[count] = pos
                 count += 1
-            ends[count] = last = place + length
+            ends[count] = last = pos + length
             count += 1
-        place += max(length, 1)
+        pos += max(length, 1)
     if last < end:
         ends[count] = end
         count += 1
@@ -211,19 +207,19 @@ def _cut_core(codes: Ints, start: int, end: int, classes: Ints, ends: Ints, coun
 
 
 @compiled_lean
-def _infix(codes: Ints, place: int, start: int, end: int, classes: Ints) -> int:
-    """Length of the infix at a place of the core [start, end)."""
-    code = codes[place]
+def _infix(codes: Ints, pos: int, start: int, end: int, classes: Ints) -> int:
+    """Length of the infix at an offset of the core [start, end)."""
+    code = codes[pos]
     kind = classes[code]
-    before = classes[codes[place - 1]] if place > start else np.int32(0)
-    after = classes[codes[place + 1]] if place + 1 < end else np.int32(0)
+    before = classes[codes[pos - 1]] if pos > start else np.int32(0)
+    after = classes[codes[pos + 1]] if pos + 1 < end else np.int32(0)
     if code == _DOT:
-        last = place + 1
+        last = pos + 1
         while last < end and codes[last] == _DOT:
             last += 1
         single = 1 if before & LOWER_OR_QUOTE and after & UPPER_OR_QUOTE else 0
-        return last - place if last - place > 1 else single
-    minus = place + 1 < end and codes[place + 1] == 0x2D
+        return last - pos if last - pos > 1 else single
+    minus = pos + 1 < end and codes[pos + 1] == 0x2D
     if kind & ICON or (kind & ARITHMETIC and before & DIGIT and (after & DIGIT or minus)):
         return 1
     if code == 0x2C:
@@ -231,32 +227,32 @@ def _infix(codes: Ints, place: int, start: int, end: int, classes: Ints) -> int:
     if not before & (LETTER | DIGIT):
         return 0
     if code in (0x2D, 0x2014):
-        return _dashes(codes, place, end, classes)
+        return _dashes(codes, pos, end, classes)
     return 1 if after & LETTER and kind & BETWEEN else 0
 
 
 @compiled_lean
-def _dashes(codes: Ints, place: int, end: int, classes: Ints) -> int:
+def _dashes(codes: Ints, pos: int, end: int, classes: Ints) -> int:
     """Length of the hyphens, at most three, or long dashes, at most two, before a letter."""
-    code = codes[place]
+    code = codes[pos]
     for size in range(1, 4 if code == 0x2D else 3):
-        if place + size < end and classes[codes[place + size]] & LETTER:
+        if pos + size < end and classes[codes[pos + size]] & LETTER:
             return size
-        if place + size >= end or codes[place + size] != code:
+        if pos + size >= end or codes[pos + size] != code:
             return 0
     return 0
 
 
 @compiled_lean
 def _is_url(codes: Ints, start: int, end: int, classes: Ints) -> int:
-    """Whether the core [start, end) is a URL, an address or the name of a host; -1 if that is left."""
+    """Whether the core [start, end) is a URL, an e-mail address or a host name; -1 to fall back."""
     dot = at = start
     while dot < end and codes[dot] != _DOT:
         dot += 1
     if dot == end:
         return 0
-    found = _host(codes, start, end, classes)
-    while at < end and (_word_sign(codes[at], classes)):
+    is_url = _host(codes, start, end, classes)
+    while at < end and (_is_scheme_character(codes[at], classes)):
         at += 1
     if (
         at - start > 1
@@ -265,65 +261,60 @@ def _is_url(codes: Ints, start: int, end: int, classes: Ints) -> int:
         and codes[at + 1] == 0x2F
         and codes[at + 2] == 0x2F
     ):
-        found |= _host(codes, at + 3, end, classes)
-    for place in range(start + 1, end - 1):
-        if codes[place] == 0x40:
-            found |= _host(codes, place + 1, end, classes)
-    return found
+        is_url |= _host(codes, at + 3, end, classes)
+    for pos in range(start + 1, end - 1):
+        if codes[pos] == 0x40:
+            is_url |= _host(codes, pos + 1, end, classes)
+    return is_url
 
 
 @compiled_lean
-def _word_sign(code: int, classes: Ints) -> int:
-    """Whether a character may be in the name of a scheme."""
+def _is_scheme_character(code: int, classes: Ints) -> int:
+    """Whether a character is allowed in a URL scheme."""
     return classes[code] & (ALPHABETIC | DIGIT) or code in (0x5F, 0x2B, 0x2D, 0x2E)
 
 
 @compiled_lean
 def _host(codes: Ints, start: int, end: int, classes: Ints) -> int:
-    """Whether host, port and path are at a place; -1 for addresses in digits, which are left."""
+    """Whether [start, end) is a host with optional port and path; -1 to fall back for an IP address."""
     labels, first, lower, digits = 0, start, True, True
-    for place in range(start, end + 1):
-        code = codes[place] if place < end else 0
+    for pos in range(start, end + 1):
+        code = codes[pos] if pos < end else 0
         if classes[code] & HOST and code != _DOT:
             lower &= classes[code] & TOP_LEVEL != 0
             digits &= classes[code] & DIGIT != 0
             continue
-        size = place - first
+        size = pos - first
         if code != _DOT:
             if labels == 3 and digits and size:
                 return -1
             named = labels > 0 and lower and 2 <= size <= 63
-            return 1 if named and _port_and_path(codes, place, end, classes) else 0
-        edges = size > 0 and codes[first] not in (0x5F, 0x2D) and codes[place - 1] not in (0x5F, 0x2D)
+            return 1 if named and _port_and_path(codes, pos, end, classes) else 0
+        edges = size > 0 and codes[first] not in (0x5F, 0x2D) and codes[pos - 1] not in (0x5F, 0x2D)
         if not edges or size > 64:
             return 0
         labels += 1
-        first, lower = place + 1, True
+        first, lower = pos + 1, True
     return 0
 
 
 @compiled_lean
 def _port_and_path(codes: Ints, start: int, end: int, classes: Ints) -> bool:
-    place = start
-    if place < end and codes[place] == 0x3A:
-        place += 1
-        while place < end and classes[codes[place]] & DIGIT:
-            place += 1
-        if not 2 <= place - start - 1 <= 5:
+    pos = start
+    if pos < end and codes[pos] == 0x3A:
+        pos += 1
+        while pos < end and classes[codes[pos]] & DIGIT:
+            pos += 1
+        if not 2 <= pos - start - 1 <= 5:
             return False
-    return place == end or codes[place] in (0x2F, 0x3F, 0x23)
+    return pos == end or codes[pos] in (0x2F, 0x3F, 0x23)
 
 
 @compiled_lean
 def join(codes: Ints, ends: Ints, num_words: int, facts: Characters, scratch: Ints) -> int:
-    """Join neighbours that together are a known form; the number of words then, or -1 if it is left.
+    """Merge adjacent words that make up a known form; return the new word count, or -1 to fall back.
 
-    Args:
-        codes: of the chunk.
-        ends: of its words; changed.
-        num_words: how many.
-        facts: known forms.
-        scratch: [3, words]: room.
+    ``ends`` is updated in place. ``scratch`` has shape [3, words].
     """
     count = _joining_spans(codes, ends, num_words, facts, scratch[0])
     if count <= 0:
@@ -331,43 +322,43 @@ def join(codes: Ints, ends: Ints, num_words: int, facts: Characters, scratch: In
     spans, taken, chosen = scratch[0], scratch[1], scratch[2]
     taken[:num_words] = 0
     chosen[:num_words] = 0
-    for turn in range(num_words - 1):  # the longest first, then the first
+    for step in range(num_words - 1):  # longest first, then leftmost
         for index in range(0, count, 2):
             first, last = spans[index], spans[index + 1]
-            if last - first != num_words - turn:
+            if last - first != num_words - step:
                 continue
             if not taken[first] and not taken[last - 1]:
                 chosen[first] = last
             taken[first:last] = 1
     word = count = start = 0
-    found = scratch[0]
+    merged = scratch[0]
     while word < num_words:
         last = max(chosen[word], word + 1)
         if chosen[word]:
-            known = place_of(codes, start, ends[last - 1], facts.exceptions)
-            count = _known_ends(facts.exception_ends[known], start, found, count)
+            known = find_slot(codes, start, ends[last - 1], facts.exceptions)
+            count = _append_ends(facts.exception_ends[known], start, merged, count)
         else:
-            found[count] = ends[word]
+            merged[count] = ends[word]
             count += 1
         start = ends[last - 1]
         word = last
     for index in range(count):
-        ends[index] = found[index]
+        ends[index] = merged[index]
     return count
 
 
 @compiled_lean
-def _joining_spans(codes: Ints, ends: Ints, num_words: int, facts: Characters, spans: Ints) -> int:
-    """Write first words and ends of the neighbours that join; how many numbers, -1 if too many."""
-    likely, joined = facts.ends_of_forms, facts.joined
+def _joining_spans(codes: Ints, ends: Ints, num_words: int, tables: Characters, spans: Ints) -> int:
+    """Write [first, last) of each mergeable run of words; return the values written, -1 on overflow."""
+    prefilter, joined = tables.ends_of_forms, tables.joined
     count = 0
     for first in range(num_words - 1):
         start = ends[first - 1] if first else 0
         for last in range(first + 1, num_words):
-            if ends[last] - start > LONGEST_FORM:
+            if ends[last] - start > MAX_FORM_LENGTH:
                 break
-            known = _form(codes, start, ends[last], joined, likely)
-            if known < 0 or not _same_ends(facts.joined_ends[known], ends, first, last, start):
+            known = _find_form(codes, start, ends[last], joined, prefilter)
+            if known < 0 or not _same_ends(tables.joined_ends[known], ends, first, last, start):
                 continue
             if count + 2 > len(spans):
                 return -1
@@ -381,7 +372,7 @@ def _same_ends(known: Ints, ends: Ints, first: int, last: int, start: int) -> bo
     """Whether the words first to last end where those of a known form do."""
     if last + 1 - first >= len(known) or known[last + 1 - first] != 0:
         return False
-    for index in range(first, last + 1):  # noqa: SIM110 - machine code has no generators
+    for index in range(first, last + 1):  # noqa: SIM110 - not supported by Numba
         if ends[index] - start != known[index - first]:
             return False
     return True

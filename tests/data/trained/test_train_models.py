@@ -8,13 +8,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tokenmill.data import train_classifier, train_kenlm, train_unigram
 from tokenmill.data.document import Document, DocumentWriter
-from tokenmill.data.fasttext_model import LABEL_PREFIX, load_text_model
-from tokenmill.data.fasttext_training import ModelShape
 from tokenmill.data.filters.classifier import Classifier, ClassifierConfig, LabelScore
 from tokenmill.data.filters.perplexity import Perplexity, PerplexityConfig, load_kenlm
 from tokenmill.data.filters.unigram import Unigram, UnigramConfig
+from tokenmill.data.trained import train_classifier, train_kenlm, train_unigram
+from tokenmill.data.trained.fasttext_model import LABEL_PREFIX, load_text_model
+from tokenmill.data.trained.fasttext_training import ModelShape
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
 
@@ -128,7 +128,7 @@ def test_word_frequencies(
 
 def test_missing_programs_are_named(make_task: MakeTask, tmp_path: Path) -> None:
     config = train_kenlm.TrainKenlmConfig(programs=str(tmp_path))
-    with pytest.raises(ConfigError, match=r"lmplz is not there[\s\S]*tools/build_kenlm"):
+    with pytest.raises(ConfigError, match=r"lmplz was not found[\s\S]*tools/build_kenlm"):
         train_kenlm.run(config, make_task("a"))
     with pytest.raises(ConfigError, match="order"):
         train_kenlm.run(train_kenlm.TrainKenlmConfig(order=7), make_task("a"))
@@ -137,7 +137,7 @@ def test_missing_programs_are_named(make_task: MakeTask, tmp_path: Path) -> None
 def test_a_language_model(
     make_task: MakeTask, tmp_path: Path, whole: Callable[..., tuple[object, ...]]
 ) -> None:
-    built = Path(__file__).parents[2] / ".cache/kenlm/bin"
+    built = Path(__file__).parents[3] / ".cache/kenlm/bin"
     if not (built / "lmplz").exists() and shutil.which("lmplz") is None:
         pytest.skip("KenLM's programs are not built: tools/build_kenlm")
     programs = str(built) if (built / "lmplz").exists() else ""

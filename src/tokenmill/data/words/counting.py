@@ -1,0 +1,120 @@
+"""Kernels that count chunks, words and sentences."""
+
+import numpy as np
+import numpy.typing as npt
+
+from tokenmill.data.words.characters import ALPHABETIC, PUNCTUATION, SENTENCE_END, SYMBOL
+from tokenmill.data.words.hashes import Bytes, Hashes, Ints, blank_width, chunk_end
+from tokenmill.data.words.table import span_of
+from tokenmill.native import compiled, compiled_lean
+
+
+@compiled_lean
+def count_chunks(data: Bytes, kinds: Bytes) -> int:
+    """Number of chunks in UTF-8 text; ``kinds`` is BLANKS."""
+    count = pos = 0
+    in_chunk = False
+    while pos < len(data):
+        width = kinds[data[pos]]
+        if width and (width == 1 or blank_width(data, pos) > 0):
+            pos += width
+            in_chunk = False
+            continue
+        count += not in_chunk
+        in_chunk = True
+        pos += 1
+    return count
+
+
+@compiled_lean
+def count_words(slots: Ints, rows: Hashes, pool: Ints, lengths: Ints, flags: Bytes) -> tuple[int, int, int]:
+    """Number of non-symbol words, their total length, and the number of words with a letter."""
+    non_symbols = characters = alphabetic = 0
+    for slot in slots:
+        start, end = span_of(rows[slot, 1])
+        for pos in range(start, end):
+            word = pool[pos]
+            kind = flags[word]
+            if not kind & SYMBOL:
+                non_symbols += 1
+                characters += lengths[word]
+            alphabetic += kind & ALPHABETIC != 0
+    return non_symbols, characters, alphabetic
+
+
+@compiled_lean
+def _index_of(value: np.uint64, wanted: Hashes) -> int:
+    for index in range(len(wanted)):
+        if wanted[index] == value:
+            return index
+    return -1
+
+
+@compiled
+def count_distinct(slots: Ints, rows: Hashes, pool: Ints, hashes: Hashes, wanted: Hashes, enough: int) -> int:
+    """Number of ``wanted`` word hashes that occur in the chunks, capped at ``enough``."""
+    seen = np.zeros(len(wanted), np.bool_)
+    count = 0
+    for slot in slots:
+        start, end = span_of(rows[slot, 1])
+        for pos in range(start, end):
+            index = _index_of(hashes[pool[pos]], wanted)
+            if index >= 0 and not seen[index]:
+                seen[index] = True
+                count += 1
+        if count >= enough:
+            break
+    return min(count, enough)
+
+
+@compiled
+def sentences_per_line(
+    flags: npt.NDArray[np.uint8], line_words: npt.NDArray[np.int64]
+) -> npt.NDArray[np.int64]:
+    """Number of sentences in each line, by spaCy's rule.
+
+    A sentence ends at a sentence-ending word; the next one begins at a word that is not punctuation.
+
+    Args:
+        flags: W: flags of all words.
+        line_words: L: words in each line; they add up to W.
+    """
+    counts = np.zeros(len(line_words), np.int64)
+    pos = 0
+    for line in range(len(line_words)):
+        counts[line] = 1 if line_words[line] > 0 else 0
+        ended = False
+        for flag in flags[pos : pos + line_words[line]]:
+            if flag & SENTENCE_END:
+                ended = True
+            elif ended and not flag & PUNCTUATION:
+                counts[line] += 1
+                ended = False
+        pos += line_words[line]
+    return counts
+
+
+@compiled_lean
+def count_sentences(data: Bytes, kinds: Bytes, chunk_words: Ints, flags: Bytes) -> int:
+    """Sentences in a line, at least one. Whitespace other than a single space can begin one, like a word.
+
+    ``kinds`` is BLANKS; the other arguments are the arrays of ``Words``.
+    """
+    sentences, ended, pos, word = 1, False, 0, 0
+    for count in chunk_words:
+        start = pos
+        while kinds[data[pos]] and (kinds[data[pos]] == 1 or blank_width(data, pos) > 0):
+            pos += kinds[data[pos]]
+        if ended and (pos - start > 1 or (pos > start and data[start] != 0x20)):
+            sentences += 1
+            ended = False
+        for flag in flags[word : word + count]:
+            if flag & SENTENCE_END:
+                ended = True
+            elif ended and not flag & PUNCTUATION:
+                sentences += 1
+                ended = False
+        word += count
+        pos = chunk_end(data, pos, kinds)[0]
+    rest = len(data) - pos
+    return sentences + 1 if ended and (rest > 1 or (rest == 1 and data[pos] != 0x20)) else sentences

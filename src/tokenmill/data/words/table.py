@@ -1,0 +1,460 @@
+"""Hash table of analysed chunks, and the kernels that look up a text's chunks in it.
+
+The key is a 64-bit hash of the chunk's bytes: with a quarter of a million entries, a new chunk collides with
+odds of one in 70 trillion. New chunks are split by ``splitting``. The few that it cannot handle, such as
+those with code points beyond NUM_CODE_POINTS, are returned to the caller, which analyses them in Python.
+
+    text ──scan──> chunks (slots of the table) ──expand──> words (indices), hashes of normalised words
+"""
+
+from typing import Any, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from tokenmill.data.words.characters import (
+    ALPHABETIC,
+    DIGIT,
+    NOTHING,
+    NUM_CODE_POINTS,
+    NUMERAL,
+    PUNCTUATION,
+    SENTENCE_END,
+    SEPARATOR,
+    SYMBOL,
+    UNSURE,
+    Characters,
+)
+from tokenmill.data.words.hashes import (
+    ONE,
+    PRIME,
+    SEED,
+    Bytes,
+    Hashes,
+    Integer,
+    Ints,
+    blank_width,
+    joinable_hash,
+    mix_hash,
+)
+from tokenmill.data.words.rules import MAX_CHUNK_BYTES
+from tokenmill.data.words.splitting import cut, join
+from tokenmill.native import compiled, compiled_lean
+
+ENGLISH, WHOLE, UNICODE = 0, 1, 2
+"""Splitting modes: English rules, no splitting, Unicode word boundaries. In the last, the kernels handle only
+chunks of Latin, Greek and Cyrillic letters and digits, which are single words.
+"""
+_LAST_CYRILLIC = 0x52F
+FULL = -1
+_SHIFT, _COUNT = np.uint64(16), np.uint64(0xFFFF)
+_MARKS = (0x2E, 0x2C, 0x60C, 0x66B, 0x2396, 0x2397, 0x2398)
+"""Decimal and thousands marks."""
+
+
+class ChunkTable(NamedTuple):
+    """Analysed chunks in S slots, at least half of them free, and their W distinct words."""
+
+    rows: Hashes
+    """[S, 4]: hash of the chunk (0: free), its words, its normalised words; both as start << 16 | count."""
+    words: Ints
+    """Indices of words."""
+    normals: Hashes
+    """Hashes of normalised words."""
+    word_rows: Hashes
+    """[S, 2]: joinable hash of a word (0: free) and its index."""
+    hashes: Hashes
+    """W: joinable hash."""
+    powers: Hashes
+    """W: HASH_BASE to the power of the length."""
+    lengths: Ints
+    """W: characters."""
+    flags: Bytes
+    """W: SYMBOL and so on."""
+    sizes: npt.NDArray[np.int64]
+    """Entries in use: chunks, words of chunks, normalised words, distinct words."""
+
+
+class Scratch(NamedTuple):
+    """Work buffers for one chunk."""
+
+    codes: Ints
+    ends: Ints
+    suffixes: Ints
+    spans: Ints
+    flags: Bytes
+    normals: Hashes
+
+
+def new_table(chunks: int) -> ChunkTable:
+    """An empty table with a capacity of ``chunks``, a power of two."""
+    slots = 2 * chunks
+    pool = 2 * chunks + 2 * MAX_CHUNK_BYTES
+    return ChunkTable(
+        rows=np.zeros((slots, 4), np.uint64),
+        words=np.zeros(pool, np.int32),
+        normals=np.zeros(pool, np.uint64),
+        word_rows=np.zeros((slots, 2), np.uint64),
+        hashes=np.zeros(chunks, np.uint64),
+        powers=np.zeros(chunks, np.uint64),
+        lengths=np.zeros(chunks, np.int32),
+        flags=np.zeros(chunks, np.uint8),
+        sizes=np.zeros(4, np.int64),
+    )
+
+
+def new_scratch() -> Scratch:
+    """Buffers for the largest possible chunk."""
+    size = 2 * MAX_CHUNK_BYTES
+    return Scratch(
+        np.zeros(size, np.int32),
+        np.zeros(size, np.int32),
+        np.zeros(size, np.int32),
+        np.zeros((3, size), np.int32),
+        np.zeros(size, np.uint8),
+        np.zeros(size, np.uint64),
+    )
+
+
+@compiled
+def scan(
+    data: Bytes, table: ChunkTable, characters: Characters, scratch: Scratch, mode: int
+) -> tuple[Ints, npt.NDArray[np.int64]]:
+    """Look up the chunks of UTF-8 text; split new ones according to ``mode`` and add them to the table.
+
+    Returns:
+        The slots in text order, and a row (index in the slots, start offset, end offset) for each chunk
+        that the caller must add. If the table is full, a single row of FULL.
+    """
+    slots, count = np.empty(len(data) // 5 + 16, np.int32), 0
+    deferred, num_deferred = np.empty((16, 3), np.int64), 0
+    pos: Integer = 0
+    while True:
+        pos, end, count, key = _known_chunks(data, pos, table.rows, characters.bytes, slots, count)
+        if end == pos:
+            return slots[:count], deferred[:num_deferred]
+        if count + 1 >= len(slots):
+            slots = np.concatenate((slots, np.empty(len(slots), np.int32)))
+        slot = _analyse(data[pos:end], key, table, characters, scratch, mode)
+        if slot == FULL:
+            return slots[:0], np.full((1, 3), FULL, np.int64)
+        if slot < 0:
+            if num_deferred == len(deferred):
+                deferred = np.concatenate((deferred, np.empty_like(deferred)))
+            deferred[num_deferred, 0], deferred[num_deferred, 1], deferred[num_deferred, 2] = count, pos, end
+            num_deferred += 1
+        slots[count] = slot
+        count += 1
+        pos = end
+
+
+@compiled_lean
+def _known_chunks(
+    data: Bytes, first: Integer, rows: Hashes, kinds: Bytes, slots: Ints, count: int
+) -> tuple[Integer, Integer, int, np.uint64]:
+    """Look up chunks until one is new; return its start and end offsets, the slot count and its hash.
+
+    Inlined by hand, because every byte of every text passes through this loop.
+    """
+    pos, size = np.uint64(first), np.uint64(len(data))
+    mask, max_count = np.uint64(len(rows) - 1), np.int64(len(slots) - 1)
+    while pos < size:
+        width = kinds[data[pos]]
+        if width and (width == 1 or blank_width(data, np.int64(pos)) > 0):
+            pos += np.uint64(width)
+            continue
+        start, value = pos, SEED
+        last = min(size, start + np.uint64(MAX_CHUNK_BYTES))
+        while pos < size:
+            byte = data[pos]
+            width = kinds[byte]
+            if width and (width == 1 or blank_width(data, np.int64(pos)) > 0):
+                break
+            if pos >= last and byte & 0xC0 != 0x80:
+                break
+            value = (value ^ np.uint64(byte)) * PRIME
+            pos += ONE
+        key = mix_hash(value)
+        slot = key & mask
+        while rows[slot, 0] != key and rows[slot, 0] != 0:
+            slot = (slot + ONE) & mask
+        if rows[slot, 0] == 0 or count == max_count:
+            return np.int64(start), np.int64(pos), count, key
+        slots[count] = np.int32(slot)
+        count += 1
+    return np.int64(pos), np.int64(pos), count, ONE
+
+
+@compiled
+def expand(slots: Ints, rows: Hashes, column: int, pool: npt.NDArray[Any]) -> npt.NDArray[Any]:
+    """Concatenate the spans of ``pool`` that ``rows[slots, column]`` point to."""
+    total = np.int64(0)
+    for slot in slots:
+        total += np.int64(rows[slot, column] & _COUNT)
+    values = np.empty(total, pool.dtype)
+    pos = 0
+    for slot in slots:
+        span = rows[slot, column]
+        start = np.int64(span >> _SHIFT)
+        for offset in range(np.int64(span & _COUNT)):
+            values[pos] = pool[start + offset]
+            pos += 1
+    return values
+
+
+@compiled_lean
+def span_of(packed: np.uint64) -> tuple[Integer, Integer]:
+    """Unpack a span of ``ChunkTable.rows`` into start and end indices in its pool."""
+    start = np.int64(packed >> _SHIFT)
+    return start, start + np.int64(packed & _COUNT)
+
+
+@compiled
+def counts_of(slots: Ints, rows: Hashes, column: int) -> Ints:
+    """Number of words (column 1) or normalised words (column 2) of each chunk."""
+    counts = np.empty(len(slots), np.int32)
+    for index in range(len(slots)):
+        counts[index] = np.int32(rows[slots[index], column] & _COUNT)
+    return counts
+
+
+@compiled_lean
+def insert(key: np.uint64, table: ChunkTable, scratch: Scratch, num_words: int, num_normals: int) -> Integer:
+    """Add the chunk whose codes, ends, flags and normals are in ``scratch``; return its slot, or FULL."""
+    rows, sizes = table.rows, table.sizes
+    mask = np.uint64(len(rows) - 1)
+    slot = key & mask
+    while rows[slot, 0] != key and rows[slot, 0] != 0:
+        slot = (slot + ONE) & mask
+    if rows[slot, 0] == key:
+        return np.int64(slot)
+    if (
+        sizes[0] >= len(rows) // 2
+        or sizes[1] + num_words > len(table.words)
+        or sizes[2] + num_normals > len(table.normals)
+        or sizes[3] + num_words > len(table.hashes)
+    ):
+        return FULL
+    start = 0
+    for index in range(num_words):
+        end = scratch.ends[index]
+        value, power = joinable_hash(scratch.codes, start, end)
+        word, is_new = _intern_word(value, table.word_rows, sizes)
+        if is_new:
+            table.hashes[word], table.powers[word] = value, power
+            table.lengths[word], table.flags[word] = end - start, scratch.flags[index]
+        table.words[sizes[1] + index] = word
+        start = end
+    for index in range(num_normals):
+        table.normals[sizes[2] + index] = scratch.normals[index]
+    rows[slot, 1] = np.uint64(sizes[1]) << _SHIFT | np.uint64(num_words)
+    rows[slot, 2] = np.uint64(sizes[2]) << _SHIFT | np.uint64(num_normals)
+    rows[slot, 0] = key
+    sizes[0] += 1
+    sizes[1] += num_words
+    sizes[2] += num_normals
+    return np.int64(slot)
+
+
+@compiled_lean
+def _intern_word(value: np.uint64, rows: Hashes, sizes: npt.NDArray[np.int64]) -> tuple[Integer, bool]:
+    """Index of a word, and whether it is new."""
+    key = value if value else ONE
+    mask = np.uint64(len(rows) - 1)
+    slot = mix_hash(value) & mask
+    while rows[slot, 0] != key and rows[slot, 0] != 0:
+        slot = (slot + ONE) & mask
+    if rows[slot, 0] == key:
+        return np.int64(rows[slot, 1]), False
+    index = np.int64(sizes[3])
+    rows[slot, 0], rows[slot, 1] = key, np.uint64(index)
+    sizes[3] += 1
+    return index, True
+
+
+@compiled_lean
+def _analyse(
+    data: Bytes, key: np.uint64, table: ChunkTable, characters: Characters, scratch: Scratch, mode: int
+) -> Integer:
+    """Add a new chunk; return its slot, FULL, or -2 to fall back to Python."""
+    size = _decode(data, scratch.codes)
+    if size < 0 or (mode == UNICODE and not _is_one_word(scratch.codes, size, characters.classes)):
+        return -2
+    num_words = 1
+    scratch.ends[0] = size
+    if mode == ENGLISH:
+        num_words = cut(scratch.codes, size, characters, scratch.ends, scratch.suffixes)
+        if num_words > 1:
+            num_words = join(scratch.codes, scratch.ends, num_words, characters, scratch.spans)
+        if num_words < 0:
+            return -2
+    num_normals = _normalise(scratch.codes, size, characters.folded, scratch.normals)
+    if num_normals < 0:
+        return -2
+    start = 0
+    for index in range(num_words):
+        scratch.flags[index] = _flags(scratch.codes, start, scratch.ends[index], characters.classes)
+        start = scratch.ends[index]
+    return insert(key, table, scratch, num_words, num_normals)
+
+
+@compiled_lean
+def _decode(data: Bytes, codes: Ints) -> int:
+    """Decode UTF-8 into ``codes``; return their number, or -1 if one is beyond NUM_CODE_POINTS."""
+    count = pos = 0
+    while pos < len(data):
+        byte = np.int32(data[pos])
+        if byte < 0x80:
+            codes[count] = byte
+            pos += 1
+        elif byte < 0xE0:
+            codes[count] = (byte & 0x1F) << 6 | (data[pos + 1] & 0x3F)
+            pos += 2
+        elif byte < 0xF0:
+            codes[count] = (byte & 0xF) << 12 | np.int32(data[pos + 1] & 0x3F) << 6 | (data[pos + 2] & 0x3F)
+            pos += 3
+        else:
+            return -1
+        if codes[count] >= NUM_CODE_POINTS:
+            return -1
+        count += 1
+    return count
+
+
+@compiled_lean
+def _is_one_word(codes: Ints, size: int, classes: Ints) -> bool:
+    for pos in range(size):
+        if codes[pos] > _LAST_CYRILLIC or not classes[codes[pos]] & (ALPHABETIC | DIGIT):
+            return False
+    return True
+
+
+@compiled_lean
+def _flags(codes: Ints, start: int, end: int, classes: Ints) -> Integer:
+    every, some = np.int32(-1), np.int32(0)
+    for pos in range(start, end):
+        every &= classes[codes[pos]]
+        some |= classes[codes[pos]]
+    single = every & SENTENCE_END if end - start == 1 else 0
+    return some & ALPHABETIC | every & (SYMBOL | PUNCTUATION) | single
+
+
+@compiled_lean
+def _normalise(codes: Ints, size: int, folded: Ints, normals: Hashes) -> int:
+    """Write the hashes of a chunk's normalised words; return their number, or -1 to fall back."""
+    count = pos = 0
+    value, length = SEED, 0
+    while pos < size:
+        code = folded[codes[pos]]
+        if code == UNSURE:
+            return -1
+        pos += 1
+        if code == NUMERAL:
+            pos = _number_end(codes, pos, size, folded)
+            code = 0x30
+        if code == SEPARATOR:
+            if length:
+                normals[count] = mix_hash(value)
+                count += 1
+            value, length = SEED, 0
+        elif code != NOTHING:
+            value = (value ^ np.uint64(code)) * PRIME
+            length += 1
+    if length:
+        normals[count] = mix_hash(value)
+        count += 1
+    return count
+
+
+@compiled
+def normals_of(data: Bytes, folded: Ints, kinds: Bytes) -> tuple[Hashes, bool]:
+    """Hashes of the normalised words of UTF-8 text, without a table; False if the caller must fall back.
+
+    ``folded`` is ``Characters.folded`` and ``kinds`` is BLANKS. Inlined by hand, like ``_known_chunks``.
+    """
+    hashes, count = np.empty(len(data) // 2 + 2, np.uint64), 0
+    pos, size, last = np.uint64(0), np.uint64(len(data)), np.uint64(0)
+    value, in_word = SEED, False
+    plain = np.where(kinds[:128] == 0, folded[:128], np.int32(SEPARATOR))
+    while pos < size:
+        byte, end = data[pos], min(last, size - ONE)
+        while pos < end and byte < 0x80 and plain[byte] >= 0:  # most characters
+            value, in_word = (value ^ np.uint64(plain[byte])) * PRIME, True
+            pos += ONE
+            byte = data[pos]
+        fold = folded[byte & 0x7F]
+        width = np.uint64(kinds[byte])
+        if width > ONE and blank_width(data, np.int64(pos)) == 0:
+            width = np.uint64(0)
+        is_end = pos >= last and byte & 0xC0 != 0x80
+        if width or is_end:
+            last = pos + width + np.uint64(MAX_CHUNK_BYTES)
+            fold = SEPARATOR
+        elif byte >= 0x80:
+            code, width = _decode_one(data, np.int64(pos))
+            fold = folded[code] if code < NUM_CODE_POINTS else UNSURE
+            fold = UNSURE if fold == NUMERAL else fold
+        elif fold == NUMERAL:
+            pos = _digits_end(data, pos, last, folded)
+            fold = 0x30 if pos else UNSURE
+        else:
+            width = ONE
+        pos += width
+        if fold >= 0:
+            value, in_word = (value ^ np.uint64(fold)) * PRIME, True
+        elif fold == SEPARATOR:
+            if in_word:
+                hashes[count] = mix_hash(value)
+                count += 1
+            value, in_word = SEED, False
+        elif fold == UNSURE:
+            return hashes[:0], False
+    if in_word:
+        hashes[count] = mix_hash(value)
+        count += 1
+    return hashes[:count].copy(), True
+
+
+@compiled_lean
+def _decode_one(data: Bytes, pos: Integer) -> tuple[Integer, np.uint64]:
+    """Code point at an offset and its width in bytes; NUM_CODE_POINTS for any four-byte character."""
+    byte = np.int32(data[pos])
+    if byte >= 0xF0:
+        return np.int32(NUM_CODE_POINTS), np.uint64(4)
+    code = np.int32(data[pos + 1] & 0x3F)
+    if byte < 0xE0:
+        return (byte & 0x1F) << 6 | code, np.uint64(2)
+    return (byte & 0xF) << 12 | code << 6 | np.int32(data[pos + 2] & 0x3F), np.uint64(3)
+
+
+@compiled_lean
+def _digits_end(data: Bytes, pos: np.uint64, last: np.uint64, folded: Ints) -> np.uint64:
+    """Like ``_number_end`` for ASCII digits; 0 if the number continues in another script."""
+    last = min(last, np.uint64(len(data)))
+    while pos < last and 0x30 <= data[pos] <= 0x39:
+        pos += ONE
+    after = pos + ONE
+    if after < last and (data[pos] == 0x2E or data[pos] == 0x2C):
+        while after < last and 0x30 <= data[after] <= 0x39:
+            after += ONE
+        pos = after if after > pos + ONE else pos
+        after = max(after, pos + ONE)
+    for near in (pos, after):  # marks and digits of other scripts are left to the table
+        if near < last and data[near] >= 0xD8:
+            code = _decode_one(data, np.int64(near))[0]
+            if code >= NUM_CODE_POINTS or folded[code] == NUMERAL or code in _MARKS:
+                return np.uint64(0)
+    return pos
+
+
+@compiled_lean
+def _number_end(codes: Ints, pos: int, size: int, folded: Ints) -> int:
+    """End of a number, one decimal or thousands mark with digits after it included."""
+    while pos < size and folded[codes[pos]] == NUMERAL:
+        pos += 1
+    if pos + 1 < size and codes[pos] in _MARKS:
+        after = pos + 1
+        while after < size and folded[codes[after]] == NUMERAL:
+            after += 1
+        pos = after if after > pos + 1 else pos
+    return pos
