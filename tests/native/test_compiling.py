@@ -59,7 +59,7 @@ UNLOCKED = "import fcntl\ndef refuse(*given):\n    raise OSError\nfcntl.lockf = 
 NO_CHILD = """
 import kernels
 kernels.compiling.start_child = lambda work: 0
-kernels.compiling.ended_well = lambda child: False
+kernels.compiling.wait_for_child = lambda child: False
 """
 
 

@@ -51,7 +51,7 @@ def test_wrong_lists(tmp_path: Path) -> None:
     for name, content, message in (
         ("weight", "word\theavy\n", "weight is not a number"),
         ("empty", "# nothing\n", "is empty"),
-        ("symbols", "***\n", "without words"),
+        ("symbols", "***\n", "has no words"),
         ("long", "a b c d e f g h i\n", "or too many"),
     ):
         path = tmp_path / f"{name}.txt"
