@@ -21,14 +21,14 @@ def counted():
     return child
 
 os.fork = counted
-save = compiling.CompiledApart.save_overload
+save = compiling.ForkingCache.save_overload
 
 def noted(self, sig, data):
     with open(__file__ + ".log", "a") as file:
         print(self.kernel.__name__, file=file)
     save(self, sig, data)
 
-compiling.CompiledApart.save_overload = noted
+compiling.ForkingCache.save_overload = noted
 
 @native.compiled
 def inner(x):
@@ -59,7 +59,7 @@ UNLOCKED = "import fcntl\ndef refuse(*given):\n    raise OSError\nfcntl.lockf = 
 NO_CHILD = """
 import kernels
 kernels.compiling.start_child = lambda work: 0
-kernels.compiling.ended_well = lambda child: False
+kernels.compiling.wait_for_child = lambda child: False
 """
 
 
