@@ -1,5 +1,5 @@
 #!/bin/sh
-# The same on a SLURM cluster: look at the plan, submit everything, watch. RUN_DIR lies on shared storage.
+# The same on a SLURM cluster: print the plan, submit everything, watch. RUN_DIR is on shared storage.
 #   launchers/fineweb_slurm.sh SITE RUN_DIR CRAWL LANGUAGE_MODEL
 set -eu
 [ $# -eq 4 ] || { echo "usage: $0 SITE RUN_DIR CRAWL LANGUAGE_MODEL" >&2; exit 2; }

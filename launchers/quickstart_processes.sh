@@ -1,5 +1,5 @@
 #!/bin/sh
-# The quickstart on this machine, two processes at a time; run it again to go on where it stopped.
+# The quickstart on this machine, two processes at a time; run it again to resume where it stopped.
 #   launchers/quickstart_processes.sh CRAWL ITEMS LANGUAGE_MODEL [RUN_DIR]
 set -eu
 [ $# -ge 3 ] || { echo "usage: $0 CRAWL ITEMS LANGUAGE_MODEL [RUN_DIR]" >&2; exit 2; }

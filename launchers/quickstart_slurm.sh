@@ -1,5 +1,5 @@
 #!/bin/sh
-# The quickstart on a SLURM cluster: look at the plan, submit everything, watch. RUN_DIR lies on shared storage.
+# The quickstart on a SLURM cluster: print the plan, submit everything, watch. RUN_DIR is on shared storage.
 #   launchers/quickstart_slurm.sh SITE RUN_DIR CRAWL ITEMS LANGUAGE_MODEL
 set -eu
 [ $# -eq 5 ] || { echo "usage: $0 SITE RUN_DIR CRAWL ITEMS LANGUAGE_MODEL" >&2; exit 2; }

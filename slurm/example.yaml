@@ -1,4 +1,4 @@
-# A site says what a cluster is like for one group of users, never what a job is. Copy this file, name it after
+# A site describes a cluster for one group of users, never a job. Copy this file, name it after
 # your cluster, and delete what you do not need: every key has a default. `tokenmill site --probe NAME` writes a first
 # one (docs/your-cluster.md).
 #
@@ -12,11 +12,11 @@ qos: normal
 constraint: ""            # node features that jobs need, as in sbatch --constraint
 
 # Of your shell only PATH, HOME, USER, LANG, LC_ALL, SHELL, TMPDIR and these variables reach a job. Name PYTHONPATH
-# if your own entries lie there.
+# if your own entries are there.
 environment: [PYTHONPATH]
 # Secrets are files on the nodes, of mode 0600; their values are written nowhere. {HF_TOKEN: /home/me/.hf_token}
 secrets: {}
-variables:                # set in every job; they stand in scripts for all to read
+variables:                # set in every job; visible to all in the batch scripts
   OMP_NUM_THREADS: "1"
 setup:                    # shell lines before the worker
   - module load python/3.11
@@ -29,10 +29,10 @@ flags:                    # sbatch flags without dashes, which replace ours; "" 
 srun_args: []             # further arguments of srun for gangs, such as --cpu-bind=cores
 
 signal_seconds: 120       # notice before the time limit, to save progress
-poll_seconds: 15          # time between two looks at the queue
+poll_seconds: 15          # time between two polls of the queue
 core_hour_cost: 0.0       # in any currency; `plan`, `status` and the report show the price
 gpu_hour_cost: 0.0
-notify: []                # who is told of a run's end: mailto:ADDRESS, file:PATH or env:NAME with a webhook's URL
+notify: []                # notified when a run ends: mailto:ADDRESS, file:PATH or env:NAME with a webhook's URL
 mail:                     # how mail leaves this site
   program: sendmail       # or an smtp_host, smtp_port
   sender: ""              # you at this host

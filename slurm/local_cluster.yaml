@@ -2,4 +2,4 @@
 environment: [PATH, HOME, LANG, PYTHONPATH]
 max_tasks: 64
 signal_seconds: 30  # its time limits are minutes
-poll_seconds: 0.5   # nobody else asks its controller
+poll_seconds: 0.5   # its controller has no other users

@@ -77,16 +77,16 @@ progress() { # one line: seconds, packages, size
         say "  torch brings gigabytes of GPU libraries, and this machine has no GPU: see the head of constraints.txt for the small build"
     fi
 }
-shown() { # run a command with its output in the log and a line of progress every five seconds
+with_progress() { # run a command with its output in the log and a line of progress every five seconds
     "$@" >>"$log" 2>&1 &
     job=$!
     trap 'kill "$job" 2>/dev/null || true; exit 143' INT TERM HUP
-    spoken=$(date +%s)
+    printed=$(date +%s)
     while kill -0 "$job" 2>/dev/null; do
         sleep 1
-        if [ $(($(date +%s) - spoken)) -ge 5 ]; then
+        if [ $(($(date +%s) - printed)) -ge 5 ]; then
             progress
-            spoken=$(date +%s)
+            printed=$(date +%s)
         fi
     done
     trap - INT TERM HUP
@@ -103,13 +103,13 @@ if is_made; then exit 0; fi
 
 say "making .venv with $("$python" -V) from constraints.txt: $extras"
 : >"$log"
-.venv/bin/python -c '' 2>/dev/null || shown "$python" -m venv --clear .venv || fail "no .venv: $(tail -n 5 "$log")"
+.venv/bin/python -c '' 2>/dev/null || with_progress "$python" -m venv --clear .venv || fail "no .venv: $(tail -n 5 "$log")"
 rm -rf .venv/made_from .venv/unpacked
 mkdir -p .venv/unpacked # downloads count in the size that is shown
 touch .venv/started
 # pip leaves a core idle; without bytecode the first call of every command takes twice as long
 .venv/bin/python -m compileall -q src/tokenmill >/dev/null 2>&1 9>&- &
-shown env TMPDIR="$PWD/.venv/unpacked" .venv/bin/python -m pip install --disable-pip-version-check --no-compile \
+with_progress env TMPDIR="$PWD/.venv/unpacked" .venv/bin/python -m pip install --disable-pip-version-check --no-compile \
     --progress-bar off -c constraints.txt -e ".[$extras]" || {
     sed -nE '/^ *(error|ERROR)/,$p' "$log" | tail -n 40 >&2
     fail "pip failed: see above, and all of it in $log; without network, point PIP_INDEX_URL or PIP_FIND_LINKS at a mirror"

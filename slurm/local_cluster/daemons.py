@@ -1,8 +1,8 @@
-"""Processes of a local cluster, known by pid files that are not believed blindly.
+"""Processes of a local cluster, identified by verified pid files.
 
     launch ──> pid file ──> pid_of ──> end
 
-A pid file alone proves nothing: the number may belong to a zombie or to somebody else by now. A process
+A pid file alone proves nothing: the number may belong to a zombie or to another process by now. A process
 counts as ours only when it has the daemon's name and was started with the cluster's folder.
 """
 
@@ -15,13 +15,13 @@ from pathlib import Path
 
 
 class ClusterError(Exception):
-    """What went wrong, for the user's eyes."""
+    """An error that is shown to the user."""
 
 
 def run(
     command: list[str], *, env: Mapping[str, str], seconds: float = 30
 ) -> subprocess.CompletedProcess[str]:
-    """Run a client program and return what it said, whatever its exit status; 124 if it took too long."""
+    """Run a client program without raising on failure; its exit status is 124 after a timeout."""
     try:
         return subprocess.run(
             command,
@@ -37,7 +37,7 @@ def run(
 
 
 def check_owner(folder: Path, *, root_may: bool) -> None:
-    """Leave other people's clusters alone.
+    """Leave other users' clusters alone.
 
     Args:
         folder: the cluster's folder.
@@ -63,38 +63,41 @@ def wait_until(check: Callable[[], bool], seconds: float) -> bool:
     return True
 
 
-def _read(path: Path) -> str:
+def read_or_empty(path: Path) -> str:
+    """Text of a file; empty if it cannot be read."""
     try:
         return path.read_text(errors="replace")
     except OSError:
         return ""
 
 
-def _is_dead(pid: int) -> bool:
-    status = _read(Path(f"/proc/{pid}/stat"))
+def is_dead(pid: int) -> bool:
+    """Whether a process is gone or a zombie."""
+    status = read_or_empty(Path(f"/proc/{pid}/stat"))
     return not status or status.rpartition(")")[2].split()[0] in "ZX"
 
 
-def _environment_of(pid: int) -> dict[str, str]:
-    pairs = (entry.partition("=") for entry in _read(Path(f"/proc/{pid}/environ")).split("\0"))
+def environment_of(pid: int) -> dict[str, str]:
+    """Initial environment of a process; without variables if it is gone or another user's."""
+    pairs = (entry.partition("=") for entry in read_or_empty(Path(f"/proc/{pid}/environ")).split("\0"))
     return {key: value for key, _, value in pairs}
 
 
 def pid_of(pid_file: Path, folder: Path) -> int | None:
     """Process id of a daemon that lives and belongs to the cluster in this folder."""
-    text = _read(pid_file).strip()
-    if not text.isdigit() or _is_dead(int(text)):
+    text = read_or_empty(pid_file).strip()
+    if not text.isdigit() or is_dead(int(text)):
         return None
     process = Path("/proc") / text
-    if not _read(process / "comm").startswith(pid_file.stem.split(".")[0]):
+    if not read_or_empty(process / "comm").startswith(pid_file.stem.split(".")[0]):
         return None
     # slurmdbd names its configuration only in the environment
-    traces = _read(process / "cmdline") + _environment_of(int(text)).get("SLURM_CONF", "")
+    traces = read_or_empty(process / "cmdline") + environment_of(int(text)).get("SLURM_CONF", "")
     return int(text) if f"{folder}/" in traces else None
 
 
 def launch(
-    command: list[str], *, pid_file: Path, folder: Path, env: Mapping[str, str], stays: bool = False
+    command: list[str], *, pid_file: Path, folder: Path, env: Mapping[str, str], foreground: bool = False
 ) -> None:
     """Start a daemon in a session of its own and wait for its pid file.
 
@@ -103,7 +106,7 @@ def launch(
         pid_file: where the daemon writes its process id.
         folder: the cluster's folder.
         env: environment of the daemon.
-        stays: the program does not go to the background by itself.
+        foreground: the program does not go to the background by itself.
 
     Raises:
         ClusterError: if it does not come up; with the end of its log.
@@ -113,10 +116,10 @@ def launch(
         process = subprocess.Popen(
             command, env=env, start_new_session=True, stdin=subprocess.DEVNULL, stdout=out, stderr=out
         )
-    failed = not stays and process.wait(timeout=60) != 0
+    failed = not foreground and process.wait(timeout=60) != 0
     if failed or not wait_until(lambda: pid_of(pid_file, folder) is not None, 20):
         logs = [log, folder / "log" / f"{pid_file.stem}.log"]
-        tail = "\n".join(line for path in logs for line in _read(path).splitlines()[-5:])
+        tail = "\n".join(line for path in logs for line in read_or_empty(path).splitlines()[-5:])
         raise ClusterError(f"{pid_file.stem} did not start ({' '.join(command)}):\n{tail}")
 
 
@@ -126,13 +129,13 @@ def thaw(pid: int) -> None:
 
 
 def end(pid_files: list[Path], folder: Path, seconds: float) -> None:
-    """Stop daemons, all at once: first asked, after some seconds forced."""
+    """Stop all daemons at once: first gracefully, after some seconds by force."""
     for sig in (signal.SIGTERM, signal.SIGKILL):
         living = [pid for path in pid_files if (pid := pid_of(path, folder)) is not None]
         for pid in living:
             thaw(pid)
             os.kill(pid, sig)
-        if wait_until(lambda living=living: all(map(_is_dead, living)), seconds):  # type: ignore[misc]
+        if wait_until(lambda living=living: all(map(is_dead, living)), seconds):  # type: ignore[misc]
             break
     for path in pid_files:
         path.unlink(missing_ok=True)
@@ -140,12 +143,12 @@ def end(pid_files: list[Path], folder: Path, seconds: float) -> None:
 
 def job_processes(folder: Path) -> list[int]:
     """Processes of the cluster's jobs: SLURM marks each with a job id and the path of its configuration."""
-    found = []
+    result = []
     for path in Path("/proc").glob("[0-9]*"):
-        env = _environment_of(int(path.name))
+        env = environment_of(int(path.name))
         if "SLURM_JOB_ID" in env and env.get("SLURM_CONF", "").startswith(f"{folder}/etc/"):
-            found.append(int(path.name))
-    return found
+            result.append(int(path.name))
+    return result
 
 
 def kill_leftovers(folder: Path) -> None:

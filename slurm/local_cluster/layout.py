@@ -1,4 +1,4 @@
-"""What a local cluster is, and every file that configures it, as pure functions of one value.
+"""Options of a local cluster, and its configuration files as pure functions of them.
 
     Cluster ──files()──> {"etc/slurm.conf": text, "etc/n1/mpi.conf": text, "env.sh": text, ...}
 
@@ -21,7 +21,7 @@ class Profile:
     settings: dict[str, object] = field(default_factory=dict)
     """Lines of slurm.conf."""
     partitions: str = ""
-    """Words for every partition."""
+    """Options of every partition."""
     max_time: str = "INFINITE"
     """Of the partitions but ``short``."""
     max_array_tasks: int = 0
@@ -72,7 +72,7 @@ class Cluster:
     host: str
     """Short name of this machine."""
     user: str
-    """Who runs the daemons."""
+    """User that runs the daemons."""
     port: int
     """First port; see PORTS_PER_CLUSTER."""
     nodes: int = 4
@@ -92,7 +92,7 @@ class Cluster:
     message_timeout: int = 20
     """Seconds that programs and daemons wait for an answer."""
     gpu_device: str = ""
-    """Path prefix of the devices that stand for GPUs; empty: GPUs are only counted."""
+    """Path prefix of the devices that represent GPUs; empty: GPUs are only counted."""
     profile: str = "plain"
     """Name in PROFILES."""
 
@@ -103,7 +103,7 @@ class Cluster:
 
     @property
     def socket(self) -> Path:
-        """Where munged listens."""
+        """Socket of munged."""
         return self.folder / "run/munge.sock"
 
     @property
@@ -113,7 +113,7 @@ class Cluster:
 
     @property
     def gpu_nodes(self) -> int:
-        """How many nodes, counted from the first, have GPUs."""
+        """Number of nodes, counted from the first, that have GPUs."""
         return (self.nodes + 1) // 2 if self.gpus else 0
 
     def port_of(self, daemon: str) -> int:

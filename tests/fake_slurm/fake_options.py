@@ -129,7 +129,7 @@ class Options:
     values: dict[str, str] = field(default_factory=dict)
     """Long name -> value; ``yes`` for a flag."""
     words: list[str] = field(default_factory=list)
-    """What follows, or lies between, the options."""
+    """Positional arguments."""
 
     def __getitem__(self, name: str) -> str:
         """Value of an option; empty if it was not given."""
@@ -153,7 +153,7 @@ def parse(program: str, words: Sequence[str], *, stop_at_word: bool) -> Options:
     Args:
         program: whose options are known.
         words: the command line without the program.
-        stop_at_word: the first word that is no option begins somebody else's command line.
+        stop_at_word: the first word that is no option begins another program's command line.
 
     Raises:
         FakeError: an option is unknown here, or lacks its value.

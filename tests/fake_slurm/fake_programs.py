@@ -4,7 +4,7 @@
                    ^
     squeue, sacct, scontrol, scancel        (srun is a file of its own)
 
-They speak as Slurm 22.05 does, and refuse options that they do not know. A test makes the next calls of a
+They behave as Slurm 22.05 does, and refuse options that they do not know. A test makes the next calls of a
 program fail with a file in the state folder, ``fail/sbatch.json``::
 
     {"text": "sbatch: error: ... Socket timed out ...", "times": 1, "accepted": true, "seconds": 0.5}
@@ -323,20 +323,20 @@ def _cancel(entry: Entry) -> None:
 def scontrol(words: Sequence[str]) -> None:
     """Show the configuration, a job or host names; hold, release and requeue jobs."""
     options = parse("scontrol", words, stop_at_word=False)
-    verb, *rest = options.words or ["help"]
+    command, *rest = options.words or ["help"]
     actions: dict[str, Callable[[Queue, Entry], None]] = {
         "requeue": _requeue,
         "hold": _hold,
         "release": _release,
     }
-    if verb == "ping":
+    if command == "ping":
         print("Slurmctld(primary) at fake is UP")
-    elif verb == "show" and rest:
+    elif command == "show" and rest:
         _show(rest[0], rest[1:], one_line=bool(options["oneliner"]))
-    elif verb in actions and rest:
+    elif command in actions and rest:
         with opened() as queue:
             for entry in _known(queue, ",".join(rest)):
-                actions[verb](queue, entry)
+                actions[command](queue, entry)
             ensure_running(queue)
     else:
         raise FakeError(f"the fake scontrol does not know '{' '.join(options.words)}'")
@@ -445,7 +445,7 @@ def sinfo(words: Sequence[str]) -> None:
 
 
 def ordered_failure(program: str) -> dict[str, object] | None:
-    """What a test ordered for this call; counts it."""
+    """The failure that a test configured for this call; counts the call."""
     path = state_folder() / "fail" / f"{program}.json"
     if not path.exists():
         return None

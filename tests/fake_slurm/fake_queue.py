@@ -23,7 +23,7 @@ COMPACT |= {"CANCELLED": "CA", "TIMEOUT": "TO"}
 
 
 class FakeError(Exception):
-    """What a client program prints before it fails."""
+    """Error message of a client program."""
 
     def __init__(self, text: str, code: int = 1) -> None:
         super().__init__(text)
@@ -32,7 +32,7 @@ class FakeError(Exception):
 
 @dataclass(kw_only=True)
 class Settings:
-    """What a test may set in config.json."""
+    """Options that a test may set in config.json."""
 
     max_array_size: int = 1001
     """MaxArraySize: the largest index is one less."""
@@ -45,9 +45,9 @@ class Settings:
     accounting: bool = False
     """Whether sacct answers."""
     minute_seconds: float = 60.0
-    """How long a minute of a time limit lasts; small values make tests of limits fast."""
+    """Real duration of a minute of a time limit; small values make tests of limits fast."""
     requeue_seconds: float = 0.2
-    """How long a requeued job waits."""
+    """Delay of a requeued job."""
     kill_wait_seconds: float = 2.0
     """Time between SIGTERM and SIGKILL."""
     max_seconds: float = 600.0
@@ -56,7 +56,7 @@ class Settings:
 
 @dataclass(kw_only=True)
 class Submission:
-    """What one sbatch call asked for."""
+    """Request of one sbatch call."""
 
     job_id: int
     name: str
@@ -109,7 +109,7 @@ class Entry:
     started: float = 0.0
     ended: float = 0.0
     killed: float = 0.0
-    """When it was asked to end; 0: it was not."""
+    """Time at which it was asked to end; 0: it was not."""
     warned: bool = False
     """Whether it got the signal that announces its time limit."""
 
@@ -173,7 +173,7 @@ def indices(text: str) -> tuple[list[int], int]:
 
 
 def state_folder() -> Path:
-    """Where the fake keeps its state."""
+    """Folder of the fake's state."""
     folder = os.environ.get("FAKE_SLURM_STATE")
     if not folder:
         raise FakeError("the fake SLURM needs the variable FAKE_SLURM_STATE to name a folder")
@@ -181,14 +181,14 @@ def state_folder() -> Path:
 
 
 def settings() -> Settings:
-    """What config.json says, else the defaults."""
+    """Settings from config.json, else the defaults."""
     path = state_folder() / "config.json"
     return Settings(**json.loads(path.read_text())) if path.exists() else Settings()
 
 
 @contextmanager
 def opened() -> Iterator[Queue]:
-    """The queue, alone: what is changed inside the block is written at its end."""
+    """The locked queue; changes are written at the end of the block."""
     folder = state_folder()
     with (folder / "lock").open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

@@ -34,7 +34,7 @@ def ensure_running(queue: Queue) -> None:
 
 
 def verdict(queue: Queue, entry: Entry) -> str:
-    """What an entry's dependencies say: ``met``, ``wait`` or ``never``."""
+    """State of an entry's dependencies: ``met``, ``wait`` or ``never``."""
     verdicts = [_clause(queue, entry, clause) for clause in queue.of(entry).dependency.split(",") if clause]
     if "never" in verdicts:
         return "never"

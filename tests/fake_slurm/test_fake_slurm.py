@@ -1,4 +1,4 @@
-"""What only the fake can be asked: ordered failures, ends of processes, options that it does not know."""
+"""Features of the fake alone: injected failures, ends of processes, options that it does not know."""
 
 import os
 import subprocess
@@ -51,7 +51,7 @@ def test_an_accepted_submission_may_lose_its_answer(fake_slurm: Any) -> None:
     assert call("squeue", "-h", "-t", "all", "-n", "token", "-o", "%j") == "token\n"
 
 
-def test_squeue_fails_until_mended(fake_slurm: Any) -> None:
+def test_squeue_fails_until_repaired(fake_slurm: Any) -> None:
     fake_slurm.fail("squeue", "slurm_load_jobs error: Unable to contact slurm controller", times=-1)
     for _ in range(3):
         assert "Unable to contact" in call("squeue", code=1)

@@ -1,28 +1,15 @@
-"""tools/batch_faults: rows that are missing, doubled, different or begun too often are noticed."""
+"""tools/faults/batch: rows that are missing, doubled, different or begun too often are noticed."""
 
-import importlib.machinery
-import importlib.util
-import sys
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
 
-TOOLS = Path(__file__).resolve().parents[2] / "tools"
-
 
 @pytest.fixture(scope="module")
-def tool() -> ModuleType:
-    if str(TOOLS) not in sys.path:
-        sys.path.insert(0, str(TOOLS))
-    loader = importlib.machinery.SourceFileLoader("batch_faults", str(TOOLS / "batch_faults"))
-    spec = importlib.util.spec_from_loader("batch_faults", loader)
-    assert spec
-    found = importlib.util.module_from_spec(spec)
-    sys.modules["batch_faults"] = found  # its dataclasses look for it
-    loader.exec_module(found)
-    return found
+def tool(load_program) -> ModuleType:
+    return load_program("faults/batch")
 
 
 GOOD = [{"id": str(n), "answer": f"text {n}"} for n in range(200)]

@@ -1,30 +1,17 @@
 """What tools/bench/executors makes of its measurements; the measuring itself needs a cluster and minutes."""
 
-import importlib.machinery
-import importlib.util
 import os
 import subprocess
 import sys
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 import pytest
 
-BENCH = Path(__file__).parents[2] / "tools" / "bench"
-
 
 @pytest.fixture
-def bench(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    monkeypatch.syspath_prepend(str(BENCH))
-    loader = importlib.machinery.SourceFileLoader("bench_executors", str(BENCH / "executors"))
-    spec = importlib.util.spec_from_loader("bench_executors", loader)
-    assert spec
-    module = importlib.util.module_from_spec(spec)
-    monkeypatch.setitem(sys.modules, "bench_executors", module)
-    monkeypatch.setattr(sys, "dont_write_bytecode", True)
-    loader.exec_module(module)
-    return module
+def bench(load_program) -> ModuleType:
+    return load_program("bench/executors")
 
 
 def options(bench: ModuleType, shards: int) -> Any:
@@ -51,7 +38,7 @@ def test_the_cheapest_turn_counts_and_absent_peers_make_no_row(bench: ModuleType
     costs = {"bare": [bench.Cost(9.0, 9.0), bench.Cost(5.0, 5.0)], "packed": [bench.Cost(2.0, 2.0)]}
     rows = bench.judge(costs | {"datatrove": []}, options(bench, 300))
     assert [row["ratio"] for row in rows] == [2.5, 2.5]
-    assert {row["at_least"] for row in rows} == {bench.LEAST_UNDER_BARE_SMALL}
+    assert {row["at_least"] for row in rows} == {bench.MIN_UNDER_BARE_SMALL}
 
 
 def test_workers_are_judged(bench: ModuleType) -> None:
@@ -63,7 +50,7 @@ def test_workers_are_judged(bench: ModuleType) -> None:
 
 
 def test_processor_seconds_of_those_that_ended_count(bench: ModuleType) -> None:
-    cluster = sys.modules["executors_cluster"]
+    cluster = sys.modules["bench.executors_cluster"]
     before = cluster.tree_seconds(os.getpid())
     subprocess.run([sys.executable, "-c", "sum(range(5_000_000))"], check=True)
     assert cluster.tree_seconds(os.getpid()) > before

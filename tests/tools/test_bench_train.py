@@ -1,4 +1,4 @@
-"""tools/bench/train: a step learns, a machine without a GPU is told so, rows are judged."""
+"""tools/bench/train: a step learns, a machine without a GPU is reported, rows are judged."""
 
 import importlib
 import json
@@ -16,10 +16,9 @@ BENCH = Path(__file__).resolve().parents[2] / "tools/bench"
 
 
 @pytest.fixture
-def model(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
+def model() -> ModuleType:
     """The module of the whole step."""
-    monkeypatch.syspath_prepend(str(BENCH))
-    return importlib.import_module("train_model")
+    return importlib.import_module("bench.train_model")
 
 
 def test_a_step_learns(model: ModuleType) -> None:
@@ -74,14 +73,14 @@ for step in range(13):
 
 
 def test_the_script_of_nanogpt(model: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    script = importlib.import_module("train_nanogpt")
+    script = importlib.import_module("bench.train_nanogpt")
     (tmp_path / "train.py").write_text(SCRIPT)
     assert script.run_script(tmp_path, 12) == pytest.approx([0.0105, 0.0115, 0.0125])
     tiny = model.Setting(
         model=preset("test", 65), seq_len=16, microbatch_size=2, num_microbatches=1,
         device=torch.device("cpu"), dtype=torch.float32,
     )  # fmt: skip
-    monkeypatch.setattr(script, "WAYS", {"slow": (tiny, None), "fast": (tiny, 1.3)})
+    monkeypatch.setattr(script, "VARIANTS", {"slow": (tiny, None), "fast": (tiny, 1.3)})
     monkeypatch.setattr(script, "own_seconds", lambda _, __: [0.01, 0.02, 0.03])
     slow, fast = script.rows(tmp_path, quick=True)
     assert slow["ratio"] == fast["ratio"] == pytest.approx(11.5 / 20, abs=1e-3)

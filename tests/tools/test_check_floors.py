@@ -1,4 +1,4 @@
-"""Every rule of the house law, broken once; and the law as it stands, kept by snippets that look alike."""
+"""Every rule of setup.cfg, violated once, and satisfied by a similar snippet."""
 
 import json
 import shutil
@@ -47,7 +47,7 @@ BREACHES = {
         {"errors.py": "from tokenmill import storage\n", "storage.py": ""},
         "errors.py:1: up",
     ),
-    "up, within floor 0": (
+    "up, within layer 0": (
         {"storage.py": "from tokenmill.config import x\n", "config.py": ""},
         "storage.py:1: up",
     ),
@@ -95,7 +95,7 @@ BREACHES = {
     "lean": ({"training/loader.py": "import orjson\n"}, "training/loader.py:1: lean"),
     "lean, from": ({"kernels/norm.py": "from scipy import special\n"}, "kernels/norm.py:1: lean"),
     "name": ({"data/utils.py": ""}, "data/utils.py:1: name"),
-    "room": ({"misfits.py": ""}, "misfits.py:1: room"),
+    "package": ({"misfits.py": ""}, "misfits.py:1: package"),
     "environment": ({"training/a.py": "import os\nx = os.environ['A']\n"}, "training/a.py:2: environment"),
     "environment, getenv": ({"cli.py": "import os\nx = os.getenv('A')\n"}, "cli.py:2: environment"),
     "environment, from": ({"cli.py": "from os import environ\n"}, "cli.py:1: environment"),
@@ -126,7 +126,7 @@ KEPT = {
         "data/words.py": "",
         "errors.py": "",
     },
-    "within a room": {"data/a.py": "from tokenmill.data.b import x\n", "data/b.py": ""},
+    "within a package": {"data/a.py": "from tokenmill.data.b import x\n", "data/b.py": ""},
     "the package's version": {
         "cli.py": "from tokenmill import __version__\n",
         "__init__.py": "__version__ = '1'\n",
@@ -153,7 +153,7 @@ KEPT = {
 
 
 @pytest.mark.parametrize("name", KEPT)
-def test_what_is_lawful_passes(tmp_path: Path, name: str) -> None:
+def test_valid_code_passes(tmp_path: Path, name: str) -> None:
     code, found, rows = check(tmp_path, KEPT[name])
     assert found == []
     assert code == 0
@@ -178,17 +178,30 @@ def test_a_docstring_inside_code_lines_counts_nothing_but_a_string_value_does(tm
     ("prepare", "message"),
     [
         (lambda root: None, "no "),
-        (lambda root: (root / "setup.cfg").write_text("[mypy]\n"), "sections tokenmill:floors"),
+        (lambda root: (root / "setup.cfg").write_text("[mypy]\n"), "sections tokenmill:layers"),
         (lambda root: shutil.copy(ROOT / "setup.cfg", root), "no Python files"),
     ],
 )
-def test_without_law_or_source_it_fails_clearly(tmp_path: Path, prepare: Any, message: str) -> None:
+def test_without_rules_or_source_it_fails_clearly(tmp_path: Path, prepare: Any, message: str) -> None:
     prepare(tmp_path)
     command = [sys.executable, str(ROOT / "tools/check_floors"), "--root", str(tmp_path)]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert result.returncode == 2
     assert message in result.stderr
     assert "Traceback" not in result.stderr
+
+
+def test_sizes_by_package(tmp_path: Path) -> None:
+    short, long = 'def f():\n    """Text."""\n    pass\n', "def g():\n" + "    print()\n" * 5
+    check(tmp_path, {"data/a.py": short + long, "data/words/b.py": short, "errors.py": "\nx = 1\n"})
+    command = [sys.executable, ROOT / "tools/check_floors", "--sizes", "--root", tmp_path]
+    lines = subprocess.check_output(command, text=True).splitlines()
+    assert [" ".join(line.split()) for line in lines[1:]] == [
+        "data 2 12 10 3 2 6",
+        "(top level) 1 2 1 0 0 0",
+        "src 3 14 11 3 2 6",
+        "tools 0 0 0 0 0 0",
+    ]
 
 
 def test_a_file_that_is_no_python_is_named(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""tools/compare_pretrained: a folder of Hugging Face passes, and one that both read differently does not."""
+"""tools/compare/pretrained: a folder of Hugging Face passes, and one that both read differently does not."""
 
 import json
 import subprocess
@@ -11,7 +11,7 @@ import torch
 
 transformers = pytest.importorskip("transformers")
 
-TOOL = Path(__file__).parents[2] / "tools/compare_pretrained"
+TOOL = Path(__file__).parents[2] / "tools/compare/pretrained"
 
 
 def folder_of(path: Path) -> Path:

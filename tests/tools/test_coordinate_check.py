@@ -1,8 +1,5 @@
-"""tools/coordinate_check: activations keep their size with muP, and without it the same check fails."""
+"""tools/compare/coordinate_check: activations keep their size with muP, and not without it."""
 
-import importlib
-import importlib.machinery
-import importlib.util
 import json
 import sys
 from pathlib import Path
@@ -10,18 +7,10 @@ from types import ModuleType
 
 import pytest
 
-TOOLS = Path(__file__).parents[2] / "tools"
-
 
 @pytest.fixture
-def tool(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    monkeypatch.syspath_prepend(str(TOOLS))
-    loader = importlib.machinery.SourceFileLoader("coordinate_check", str(TOOLS / "coordinate_check"))
-    spec = importlib.util.spec_from_loader(loader.name, loader)
-    assert spec is not None
-    module = importlib.util.module_from_spec(spec)
-    loader.exec_module(module)
-    return module
+def tool(load_program) -> ModuleType:
+    return load_program("compare/coordinate_check")
 
 
 def test_slopes(

@@ -1,8 +1,5 @@
-"""tools/data_faults: faults meet every job and block, pages are the same each time."""
+"""tools/faults/data: faults meet every job and block, pages are the same each time."""
 
-import importlib.machinery
-import importlib.util
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
@@ -14,27 +11,15 @@ import yaml
 from tokenmill.data.filters.base import Block
 from tokenmill.data.filters.gopher_quality import GopherQuality, GopherQualityConfig
 
-TOOLS = Path(__file__).parents[2] / "tools"
 
-
-def load(name: str, path: Path) -> ModuleType:
-    loader = importlib.machinery.SourceFileLoader(name, str(path))
-    spec = importlib.util.spec_from_loader(name, loader)
-    assert spec is not None
-    module = importlib.util.module_from_spec(spec)
-    sys.modules[name] = module  # dataclasses look there
-    loader.exec_module(module)
-    return module
+@pytest.fixture(scope="module")
+def program(load_program) -> ModuleType:
+    return load_program("faults/data")
 
 
 @pytest.fixture(scope="module")
-def program() -> ModuleType:
-    return load("data_faults", TOOLS / "data_faults")
-
-
-@pytest.fixture(scope="module")
-def hook() -> ModuleType:
-    return load("data_faults_hook", TOOLS / "data_faults_hook" / "sitecustomize.py")
+def hook(load_program) -> ModuleType:
+    return load_program("faults/data_hook/sitecustomize.py")
 
 
 def test_all_faults_meet_every_job_and_block(program: ModuleType, tmp_path: Path) -> None:
@@ -58,8 +43,8 @@ def test_pages_are_the_same_each_time(
 ) -> None:
     monkeypatch.setenv("TOKENMILL_SHARED", str(tmp_path / "nowhere"))
     paths = [tmp_path / name for name in ("a.warc.gz", "b.warc.gz")]
-    told = [program.pages(path) for path in paths]
-    assert told == ["80 pages made of the texts of the checkout"] * 2
+    summaries = [program.pages(path) for path in paths]
+    assert summaries == ["80 pages made of the texts of the checkout"] * 2
     assert paths[0].read_bytes() == paths[1].read_bytes()
 
 
@@ -75,21 +60,21 @@ def test_the_hook_strikes_once_at_its_place(hook: ModuleType, tmp_path: Path, no
     flag.touch()
     order = {"point": "block", "job": "x", "name": "b", "count": 2, "fault": "kill_all", "flag": str(flag)}
     one = hook.Hook(order)
-    assert [one.is_there("block", name=name) for name in ("a", "b", "a", "b")] == [False, False, False, True]
-    assert not one.is_there("write", "/run/jobs/x-1/data/a")
-    one.strike()
-    one.strike()
+    assert [one.is_due("block", name=name) for name in ("a", "b", "a", "b")] == [False, False, False, True]
+    assert not one.is_due("write", "/run/jobs/x-1/data/a")
+    one.kill_once()
+    one.kill_once()
     assert len(no_kill) == 2
     assert not flag.exists()
     other = hook.Hook({**order, "point": "write", "name": "", "count": 1, "fault": "full"})
-    assert other.is_there("write", "/run/jobs/x-1/data/a")
-    assert not other.is_there("write", "/run/jobs/y-1/data/a")
+    assert other.is_due("write", "/run/jobs/x-1/data/a")
+    assert not other.is_due("write", "/run/jobs/y-1/data/a")
 
 
 def test_half_of_what_is_written_fits_on_a_full_disk(hook: ModuleType, tmp_path: Path) -> None:
     path = tmp_path / "file"
     with path.open("wb") as file, pytest.raises(OSError, match="No space left"):
-        hook.Full(file).write(b"12345678")
+        hook.FullFile(file).write(b"12345678")
     assert path.read_bytes() == b"1234"
 
 

@@ -1,39 +1,39 @@
-"""tools/evaluation_layouts: only rounding is forgiven, and the input is what it says."""
+"""tools/compare/evaluation_layouts: only rounding is tolerated, and the input is what it says."""
 
 import json
 from pathlib import Path
 from typing import Any
 
 import pytest
-from evaluation_layouts_input import make_input
-from evaluation_layouts_runs import Found
+from compare.evaluation_layouts_input import make_input
+from compare.evaluation_layouts_runs import Outputs
 
 from tokenmill.errors import InputError
 
 
-def found(logprob: float, **metrics: float) -> Found:
+def outputs(logprob: float, **metrics: float) -> Outputs:
     values = {"accuracy_raw": {"value": 0.5}, "soft_score_raw": {"value": 0.25}}
     for name, value in metrics.items():
         values[name] = {"value": value}
     results = json.dumps({"tasks": {"t": {"num_items": 2, "metrics": values}}}).encode()
-    return Found(results=results, records={("t", "0"): {"logprobs": [-1.0, logprob]}})
+    return Outputs(results=results, records={("t", "0"): {"logprobs": [-1.0, logprob]}})
 
 
-REFERENCE = found(-2.0)
+REFERENCE = outputs(-2.0)
 
 
 @pytest.mark.parametrize(
     ("other", "verdicts"),
     [
-        (found(-2.000001, soft_score_raw=0.250001), [True, True]),
-        (found(-2.0001), [False, True]),
-        (found(-2.0, soft_score_raw=0.2501), [True, False]),
-        (found(-2.0, accuracy_raw=0.500001), [True, False]),
-        (found(-2.0, one_more=0.0), [True, False]),
-        (Found(results=REFERENCE.results, records={}), [False, True]),
+        (outputs(-2.000001, soft_score_raw=0.250001), [True, True]),
+        (outputs(-2.0001), [False, True]),
+        (outputs(-2.0, soft_score_raw=0.2501), [True, False]),
+        (outputs(-2.0, accuracy_raw=0.500001), [True, False]),
+        (outputs(-2.0, one_more=0.0), [True, False]),
+        (Outputs(results=REFERENCE.results, records={}), [False, True]),
     ],
 )
-def test_only_rounding_is_forgiven(other: Found, verdicts: list[bool]) -> None:
+def test_only_rounding_is_tolerated(other: Outputs, verdicts: list[bool]) -> None:
     rows: list[dict[str, Any]] = other.rows("other", REFERENCE)
     assert [row["ok"] for row in rows] == verdicts
 

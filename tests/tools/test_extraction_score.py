@@ -1,9 +1,6 @@
 """The program's sums, on texts made by hand; its figures need the real data."""
 
-import importlib.machinery
-import importlib.util
 from collections import Counter
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -11,17 +8,10 @@ import pytest
 
 from tokenmill.data.extraction.agreement import tokens_of
 
-TOOL = Path(__file__).parents[2] / "tools/extraction_score"
-
 
 @pytest.fixture(scope="module")
-def tool() -> ModuleType:
-    loader = importlib.machinery.SourceFileLoader("extraction_score", str(TOOL))
-    spec = importlib.util.spec_from_loader(loader.name, loader)
-    assert spec is not None
-    module = importlib.util.module_from_spec(spec)
-    loader.exec_module(module)
-    return module
+def tool(load_program) -> ModuleType:
+    return load_program("compare/extraction")
 
 
 def page(tool: ModuleType, name: str, gold: str | None, **more: Any) -> Any:
@@ -52,9 +42,9 @@ def test_sets_are_means_over_pages_and_snippets_one_f1(tool: ModuleType) -> None
     ("score", "cost", "ok"), [(0.97, 10.0, True), (0.95, 10.0, False), (0.97, 50.0, False)]
 )
 def test_best_is_held_to_scores_and_cost(tool: ModuleType, score: float, cost: float, ok: bool) -> None:
-    rows = tool.held({"benchmark": (score, 181), "daniel": (0.9, 517)}, cost)
+    rows = tool.limit_rows({"benchmark": (score, 181), "daniel": (0.9, 517)}, cost)
     assert all(row["ok"] for row in rows) == ok
-    assert not all(row["ok"] for row in tool.held({}, 1.0))
+    assert not all(row["ok"] for row in tool.limit_rows({}, 1.0))
 
 
 def test_every_differing_page_counts(tool: ModuleType) -> None:

@@ -1,8 +1,6 @@
-"""tools/mutants: the changes still fit the source, one is killed, and one that changes nothing is told."""
+"""tools/faults/mutants: the changes still fit the source, one is killed, and a no-op survives."""
 
 import ast
-import importlib.machinery
-import importlib.util
 import json
 import subprocess
 import sys
@@ -11,23 +9,16 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
-from mutants_list import MUTANTS, Mutant
+from faults.mutants_list import MUTANTS, Mutant
 
 ROOT = Path(__file__).parents[2]
-TOOL = ROOT / "tools" / "mutants"
+TOOL = ROOT / "tools/faults/mutants"
 QUICK = next(mutant for mutant in MUTANTS if mutant.name.startswith("z-loss"))
 
 
 @pytest.fixture
-def tool(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    loader = importlib.machinery.SourceFileLoader("mutants", str(TOOL))
-    spec = importlib.util.spec_from_loader("mutants", loader)
-    assert spec
-    module = importlib.util.module_from_spec(spec)
-    monkeypatch.setitem(sys.modules, "mutants", module)
-    monkeypatch.setattr(sys, "dont_write_bytecode", True)
-    loader.exec_module(module)
-    return module
+def tool(load_program) -> ModuleType:
+    return load_program("faults/mutants")
 
 
 def test_there_are_eleven() -> None:
@@ -37,7 +28,7 @@ def test_there_are_eleven() -> None:
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_change_fits_the_source(tool: ModuleType, mutant: Mutant) -> None:
     source = (ROOT / "src" / "tokenmill" / mutant.file).read_text(encoding="utf-8")
-    changed = tool.mutated(source, mutant)
+    changed = tool.mutate(source, mutant)
     assert ast.dump(ast.parse(changed)) != ast.dump(ast.parse(source))
     for test in mutant.tests:
         file, name = test.split("[")[0].split("::")
@@ -47,7 +38,7 @@ def test_a_change_fits_the_source(tool: ModuleType, mutant: Mutant) -> None:
 @pytest.mark.parametrize("source", ["", "sums sums"])
 def test_a_change_that_does_not_fit_is_refused(tool: ModuleType, source: str) -> None:
     with pytest.raises(ValueError, match=f"{source.count('sums')} times, not once"):
-        tool.mutated(source, replace(QUICK, old="sums"))
+        tool.mutate(source, replace(QUICK, old="sums"))
 
 
 @pytest.mark.slow

@@ -1,7 +1,5 @@
-"""tools/parity: a cell measured, and every limit can be missed."""
+"""tools/compare/parity: a cell measured, and every limit can be missed."""
 
-import importlib.machinery
-import importlib.util
 import json
 import subprocess
 import sys
@@ -10,21 +8,14 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
-from parity_runs import TWO_RANKS, Differences
+from lib.parity_runs import TWO_RANKS, Differences
 
-TOOL = Path(__file__).parents[2] / "tools" / "parity"
+TOOL = Path(__file__).parents[2] / "tools/compare/parity"
 
 
 @pytest.fixture
-def tool(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    loader = importlib.machinery.SourceFileLoader("parity", str(TOOL))
-    spec = importlib.util.spec_from_loader("parity", loader)
-    assert spec
-    module = importlib.util.module_from_spec(spec)
-    monkeypatch.setitem(sys.modules, "parity", module)
-    monkeypatch.setattr(sys, "dont_write_bytecode", True)
-    loader.exec_module(module)
-    return module
+def tool(load_program) -> ModuleType:
+    return load_program("compare/parity")
 
 
 @pytest.mark.slow  # CI runs the same cells as tests
@@ -45,8 +36,8 @@ def test_every_limit_can_be_missed(tool: ModuleType) -> None:
     for layout, small in (("tp", 0.9), ("pp-1f1b", 0.0)):
         cell = tool.Cell(model="moe", layout=layout, case=TWO_RANKS[layout])
 
-        def is_ok(found: Differences | None, cell: object = cell) -> bool:
-            result: bool = tool.Outcome(cell=cell, found=found, seconds=1.0).is_ok(limits)
+        def is_ok(errors: Differences | None, cell: object = cell) -> bool:
+            result: bool = tool.Outcome(cell=cell, errors=errors, seconds=1.0).is_ok(limits)
             return result
 
         assert is_ok(good)
@@ -56,11 +47,11 @@ def test_every_limit_can_be_missed(tool: ModuleType) -> None:
             assert not is_ok(replace(good, **{name: 1.1 * limit}))
             assert not is_ok(replace(good, **{name: float("nan")}))
     exact = tool.Cell(model="moe", layout="pp-1f1b", case=TWO_RANKS["pp-1f1b"])
-    near = tool.Outcome(cell=exact, found=replace(good, gradients=1e-16), seconds=1.0)
+    near = tool.Outcome(cell=exact, errors=replace(good, gradients=1e-16), seconds=1.0)
     assert not near.is_ok(limits)
     assert not near.is_bitwise
     assert "NOT OK" in tool.line_of(near, limits)
-    row = tool.row_of(replace(near, found=None, problem="rank 1 failed"), "float64")
+    row = tool.row_of(replace(near, errors=None, problem="rank 1 failed"), "float64")
     assert (row["ok"], row["value"]) == (False, None)
 
 

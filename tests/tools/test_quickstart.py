@@ -1,12 +1,10 @@
 """The quickstart's launcher, the command line it makes, and its summary."""
 
 import importlib
-import importlib.util
 import json
 import signal
 import subprocess
 import sys
-from importlib.machinery import SourceFileLoader
 from pathlib import Path
 
 import pytest
@@ -14,28 +12,19 @@ import pytest
 TOOLS = Path(__file__).parents[2] / "tools"
 
 
-@pytest.fixture(autouse=True)
-def tools_on_path(monkeypatch):
-    monkeypatch.syspath_prepend(str(TOOLS))
+@pytest.fixture
+def launcher(load_program):
+    return load_program("quickstart")
 
 
 @pytest.fixture
-def launcher():
-    loader = SourceFileLoader("quickstart_launcher", str(TOOLS / "quickstart"))
-    spec = importlib.util.spec_from_loader(loader.name, loader)
-    module = importlib.util.module_from_spec(spec)
-    loader.exec_module(module)
-    return module
-
-
-@pytest.fixture
-def story():
-    return importlib.import_module("quickstart_story")
+def runner():
+    return importlib.import_module("lib.quickstart_run")
 
 
 @pytest.fixture
 def prepared():
-    inputs = importlib.import_module("quickstart_input")
+    inputs = importlib.import_module("lib.quickstart_input")
 
     def make(*crawl, is_text=False):
         return inputs.Prepared(
@@ -46,7 +35,7 @@ def prepared():
 
 
 def test_an_old_python_finds_a_new_one_or_says_so(launcher, monkeypatch):
-    monkeypatch.setattr(launcher, "OLDEST", (99, 0))
+    monkeypatch.setattr(launcher, "MIN_PYTHON", (99, 0))
     monkeypatch.setattr(
         launcher.shutil, "which", lambda name: f"/usr/bin/{name}" if name == "python3.4" else None
     )
@@ -54,20 +43,20 @@ def test_an_old_python_finds_a_new_one_or_says_so(launcher, monkeypatch):
     monkeypatch.setattr(launcher.shutil, "which", lambda name: None)
     with pytest.raises(SystemExit, match=r"is too old[\s\S]*fix: install Python 99\.0"):
         launcher.python_new_enough()
-    monkeypatch.setattr(launcher, "OLDEST", (3, 11))
+    monkeypatch.setattr(launcher, "MIN_PYTHON", (3, 11))
     assert launcher.python_new_enough() == sys.executable
 
 
-def test_a_failed_environment_is_told(launcher, monkeypatch):
+def test_a_failed_environment_is_reported(launcher, monkeypatch):
     monkeypatch.setattr(launcher.quickstart_child, "run", lambda *_, **__: 1)
     with pytest.raises(SystemExit, match="environment could not be made"):
         launcher.enter_environment([])
     monkeypatch.setattr(launcher.quickstart_child, "run", lambda *_, **__: 143)
-    with pytest.raises(SystemExit, match="run tools/quickstart again to go on"):
+    with pytest.raises(SystemExit, match="run tools/quickstart again to resume"):
         launcher.enter_environment([])
 
 
-def test_options_become_one_command(launcher, story, prepared):
+def test_options_become_one_command(launcher, runner, prepared):
     options = launcher.parse(
         [
             "--steps",
@@ -82,7 +71,7 @@ def test_options_become_one_command(launcher, story, prepared):
             "inputs.items=x",
         ]
     )
-    command = story.recipe_command(options, Path("/root"), prepared("/c/é 1"))
+    command = runner.recipe_command(options, Path("/root"), prepared("/c/é 1"))
     assert command[1:7] == [
         "run",
         "/root/configs/recipes/quickstart.yaml",
@@ -104,29 +93,29 @@ def test_options_become_one_command(launcher, story, prepared):
     ]
 
 
-def test_only_the_full_story_has_all_steps(launcher, story, prepared):
-    few = " ".join(story.recipe_command(launcher.parse([]), Path("/root"), prepared("/c")))
-    assert f"num_steps={story.FEW_STEPS}" in few
-    full = " ".join(story.recipe_command(launcher.parse(["--full"]), Path("/root"), prepared("/c")))
+def test_only_the_full_story_has_all_steps(launcher, runner, prepared):
+    few = " ".join(runner.recipe_command(launcher.parse([]), Path("/root"), prepared("/c")))
+    assert f"num_steps={runner.FEW_STEPS}" in few
+    full = " ".join(runner.recipe_command(launcher.parse(["--full"]), Path("/root"), prepared("/c")))
     assert "num_steps" not in full
     assert "preset" not in full
 
 
-def test_texts_are_not_extracted(launcher, story, prepared):
-    command = story.recipe_command(launcher.parse([]), Path("/root"), prepared("/c/a.jsonl", is_text=True))
+def test_texts_are_not_extracted(launcher, runner, prepared):
+    command = runner.recipe_command(launcher.parse([]), Path("/root"), prepared("/c/a.jsonl", is_text=True))
     (blocks,) = [value for value in command if value.startswith("jobs.extract")]
     assert "kind: language" in blocks
     assert "kind: extract" not in blocks
 
 
-def test_the_command_is_one_that_the_recipe_accepts(launcher, story, prepared, tmp_path):
+def test_the_command_is_one_that_the_recipe_accepts(launcher, runner, prepared, tmp_path):
     for package in ("torch", "tokenizers", "numba"):
         pytest.importorskip(package)
     recipes = importlib.import_module("tokenmill.recipes")
     for name in ("a.warc.gz", "items.jsonl", "lid.ftz"):
         (tmp_path / name).write_bytes(b"x")
     for is_text in (False, True):
-        command = story.recipe_command(
+        command = runner.recipe_command(
             launcher.parse(["--steps", "30"]),
             TOOLS.parent,
             prepared(str(tmp_path / "a.warc.gz"), is_text=is_text),
@@ -142,34 +131,34 @@ def test_the_command_is_one_that_the_recipe_accepts(launcher, story, prepared, t
 REPORT = json.loads((TOOLS.parent / "tests/executors/golden/quickstart_report.json").read_text())
 
 
-def test_an_error_is_one_block(story, launcher, capsys, tmp_path, monkeypatch):
+def test_an_error_is_one_block(runner, launcher, capsys, tmp_path, monkeypatch):
     options = launcher.parse(["--input", str(tmp_path / "none"), "--cache", str(tmp_path / "cache")])
-    inputs = importlib.import_module("quickstart_input")
+    inputs = importlib.import_module("lib.quickstart_input")
     monkeypatch.setattr(inputs, "_made_once", lambda *_: tmp_path)
-    assert story.tell(options, TOOLS.parent, 0.0) == 1
+    assert runner.main(options, TOOLS.parent, 0.0) == 1
     error = capsys.readouterr().err
     assert error.startswith("error: the input does not exist\n  where: ")
     assert "Traceback" not in error
 
 
 def test_a_failed_run_passes_its_words_and_its_exit_code_on(
-    story, launcher, prepared, monkeypatch, tmp_path, capsys
+    runner, launcher, prepared, monkeypatch, tmp_path, capsys
 ):
-    monkeypatch.setattr(story, "prepare", lambda *_: prepared("/c/pages"))
+    monkeypatch.setattr(runner, "prepare", lambda *_: prepared("/c/pages"))
     failing = ["sh", "-c", "echo extract failed; echo why >&2; exit 7"]
-    monkeypatch.setattr(story, "recipe_command", lambda *_: failing)
+    monkeypatch.setattr(runner, "recipe_command", lambda *_: failing)
     (tmp_path / "report.json").write_text("of an older run")
-    assert story.tell(launcher.parse(["--run-dir", str(tmp_path)]), TOOLS.parent, 0.0) == 7
-    told = capsys.readouterr()
-    assert told.out.endswith("extract failed\n")
-    assert told.err == "why\n"
+    assert runner.main(launcher.parse(["--run-dir", str(tmp_path)]), TOOLS.parent, 0.0) == 7
+    output = capsys.readouterr()
+    assert output.out.endswith("extract failed\n")
+    assert output.err == "why\n"
 
 
-def test_a_complete_run_ends_with_its_report(story, launcher, prepared, monkeypatch, tmp_path, capsys):
-    monkeypatch.setattr(story, "prepare", lambda *_: prepared("/c/pages"))
-    monkeypatch.setattr(story, "recipe_command", lambda *_: ["true"])
+def test_a_complete_run_ends_with_its_report(runner, launcher, prepared, monkeypatch, tmp_path, capsys):
+    monkeypatch.setattr(runner, "prepare", lambda *_: prepared("/c/pages"))
+    monkeypatch.setattr(runner, "recipe_command", lambda *_: ["true"])
     (tmp_path / "report.json").write_text(json.dumps(REPORT))
-    assert story.tell(launcher.parse(["--run-dir", str(tmp_path)]), TOOLS.parent, 0.0) == 0
+    assert runner.main(launcher.parse(["--run-dir", str(tmp_path)]), TOOLS.parent, 0.0) == 0
     text = capsys.readouterr().out
     assert "training 9.08 -> 5.65" in text
     assert f"report  {tmp_path}/report.html" in text.splitlines()[-1]
@@ -187,7 +176,7 @@ time.sleep(60)
 PARENT = """
 import sys
 sys.path.insert(0, {tools!r})
-import quickstart_child
+from lib import quickstart_child
 sys.exit(quickstart_child.run([sys.executable, "-c", {saving!r}]))
 """
 
@@ -204,20 +193,20 @@ def test_a_signal_reaches_the_run_which_is_waited_for(number):
     assert process.returncode == 130
 
 
-def test_a_silent_run_is_spoken_for(monkeypatch):
-    child = importlib.import_module("quickstart_child")
+def test_a_silent_run_gets_progress_lines(monkeypatch):
+    child = importlib.import_module("lib.quickstart_child")
     monkeypatch.setattr(child, "SILENCE_SECONDS", 0.1)
-    told = []
+    output = []
     command = ["sh", "-c", "echo one >&2; sleep 0.5; echo two >&2"]
-    assert child.run(command, on_line=told.append, on_silence=lambda: told.append("-")) == 0
-    assert (told[0], told[-1]) == ("one", "two")
-    assert "-" in told
+    assert child.run(command, on_line=output.append, on_silence=lambda: output.append("-")) == 0
+    assert (output[0], output[-1]) == ("one", "two")
+    assert "-" in output
 
 
 def test_first_results_are_shown_once(tmp_path, monkeypatch, capsys):
     """A run of the first jobs of the recipe, by hand."""
     pytest.importorskip("numba")
-    progress = importlib.import_module("quickstart_progress")
+    progress = importlib.import_module("lib.quickstart_progress")
     (tmp_path / "text.jsonl").write_text(json.dumps({"id": "a", "text": "A sentence of words.", "url": "u"}))
     blocks = "[{kind: gopher_quality, min_words: 1, min_stop_words: 0}]"
     entry = "tokenmill.data.pipeline.run"
@@ -233,8 +222,8 @@ jobs:
     shown.silence()  # before there is a run
     command = [sys.executable, "-m", "tokenmill.cli", "run", str(tmp_path / "two.yaml")]
     command += ["--run-dir", str(tmp_path / "run"), "--executor", "local"]
-    assert importlib.import_module("quickstart_child").run(command, on_line=shown.line) == 0
+    assert importlib.import_module("lib.quickstart_child").run(command, on_line=shown.line) == 0
     shown.silence()
-    told = capsys.readouterr().err
-    assert told.count("First document that passed the filters: u\n  A sentence of words.\n") == 1
-    assert told.count("Documents\n  filter           1 ->       1\n  dedup            1 ->       1\n") == 1
+    output = capsys.readouterr().err
+    assert output.count("First document that passed the filters: u\n  A sentence of words.\n") == 1
+    assert output.count("Documents\n  filter           1 ->       1\n  dedup            1 ->       1\n") == 1

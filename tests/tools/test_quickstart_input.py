@@ -15,28 +15,22 @@ import pytest
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError, StorageError
 
-TOOLS = Path(__file__).parents[2] / "tools"
 TABLE = Path(__file__).parents[2] / "configs" / "data" / "quickstart_sources.yaml"
-
-
-@pytest.fixture(autouse=True)
-def tools_on_path(monkeypatch):
-    monkeypatch.syspath_prepend(str(TOOLS))
 
 
 @pytest.fixture
 def archives():
-    return importlib.import_module("quickstart_archives")
+    return importlib.import_module("lib.quickstart_archives")
 
 
 @pytest.fixture
 def inputs():
-    return importlib.import_module("quickstart_input")
+    return importlib.import_module("lib.quickstart_input")
 
 
 @pytest.fixture
 def warc():
-    return importlib.import_module("quickstart_warc")
+    return importlib.import_module("lib.quickstart_warc")
 
 
 def page(warc, name, html=b"<p>text</p>"):
@@ -235,7 +229,7 @@ See :ref:`the guide <guide>` and :class:`~a.b.Model`.
 
 def test_rest_keeps_roles_and_descriptions_and_leaves_indexes_out():
     pytest.importorskip("docutils")
-    html = importlib.import_module("quickstart_rest").render(REST)
+    html = importlib.import_module("lib.quickstart_rst").render(REST)
     text = html.decode()
     assert "<title>Title &amp; more</title>" in text
     for part in ("the guide", "Model", "DEBUG", "Shows details.", "New in version 5.0:", "A way."):

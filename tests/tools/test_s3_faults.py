@@ -1,36 +1,24 @@
-"""tools/s3_faults judges what it finds: each kind of damage fails its line, and no other."""
+"""tools/faults/s3 judges what it finds: each kind of damage fails its line, and no other."""
 
-import importlib
-import importlib.util
 from collections import Counter
-from importlib.machinery import SourceFileLoader
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-TOOLS = Path(__file__).parents[2] / "tools"
 WANTED = {"extract/documents/0": "aa", "extract/documents/1": "bb"}
 
 
 @pytest.fixture
-def program(monkeypatch: pytest.MonkeyPatch) -> Any:
-    monkeypatch.syspath_prepend(str(TOOLS))
-    loader = SourceFileLoader("s3_faults", str(TOOLS / "s3_faults"))
-    spec = importlib.util.spec_from_loader(loader.name, loader)
-    assert spec is not None
-    module = importlib.util.module_from_spec(spec)
-    monkeypatch.setitem(importlib.import_module("sys").modules, "s3_faults", module)
-    loader.exec_module(module)
-    return module
+def program(load_program) -> Any:
+    return load_program("faults/s3")
 
 
 def failed(program: Any, **changed: Any) -> set[str]:
     """Lines that are not ok when the run amid faults differs in this from one that is as it should be."""
     good = {"seconds": 1.0, "outputs": WANTED, "requests": {"put": 100}}
-    calm = program.Found(**good)
-    faults = program.Found(**(good | {"requests": {"put": 130}} | changed))
+    calm = program.Result(**good)
+    faults = program.Result(**(good | {"requests": {"put": 130}} | changed))
     rows = program.rows_of("seaweed", WANTED, {"calm": calm, "faults": faults})
     return {row["work"] for row in rows if not row["ok"]}
 
@@ -59,4 +47,4 @@ def test_a_false_loser_is_one_that_won_or_whom_nobody_beat(program: Any) -> None
     ]
     folder = SimpleNamespace(commits=lambda: commits, attempts=lambda: attempts)
     assert program.false_losers(folder) == 2
-    assert program.Found(seconds=0.0, outputs={}).attempts == Counter()
+    assert program.Result(seconds=0.0, outputs={}).attempts == Counter()

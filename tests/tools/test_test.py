@@ -62,6 +62,19 @@ def test_programs_without_an_ending_are_found(program: dict[str, Any]) -> None:
     assert all((ROOT / path).read_text().startswith("#!/usr/bin/env python3\n") for path in found)
 
 
+def test_the_readme_lists_every_program(program: dict[str, Any]) -> None:
+    lines = (ROOT / "tools/README.md").read_text().splitlines()
+    listed = {"tools/" + line.split("`")[1] for line in lines if line.startswith("| `")}
+    programs = {path for path in program["programs"]() if path.startswith("tools/")}
+    assert listed == programs | {"tools/environment.sh"}
+
+
+def test_mypy_gets_every_program_under_a_unique_name(program: dict[str, Any]) -> None:
+    links = list(map(Path, program["mypy_links"]()))
+    assert [link.resolve() for link in links] == [(ROOT / path).resolve() for path in program["programs"]()]
+    assert len({link.name for link in links}) == len(links)
+
+
 def test_a_cluster_with_large_arrays_will_not_do(
     program: dict[str, Any], fake_slurm: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,15 +1,11 @@
-"""tools/train_faults: no item of the list is left out, and a wrong end is noticed."""
+"""tools/faults/training: no item of the list is left out, and a wrong end is noticed."""
 
-import importlib.machinery
-import importlib.util
-import sys
 import time
 from pathlib import Path
 from types import ModuleType
 
 import pytest
 
-TOOLS = Path(__file__).resolve().parents[2] / "tools"
 ITEMS = {
     "world size",
     "heads",
@@ -33,16 +29,8 @@ GOOD = "error: the run is not complete\n  got: train: rank 1 of 2 on a: no space
 
 
 @pytest.fixture(scope="module")
-def tool() -> ModuleType:
-    if str(TOOLS) not in sys.path:
-        sys.path.insert(0, str(TOOLS))
-    loader = importlib.machinery.SourceFileLoader("train_faults", str(TOOLS / "train_faults"))
-    spec = importlib.util.spec_from_loader("train_faults", loader)
-    assert spec is not None
-    module = importlib.util.module_from_spec(spec)
-    sys.modules["train_faults"] = module
-    loader.exec_module(module)
-    return module
+def tool(load_program) -> ModuleType:
+    return load_program("faults/training")
 
 
 def test_every_item_has_a_case(tool: ModuleType) -> None:
@@ -66,12 +54,12 @@ def test_every_item_has_a_case(tool: ModuleType) -> None:
     ],
 )
 def test_a_wrong_end_is_noticed(
-    tool: ModuleType, tmp_path: Path, code: int, said: str, seconds: float, problem: str
+    tool: ModuleType, tmp_path: Path, code: int, output: str, seconds: float, problem: str
 ) -> None:
     tool.write_all_tokens(tmp_path)
     case = tool.Case(item="x", injected="y", says=("no space",))
     run = tool.Run(case=case, folder=tmp_path / "case", tokens=tmp_path, seconds=seconds)
-    tool.judge(run, code, said)
+    tool.judge(run, code, output)
     assert run.problems == ([problem] if problem else [])
 
 

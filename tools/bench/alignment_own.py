@@ -11,7 +11,7 @@ from unittest import mock
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from alignment_jobs import VOWELS, files, metrics_of, run_job, write_rows
+from lib.alignment_jobs import VOWELS, files, metrics_of, run_job, write_rows
 
 from tokenmill.alignment import loop, reference
 
@@ -19,7 +19,7 @@ JOBS = {"sft": ("sft", "conversations"), "dpo": ("dpo", "preferences"), "rloo": 
 
 
 def timed(function: Callable[..., Any], seconds: list[float]) -> Callable[..., Any]:
-    """The function, noting the processor time of every call."""
+    """The function, noting the CPU time of every call."""
 
     def call(*arguments: Any) -> Any:
         started, result = time.process_time(), function(*arguments)

@@ -14,7 +14,7 @@ import trl
 
 
 class Clock(transformers.TrainerCallback):
-    """Notes the processor time at the end of every step."""
+    """Notes the CPU time at the end of every step."""
 
     def __init__(self) -> None:
         self.ends: list[float] = []

@@ -1,7 +1,7 @@
-"""Are repeated sentences, substrings, n-grams and items of evaluation sets found faster than by the peer?
+"""Speed of sentence, substring and n-gram deduplication and of decontamination, against the peer.
 
 Sentence deduplication is measured from documents to documents, all three stages; both must leave the same
-texts. The peer leaves exact substrings to another program, so our rate and size stand alone. Items of an
+texts. The peer leaves exact substrings to another program, so those rows have no ratio. Items of an
 evaluation set are taken from every tenth document.
 """
 
@@ -10,10 +10,11 @@ import zlib
 from itertools import islice
 from pathlib import Path
 
-from data_frame import Bench, Row, Stopwatch, Work, comparison, rate_of
-from data_input import documents
-from data_minhash import piece, port, task
+from lib.corpus import documents
+from lib.program import Row, new_row
+from lib.tasks import new_task, piece_of, port
 
+from bench.data_frame import Bench, Stopwatch, Work, comparison
 from tokenmill.data.decontaminate_jobs import DecontaminateJobConfig, IndexConfig, run_index
 from tokenmill.data.decontaminate_jobs import run_filter as run_decontaminate
 from tokenmill.data.dedup.bloom import BloomConfig, BloomFilterConfig
@@ -39,81 +40,49 @@ from tokenmill.executors.job import Task
 from tokenmill.tokens.tokenizer import train
 
 ITEM_WORDS = 40
-MOST_BYTES_PER_TOKEN = 8
+MAX_BYTES_PER_TOKEN = 8
 PARTS = 4
 
 
 def rows(bench: Bench) -> list[Row]:
     """Sentences, substrings, Bloom filter, decontamination."""
     corpus = documents(bench.cache, count=1000 if bench.quick else 3000)
-    given = {"path": str(corpus.path), "num_bytes": corpus.num_bytes}
-    ours, peer = str(bench.folder / "ours"), str(bench.folder / "peer")
-
-    def compare(work: str, function: str, aim: float, **more: str) -> Row:
-        return bench.compare(
-            work,
-            Work("data_dedup", function, {**given, **more, "folder": ours}),
-            Work("data_dedup_peer", function, {**given, **more, "folder": peer}),
-            at_least=20,
-            aim=aim,
-        )
-
+    kwargs = {"path": str(corpus.path), "num_bytes": corpus.num_bytes}
     items = bench.folder / "items.jsonl"
     write_items(corpus.path, items)
+    ours, peer = bench.pair("data_dedup", "sentences", kwargs)
+    bloom_works = bench.pair("data_dedup", "bloom", kwargs)
+    index_works = bench.pair("data_dedup", "decontaminate", {**kwargs, "items": str(items)})
     return [
         *sentence_rows(
-            bench,
-            Work("data_dedup", "sentences", {**given, "folder": ours, "numbers_alike": True}),
-            Work("data_dedup_peer", "sentences", {**given, "folder": peer}),
+            bench, Work(ours.module, ours.function, {**ours.arguments, "numbers_alike": True}), peer
         ),
-        compare("Bloom filter of 13-grams", "bloom", 50),
-        compare("decontamination", "decontaminate", 50, items=str(items)),
+        bench.compare("Bloom filter of 13-grams", *bloom_works, at_least=20, aim=50),
+        bench.compare("decontamination", *index_works, at_least=20, aim=50),
         *substring_rows(bench),
     ]
 
 
 def sentence_rows(bench: Bench, ours: Work, peer: Work) -> list[Row]:
     """Rate of sentence deduplication; whether both leave the same documents with the same texts."""
-    mine, theirs = [], []
-    for _ in range(bench.rounds):
-        mine.append(bench.measure(ours))
-        if bench.peer_python:
-            theirs.append(bench.measure(peer, python=bench.peer_python))
+    mine, theirs = bench.alternate(ours, peer)
     rate = comparison("sentence deduplication, end to end", mine, theirs, at_least=20, aim=50)
     left = {(figures["left"], figures["checksum"]) for figures in [*mine, *theirs]}
     title = "documents left by sentence deduplication"
     print(f"{title:<44} {mine[0]['left']:.0f}; the same texts in every run: {len(left) == 1}")
-    row = {"work": title, "value": mine[0]["left"], "unit": "documents", "ok": len(left) == 1}
+    row = new_row(title, mine[0]["left"], "documents", ok=len(left) == 1)
     return [rate, row | ({"peer": theirs[0]["left"]} if theirs else {})]
 
 
 def substring_rows(bench: Bench) -> list[Row]:
     """Rate of exact substring deduplication over tokens, and bytes of a suffix file per token."""
     corpus = documents(bench.cache, count=1000 if bench.quick else 5000)
-    given = {"path": str(corpus.path), "num_bytes": corpus.num_bytes, "folder": str(bench.folder / "ours")}
-    figures = [bench.measure(Work("data_dedup", "substrings", given)) for _ in range(bench.rounds)]
-    rates = sorted(map(rate_of, figures))
+    kwargs = {"path": str(corpus.path), "num_bytes": corpus.num_bytes, "folder": str(bench.folder / "ours")}
+    figures = [bench.measure(Work("data_dedup", "substrings", kwargs)) for _ in range(bench.rounds)]
+    rate = comparison("exact substrings over tokens, end to end", figures, [], at_least=0)
     size = figures[0]["file_bytes"] / figures[0]["tokens"]
-    median = rates[len(rates) // 2]
-    print(f"{'exact substrings':<44} {median:>9.2f} MB/s ({rates[0]:.2f} to {rates[-1]:.2f})")
-    print(f"{'suffix files':<44} {size:>9.2f} bytes a token, at most {MOST_BYTES_PER_TOKEN}")
-    return [
-        {
-            "work": "exact substrings over tokens, end to end",
-            "value": round(median, 2),
-            "unit": "MB of input per CPU second",
-            "spread": [round(rates[0], 2), round(rates[-1], 2)],
-            "peak_rss_bytes": max(item["peak_rss_bytes"] for item in figures),
-            "ok": True,
-        },
-        {
-            "work": "suffix files",
-            "value": round(size, 2),
-            "unit": "bytes a token",
-            "at_most": MOST_BYTES_PER_TOKEN,
-            "ok": size <= MOST_BYTES_PER_TOKEN,
-        },
-    ]
+    print(f"{'suffix files':<44} {size:>9.2f} bytes a token, at most {MAX_BYTES_PER_TOKEN}")
+    return [rate, new_row("suffix files", size, "bytes a token", 2, at_most=MAX_BYTES_PER_TOKEN)]
 
 
 def write_items(path: Path, items: Path) -> None:
@@ -134,99 +103,100 @@ def warm_file(folder: Path) -> Path:
     return path
 
 
-def left_in(done: Task) -> dict[str, float]:
+def summarize_kept(done: Task) -> dict[str, float]:
     """Number and checksum of the documents that a job leaves."""
-    pieces = tuple(piece(path) for path in port(done, "documents"))
+    pieces = tuple(piece_of(path) for path in port(done, "documents"))
     texts = [(document.id, document.text) for document in read_documents(pieces)]
     return {"left": len(texts), "checksum": zlib.crc32(repr(texts).encode())}
 
 
 def sentence_chain(folder: Path, path: Path, config: SpansConfig) -> Task:
     """The three jobs; the last task."""
-    first = task(folder / "spans", documents=[path])
+    first = new_task(folder / "spans", documents=[path])
     run_spans(config, first)
-    second = task(folder / "repeats", spans=port(first, "spans"))
+    second = new_task(folder / "repeats", spans=port(first, "spans"))
     run_repeats(RepeatsConfig(), second)
-    last = task(folder / "filter", documents=[path], repeats=port(second, "repeats"))
+    last = new_task(folder / "filter", documents=[path], repeats=port(second, "repeats"))
     run_sentences(SentenceFilterConfig(), last)
     return last
 
 
 def sentences(path: str, num_bytes: int, folder: str, numbers_alike: bool = False) -> dict[str, float]:
     """Sentence deduplication; the peer takes sentences that differ in numbers alone for the same one."""
-    home, config = fresh(folder), SpansConfig(numbers_alike=numbers_alike)
-    sentence_chain(home / "warm", warm_file(home), config)
+    directory, config = fresh(folder), SpansConfig(numbers_alike=numbers_alike)
+    sentence_chain(directory / "warm", warm_file(directory), config)
     with Stopwatch() as watch:
-        done = sentence_chain(home / "sentences", Path(path), config)
-    return watch.figures(num_bytes=num_bytes, **left_in(done))
+        done = sentence_chain(directory / "sentences", Path(path), config)
+    return watch.figures(num_bytes=num_bytes, **summarize_kept(done))
 
 
 def bloom(path: str, num_bytes: int, folder: str) -> dict[str, float]:
     """A Bloom filter of 13-grams."""
-    home = fresh(folder)
+    directory = fresh(folder)
     config = BloomFilterConfig(bloom=BloomConfig(expected_items=10_000_000, false_positive_rate=0.01))
-    run_bloom(config, task(home / "warm", documents=[warm_file(home)]))
+    run_bloom(config, new_task(directory / "warm", documents=[warm_file(directory)]))
     with Stopwatch() as watch:
-        done = task(home / "bloom", documents=[Path(path)])
+        done = new_task(directory / "bloom", documents=[Path(path)])
         run_bloom(config, done)
     items = done.counters.values["bloom/items"]
-    return watch.figures(num_bytes=num_bytes, items=float(items), **left_in(done))
+    return watch.figures(num_bytes=num_bytes, items=float(items), **summarize_kept(done))
 
 
 def index_of(folder: Path, items: Path) -> list[Path]:
     """An n-gram index of some items."""
-    done = task(folder / "index", items=[items])
+    done = new_task(folder / "index", items=[items])
     run_index(IndexConfig(), done)
     return port(done, "index")
 
 
 def decontaminate(path: str, num_bytes: int, folder: str, items: str) -> dict[str, float]:
     """Decontamination; the index is made before."""
-    home = fresh(folder)
-    warm = warm_file(home)
+    directory = fresh(folder)
+    warm = warm_file(directory)
     run_decontaminate(
-        DecontaminateJobConfig(), task(home / "warm", documents=[warm], index=index_of(home, warm))
+        DecontaminateJobConfig(),
+        new_task(directory / "warm", documents=[warm], index=index_of(directory, warm)),
     )
-    given = index_of(home / "real", Path(items))
+    index = index_of(directory / "real", Path(items))
     with Stopwatch() as watch:
-        done = task(home / "decontaminate", documents=[Path(path)], index=given)
+        done = new_task(directory / "decontaminate", documents=[Path(path)], index=index)
         run_decontaminate(DecontaminateJobConfig(), done)
-    return watch.figures(num_bytes=num_bytes, **left_in(done))
+    return watch.figures(num_bytes=num_bytes, **summarize_kept(done))
 
 
 def substring_chain(folder: Path, path: Path, tokenizer: Path) -> tuple[Task, Task]:
     """The three jobs, the second in parts; the first and the last task."""
-    first = task(folder / "suffixes", documents=[path], tokenizer=[tokenizer])
+    first = new_task(folder / "suffixes", documents=[path], tokenizer=[tokenizer])
     run_suffixes(SuffixesConfig(), first)
-    found: list[Path] = []
+    repeats: list[Path] = []
     for part in range(PARTS):
-        second = task(folder / f"repeats{part}", suffixes=port(first, "suffixes"))
+        second = new_task(folder / f"repeats{part}", suffixes=port(first, "suffixes"))
         second.num_shards, second.shard = PARTS, type(second.shard)(index=part, inputs=second.shard.inputs)
         run_substring_repeats(SubstringsConfig(), second)
-        found += port(second, "repeats")
-    last = task(folder / "filter", documents=[path], tokenizer=[tokenizer], repeats=found)
+        repeats += port(second, "repeats")
+    last = new_task(folder / "filter", documents=[path], tokenizer=[tokenizer], repeats=repeats)
     run_substrings(SubstringFilterConfig(), last)
     return first, last
 
 
 def substrings(path: str, num_bytes: int, folder: str) -> dict[str, float]:
     """Exact substrings over the ids of a tokenizer that is trained before."""
-    home = fresh(folder)
-    warm = warm_file(home)
+    directory = fresh(folder)
+    warm = warm_file(directory)
     with open(path) as file:
         texts = [json.loads(line)["text"] for line in islice(file, 300)]
-    tokenizer = home / "tokenizer.json"
+    tokenizer = directory / "tokenizer.json"
     tokenizer.write_bytes(train(texts, vocab_size=8192).data)
-    substring_chain(home / "warm", warm, tokenizer)
+    substring_chain(directory / "warm", warm, tokenizer)
     with Stopwatch() as watch:
-        first, last = substring_chain(home / "substrings", Path(path), tokenizer)
+        first, last = substring_chain(directory / "substrings", Path(path), tokenizer)
     file_bytes = sum(item["bytes"] for item in first.outputs)
     tokens = float(first.counters.values["suffixes/units"])
-    return watch.figures(num_bytes=num_bytes, file_bytes=file_bytes, tokens=tokens, **left_in(last))
+    return watch.figures(num_bytes=num_bytes, file_bytes=file_bytes, tokens=tokens, **summarize_kept(last))
 
 
 def fresh(folder: str) -> Path:
-    """A folder below another that nothing has used."""
-    home = Path(folder)
-    home.mkdir(parents=True, exist_ok=True)
-    return home / f"run{len(list(home.iterdir()))}"
+    """An unused subfolder."""
+    directory = Path(folder)
+    directory.mkdir(parents=True, exist_ok=True)
+    return directory / f"run{len(list(directory.iterdir()))}"

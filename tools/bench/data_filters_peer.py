@@ -6,8 +6,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from data_filters_warm import WARM
-from data_frame import Stopwatch
+from bench.data_frame import Stopwatch, warmup_text
 
 FILTERS = {
     "gopher_quality": ("gopher_quality_filter", "GopherQualityFilter"),
@@ -26,38 +25,33 @@ class LanguageModel:
 
     def predict(self, text: str, k: int) -> tuple[tuple[str, ...], Any]:
         """Labels and their scores."""
-        found = self._model.predict(text + "\n", k, 0.0, "strict")
-        return tuple(label for _, label in found), self._array([score for score, _ in found])
-
-
-def one(name: str, path: str, num_bytes: int) -> dict[str, float]:
-    """Read the documents and pass them through one filter."""
-    return chain([name], path, num_bytes)
+        predictions = self._model.predict(text + "\n", k, 0.0, "strict")
+        return tuple(label for _, label in predictions), self._array([score for score, _ in predictions])
 
 
 def chain(names: list[str], path: str, num_bytes: int, model: str = "") -> dict[str, float]:
-    """Read the documents, pass them through filters, and write what is left where there are several."""
+    """Read and filter documents; with several filters, also write those that are kept."""
     reader_type = import_module("datatrove.pipeline.readers").JsonlReader
     writer_type = import_module("datatrove.pipeline.writers.jsonl").JsonlWriter
-    made: list[Any] = []
+    blocks: list[Any] = []
     for name in names:
         if name == "language":
-            made.append(import_module("datatrove.pipeline.filters").LanguageFilter(languages=["en"]))
-            vars(made[-1].model)["_model"] = LanguageModel(model)
+            blocks.append(import_module("datatrove.pipeline.filters").LanguageFilter(languages=["en"]))
+            vars(blocks[-1].model)["_model"] = LanguageModel(model)
         else:
-            room, kind = FILTERS[name]
+            module, kind = FILTERS[name]
             more = {"filter_no_terminal_punct": False} if name == "c4_quality" and len(names) > 1 else {}
-            made.append(getattr(import_module(f"datatrove.pipeline.filters.{room}"), kind)(**more))
+            blocks.append(getattr(import_module(f"datatrove.pipeline.filters.{module}"), kind)(**more))
     folder = Path(path).parent
-    warm = json.dumps({"id": "", "text": WARM}) + "\n"
+    warm = json.dumps({"id": "", "text": warmup_text()}) + "\n"
     with tempfile.TemporaryDirectory() as scratch:
         (Path(scratch) / "warm.jsonl").write_text(warm)
-        for block in made:
+        for block in blocks:
             drain(reader_type(scratch, glob_pattern="warm.jsonl"), [block])
         if len(names) > 1:
-            made.append(writer_type(scratch, compression=None))
+            blocks.append(writer_type(scratch, compression=None))
         with Stopwatch() as watch:
-            drain(reader_type(str(folder), glob_pattern=Path(path).name), made)
+            drain(reader_type(str(folder), glob_pattern=Path(path).name), blocks)
     return watch.figures(num_bytes=num_bytes)
 
 

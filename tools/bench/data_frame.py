@@ -1,7 +1,7 @@
-"""What all rows of tools/bench/data share: an input, a process of its own for each measurement, a ratio.
+"""Measurements of tools/bench/data: each in a fresh process, alternating with the peer.
 
-A *work* is a function in a module beside this file, called in a fresh process with keyword arguments. It gets
-ready (imports, models, compiled kernels), then does what is measured inside ``Stopwatch``::
+A *work* is a function in a module of this folder, called with keyword arguments. It warms up (imports,
+models, compiled kernels), then runs the measured code inside ``Stopwatch``::
 
     def gopher_quality(documents: str) -> dict[str, float]:
         ...                                 # ready
@@ -9,13 +9,13 @@ ready (imports, models, compiled kernels), then does what is measured inside ``S
             ...                             # what is measured
         return watch.figures(num_bytes=num_bytes, documents=count)
 
-Works of the peer lie in modules of their own, which import only the peer and this file, and
-run with the peer's Python.
+Works of the peer are in modules that do not import tokenmill, and run with the peer's Python.
+tools/bench/data_releases calls this file and the works of older checkouts by name: keep the names.
 """
 
 import json
 import os
-import platform
+import random
 import statistics
 import subprocess
 import sys
@@ -24,16 +24,18 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
-from types import TracebackType
 from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from lib.program import Row, new_row, peak_bytes
 
 HERE = Path(__file__).resolve().parent
 MARK = "FIGURES "
-Row = dict[str, Any]
 
 
 class Stopwatch:
-    """Processor and wall seconds of a span in this process, its threads included."""
+    """CPU and wall seconds of a ``with`` block in this process, all threads included."""
 
     def __init__(self) -> None:
         self.cpu_seconds, self.wall_seconds = 0.0, 0.0
@@ -42,68 +44,51 @@ class Stopwatch:
         self._cpu, self._wall = time.process_time(), time.perf_counter()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.cpu_seconds += time.process_time() - self._cpu
         self.wall_seconds += time.perf_counter() - self._wall
 
     def figures(self, **more: float) -> dict[str, float]:
-        """The span and other numbers, with the process's peak of resident memory in bytes."""
-        return {
-            "cpu_seconds": self.cpu_seconds,
-            "wall_seconds": self.wall_seconds,
-            "peak_rss_bytes": _peak_bytes(),
-            **more,
-        }
+        """The times, peak resident memory in bytes, and further metrics."""
+        times = {"cpu_seconds": self.cpu_seconds, "wall_seconds": self.wall_seconds}
+        return {**times, "peak_rss_bytes": peak_bytes(), **more}
 
 
-def _peak_bytes() -> int:
-    """Peak of resident memory since this program began; ru_maxrss keeps that of before exec."""
-    status = Path("/proc/self/status").read_text().splitlines()
-    return next(1024 * int(line.split()[1]) for line in status if line.startswith("VmHWM"))
+def warmup_text() -> str:
+    """A text that every heuristic filter keeps, so that all its code has run before it is measured."""
+    words = "river mill town wall spring field house story winter garden market bridge morning letter"
+    rng = random.Random(1)
+    bodies = (" ".join(rng.choice(words.split()) for _ in range(12)) for _ in range(40))
+    return "\n".join(f"The {body} of that year {n} and the rest of it." for n, body in enumerate(bodies))
 
 
 @dataclass(frozen=True)
 class Work:
-    """A function to measure."""
+    """A function to measure, in a module of this folder, with JSON keyword arguments."""
 
     module: str
-    """Name of a file beside this one, without its ending."""
     function: str
-    """Name of a function in it."""
     arguments: Mapping[str, Any]
-    """Its keyword arguments: plain values."""
 
 
 @dataclass(frozen=True)
 class Bench:
-    """What a run of the bench was asked for."""
+    """Options of a benchmark run."""
 
     folder: Path
-    """Where inputs and outputs of works lie; emptied before the run."""
+    """Scratch folder for inputs and outputs."""
     cache: Path
-    """Where inputs stay between runs."""
+    """Folder of inputs that are kept between runs."""
     peer_python: str
     """Interpreter of an environment with the peer; empty: the peer is not measured."""
     quick: bool
-    """Whether small inputs are wanted."""
     rounds: int
-    """How often ours and the peer take turns."""
+    """Measurements of each side."""
 
     def measure(
         self, work: Work, *, python: str = sys.executable, checkout: Path | None = None
     ) -> dict[str, float]:
-        """Figures of one call in a process of its own.
-
-        Args:
-            work: what is called.
-            python: interpreter.
-            checkout: another checkout, whose source and bench are used; None: this one.
-
-        Raises:
-            RuntimeError: the work failed.
-        """
+        """Metrics of one call in a fresh process, optionally with the code of another checkout."""
         bench = HERE if checkout is None else checkout / "tools/bench"
         command = [python, str(bench / "data_frame.py"), work.module, work.function]
         command.append(json.dumps(dict(work.arguments)))
@@ -118,29 +103,30 @@ class Bench:
                 return figures
         raise RuntimeError(f"{work.module}.{work.function} failed ({done.returncode}): {done.stderr[-2000:]}")
 
-    def compare(self, work: str, ours: Work, peer: Work, *, at_least: float, aim: float = 0.0) -> Row:
-        """One row: how many times less processor time than the peer, for the same input.
+    def pair(self, module: str, function: str, arguments: Mapping[str, Any]) -> tuple[Work, Work]:
+        """Our work and the peer's work of the same name, each with its own ``folder``."""
+        ours = Work(module, function, {**arguments, "folder": str(self.folder / "ours")})
+        return ours, Work(f"{module}_peer", function, {**arguments, "folder": str(self.folder / "peer")})
 
-        Both give ``num_bytes`` of UTF-8 text, or any other number that says how much was done.
-
-        Args:
-            work: what is done.
-            ours: how we do it.
-            peer: how the peer does it.
-            at_least: ratio that must be met.
-            aim: ratio that is wanted.
-        """
-        mine: list[dict[str, float]] = []
-        theirs: list[dict[str, float]] = []
-        for _ in range(self.rounds):  # in turns, so that a slow minute hits both
+    def alternate(self, ours: Work, peer: Work) -> tuple[list[dict[str, float]], list[dict[str, float]]]:
+        """Metrics of both sides, measured in turns so that a slow minute hits both."""
+        mine, theirs = [], []
+        for _ in range(self.rounds):
             mine.append(self.measure(ours))
             if self.peer_python:
                 theirs.append(self.measure(peer, python=self.peer_python))
-        return comparison(work, mine, theirs, at_least=at_least, aim=aim)
+        return mine, theirs
+
+    def compare(self, work: str, ours: Work, peer: Work, *, at_least: float, aim: float = 0.0) -> Row:
+        """Row of our speedup in CPU time; ``at_least`` is required, ``aim`` is the target.
+
+        Both works return ``num_bytes``: UTF-8 bytes of text, or another measure of the amount of work.
+        """
+        return comparison(work, *self.alternate(ours, peer), at_least=at_least, aim=aim)
 
 
 def rate_of(figures: Mapping[str, float]) -> float:
-    """Megabytes (10 ** 6 bytes) per processor second."""
+    """Megabytes (10 ** 6 bytes) per CPU second."""
     return figures["num_bytes"] / 1e6 / max(figures["cpu_seconds"], 1e-9)
 
 
@@ -154,14 +140,9 @@ def comparison(
 ) -> Row:
     """A row from the figures of both; without a peer nothing is claimed."""
     rates = sorted(map(rate_of, ours))
-    row: Row = {
-        "work": work,
-        "value": round(statistics.median(rates), 2),
-        "unit": "MB of input per CPU second",
-        "spread": [round(rates[0], 2), round(rates[-1], 2)],
-        "peak_rss_bytes": max(figures["peak_rss_bytes"] for figures in ours),
-        "ok": True,
-    }
+    spread, peak = [round(rates[0], 2), round(rates[-1], 2)], max(each["peak_rss_bytes"] for each in ours)
+    unit = "MB of input per CPU second"
+    row = new_row(work, statistics.median(rates), unit, 2, spread=spread, peak_rss_bytes=peak)
     text = f"{work:<44} {row['value']:>9.2f} MB/s ({rates[0]:.2f} to {rates[-1]:.2f})"
     if peer:
         peer_rates = sorted(map(rate_of, peer))
@@ -185,20 +166,6 @@ def comparison(
     return row
 
 
-def machine() -> str:
-    """Machine and interpreter in a line."""
-    names = [line for line in Path("/proc/cpuinfo").read_text().splitlines() if line.startswith("model name")]
-    name = names[0].split(":", 1)[1].strip() if names else platform.machine()
-    return f"{os.cpu_count()} x {name}; Python {platform.python_version()}; {platform.platform()}"
-
-
-def _call() -> None:
-    """In a process of its own: call a work and print its figures."""
-    module, function, arguments = sys.argv[1:4]
-    sys.modules["data_frame"] = sys.modules["__main__"]
-    figures = getattr(import_module(module), function)(**json.loads(arguments))
-    print(MARK + json.dumps(figures), flush=True)
-
-
-if __name__ == "__main__":
-    _call()
+if __name__ == "__main__":  # MODULE FUNCTION ARGUMENTS: call a work and print its metrics
+    function = getattr(import_module(f"bench.{sys.argv[1]}"), sys.argv[2])
+    print(MARK + json.dumps(function(**json.loads(sys.argv[3]))), flush=True)

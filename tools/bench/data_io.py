@@ -1,4 +1,4 @@
-"""Reading, writing and the pipeline around blocks: how fast, how much memory, flat in size, and on two cores?
+"""Reading, writing and the block pipeline: speed, memory, and scaling with input size and cores.
 
 The peer's reader is measured in its executor, as its published figure is, and alone. The input of the
 size rows grows from real documents: pieces of a thousand characters of them, each with its own beginning.
@@ -8,16 +8,17 @@ import dataclasses
 import json
 import shutil
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator
 from itertools import cycle, islice
 from pathlib import Path
 from typing import Any, get_args
 
-from data_frame import Bench, Row, Stopwatch, Work
-from data_input import documents
+from lib.corpus import documents
+from lib.program import TOKENMILL, Row, new_row
+from lib.tasks import new_task, piece_of
 
+from bench.data_frame import Bench, Stopwatch, Work
 from tokenmill.data.document import DocumentWriter
 from tokenmill.data.formats.reading import Account, ReaderConfig
 from tokenmill.data.pipeline import BLOCKS, BlockConfig, PipelineConfig, run
@@ -25,14 +26,13 @@ from tokenmill.data.readers import read_documents
 from tokenmill.data.word_table import new_table
 from tokenmill.data.words import MOST_CHUNKS
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.job import Job, Piece, Shard, Task
 
 PIECE_CHARACTERS = 1000
 COPIES = 4
 """Times that the corpus is read or written."""
-MOST_BLOCK_BYTES = 300_000_000
-GIVEN: dict[str, dict[str, Any]] = {"sample": {"share": 0.5}, "regex": {"pattern": "lorem ipsum"}}
-"""Values without a default of blocks that need no file."""
+MAX_BLOCK_BYTES = 300_000_000
+REQUIRED: dict[str, dict[str, Any]] = {"sample": {"share": 0.5}, "regex": {"pattern": "lorem ipsum"}}
+"""Required options of blocks that need no file."""
 CHAIN = ("gopher_repetition", "gopher_quality", "c4_quality", "fineweb_quality")
 
 
@@ -42,12 +42,12 @@ def rows(bench: Bench) -> list[Row]:
     path = bench.folder / "several.jsonl"
     with path.open("wb") as file:  # large enough that a fresh process's first pages do not count
         file.writelines([corpus.path.read_bytes()] * COPIES)
-    given = {"path": str(path), "num_bytes": corpus.num_bytes * COPIES}
+    kwargs = {"path": str(path), "num_bytes": corpus.num_bytes * COPIES}
 
     def peer(function: str, **more: Any) -> Work:
-        return Work("data_io_peer", function, {**given, **more})
+        return Work("data_io_peer", function, {**kwargs, **more})
 
-    read, write = Work("data_io", "read", given), Work("data_io", "write", given)
+    read, write = Work("data_io", "read", kwargs), Work("data_io", "write", kwargs)
     compare = bench.compare
     return [
         compare("JSONL read, the peer in its executor", read, peer("read"), at_least=2, aim=3),
@@ -62,17 +62,9 @@ def rows(bench: Bench) -> list[Row]:
     ]
 
 
-def task_over(path: Path, folder: str) -> Task:
-    """A task that reads a file whole."""
-    size = path.stat().st_size
-    piece = Piece(url=str(path), name=path.name, file_index=0, start=0, end=size, num_bytes=size)
-    shard = Shard(index=0, inputs={"source": (piece,)})
-    return Task(job=Job(name="io", entry="x.y"), shard=shard, num_shards=1, attempt="a", job_url=folder)
-
-
 def read(path: str, num_bytes: int) -> dict[str, float]:
-    """Read JSON lines, with all accounts that a job keeps."""
-    pieces = task_over(Path(path), "none").inputs("source")
+    """Read JSON lines, with all counters that a job keeps."""
+    pieces = (piece_of(path),)
     account = Account()
     with Stopwatch() as watch:
         for _ in read_documents(pieces, ReaderConfig(), account):
@@ -80,8 +72,8 @@ def read(path: str, num_bytes: int) -> dict[str, float]:
     return watch.figures(num_bytes=num_bytes, documents=account.documents)
 
 
-class Out:
-    """A file that counts."""
+class CountingFile:
+    """A file that counts the bytes written."""
 
     def __init__(self, path: Path) -> None:
         self.file, self.num_bytes = path.open("wb"), 0
@@ -94,12 +86,12 @@ class Out:
 
 def write(path: str, num_bytes: int) -> dict[str, float]:
     """Write documents that are in memory, as a job does by default."""
-    found = list(read_documents(task_over(Path(path), "none").inputs("source")))
+    loaded = list(read_documents([piece_of(path)]))
     folder = Path(tempfile.mkdtemp())
     with Stopwatch() as watch:
-        out = Out(folder / "a.jsonl.zst")
+        out = CountingFile(folder / "a.jsonl.zst")
         writer = DocumentWriter(out)
-        for document in found:
+        for document in loaded:
             writer.write(document)
         writer.close()
         out.file.close()
@@ -111,11 +103,11 @@ def pipeline(path: str, kinds: list[str]) -> dict[str, float]:
     """A job: read, pass through blocks, write what is kept and dropped."""
     folder = tempfile.mkdtemp()
     configs = {kind_of(config): config for config in BLOCKS}
-    blocks = tuple(configs[kind](**GIVEN.get(kind, {})) for kind in kinds)
-    task = task_over(Path(path), folder)
+    blocks = tuple(configs[kind](**REQUIRED.get(kind, {})) for kind in kinds)
+    task = new_task(folder, source=[path])
     warm = Path(folder) / "warm.jsonl"
     warm.write_text(json.dumps({"text": "The words of a page. " * 100}) + "\n")
-    run(PipelineConfig(blocks=blocks), task_over(warm, f"{folder}/warm"))  # kernels and tables are loaded
+    run(PipelineConfig(blocks=blocks), new_task(f"{folder}/warm", source=[warm]))  # loads kernels and tables
     with Stopwatch() as watch:
         run(PipelineConfig(blocks=blocks), task)
     shutil.rmtree(folder)
@@ -129,14 +121,14 @@ def kind_of(config: type) -> str:
 
 def plain_kinds() -> list[str]:
     """Blocks that need no file of their own."""
-    found = []
+    result = []
     for config in get_args(BlockConfig):
         try:
-            BLOCKS[config](config(**GIVEN.get(kind_of(config), {})))
+            BLOCKS[config](config(**REQUIRED.get(kind_of(config), {})))
         except (TypeError, TokenmillError):  # a value or a file is missing
             continue
-        found.append(kind_of(config))
-    return found
+        result.append(kind_of(config))
+    return result
 
 
 def memory_of_blocks(bench: Bench) -> Row:
@@ -152,24 +144,17 @@ def memory_of_blocks(bench: Bench) -> Row:
         peaks[kind] = figures["peak_rss_bytes"]
     names = sorted(peaks, key=lambda kind: -peaks[kind])
     declared = sum(column.nbytes for column in new_table(MOST_CHUNKS))
-    most = max(peaks[kind] - (declared if kind in CHAIN else 0) for kind in names)
+    largest = max(peaks[kind] - (declared if kind in CHAIN else 0) for kind in names)
     shown = ", ".join(f"{kind} {peaks[kind] / 1e6:.0f}" for kind in names[:6])
     print(f"peak memory of a job with one block, of {len(names)} kinds, MB: {shown}", flush=True)
     print(f"  the table of words, declared, of what needs words: {declared / 1e6:.0f}", flush=True)
-    return {
-        "work": "peak memory of a job with any one block, beside the table of words",
-        "value": most,
-        "unit": "bytes",
-        "at_most": MOST_BLOCK_BYTES,
-        "declared_bytes": declared,
-        "peaks": peaks,
-        "ok": most <= MOST_BLOCK_BYTES,
-    }
+    work = "peak memory of a job with any one block, beside the table of words"
+    return new_row(work, largest, "bytes", at_most=MAX_BLOCK_BYTES, declared_bytes=declared, peaks=peaks)
 
 
-def grown(source: Path, path: Path, count: int) -> None:
-    """A file of so many documents, each a stretch of a real one."""
-    texts = [document.text for document in read_documents(task_over(source, "none").inputs("source"))]
+def write_excerpts(source: Path, path: Path, count: int) -> None:
+    """Write ``count`` documents, each an excerpt of a real one."""
+    texts = [document.text for document in read_documents([piece_of(source)])]
     with path.open("wb") as file:
         for number, text in enumerate(islice(cycle(texts), count)):
             start = number * 7919 % max(1, len(text) - PIECE_CHARACTERS)
@@ -178,38 +163,33 @@ def grown(source: Path, path: Path, count: int) -> None:
 
 
 def cost_by_size(bench: Bench) -> Row:
-    """Processor time per document of reading, a filter and writing, from few documents to many."""
+    """CPU time per document of reading, a filter and writing, from few documents to many."""
     source = documents(bench.cache).path
     counts = (10_000, 100_000) if bench.quick else (10_000, 100_000, 1_000_000)
     costs: dict[int, float] = {}
     peaks: dict[int, float] = {}
     for count in counts:
         path = bench.folder / f"grown-{count}.jsonl"
-        grown(source, path, count)
-        work = Work("data_io", "pipeline", {"path": str(path), "kinds": ["gopher_quality"]})
-        found = [bench.measure(work) for _ in range(3 if count < 1_000_000 else 1)]
-        costs[count] = min(figures["cpu_seconds"] for figures in found) / count * 1e6
-        peaks[count] = max(figures["peak_rss_bytes"] for figures in found)
+        write_excerpts(source, path, count)
+        job = Work("data_io", "pipeline", {"path": str(path), "kinds": ["gopher_quality"]})
+        samples = [bench.measure(job) for _ in range(3 if count < 1_000_000 else 1)]
+        costs[count] = min(figures["cpu_seconds"] for figures in samples) / count * 1e6
+        peaks[count] = max(figures["peak_rss_bytes"] for figures in samples)
         path.unlink()
     print("us per document, and peak memory in MB, by number of documents:", flush=True)
     for count in counts:
         print(f"  {count:>9,} {costs[count]:8.2f} {peaks[count] / 1e6:8.0f}", flush=True)
     growth = costs[counts[-1]] / costs[counts[0]]
-    return {
-        "work": f"cost per document at {counts[-1]} against {counts[0]}: read, gopher_quality, write",
-        "value": round(growth, 3),
-        "unit": "ratio",
-        "at_most": 1.15,
-        "us_per_document": costs,
-        "peak_rss_bytes": peaks,
-        "ok": growth <= 1.15,
-    }
+    work = f"cost per document at {counts[-1]} against {counts[0]}: read, gopher_quality, write"
+    return new_row(work, growth, "ratio", 3, at_most=1.15, us_per_document=costs, peak_rss_bytes=peaks)
 
 
 def two_processes(bench: Bench) -> Row:
     """Wall time of a job on one worker and on two, of the processes executor."""
     path = bench.folder / "scaling.jsonl"
-    grown(documents(bench.cache).path, path, 150_000)  # so long that starting the workers is little of it
+    write_excerpts(
+        documents(bench.cache).path, path, 150_000
+    )  # so long that starting the workers is little of it
     ratios = []
     for _ in range(max(2, bench.rounds)):
         one, two = (
@@ -220,18 +200,12 @@ def two_processes(bench: Bench) -> Row:
             f"wall: 1 worker {one['wall_seconds']:.2f} s, 2 workers {two['wall_seconds']:.2f} s", flush=True
         )
     best = max(ratios)  # other work on the machine can only spoil it
-    return {
-        "work": "1 -> 2 processes: the filters of FineWeb",
-        "value": round(best, 3),
-        "unit": "times as fast",
-        "spread": [round(min(ratios), 3), round(best, 3)],
-        "at_least": 1.8,
-        "ok": best >= 1.8,
-    }
+    work, spread = "1 -> 2 processes: the filters of FineWeb", [round(min(ratios), 3), round(best, 3)]
+    return new_row(work, best, "times as fast", 3, spread=spread, at_least=1.8)
 
 
 def by_workers(path: str, workers: int) -> dict[str, float]:
-    """A run with so many workers; wall seconds from the first attempt's begin to the last one's end."""
+    """Run the filters; wall seconds count from the start of the first attempt to the end of the last."""
     folder = Path(tempfile.mkdtemp())
     blocks = [{"kind": kind} for kind in CHAIN]
     job = {
@@ -243,8 +217,7 @@ def by_workers(path: str, workers: int) -> dict[str, float]:
     }
     recipe = folder / "recipe.yaml"
     recipe.write_text(json.dumps({"name": "scaling", "inputs": {"text": path}, "jobs": {"filter": job}}))
-    program = Path(sys.executable).parent / "tokenmill"
-    words = [str(program), "run", str(recipe), "--run-dir", str(folder / "run"), "--executor", "processes"]
+    words = [TOKENMILL, "run", str(recipe), "--run-dir", str(folder / "run"), "--executor", "processes"]
     with Stopwatch() as watch:
         subprocess.run([*words, "--workers", str(workers), "--quiet"], check=True, stdout=subprocess.DEVNULL)
     attempts = list(attempts_of(folder / "run"))

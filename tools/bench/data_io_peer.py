@@ -4,10 +4,11 @@ import shutil
 from pathlib import Path
 from tempfile import mkdtemp
 
-from data_frame import Stopwatch
 from datatrove.executor import LocalPipelineExecutor
 from datatrove.pipeline.readers import JsonlReader
 from datatrove.pipeline.writers import JsonlWriter
+
+from bench.data_frame import Stopwatch
 
 
 def read(path: str, num_bytes: int) -> dict[str, float]:
@@ -33,10 +34,10 @@ def read_alone(path: str, num_bytes: int) -> dict[str, float]:
 def write(path: str, num_bytes: int, packing: str) -> dict[str, float]:
     """Write documents that are in memory."""
     source, out = Path(path), mkdtemp()
-    found = list(JsonlReader(str(source.parent), glob_pattern=source.name).run())
+    documents = list(JsonlReader(str(source.parent), glob_pattern=source.name).run())
     writer = JsonlWriter(out, compression=packing)
     with Stopwatch() as watch, writer:
-        for document in found:
+        for document in documents:
             writer.write(document)
     size = sum(file.stat().st_size for file in Path(out).iterdir())
     shutil.rmtree(out)

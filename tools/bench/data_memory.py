@@ -1,10 +1,9 @@
-"""How much memory do 24 processes take that clean documents on one node, and are their tables there once?
+"""Memory of 24 processes that clean documents on one node, and whether they share their tables.
 
-All run FineWeb's filters, a quality classifier and decontamination over the same documents, wait for each
-other, and then look at their own pages (``/proc/PID/smaps``): what is theirs alone, what they share, and how
-much of the tables' files is in memory. The peak is that of pages that belong to no file. The tables' sizes
-are those of real ones; what they say is made up. A second turn finds no compiled kernels, as on the first
-start of a release.
+All run FineWeb's filters, a quality classifier and decontamination over the same documents, wait at a
+barrier, and read their ``/proc/PID/smaps``: private pages, shared pages, and resident pages of the tables.
+The peak counts anonymous pages. The tables have realistic sizes and random contents. A second round starts
+without compiled kernels, like the first run of a release.
 """
 
 import json
@@ -20,10 +19,12 @@ from itertools import islice
 from pathlib import Path
 
 import numpy as np
-from data_filters import CHAIN, block_of, quickstart_model, through
-from data_frame import HERE, MARK, Bench, Row, Stopwatch
-from data_input import documents
+from lib.corpus import documents
+from lib.program import Row, new_row
+from lib.tasks import piece_of
 
+from bench.data_filters import CHAIN, apply_blocks, block_of, quickstart_model
+from bench.data_frame import HERE, MARK, Bench, Stopwatch
 from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig, Item, write_index
 from tokenmill.data.document import DocumentWriter
 from tokenmill.data.fasttext_training import ModelShape, Weights
@@ -32,31 +33,30 @@ from tokenmill.data.filters.classifier import Classifier, ClassifierConfig, Labe
 from tokenmill.data.filters.url import Url, UrlConfig
 from tokenmill.data.readers import read_documents
 from tokenmill.data.url_lists import write_list
-from tokenmill.executors.job import Piece
 
 NUM_PROCESSES, NUM_WITHOUT_KERNELS = 24, 4
 NUM_DOMAINS, NUM_NGRAMS, NUM_BUCKETS, DIM = 4_560_000, 2_000_000, 500_000, 32
-MOST_BYTES = 300_000_000
-MOST_COPIES = 1.05
-PATIENCE_SECONDS = 600
+MAX_BYTES = 300_000_000
+MAX_COPIES = 1.05
+TIMEOUT_SECONDS = 600
 _HEAD = re.compile(r"^[0-9a-f]+-[0-9a-f]+ \S+ \S+ \S+ \S+ *(.*)$")
 
 
 @dataclass(frozen=True)
-class Held:
-    """What a process holds in memory, in bytes."""
+class Memory:
+    """Memory of a process, in bytes."""
 
     peak: float
-    """Most resident pages ever, but for those of files: tables, and code that all share."""
+    """Peak resident size without file-backed pages (tables and shared code)."""
     private: float
     """Pages that no other process has."""
-    fair: float
-    """Each page divided by the processes that have it."""
+    pss: float
+    """Proportional set size: each page divided by the number of processes that map it."""
     resident: float
     """All pages, shared ones and tables included."""
     tables: float
     """Resident pages of tables."""
-    tables_fair: float
+    tables_pss: float
     """The same, each divided by the processes that have it."""
 
 
@@ -68,68 +68,48 @@ def rows(bench: Bench) -> list[Row]:
         file.writelines(islice(source, 30 if bench.quick else 600))
     tables = bench.folder / "tables"
     write_tables(tables)
-    given = {"path": str(path), "tables": str(tables), "model": str(quickstart_model(bench.cache))}
-    held = at_once(bench.folder, given, NUM_PROCESSES)
-    first = at_once(bench.folder, given, NUM_WITHOUT_KERNELS, with_kernels=False)
-    return [*rows_of(held, tables), first_row(first)]
+    kwargs = {"path": str(path), "tables": str(tables), "model": str(quickstart_model(bench.cache))}
+    usage = run_together(bench.folder, kwargs, NUM_PROCESSES)
+    first = run_together(bench.folder, kwargs, NUM_WITHOUT_KERNELS, with_kernels=False)
+    work = f"the same peak at the first start, no kernel compiled yet, {len(first)} processes at once"
+    return [*rows_of(usage, tables), megabytes(work, [item.peak for item in first])]
 
 
-def rows_of(held: list[Held], tables: Path) -> list[Row]:
-    """What the processes hold, as rows."""
+def rows_of(usage: list[Memory], tables: Path) -> list[Row]:
+    """Rows of the processes' memory."""
     size = sum(path.stat().st_size for path in tables.iterdir())
-    whole = max(item.tables for item in held)
-    copies = sum(item.tables_fair for item in held) / whole
-    total = sum(item.fair for item in held)
-    name = f"a process of {len(held)}: FineWeb's filters, classifier, decontamination"
-    found = [
-        megabytes(f"private memory of {name}", [item.private for item in held]),
-        megabytes(f"peak beside tables and shared code of {name}", [item.peak for item in held]),
-        {
-            "work": f"copies of the tables in memory, {len(held)} processes",
-            "value": round(copies, 3),
-            "unit": "copies",
-            "at_most": MOST_COPIES,
-            "declared_bytes": size,
-            "resident_bytes": whole,
-            "ok": copies <= MOST_COPIES,
-        },
+    whole = max(item.tables for item in usage)
+    copies = sum(item.tables_pss for item in usage) / whole
+    total = sum(item.pss for item in usage)
+    name = f"a process of {len(usage)}: FineWeb's filters, classifier, decontamination"
+    work = f"copies of the tables in memory, {len(usage)} processes"
+    result = [
+        megabytes(f"private memory of {name}", [item.private for item in usage]),
+        megabytes(f"peak beside tables and shared code of {name}", [item.peak for item in usage]),
+        new_row(work, copies, "copies", 3, at_most=MAX_COPIES, declared_bytes=size, resident_bytes=whole),
     ]
-    print(f"{found[2]['work']}: {copies:.3f} of {whole / 1e6:.0f} MB (files: {size / 1e6:.0f} MB)")
-    resident = statistics.median(item.resident - item.tables for item in held)
+    print(f"{result[2]['work']}: {copies:.3f} of {whole / 1e6:.0f} MB (files: {size / 1e6:.0f} MB)")
+    resident = statistics.median(item.resident - item.tables for item in usage)
     print(f"a process's resident pages beside the tables, shared code included: {resident / 1e6:.0f} MB")
-    print(f"all {len(held)} processes together, each page once: {total / 1e6:.0f} MB", flush=True)
-    return found
-
-
-def first_row(held: list[Held]) -> Row:
-    """Peak of processes that find no compiled kernels and start at once."""
-    return megabytes(
-        f"the same peak at the first start, no kernel compiled yet, {len(held)} processes at once",
-        [item.peak for item in held],
-    )
+    print(f"all {len(usage)} processes together, each page once: {total / 1e6:.0f} MB", flush=True)
+    return result
 
 
 def megabytes(work: str, values: list[float]) -> Row:
     """A row of the largest value."""
-    most = max(values)
-    print(f"{work}: {most / 1e6:.0f} MB (median {statistics.median(values) / 1e6:.0f}), at most 300")
-    return {
-        "work": work,
-        "value": round(most / 1e6, 1),
-        "unit": "MB",
-        "spread": [round(min(values) / 1e6, 1), round(most / 1e6, 1)],
-        "at_most": MOST_BYTES / 1e6,
-        "ok": most <= MOST_BYTES,
-    }
+    largest = max(values)
+    print(f"{work}: {largest / 1e6:.0f} MB (median {statistics.median(values) / 1e6:.0f}), at most 300")
+    spread = [round(min(values) / 1e6, 1), round(largest / 1e6, 1)]
+    return new_row(work, largest / 1e6, "MB", 1, spread=spread, at_most=MAX_BYTES / 1e6)
 
 
 def write_tables(folder: Path) -> None:
     """A list of domains, an index of n-grams and a classifier, all of random numbers."""
     folder.mkdir()
-    chance = np.random.default_rng(1)
+    rng = np.random.default_rng(1)
 
     def hashes(count: int) -> np.ndarray[tuple[int], np.dtype[np.uint64]]:
-        return np.unique(chance.integers(0, 2**64, count, np.uint64))
+        return np.unique(rng.integers(0, 2**64, count, np.uint64))
 
     with (folder / "domains.urls").open("wb") as file:
         write_list(file, {"domains": hashes(NUM_DOMAINS), "urls": hashes(NUM_DOMAINS // 100)}, {})
@@ -142,24 +122,22 @@ def write_tables(folder: Path) -> None:
         shape=ModelShape(dim=DIM, num_buckets=NUM_BUCKETS),
         words=[(b"</s>", 10), *words],
         labels=[("good", 2), ("bad", 1)],
-        rows=chance.random((len(words) + 1 + NUM_BUCKETS, DIM), np.float32) - np.float32(0.5),
-        outputs=chance.random((2, DIM), np.float32),
+        rows=rng.random((len(words) + 1 + NUM_BUCKETS, DIM), np.float32) - np.float32(0.5),
+        outputs=rng.random((2, DIM), np.float32),
     )
     with (folder / "quality.bin").open("wb") as file:
         weights.write(file)
 
 
-def at_once(folder: Path, given: dict[str, str], count: int, *, with_kernels: bool = True) -> list[Held]:
-    """Start so many processes, and let each look at its pages when all have done their work.
-
-    Raises:
-        RuntimeError: one failed.
-    """
+def run_together(
+    folder: Path, kwargs: dict[str, str], count: int, *, with_kernels: bool = True
+) -> list[Memory]:
+    """Start ``count`` processes; returns the memory of each when all have finished their work."""
     with tempfile.TemporaryDirectory(dir=folder) as meeting:
         environment = dict(os.environ)
         if not with_kernels:
             environment["NUMBA_CACHE_DIR"] = f"{meeting}/kernels"
-        arguments = json.dumps({**given, "meeting": f"{meeting}/ready", "count": count})
+        arguments = json.dumps({**kwargs, "meeting": f"{meeting}/ready", "count": count})
         Path(meeting, "ready").mkdir()
         command = [sys.executable, str(HERE / "data_frame.py"), "data_memory", "clean", arguments]
         running = [
@@ -168,36 +146,35 @@ def at_once(folder: Path, given: dict[str, str], count: int, *, with_kernels: bo
             )
             for _ in range(count)
         ]
-        return [held_by(process) for process in running]
+        return [read_memory(process) for process in running]
 
 
-def held_by(process: "subprocess.Popen[str]") -> Held:
-    """What a process has said of itself."""
-    said, errors = process.communicate(timeout=PATIENCE_SECONDS)
-    for line in said.splitlines():
+def read_memory(process: "subprocess.Popen[str]") -> Memory:
+    """Memory that a process reported."""
+    output, errors = process.communicate(timeout=TIMEOUT_SECONDS)
+    for line in output.splitlines():
         if line.startswith(MARK):
             figures = json.loads(line.removeprefix(MARK))
-            return Held(**{field.name: figures[field.name] for field in fields(Held)})
+            return Memory(**{field.name: figures[field.name] for field in fields(Memory)})
     raise RuntimeError(f"a process of the memory bench failed ({process.returncode}): {errors[-2000:]}")
 
 
 def clean(path: str, tables: str, model: str, meeting: str, count: int) -> dict[str, float]:
-    """Pass documents through all filters, wait for the other processes, and look at the pages."""
+    """Filter documents, wait for the other processes, and measure memory."""
     blocks = blocks_of(Path(tables), model)
-    size = Path(path).stat().st_size
-    piece = Piece(url=path, name=Path(path).name, file_index=0, start=0, end=size, num_bytes=size)
+    piece = piece_of(path)
     kept = 0
     with tempfile.TemporaryFile() as file, Stopwatch() as watch:
         writer = DocumentWriter(file)
-        for document in through(blocks, read_documents([piece])):
+        for document in apply_blocks(blocks, read_documents([piece])):
             writer.write(document)
             kept += 1
         writer.close()
     figures = watch.figures(documents=kept)
-    meet(Path(meeting, "done"), Path(meeting), count)
+    barrier(Path(meeting, "done"), Path(meeting), count)
     figures |= pages(Path("/proc/self/smaps").read_text(), tables)
     figures["peak"] = watch.figures()["peak_rss_bytes"] - figures.pop("files")
-    meet(Path(meeting, "seen"), Path(meeting), count)
+    barrier(Path(meeting, "seen"), Path(meeting), count)
     return figures
 
 
@@ -212,23 +189,19 @@ def blocks_of(tables: Path, model: str) -> list[Block]:
     ]
 
 
-def meet(mine: Path, folder: Path, count: int) -> None:
-    """Wait until so many processes are here.
-
-    Raises:
-        TimeoutError: they do not come.
-    """
+def barrier(mine: Path, folder: Path, count: int) -> None:
+    """Wait until ``count`` processes have arrived."""
     Path(f"{mine}.{os.getpid()}").touch()
-    end = time.monotonic() + PATIENCE_SECONDS
+    end = time.monotonic() + TIMEOUT_SECONDS
     while len(list(folder.glob(f"{mine.name}.*"))) < count:
         if time.monotonic() > end:
-            raise TimeoutError("a process of the memory bench waits for others in vain")
+            raise TimeoutError("a process of the memory bench timed out at the barrier")
         time.sleep(0.05)
 
 
 def pages(smaps: str, tables: str) -> dict[str, float]:
     """Bytes by kind, from the text of a process's smaps."""
-    found = dict.fromkeys(("private", "fair", "resident", "files", "tables", "tables_fair"), 0.0)
+    result = dict.fromkeys(("private", "pss", "resident", "files", "tables", "tables_pss"), 0.0)
     is_table = False
     for line in smaps.splitlines():
         head = _HEAD.match(line)
@@ -237,10 +210,10 @@ def pages(smaps: str, tables: str) -> dict[str, float]:
             continue
         name, _, value = line.partition(":")
         size = 1024.0 * int(value.split()[0]) if value.endswith("kB") else 0.0
-        found["private"] += size if name in ("Private_Clean", "Private_Dirty") else 0.0
-        found["fair"] += size if name == "Pss" else 0.0
-        found["resident"] += size if name == "Rss" else 0.0
-        found["files"] += size if name == "Rss" else -size if name == "Anonymous" else 0.0
-        found["tables"] += size if name == "Rss" and is_table else 0.0
-        found["tables_fair"] += size if name == "Pss" and is_table else 0.0
-    return found
+        result["private"] += size if name in ("Private_Clean", "Private_Dirty") else 0.0
+        result["pss"] += size if name == "Pss" else 0.0
+        result["resident"] += size if name == "Rss" else 0.0
+        result["files"] += size if name == "Rss" else -size if name == "Anonymous" else 0.0
+        result["tables"] += size if name == "Rss" and is_table else 0.0
+        result["tables_pss"] += size if name == "Pss" and is_table else 0.0
+    return result

@@ -1,4 +1,4 @@
-"""Is MinHash deduplication faster than the peer's, stage by stage, and how much memory does it take?
+"""Speed of each MinHash stage against the peer's, and memory of clustering.
 
 Signatures are made of real documents. Stages 2 and 3 work on synthetic signatures, since they show their cost
 only at millions of documents. Stage 4 drops what the stages before it found in the same documents.
@@ -10,10 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from data_frame import Bench, Row, Stopwatch, Work, comparison
-from data_input import documents
+from lib.corpus import documents
+from lib.program import Row, new_row
+from lib.tasks import new_task, port
 from numpy.typing import NDArray
 
+from bench.data_frame import Bench, Stopwatch, Work, comparison
 from tokenmill.data.dedup.minhash import (
     BucketsConfig,
     ClustersConfig,
@@ -26,53 +28,39 @@ from tokenmill.data.dedup.minhash import (
 )
 from tokenmill.data.dedup.signed import Band, Signed, write_signed
 from tokenmill.data.dedup.tables import write_blocks
-from tokenmill.executors.job import Job, Piece, Shard, Task
+from tokenmill.executors.job import Task
 
 NUM_BANDS, NUM_FILES = 14, 10
-MOST_BYTES_PER_NODE = 24
+MAX_BYTES_PER_NODE = 24
 
 
 def rows(bench: Bench) -> list[Row]:
     """Signatures, stages 2 and 3, memory per node, stage 4."""
     corpus = documents(bench.cache, count=1000 if bench.quick else 5000)
-    given = {"path": str(corpus.path), "num_bytes": corpus.num_bytes}
-    ours, peer = str(bench.folder / "ours"), str(bench.folder / "peer")
+    kwargs = {"path": str(corpus.path), "num_bytes": corpus.num_bytes}
+    first, last = (bench.pair("data_minhash", name, kwargs) for name in ("signatures", "stage_4"))
     return [
-        bench.compare(
-            "MinHash signatures",
-            Work("data_minhash", "signatures", {**given, "folder": ours}),
-            Work("data_minhash_peer", "signatures", {**given, "folder": peer}),
-            at_least=60,
-            aim=150,
-        ),
+        bench.compare("MinHash signatures", *first, at_least=60, aim=150),
         stages_2_and_3(bench),
         memory(bench),
-        bench.compare(
-            "MinHash stage 4: the filter",
-            Work("data_minhash", "stage_4", {**given, "folder": ours}),
-            Work("data_minhash_peer", "stage_4", {**given, "folder": peer}),
-            at_least=1,
-        ),
+        bench.compare("MinHash stage 4: the filter", *last, at_least=1),
     ]
 
 
 def stages_2_and_3(bench: Bench) -> Row:
-    """Synthetic signatures of 10 ** 7 records: pairs and clusters, and the same documents leave."""
+    """Pairs and clusters of synthetic signatures; both sides must remove equally many documents."""
     num_records = 10**6 if bench.quick else 10**7
     folder = str(bench.folder / "synthetic")
     bench.measure(Work("data_minhash", "prepare", {"folder": folder, "num_records": num_records}))
-    given = {"folder": folder, "num_records": num_records}
-    mine, theirs = [], []
-    for _ in range(bench.rounds):
-        mine.append(bench.measure(Work("data_minhash", "stages", given)))
-        if bench.peer_python:
-            theirs.append(bench.measure(Work("data_minhash_peer", "stages", given), python=bench.peer_python))
+    kwargs = {"folder": folder, "num_records": num_records}
+    sides = (Work(module, "stages", kwargs) for module in ("data_minhash", "data_minhash_peer"))
+    mine, theirs = bench.alternate(*sides)
     row = comparison(f"MinHash stages 2 and 3, {num_records:.0e} records", mine, theirs, at_least=15, aim=30)
     row["unit"] = "million records per CPU second"
     left = {figures["leaving"] for figures in [*mine, *theirs]}
     row["documents_leaving"] = sorted(left)
     row["ok"] = row["ok"] and len(left) == 1
-    print(f"{'':<44} documents that leave, ours and the peer's: {sorted(left)}")
+    print(f"{'':<44} documents removed, ours and the peer's: {sorted(left)}")
     return row
 
 
@@ -83,39 +71,9 @@ def memory(bench: Bench) -> Row:
     bench.measure(Work("data_minhash", "prepare_nodes", {"folder": folder, "num_nodes": num_nodes}))
     figures = bench.measure(Work("data_minhash", "stage_3", {"folder": folder}))
     value = figures["added_bytes"] / num_nodes
-    ok = value <= MOST_BYTES_PER_NODE
-    print(f"{'MinHash stage 3, memory':<44} {value:>9.2f} bytes a node, at most {MOST_BYTES_PER_NODE}")
-    return {
-        "work": f"MinHash stage 3, memory at {num_nodes:.0e} nodes",
-        "value": round(value, 2),
-        "unit": "bytes a node",
-        "at_most": MOST_BYTES_PER_NODE,
-        "peer": 201,
-        "cpu_seconds": round(figures["cpu_seconds"], 2),
-        "ok": ok,
-    }
-
-
-def piece(path: Path, index: int = 0) -> Piece:
-    """A whole file."""
-    size = path.stat().st_size
-    return Piece(url=str(path), name=path.name, file_index=index, start=0, end=size, num_bytes=size)
-
-
-def task(folder: Path, **inputs: list[Path]) -> Task:
-    """A task that writes below a folder."""
-    pieces = {
-        name: tuple(piece(path, index) for index, path in enumerate(paths)) for name, paths in inputs.items()
-    }
-    shard = Shard(index=0, inputs=pieces)
-    return Task(
-        job=Job(name="bench", entry="x.y"), shard=shard, num_shards=1, attempt="a", job_url=str(folder)
-    )
-
-
-def port(done: Task, name: str) -> list[Path]:
-    """Files of a port."""
-    return [Path(done.job_url) / item["path"] for item in done.outputs if item["name"].startswith(f"{name}/")]
+    print(f"{'MinHash stage 3, memory':<44} {value:>9.2f} bytes a node, at most {MAX_BYTES_PER_NODE}")
+    work, seconds = f"MinHash stage 3, memory at {num_nodes:.0e} nodes", round(figures["cpu_seconds"], 2)
+    return new_row(work, value, "bytes a node", 2, at_most=MAX_BYTES_PER_NODE, peer=201, cpu_seconds=seconds)
 
 
 def warm(folder: Path) -> None:
@@ -131,19 +89,19 @@ def warm(folder: Path) -> None:
 
 def chain(folder: Path, path: Path) -> Task:
     """All stages over one file; the last task."""
-    first = task(folder / "1", documents=[path])
+    first = new_task(folder / "1", documents=[path])
     run_signatures(SignaturesConfig(), first)
     third = stages_of(folder, port(first, "signatures"))
-    last = task(folder / "4", documents=[path], clusters=port(third, "clusters"))
+    last = new_task(folder / "4", documents=[path], clusters=port(third, "clusters"))
     run_filter(FilterConfig(), last)
     return last
 
 
 def stages_of(folder: Path, signatures: list[Path]) -> Task:
     """Stages 2 and 3; the last task."""
-    second = task(folder / "2", signatures=signatures)
+    second = new_task(folder / "2", signatures=signatures)
     run_buckets(BucketsConfig(memory_bytes=64_000_000), second)
-    third = task(folder / "3", signatures=signatures, pairs=port(second, "pairs"))
+    third = new_task(folder / "3", signatures=signatures, pairs=port(second, "pairs"))
     run_clusters(ClustersConfig(), third)
     return third
 
@@ -151,7 +109,7 @@ def stages_of(folder: Path, signatures: list[Path]) -> Task:
 def signatures(path: str, num_bytes: int, folder: str) -> dict[str, float]:
     """Signatures of a file of documents."""
     warm(Path(folder))
-    work = task(Path(folder) / "1", documents=[Path(path)])
+    work = new_task(Path(folder) / "1", documents=[Path(path)])
     with Stopwatch() as watch:
         run_signatures(SignaturesConfig(), work)
     return watch.figures(num_bytes=num_bytes, documents=work.counters.values["signatures/documents"])
@@ -160,10 +118,10 @@ def signatures(path: str, num_bytes: int, folder: str) -> dict[str, float]:
 def stage_4(path: str, num_bytes: int, folder: str) -> dict[str, float]:
     """The filter, with the clusters of the same documents."""
     warm(Path(folder))
-    first = task(Path(folder) / "1", documents=[Path(path)])
+    first = new_task(Path(folder) / "1", documents=[Path(path)])
     run_signatures(SignaturesConfig(), first)
     third = stages_of(Path(folder), port(first, "signatures"))
-    last = task(Path(folder) / "4", documents=[Path(path)], clusters=port(third, "clusters"))
+    last = new_task(Path(folder) / "4", documents=[Path(path)], clusters=port(third, "clusters"))
     with Stopwatch() as watch:
         run_filter(FilterConfig(), last)
     return watch.figures(num_bytes=num_bytes, leaving=third.counters.values["clusters/leaving"])
@@ -171,12 +129,12 @@ def stage_4(path: str, num_bytes: int, folder: str) -> dict[str, float]:
 
 def synthetic(num_documents: int) -> NDArray[np.uint64]:
     """Band hashes [bands, documents]: two in five have near-duplicates, which agree in most bands."""
-    chance = np.random.default_rng(4)
-    hashes = chance.integers(1, 2**63, (NUM_BANDS, num_documents), np.uint64) * np.uint64(2)
-    clusters = chance.integers(0, max(1, num_documents * 2 // 15), num_documents)
-    joins = chance.random(num_documents) < 0.4
+    rng = np.random.default_rng(4)
+    hashes = rng.integers(1, 2**63, (NUM_BANDS, num_documents), np.uint64) * np.uint64(2)
+    clusters = rng.integers(0, max(1, num_documents * 2 // 15), num_documents)
+    joins = rng.random(num_documents) < 0.4
     for band in range(NUM_BANDS):
-        shared = joins & (chance.random(num_documents) < 0.85)
+        shared = joins & (rng.random(num_documents) < 0.85)
         value = (clusters[shared].astype(np.uint64) + np.uint64(1)) * np.uint64(0x9E3779B97F4A7C15)
         hashes[band, shared] = (value ^ np.uint64(band * 0x1234567)) | np.uint64(1)
     return hashes
@@ -193,14 +151,13 @@ def prepare(folder: str, num_records: int) -> dict[str, float]:
 
 
 def write_ours(path: Path, hashes: NDArray[np.uint64], index: int) -> None:
-    """A file of signatures of documents whose keys are their places."""
+    """Write signatures of documents whose keys are their indices."""
     path.parent.mkdir(parents=True, exist_ok=True)
     orders = [np.argsort(band, kind="stable") for band in hashes]
     bands = [
-        Band(hashes=band[order], checks=band[:0], numbers=order.astype(np.uint32))
+        Band(hashes=band[order], checks=band[order], numbers=order.astype(np.uint32))
         for band, order in zip(hashes, orders, strict=True)
     ]
-    bands = [Band(hashes=band.hashes, checks=band.hashes, numbers=band.numbers) for band in bands]
     with path.open("wb") as file:
         write_signed(file, signed(bands, hashes.shape[1], index))
 
@@ -240,13 +197,13 @@ def stages(folder: str, num_records: int) -> dict[str, float]:
 
 def prepare_nodes(folder: str, num_nodes: int) -> dict[str, float]:
     """Documents that are all in clusters, of three on average, with pairs that come twice."""
-    chance = np.random.default_rng(5)
+    rng = np.random.default_rng(5)
     Path(folder).mkdir(parents=True, exist_ok=True)
     empty = np.empty(0, np.uint64)
     band = Band(hashes=empty, checks=empty, numbers=empty.astype(np.uint32))
     with (Path(folder) / "signatures.table").open("wb") as file:
         write_signed(file, signed([band], num_nodes, 0))
-    clusters = chance.integers(0, num_nodes // 3, num_nodes)
+    clusters = rng.integers(0, num_nodes // 3, num_nodes)
     order = np.argsort(clusters, kind="stable")
     same = np.flatnonzero(clusters[order][1:] == clusters[order][:-1])
     pairs = np.stack([order[same], order[same + 1]], axis=1).astype(np.uint32)
@@ -261,7 +218,7 @@ def stage_3(folder: str) -> dict[str, float]:
     warm(Path(folder) / "work")
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
     pairs: list[Path] = sorted(Path(folder).glob("pairs-*.table"))
-    work = task(Path(folder) / "work", signatures=[Path(folder) / "signatures.table"], pairs=pairs)
+    work = new_task(Path(folder) / "work", signatures=[Path(folder) / "signatures.table"], pairs=pairs)
     with Stopwatch() as watch:
         run_clusters(ClustersConfig(), work)
     figures = watch.figures(leaving=work.counters.values["clusters/leaving"])

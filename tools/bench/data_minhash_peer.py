@@ -4,7 +4,6 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from data_frame import Stopwatch
 from datatrove.pipeline.dedup import (
     MinhashDedupBuckets,
     MinhashDedupCluster,
@@ -15,6 +14,8 @@ from datatrove.pipeline.dedup.minhash import MinhashConfig
 from datatrove.pipeline.readers import JsonlReader
 from datatrove.pipeline.writers import JsonlWriter
 from datatrove.utils.hashing import HashConfig
+
+from bench.data_frame import Stopwatch
 
 CONFIG = MinhashConfig(hash_config=HashConfig(precision=64))
 
@@ -60,13 +61,13 @@ def stages(folder: str, num_records: int) -> dict[str, float]:
 
 def stage_4(path: str, num_bytes: int, folder: str) -> dict[str, float]:
     """Stage 4, after all that comes before it."""
-    place = Path(folder)
-    if not (place / "signatures").exists():
-        sign(path, place)
-    if not (place / "removals").exists():
-        match(place)
-    step = MinhashDedupFilter(str(place / "removals"))
-    writer = JsonlWriter(str(place / "kept"))
+    directory = Path(folder)
+    if not (directory / "signatures").exists():
+        sign(path, directory)
+    if not (directory / "removals").exists():
+        match(directory)
+    step = MinhashDedupFilter(str(directory / "removals"))
+    writer = JsonlWriter(str(directory / "kept"))
     with Stopwatch() as watch:
         for _ in writer.run(step.run(reader(path).run(None, 0, 1), 0, 1), 0, 1):
             pass

@@ -1,7 +1,7 @@
-"""Is tokenisation faster than tokenizers on one thread and than the peer, with the same ids? And merging?
+"""Speed of tokenisation against tokenizers on one thread and against the peer; equal ids; speed of merging.
 
 The job is measured whole: it reads JSON lines, encodes, and writes token shards; its check of the fast
-encoder is included. ``tokenizers`` is measured twice: while it encodes the same texts, which lie in memory,
+encoder is included. ``tokenizers`` is measured twice: while it encodes the same texts, which are in memory,
 and, through the peer, in a whole job.
 """
 
@@ -12,11 +12,13 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from data_frame import Bench, Row, Stopwatch, Work, comparison
-from data_input import documents
+from lib.corpus import documents
+from lib.program import Row, new_row
+from lib.tasks import new_task, port
 
+from bench.data_frame import Bench, Stopwatch, Work, comparison
 from tokenmill.data.tokenize import TokenizeConfig, run
-from tokenmill.executors.job import Job, Piece, Shard, Task
+from tokenmill.executors.job import Task
 from tokenmill.tokens.merge import MergeConfig
 from tokenmill.tokens.merge import run as run_merge
 from tokenmill.tokens.shards import ShardOutput, TokenDataset, TokenShard
@@ -30,41 +32,31 @@ def rows(bench: Bench) -> list[Row]:
     """Encoding, the whole job, merging."""
     corpus = documents(bench.cache, count=2000 if bench.quick else 8000)
     tokenizer = trained_tokenizer(bench.cache, corpus.path)
-    given = {"path": str(corpus.path), "num_bytes": corpus.num_bytes, "tokenizer": str(tokenizer)}
-    job = Work("data_tokens", "job", {**given, "folder": str(bench.folder / "ours")})
-    peer = Work("data_tokens_peer", "job", {**given, "folder": str(bench.folder / "peer")})
+    kwargs = {"path": str(corpus.path), "num_bytes": corpus.num_bytes, "tokenizer": str(tokenizer)}
+    job, peer = bench.pair("data_tokens", "job", kwargs)
     return [
-        *against_tokenizers(bench, given, job),
+        *against_tokenizers(bench, kwargs, job),
         bench.compare("tokenisation job, against the peer's", job, peer, at_least=8, aim=10),
         merging(bench),
     ]
 
 
-def against_tokenizers(bench: Bench, given: dict[str, Any], job: Work) -> list[Row]:
+def against_tokenizers(bench: Bench, kwargs: dict[str, Any], job: Work) -> list[Row]:
     """The job, and encoding alone, against tokenizers encoding on one thread; all ids the same."""
-    exact, encoding = Work("data_tokens", "exact", given), Work("data_tokens", "encoding", given)
-    found: dict[str, list[dict[str, float]]] = {"job": [], "encoding": [], "exact": []}
+    exact, encoding = Work("data_tokens", "exact", kwargs), Work("data_tokens", "encoding", kwargs)
+    samples: dict[str, list[dict[str, float]]] = {"job": [], "encoding": [], "exact": []}
     for _ in range(bench.rounds):
         for name, work in (("job", job), ("encoding", encoding), ("exact", exact)):
-            found[name].append(bench.measure(work))
+            samples[name].append(bench.measure(work))
     table = [
         comparison(
-            "tokenisation job, against tokenizers alone", found["job"], found["exact"], at_least=8, aim=10
+            "tokenisation job, against tokenizers alone", samples["job"], samples["exact"], at_least=8, aim=10
         ),
-        comparison("encoding, against tokenizers", found["encoding"], found["exact"], at_least=8, aim=10),
+        comparison("encoding, against tokenizers", samples["encoding"], samples["exact"], at_least=8, aim=10),
     ]
-    digests = {figures["ids_crc32"] for name in found for figures in found[name]}
+    digests = {figures["ids_crc32"] for name in samples for figures in samples[name]}
     print(f"{'':<44} checksums of all ids, of all {3 * bench.rounds} runs: {sorted(map(int, digests))}")
-    table.append(
-        {
-            "work": "different ids",
-            "value": len(digests) - 1,
-            "unit": "runs' checksums",
-            "at_most": 0,
-            "ok": len(digests) == 1,
-        }
-    )
-    return table
+    return [*table, new_row("different ids", len(digests) - 1, "runs' checksums", at_most=0)]
 
 
 def merging(bench: Bench) -> Row:
@@ -85,34 +77,22 @@ def merging(bench: Bench) -> Row:
 
 def trained_tokenizer(cache: Path, documents_path: Path) -> Path:
     """A tokenizer of the corpus, made once."""
-    found = cache / f"tokenizer-{documents_path.stem}-{VOCAB_SIZE}" / "tokenizer.json"
-    if not found.exists():
+    path = cache / f"tokenizer-{documents_path.stem}-{VOCAB_SIZE}" / "tokenizer.json"
+    if not path.exists():
         with documents_path.open("rb") as file:
             texts = [json.loads(line)["text"] for _, line in zip(range(TRAINING_TEXTS), file, strict=False)]
-        found.parent.mkdir(parents=True, exist_ok=True)
-        found.write_bytes(train(texts, vocab_size=VOCAB_SIZE).data)
-    return found
-
-
-def piece(path: str) -> Piece:
-    """A whole file."""
-    size = Path(path).stat().st_size
-    return Piece(url=path, name=Path(path).name, file_index=0, start=0, end=size, num_bytes=size)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(train(texts, vocab_size=VOCAB_SIZE).data)
+    return path
 
 
 def task_for(folder: str, **inputs: list[str]) -> Task:
     """An attempt outside of any run."""
-    return Task(
-        job=Job(name="tokens", entry="tokenmill.data.tokenize.run"),
-        shard=Shard(index=0, inputs={name: tuple(map(piece, urls)) for name, urls in inputs.items()}),
-        num_shards=1,
-        attempt=f"a{len(list(Path(folder).rglob('*')))}",
-        job_url=folder,
-    )
+    return new_task(folder, f"a{len(list(Path(folder).rglob('*')))}", **inputs)
 
 
 def job(path: str, num_bytes: int, tokenizer: str, folder: str) -> dict[str, float]:
-    """The whole job, after a few words with the tokenizer."""
+    """The whole job, after a warm-up."""
     first = Path(folder) / "first.jsonl"
     first.parent.mkdir(parents=True, exist_ok=True)
     first.write_text(json.dumps({"text": "The first wörds."}) + "\n", encoding="utf-8")
@@ -121,8 +101,7 @@ def job(path: str, num_bytes: int, tokenizer: str, folder: str) -> dict[str, flo
     task = task_for(folder, documents=[path], tokenizer=[tokenizer])
     with Stopwatch() as watch:
         run(config, task)
-    written = next(found["path"] for found in task.outputs if found["name"].startswith("train/"))
-    shard = TokenShard(f"{folder}/{written}")
+    shard = TokenShard(str(port(task, "train")[0]))
     shard.verify()
     ids = shard.ids[shard.ids != shard.end_id]
     assert shard.num_tokens - len(ids) == len(shard)
@@ -155,8 +134,8 @@ def exact(path: str, num_bytes: int, tokenizer: str) -> dict[str, float]:
         ]
     crc = 0
     for batch in encoded:
-        for found in batch:
-            crc = zlib.crc32(np.array(found.ids, dtype="<u4").tobytes(), crc)
+        for item in batch:
+            crc = zlib.crc32(np.array(item.ids, dtype="<u4").tobytes(), crc)
     return watch.figures(num_bytes=num_bytes, ids_crc32=crc)
 
 
@@ -167,12 +146,12 @@ def _texts(path: str) -> list[str]:
 
 def make_shards(folder: str, num_tokens: int) -> dict[str, float]:
     """Shards of random ids, of lengths as documents have them, in our format and in the peer's."""
-    draw = np.random.default_rng(0)
+    rng = np.random.default_rng(0)
     for name in ("ours", "peer"):
         (Path(folder) / name).mkdir(parents=True, exist_ok=True)
     for number in range(NUM_SHARDS):
-        lengths = np.minimum(100_000, draw.lognormal(6.0, 1.2, num_tokens // 800)).astype(np.int64) + 2
-        ids, ends = draw.integers(1, VOCAB_SIZE, int(lengths.sum())), np.cumsum(lengths)
+        lengths = np.minimum(100_000, rng.lognormal(6.0, 1.2, num_tokens // 800)).astype(np.int64) + 2
+        ids, ends = rng.integers(1, VOCAB_SIZE, int(lengths.sum())), np.cumsum(lengths)
         ids[ends - 1] = 0
         buffer = io.BytesIO()
         output = ShardOutput(buffer, vocab_size=VOCAB_SIZE, tokenizer_sha256="00" * 32, end_id=0)
@@ -181,9 +160,7 @@ def make_shards(folder: str, num_tokens: int) -> dict[str, float]:
         (Path(folder) / "ours" / f"{number:05d}.tokens").write_bytes(buffer.getvalue())
         (Path(folder) / "peer" / f"{number:05d}.ds").write_bytes(ids.astype("<u2").tobytes())
         (Path(folder) / "peer" / f"{number:05d}.ds.index").write_bytes(ends.astype("<u8").tobytes())
-    with Stopwatch() as watch:
-        pass
-    return watch.figures(num_bytes=0)
+    return Stopwatch().figures(num_bytes=0)
 
 
 def merge(folder: str) -> dict[str, float]:
@@ -194,7 +171,7 @@ def merge(folder: str) -> dict[str, float]:
     task = task_for(str(target), tokens=paths)
     with Stopwatch() as watch:
         run_merge(MergeConfig(chunk_tokens=CHUNK_TOKENS), task)
-    merged = TokenDataset([TokenShard(f"{target}/{found['path']}") for found in task.outputs])
+    merged = TokenDataset([TokenShard(f"{target}/{output['path']}") for output in task.outputs])
     before = TokenDataset([TokenShard(path) for path in paths])
     assert len(merged) == len(before)
     return watch.figures(num_bytes=sum(shard.ids.nbytes for shard in merged.shards))

@@ -4,11 +4,12 @@ import shutil
 from pathlib import Path
 
 import numpy as np
-from data_frame import Stopwatch
 from datatrove.data import Document
 from datatrove.pipeline.readers import JsonlReader
 from datatrove.pipeline.tokens import DocumentTokenizer, DocumentTokenizerMerger
 from datatrove.pipeline.tokens.tokenizer import TokenizedFile
+
+from bench.data_frame import Stopwatch
 
 
 def job(path: str, num_bytes: int, tokenizer: str, folder: str) -> dict[str, float]:
@@ -37,12 +38,7 @@ def merge(folder: str, seed: int) -> dict[str, float]:
         file.close()
         files.append(file)
     step = DocumentTokenizerMerger(
-        str(shuffled),
-        str(target),
-        "merged",
-        seed=seed,
-        save_final_metadata=False,
-        progress=False,
+        str(shuffled), str(target), "merged", seed=seed, save_final_metadata=False, progress=False
     )
     with Stopwatch() as watch:
         for number, file in enumerate(files):

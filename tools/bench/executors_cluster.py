@@ -1,12 +1,11 @@
-"""A SLURM cluster of a benchmark's own, and the processor seconds of everything that ever ran in it.
+"""A SLURM cluster of a benchmark's own, and the CPU seconds of everything that ever ran in it.
 
     benchmark ──starts──> keeper ──starts──> slurmctld, slurmd ──> slurmstepd ──> tasks
 
-Daemons and step daemons leave their parents, so nobody's resource usage would hold theirs. The keeper is
+Daemons and step daemons leave their parents, so no parent's resource usage includes theirs. The keeper is
 their subreaper (prctl(2)): orphans below it become its children, and the kernel adds up what they used.
 """
 
-import argparse
 import ctypes
 import os
 import re
@@ -14,10 +13,13 @@ import select
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
-from types import TracebackType
 
-CLUSTER = Path(__file__).resolve().parents[2] / "slurm" / "local_cluster"
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from lib.program import CLUSTER
+
 _PR_SET_CHILD_SUBREAPER = 36
 _POLL_SECONDS = 0.1
 _TICKS = os.sysconf("SC_CLK_TCK")
@@ -41,15 +43,13 @@ def keep(folder: str, options: list[str]) -> int:
 
 
 def _reap() -> None:
-    try:
+    with suppress(ChildProcessError):
         while os.waitpid(-1, os.WNOHANG)[0]:
             pass
-    except ChildProcessError:
-        pass
 
 
 def _times(pid: int) -> tuple[int, float] | None:
-    """Parent of a process, and processor seconds of it and of the children it waited for; None if gone."""
+    """Parent of a process, and CPU seconds of it and of the children it waited for; None if gone."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except (FileNotFoundError, ProcessLookupError):
@@ -58,31 +58,19 @@ def _times(pid: int) -> tuple[int, float] | None:
 
 
 def tree_seconds(root: int) -> float:
-    """Processor seconds of a process, of all that live below it and of all that ended there."""
-    found = {}
+    """CPU seconds of a process and all its descendants, running or ended."""
+    processes = {}
     for name in os.listdir("/proc"):
         if name.isdigit() and (times := _times(int(name))):
-            found[int(name)] = times
+            processes[int(name)] = times
     below = {root}
-    grown = True
-    while grown:
-        more = {pid for pid, (parent, _) in found.items() if parent in below} - below
+    while more := {pid for pid, (parent, _) in processes.items() if parent in below} - below:
         below |= more
-        grown = bool(more)
-    return sum(found[pid][1] for pid in below if pid in found)
+    return sum(processes[pid][1] for pid in below if pid in processes)
 
 
-class Cluster:
-    """A running cluster; use as a context manager.
-
-    Args:
-        folder: holds it; a short path, since sockets lie in it.
-        nodes: number of slurmd.
-        cpus: processors that each pretends to have.
-
-    Raises:
-        RuntimeError: it did not start.
-    """
+class MeteredCluster:
+    """A running cluster, as a context manager; its folder holds sockets, so the path must be short."""
 
     def __init__(self, folder: Path, nodes: int = 8, cpus: int = 8) -> None:
         self.folder = folder
@@ -100,24 +88,18 @@ class Cluster:
             "PATH": f"{os.environ['PATH']}:/usr/sbin",
         }
 
-    def __enter__(self) -> "Cluster":
+    def __enter__(self) -> "MeteredCluster":
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._keeper.communicate()  # its standard input ends
 
     def seconds(self) -> float:
-        """Processor seconds of the cluster and its tasks so far."""
+        """CPU seconds of the cluster and its tasks so far."""
         return tree_seconds(self._keeper.pid)
 
     def wait_until_empty(self, limit_seconds: float) -> None:
-        """Wait until the queue holds nothing.
-
-        Raises:
-            TimeoutError: it still does after so many seconds.
-        """
+        """Wait until the queue is empty, or raise TimeoutError."""
         deadline = time.monotonic() + limit_seconds
         while subprocess.run(
             ["squeue", "--noheader"], env=self.environment, capture_output=True, check=False
@@ -127,8 +109,5 @@ class Cluster:
             time.sleep(_QUEUE_SECONDS)
 
 
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description="Keep a SLURM cluster until standard input ends.")
-    parser.add_argument("folder")
-    given, rest = parser.parse_known_args()
-    sys.exit(keep(given.folder, rest))
+if __name__ == "__main__":  # FOLDER, then options of slurm/local_cluster/start
+    sys.exit(keep(sys.argv[1], sys.argv[2:]))

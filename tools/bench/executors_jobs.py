@@ -23,12 +23,7 @@ class TrivialConfig:
 
 
 class TimedSync:
-    """Stands in for os.fsync and counts.
-
-    Args:
-        sync: what is called.
-
-    """
+    """Replacement of os.fsync that counts calls and seconds."""
 
     def __init__(self, sync: Callable[[int], None]) -> None:
         self.sync = sync
@@ -44,7 +39,7 @@ class TimedSync:
 
 
 def trivial(config: TrivialConfig, task: Task) -> None:
-    """Do nothing, or write one line; with fsync counted, tell what this process has used so far."""
+    """Do nothing, or write one line; with fsync counted, report what this process has used so far."""
     if config.fsync != "real" and not isinstance(os.fsync, TimedSync):
         vars(os)["fsync"] = TimedSync(os.fsync if config.fsync == "timed" else lambda descriptor: None)
     if config.output:
@@ -64,11 +59,11 @@ class SlowConfig:
     """Values of ``slow``."""
 
     seconds: float = 0.2
-    """What a shard takes."""
+    """Duration of a shard."""
     flag: str = ""
-    """Path: the process that creates this file is slow ever after; nobody is if empty."""
+    """The process that creates this file becomes the slow one; empty: none does."""
     factor: float = 20.0
-    """How much slower it is."""
+    """Slowdown of that process."""
 
 
 def slow(config: SlowConfig, task: Task) -> None:

@@ -3,8 +3,8 @@
 import time
 
 import torch
-from data_frame import Stopwatch
 
+from bench.data_frame import Stopwatch
 from tokenmill.executors.estimate import Hardware
 from tokenmill.inference.batching import Batcher, TextRequest
 from tokenmill.inference.configs import EngineConfig
@@ -20,7 +20,7 @@ def speeds(model: str, weights: str, threads: int) -> dict[str, float]:
     torch.set_num_threads(threads)
     loaded = load_model(model, EngineConfig(weights=weights, cache_tokens=1 << 12))
     ids = [number * 7 % loaded.engine.vocab_size for number in range(100, 100 + 2 * NUM_PROMPT)]
-    found = {}
+    metrics = {}
     for name, count in (("warm", 2), ("one text", 1), ("sixteen texts", NUM_TEXTS)):
         batcher = Batcher(loaded.engine)
         texts = []
@@ -32,17 +32,17 @@ def speeds(model: str, weights: str, threads: int) -> dict[str, float]:
         began, num_before = time.perf_counter(), sum(len(text.ids) for text in texts)
         while batcher.num_growing:
             batcher.step()
-        found[name] = (sum(len(text.ids) for text in texts) - num_before) / (time.perf_counter() - began)
+        metrics[name] = (sum(len(text.ids) for text in texts) - num_before) / (time.perf_counter() - began)
     batcher = Batcher(loaded.engine)
     text = batcher.add(TextRequest(name="prompt", ids=tuple(ids[:NUM_PROMPT]), max_new_tokens=1))
     with Stopwatch() as watch:
         while not text.ids:
             batcher.step()
-    found["prompt"] = NUM_PROMPT / watch.wall_seconds
-    found["first_token_seconds"] = watch.wall_seconds
+    metrics["prompt"] = NUM_PROMPT / watch.wall_seconds
+    metrics["first_token_seconds"] = watch.wall_seconds
     bandwidth = measured(Hardware(name="this"), "float32", threads, is_gpu=False).memory_bandwidth
     decoder = loaded.engine.model
     # a pass reads the embedding only where it is the output layer too
     is_tied = not weights and decoder.config.tied_embeddings
     num_bytes = kept_bytes(decoder) - (0 if is_tied else decoder.embed.weight.nbytes)
-    return watch.figures(**found, bandwidth_share=found["one text"] * num_bytes / bandwidth)
+    return watch.figures(**metrics, bandwidth_share=metrics["one text"] * num_bytes / bandwidth)

@@ -4,7 +4,7 @@ import time
 from importlib import import_module
 from pathlib import Path
 
-from data_frame import Stopwatch
+from bench.data_frame import Stopwatch
 
 NUM_NEW = 64
 

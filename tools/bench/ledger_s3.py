@@ -1,17 +1,12 @@
-"""Requests of a job whose folder lies on an object store, per shard: for ``tools/bench/ledger --s3``."""
+"""Requests of a job whose folder is on an object store, per shard: for ``tools/bench/ledger --s3``."""
 
 import os
-import sys
-import tempfile
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import fsspec
-
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-
-from s3_servers import environment, serve
+from lib.program import Row, new_row, work_folder
+from lib.s3_servers import environment, serve
 
 from tokenmill import storage
 from tokenmill.executors.driver import run_recipe
@@ -20,13 +15,13 @@ from tokenmill.executors.local import LocalExecutor
 
 SIZES = (100, 300, 1000)
 KINDS = ("put", "list", "head", "get", "delete")
-MOST_GROWTH = 1.1
-"""Most requests of a shard at the largest size over those at the smallest."""
+MAX_GROWTH = 1.1
+"""Limit on requests per shard at the largest size relative to the smallest."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Config:
-    """There is nothing to choose."""
+    """No options."""
 
 
 def copy(config: Config, task: Task) -> None:
@@ -44,7 +39,7 @@ def requests_of(num_shards: int, base: Path, bucket: str) -> dict[str, float]:
     # heartbeats come by the clock and not by the shard: they are kept out of the way
     resources = Resources(lease_seconds=36_000.0)
     inputs = {"lines": "lines"}
-    job = Job(name="job", entry="ledger_s3.copy", inputs=inputs, sharding=sharding, resources=resources)
+    job = Job(name="job", entry="bench.ledger_s3.copy", inputs=inputs, sharding=sharding, resources=resources)
     recipe = Recipe(name="bench", inputs={"lines": (str(folder),)}, jobs=(job,))
     before = storage.requests()
     [status] = run_recipe(recipe, f"s3://{bucket}/run-{num_shards}", LocalExecutor())
@@ -55,31 +50,29 @@ def requests_of(num_shards: int, base: Path, bucket: str) -> dict[str, float]:
 
 def measure() -> dict[int, dict[str, float]]:
     """Requests per shard of every size, on SeaweedFS."""
-    with tempfile.TemporaryDirectory(prefix="tokenmill-bench-") as name:
-        base = Path(name)
-        with serve("seaweed", base / "seaweed") as server:
-            os.environ.update(environment(server.endpoint))
-            fsspec.filesystem("s3", skip_instance_cache=True).mkdir("bench")
-            return {size: requests_of(size, base, "bench") for size in SIZES}
+    with work_folder() as base, serve("seaweed", base / "seaweed") as server:
+        os.environ.update(environment(server.endpoint))
+        fsspec.filesystem("s3", skip_instance_cache=True).mkdir("bench")
+        return {size: requests_of(size, base, "bench") for size in SIZES}
 
 
-def judge(found: dict[int, dict[str, float]]) -> list[dict[str, Any]]:
+def judge(requests: dict[int, dict[str, float]]) -> list[Row]:
     """Rows: requests of a shard at the largest size beside the smallest."""
-    small, large = min(found), max(found)
+    small, large = min(requests), max(requests)
     rows = []
     for kind in ("put", "list", "all"):
         value, peer = (
-            sum(found[size].values()) if kind == "all" else found[size][kind] for size in (large, small)
+            sum(requests[size].values()) if kind == "all" else requests[size][kind] for size in (large, small)
         )
-        row = {"work": f"{kind} requests of a shard on S3, {large} shards beside {small}", "value": value}
+        work = f"{kind} requests of a shard on S3, {large} shards beside {small}"
         ratio = value / peer if peer else 1.0
-        row |= {"unit": "requests", "peer": peer, "ratio": round(ratio, 3), "at_most": MOST_GROWTH}
-        rows.append(row | {"ok": ratio <= MOST_GROWTH})
+        row = new_row(work, value, "requests", peer=peer, ratio=ratio, at_most=MAX_GROWTH)
+        rows.append(row | {"ratio": round(ratio, 3)})
     return rows
 
 
-def tell(found: dict[int, dict[str, float]]) -> None:
-    """A table for people."""
+def print_table(requests: dict[int, dict[str, float]]) -> None:
+    """Print requests per shard by size."""
     print(f"{'shards':>8} " + " ".join(f"{kind:>7}" for kind in KINDS) + "   requests per shard on S3")
-    for size, counts in found.items():
+    for size, counts in requests.items():
         print(f"{size:8} " + " ".join(f"{counts[kind]:7.2f}" for kind in KINDS))

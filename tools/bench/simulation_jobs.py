@@ -22,7 +22,7 @@ class SleepConfig:
     slow_shard: int = -1
     """Shard of which the first attempt is slow; none if negative."""
     slow_factor: float = 1.0
-    """How much longer that one takes."""
+    """Slowdown of that attempt."""
 
 
 def sleep(config: SleepConfig, task: Task) -> None:

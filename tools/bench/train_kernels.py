@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
+from lib.program import Row, new_row
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
@@ -18,7 +19,6 @@ from tokenmill.kernels.rope import apply_rope_reference, apply_rope_triton, rope
 from tokenmill.kernels.ssd import ssd_chunked, ssd_triton
 from tokenmill.kernels.swiglu import swiglu_reference, swiglu_triton
 
-Row = dict[str, Any]
 Function = Callable[..., Any]
 
 BATCH, SEQ_LEN, HIDDEN, FFN, VOCAB = 4, 4096, 2048, 8192, 128_256
@@ -52,8 +52,8 @@ def _event() -> Any:
     return torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]  # torch's
 
 
-def compared(work: str, ours: Function, peers: Mapping[str, Function], quick: bool) -> Row:
-    """A row: our time, and that of the fastest of torch's ways."""
+def compare(work: str, ours: Function, peers: Mapping[str, Function], quick: bool) -> Row:
+    """Row of our time against the fastest of torch's implementations."""
     mine = times(ours, quick)
     theirs: dict[str, list[float]] = {}
     for name, peer in peers.items():
@@ -61,13 +61,7 @@ def compared(work: str, ours: Function, peers: Mapping[str, Function], quick: bo
             theirs[name] = times(peer, quick)
         except RuntimeError as error:  # a way that this device or build does not have
             print(f"{work}: {name}: {str(error)[:200]}")
-    row: Row = {
-        "work": work,
-        "value": round(statistics.median(mine), 4),
-        "unit": "ms",
-        "spread": [mine[0], mine[-1]],
-        "ok": True,
-    }
+    row = new_row(work, statistics.median(mine), "ms", 4, spread=[mine[0], mine[-1]])
     if theirs:
         best = min(theirs, key=lambda name: statistics.median(theirs[name]))
         row["peer"], row["peer_name"] = round(statistics.median(theirs[best]), 4), best
@@ -75,7 +69,7 @@ def compared(work: str, ours: Function, peers: Mapping[str, Function], quick: bo
     return row
 
 
-def both_ways(function: Function, inputs: Sequence[Tensor]) -> Function:
+def forward_backward(function: Function, inputs: Sequence[Tensor]) -> Function:
     """A call that computes outputs and the gradients of all inputs."""
     leaves = [value.detach().requires_grad_() for value in inputs]
     outputs = function(*leaves)
@@ -83,8 +77,8 @@ def both_ways(function: Function, inputs: Sequence[Tensor]) -> Function:
     grads = [torch.randn_like(value) for value in outputs]
 
     def run() -> None:
-        found = function(*leaves)
-        torch.autograd.grad(found, leaves, grads if isinstance(found, tuple) else grads[0])
+        result = function(*leaves)
+        torch.autograd.grad(result, leaves, grads if isinstance(result, tuple) else grads[0])
 
     return run
 
@@ -101,20 +95,20 @@ def rows_of(
 
         return run
 
-    one = compared(f"{name}, forward", forward(ours), {k: forward(v) for k, v in peers.items()}, quick)
-    backward = {key: both_ways(peer, inputs) for key, peer in _working(peers, inputs).items()}
-    return [one, compared(f"{name}, forward and backward", both_ways(ours, inputs), backward, quick)]
+    one = compare(f"{name}, forward", forward(ours), {k: forward(v) for k, v in peers.items()}, quick)
+    backward = {key: forward_backward(peer, inputs) for key, peer in _working(peers, inputs).items()}
+    return [one, compare(f"{name}, forward and backward", forward_backward(ours, inputs), backward, quick)]
 
 
 def _working(peers: Mapping[str, Function], inputs: Sequence[Tensor]) -> dict[str, Function]:
-    found = {}
+    result = {}
     for name, peer in peers.items():
         try:
-            both_ways(peer, inputs)
-            found[name] = peer
+            forward_backward(peer, inputs)
+            result[name] = peer
         except RuntimeError as error:
             print(f"{name}: {str(error)[:200]}")
-    return found
+    return result
 
 
 def _heads(batch: int) -> list[Tensor]:
@@ -125,7 +119,7 @@ def _heads(batch: int) -> list[Tensor]:
 def attention(quick: bool) -> list[Row]:
     """Causal, grouped heads."""
 
-    def torchs(backend: SDPBackend) -> Function:
+    def with_backend(backend: SDPBackend) -> Function:
         def run(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
             with sdpa_kernel(backend):
                 return functional.scaled_dot_product_attention(
@@ -135,8 +129,8 @@ def attention(quick: bool) -> list[Row]:
         return run
 
     peers = {
-        "flash": torchs(SDPBackend.FLASH_ATTENTION),
-        "cuDNN": torchs(SDPBackend.CUDNN_ATTENTION),
+        "flash": with_backend(SDPBackend.FLASH_ATTENTION),
+        "cuDNN": with_backend(SDPBackend.CUDNN_ATTENTION),
     }
     inputs = _heads(BATCH)
     rows = rows_of("attention, causal", attention_triton, peers, inputs, quick)
@@ -209,14 +203,14 @@ def cross_entropy(quick: bool) -> list[Row]:
         return cross_entropy_fused(hidden, weight, labels)
 
     compiled = torch.compile(plain)
-    row = compared(
+    row = compare(
         "cross-entropy of 8192 tokens, forward and backward",
-        both_ways(ours, inputs),
-        {"compiled": both_ways(compiled, inputs)},
+        forward_backward(ours, inputs),
+        {"compiled": forward_backward(compiled, inputs)},
         quick,
     )
-    peaks = [_peak_gigabytes(both_ways(function, inputs)) for function in (ours, compiled)]
-    memory = {"work": "cross-entropy of 8192 tokens, memory", "value": peaks[0], "unit": "GB", "ok": True}
+    peaks = [_peak_gigabytes(forward_backward(function, inputs)) for function in (ours, compiled)]
+    memory = new_row("cross-entropy of 8192 tokens, memory", peaks[0], "GB")
     return [row, memory | {"peer": peaks[1], "ratio": round(peaks[1] / peaks[0], 3)}]
 
 
@@ -242,7 +236,7 @@ def adamw(quick: bool) -> list[Row]:
     for parameter, gradient in zip(parameters, groups[1], strict=True):
         parameter.grad = gradient
     theirs = torch.optim.AdamW(parameters, lr=1e-4, betas=(0.9, 0.95), fused=True)
-    row = compared("AdamW", lambda: update_triton(tensors, constants), {"fused": theirs.step}, quick)
+    row = compare("AdamW", lambda: update_triton(tensors, constants), {"fused": theirs.step}, quick)
     numbers = sum(value.numel() for value in groups[0])
     row["terabytes_per_second"] = round(28 * numbers / row["value"] / 1e9, 3)
     return [row]

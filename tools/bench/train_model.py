@@ -8,8 +8,10 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
+from lib.program import Row, new_row
 from torch import Tensor
-from train_peer import (
+
+from bench.train_peer import (
     BATCH_SIZE,
     HIDDEN_SIZE,
     NUM_HEADS,
@@ -19,7 +21,6 @@ from train_peer import (
     PeerStep,
     seconds_of,
 )
-
 from tokenmill.kernels.memory import keep_freed_memory
 from tokenmill.models.presets import preset
 from tokenmill.models.rotation import all_tables
@@ -34,33 +35,26 @@ from tokenmill.training.optimizer_config import OptimizerConfig
 from tokenmill.training.processor import processor
 from tokenmill.training.trainer_config import Products
 
-Row = dict[str, Any]
-
-WANTED_TOKENS_PER_SECOND = 50_000.0
+MIN_TOKENS_PER_SECOND = 50_000.0
 STRETCH_TOKENS_PER_SECOND = 55_000.0
-WANTED_RATIO_ON_CPU = 1.3
+MIN_RATIO_ON_CPU = 1.3
 
 
 @dataclass(frozen=True, kw_only=True)
 class Setting:
-    """What is trained, and how."""
+    """Model and options of a training step."""
 
     model: TransformerConfig
-    """Sizes."""
     seq_len: int
-    """Tokens per sequence."""
     microbatch_size: int
-    """Sequences per forward pass."""
     num_microbatches: int
-    """Microbatches per step."""
     device: torch.device
-    """Where."""
     dtype: torch.dtype = torch.bfloat16
     """Of parameters and activations; gradients and the optimizer's state are float32."""
     compiled: bool = False
     """By torch.compile, on a GPU every block by itself; otherwise by this project's kernels."""
     products: Products = "exact"
-    """How float32 numbers are rounded before they are multiplied."""
+    """Precision of float32 matrix multiplications."""
 
     @property
     def tokens_per_step(self) -> int:
@@ -125,19 +119,15 @@ def measure(setting: Setting, num_steps: int) -> dict[str, Any]:
     return {"seconds": sorted(seconds[2:]), "losses": losses, "peak_bytes": peak_memory_bytes(setting.device)}
 
 
-def rows_of(name: str, setting: Setting, found: dict[str, Any]) -> list[Row]:
+def rows_of(name: str, setting: Setting, metrics: dict[str, Any]) -> list[Row]:
     """Speed, share of the peak in both conventions, memory."""
-    speed = setting.tokens_per_step / statistics.median(found["seconds"])
-    slowest, fastest = found["seconds"][-1], found["seconds"][0]
-    row: Row = {
-        "work": f"{name}, seq_len {setting.seq_len}",
-        "value": round(speed, 1),
-        "unit": "tokens/s",
-        "spread": [round(setting.tokens_per_step / span, 1) for span in (slowest, fastest)],
-        "losses": [round(loss, 4) for loss in found["losses"]],
-        "ok": found["losses"][-1] < found["losses"][0],
-    }
-    memory = {"work": f"{name}, memory", "value": found["peak_bytes"] / 1e9, "unit": "GB", "ok": True}
+    speed = setting.tokens_per_step / statistics.median(metrics["seconds"])
+    slowest, fastest = metrics["seconds"][-1], metrics["seconds"][0]
+    spread = [round(setting.tokens_per_step / span, 1) for span in (slowest, fastest)]
+    row = new_row(f"{name}, seq_len {setting.seq_len}", speed, "tokens/s", 1, spread=spread)
+    losses = metrics["losses"]
+    row |= {"losses": [round(loss, 4) for loss in losses], "ok": losses[-1] < losses[0]}
+    memory = new_row(f"{name}, memory", metrics["peak_bytes"] / 1e9, "GB")
     return [row, *_shares(name, setting, speed), memory]
 
 
@@ -149,12 +139,7 @@ def _shares(name: str, setting: Setting, speed: float) -> list[Row]:
     full = model.flops_per_token(setting.seq_len)
     halved = full - 6 * model.num_layers * model.num_heads * model.head_dim * setting.seq_len
     return [
-        {
-            "work": f"{name}, MFU, {convention} attention",
-            "value": round(100 * speed * flops / peak, 2),
-            "unit": "% of peak",
-            "ok": True,
-        }
+        new_row(f"{name}, MFU, {convention} attention", 100 * speed * flops / peak, "% of peak", 2)
         for convention, flops in (("full", full), ("causal", halved))
     ]
 
@@ -194,29 +179,32 @@ many weights as the GPT-2."""
 
 RECIPE = replace(CHARACTERS, model=replace(CHARACTERS.model, intermediate_size=128), compiled=True)
 """The model of configs/recipes/shakespeare.yaml: its gated layers need fewer weights than the GPT-2's layers
-for a lower loss, see tools/shakespeare."""
+for a lower loss, see tools/compare/shakespeare."""
 
-WAYS: dict[str, tuple[Setting, float | None]] = {
+VARIANTS: dict[str, tuple[Setting, float | None]] = {
     "float32": (CHARACTERS, None),
     "float32, compiled": (replace(CHARACTERS, compiled=True), None),
     "products in bfloat16": (replace(CHARACTERS, products="bfloat16"), None),
     "products in bfloat16, compiled": (replace(CHARACTERS, compiled=True, products="bfloat16"), None),
-    "the recipe's model, float32, compiled": (RECIPE, WANTED_RATIO_ON_CPU),
+    "the recipe's model, float32, compiled": (RECIPE, MIN_RATIO_ON_CPU),
 }
-"""How ours runs -> settings, and how many times faster than the baseline it is to be.
+"""Variant -> settings, and required speedup over the baseline.
 
-Products take more than half of the baseline's time, at a processor's limit: with as many weights there is
-little to gain, so those ways are measured and held to nothing.
+Matrix multiplications at the CPU's peak rate take over half of the baseline's time: with as many weights
+there is little to gain, so those variants have no limit.
 """
 
 
 def cpu(quick: bool) -> list[Row]:
     """Steps of the sizes of nanoGPT's recipe, ours in all ways beside a GPT-2 in plain PyTorch."""
     keep_freed_memory()  # of both
-    return [against_gpt2(way, *found, num_rounds=4 if quick else 20) for way, found in WAYS.items()]
+    return [
+        against_gpt2(variant_name, *variant, num_rounds=4 if quick else 20)
+        for variant_name, variant in VARIANTS.items()
+    ]
 
 
-def against_gpt2(way: str, setting: Setting, at_least: float | None, *, num_rounds: int) -> Row:
+def against_gpt2(variant_name: str, setting: Setting, at_least: float | None, *, num_rounds: int) -> Row:
     """Steps of ours and of the baseline by turns, in seconds of the processor.
 
     The fastest tenth counts, of both: other work on the machine empties caches and slows the rest.
@@ -232,12 +220,12 @@ def against_gpt2(way: str, setting: Setting, at_least: float | None, *, num_roun
         with processor(setting.device, num_threads=1, products="exact"):
             spans[1] += seconds_of(lambda: peer.run(tokens[0]), 10)
     ours, theirs = (
-        [setting.tokens_per_step / span for span in sorted(found[10:])]  # after a warm-up
-        for found in spans
+        [setting.tokens_per_step / span for span in sorted(side[10:])]  # after a warm-up
+        for side in spans
     )
-    speed, base = (found[len(found) // 10] for found in (ours, theirs))
+    speed, base = (side[len(side) // 10] for side in (ours, theirs))
     row: Row = {
-        "work": f"characters, one CPU thread, {way}",
+        "work": f"characters, one CPU thread, {variant_name}",
         "value": round(speed, 1),
         "unit": "tokens/s",
         "peer": round(base, 1),
@@ -252,25 +240,17 @@ def against_gpt2(way: str, setting: Setting, at_least: float | None, *, num_roun
 
 
 def _size(model: torch.nn.Module) -> int:
-    """Numbers that are learned."""
+    """Number of parameters."""
     return sum(parameter.numel() for parameter in model.parameters())
 
 
 def best(rows: list[Row]) -> Row | None:
     """The faster of the two ways to run the Llama, against what is wanted."""
-    found = [row for row in rows if row["unit"] == "tokens/s"]
-    if not found:
+    speeds = [row["value"] for row in rows if row["unit"] == "tokens/s"]
+    if not speeds:
         return None
-    fastest = max(found, key=lambda row: float(row["value"]))
-    return {
-        "work": "Llama 1.24B, the faster way",
-        "value": fastest["value"],
-        "unit": "tokens/s",
-        "at_least": WANTED_TOKENS_PER_SECOND,
-        "aim": STRETCH_TOKENS_PER_SECOND,
-        "aim_reached": fastest["value"] >= STRETCH_TOKENS_PER_SECOND,
-        "ok": fastest["value"] >= WANTED_TOKENS_PER_SECOND,
-    }
+    row = new_row("Llama 1.24B, the faster way", max(speeds), "tokens/s", at_least=MIN_TOKENS_PER_SECOND)
+    return row | {"aim": STRETCH_TOKENS_PER_SECOND, "aim_reached": max(speeds) >= STRETCH_TOKENS_PER_SECOND}
 
 
 WORKS: dict[str, Callable[[bool], list[Row]]] = {

@@ -46,7 +46,7 @@ class GPT2(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.embed = nn.Embedding(VOCAB_SIZE, HIDDEN_SIZE)
-        self.places = nn.Embedding(SEQ_LEN, HIDDEN_SIZE)
+        self.positions = nn.Embedding(SEQ_LEN, HIDDEN_SIZE)
         self.blocks = nn.Sequential(*(Block() for _ in range(NUM_LAYERS)))
         self.norm = nn.LayerNorm(HIDDEN_SIZE, bias=False)
         for parameter in self.parameters():
@@ -55,7 +55,7 @@ class GPT2(nn.Module):
 
     def forward(self, ids: Tensor, labels: Tensor) -> Tensor:
         """Mean loss of labels [B, S] for ids [B, S]."""
-        stream = self.embed(ids) + self.places.weight[: ids.shape[1]]
+        stream = self.embed(ids) + self.positions.weight[: ids.shape[1]]
         logits = functional.linear(self.norm(self.blocks(stream)), self.embed.weight)
         return functional.cross_entropy(logits.flatten(0, 1), labels.flatten())
 
@@ -83,9 +83,9 @@ class PeerStep:
 
 def seconds_of(step: Callable[[], object], count: int) -> list[float]:
     """Seconds of this thread on the processor for each of some steps."""
-    found = []
+    result = []
     for _ in range(count):
         began = time.thread_time()
         step()
-        found.append(time.thread_time() - began)
-    return found
+        result.append(time.thread_time() - began)
+    return result

@@ -1,0 +1,108 @@
+"""Eleven faults that trainers have had, as small changes of ours, and the tests that must notice them."""
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, kw_only=True)
+class Mutant:
+    """A fault."""
+
+    name: str
+    file: str
+    """Path below src/tokenmill."""
+    old: str
+    """Text that is there once."""
+    new: str
+    """Its replacement."""
+    tests: tuple[str, ...]
+    """Ids of tests, below tests, of which one must fail."""
+
+
+def _parity(*cells: str) -> tuple[str, ...]:
+    return tuple(f"training/test_parity.py::test_two_ranks[{cell}]" for cell in cells)
+
+
+MUTANTS = (
+    Mutant(
+        name="sequence parallel norms are not summed",
+        file="parallel/tensor_parallel.py",
+        old='sums=("tp",) if layout.sequence_parallel else (),',
+        new="sums=(),",
+        tests=_parity("llama tied-tp+sp"),
+    ),
+    Mutant(
+        name="every rank divides by its own tokens",
+        file="training/learner.py",
+        old="int(all_reduce(mine, self.model.layout.data).item())",
+        new="int(mine.item())",
+        tests=_parity("llama tied-dp"),
+    ),
+    Mutant(
+        name="z-loss without the maximum",
+        file="kernels/cross_entropy.py",
+        old="(normaliser - targets + z_loss * normaliser.square())",
+        new="(normaliser - targets + z_loss * (normaliser - scores.amax(dim=-1, keepdim=True)).square())",
+        tests=(
+            "kernels/test_cross_entropy.py::test_z_loss",
+            "kernels/test_cross_entropy.py::test_ranks_with_parts_of_the_vocabulary",
+        ),
+    ),
+    Mutant(
+        name="a row bias is added by every rank",
+        file="parallel/tensor_parallel.py",
+        old="outputs = leave(functional.linear(inputs, self.weight), self._layout)\n"
+        "        return outputs if self.bias is None else outputs + self.bias",
+        new="return leave(functional.linear(inputs, self.weight, self.bias), self._layout)",
+        tests=_parity("llama untied-tp"),
+    ),
+    Mutant(
+        name="a tied output layer goes stale on another stage",
+        file="parallel/data_parallel.py",
+        old="all_reduce(next(iter(here.values())), embed)  # a + b has the same bits as b + a",
+        new="pass",
+        tests=_parity("llama tied-pp-1f1b"),
+    ),
+    Mutant(
+        name="the last bucket is not waited for",
+        file="parallel/data_parallel.py",
+        old="for bucket in self._buckets:\n            assert bucket.pending is not None",
+        new="for bucket in self._buckets[:-1]:\n            assert bucket.pending is not None",
+        tests=("parallel/test_data_parallel.py::test_a_step_ends_when_the_last_bucket_has_come",),
+    ),
+    Mutant(
+        name="zigzag positions count from the rank's own start",
+        file="training/divided.py",
+        old="positions = local_positions(self._seq_len, layout.cp, layout.context_order)",
+        new="positions = torch.arange(self._seq_len // layout.cp.size, device=self.device)",
+        tests=_parity("llama tied-cp-zigzag"),
+    ),
+    Mutant(
+        name="experts are balanced over a batch",
+        file="models/experts.py",
+        old="functional.one_hot(chosen_bsk.flatten(1), num_experts).sum(dim=1).to(share_bse.dtype)",
+        new="functional.one_hot(chosen_bsk.flatten(1), num_experts).sum(dim=1).to(share_bse.dtype)\n"
+        "        hits_be = hits_be.mean(dim=0, keepdim=True).expand_as(hits_be).contiguous()",
+        tests=("models/test_mixers.py::test_loss_and_every_gradient_equal_one_process[experts-dp]",),
+    ),
+    Mutant(
+        name="gradients of keys stop one rank before their owner",
+        file="parallel/context_parallel.py",
+        old="grad_key, grad_value = coming.wait()",
+        new="coming.wait()\n        grad_key, grad_value = whole",
+        tests=_parity("llama tied-cp-contiguous", "llama tied-cp-zigzag"),
+    ),
+    Mutant(
+        name="replicas count twice in the norm",
+        file="parallel/data_parallel.py",
+        old="if rows.placement.is_owner:",
+        new="if rows.values.numel():",
+        tests=_parity("llama tied-tp"),
+    ),
+    Mutant(
+        name="the order of the data depends on the data parallel ranks",
+        file="training/learner.py",
+        old="self._skipped_samples + place.first_sample + dp.rank * per_rank",
+        new="self._skipped_samples + place.first_sample * dp.size + dp.rank * per_rank",
+        tests=_parity("llama tied-dp"),
+    ),
+)

@@ -1,0 +1,1 @@
+"""Modules shared by programs and tests, and the parts of the quickstart."""

@@ -1,0 +1,306 @@
+"""Train tiny models in any layout on a pool of ranks, and assemble their results.
+
+tools/compare/parity prints the differences, tests/training/test_parity.py holds them to their bounds.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from tokenmill.kernels.cross_entropy import IGNORED
+from tokenmill.models.layer_configs import ExpertsConfig, MambaConfig
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.collectives import World
+from tokenmill.parallel.layout import Placement
+from tokenmill.parallel.mesh import Mesh
+from tokenmill.training.batch_schedule import BatchSchedule
+from tokenmill.training.divided import DividedModel
+from tokenmill.training.learner import Learner
+from tokenmill.training.loader import Loader, Window
+from tokenmill.training.lr_schedule import Schedule
+from tokenmill.training.optimizer_config import OptimizerConfig
+from tokenmill.training.parallel_config import ParallelConfig
+
+SEQ_LEN, MICROBATCH_SIZE = 16, 2
+BATCHES = BatchSchedule.parse("0:8 512:16", seq_len=SEQ_LEN)  # grows after four steps
+
+_LLAMA = TransformerConfig(
+    vocab_size=131,  # three units of rows for two ranks, the last not full
+    hidden_size=24,
+    num_layers=5,  # no pipeline has as many layers on each rank
+    num_heads=4,
+    num_kv_heads=2,
+    head_dim=6,
+    intermediate_size=20,
+    rope_theta=500.0,
+)
+_EXPERTS = ExpertsConfig(
+    num_experts=4,
+    num_active=2,
+    intermediate_size=12,
+    shared_intermediate_size=8,
+    balance_loss=0.1,
+    z_loss=0.01,
+    bias_rate=0.01,
+)
+_MAMBA = MambaConfig(num_heads=4, head_dim=6, state_size=8, num_groups=2)
+MODELS: dict[str, TransformerConfig] = {
+    "llama tied": _LLAMA,
+    "llama untied": replace(_LLAMA, tied_embeddings=False, qkv_bias=True, output_bias=True, mlp_bias=True),
+    "moe": replace(_LLAMA, experts=_EXPERTS, num_dense_layers=1),
+    "mamba": replace(_LLAMA, mamba=_MAMBA, intermediate_size=0),
+    "hybrid": replace(
+        _LLAMA,
+        mamba=_MAMBA,
+        attention_layers=(1, 4),
+        experts=_EXPERTS,
+        num_dense_layers=2,
+        tied_embeddings=False,
+    ),
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Case:
+    """A layout."""
+
+    mesh: Mesh
+    """The ranks."""
+    options: Mapping[str, Any]
+    """Of ``ParallelConfig``, beside the sizes of the mesh."""
+    is_exact: bool = False
+    """No sum is taken in another order than on one process: all bits are equal."""
+
+    @property
+    def parallel(self) -> ParallelConfig:
+        """As the trainer wants it."""
+        mesh = self.mesh
+        return ParallelConfig(tp=mesh.tp, pp=mesh.pp, cp=mesh.cp, ep=mesh.ep, **self.options)
+
+    def fits(self, model: TransformerConfig) -> bool:
+        """Whether a model can be divided so."""
+        return self.mesh.ep == 1 or model.experts is not None
+
+
+def _case(*, is_exact: bool = False, options: Mapping[str, Any] | None = None, **axes: int) -> Case:
+    return Case(mesh=Mesh(**axes), options=options or {}, is_exact=is_exact)
+
+
+_PLAIN = {"shard_optimizer": False}
+_INTERLEAVED = {"pipeline": "interleaved", "chunks_per_rank": 2}
+TWO_RANKS: dict[str, Case] = {
+    "dp": _case(dp=2, options=_PLAIN),
+    "dp+zero1": _case(dp=2),
+    "tp": _case(tp=2),
+    "tp+sp": _case(tp=2, options={"sequence_parallel": True}),
+    "pp-afab": _case(pp=2, options={"pipeline": "afab"}, is_exact=True),
+    "pp-1f1b": _case(pp=2, is_exact=True),
+    "pp-interleaved": _case(pp=2, options=_INTERLEAVED, is_exact=True),
+    "pp-breadth-first": _case(
+        pp=2, options={"pipeline": "breadth-first", "chunks_per_rank": 2}, is_exact=True
+    ),
+    "cp-contiguous": _case(cp=2, options={"context_order": "contiguous"}),
+    "cp-zigzag": _case(cp=2),
+    "ep": _case(dp=2, ep=2),
+}
+FOUR_RANKS: dict[str, Case] = {
+    "tp2 pp2": _case(tp=2, pp=2),
+    "dp2 tp2 sp zero1": _case(dp=2, tp=2, options={"sequence_parallel": True}),
+    "pp2 dp2": _case(pp=2, dp=2),
+    "cp2 tp2": _case(cp=2, tp=2),
+    "ep2 tp2": _case(dp=2, tp=2, ep=2),
+    "dp2 cp2": _case(dp=2, cp=2),
+}
+EIGHT_RANKS: dict[str, Case] = {
+    "dp2 tp2 pp2": _case(dp=2, tp=2, pp=2, options={"sequence_parallel": True}),
+    "cp2 tp2 pp2": _case(cp=2, tp=2, pp=2, options=_INTERLEAVED),
+}
+
+
+class Sequences:
+    """Windows of ids that follow each other by a rule, many labels left out, in some more than in others."""
+
+    num_tokens = 4096 * SEQ_LEN
+
+    def __len__(self) -> int:
+        return 4096
+
+    def window(self, index: int) -> Window:
+        """Inputs and labels of one window."""
+        rng = np.random.default_rng(index)
+        start, stride = rng.integers(1, 131, size=2)
+        ids = (start + stride * np.arange(SEQ_LEN + 1)) % 131
+        labels = ids[1:].copy()
+        labels[: rng.integers(0, SEQ_LEN - 1)] = IGNORED
+        return ids[:-1], labels
+
+
+@dataclass(frozen=True, kw_only=True)
+class Piece:
+    """Part of a tensor that a rank has."""
+
+    name: str
+    placement: Placement
+    values: Tensor
+
+
+@dataclass(frozen=True, kw_only=True)
+class Trace:
+    """Results of a training on one rank."""
+
+    losses: list[float]
+    norms: list[float]
+    valid_here: list[int]
+    """Valid labels of this rank, step by step."""
+    first_gradients: list[Piece]
+    held: list[Piece]
+    """Parameters and optimizer state at the end, by the names of checkpoints."""
+    heldout: float
+
+
+def make_learner(
+    world: World, model: TransformerConfig, parallel: ParallelConfig, dtype: torch.dtype = torch.float64
+) -> Learner:
+    """A learner of one rank, with clipping, a decay that falls, z-loss and a warm-up."""
+    parts = DividedModel(
+        model, world, parallel, microbatch_size=MICROBATCH_SIZE, seq_len=SEQ_LEN, dtype=dtype, seed=1
+    )
+    return Learner(
+        parts,
+        Loader({"tokens": Sequences()}, weights={"tokens": 1}, seed=1),
+        batches=BATCHES,
+        microbatch_size=MICROBATCH_SIZE,
+        optimizer=OptimizerConfig(
+            max_gradient_norm=0.5, weight_decay=0.3, last_weight_decay=0.1, z_loss=0.01
+        ),
+        schedule=Schedule(shape="cosine", peak=1e-2, warmup_tokens=384, total_tokens=1 << 14),
+    )
+
+
+def train(
+    world: World,
+    model: TransformerConfig,
+    parallel: ParallelConfig,
+    num_steps: int,
+    dtype: torch.dtype = torch.float64,
+) -> Trace:
+    """Train some steps and record everything."""
+    learner = make_learner(world, model, parallel, dtype)
+    losses, norms, valid_here = [], [], []
+    first: list[Piece] = []
+    batches = vars(Learner)["_batches"]
+    for step in range(1, num_steps + 1):
+        valid_here.append(sum(batch.num_valid for batch in batches(learner, step)))
+        result = learner.learn(step)
+        losses.append(result.loss)
+        norms.append(result.gradient_norm)
+        # the optimizer has scaled them by the clipping factor, the same on every rank
+        first = first or _gradients(learner)
+    held = [_piece(item.name, item.placement, item.values) for item in learner.held()]
+    heldout = learner.evaluate(Sequences(), 7)
+    assert heldout is not None
+    return Trace(
+        losses=losses, norms=norms, valid_here=valid_here, first_gradients=first, held=held, heldout=heldout
+    )
+
+
+def _gradients(learner: Learner) -> list[Piece]:
+    return [
+        _piece(rows.stored_name, rows.placement, buckets.gradients[name])
+        for buckets in learner.model.buckets
+        for name, rows in buckets.rows.items()
+    ]
+
+
+def _piece(name: str, placement: Placement, values: Tensor) -> Piece:
+    return Piece(name=name, placement=placement, values=values.detach().clone())
+
+
+def alone(model: TransformerConfig, num_steps: int, dtype: torch.dtype = torch.float64) -> Trace:
+    """The training on one process, without buckets of rows."""
+    world = World(rank=0, mesh=Mesh(), device=torch.device("cpu"), store=None, timeout_seconds=1)
+    return train(world, model, ParallelConfig(shard_optimizer=False), num_steps, dtype)
+
+
+def whole(pieces: Iterable[Piece]) -> dict[str, Tensor]:
+    """Tensors put together from the pieces of all ranks; copies must agree bit by bit.
+
+    Raises:
+        AssertionError: copies differ, or a part of a tensor is on no rank.
+    """
+    result: dict[str, Tensor] = {}
+    for piece in pieces:
+        tensor = result.setdefault(
+            piece.name, torch.full(piece.placement.shape, float("nan"), dtype=piece.values.dtype)
+        )
+        extents = zip(piece.placement.offset, piece.values.shape, strict=True)
+        box = tensor[tuple(slice(start, start + size) for start, size in extents)]
+        known = ~box.isnan()
+        assert torch.equal(box[known], piece.values[known]), f"{piece.name} differs between ranks"
+        box.copy_(piece.values)
+    for name, tensor in result.items():
+        assert not tensor.isnan().any(), f"a part of {name} is on no rank"
+    return result
+
+
+@dataclass(frozen=True, kw_only=True)
+class Differences:
+    """Differences between a layout and one process; the largest over ranks, steps and tensors."""
+
+    loss: float
+    """Relative, over all steps."""
+    first_loss: float
+    """Relative, of the first step."""
+    first_norm: float
+    """Relative, of the first step."""
+    gradients: float
+    """Of the first step, in the largest value of each tensor."""
+    parameters: float
+    """At the end, in the largest value of each tensor."""
+    heldout: float
+    """Relative."""
+
+
+def compare(traces: Sequence[Trace], want: Trace) -> Differences:
+    """Compare all ranks of a layout with one process.
+
+    Raises:
+        AssertionError: copies on two ranks differ, or there is nothing to compare.
+    """
+    gradients, expected = whole(_all(traces, "first_gradients")), whole(want.first_gradients)
+    held, wanted = whole(_all(traces, "held")), whole(want.held)
+    assert set(held) == set(wanted)
+    assert set(gradients) == set(expected)
+    moments = [name for name in wanted if name.startswith("optimizer.")]
+    assert all(wanted[name].abs().max() > 0 for name in moments), "a parameter has no gradient"
+    parameters = [name for name in wanted if name.startswith("model.")]
+    return Differences(
+        loss=largest(_relative(trace.losses, want.losses) for trace in traces),
+        first_loss=largest(_relative(trace.losses[:1], want.losses[:1]) for trace in traces),
+        first_norm=largest(_relative(trace.norms[:1], want.norms[:1]) for trace in traces),
+        gradients=largest(_scaled(gradients[name], expected[name]) for name in expected),
+        parameters=largest(_scaled(held[name], wanted[name]) for name in parameters),
+        heldout=largest(_relative([trace.heldout], [want.heldout]) for trace in traces),
+    )
+
+
+def largest(errors: Iterable[float]) -> float:
+    """The maximum; NaN if any value is."""
+    return float(np.max(list(errors)))
+
+
+def _all(traces: Sequence[Trace], what: str) -> list[Piece]:
+    return [piece for trace in traces for piece in getattr(trace, what)]
+
+
+def _relative(got: Sequence[float], want: Sequence[float]) -> float:
+    return largest(abs(a - b) / abs(b) for a, b in zip(got, want, strict=True))
+
+
+def _scaled(got: Tensor, want: Tensor) -> float:
+    scale = want.abs().max()
+    return float((got - want).abs().max() / scale) if scale else float((got - want).abs().max())

@@ -1,0 +1,92 @@
+"""The quickstart inside its environment: make the input, run the recipe, print the results."""
+
+import argparse
+import json
+import os
+import shlex
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from lib import quickstart_child
+from lib.quickstart_input import Prepared, load_sources, prepare, small
+from lib.quickstart_progress import RunProgress
+from tokenmill import storage
+from tokenmill.errors import TokenmillError
+from tokenmill.native.ahead import compile_ahead, sections
+from tokenmill.operations.results import print_results
+
+RECIPE = "configs/recipes/quickstart.yaml"
+SOURCES = "configs/data/quickstart_sources.yaml"
+FEW_STEPS = 150
+"""Training steps unless the command line asks for more."""
+SMALL_MODEL = {"preset": "pico", "schedule.peak_learning_rate": "4e-3"}
+"""Changes to the training without --full: as good after a minute as the recipe's model."""
+NEXT = """
+So small a model, trained for a minute, writes word salad. Next, a larger one of your own documents:
+  . .venv/bin/activate
+  tokenmill run own-model --run-dir runs/mine --set inputs.documents=FOLDER
+(with --set jobs.clean.config.reader.text_key=KEY if their texts are not under `text`)"""
+LANGUAGE_ALONE = '[{kind: language, model_path: "${inputs.language_model}"}]'
+"""Blocks of the first job where there is nothing to extract."""
+
+
+def main(options: argparse.Namespace, root: Path, started: float) -> int:
+    """Run everything in the checkout ``root``; ``started`` is a Unix time. Returns the exit code."""
+    try:
+        if options.executor != "slurm":
+            compile_ahead(list(sections()))  # while pages are downloaded
+        sources = load_sources(root / SOURCES)
+        prepared = prepare(sources if options.full else small(sources), options.cache, options.input)
+        print(f"input  {' '.join(prepared.crawl)}  ({time.time() - started:.0f} s)", flush=True)
+        command = recipe_command(options, root, prepared)
+        print(f"$ {shlex.join(command)}", flush=True)
+        if code := run_recipe(command, options.run_dir):
+            return code
+        print_results(storage.read_json(storage.join(options.run_dir, "report.json")))
+    except TokenmillError as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 1
+    except KeyboardInterrupt:
+        print("interrupted; run tools/quickstart again to resume", file=sys.stderr)
+        return 130
+    page = storage.join(options.run_dir, "report.html")
+    print(f"{NEXT}\n\nreport  {page}  ({time.time() - started:.0f} s after the installation)")
+    return 0
+
+
+def run_recipe(command: Sequence[str], run_dir: str) -> int:
+    """Run it with progress and first results; its own summary is shown only if it fails."""
+    progress = RunProgress(run_dir)
+    with tempfile.TemporaryFile("w+") as summary:
+        code = quickstart_child.run(
+            command, stdout=summary, on_line=progress.line, on_silence=progress.silence
+        )
+        summary.seek(0)
+        if code:
+            print(summary.read(), end="", flush=True)
+    return code
+
+
+def recipe_command(options: argparse.Namespace, root: Path, prepared: Prepared) -> list[str]:
+    """The command line of ``tokenmill run``."""
+    inside = Path(sys.executable).parent / "tokenmill"
+    values = [f"inputs.crawl={json.dumps(prepared.crawl, ensure_ascii=False)}"]
+    values += [f"inputs.items={prepared.items}", f"inputs.language_model={prepared.language_model}"]
+    if prepared.is_text:
+        values.append(f"jobs.extract.config.blocks={LANGUAGE_ALONE}")
+    if not options.full:
+        values += [f"jobs.train.config.{key}={value}" for key, value in SMALL_MODEL.items()]
+    steps = FEW_STEPS if options.steps is None and not options.full else options.steps
+    if steps is not None:
+        values.append(f"jobs.train.config.num_steps={steps}")
+        values.append(f"jobs.train.config.schedule.warmup_steps={steps // 20}")  # as in the recipe
+    command = [os.path.relpath(inside), "run", str(root / RECIPE), "--run-dir", options.run_dir]
+    command += ["--executor", options.executor]
+    if options.site:
+        command += ["--site", options.site]
+    for value in (*values, *options.set):
+        command += ["--set", value]
+    return command
