@@ -41,7 +41,7 @@ def test_every_item_has_a_case(tool: ModuleType) -> None:
 
 
 @pytest.mark.parametrize(
-    ("code", "said", "seconds", "problem"),
+    ("code", "output", "seconds", "problem"),
     [
         (1, GOOD, 1.0, ""),
         (0, GOOD, 1.0, "exit code 0"),

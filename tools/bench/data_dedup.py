@@ -10,11 +10,11 @@ import zlib
 from itertools import islice
 from pathlib import Path
 
+from bench.data_frame import Bench, Stopwatch, Work, comparison
 from lib.corpus import documents
 from lib.program import Row, new_row
 from lib.tasks import new_task, piece_of, port
 
-from bench.data_frame import Bench, Stopwatch, Work, comparison
 from tokenmill.data.decontaminate_jobs import DecontaminateJobConfig, IndexConfig, run_index
 from tokenmill.data.decontaminate_jobs import run_filter as run_decontaminate
 from tokenmill.data.dedup.bloom import BloomConfig, BloomFilterConfig

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from bench.data_frame import Stopwatch
 from datatrove.pipeline.decont.n_grams import NGramsDecontFilter
 from datatrove.pipeline.dedup.bloom_filter import BloomFilterConfig, SingleBloomFilter
 from datatrove.pipeline.dedup.sentence_dedup import (
@@ -18,8 +19,6 @@ from datatrove.pipeline.dedup.sentence_dedup import (
 )
 from datatrove.pipeline.readers import JsonlReader
 from datatrove.utils.text import ngrams, simplify_text
-
-from bench.data_frame import Stopwatch
 
 WARM = "A sentence. Another one, and then one more."
 

@@ -12,12 +12,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from bench.data_extract_timing import measure
+from bench.data_frame import Bench, Work
 from lib.corpus import quickstart_pages
 from lib.program import Row, new_row, shared_data
 from lib.tasks import piece_of
 
-from bench.data_extract_timing import measure
-from bench.data_frame import Bench, Work
 from tokenmill.data.document import Document
 from tokenmill.data.extract import Extract, ExtractConfig
 from tokenmill.data.readers import read_documents

@@ -5,11 +5,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from bench.data_frame import Bench, Stopwatch, Work, warmup_text
 from lib.corpus import documents
 from lib.program import Row
 from lib.tasks import piece_of
 
-from bench.data_frame import Bench, Stopwatch, Work, warmup_text
 from tokenmill.data.document import Document, DocumentWriter
 from tokenmill.data.filters.base import Block
 from tokenmill.data.filters.c4_quality import C4Quality, C4QualityConfig

@@ -14,11 +14,11 @@ from itertools import cycle, islice
 from pathlib import Path
 from typing import Any, get_args
 
+from bench.data_frame import Bench, Stopwatch, Work
 from lib.corpus import documents
 from lib.program import TOKENMILL, Row, new_row
 from lib.tasks import new_task, piece_of
 
-from bench.data_frame import Bench, Stopwatch, Work
 from tokenmill.data.document import DocumentWriter
 from tokenmill.data.formats.reading import Account, ReaderConfig
 from tokenmill.data.pipeline import BLOCKS, BlockConfig, PipelineConfig, run

@@ -4,11 +4,10 @@ import shutil
 from pathlib import Path
 from tempfile import mkdtemp
 
+from bench.data_frame import Stopwatch
 from datatrove.executor import LocalPipelineExecutor
 from datatrove.pipeline.readers import JsonlReader
 from datatrove.pipeline.writers import JsonlWriter
-
-from bench.data_frame import Stopwatch
 
 
 def read(path: str, num_bytes: int) -> dict[str, float]:

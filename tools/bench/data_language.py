@@ -9,11 +9,11 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 
+from bench.data_filters import quickstart_model
+from bench.data_frame import Bench, Stopwatch, Work
 from lib.corpus import documents
 from lib.program import Row, new_row, shared_data
 
-from bench.data_filters import quickstart_model
-from bench.data_frame import Bench, Stopwatch, Work
 from tokenmill.data.fasttext_model import _Wrapped, load_text_model
 
 NUM_DOCUMENTS = 8000

@@ -19,12 +19,12 @@ from itertools import islice
 from pathlib import Path
 
 import numpy as np
+from bench.data_filters import CHAIN, apply_blocks, block_of, quickstart_model
+from bench.data_frame import HERE, MARK, Bench, Stopwatch
 from lib.corpus import documents
 from lib.program import Row, new_row
 from lib.tasks import piece_of
 
-from bench.data_filters import CHAIN, apply_blocks, block_of, quickstart_model
-from bench.data_frame import HERE, MARK, Bench, Stopwatch
 from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig, Item, write_index
 from tokenmill.data.document import DocumentWriter
 from tokenmill.data.fasttext_training import ModelShape, Weights

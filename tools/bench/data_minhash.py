@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from bench.data_frame import Bench, Stopwatch, Work, comparison
 from lib.corpus import documents
 from lib.program import Row, new_row
 from lib.tasks import new_task, port
 from numpy.typing import NDArray
 
-from bench.data_frame import Bench, Stopwatch, Work, comparison
 from tokenmill.data.dedup.minhash import (
     BucketsConfig,
     ClustersConfig,

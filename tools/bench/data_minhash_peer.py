@@ -4,6 +4,7 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+from bench.data_frame import Stopwatch
 from datatrove.pipeline.dedup import (
     MinhashDedupBuckets,
     MinhashDedupCluster,
@@ -14,8 +15,6 @@ from datatrove.pipeline.dedup.minhash import MinhashConfig
 from datatrove.pipeline.readers import JsonlReader
 from datatrove.pipeline.writers import JsonlWriter
 from datatrove.utils.hashing import HashConfig
-
-from bench.data_frame import Stopwatch
 
 CONFIG = MinhashConfig(hash_config=HashConfig(precision=64))
 

@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from bench.data_frame import Bench, Stopwatch, Work, comparison
 from lib.corpus import documents
 from lib.program import Row, new_row
 from lib.tasks import new_task, port
 
-from bench.data_frame import Bench, Stopwatch, Work, comparison
 from tokenmill.data.tokenize import TokenizeConfig, run
 from tokenmill.executors.job import Task
 from tokenmill.tokens.merge import MergeConfig

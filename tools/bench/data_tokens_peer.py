@@ -4,12 +4,11 @@ import shutil
 from pathlib import Path
 
 import numpy as np
+from bench.data_frame import Stopwatch
 from datatrove.data import Document
 from datatrove.pipeline.readers import JsonlReader
 from datatrove.pipeline.tokens import DocumentTokenizer, DocumentTokenizerMerger
 from datatrove.pipeline.tokens.tokenizer import TokenizedFile
-
-from bench.data_frame import Stopwatch
 
 
 def job(path: str, num_bytes: int, tokenizer: str, folder: str) -> dict[str, float]:

@@ -3,8 +3,8 @@
 import time
 
 import torch
-
 from bench.data_frame import Stopwatch
+
 from tokenmill.executors.estimate import Hardware
 from tokenmill.inference.batching import Batcher, TextRequest
 from tokenmill.inference.configs import EngineConfig

@@ -8,9 +8,6 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
-from lib.program import Row, new_row
-from torch import Tensor
-
 from bench.train_peer import (
     BATCH_SIZE,
     HIDDEN_SIZE,
@@ -21,6 +18,9 @@ from bench.train_peer import (
     PeerStep,
     seconds_of,
 )
+from lib.program import Row, new_row
+from torch import Tensor
+
 from tokenmill.kernels.memory import keep_freed_memory
 from tokenmill.models.presets import preset
 from tokenmill.models.rotation import all_tables

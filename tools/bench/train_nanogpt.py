@@ -14,10 +14,10 @@ import time
 from pathlib import Path
 
 import torch
-from lib.program import Row
-
 from bench.train_model import CHARACTERS, MIN_RATIO_ON_CPU, VARIANTS, Setting, Step
 from bench.train_peer import BATCH_SIZE, HIDDEN_SIZE, NUM_HEADS, NUM_LAYERS, SEQ_LEN
+from lib.program import Row
+
 from tokenmill.training.processor import processor
 
 _STEP = re.compile(r"^iter (\d+): loss [\d.]+, time ([\d.]+)ms", re.MULTILINE)

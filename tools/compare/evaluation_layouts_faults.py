@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from compare.evaluation_layouts_runs import Layout, Outputs, Study
 from lib.cluster import Cluster
 from lib.program import Row, new_row
 from lib.runs import running_driver, wait_until
 
-from compare.evaluation_layouts_runs import Layout, Outputs, Study
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import folders_of
 

@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from compare.evaluation_layouts_input import ASKS, Input
 from lib.cluster import Cluster
 from lib.program import Row, new_row
 from lib.runs import driver_environment, job_spec, output_files, run_cli, training_jobs, write_yaml
 
-from compare.evaluation_layouts_input import ASKS, Input
 from tokenmill.executors.run_state import folders_of
 
 MAX_NATS = 1e-5

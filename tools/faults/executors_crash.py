@@ -14,10 +14,10 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from faults.executors_harness import LINES
 from lib.program import new_parser
 from lib.runs import disk_checksums
 
-from faults.executors_harness import LINES
 from tokenmill import cli, storage
 from tokenmill.executors.run_state import folders_of
 

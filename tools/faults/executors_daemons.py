@@ -9,9 +9,6 @@ from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from lib.cluster import MESSAGE_TIMEOUT, SLURMD_TIMEOUT, is_dead, kill
-from lib.runs import wait_until
-
 from faults.executors_harness import (
     Case,
     Result,
@@ -23,6 +20,8 @@ from faults.executors_harness import (
     tally,
     wait_for_moment,
 )
+from lib.cluster import MESSAGE_TIMEOUT, SLURMD_TIMEOUT, is_dead, kill
+from lib.runs import wait_until
 
 REQUEUE_SECONDS = 2 * SLURMD_TIMEOUT
 """From a node's last message until SLURM ends its jobs: it checks nodes once per timeout."""

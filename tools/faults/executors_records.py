@@ -13,10 +13,9 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from faults.executors_harness import Case, Outputs, Result, Shape, World, tally
 from lib.program import TOKENMILL
 from lib.runs import IMPORTS, small_disk, wait_until
-
-from faults.executors_harness import Case, Outputs, Result, Shape, World, tally
 
 REFUSED_SECONDS = 30.0
 

@@ -9,10 +9,6 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
-from lib.cluster import kill
-from lib.program import TOOLS
-from lib.runs import IMPORTS, wait_until
-
 from faults.executors_harness import (
     LINES,
     Case,
@@ -25,6 +21,10 @@ from faults.executors_harness import (
     tally,
     wait_for_moment,
 )
+from lib.cluster import kill
+from lib.program import TOOLS
+from lib.runs import IMPORTS, wait_until
+
 from tokenmill import recipes
 from tokenmill.executors.graph import lay_out, write_run
 

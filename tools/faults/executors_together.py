@@ -4,10 +4,9 @@ import random
 import signal
 import time
 
+from faults.executors_harness import Case, Result, Shape, World, finish, moments, tally, wait_for_moment
 from lib.cluster import MESSAGE_TIMEOUT, kill
 from lib.runs import Process, wait_until
-
-from faults.executors_harness import Case, Result, Shape, World, finish, moments, tally, wait_for_moment
 
 ON_PROCESSES = ("task", "task", "task", "freeze", "driver", "driver")
 ON_SLURM = (*ON_PROCESSES, "task", "controller", "controller", "hang", "node")

@@ -6,12 +6,11 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from faults.gang_run import Fault, GangRun, Starts, kill_rank, preempt, row
 from lib.cluster import Cluster
 from lib.program import ROOT, Row
 from lib.quickstart_input import load_sources, prepare
 from lib.runs import PROCESSES, manifest_checksums, slurm_options, write_yaml
-
-from faults.gang_run import Fault, GangRun, Starts, kill_rank, preempt, row
 
 STEPS, SAVE_STEPS, RANKS = 60, 10, 4
 EVERY_FILE, MAX_ITEMS = 4, 40

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import torch
-
 from lib.tasks import piece_of
+
 from tokenmill import checkpoint, values
 from tokenmill.checkpoint import Box, State
 from tokenmill.executors.job import Job, Piece, Shard, Task

@@ -23,6 +23,7 @@ from torch.nn import functional
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lib.program import peak_bytes
+
 from tokenmill.checkpoint import open_folder
 from tokenmill.evaluation import metrics
 from tokenmill.evaluation.evaluate_config import WritingConfig

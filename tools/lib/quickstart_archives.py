@@ -8,6 +8,7 @@ from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from pathlib import Path
 
 from lib.quickstart_progress import Stage
+
 from tokenmill.data.package_index import FIX, Archive, download, obtain_archive
 from tokenmill.errors import InputError, StorageError
 

@@ -29,6 +29,7 @@ from lib.program import ROOT
 from lib.quickstart_archives import Archive, check_space, obtain
 from lib.quickstart_progress import Stage, log
 from lib.quickstart_warc import Page, pack
+
 from tokenmill.config import build, load_yaml
 from tokenmill.errors import InputError
 from tokenmill.evaluation.tasks.early_signal import EARLY_SIGNAL

@@ -13,6 +13,7 @@ from pathlib import Path
 from lib import quickstart_child
 from lib.quickstart_input import Prepared, load_sources, prepare, small
 from lib.quickstart_progress import RunProgress
+
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
 from tokenmill.native.ahead import compile_ahead, sections

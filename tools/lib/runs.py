@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-
-import tokenmill
 from lib.cluster import Cluster
 from lib.program import TOKENMILL, TOOLS, Row, machine, new_row
+
+import tokenmill
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import folders_of
