@@ -66,6 +66,8 @@ def test_texts_by_their_bytes() -> None:
 def test_what_cannot_be_compared() -> None:
     with pytest.raises(IdentityError, match=r"has different prompts(.|\n)*item 0"):
         pair(FIRST, [choice(0, -1.0, -2.0, digest="another")])
+    with pytest.raises(InputError, match="several results"):
+        pair([choice(0, -1.0, -2.0), choice(0, -3.0, -2.0)], FIRST)
     with pytest.raises(InputError, match="share no item"):
         pair(FIRST, [choice(0, -1.0, -2.0, task="piqa")])
 

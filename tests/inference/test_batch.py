@@ -114,6 +114,13 @@ def test_rows_without_an_answer_have_a_reason(task_of: MakeTask) -> None:
     assert "at most 63 tokens" in rejected["y"].metadata["error"]
 
 
+def test_rows_after_a_refused_one_are_answered(task_of):
+    task = task_of([{"id": "y", "text": "long " * 90, "who": "a cat"}, *ROWS[:2]])
+    task.job = replace(task.job, tolerance=Tolerance(broken_share=1))
+    batch.run(config_of(max_rows=1), task)
+    assert (list(written(task)), list(written(task, "rejected"))) == (["r0", "r1"], ["y"])
+
+
 def line(name: str, url: str = "/v1/completions", **body: Any) -> dict[str, Any]:
     return {"custom_id": name, "method": "POST", "url": url, "body": body}
 

@@ -145,6 +145,7 @@ def _schema(**schema: Any) -> dict[str, Any]:
         ({"messages": TALK, "guided_regex": "(a"}, "unclosed group"),
         ({"messages": [{"role": "user", "content": "cat " * 99}]}, "longer than the model's limit"),
         ({"messages": [{"role": "user", "content": [{"type": "image_url"}]}]}, "non-text content"),
+        ({"messages": [{"role": "user", "content": [{"type": "text"}]}]}, "non-text content"),
     ],
 )
 def test_requests_that_are_refused(client: TestClient, body: dict[str, Any], message: str) -> None:

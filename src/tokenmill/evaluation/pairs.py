@@ -78,10 +78,9 @@ def pair(
 
     Raises:
         IdentityError: an item has different prompts, and ``any_prompt`` is off.
-        InputError: they share none.
+        InputError: they share no item, or one has two different results for an item.
     """
-    firsts = {(record["task"], record["id"]): record for record in first}
-    seconds = {(record["task"], record["id"]): record for record in second}
+    firsts, seconds = _by_item(first, names), _by_item(second, names)
     paired: dict[str, list[tuple[Record, Record]]] = {}
     for key in sorted(firsts.keys() & seconds.keys()):
         one, other = firsts[key], seconds[key]
@@ -99,6 +98,19 @@ def pair(
             "the evaluations share no item", where=names, got=f"{len(firsts)} and {len(seconds)} others"
         )
     return dict(paired), len(firsts.keys() ^ seconds.keys())
+
+
+def _by_item(records: Sequence[Record], names: str) -> dict[tuple[str, str], Record]:
+    items: dict[tuple[str, str], Record] = {}
+    for record in records:
+        if items.setdefault((record["task"], record["id"]), record) != record:
+            raise InputError(
+                "one side has several results for an item",
+                where=f"{names}: task {record['task']}, item {record['id']}",
+                expected="the details of one checkpoint on each side",
+                fix="name the details of a single step",
+            )
+    return items
 
 
 def _describe_prompt(record: Record) -> str:

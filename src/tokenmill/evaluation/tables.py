@@ -84,12 +84,13 @@ def _records_by_kind(pieces: Sequence[Piece]) -> Iterator[tuple[Record, str, lis
 def table_of(header: Record, records: Sequence[Record], tokenizer: Tokenizer | None = None) -> Any:
     """``pyarrow.Table`` of one or more records of one kind; without a tokenizer the id columns are empty."""
     model = {"model": header["model"]["name"], "step": header["model"].get("step")}
-    rows = [model | record | _derived_columns(record, tokenizer) for record in records]
+    as_chat = header.get("config", {}).get("as_chat", False)
+    rows = [model | record | _derived_columns(record, tokenizer, as_chat) for record in records]
     pyarrow = optional("pyarrow", "Parquet files", "data")
     return pyarrow.Table.from_pylist(rows, schema=_schema(records[0]["kind"]))
 
 
-def _derived_columns(record: Record, tokenizer: Tokenizer | None) -> dict[str, Any]:
+def _derived_columns(record: Record, tokenizer: Tokenizer | None, as_chat: bool) -> dict[str, Any]:
     if record["kind"] == "answer":
         return {"scores": sorted(record["scores"].items())}
     if record["kind"] == "text":
@@ -98,7 +99,7 @@ def _derived_columns(record: Record, tokenizer: Tokenizer | None) -> dict[str, A
     for norm in NORMALISATIONS:
         values |= {f"correct_{norm}": correct(scores, norm), f"soft_score_{norm}": soft_score(scores, norm)}
     if tokenizer is not None:
-        pairs = encode_choices(tokenizer, record["prompt"], record["choices"])
+        pairs = encode_choices(tokenizer, record["prompt"], record["choices"], as_chat=as_chat)
         values["prompt_ids"] = max((context for context, _ in pairs), key=len)
         values["choice_ids"] = [ids for _, ids in pairs]
     return values

@@ -100,7 +100,7 @@ class EngineBackend:
         batcher = Batcher(self._engine, max_rows=self._config.max_rows)
         running: dict[SequenceState, BatchRequest] = {}
         while True:
-            for request in islice(asked, self._config.max_rows - len(running)):
+            while len(running) < self._config.max_rows and (request := next(asked, None)) is not None:
                 try:
                     running[batcher.add(text_request(request, self._tokenizer, self._config))] = request
                 except (ConfigError, FormatError, InputError) as error:

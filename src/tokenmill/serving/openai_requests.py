@@ -143,8 +143,12 @@ class OpenAIMessage(BaseModel):
         if isinstance(self.content, str):
             return {"role": self.role, "content": self.content}
         for part in self.content:
-            if part.get("type") != "text":
-                raise InputError("a message has non-text content", got=str(part.get("type")))
+            if part.get("type") != "text" or "text" not in part:
+                raise InputError(
+                    "a message has non-text content",
+                    expected='{"type": "text", "text": …}',
+                    got=str(part)[:100],
+                )
         return {"role": self.role, "content": "".join(str(part["text"]) for part in self.content)}
 
 

@@ -41,6 +41,7 @@ def test_lines(line: str, share: float, numbers: bool, kept: bool) -> None:
 def test_one_replacement_stands_for_a_run() -> None:
     config = SymbolLinesConfig(replacement="* * *")
     assert cleaned("a\n--\n==\nb\n--", config)[0] == "a\n* * *\nb\n* * *"
+    assert cleaned("a\n--\nb", config)[0] == "a\n* * *\nb"
 
 
 def test_nothing_is_left() -> None:

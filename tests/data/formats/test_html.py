@@ -1,6 +1,7 @@
 """HTML files as documents, and the block ``extract`` over pages and plain texts together."""
 
 import gzip
+import tracemalloc
 from pathlib import Path
 
 import pytest
@@ -67,3 +68,13 @@ def test_plain_texts_stay_as_they_are_among_pages() -> None:
     assert page.text.startswith("Ein Satz über den Fluß")
     assert "<" not in page.text
     assert block.tally.dropped == {"no_text": 1}
+
+
+def test_a_large_page_is_not_decompressed_whole(tmp_path):
+    (tmp_path / "a.html.gz").write_bytes(gzip.compress(b"<p>" + b"a" * 10_000_000) * 30)
+    tracemalloc.start()
+    _, account = read(tmp_path / "a.html.gz", ReaderConfig(max_page_bytes=100))
+    peak = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert account.skipped == {"too_large": 1}
+    assert peak < 100_000_000

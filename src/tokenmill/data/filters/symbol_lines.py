@@ -54,7 +54,7 @@ class SymbolLines(Filter):
         """Remove lines and keep the rest as it is."""
         lines, original = lines_of(plain_of(document))
         kept = dict(self._kept(lines, original))
-        if len(kept) == len(lines):
+        if list(kept.values()) == original:
             return None
         self.tally.event("lines_dropped", len(lines) - len(kept))
         document.text = join_lines(document.text, kept)

@@ -40,7 +40,12 @@ def read_html(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
         file.seek(0)
         payload = file.read(max_bytes + 1)
     else:
-        payload = b"".join(block for block in blocks if block)
+        buffer = bytearray()
+        for block in filter(None, blocks):
+            buffer += block
+            if len(buffer) > max_bytes:
+                break
+        payload = bytes(buffer)
     if len(payload) > max_bytes:
         source.account.skip("too_large")
     elif payload.strip():
