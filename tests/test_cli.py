@@ -1,4 +1,4 @@
-"""The command: verbs, outputs, overrides, errors."""
+"""The command: commands, outputs, overrides, errors."""
 
 import json
 import os
@@ -284,7 +284,7 @@ def test_a_foreign_folder_is_left_alone(world):
     assert sorted(path.name for path in (world / "run ü").iterdir()) == ["thesis.txt"]
 
 
-def test_debug_shows_the_traceback_and_unforeseen_errors_say_so(world, monkeypatch):
+def test_debug_shows_the_traceback_and_unexpected_errors_say_so(world, monkeypatch):
     shown = invoke("status", "nowhere", "--debug").stderr
     assert "Traceback" in shown
     assert shown.count("no run in this folder") == 1 + shown.count('"no run in this folder"')  # of the source
@@ -300,7 +300,7 @@ def test_interrupt_says_how_to_go_on(world, monkeypatch):
     def interrupted(*words: object, **more: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(cli.running, "run_recipe", interrupted)
+    monkeypatch.setattr(cli.run, "run_recipe", interrupted)
     result = run()
     assert result.exit_code == 130
     assert "tokenmill resume" in result.stderr
@@ -318,10 +318,10 @@ def test_resume_remembers_the_executor(world):
 
 def test_help_and_version():
     assert invoke("--version").stdout.startswith("tokenmill ")
-    verbs = ("run", "plan", "status", "logs", "resume", "report", "explain", "verify", "gc")
-    for verb in verbs:
-        text = invoke(verb, "--help").stdout
-        assert all(option in text for option in ("--json", "--quiet", "--debug")), verb
+    commands = ("run", "plan", "status", "logs", "resume", "report", "explain", "verify", "gc")
+    for command in commands:
+        text = invoke(command, "--help").stdout
+        assert all(option in text for option in ("--json", "--quiet", "--debug")), command
     assert "--executor" in invoke("resume", "--help").stdout
     assert (
         "show what would be done; nothing is written or submitted\n" in command("--help", COLUMNS="80").stdout
@@ -429,22 +429,23 @@ def test_launchers_call_the_command(name, tmp_path):
     assert launch().returncode == 2
 
 
-def test_help_names_every_verb_and_imports_none():
-    """Importing the module of each verb takes seconds."""
+def test_help_names_every_command_and_imports_none():
+    """Importing the module of each command takes seconds."""
     code = "import sys; from tokenmill import cli; sys.argv[1:] = ['--help']\ntry: cli.main()\n"
     code += (
         "finally: print([name for name in ('numpy', 'numba', 'torch', 'submitit') if name in sys.modules])"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.splitlines()[-1] == "[]"
-    verbs = [line.split()[0] for line in done.stdout.partition("Commands:\n")[2].splitlines()[:-1]]
-    assert verbs == list(cli.VERBS)
-    for verb in verbs:
-        assert invoke(verb, "--help").exit_code == 0
+    commands = [line.split()[0] for line in done.stdout.partition("Commands:\n")[2].splitlines()[:-1]]
+    assert commands == list(cli.COMMANDS)
+    assert cli.VERBS["gc"] == ("gc", cli.COMMANDS["gc"])
+    for command in commands:
+        assert invoke(command, "--help").exit_code == 0
     assert "Did you mean 'status'?" in invoke("statsu").stderr
 
 
-def test_a_verb_whose_package_is_missing_names_the_extra():
+def test_a_command_whose_package_is_missing_names_the_extra():
     code = "import sys; sys.modules['numba'] = None; sys.argv[1:] = ['fields']\n"
     done = subprocess.run(
         [sys.executable, "-c", code + "from tokenmill import cli; cli.main()"],

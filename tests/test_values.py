@@ -1,4 +1,4 @@
-"""Plain values become dataclasses without a validator, as workers need it."""
+"""Plain values become type-checked dataclasses."""
 
 import dataclasses
 import subprocess

@@ -3,8 +3,8 @@
     file.yaml ──load_yaml──> Values ──override("a.b=1")──> Values ──build──> a frozen dataclass
                                                                      <──plain──
 
-Configs are standard dataclasses. An unknown key fails with the nearest name, a wrong type says where it came
-from.
+Configs are standard dataclasses. This module parses YAML and overrides and records the origin of each value;
+all type checking is in ``values.build``, which is re-exported here.
 
 >>> from dataclasses import dataclass
 >>> @dataclass(frozen=True, kw_only=True)
@@ -24,15 +24,15 @@ tokenmill.errors.ConfigError: unknown key 'num_token'
 import copy
 import dataclasses
 import re
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import yaml
 
-from tokenmill import storage, values
+from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError, InputError
-from tokenmill.values import Path, Place, T, nearest, plain, unknown
+from tokenmill.values import Path, Place, build, load_entry, nearest, plain, unknown
 
 __all__ = [
     "Path",
@@ -52,19 +52,17 @@ __all__ = [
 
 @dataclass(frozen=True)
 class Values:
-    """Plain values of a YAML file and the places they come from."""
+    """Plain values of a YAML file, with their origins."""
 
     mapping: dict[str, Any]
-    """The values."""
     place: Place
-    """Place of the whole."""
 
 
 # YAML: the core schema of YAML 1.2 (`no` is Norwegian, not false; `1e-3` is a number) without duplicate keys.
 
 
 class _Loader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: ignore[misc] # ten times as fast in C
-    """Safe YAML that refuses duplicate keys and remembers lines."""
+    """Safe YAML loader with the resolvers below."""
 
 
 _Loader.yaml_implicit_resolvers = {}
@@ -81,10 +79,8 @@ for _tag, _pattern, _first in (
     _Loader.add_implicit_resolver(f"tag:yaml.org,2002:{_tag}", re.compile(f"^(?:{_pattern})$"), _first)
 
 
-_MERGE = "tag:yaml.org,2002:merge"
-_Loader.add_implicit_resolver(
-    _MERGE, re.compile("^<<$"), ["<"]
-)  # of YAML 1.1, https://yaml.org/type/merge.html
+_MERGE = "tag:yaml.org,2002:merge"  # from YAML 1.1, https://yaml.org/type/merge.html
+_Loader.add_implicit_resolver(_MERGE, re.compile("^<<$"), ["<"])
 
 
 def _construct_int(loader: _Loader, node: yaml.ScalarNode) -> int:
@@ -96,7 +92,7 @@ _Loader.add_constructor("tag:yaml.org,2002:int", _construct_int)
 
 
 def _check_keys(node: yaml.Node, path: Path, source: str, origins: dict[Path, str]) -> None:
-    """Fill ``origins`` with lines; refuse keys that are not text and keys that come twice."""
+    """Record line numbers in ``origins`` and reject duplicate keys."""
     origins[path] = f"line {node.start_mark.line + 1}"
     if isinstance(node, yaml.SequenceNode):
         for index, item in enumerate(node.value):
@@ -113,7 +109,7 @@ def _check_keys(node: yaml.Node, path: Path, source: str, origins: dict[Path, st
         name = str(key.value)
         if name in lines:
             raise ConfigError(
-                f"the key {name!r} is there twice",
+                f"the key {name!r} appears twice",
                 where=f"{source}: {'.'.join((*path, name))}",
                 got=f"line {lines[name]} and line {line}",
                 fix="remove or rename one of them",
@@ -124,14 +120,10 @@ def _check_keys(node: yaml.Node, path: Path, source: str, origins: dict[Path, st
 
 
 def parse_yaml(text: str, source: str) -> Values:
-    """Values of a YAML text whose top is a mapping.
-
-    Args:
-        text: YAML.
-        source: name for error messages.
+    """Values of a YAML mapping; ``source`` names the text in errors.
 
     Raises:
-        ConfigError: not YAML, not a mapping, or a key comes twice.
+        ConfigError: not YAML, not a mapping, or a duplicate key.
     """
     origins: dict[Path, str] = {}
     try:
@@ -172,7 +164,7 @@ def load_yaml(url: str) -> Values:
 
 
 def parse_override(text: str) -> tuple[Path, Any]:
-    """Split ``a.b.0.c=VALUE``; the value is YAML, but for comments, which a command line has none of.
+    """Split ``a.b.0.c=VALUE``; the value is parsed as YAML, except that ``#`` starts no comment.
 
     >>> parse_override("jobs.train.config.learning_rate=1e-3")
     (('jobs', 'train', 'config', 'learning_rate'), 0.001)
@@ -201,29 +193,29 @@ def parse_override(text: str) -> tuple[Path, Any]:
 
 
 def override(values: Values, overrides: Sequence[str]) -> Values:
-    """New values with overrides by dotted path put in, later ones last; list items by number or ``kind``.
+    """Copy of the values with overrides applied in order; list items are addressed by index or ``kind``.
 
     Raises:
-        ConfigError: an override does not parse, or goes through a value that is no mapping and no list.
+        ConfigError: an override does not parse, or goes through a scalar.
     """
     mapping = copy.deepcopy(values.mapping)
     origins = dict(values.place.origins)
     for text in overrides:
         path, value = parse_override(text)
-        holder: Any = mapping
+        parent: Any = mapping
         keys: Path = ()
         for depth, key in enumerate(path):
             where = f"--set {text}: {'.'.join(path[: depth + 1])}"
-            keys += (str(_index(holder, key, where)) if isinstance(holder, list) else key,)
+            keys += (str(_index(parent, key, where)) if isinstance(parent, list) else key,)
             if depth < len(path) - 1:
-                holder = _enter(holder, keys[-1], where)
-        holder[int(keys[-1]) if isinstance(holder, list) else keys[-1]] = value
+                parent = _enter(parent, keys[-1], where)
+        parent[int(keys[-1]) if isinstance(parent, list) else keys[-1]] = value
         origins[keys] = f"--set {text}"
     return Values(mapping, dataclasses.replace(values.place, origins=origins))
 
 
 def _index(items: list[Any], key: str, where: str) -> int:
-    """Place of an item of a list, by its number or by a ``kind`` that no other item has."""
+    """Index of a list item, given as a number or as a unique ``kind``."""
     kinds = [item.get("kind") if isinstance(item, dict) else None for item in items]
     if kinds.count(key) == 1:
         return kinds.index(key)
@@ -233,38 +225,13 @@ def _index(items: list[Any], key: str, where: str) -> int:
     raise ConfigError("no such item", where=where, expected=named or "an item of an empty list", got=key)
 
 
-def _enter(holder: Any, key: str, where: str) -> Any:
-    """The value under a key, made if it is not there."""
-    if isinstance(holder, list):
-        return holder[int(key)]
-    inner = holder.get(key)
+def _enter(parent: Any, key: str, where: str) -> Any:
+    """Mapping or list under a key; a missing one is created."""
+    if isinstance(parent, list):
+        return parent[int(key)]
+    inner = parent.get(key)
     if inner is None:
-        inner = holder[key] = {}
+        inner = parent[key] = {}
     if not isinstance(inner, dict | list):
         raise ConfigError("an override goes through a plain value", where=where, got=repr(inner))
     return inner
-
-
-# Building
-
-
-def build(cls: type[T], mapping: Mapping[str, Any], where: str | Place) -> T:
-    """Build a frozen dataclass from values that a person wrote; see ``values.build``.
-
-    Raises:
-        ConfigError: unknown key, missing key, wrong type, unknown kind.
-    """
-    return values.build(cls, mapping, where)
-
-
-# Entries
-
-
-def load_entry(entry: str, where: str = "") -> tuple[Callable[..., None], type[Any]]:
-    """Import an entry; see ``values.load_entry``. A missing package is named with its extra.
-
-    Raises:
-        ConfigError: no such module or function, or its config is not annotated with a dataclass.
-        MissingExtraError: an optional package that it imports is not installed.
-    """
-    return values.load_entry(entry, where)

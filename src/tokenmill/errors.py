@@ -1,22 +1,22 @@
-"""Every error that a user can meet, in one tree.
+"""The exception hierarchy.
 
     TokenmillError
     ├── ConfigError        a recipe, a site or an override is wrong
     ├── MissingExtraError  an optional package is not installed
     ├── InputError         input is missing, empty or unreadable
-    ├── FormatError        a file is not what its format promises
+    ├── FormatError        a file does not conform to its format
     ├── StorageError       a file could not be written or read
-    ├── IdentityError      a folder holds something else than what is asked for
+    ├── IdentityError      a folder belongs to another job, run or driver
     ├── VersionError       a worker or a file is of another version
     ├── SubmissionError    the scheduler refused a submission
-    │   └── QueueFullError because too many jobs are queued; later it may take it
+    │   └── QueueFullError too many jobs are queued; a retry may succeed
     ├── EndpointError      a served model did not answer
     ├── JobError           a job ended without all its shards
     ├── GangError          ranks of one gang do not agree
     │   ├── WorldError     they are not the ranks that the job asks for
     │   ├── HangError      they show no progress
-    │   └── StartError     they were ended before all of them were there
-    └── TrainingError      training cannot go on: a loss that is not finite
+    │   └── StartError     they were stopped before all had started
+    └── TrainingError      training cannot continue, e.g. after a non-finite loss
 
 A message says what happened, where, what was expected against what was found, and what to do next.
 """
@@ -43,7 +43,7 @@ class TokenmillError(Exception):
         super().__init__("\n".join([what, *(f"  {key}: {value}" for key, value in parts if value)]))
 
     def fill(self, old: str, new: str) -> None:
-        """Replace a placeholder in the fix, where the error passes code that knows the value.
+        """Replace a placeholder in the fix; called by outer code that knows the value.
 
         A reader suggests ``--set jobs.JOB.config.reader.text_key=KEY``; the attempt knows the job's name.
         """
@@ -52,7 +52,7 @@ class TokenmillError(Exception):
         self.fix = fix
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Keep every field when the error crosses a process border."""
+        """Keep every field when the error crosses a process boundary."""
         return type(self), (self.what,), dict(self.__dict__, args=self.args)
 
 
@@ -78,7 +78,7 @@ class InputError(TokenmillError):
 
 
 class FormatError(TokenmillError):
-    """A file is not what its format promises."""
+    """A file does not conform to its format."""
 
 
 class StorageError(TokenmillError):
@@ -86,7 +86,7 @@ class StorageError(TokenmillError):
 
 
 class IdentityError(TokenmillError):
-    """A folder holds something else than what is asked for."""
+    """A folder belongs to another job, run or driver."""
 
 
 class VersionError(TokenmillError):
@@ -102,7 +102,7 @@ class QueueFullError(SubmissionError):
 
 
 class EndpointError(TokenmillError):
-    """A served model did not answer, however often it was asked; later it may."""
+    """A served model did not answer despite retries; it may later."""
 
 
 class JobError(TokenmillError):
@@ -122,8 +122,8 @@ class HangError(GangError):
 
 
 class StartError(GangError):
-    """The ranks of a gang were ended before all of them were there."""
+    """The ranks of a gang were stopped before all had started."""
 
 
 class TrainingError(TokenmillError):
-    """Training cannot go on."""
+    """Training cannot continue."""

@@ -1,7 +1,7 @@
-"""Paths of files as people name them: folders, globs, names with brackets, hidden files, links.
+"""Resolution of user-supplied paths: folders, globs, names with brackets, hidden files, links.
 
-A path that exists is no glob, whatever letters it has, nor is a folder at the beginning of one:
-``crawl [2024]/*.jsonl`` is about the folder ``crawl [2024]``.
+A path that exists is never a glob, whatever its characters, and neither is a leading folder:
+``crawl [2024]/*.jsonl`` refers to the folder ``crawl [2024]``.
 """
 
 import glob
@@ -12,17 +12,17 @@ from collections.abc import Iterator
 from tokenmill.errors import InputError
 
 
-def readings_of(path: str) -> list[str]:
-    """Globs that a path can mean, in order: a bracket is a letter of a name, or begins a set of them.
+def candidate_globs(path: str) -> list[str]:
+    """Globs that a path can mean, in order: brackets as literal characters, then as a character class.
 
-    >>> readings_of("a [1]/*"), readings_of("a [1]")
+    >>> candidate_globs("a [1]/*"), candidate_globs("a [1]")
     (['a [[]1]/*', 'a [1]/*'], ['a [1]'])
     """
     return [path.replace("[", "[[]"), path] if "[" in path and re.search("[*?]", path) else [path]
 
 
 def is_hidden(path: str, asked: str) -> bool:
-    """Whether a file lies hidden below a path, or below the fixed part of a glob that asks for no such names.
+    """Whether a file is hidden below ``asked``, or below its fixed part if the glob has no dot names.
 
     >>> is_hidden("data/.cache/a", "data"), is_hidden("data/.cache/a", "data/.cache/*")
     (True, False)
@@ -43,12 +43,12 @@ def files_at(path: str) -> set[str]:
         matched = [path]
     else:
         matched = glob.glob(path, recursive=True, include_hidden=True) if glob.has_magic(path) else []
-    found = {os.path.normpath(file) for item in matched for file in _files_below(item)}
-    return {file for file in found if os.path.isfile(file)}
+    files = {os.path.normpath(file) for item in matched for file in _files_below(item)}
+    return {file for file in files if os.path.isfile(file)}
 
 
 def _files_below(path: str) -> Iterator[str]:
-    """Files below a folder, or the file itself; links to folders are followed, but never in a circle."""
+    """Files below a folder, or the file itself; links to folders are followed, except in cycles."""
     if not os.path.isdir(path):
         yield path
         return

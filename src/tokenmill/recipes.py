@@ -4,7 +4,7 @@
     --set inputs.crawl=PATH ─────────┴─ load_recipe ─> Recipe(jobs with complete, typed configs)
     slurm/<site>.yaml ───────────────── load_site ───> Site
 
-This room alone sees every hall: it imports the entry of each job and builds the entry's config, so that a
+Only this module sees every package: it imports the entry of each job and builds the entry's config, so that a
 typo in the last job stops the run before the first one starts.
 """
 
@@ -32,10 +32,10 @@ from tokenmill.executors.site import Site
 from tokenmill.external_models import with_imports
 
 _HOME = (Path(tokenmill.__file__).parent / "configs").resolve().parent
-"""Holds ``configs`` and ``slurm``: the checkout, to which links lead, or the installed package."""
+"""Holds ``configs`` and ``slurm``: the checkout, reached through symlinks, or the installed package."""
 _RECIPE_KEYS = ("name", "inputs", "jobs", "secrets")
-_FROM_A_JOB = "input:"
-"""Begins a path that another job of the recipe will write."""
+_JOB_OUTPUT_PREFIX = "input:"
+"""Prefix of a path that another job of the recipe will write."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,7 +49,7 @@ class _RecipeValues:
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Checked:
+class _CheckedJob:
     """A job whose entry was imported and whose config was built."""
 
     job: Job
@@ -59,21 +59,21 @@ class _Checked:
 
 
 def load_recipe(path: str, overrides: Sequence[str] = (), *, need_inputs: bool = True) -> Recipe:
-    """Recipe of a YAML file with overrides put in; every job's config is built and complete.
+    """Recipe of a YAML file with overrides applied; every job's config is built and complete.
 
     Args:
         path: a file, or the name of a recipe in ``configs/recipes``. The text ``${inputs.NAME}`` in a
             config means the path of that recipe input. An input may be ``RUN:job.port``, the result of a
-            job of another run. A relative path that is not here is looked for in the
-            home of tokenmill, so that recipes can name what lies beside them in ``configs``. An input
+            job of another run. A relative path that does not exist here is searched in tokenmill's
+            installation, so that recipes can refer to files in ``configs``. An input
             that is ``[]`` in the file is optional: jobs see no files of it. ``${jobs.JOB.KEY…}`` is a copy
             of that value, after the overrides.
         overrides: ``key.key=value``; the value is YAML.
-        need_inputs: whether the recipe's inputs must be there; a rehearsal does without.
+        need_inputs: whether the recipe's inputs must exist; a simulation needs none.
 
     Raises:
         ConfigError: the file, an override, the graph or the config of a job is wrong.
-        InputError: a recipe input is not there or has no bytes.
+        InputError: a recipe input is missing or empty.
         MissingExtraError: an entry needs a package that is not installed.
     """
     url = find("recipe", path, "configs/recipes")
@@ -84,12 +84,13 @@ def load_recipe(path: str, overrides: Sequence[str] = (), *, need_inputs: bool =
     recipe = config.build(_RecipeValues, values.mapping, values.place)
     if not recipe.jobs:
         raise ConfigError("a recipe without jobs", where=url, expected="jobs: {name: {entry: ...}}")
-    own_jobs, own_inputs = with_imports(
-        _linked(recipe.jobs, recipe.jobs, values.place.at("jobs")), recipe.inputs
+    all_jobs, all_inputs = with_imports(
+        _resolve_job_references(recipe.jobs, recipe.jobs, values.place.at("jobs")), recipe.inputs
     )
-    recipe = dataclasses.replace(recipe, jobs=own_jobs, inputs=own_inputs)
+    recipe = dataclasses.replace(recipe, jobs=all_jobs, inputs=all_inputs)
     jobs = {
-        name: _fill(job, recipe.inputs, values.place.at("jobs", name)) for name, job in recipe.jobs.items()
+        name: _resolve_inputs(job, recipe.inputs, values.place.at("jobs", name))
+        for name, job in recipe.jobs.items()
     }
     checked = {name: _job(name, job, values.place.at("jobs", name)) for name, job in jobs.items()}
     _check_names(checked, recipe.inputs)
@@ -101,20 +102,16 @@ def load_recipe(path: str, overrides: Sequence[str] = (), *, need_inputs: bool =
     }
     inputs |= dict.fromkeys(optional - inputs.keys(), ())
     if need_inputs:
-        for found in checked.values():
-            _check_files(found.config, found.place.at("config"))
-    ordered = tuple(found.job for found in checked.values())
+        for item in checked.values():
+            _check_files(item.config, item.place.at("config"))
+    ordered = tuple(item.job for item in checked.values())
     return Recipe(
         name=recipe.name, inputs=inputs, jobs=ordered, secrets=recipe.secrets, results=finder.results
     )
 
 
 def recipe_of_run(values: Mapping[str, Any], where: str) -> Recipe:
-    """The recipe that a run recorded, checked against the code of today.
-
-    Args:
-        values: the plain values of a ``Recipe``.
-        where: the file they come from.
+    """Recipe that a run recorded in the file ``where``, checked against the installed code.
 
     Raises:
         ConfigError: an entry or a config does not fit the installed version.
@@ -141,10 +138,7 @@ def check_packages(recipe: Recipe) -> None:
 
 
 def load_site(name: str) -> Site:
-    """Site of a YAML file.
-
-    Args:
-        name: a file, or the name of a site in ``slurm``.
+    """Site of a YAML file, given by path or by its name in ``slurm``.
 
     Raises:
         ConfigError: no such site, or a wrong key or value.
@@ -155,7 +149,7 @@ def load_site(name: str) -> Site:
 
 
 def find(what: str, name: str, folder: str) -> str:
-    """URL of a YAML file given by path, or by name in a folder here or in the home of tokenmill.
+    """URL of a YAML file given by path, or by name in ``folder``, here or in tokenmill's installation.
 
     Raises:
         ConfigError: there is none.
@@ -164,16 +158,16 @@ def find(what: str, name: str, folder: str) -> str:
         if not storage.exists(name):
             raise ConfigError(f"no such {what}", where=storage.absolute(name), fix="check the path")
         return name
-    places = list(dict.fromkeys(path.absolute() for path in (Path(folder), _HOME / folder)))
-    for place in places:
-        if (place / f"{name}.yaml").is_file():
-            return str(place / f"{name}.yaml")
-    known = {path.stem for place in places for path in place.glob("*.yaml")}
-    raise config.unknown(what, name, known, " and ".join(map(str, places)))
+    folders = list(dict.fromkeys(path.absolute() for path in (Path(folder), _HOME / folder)))
+    for parent in folders:
+        if (parent / f"{name}.yaml").is_file():
+            return str(parent / f"{name}.yaml")
+    known = {path.stem for parent in folders for path in parent.glob("*.yaml")}
+    raise config.unknown(what, name, known, " and ".join(map(str, folders)))
 
 
 def _check_overrides(mapping: Mapping[str, Any], overrides: Sequence[str]) -> None:
-    """Refuse an override that would make a job or an input which the recipe does not have."""
+    """Refuse an override that would create a job or an input which the recipe does not have."""
     for text in overrides:
         path, _ = config.parse_override(text)
         if path[0] not in _RECIPE_KEYS:
@@ -189,57 +183,53 @@ def _optional_inputs(mapping: Mapping[str, Any]) -> set[str]:
     return {name for name, value in inputs.items() if value == []} if isinstance(inputs, Mapping) else set()
 
 
-def _linked(value: Any, jobs: Mapping[str, Any], place: Place, trail: tuple[str, ...] = ()) -> Any:
-    """The value with ``${jobs.JOB.KEY…}`` replaced by what stands there.
-
-    Raises:
-        ConfigError: nothing stands there, or the references form a cycle.
-    """
+def _resolve_job_references(
+    value: Any, jobs: Mapping[str, Any], place: Place, trail: tuple[str, ...] = ()
+) -> Any:
+    """Value with every ``${jobs.JOB.KEY…}`` replaced by its target; ``trail`` detects cycles."""
     if isinstance(value, Mapping):
-        return {key: _linked(item, jobs, place.at(key), trail) for key, item in value.items()}
+        return {key: _resolve_job_references(item, jobs, place.at(key), trail) for key, item in value.items()}
     if isinstance(value, list):
-        return [_linked(item, jobs, place.at(index), trail) for index, item in enumerate(value)]
-    if not (isinstance(value, str) and (found := re.fullmatch(r"\$\{jobs\.(.*)\}", value))):
+        return [
+            _resolve_job_references(item, jobs, place.at(index), trail) for index, item in enumerate(value)
+        ]
+    if not (isinstance(value, str) and (match := re.fullmatch(r"\$\{jobs\.(.*)\}", value))):
         return value
     if value in trail:
         raise ConfigError("values refer to each other", where=str(place), got=" -> ".join([*trail, value]))
     target: Any = jobs
-    for key in found[1].split("."):
+    for key in match[1].split("."):
         known = target if isinstance(target, Mapping) else {}
         if key not in known:
             raise config.unknown("key", key, known, f"{place}, {value}")
         target = known[key]
-    return _linked(target, jobs, place, (*trail, value))
+    return _resolve_job_references(target, jobs, place, (*trail, value))
 
 
-def _fill(value: Any, inputs: Mapping[str, object], place: Place) -> Any:
-    """The value with ``${inputs.NAME}`` replaced by the path of a recipe input.
-
-    Raises:
-        ConfigError: no such input, or it is a list.
-    """
+def _resolve_inputs(value: Any, inputs: Mapping[str, object], place: Place) -> Any:
+    """Value with every ``${inputs.NAME}`` replaced by the path of that recipe input."""
     if isinstance(value, Mapping):
-        return {key: _fill(item, inputs, place.at(key)) for key, item in value.items()}
+        return {key: _resolve_inputs(item, inputs, place.at(key)) for key, item in value.items()}
     if isinstance(value, list):
-        return [_fill(item, inputs, place.at(index)) for index, item in enumerate(value)]
+        return [_resolve_inputs(item, inputs, place.at(index)) for index, item in enumerate(value)]
     if not (isinstance(value, str) and re.search(r"\$\{inputs?\b", value)):
         return value
-    if not (found := re.fullmatch(r"\$\{inputs\.(.*)\}", value)):
+    if not (match := re.fullmatch(r"\$\{inputs\.(.*)\}", value)):
         raise ConfigError(
             "not the path of an input",
             where=str(place),
             expected="${inputs.NAME} and nothing else",
             got=value,
         )
-    if found[1] not in inputs:
-        raise config.unknown("input", found[1], inputs, place)
-    path = inputs[found[1]]
+    if match[1] not in inputs:
+        raise config.unknown("input", match[1], inputs, place)
+    path = inputs[match[1]]
     if isinstance(path, tuple):
-        raise ConfigError("a list stands where one path is needed", where=str(place), got=value)
+        raise ConfigError("a list where one path is needed", where=str(place), got=value)
     return _absolute(str(path)) if path is not None else value
 
 
-def _job(name: str, mapping: Mapping[str, Any], place: Place) -> _Checked:
+def _job(name: str, mapping: Mapping[str, Any], place: Place) -> _CheckedJob:
     """A job of a recipe file; its name is the key above it."""
     if "name" in mapping:
         raise config.unknown(
@@ -248,50 +238,37 @@ def _job(name: str, mapping: Mapping[str, Any], place: Place) -> _Checked:
     return _with_config(config.build(Job, {**mapping, "name": name}, place), place)
 
 
-def _with_config(job: Job, place: Place) -> _Checked:
-    """The job with every value of its config written out.
-
-    Raises:
-        ConfigError: the entry or its config is wrong.
-    """
+def _with_config(job: Job, place: Place) -> _CheckedJob:
+    """Import the job's entry, build its config and fill in the defaults."""
     function, cls = config.load_entry(job.entry, str(place.at("entry")))
     built = config.build(cls, job.config, place.at("config"))
     full = dataclasses.replace(job, config=config.plain(built))
-    return _Checked(job=full, config=built, ports=ports_of(function, built), place=place)
+    return _CheckedJob(job=full, config=built, ports=ports_of(function, built), place=place)
 
 
-def _check_names(jobs: Mapping[str, _Checked], inputs: Mapping[str, object]) -> None:
-    """Refuse names of inputs, ports and jobs that lead nowhere, before anything runs.
-
-    Raises:
-        ConfigError: the first of them.
-    """
-    for found in jobs.values():
-        job, place = found.job, found.place
+def _check_names(jobs: Mapping[str, _CheckedJob], inputs: Mapping[str, object]) -> None:
+    """Reject references to inputs, ports and jobs that do not exist."""
+    for checked in jobs.values():
+        job, place = checked.job, checked.place
         for key, reference in job.inputs.items():
             parent, _, port = reference.partition(".")
             at = place.at("inputs", key)
             if parent not in jobs and reference not in inputs:
                 raise config.unknown("job or input of the recipe", parent, [*jobs, *inputs], at)
-            if parent in jobs and (written := jobs[parent].ports) is not None:
-                check_port(port, written.gives, at)
+            if parent in jobs and (parent_ports := jobs[parent].ports) is not None:
+                check_port(port, parent_ports.gives, at)
         for index, other in enumerate(job.after):
             if other not in jobs:
                 raise config.unknown("job", other, jobs, place.at("after", index))
         for key, name in (("over", job.sharding.over), ("each", job.sharding.each)):
             if name and name not in job.inputs:
                 raise config.unknown("input", name, job.inputs, place.at("sharding", key))
-        if found.ports is not None:
-            found.ports.check_inputs(list(job.inputs), place)
+        if checked.ports is not None:
+            checked.ports.check_inputs(list(job.inputs), place)
 
 
 def _check_files(value: Any, place: Place) -> None:
-    """Look at the files that a config names: fields ``…_path``, and what its own ``check_files`` looks at.
-
-    Raises:
-        InputError: a local file is not there.
-        ConfigError: a file and the config do not fit together.
-    """
+    """Check that the local files in a config's ``…_path`` fields exist, and call its ``check_files``."""
     if isinstance(value, Mapping):
         for key, item in value.items():
             _check_files(item, place.at(key))
@@ -302,16 +279,20 @@ def _check_files(value: Any, place: Place) -> None:
         return
     for item in dataclasses.fields(value):
         inner = getattr(value, item.name)
-        is_path = item.name.endswith("_path") and isinstance(inner, str) and not inner.startswith(_FROM_A_JOB)
+        is_path = (
+            item.name.endswith("_path")
+            and isinstance(inner, str)
+            and not inner.startswith(_JOB_OUTPUT_PREFIX)
+        )
         if is_path and inner and storage.is_local(inner) and not storage.list_files(inner):
             raise InputError("no such file", where=str(place.at(item.name)), got=inner, fix="check the path")
         _check_files(inner, place.at(item.name))
-    if (look := getattr(value, "check_files", None)) is not None:
-        look(place)
+    if (check := getattr(value, "check_files", None)) is not None:
+        check(place)
 
 
 def _absolute(url: str) -> str:
-    """Absolute URL of a recipe input, here or else in the home of tokenmill."""
+    """Absolute URL of a recipe input, relative to the working directory or else to the installation."""
     here = storage.absolute(url)
     if storage.is_local(url) and not Path(url).is_absolute() and not storage.list_files(here):
         there = str(_HOME / url)
@@ -319,23 +300,19 @@ def _absolute(url: str) -> str:
     return here
 
 
-def _beside(glob: str) -> str:
-    """Endings of the files in the folder of a glob that matches none; empty if there are no files."""
+def _count_extensions(glob: str) -> str:
+    """Counts of file extensions in the folder of a glob, as text; empty without files."""
     folder, _, _ = glob.rpartition("/")
-    found = storage.list_files(_absolute(folder)) if folder and "*" not in folder else []
-    endings = Counter(Path(file.url).suffix or "no ending" for file in found)
+    files = storage.list_files(_absolute(folder)) if folder and "*" not in folder else []
+    endings = Counter(Path(file.url).suffix or "no ending" for file in files)
     return ", ".join(f"{count} {ending}" for ending, count in endings.most_common(6))
 
 
 class _InputFinder:
-    """Finds what the inputs of a recipe mean.
-
-    Args:
-        is_needed: whether they must be there.
-        place: the recipe.
+    """Resolves the inputs of a recipe, which must exist if ``is_needed``.
 
     Attributes:
-        results: ``RUN:job.port`` among the URLs that were found -> the result.
+        results: ``RUN:job.port`` -> result, for the inputs resolved so far.
     """
 
     def __init__(self, is_needed: bool, place: Place) -> None:
@@ -350,28 +327,28 @@ class _InputFinder:
             InputError: it is needed and not there, is empty, or mixes results.
         """
         where = str(self._place.at("inputs", name))
-        given = [value] if isinstance(value, str) else value
+        paths = [value] if isinstance(value, str) else value
         if not self._is_needed:
-            return tuple(self._url_if_there(text) for text in given or ["not-given"])
-        if given is None:
+            return tuple(self._url_unchecked(text) for text in paths or ["not-given"])
+        if paths is None:
             raise ConfigError(
                 f"the input {name!r} is not given",
                 where=where,
                 fix=f"--set inputs.{name}=PATH (a file, folder, glob, or the result of a run, RUN:job.port)",
             )
-        if not given:
+        if not paths:
             raise InputError(
                 f"the input {name!r} is an empty list", where=where, expected="at least one path"
             )
 
         def spell(old: str, new: str) -> str:
-            texts = [new if text == old else text for text in given]
+            texts = [new if text == old else text for text in paths]
             listed = new if isinstance(value, str) else f"[{', '.join(texts)}]"
             return f"--set {shlex.quote(f'inputs.{name}={listed}')}"
 
-        return tuple(self._url(name, text, where, functools.partial(spell, text)) for text in given)
+        return tuple(self._url(name, text, where, functools.partial(spell, text)) for text in paths)
 
-    def _url_if_there(self, text: str) -> str:
+    def _url_unchecked(self, text: str) -> str:
         with contextlib.suppress(InputError):
             return self._url("", text, "", str)
         return _absolute(text)
@@ -379,13 +356,12 @@ class _InputFinder:
     def _url(self, name: str, text: str, where: str, spell: Spell) -> str:
         url = pinned(_absolute(text))
         files = storage.list_files(url)
-        is_there = bool(files) or storage.exists(url)
-        if result := result_named(text, is_path=is_there):
-            found = find_result(result, where, spell)
-            self.results[storage.absolute(result)] = found
+        exists = bool(files) or storage.exists(url)
+        if result := result_named(text, is_path=exists):
+            self.results[storage.absolute(result)] = find_result(result, where, spell)
             return storage.absolute(result)
         if not files:
-            if "*" in text and (others := _beside(text)):
+            if "*" in text and (others := _count_extensions(text)):
                 raise InputError(
                     f"no file matches the input {name!r}",
                     where=where,
@@ -394,11 +370,11 @@ class _InputFinder:
                     fix=f"{spell(text.rpartition('/')[0])}, which takes all of them",
                 )
             raise InputError(
-                f"the input {name!r} is {'an empty folder' if is_there else 'not there'}",
+                f"the input {name!r} is {'an empty folder' if exists else 'not there'}",
                 where=where,
-                expected="a folder with at least one file that is not hidden" if is_there else "",
-                got=text if is_there else url,
-                fix="put files there, or name another path" if is_there else "check the path",
+                expected="a folder with at least one file that is not hidden" if exists else "",
+                got=text if exists else url,
+                fix="put files there, or name another path" if exists else "check the path",
             )
         if not any(file.num_bytes for file in files):
             raise InputError(

@@ -1,13 +1,13 @@
-"""Files behind URLs: local paths, ``s3://``; ``hf://``, ``gs://``, ``memory://`` and others of fsspec's.
+"""Files behind URLs: local paths, ``s3://``; ``hf://``, ``gs://``, ``memory://`` and other fsspec protocols.
 
 Three ways to write, and no other:
 
     write_atomic   control files that are rewritten: readers see the old bytes or the new ones
     publish_once   commit records: of several racing writers exactly one wins
-    create         data under a private name: nobody reads it before a commit record names it
+    create         data under a private name: not read until a commit record refers to it
 
-Each of them leaves the old state behind when the writer dies at any line. What holds on object stores,
-and what does not, stands in ``object_store/s3.py``.
+Each keeps the old state if the writer dies at any line. For the guarantees on object stores see
+``object_store/s3.py``.
 """
 
 import codecs
@@ -105,16 +105,16 @@ def _s3(url: str) -> "S3Store | None":
 
 @functools.cache
 def s3_of(pid: int) -> "S3Store":
-    """The connections and counts of a process; one that was forked makes its own."""
-    from tokenmill.object_store.s3 import connect  # late, as fsspec is
+    """S3 connections and request counts of a process; a forked process gets its own."""
+    from tokenmill.object_store.s3 import connect  # deferred, like fsspec
 
     return connect()
 
 
 def _filesystem(url: str) -> tuple[Any, str]:
-    import fsspec  # late: it would be a third of a worker's start, and local files need none of it
+    import fsspec  # deferred: it would be a third of a worker's start, and local files need none of it
 
-    # gcsfs would answer from old listings, which lack what other tasks have written since
+    # gcsfs would use stale listings, which lack what other tasks have written since
     options = {"use_listings_cache": False} if url.startswith(("gs://", "gcs://")) else {}
     try:
         return cast("tuple[Any, str]", fsspec.core.url_to_fs(url, **options))
@@ -131,13 +131,13 @@ def _filesystem(url: str) -> tuple[Any, str]:
 
 
 def _buffered_file() -> Any:
-    import fsspec.spec  # late, as above
+    import fsspec.spec  # deferred, as above
 
     return fsspec.spec.AbstractBufferedFile
 
 
 def exists(url: str) -> bool:
-    """True if a file is there; or a folder, but not on S3, which has none."""
+    """True if a file or folder exists; S3 has no folders."""
     if is_local(url):
         return os.path.exists(_path_of(url))
     if store := _s3(url):
@@ -148,9 +148,9 @@ def exists(url: str) -> bool:
 
 
 def written_at(url: str) -> float | None:
-    """When a file was written, in seconds by the clock of its store; None if that costs too much to ask.
+    """Modification time in seconds, by the store's clock; None for remote or missing files.
 
-    Only differences between files of one store mean anything.
+    Only differences between files of one store are meaningful.
     """
     if not is_local(url):
         return None
@@ -166,7 +166,7 @@ def read_bytes(url: str) -> bytes:
     Raises:
         InputError: the file is missing or not readable.
     """
-    with _readable(url):
+    with _input_errors(url):
         if is_local(url):
             with open(_path_of(url), "rb") as file:
                 return file.read()
@@ -219,12 +219,12 @@ def dump_json(value: Any, indent: int | None = None) -> bytes:
 def open_input(url: str) -> BinaryIO:
     """Open a file for seekable binary reading.
 
-    Object stores are asked at the first read, not before.
+    Object stores get no request until the first read.
 
     Raises:
         InputError: the file is missing or not readable.
     """
-    with _readable(url):
+    with _input_errors(url):
         if is_local(url):
             return local_path(url).open("rb")
         if store := _s3(url):
@@ -234,8 +234,8 @@ def open_input(url: str) -> BinaryIO:
 
 
 @contextlib.contextmanager
-def _readable(url: str) -> Iterator[None]:
-    """Says which file cannot be read."""
+def _input_errors(url: str) -> Iterator[None]:
+    """Convert errors of opening a file to ``InputError``."""
     try:
         yield
     except FileNotFoundError as error:
@@ -251,18 +251,18 @@ def _readable(url: str) -> Iterator[None]:
 def list_files(url: str) -> list[FileInfo]:
     """Files below a folder, or matched by a glob, or the one file named; sorted by URL.
 
-    Hidden files and folders (a leading dot) below what is named are passed over, and so are the partial files
-    of dead writers; ``paths`` says what a bracket means.
+    Hidden files and folders (a leading dot) below the URL are skipped, including the partial files of dead
+    writers. See ``paths`` for brackets.
     """
-    for pattern in paths.readings_of(url):
-        found = _list_named(pattern)
-        asked = str(local_path(url)) if is_local(url) else url
-        if shown := [info for info in found if not paths.is_hidden(info.url, asked)]:
-            return sorted(shown, key=lambda info: info.url)
+    for pattern in paths.candidate_globs(url):
+        matches = _list_matches(pattern)
+        root = str(local_path(url)) if is_local(url) else url
+        if visible := [info for info in matches if not paths.is_hidden(info.url, root)]:
+            return sorted(visible, key=lambda info: info.url)
     return []
 
 
-def _list_named(url: str) -> list[FileInfo]:
+def _list_matches(url: str) -> list[FileInfo]:
     """Files below a folder, or matched by a glob, or the one file named, in any order."""
     if is_local(url):
         return [FileInfo(url=name, num_bytes=os.stat(name).st_size) for name in paths.files_at(_path_of(url))]
@@ -270,29 +270,29 @@ def _list_named(url: str) -> list[FileInfo]:
         return store.find(url)
     filesystem, path = _filesystem(url)
     filesystem.invalidate_cache()
-    found: dict[str, Any] = {}
+    infos: dict[str, Any] = {}
     for name in filesystem.glob(path) if "*" in path else [path]:
-        found |= filesystem.find(name, detail=True)
+        infos |= filesystem.find(name, detail=True)
     return [
         FileInfo(url=filesystem.unstrip_protocol(name), num_bytes=int(info["size"]))
-        for name, info in found.items()
+        for name, info in infos.items()
         if info["type"] == "file"
     ]
 
 
 def list_partials(url: str) -> list[FileInfo]:
-    """Private files of control-file writers below a folder, of the living and of the dead; sorted by URL.
+    """Temporary files of live and dead control-file writers below a folder, sorted by URL.
 
     Object stores have none.
     """
     if not is_local(url):
         return []
-    found = sorted(path for path in local_path(url).rglob(".*.partial") if path.is_file())
-    return [FileInfo(url=str(path), num_bytes=path.stat().st_size) for path in found]
+    partials = sorted(path for path in local_path(url).rglob(".*.partial") if path.is_file())
+    return [FileInfo(url=str(path), num_bytes=path.stat().st_size) for path in partials]
 
 
 def list_names(url: str) -> list[str]:
-    """Names directly inside a folder, sorted, but for hidden ones; empty if the folder is not there."""
+    """Sorted names directly inside a folder, except hidden ones; empty if the folder is missing."""
     if is_local(url):
         path = local_path(url)
         names = os.listdir(path) if path.is_dir() else []
@@ -308,7 +308,7 @@ def list_names(url: str) -> list[str]:
 
 
 @contextlib.contextmanager
-def _explained(url: str, action: str) -> Iterator[None]:
+def _storage_errors(url: str, action: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
@@ -318,7 +318,7 @@ def _explained(url: str, action: str) -> Iterator[None]:
 
 
 def _fix_of(error: OSError) -> str:
-    """What to do about an error of the file system; empty if nothing is known."""
+    """Suggested fix for a file system error; empty if there is none."""
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return "free space, then run again"
     if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR):
@@ -341,7 +341,7 @@ def _unlink(path: str) -> None:
 
 
 def _create(path: str) -> int:
-    """Descriptor of a new file to write; its folder is made if it is not there."""
+    """Descriptor of a new file for writing; a missing folder is created."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
     try:
         return os.open(path, flags, 0o666)
@@ -351,7 +351,7 @@ def _create(path: str) -> int:
 
 
 def _write_partial(path: str, data: bytes, durable: bool) -> str:
-    """Write a hidden private file beside ``path``, and wait for the disk if it is to be durable."""
+    """Write a hidden temporary file beside ``path``; with ``durable`` fsync it."""
     # strings and descriptors, not Path and open: these few lines are a third of what a small shard costs
     start = path.rfind("/") + 1
     partial = f"{path[:start]}.{path[start : start + 100]}.{os.urandom(6).hex()}.partial"
@@ -374,15 +374,12 @@ def _write_partial(path: str, data: bytes, durable: bool) -> str:
 def write_atomic(url: str, data: bytes, *, durable: bool = True) -> None:
     """Replace a file: readers see the old bytes or the new ones, never a mixture.
 
-    Args:
-        url: the file.
-        data: its new content.
-        durable: wait until the disk has it; not for advice, which a crash of the machine may take away.
+    ``durable`` calls fsync; turn it off for advisory files, which may be lost if the machine crashes.
 
     Raises:
         StorageError: the bytes could not be written; the old file is untouched.
     """
-    with _explained(url, "write a file"):
+    with _storage_errors(url, "write a file"):
         if store := _s3(url):
             store.write(url, data)
             return
@@ -397,24 +394,24 @@ def write_atomic(url: str, data: bytes, *, durable: bool = True) -> None:
 
 
 def publish_once(url: str, data: bytes, *, durable: bool = True, sync_name: bool = True) -> bool:
-    """Create a file unless it is there; of racing writers exactly one gets True.
+    """Create a file unless it exists; of racing writers exactly one gets True.
 
     Local: ``link(2)``, which refuses an existing name on every POSIX file system. Object stores: a
-    conditional PUT (``If-None-Match: *``), judged by who stored the bytes where the answer was lost. On
-    stores that ignore the condition (``is_exclusive`` tells) two racing writers may both get True, and the
-    later bytes stand.
+    conditional PUT (``If-None-Match: *``); after a lost response the stored nonce decides. On stores that
+    ignore the condition (see ``is_exclusive``) two racing writers may both get True, and the later write
+    remains.
 
     Args:
         url: the file.
         data: its content.
-        durable: wait until the disk has it; not for advice, which a crash of the machine may take away.
-        sync_name: wait for its name as well. Without that a crash may take the file away, but never a part
-            of it; ``sync_names`` makes up for it, for a whole folder at once.
+        durable: fsync the file; not needed for advisory files, which may be lost in a crash.
+        sync_name: fsync the folder too. Otherwise a crash may lose the file, but never a part of it;
+            ``sync_names`` does this later for a whole folder.
 
     Raises:
         StorageError: the bytes could not be written.
     """
-    with _explained(url, "publish a record"):
+    with _storage_errors(url, "publish a record"):
         if is_local(url):
             return _publish_local(_path_of(url), data, durable, durable and sync_name)
         if store := _s3(url):
@@ -423,21 +420,21 @@ def publish_once(url: str, data: bytes, *, durable: bool = True, sync_name: bool
 
 
 def sync_names(url: str) -> None:
-    """Wait until the disk has the names of all files of a folder; object stores have them at once.
+    """Fsync a local folder, so that the names of its files are durable.
 
     Raises:
         StorageError: the disk fails.
     """
     if is_local(url):
-        with _explained(url, "sync a folder"):
+        with _storage_errors(url, "sync a folder"):
             _sync_folder(os.path.join(_path_of(url), "any"))
 
 
 def is_exclusive(url: str) -> bool:
-    """Whether of racing ``publish_once`` to this URL exactly one wins.
+    """Whether exactly one of several racing ``publish_once`` calls to this URL wins.
 
-    Where it is not so, a writer that seems to have lost must leave its data alone: the record that stands in
-    the end may be its own. ``tokenmill gc`` removes them once nobody can publish any more.
+    If not, a writer that seems to have lost must keep its data, since the final record may be its own.
+    ``tokenmill gc`` removes the data once no task can publish any more.
     """
     store = _s3(url)
     return store is None or store.is_exclusive(url)
@@ -449,13 +446,13 @@ def requests() -> dict[str, int]:
 
 
 def list_uploads(url: str) -> list[Upload]:
-    """Uploads in parts below a folder that were begun and not ended, by URL; local files have none."""
+    """Unfinished multipart uploads below a folder, sorted by URL; local folders have none."""
     store = _s3(url)
     return [] if store is None else sorted(store.uploads(url), key=lambda upload: upload.url)
 
 
 def abort_upload(upload: Upload) -> None:
-    """End an upload and drop its parts, if it is still there."""
+    """Abort a multipart upload, if it still exists."""
     if store := _s3(upload.url):
         store.abort(upload)
 
@@ -467,7 +464,7 @@ def _publish_remote(url: str, data: bytes) -> bool:
             return False
         try:
             filesystem.pipe_file(path, data, mode="create")
-        except FileExistsError:  # gcsfs repeats a request whose answer was lost, and meets its own object
+        except FileExistsError:  # gcsfs retries after a lost response, and finds its own object
             return bool(filesystem.cat_file(path) == data)
     return True
 
@@ -479,7 +476,7 @@ def _publish_local(target: str, data: bytes, durable: bool, sync_name: bool) -> 
     try:
         os.link(partial, target)
     except OSError as error:
-        if os.stat(partial).st_nlink != 2:  # else it is done, and only the answer of a file server was lost
+        if os.stat(partial).st_nlink != 2:  # else it succeeded, and only the file server's reply was lost
             if isinstance(error, FileExistsError):
                 return False
             if error.errno in (errno.EPERM, errno.ENOTSUP, errno.ENOSYS):  # the partial file could be written
@@ -499,7 +496,7 @@ def _publish_local(target: str, data: bytes, durable: bool, sync_name: bool) -> 
 
 
 def remove(url: str) -> None:
-    """Remove a file if it is there."""
+    """Remove a file if it exists."""
     if is_local(url):
         _unlink(_path_of(url))
         return
@@ -523,13 +520,7 @@ def sha256_of(url: str) -> str:
 class OutputFile(io.RawIOBase):
     """A new file under a private name, hashed while it is written.
 
-    Use it as a context manager: an exception inside removes the file.
-
-    Args:
-        url: where; the name must not be in use.
-
-    Attributes:
-        num_bytes: bytes written so far.
+    ``url`` must not be in use. Use it as a context manager: an exception inside removes the file.
     """
 
     def __init__(self, url: str) -> None:
@@ -537,7 +528,7 @@ class OutputFile(io.RawIOBase):
         self.url = url
         self.num_bytes = 0
         self._digest = hashlib.sha256()
-        with _explained(url, "create a file"):
+        with _storage_errors(url, "create a file"):
             if is_local(url):
                 self._file: BinaryIO = os.fdopen(_create(_path_of(url)), "wb")
             elif store := _s3(url):
@@ -560,7 +551,7 @@ class OutputFile(io.RawIOBase):
         Raises:
             StorageError: the bytes could not be written.
         """
-        with _explained(self.url, "write a file"):
+        with _storage_errors(self.url, "write a file"):
             self._file.write(data)
         self._digest.update(data)
         size = memoryview(data).nbytes
@@ -568,17 +559,14 @@ class OutputFile(io.RawIOBase):
         return size
 
     def show(self, *, durable: bool = False) -> None:
-        """Let others read what was written so far; object stores show a file only once it is closed.
-
-        Args:
-            durable: wait until the disk has it.
+        """Flush for readers, and fsync if ``durable``; on object stores a file appears only when closed.
 
         Raises:
             StorageError: the bytes could not be written.
         """
         if not is_local(self.url):
             return
-        with _explained(self.url, "write a file"):
+        with _storage_errors(self.url, "write a file"):
             self._file.flush()
             if durable:
                 os.fsync(self._file.fileno())
@@ -593,7 +581,7 @@ class OutputFile(io.RawIOBase):
         if self.closed:
             return
         super().close()
-        with _explained(self.url, "close a file"):
+        with _storage_errors(self.url, "close a file"):
             if is_local(self.url) and not self._file.closed:
                 self._file.flush()
                 os.fsync(self._file.fileno())
@@ -603,7 +591,7 @@ class OutputFile(io.RawIOBase):
         """Close and remove the file."""
         super().close()
         if _s3(self.url):
-            cast("Any", self._file).discard()  # what was sent is no object yet
+            cast("Any", self._file).discard()  # uploaded parts are not an object yet
             return
         with contextlib.suppress(OSError):
             if is_local(self.url):

@@ -18,7 +18,7 @@ Number = int | float
 
 
 class Counters:
-    """Named numbers with one rule of merging each."""
+    """Named counters, merged by sum, maximum or minimum."""
 
     def __init__(self, values: Mapping[str, Number] | None = None) -> None:
         self.values: dict[str, Number] = dict(values or {})
@@ -44,7 +44,7 @@ class Counters:
 
 @dataclass(kw_only=True)
 class Report:
-    """What a job wants a person to see; a list of figures, plain values only.
+    """Figures that a job adds to the report, as plain values.
 
     Every figure is a mapping with ``kind`` and ``title``:
 
@@ -89,26 +89,26 @@ class Report:
     def merge(self, figures: Sequence[Mapping[str, Any]], *, most_rows: int = 200) -> None:
         """Join the figures of another shard to these; at most ``most_rows`` rows or items are kept each."""
         for figure in figures:
-            for mine in self.figures:
-                if (mine["kind"], mine["title"]) == (figure["kind"], figure["title"]):
-                    _join(mine, figure, most_rows)
+            for existing in self.figures:
+                if (existing["kind"], existing["title"]) == (figure["kind"], figure["title"]):
+                    _join(existing, figure, most_rows)
                     break
             else:
                 self.figures.append(json.loads(json.dumps(figure)))
 
 
-def _join(mine: dict[str, Any], other: Mapping[str, Any], most_rows: int) -> None:
-    if mine["kind"] == "series":
+def _join(figure: dict[str, Any], other: Mapping[str, Any], max_rows: int) -> None:
+    if figure["kind"] == "series":
         for label, line in other["lines"].items():
-            mine["lines"].setdefault(label, []).extend(line)
-    elif mine["kind"] == "bars":
-        totals = dict(mine["rows"])
+            figure["lines"].setdefault(label, []).extend(line)
+    elif figure["kind"] == "bars":
+        totals = dict(figure["rows"])
         for label, value in other["rows"]:
             totals[label] = totals.get(label, 0) + value
-        mine["rows"] = [[label, value] for label, value in totals.items()]
+        figure["rows"] = [[label, value] for label, value in totals.items()]
     else:
-        key = "rows" if mine["kind"] == "table" else "items"
-        mine[key] = (mine[key] + list(other[key]))[:most_rows]
+        key = "rows" if figure["kind"] == "table" else "items"
+        figure[key] = (figure[key] + list(other[key]))[:max_rows]
 
 
 class Tracker(Protocol):
@@ -122,7 +122,7 @@ class Tracker(Protocol):
 
 
 class NoTracker:
-    """Receives metrics and forgets them."""
+    """Tracker that discards metrics."""
 
     def log(self, metrics: Mapping[str, Number], *, step: int) -> None:
         """Do nothing."""

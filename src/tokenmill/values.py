@@ -1,10 +1,10 @@
-"""Plain values become frozen dataclasses, and back; entries are found by their dotted names.
+"""Type-checked conversion between plain values and frozen dataclasses; import of entries by dotted name.
 
     plain values ──build──> a frozen dataclass
                  <──plain──
 
-Workers start by the thousand, so this module imports nothing but the standard library; ``config`` puts YAML
-and a stricter check in front of it.
+This is the only type check of configs. Workers start by the thousand, so it needs nothing but the standard
+library; ``config`` adds YAML and overrides.
 
 >>> @dataclass(frozen=True, kw_only=True)
 ... class Sampling:
@@ -38,7 +38,7 @@ _ADDED = "tokenmill.added"
 
 @dataclass(frozen=True)
 class Place:
-    """Where a value stands: file, line or override, and dotted key."""
+    """Location of a value: file, line or override, and dotted key."""
 
     source: str
     """File or other origin."""
@@ -60,7 +60,7 @@ class Place:
 
 
 def nearest(word: str, known: Iterable[str]) -> str:
-    """A sentence that names the closest known word, empty if none is close."""
+    """Hint with the closest known words; empty if none is close."""
     close = difflib.get_close_matches(word, list(known), n=2)
     return f"did you mean {' or '.join(repr(name) for name in close)}?" if close else ""
 
@@ -85,7 +85,7 @@ class ByName:
 
 
 Check = Callable[[Any, Any, Place], Any]
-"""Gives a value of a kind, or raises ConfigError: (kind, value, place) -> value."""
+"""(type, value, place) -> the checked value; raises ConfigError."""
 
 
 # Building
@@ -94,50 +94,54 @@ Check = Callable[[Any, Any, Place], Any]
 def build(cls: type[T], mapping: Mapping[str, Any], where: "str | Place", check: "Check | None" = None) -> T:
     """Build a frozen dataclass from plain values, checked strictly.
 
-    Members of a union of dataclasses are told apart by their field ``kind``, a ``Literal``.
+    Members of a union of dataclasses are distinguished by their field ``kind``, a ``Literal``.
 
     Args:
         cls: a standard dataclass; fields may be plain, dataclasses, unions, tuples and mappings of these.
         mapping: plain values.
         where: source for error messages.
-        check: of values that hold no dataclass; ``fit`` if not given.
+        check: checks values that contain no dataclass; ``check_value`` by default.
 
     Raises:
         ConfigError: unknown key, missing key, wrong type, unknown kind.
     """
     place = where if isinstance(where, Place) else Place(where)
-    return cast("T", _build_value(cls, mapping, place, check or fit))
+    return cast("T", _build_value(cls, mapping, place, check or check_value))
 
 
-def _build_value(kind: Any, value: Any, place: Place, check: Check) -> Any:
-    if dataclasses.is_dataclass(kind):
-        return _build_dataclass(cast("type[Any]", kind), value, place, check)
-    if not _holds_dataclass(kind):
-        return check(kind, value, place)
-    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+def _build_value(hint: Any, value: Any, place: Place, check: Check) -> Any:
+    if dataclasses.is_dataclass(hint):
+        return _build_dataclass(cast("type[Any]", hint), value, place, check)
+    if not _holds_dataclass(hint):
+        return check(hint, value, place)
+    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if origin is typing.Annotated:
         return _build_value(arguments[0], value, place, check)
     if origin in (typing.Union, types.UnionType):
         return _build_union(arguments, value, place, check)
     if issubclass(origin, Mapping):
         if not isinstance(value, Mapping):
-            raise wrong(value, "a mapping", place)
+            raise wrong_value(value, "a mapping", place)
         return {key: _build_value(arguments[1], item, place.at(key), check) for key, item in value.items()}
     if not isinstance(value, list | tuple):
-        raise wrong(value, "a list", place)
-    members = [arguments[0]] * len(value) if arguments[-1] is ... or len(arguments) == 1 else arguments
-    if len(members) != len(value):
-        raise wrong(value, f"{len(members)} items", place)
-    items = [
-        _build_value(member, item, place.at(index), check)
-        for index, (member, item) in enumerate(zip(members, value, strict=True))
-    ]
+        raise wrong_value(value, "a list", place)
+    items = [_build_value(*item, check) for item in _typed_items(arguments, value, place)]
     return items if origin is list else tuple(items)
 
 
+def _typed_items(
+    arguments: Sequence[Any], value: Sequence[Any], place: Place
+) -> list[tuple[Any, Any, Place]]:
+    """Type, value and place of each item of a list or tuple with these type arguments."""
+    hints = [arguments[0]] * len(value) if len(arguments) == 1 or arguments[-1] is ... else arguments
+    if len(hints) != len(value):
+        raise wrong_value(value, f"{len(hints)} items", place)
+    return [(hints[index], item, place.at(index)) for index, item in enumerate(value)]
+
+
 @functools.lru_cache(maxsize=1024)
-def _holds_dataclass(kind: Any) -> bool:
-    return any(dataclasses.is_dataclass(part) or _holds_dataclass(part) for part in typing.get_args(kind))
+def _holds_dataclass(hint: Any) -> bool:
+    return any(dataclasses.is_dataclass(part) or _holds_dataclass(part) for part in typing.get_args(hint))
 
 
 @functools.lru_cache(maxsize=1024)
@@ -148,8 +152,8 @@ def _hints(cls: type[Any]) -> Mapping[str, Any]:
 
 def _build_dataclass(cls: type[Any], value: Any, place: Place, check: Check) -> Any:
     if not isinstance(value, Mapping):
-        raise wrong(value, f"a mapping of {cls.__name__}", place)
-    kinds = _hints(cast("Any", cls))
+        raise wrong_value(value, f"a mapping of {cls.__name__}", place)
+    hints = _hints(cast("Any", cls))
     known = {item.name: item for item in dataclasses.fields(cls) if item.init}
     for key in value:
         if key not in known:
@@ -157,8 +161,10 @@ def _build_dataclass(cls: type[Any], value: Any, place: Place, check: Check) -> 
     for name, item in known.items():
         no_default = item.default is dataclasses.MISSING and item.default_factory is dataclasses.MISSING
         if no_default and name not in value:
-            raise ConfigError(f"the key {name!r} is missing", where=str(place), expected=_words(kinds[name]))
-    arguments = {key: _build_value(kinds[key], item, place.at(key), check) for key, item in value.items()}
+            raise ConfigError(
+                f"the key {name!r} is missing", where=str(place), expected=_describe(hints[name])
+            )
+    arguments = {key: _build_value(hints[key], item, place.at(key), check) for key, item in value.items()}
     try:
         return cls(**arguments)
     except ConfigError as error:
@@ -168,7 +174,7 @@ def _build_dataclass(cls: type[Any], value: Any, place: Place, check: Check) -> 
             fix = fix.replace("jobs.JOB.", f"jobs.{place.path[1]}.")
         raise ConfigError(error.what, where=inner, expected=error.expected, got=error.got, fix=fix) from error
     except ValueError as error:
-        raise ConfigError("the values do not go together", where=str(place), got=str(error)) from error
+        raise ConfigError("the values are inconsistent", where=str(place), got=str(error)) from error
 
 
 def _build_union(members: Sequence[Any], value: Any, place: Place, check: Check) -> Any:
@@ -181,7 +187,7 @@ def _build_union(members: Sequence[Any], value: Any, place: Place, check: Check)
         return _build_dataclass(_member(classes, by_name, value, place), value, place, check)
     rest = [member for member in members if member not in classes and member is not type(None)]
     if not rest:
-        raise wrong(value, f"a mapping of {' or '.join(item.__name__ for item in classes)}", place)
+        raise wrong_value(value, f"a mapping of {' or '.join(item.__name__ for item in classes)}", place)
     return _build_value(typing.Union[tuple(rest)], value, place, check)  # noqa: UP007 - a union made at run time
 
 
@@ -214,21 +220,21 @@ _EXPECTED = {
 }
 
 
-def _words(kind: Any) -> str:
+def _describe(hint: Any) -> str:
     """A type in words, for ``expected`` of an error."""
-    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if origin is typing.Literal:
         *others, last = map(repr, arguments)
         return f"{', '.join(others)} or {last}" if others else last
     if origin in (typing.Union, types.UnionType):
-        return " or ".join(map(_words, arguments))
+        return " or ".join(map(_describe, arguments))
     if isinstance(origin, type):
         return "a mapping" if issubclass(origin, Mapping) else "a list"
-    return _EXPECTED.get(kind) or str(getattr(kind, "__name__", kind))
+    return _EXPECTED.get(hint) or str(getattr(hint, "__name__", hint))
 
 
-def wrong(value: Any, expected: str, place: Place, fix: str = "") -> ConfigError:
-    """The error for a value of a wrong kind."""
+def wrong_value(value: Any, expected: str, place: Place, fix: str = "") -> ConfigError:
+    """Error for a value of the wrong type."""
     key = place.path[-1] if place.path else "value"
     text = repr(value)
     shown = text if len(text) <= 120 else f"{text[:117]}..."
@@ -236,66 +242,57 @@ def wrong(value: Any, expected: str, place: Place, fix: str = "") -> ConfigError
     return ConfigError(f"wrong value for {key!r}", where=str(place), expected=expected, got=got, fix=fix)
 
 
-def fit(kind: Any, value: Any, place: Place) -> Any:
-    """Check a value that holds no dataclass: text, numbers, truth, null, literals, lists, mappings of these.
+def check_value(kind: Any, value: Any, place: Place) -> Any:
+    """Check a value without dataclasses against the type ``kind``: scalars, literals, lists, mappings.
 
     Raises:
-        ConfigError: the value is of another kind.
+        ConfigError: the value has another type.
     """
     origin, arguments = typing.get_origin(kind), typing.get_args(kind)
     fix = ""
     if origin in (typing.Union, types.UnionType):
-        return _fit_union(arguments, value, place)
+        return _check_union(arguments, value, place)
     if origin is typing.Annotated:
-        return fit(arguments[0], value, place)
+        return check_value(arguments[0], value, place)
     if origin is typing.Literal:
-        known = any(value == word and type(value) is type(word) for word in arguments)
-        fix = "" if known else nearest(str(value), map(str, arguments))
+        is_valid = any(value == word and type(value) is type(word) for word in arguments)
+        fix = "" if is_valid else nearest(str(value), map(str, arguments))
     elif isinstance(origin, type) and issubclass(origin, Mapping) and isinstance(value, Mapping):
         return {
-            _fit_key(arguments[0], key, place): fit(arguments[1], item, place.at(str(key)))
+            _check_key(arguments[0], key, place): check_value(arguments[1], item, place.at(str(key)))
             for key, item in value.items()
         }
     elif origin in (tuple, list, Sequence) and isinstance(value, list | tuple):
-        return _fit_items(origin, arguments, value, place)
+        items = [check_value(*item) for item in _typed_items(arguments, value, place)]
+        return tuple(items) if origin is tuple else items
     elif kind is float and type(value) is int:
         return float(value)
     else:
-        known = kind is Any or (isinstance(kind, type) and type(value) is kind)
-    if not known:
-        raise wrong(value, _words(kind), place, fix)
+        is_valid = kind is Any or (isinstance(kind, type) and type(value) is kind)
+    if not is_valid:
+        raise wrong_value(value, _describe(kind), place, fix)
     return value
 
 
-def _fit_key(kind: Any, key: Any, place: Place) -> Any:
+def _check_key(hint: Any, key: Any, place: Place) -> Any:
     """A key of a mapping: text, or a number, which JSON keeps as text."""
-    if kind is str:
+    if hint is str:
         return str(key)
-    return fit(kind, int(key) if kind is int and isinstance(key, str) and key.isdecimal() else key, place)
+    return check_value(
+        hint, int(key) if hint is int and isinstance(key, str) and key.isdecimal() else key, place
+    )
 
 
-def _fit_union(members: Sequence[Any], value: Any, place: Place) -> Any:
+def _check_union(members: Sequence[Any], value: Any, place: Place) -> Any:
     if type(value) in members:
         return value
     for member in members:
         try:
-            return fit(member, value, place)
+            return check_value(member, value, place)
         except ConfigError as error:
             if error.where != str(place):  # a value inside a list or a mapping that is otherwise right
                 raise
-    raise wrong(value, " or ".join(map(_words, members)), place)
-
-
-def _fit_items(origin: Any, arguments: Sequence[Any], value: Sequence[Any], place: Place) -> Any:
-    same = len(arguments) == 1 or arguments[-1] is ...
-    members = [arguments[0]] * len(value) if same else arguments
-    if len(members) != len(value):
-        raise wrong(value, f"{len(members)} items", place)
-    items = [
-        fit(member, item, place.at(index))
-        for index, (member, item) in enumerate(zip(members, value, strict=True))
-    ]
-    return tuple(items) if origin is tuple else items
+    raise wrong_value(value, " or ".join(map(_describe, members)), place)
 
 
 def added(default: T) -> T:
@@ -310,10 +307,10 @@ def added(default: T) -> T:
 def plain(value: Any) -> Any:
     """Plain mappings, lists, text and numbers of a dataclass; the inverse of ``build``."""
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        found = ((item, getattr(value, item.name)) for item in dataclasses.fields(value))
+        pairs = ((item, getattr(value, item.name)) for item in dataclasses.fields(value))
         return {
             item.name: plain(inner)
-            for item, inner in found
+            for item, inner in pairs
             if item.init and not (_ADDED in item.metadata and inner == item.default)
         }
     if isinstance(value, Mapping):
@@ -331,16 +328,16 @@ def missing_package(package: str, entry: str) -> MissingExtraError:
     import importlib.metadata  # seldom needed
 
     for requirement in importlib.metadata.requires("tokenmill") or []:
-        found = re.match(r"([\w.-]+).*extra == ['\"](\w+)['\"]", requirement)
-        if found and found[1].replace("-", "_").lower() == package.split(".", maxsplit=1)[0].lower():
-            return MissingExtraError.of(package, found[2], entry)
+        match = re.match(r"([\w.-]+).*extra == ['\"](\w+)['\"]", requirement)
+        if match and match[1].replace("-", "_").lower() == package.split(".", maxsplit=1)[0].lower():
+            return MissingExtraError.of(package, match[2], entry)
     return MissingExtraError(
         f"the package {package} is not installed", where=entry, fix=f"pip install {package}"
     )
 
 
 def near_module(name: str) -> str:
-    """A sentence that names the closest module beside one that is not there."""
+    """Hint with the closest sibling of a missing module."""
     parent, _, last = name.rpartition(".")
     if not parent:
         return nearest(last, ["tokenmill"])
@@ -356,7 +353,7 @@ def _path_hint(module: str) -> str:
 def load_entry(
     entry: str, where: str = "", missing: Callable[[str, str], MissingExtraError] = missing_package
 ) -> tuple[Callable[..., None], type[Any]]:
-    """Import an entry; give the function and the dataclass that annotates its first parameter.
+    """Import an entry; return the function and the dataclass that annotates its first parameter.
 
     Args:
         entry: dotted name.

@@ -44,16 +44,16 @@ def test_what_waits_and_why(folders, tmp_path, monkeypatch):
     slurm = Slurm()
     monkeypatch.setattr(queue, "make_executor", lambda placement: slurm)
     seen = Queue(str(tmp_path / "run"))
-    assert seen.words() == {}
-    assert seen.goes_on()
-    assert seen.words() == {"upper": "3 queued (Priority)", "count": "1 queued (Resources)"}
-    seen.goes_on()
+    assert seen.pending() == {}
+    assert seen.is_active()
+    assert seen.pending() == {"upper": "3 queued (Priority)", "count": "1 queued (Resources)"}
+    seen.is_active()
     assert slurm.asked == 1  # the controller is asked seldom
     complete(folders["upper"])
     slurm.answers = (set(), {})
-    monkeypatch.setattr(queue, "_LEAST_SECONDS", 0.0)
-    assert not seen.goes_on()
-    assert seen.words() == {}
+    monkeypatch.setattr(queue, "_MIN_SECONDS", 0.0)
+    assert not seen.is_active()
+    assert seen.pending() == {}
     assert slurm.launches == ["bbbbbbbb"]
 
 
@@ -62,19 +62,19 @@ def test_a_queue_that_does_not_answer_may_hold_something(folders, tmp_path, monk
     slurm.answers = (None, None)
     monkeypatch.setattr(queue, "make_executor", lambda placement: slurm)
     seen = Queue(str(tmp_path / "run"))
-    assert seen.goes_on()
-    assert seen.words() == {}
+    assert seen.is_active()
+    assert seen.pending() == {}
 
 
 def test_where_there_is_no_slurm_the_folder_tells(folders, tmp_path):
     seen = Queue(str(tmp_path / "run"))  # and the site's file is not there either
-    assert seen.goes_on()
+    assert seen.is_active()
     for folder in folders.values():
         complete(folder)
-    assert not seen.goes_on()
+    assert not seen.is_active()
 
 
 def test_processes_end_with_their_driver(folders, tmp_path):
     value = {"executor": "processes", "site": "", "workers": 2}
     storage.write_atomic(str(tmp_path / "run" / "placement.json"), storage.dump_json(value))
-    assert not Queue(str(tmp_path / "run")).goes_on()
+    assert not Queue(str(tmp_path / "run")).is_active()

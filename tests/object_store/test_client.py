@@ -53,7 +53,9 @@ def test_there_is_an_end_to_patience(s3_proxy: Any, s3_url: str, monkeypatch: py
     ticks = itertools.count(step=0.1)  # a busy machine would be late after its first try
     monkeypatch.setattr(client, "time", SimpleNamespace(monotonic=lambda: next(ticks)))
     s3_proxy.force(*["refused"] * 500)
-    with pytest.raises(StorageError, match=r"(?s)did not do what was asked.*x\.json.*tries.*spoiled.*resume"):
+    with pytest.raises(
+        StorageError, match=r"(?s)did not complete a request.*x\.json.*tries.*spoiled.*resume"
+    ):
         store.read(f"{s3_url}/x.json")
     assert store.client.counts()["get"] > 2
 

@@ -73,7 +73,7 @@ def test_settings_of_s3fs_reach_the_store(s3_base, monkeypatch):
             file.write(bytes(size))
         assert keys.items() <= store.head(f"{s3_base}/{size}").items()
         assert store.read(f"{s3_base}/{size}") == bytes(size)
-    assert client._settings(store.client._connected(), "list_objects_v2") == {"RequestPayer": "requester"}
+    assert client._settings(store.client._connect(), "list_objects_v2") == {"RequestPayer": "requester"}
 
 
 @pytest.mark.parametrize(
@@ -88,4 +88,4 @@ def test_settings_of_s3fs_reach_the_store(s3_base, monkeypatch):
 def test_causes_of_a_403(code, message, cause):
     answer = {"Error": {"Code": code, "Message": message}, "ResponseMetadata": {"HTTPStatusCode": 403}}
     with pytest.raises(PermissionError, match=cause):
-        client._raise_judged(botocore.exceptions.ClientError(answer, "GetObject"), "s3://bucket/key")
+        client._raise_classified(botocore.exceptions.ClientError(answer, "GetObject"), "s3://bucket/key")

@@ -87,10 +87,10 @@ def test_a_log_that_comes_late(folder):
 def test_the_command_for_a_shell(folder):
     record = ledgers.attempt(folder, 0, "aaaaaaaa-0", "running", scheduler_id="123_4")
     assert attach.slurm_task(folder, record) == "123_4"
-    words = attach.shell_command(attach.own_id("123_4", " 127\n"), record)
+    words = attach.shell_command(attach.raw_job_id("123_4", " 127\n"), record)
     assert words == ["srun", "--overlap", "--jobid=127", "--nodelist=n7", "--pty", "bash"]
     with pytest.raises(InputError, match="has left the queue"):
-        attach.own_id("123_4", "\n")
+        attach.raw_job_id("123_4", "\n")
 
 
 def test_no_shell_without_slurm(folder):

@@ -8,7 +8,7 @@ from ledgers import attempt, launch, make_run
 
 from tokenmill import storage
 from tokenmill.operations import cost
-from tokenmill.operations.cost import Account, Prices, usage_of
+from tokenmill.operations.cost import Prices, UsageTracker, usage_of
 
 
 @pytest.fixture
@@ -28,7 +28,7 @@ def test_a_task_is_asked_from_its_first_sign_of_life_to_its_last(folder):
     tried(folder, 0, "done", cpu_seconds=7.0, max_rss_bytes=5_000)
     tried(folder, 1, "done", started=1020.0, ended=1030.0, cpu_seconds=2.0, max_rss_bytes=3_000)
     tried(folder, 2, "done", task=1)
-    usage = Account(folder, Prices(core_hour=36.0)).look()
+    usage = UsageTracker(folder, Prices(core_hour=36.0)).poll()
     assert usage.task_seconds == 40.0  # 30 of task 0, 10 of task 1
     assert usage.attempt_seconds == 30.0
     assert usage.core_hours == pytest.approx(40 / 3600)
@@ -42,19 +42,19 @@ def test_heartbeats_know_of_idle_time(folder):
     tried(folder, 0, "done")
     beat = {"task": 0, "state": "ended", "uptime_seconds": 55.0, "rss_bytes": 9_000, "number": 3}
     storage.write_atomic(folder.at("heartbeats", "aaaaaaaa", "0.json"), storage.dump_json(beat))
-    account = Account(folder)
-    for usage in (account.look(), account.look(), usage_of(folder, folder.attempts(), Prices())):
+    account = UsageTracker(folder)
+    for usage in (account.poll(), account.poll(), usage_of(folder, folder.attempts(), Prices())):
         assert (usage.task_seconds, usage.max_rss_bytes, usage.tasks) == (55.0, 9_000, 1)
 
 
 def test_very_many_tasks_are_looked_at_in_turn(folder, monkeypatch):
-    monkeypatch.setattr(cost, "_MOST_BEATS", 3)
-    account = Account(folder)
+    monkeypatch.setattr(cost, "_MAX_HEARTBEATS", 3)
+    account = UsageTracker(folder)
     for seconds, expected in ((10.0, [80.0]), (20.0, [110.0, 140.0, 160.0])):
         for task in range(8):
             beat = {"task": task, "state": "working", "uptime_seconds": seconds}
             storage.write_atomic(folder.at("heartbeats", "aaaaaaaa", f"{task}.json"), storage.dump_json(beat))
-        assert [account.look().task_seconds for _ in expected] == expected
+        assert [account.poll().task_seconds for _ in expected] == expected
 
 
 def test_what_is_wasted(folder):
@@ -63,7 +63,7 @@ def test_what_is_wasted(folder):
     tried(folder, 2, "error", **{"class": "disk"})
     tried(folder, 3, "lost", **{"class": "node"})
     attempt(folder, 3, "aaaaaaaa-x", "forgiven", started=1.0, ended=2.0, seconds=1.0)
-    usage = Account(folder).look()
+    usage = UsageTracker(folder).poll()
     assert usage.wasted_core_hours == pytest.approx(31 / 3600)
     assert usage.attempts == {"done": 1, "late": 1, "error": 1, "lost": 1, "forgiven": 1}
     assert usage.failures == {"disk": 1, "node": 1, "error": 1}
@@ -71,15 +71,15 @@ def test_what_is_wasted(folder):
 
 def test_what_runs_counts_up_to_now_and_is_read_again(folder):
     record = tried(folder, 0, "running", started=time.time() - 100)
-    account = Account(folder)
-    assert 100 <= account.look().task_seconds < 160
-    dead = account.look(alive=False)
+    account = UsageTracker(folder)
+    assert 100 <= account.poll().task_seconds < 160
+    dead = account.poll(alive=False)
     assert dead.task_seconds == 0.0  # nobody knows when it died
     assert (dead.attempts, dead.failures) == ({"lost": 1}, {"lost": 1})
-    assert account.look(alive=False) == dead
+    assert account.poll(alive=False) == dead
     folder.write_attempt(record | {"outcome": "done", "seconds": 5.0})
-    assert account.look().task_seconds == 5.0
-    assert account.look().attempts == {"done": 1}
+    assert account.poll().task_seconds == 5.0
+    assert account.poll().attempts == {"done": 1}
 
 
 def test_an_attempt_that_died_after_its_commit_is_done(folder):
@@ -87,7 +87,7 @@ def test_an_attempt_that_died_after_its_commit_is_done(folder):
     attempt(folder, 0, "aaaaaaaa-0", "running", started=time.time(), task=0)
     attempt(folder, 0, "aaaaaaaa-1", "running", started=time.time(), task=1)
     ledgers.commit(folder, 0, "aaaaaaaa-0", seconds=4.0)
-    usage = Account(folder).look(alive=False)
+    usage = UsageTracker(folder).poll(alive=False)
     assert usage.attempts == {"done": 1, "lost": 1}
     assert (usage.failures, usage.done_seconds) == ({"lost": 1}, 4.0)
     assert usage == usage_of(folder, folder.attempts(), Prices(), alive=False)
@@ -97,8 +97,8 @@ def test_what_runs_never_outlives_its_heartbeat(folder):
     tried(folder, 0, "running", started=time.time() - 1000)
     beat = {"task": 0, "state": "working", "uptime_seconds": 30.0, "shard": 0, "seconds": 20.0}
     storage.write_atomic(folder.at("heartbeats", "aaaaaaaa", "0.json"), storage.dump_json(beat))
-    assert Account(folder).look().task_seconds == 30.0
-    dead = Account(folder).look(alive=False)
+    assert UsageTracker(folder).poll().task_seconds == 30.0
+    dead = UsageTracker(folder).poll(alive=False)
     assert dead.task_seconds == 30.0
     assert dead.wasted_core_hours == pytest.approx(20 / 3600)
 
@@ -106,16 +106,16 @@ def test_what_runs_never_outlives_its_heartbeat(folder):
 def test_records_that_cannot_change_are_read_once(folder, monkeypatch):
     for shard in range(4):
         tried(folder, shard, "done")
-    account = Account(folder)
-    first = account.look()
+    account = UsageTracker(folder)
+    first = account.poll()
     monkeypatch.setattr(storage, "read_json", pytest.fail)
-    assert account.look() == first
+    assert account.poll() == first
 
 
 def test_ranks_of_a_gang_are_tasks_and_one_attempt(folder):
     tried(folder, 0, "done")
     attempt(folder, 0, "aaaaaaaa-0", "done", rank=1, task=0, started=1000.0, seconds=10.0)
-    usage = Account(folder).look()
+    usage = UsageTracker(folder).poll()
     assert (usage.tasks, usage.attempts, usage.task_seconds) == (2, {"done": 1}, 20.0)
 
 

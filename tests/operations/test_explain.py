@@ -59,7 +59,7 @@ def test_waiting_for_parents(run: Path, folders: dict[str, JobFolder]) -> None:
     expected = f"it waits for upper: 1 of 4 shards are done; `tokenmill explain '{run}' upper` says why"
     assert found.sentences[1:] == (expected,)
     folders["upper"].quarantine(3, "ValueError: no")
-    assert "1 of 4 shards are done, 1 set aside, so it will not come by itself" in text_of(run, "count")
+    assert "1 of 4 shards are done, 1 set aside, so it will not complete by itself" in text_of(run, "count")
 
 
 def test_nobody_works(run: Path, folders: dict[str, JobFolder]) -> None:
@@ -68,7 +68,7 @@ def test_nobody_works(run: Path, folders: dict[str, JobFolder]) -> None:
         "waiting",
         (
             "upper is not complete: 0 of 4 shards are done",
-            f"nothing works on the run; `tokenmill resume '{run}'` goes on",
+            f"nothing works on the run; `tokenmill resume '{run}'` continues",
         ),
     )
     assert told(run, "upper/1").sentences[0] == "upper/1 was not taken by a task yet"
@@ -85,7 +85,7 @@ def test_running_with_its_last_words(run: Path, folders: dict[str, JobFolder]) -
     storage.write_atomic(folders["upper"].at("now.json"), storage.dump_json({"shard": 1, "text": "half way"}))
     found = told(run, "upper/1")
     assert found.state == "running"
-    assert found.sentences[0] == "upper/1 is worked on"
+    assert found.sentences[0] == "upper/1 is running"
     pattern = (
         r"attempt aa-1 runs since .* UTC \(1 min 1[5-9] s\) on n7; it says: half way; log: .*00001.aa-1.log"
     )
@@ -100,10 +100,10 @@ def test_running_with_its_last_words(run: Path, folders: dict[str, JobFolder]) -
 def test_lost(run: Path, folders: dict[str, JobFolder]) -> None:
     launch(folders["upper"], "aa")
     attempt(folders["upper"], 1, "aa-1", "running")
-    pattern = r"attempt aa-1 was lost: it began at 2023-11-14 .* on n7, but its launch aa lives no longer.*"
+    pattern = r"attempt aa-1 was lost: it began at 2023-11-14 .* on n7, but its launch aa has ended.*"
     found = told(run, "upper/1")
     assert found.state == "waiting"
-    assert found.sentences[0] == "upper/1 is not done and nobody works on it"
+    assert found.sentences[0] == "upper/1 is not done and no task works on it"
     assert re.fullmatch(pattern, found.sentences[1])
     assert "tokenmill resume" in found.sentences[2]
     assert re.search("shard 1: " + pattern, text_of(run, "upper"))
@@ -123,7 +123,7 @@ def test_failed_and_set_aside(run: Path, folders: dict[str, JobFolder]) -> None:
     attempt(upper, 1, "aa-2", "error", error="ValueError: bad\nline", started=1_700_000_100.0)
     found = told(run, "upper/1")
     assert found.sentences[0].endswith("; it failed 1 time and is set aside after 2")
-    assert "aa-1 failed after 10 s on n7, which a resume has forgiven: ValueError: old" in found.sentences[1]
+    assert "aa-1 failed after 10 s on n7, which a resume has reset: ValueError: old" in found.sentences[1]
     log = upper.log_url(1, "aa-2")
     assert found.sentences[2] == f"attempt aa-2 failed after 10 s on n7: ValueError: bad line; log: {log}"
     attempt(upper, 1, "aa-3", "error", error="ValueError: worse {x}", started=1_700_000_200.0)
@@ -160,7 +160,7 @@ def test_done_late_and_dead_after_the_commit(run: Path, folders: dict[str, JobFo
     assert found.sentences[1].startswith("attempt bb-1 was late: attempt aa-2 had committed the shard before")
     assert found.sentences[2].startswith("attempt bb-2 was lost")
     assert len(found.sentences) == 3
-    assert "aa-1 committed the shard and died before it could say so" in text_of(run, "upper/1")
+    assert "aa-1 committed the shard and died before it could record that" in text_of(run, "upper/1")
     commit(upper, 3, "aa-3", seconds=10.0)
     upper.publish_manifest()
     job = told(run, "upper")

@@ -12,7 +12,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.site import Mail
 from tokenmill.operations import notify
-from tokenmill.operations.notify import Notice, channels, tell
+from tokenmill.operations.notify import Notice, channels, send_all
 
 NOTICE = Notice(
     run="/runs/é 1",
@@ -66,7 +66,7 @@ def server():
 def told(targets, mail=Mail(), redactor=Redactor(), variables=None, notice=NOTICE):  # noqa: B008 - frozen
     lines: list[str] = []
     found = channels(targets, mail, lambda name: (variables or {}).get(name, ""))
-    return tell(found, notice, redactor, lines.append), lines
+    return send_all(found, notice, redactor, lines.append), lines
 
 
 def test_a_webhook_gets_json(server, tmp_path):
@@ -169,8 +169,8 @@ def test_mail_by_smtp(monkeypatch):
 @pytest.mark.parametrize(
     ("target", "message"),
     [
-        ("me@example.org", "unknown way to tell"),
-        ("mailto:me", "unknown way to tell"),
+        ("me@example.org", "unknown notification target"),
+        ("mailto:me", "unknown notification target"),
         ("file:/nowhere/hook", "cannot be read"),
         ("env:NO_SUCH_VARIABLE", "no URL of a webhook"),
         ("env:SCHEME", "no URL of a webhook"),

@@ -76,7 +76,7 @@ def test_it_is_replaced_as_a_whole(tmp_path):
     path = tmp_path / "metrics" / "run.prom"
     watcher = Watcher(str(tmp_path / "run"))
     for _ in range(2):
-        prometheus.write(str(path), "run", watcher.look())
+        prometheus.write(str(path), "run", watcher.poll())
         assert [item.name for item in path.parent.iterdir()] == ["run.prom"]
     families = parsed(path.read_text())
     assert families["tokenmill_cost"].samples[0].value == pytest.approx(10.0)

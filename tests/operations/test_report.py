@@ -17,6 +17,7 @@ from tokenmill.executors.local import LocalExecutor
 from tokenmill.executors.secrets import Redactor
 from tokenmill.html import page, svg, units
 from tokenmill.operations import cost, report
+from tokenmill.operations.report_page import html_page
 from tokenmill.telemetry import Report
 
 HOSTILE = "</style><script>alert('x')</script> & \"quotes\" <img src=x onerror=y>"
@@ -163,7 +164,7 @@ def test_what_it_took_and_cost(recipe, tmp_path):
     assert value["totals"]["usage"]["cost"] == pytest.approx(sum(jobs))
     text = look_at((tmp_path / "run" / "report.html").read_text())
     assert units.price(sum(jobs)) in text
-    assert "What it took" in text
+    assert "Resource usage" in text
     assert "together" in text
 
 
@@ -175,7 +176,7 @@ def test_attempts_that_died_are_failures(tmp_path):
     ledgers.attempt(folder, 2, "aaaaaaaa-2", "done")
 
     def outcomes(*, driven):
-        return [record["outcome"] for record in report.with_losses(folder, folder.attempts(), driven=driven)]
+        return [record["outcome"] for record in report.mark_lost(folder, folder.attempts(), driven=driven)]
 
     assert outcomes(driven=False) == ["running", "lost", "done"]  # the queue may still hold the first
     ledgers.launch(folder, "bbbbbbbb")
@@ -186,9 +187,9 @@ def test_attempts_that_died_are_failures(tmp_path):
     storage.write_atomic(folder.at("manifest.json"), b"{}")
     assert outcomes(driven=True) == ["lost", "lost", "done", "lost"]
     storage.remove(folder.at("manifest.json"))
-    text = page.html_page(report.collect(str(tmp_path / "run")))
+    text = html_page(report.collect(str(tmp_path / "run")))
     assert "oom, attempt aaaaaaaa-1" in text
-    assert "it ended without a word" in text
+    assert "it ended without a message" in text
     assert "failed and lost attempts: 1 oom, 2 lost" in text
 
 
@@ -277,7 +278,7 @@ def test_whatever_a_text_says_it_stays_a_text(recipe, tmp_path):
     value["run"] = {**hostile(value["run"]), "inputs": {HOSTILE: [HOSTILE]}}
     block = {**value["funnel"][0]["blocks"][0], "name": HOSTILE, "dropped": [[HOSTILE, 1]]}
     value["funnel"] = [{**value["funnel"][0], "dropped": [[HOSTILE, 1]], "blocks": [block]}]
-    assert "<script" not in look_at(page.html_page(value))
+    assert "<script" not in look_at(html_page(value))
 
 
 def test_long_things_are_cut(recipe, tmp_path):
@@ -292,7 +293,7 @@ def test_long_things_are_cut(recipe, tmp_path):
     value["jobs"][0]["figures"] = [
         {"kind": "texts", "title": "t", "items": [{"title": "t", "text": "y"}] * 70}
     ]
-    text = look_at(page.html_page(value))
+    text = look_at(html_page(value))
     assert "<summary>56 more</summary>" in text
     assert "and 1,440 more rows" in text
     assert len(text) < 60_000

@@ -181,7 +181,7 @@ def spoil_json(path: Path) -> None:
 
 RECORDS: list[tuple[str, Callable[[Path], None], list[tuple[str, int | None, str]]]] = [
     ("done/00000/00003.json", spoil_json, [("again", 3, "cannot be read")]),
-    ("done/00000/00003.json", Path.unlink, [("again", None, "stands, with 5 of 6 commit records")]),
+    ("done/00000/00003.json", Path.unlink, [("again", None, "exists, with 5 of 6 commit records")]),
     ("manifest.json", spoil_json, [("again", None, "cannot be made or read")]),
     ("plan.jsonl", spoil_json, [("again", None, "cannot be read")]),
     ("plan.jsonl", Path.unlink, [("again", None, "is gone")]),

@@ -18,7 +18,7 @@ from tokenmill.errors import TokenmillError
 
 @dataclass(frozen=True, kw_only=True)
 class Output:
-    """How a command speaks."""
+    """Output options of every command."""
 
     json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False
     quiet: Annotated[bool, typer.Option("--quiet", help="Print as little as possible.")] = False
@@ -39,16 +39,14 @@ app = typer.Typer(
     add_completion=False,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
-    context_settings={"max_content_width": 120},  # help of a verb is a sentence; 80 columns would cut most
+    context_settings={"max_content_width": 120},  # a command's help is a sentence; 80 columns would cut most
 )
 
 
 def command(function: Callable[..., None], group: typer.Typer = app) -> Callable[..., None]:
-    """Make a command: its groups of options become options, its errors one block on stderr.
+    """Register a function as a command of ``group``; its docstring is the help.
 
-    Args:
-        function: what it does; its docstring is its help.
-        group: what it is a verb of.
+    Dataclass parameters are flattened into options, and errors are printed as one block on stderr.
     """
     parameters = inspect.signature(function).parameters
     groups: dict[str, Any] = {
@@ -63,21 +61,21 @@ def command(function: Callable[..., None], group: typer.Typer = app) -> Callable
             for item in fields(cls)
         ]
 
-    def spoken(**values: Any) -> None:
+    def wrapper(**values: Any) -> None:
         for key, cls in groups.items():
             values[key] = cls(**{item.name: values.pop(item.name) for item in fields(cls)})
-        with errors_shown(values["output"].debug):
+        with show_errors(values["output"].debug):
             function(**values)
 
-    spoken.__name__, spoken.__doc__ = function.__name__, function.__doc__
-    spoken.__annotations__ = {item.name: item.annotation for item in flat}
-    spoken.__dict__["__signature__"] = inspect.Signature(flat)  # typer reads options from it
-    group.command()(spoken)
+    wrapper.__name__, wrapper.__doc__ = function.__name__, function.__doc__
+    wrapper.__annotations__ = {item.name: item.annotation for item in flat}
+    wrapper.__dict__["__signature__"] = inspect.Signature(flat)  # typer reads options from it
+    group.command()(wrapper)
     return function
 
 
 @contextlib.contextmanager
-def errors_shown(debug: bool) -> Iterator[None]:
+def show_errors(debug: bool) -> Iterator[None]:
     """Print an error as one block and exit; no traceback unless it is asked for."""
     try:
         yield
@@ -85,8 +83,8 @@ def errors_shown(debug: bool) -> Iterator[None]:
         raise
     except KeyboardInterrupt:
         print(
-            "interrupted; the same command or `tokenmill resume RUN` continues. Tasks in SLURM's queue go on "
-            "by themselves; `tokenmill cancel` ends them",
+            "interrupted; the same command or `tokenmill resume RUN` continues. Tasks in SLURM's queue keep "
+            "running; `tokenmill cancel` ends them",
             file=sys.stderr,
         )
         raise typer.Exit(130) from None
@@ -100,29 +98,27 @@ def errors_shown(debug: bool) -> Iterator[None]:
         if isinstance(error, TokenmillError):
             message = str(error)
         else:
-            message = (
-                f"{type(error).__name__}: {error}\n  fix: this is not foreseen; --debug shows where it is"
-            )
+            message = f"{type(error).__name__}: {error}\n  fix: this is unexpected; --debug shows where it is"
         print(f"error: {message}", file=sys.stderr)
         raise typer.Exit(1) from None
 
 
 RecipeArgument = Annotated[str, typer.Argument(help="A recipe file, or the name of one in configs/recipes.")]
 RunArgument = Annotated[str, typer.Argument(help="Folder of the run.")]
-RunOption = Annotated[str, typer.Option("--run-dir", help="Folder of the run; new, or to go on with.")]
+RunOption = Annotated[str, typer.Option("--run-dir", help="Folder of the run; new, or to continue.")]
 DetachOption = Annotated[bool, typer.Option("--detach", help="Submit to SLURM and return.")]
 ControllerOption = Annotated[
     str,
     typer.Option(
         "--controller",
         metavar="KIND",
-        help="Who drives on SLURM: this process; a job that submits its successor (job); "
-        "or nobody but a short job after the end of all that is queued (gate).",
+        help="Driver on SLURM: this process (process), a job that submits its successor (job), "
+        "or a short job that runs after everything queued has ended (gate).",
     ),
 ]
 SetOption = Annotated[
     list[str] | None,
-    typer.Option("--set", metavar="KEY=VALUE", help="Override a value by dotted path; may come often."),
+    typer.Option("--set", metavar="KEY=VALUE", help="Override a value by dotted path; repeatable."),
 ]
 
 

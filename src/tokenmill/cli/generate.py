@@ -1,4 +1,4 @@
-"""Verbs that ask a model: generate and chat."""
+"""``tokenmill generate``, and the options that it shares with ``chat`` and ``serve``."""
 
 import contextlib
 import json
@@ -16,7 +16,7 @@ import typer
 
 from tokenmill.cli.command import Output, command
 from tokenmill.data.formats.text_encoding import form_of
-from tokenmill.errors import ConfigError, InputError, TokenmillError
+from tokenmill.errors import InputError
 from tokenmill.inference.batching import Batcher, Draft, GrowingText, TextRequest
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.drafts import load_draft
@@ -37,27 +37,22 @@ SMALL_MODEL = 20_000_000
 """Parameters below which threads wait for each other longer than they compute."""
 _HEAD_BYTES = 4096
 _NOTICE_SECONDS = 4
-_HELP = "/reset begins anew, /exit or Ctrl-D ends, Ctrl-C stops an answer"
 
 
 @dataclass(frozen=True, kw_only=True)
-class ModelOptions:
-    """Options of the model."""
+class ModelLoadOptions:
+    """Options for loading a model."""
 
-    tokenizer: Annotated[str, typer.Option("--tokenizer", metavar="FILE", help="Instead of its own.")] = ""
-    device: Annotated[str, typer.Option("--device", help="cpu or cuda; by default cuda if there is one.")] = (
-        ""
-    )
+    tokenizer: Annotated[str, typer.Option("--tokenizer", metavar="FILE", help="Another tokenizer.")] = ""
+    device: Annotated[str, typer.Option("--device", help="cpu or cuda; by default cuda if available.")] = ""
     dtype: Annotated[str, typer.Option("--dtype", help="float32 or bfloat16; by default by device.")] = ""
-    weights: Annotated[
-        str, typer.Option("--weights", help="Keep weights in few bits: int8, int4 or nf4.")
-    ] = ""
+    weights: Annotated[str, typer.Option("--weights", help="Quantize weights: int8, int4 or nf4.")] = ""
     compile: Annotated[
         bool, typer.Option("--compile", help="Decode by torch.compile, with CUDA graphs on a GPU.")
     ] = False
     cache_tokens: Annotated[
         int,
-        typer.Option("--cache-tokens", min=0, help="Tokens of all texts in memory; by default by device."),
+        typer.Option("--cache-tokens", min=0, help="KV cache size in tokens; by default by device."),
     ] = 0
     threads: Annotated[
         int, typer.Option("--threads", help="CPU threads; by default all, or 1 for a small model.")
@@ -67,16 +62,16 @@ class ModelOptions:
         typer.Option(
             "--draft",
             metavar="MODEL",
-            help="Guess tokens: ngram, by what the text repeats; a smaller model with the same tokenizer; "
+            help="Speculative decoding: ngram (prompt lookup), a smaller model with the same tokenizer, "
             "or Medusa heads.",
         ),
     ] = ""
-    draft_tokens: Annotated[int, typer.Option("--draft-tokens", min=1, help="Most guesses at once.")] = 4
+    draft_tokens: Annotated[int, typer.Option("--draft-tokens", min=1, help="Maximum draft length.")] = 4
     typical_acceptance: Annotated[
         bool,
         typer.Option(
             "--typical-acceptance",
-            help="Accept every guess of Medusa heads that is likely enough. Not lossless: texts change.",
+            help="Accept every Medusa draft token that is likely enough. Not lossless: outputs change.",
         ),
     ] = False
 
@@ -87,7 +82,7 @@ class ModelOptions:
         return load_draft(self.draft, self.draft_tokens, model, is_typical=self.typical_acceptance)
 
     def load(self, place: str) -> LoadedModel:
-        """The model, ready to answer."""
+        """Load the model at ``place`` and set the number of CPU threads."""
         device = self.device or ("cuda" if torch.cuda.is_available() else "cpu")
         dtype = self.dtype or ("float32" if device == "cpu" else "bfloat16")
         torch.set_num_threads(self.threads or len(os.sched_getaffinity(0)))
@@ -103,21 +98,23 @@ class ModelOptions:
             torch.set_num_threads(1)
         return loaded
 
+    def make_batcher(self, model: LoadedModel) -> Batcher:
+        """Batcher for a model and its draft."""
+        draft = self.load_draft(model)
+        with compile_notice():
+            return Batcher(model.engine, draft=draft)
+
 
 @dataclass(frozen=True, kw_only=True)
 class TextOptions:
-    """Options of the texts."""
+    """Sampling and stopping options."""
 
-    max_new_tokens: Annotated[int, typer.Option("--max-new-tokens", min=1, help="Most tokens of a text.")] = (
-        512
-    )
+    max_new_tokens: Annotated[int, typer.Option("--max-new-tokens", min=1, help="Output token limit.")] = 512
     temperature: Annotated[float, typer.Option("--temperature", help="0 takes the likeliest token.")] = 0.0
-    top_k: Annotated[int, typer.Option("--top-k", help="Likeliest tokens that are kept; 0: all.")] = 0
-    top_p: Annotated[float, typer.Option("--top-p", help="Probability that the kept tokens reach.")] = 1.0
-    seed: Annotated[int, typer.Option("--seed", help="Seed of the draws.")] = 0
-    stop: Annotated[
-        list[str] | None, typer.Option("--stop", help="Text that ends a text; may come often.")
-    ] = None
+    top_k: Annotated[int, typer.Option("--top-k", help="Keep the k likeliest tokens; 0: all.")] = 0
+    top_p: Annotated[float, typer.Option("--top-p", help="Probability mass of the kept tokens.")] = 1.0
+    seed: Annotated[int, typer.Option("--seed", help="Sampling seed.")] = 0
+    stop: Annotated[list[str] | None, typer.Option("--stop", help="Stop sequence; repeatable.")] = None
 
     def request(self, model: LoadedModel, name: str, prompt: str | Conversation) -> TextRequest:
         """The request for a prompt."""
@@ -136,7 +133,7 @@ class TextOptions:
 
 @contextlib.contextmanager
 def compile_notice() -> Iterator[None]:
-    """Say that kernels are being compiled, if the start of an engine takes long."""
+    """Print a notice that kernels are being compiled, if the start of an engine takes long."""
     text = "compiling kernels for this machine; later starts are faster"
     timer = threading.Timer(_NOTICE_SECONDS, print, [text], {"file": sys.stderr})
     timer.start()
@@ -150,7 +147,7 @@ def compile_notice() -> Iterator[None]:
 def generate(
     model: ModelArgument,
     prompts: Annotated[
-        list[str] | None, typer.Argument(metavar="[PROMPT]...", help="Texts to go on with; else stdin.")
+        list[str] | None, typer.Argument(metavar="[PROMPT]...", help="Texts to continue; else stdin.")
     ] = None,
     file: Annotated[
         str,
@@ -160,109 +157,55 @@ def generate(
         bool, typer.Option("--chat", help="Answer prompts by the model's chat template.")
     ] = False,
     *,
-    model_options: ModelOptions,
+    model_options: ModelLoadOptions,
     text_options: TextOptions,
     output: Output,
 ) -> None:
-    """Let a model go on with texts, or answer them."""
-    asked: list[str | Conversation] = list(prompts or _read_prompts(file))
+    """Continue or answer prompts with a model."""
+    inputs: list[str | Conversation] = list(prompts or _read_prompts(file))
     if chat:
-        asked = [_message(prompt) if isinstance(prompt, str) else prompt for prompt in asked]
+        inputs = [_message(prompt) if isinstance(prompt, str) else prompt for prompt in inputs]
     loaded = model_options.load(model)
-    draft = model_options.load_draft(loaded)
-    with compile_notice():
-        batcher = Batcher(loaded.engine, draft=draft)
-    texts = [batcher.add(text_options.request(loaded, str(place), each)) for place, each in enumerate(asked)]
+    batcher = model_options.make_batcher(loaded)
+    texts = [batcher.add(text_options.request(loaded, str(index), each)) for index, each in enumerate(inputs)]
     if len(texts) == 1 and not (output.json or output.quiet):
-        if sys.stdout.isatty() and isinstance(asked[0], str):
-            print(asked[0], end="", flush=True)
-        for piece in _pieces(batcher, texts[0], loaded, text_options.stop or ()):
+        if sys.stdout.isatty() and isinstance(inputs[0], str):
+            print(inputs[0], end="", flush=True)
+        for piece in stream_text(batcher, texts[0], loaded, text_options.stop or ()):
             print(piece, end="", flush=True)
         print()
         _print_accepted(batcher, model_options)
         return
     while batcher.num_waiting or batcher.num_growing:
         batcher.step()
-    found = [
+    results = [
         {
             "prompt": prompt,
-            "text": _whole(loaded, text, text_options.stop or ()),
+            "text": _decode(loaded, text, text_options.stop or ()),
             "finish_reason": text.finish_reason,
         }
-        for prompt, text in zip(asked, texts, strict=True)
+        for prompt, text in zip(inputs, texts, strict=True)
     ]
-    quiet = "\n".join(str(item["text"]) for item in found)
-    output.show(found, lambda: _print_all(found), quiet=quiet)
+    quiet = "\n".join(str(item["text"]) for item in results)
+    output.show(results, lambda: _print_all(results), quiet=quiet)
     _print_accepted(batcher, model_options)
 
 
-@command
-def chat(
-    model: ModelArgument,
-    system: Annotated[str, typer.Option("--system", help="System message before the first turn.")] = "",
-    *,
-    model_options: ModelOptions,
-    text_options: TextOptions,
-    output: Output,
-) -> None:
-    """Talk to a model in the terminal."""
-    loaded = model_options.load(model)
-    if not loaded.tokenizer.special.chat_template:
-        raise ConfigError(
-            "the model has no chat template, so that it cannot take turns",
-            where=model,
-            fix=f"tokenmill generate {model} 'The beginning of a text'",
-        )
-    draft = model_options.load_draft(loaded)
-    with compile_notice():
-        batcher = Batcher(loaded.engine, draft=draft)
-    first = [{"role": "system", "content": system}] if system else []
-    history: list[dict[str, str]] = list(first)
-    print(f"{loaded.name}: {_HELP}", file=sys.stderr)
-    while (said := _line()) is not None and said != "/exit":
-        if said == "/reset":
-            history = list(first)
-            continue
-        if not said:
-            continue
-        history.append({"role": "user", "content": said})
-        try:
-            text = batcher.add(text_options.request(loaded, str(len(history)), history))
-        except TokenmillError as error:  # the talk is too long, or a character means nothing
-            print(f"error: {error}\n  /reset begins anew", file=sys.stderr)
-            history.pop()
-            continue
-        history.append(
-            {"role": "assistant", "content": _answer(batcher, text, loaded, text_options.stop or ())}
-        )
-
-
-def _answer(batcher: Batcher, text: GrowingText, model: LoadedModel, stops: Sequence[str]) -> str:
-    """Print an answer while it grows; Ctrl-C ends it."""
-    said = ""
-    try:
-        for piece in _pieces(batcher, text, model, stops):
-            print(piece, end="", flush=True)
-            said += piece
-    except KeyboardInterrupt:
-        batcher.cancel(text)
-    print()
-    return said
-
-
-def _pieces(batcher: Batcher, text: GrowingText, model: LoadedModel, stops: Sequence[str]) -> Iterator[str]:
-    """Pieces of a text as they come."""
+def stream_text(
+    batcher: Batcher, text: GrowingText, model: LoadedModel, stops: Sequence[str]
+) -> Iterator[str]:
+    """Step the batcher and yield pieces of the text as they are generated."""
     stream = TextStream(model.tokenizer, stops)
-    num_given = 0
+    num_streamed = 0
     while not text.finish_reason:
         batcher.step()
-        for token in text.ids[num_given:]:
+        for token in text.ids[num_streamed:]:
             yield stream.add(token)
-        num_given = len(text.ids)
+        num_streamed = len(text.ids)
     yield stream.finish()
 
 
-def _whole(model: LoadedModel, text: GrowingText, stops: Sequence[str]) -> str:
+def _decode(model: LoadedModel, text: GrowingText, stops: Sequence[str]) -> str:
     stream = TextStream(model.tokenizer, stops)
     for token in text.ids:
         stream.add(token)
@@ -270,16 +213,8 @@ def _whole(model: LoadedModel, text: GrowingText, stops: Sequence[str]) -> str:
     return stream.text
 
 
-def _line() -> str | None:
-    """The next line that is typed; None at the end of the input."""
-    try:
-        return input("> " if sys.stdin.isatty() else "").strip()
-    except EOFError:
-        return None
-
-
-def _print_accepted(batcher: Batcher, options: ModelOptions) -> None:
-    """Say how often the draft guessed right, if there is one."""
+def _print_accepted(batcher: Batcher, options: ModelLoadOptions) -> None:
+    """Print the draft's accepted tokens per step, if there is a draft."""
     if options.draft and batcher.num_steps:
         accepted = batcher.num_guessed / batcher.num_steps
         print(f"draft: {accepted:.2f} accepted tokens a step, {1 + accepted:.2f} in all", file=sys.stderr)
@@ -335,7 +270,7 @@ def _prompt_of(line: str, where: str) -> str | Conversation:
         ) from error
 
 
-def _print_all(found: Sequence[dict[str, Any]]) -> None:
-    for item in found:
+def _print_all(results: Sequence[dict[str, Any]]) -> None:
+    for item in results:
         prompt = item["prompt"] if isinstance(item["prompt"], str) else item["prompt"][-1]["content"]
         print(f"--- {prompt}\n{item['text']}\n")

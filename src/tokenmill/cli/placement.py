@@ -1,4 +1,4 @@
-"""Where tasks run: the options, the executor that they name, and what a run remembers of them."""
+"""Executor options, the executor that they select, and their copy in the run folder."""
 
 import os
 from dataclasses import asdict, dataclass, replace
@@ -14,6 +14,7 @@ from tokenmill.executors.local import LocalExecutor
 from tokenmill.executors.mpi import MpiExecutor
 from tokenmill.executors.processes import ProcessesExecutor
 from tokenmill.executors.secrets import Redactor
+from tokenmill.executors.site import Site
 from tokenmill.executors.slurm import SlurmExecutor
 from tokenmill.executors.slurm_client import check_programs
 from tokenmill.executors.torchrun import TorchrunExecutor
@@ -24,8 +25,8 @@ _EXECUTORS = ("local", "processes", "mpi", "torchrun", "slurm")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Placement:
-    """Where tasks run."""
+class PlacementOptions:
+    """Options that select the executor."""
 
     executor: Annotated[
         str, typer.Option("--executor", metavar="NAME", help=f"Where tasks run: {', '.join(_EXECUTORS)}.")
@@ -35,16 +36,16 @@ class Placement:
     ] = ""
     workers: Annotated[
         int,
-        typer.Option("--workers", min=0, help="Most processes or MPI ranks at a time; 0: one per core."),
+        typer.Option("--workers", min=0, help="Maximum processes or MPI ranks; 0: one per core."),
     ] = 0
 
 
-def make_executor(placement: Placement, run_dir: str = "", *, only_look: bool = False) -> Executor:
-    """The executor that the options name.
+def make_executor(placement: PlacementOptions, run_dir: str = "", *, only_look: bool = False) -> Executor:
+    """Executor that the options select.
 
     Args:
         placement: the options.
-        run_dir: folder of the run, where the ranks of torchrun meet.
+        run_dir: folder of the run, for the rendezvous of torchrun's ranks.
         only_look: nothing will be submitted, so SLURM's programs may be missing.
 
     Raises:
@@ -79,8 +80,13 @@ def make_executor(placement: Placement, run_dir: str = "", *, only_look: bool = 
     return SlurmExecutor(site, only_look=only_look)
 
 
+def site_of(executor: Executor) -> Site:
+    """Site of a SLURM executor; an empty site for any other."""
+    return executor.site if isinstance(executor, SlurmExecutor) else Site(name="")
+
+
 def redactor_of(run_dir: str) -> Redactor:
-    """Hides the secrets of a run, as far as this process knows them, and those of its own environment."""
+    """Redactor for the run's secrets that this process can read, and for those in its environment."""
     return redactor(secrets.known_values(secrets.files_of_run(run_dir)))
 
 
@@ -88,8 +94,8 @@ def _placement_url(run_dir: str) -> str:
     return storage.join(run_dir, "placement.json")
 
 
-def remember(run_dir: str, placement: Placement) -> None:
-    """Let ``resume`` and ``cancel`` find the executor again."""
+def save_placement(run_dir: str, placement: PlacementOptions) -> None:
+    """Save the options and the site's prices in the run folder, for later commands."""
     site = storage.absolute(recipes.find("site", placement.site, "slurm")) if placement.site else ""
     value = asdict(replace(placement, executor=placement.executor or "processes", site=site))
     storage.write_atomic(_placement_url(run_dir), storage.dump_json(value))
@@ -99,9 +105,9 @@ def remember(run_dir: str, placement: Placement) -> None:
         record_prices(run_dir, prices)
 
 
-def recalled(run_dir: str, placement: Placement) -> Placement:
-    """The options of the last time, unless an executor is given."""
+def load_placement(run_dir: str, placement: PlacementOptions) -> PlacementOptions:
+    """Saved options, overridden by the given ones; ``--executor`` discards the saved ones."""
     if placement.executor or not storage.exists(_placement_url(run_dir)):
         return placement
-    old = config.build(Placement, storage.read_json(_placement_url(run_dir)), _placement_url(run_dir))
+    old = config.build(PlacementOptions, storage.read_json(_placement_url(run_dir)), _placement_url(run_dir))
     return replace(old, site=placement.site or old.site, workers=placement.workers or old.workers)

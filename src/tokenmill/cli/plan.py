@@ -1,21 +1,21 @@
-"""The verb ``plan``. Apart from ``run``, which has no use for the simulator."""
+"""``tokenmill plan``."""
 
 import sys
 
 from tokenmill import recipes
-from tokenmill.cli.changed import changed_jobs
+from tokenmill.cli.changes import changed_jobs
 from tokenmill.cli.command import Output, RecipeArgument, RunOption, SetOption, command
-from tokenmill.cli.foreseeing import (
-    Foresight,
-    outlooks,
-    plain_outlooks,
-    print_outlooks,
-    quiet_outlooks,
-    refuse,
+from tokenmill.cli.estimates import (
+    EstimateOptions,
+    check_estimates,
+    estimate_jobs,
+    plain_estimates,
+    print_estimates,
+    quiet_estimates,
     show_plan,
 )
-from tokenmill.cli.placement import Placement, make_executor
-from tokenmill.cli.rehearsing import Rehearsal, show_rehearsal
+from tokenmill.cli.placement import PlacementOptions, make_executor
+from tokenmill.cli.simulation import SimulationOptions, show_simulation
 
 
 @command
@@ -24,20 +24,22 @@ def plan(
     run_dir: RunOption,
     overrides: SetOption = None,
     *,
-    rehearsal: Rehearsal,
-    foresight: Foresight,
-    placement: Placement,
+    rehearsal: SimulationOptions,
+    foresight: EstimateOptions,
+    placement: PlacementOptions,
     output: Output,
 ) -> None:
-    """Show jobs, shards, scripts, core-hours and what trainings take; write and submit nothing."""
+    """Show jobs, shards, scripts, core-hours and training estimates; write and submit nothing."""
     if rehearsal.simulate:
-        show_rehearsal(output, recipe, overrides or (), run_dir, rehearsal)
+        show_simulation(output, recipe, overrides or (), run_dir, rehearsal)
         return
     loaded = recipes.load_recipe(recipe, overrides or (), need_inputs=not foresight.only_layouts)
     if foresight.only_layouts:
-        predicted = outlooks(loaded, foresight.hardware)
-        output.show(plain_outlooks(predicted), lambda: print_outlooks(predicted), quiet_outlooks(predicted))
-        refuse(predicted)
+        predicted = estimate_jobs(loaded, foresight.hardware)
+        output.show(
+            plain_estimates(predicted), lambda: print_estimates(predicted), quiet_estimates(predicted)
+        )
+        check_estimates(predicted)
         return
     for sentence in changed_jobs(loaded, run_dir):
         print(sentence, file=sys.stderr)

@@ -1,4 +1,4 @@
-"""The verb that puts a model behind HTTP: serve."""
+"""``tokenmill serve``."""
 
 import os
 import secrets
@@ -12,28 +12,28 @@ import typer
 import uvicorn
 
 from tokenmill.cli.command import Output, command
-from tokenmill.cli.generate import ModelArgument, ModelOptions, compile_notice
-from tokenmill.cli.serve_job import JobOptions, submit, words_of
+from tokenmill.cli.generate import ModelArgument, ModelLoadOptions, compile_notice
+from tokenmill.cli.serve_job import JobOptions, arguments_of, submit
 from tokenmill.errors import ConfigError
 from tokenmill.serving.app import check_address, make_app
 from tokenmill.serving.service import Service
 
 _GRACE_SECONDS = 60
-"""Time that open requests have after TERM."""
+"""Time for open requests to finish after SIGTERM."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ServerOptions:
     """Options of the server."""
 
-    host: Annotated[str, typer.Option("--host", help="Address to listen at.")] = "127.0.0.1"
+    host: Annotated[str, typer.Option("--host", help="Address to listen on.")] = "127.0.0.1"
     port: Annotated[int, typer.Option("--port", min=0, max=65535, help="Port; 0: any free one.")] = 8000
     api_key_file: Annotated[
         str,
-        typer.Option("--api-key-file", metavar="FILE", help="Key of clients; written if it is not there."),
+        typer.Option("--api-key-file", metavar="FILE", help="File with the API key; created if missing."),
     ] = ""
     max_requests: Annotated[
-        int, typer.Option("--max-requests", min=1, help="Requests at once; more are refused.")
+        int, typer.Option("--max-requests", min=1, help="Concurrent requests; more are refused.")
     ] = 128
 
 
@@ -42,13 +42,13 @@ def serve(
     model: ModelArgument,
     *,
     server_options: ServerOptions,
-    model_options: ModelOptions,
+    model_options: ModelLoadOptions,
     job_options: JobOptions,
     output: Output,
 ) -> None:
-    """Serve a model: OpenAI's API, that of Text Generation Inference, and a page to talk to it."""
+    """Serve a model: OpenAI's API, that of Text Generation Inference, and a chat page."""
     if job_options.check():
-        submit([model, *words_of(server_options), *words_of(model_options)], job_options, output)
+        submit([model, *arguments_of(server_options), *arguments_of(model_options)], job_options, output)
         return
     host, port, key_file = server_options.host, server_options.port, server_options.api_key_file
     check_address(host, key_file)
@@ -69,11 +69,6 @@ def serve(
 
 
 def _listen(host: str, port: int) -> socket.socket:
-    """A socket at an address.
-
-    Raises:
-        ConfigError: it is taken, or none of this machine.
-    """
     try:
         return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
     except OSError as error:
@@ -86,11 +81,7 @@ def _listen(host: str, port: int) -> socket.socket:
 
 
 def _key_of(file: str) -> str:
-    """Key of a file; a new one, which only its owner can read, if there is none.
-
-    Raises:
-        ConfigError: the file is empty.
-    """
+    """API key in a file; a missing file is created with a new key, readable only by its owner."""
     path = Path(file)
     if not path.exists():
         with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as new:

@@ -1,4 +1,4 @@
-"""A server as a job of a cluster: submit it, wait until it answers, and say how to reach it."""
+"""A server as a job of a cluster: submit it, wait until it answers, and print how to reach it."""
 
 import getpass
 import json
@@ -16,8 +16,8 @@ import typer
 
 from tokenmill import recipes, storage
 from tokenmill.cli.command import Output, SetOption
-from tokenmill.cli.placement import Placement, make_executor, remember
-from tokenmill.cli.running import with_secrets
+from tokenmill.cli.placement import PlacementOptions, make_executor, save_placement
+from tokenmill.cli.run import with_secrets
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.run_state import JobStatus, read_run, recipe_status
@@ -28,7 +28,7 @@ _POLL_SECONDS = 2.0
 
 @dataclass(frozen=True, kw_only=True)
 class JobOptions:
-    """Options of a server that is a job."""
+    """Options for running the server as a job."""
 
     executor: Annotated[
         str, typer.Option("--executor", metavar="NAME", help="slurm: as a job; by default here.")
@@ -38,7 +38,7 @@ class JobOptions:
     overrides: SetOption = None
 
     def check(self) -> bool:
-        """Whether the server is to be a job.
+        """Whether the server should run as a job.
 
         Raises:
             ConfigError: the executor has no servers, or an option has no meaning without one.
@@ -48,12 +48,14 @@ class JobOptions:
                 "no executor for servers", where="--executor", expected="slurm", got=self.executor
             )
         if not self.executor and (self.site or self.overrides):
-            raise ConfigError("an option of jobs", where="--site, --set", fix="--executor slurm --site NAME")
+            raise ConfigError(
+                "an option that only jobs have", where="--site, --set", fix="--executor slurm --site NAME"
+            )
         return bool(self.executor)
 
 
-def words_of(options: Any) -> list[str]:
-    """Options of a group that differ from their defaults, as they are typed."""
+def arguments_of(options: Any) -> list[str]:
+    """Command-line arguments for the options that differ from their defaults."""
     words = []
     for field in fields(options):
         value, name = getattr(options, field.name), "--" + field.name.replace("_", "-")
@@ -66,9 +68,9 @@ def submit(words: Sequence[str], options: JobOptions, output: Output) -> None:
     """Let SLURM start a server, and wait until it answers.
 
     Args:
-        words: what is served, as ``ServeConfig.words``.
-        options: where it runs.
-        output: how to speak.
+        words: arguments of ``tokenmill serve``, as in ``ServeConfig.words``.
+        options: site and folder of the job.
+        output: output options.
 
     Raises:
         ConfigError: the site, or an override, is wrong, or another server runs from the folder.
@@ -81,31 +83,27 @@ def submit(words: Sequence[str], options: JobOptions, output: Output) -> None:
         config["words"] += ["--api-key-file", f"{run_dir}/api_key"]
     key_file = os.path.abspath(config["words"][config["words"].index("--api-key-file") + 1])
     values = [f"jobs.serve.config={json.dumps(config)}", *(options.overrides or ())]
-    placement = Placement(executor=options.executor, site=options.site)
+    placement = PlacementOptions(executor=options.executor, site=options.site)
     executor = make_executor(placement, run_dir)
     recipe = with_secrets(recipes.load_recipe("serve", values), executor)
-    _check_other(run_dir, options.run_dir, recipe.jobs[0].config)
+    _refuse_other_server(run_dir, options.run_dir, recipe.jobs[0].config)
     run_recipe(recipe, run_dir, executor, detach=True, on_change=lambda _: None)
-    remember(run_dir, placement)
+    save_placement(run_dir, placement)
     url = _wait(run_dir, options.run_dir)
     address = urlsplit(url)
     tunnel = (
         f"ssh -L {address.port}:{address.hostname}:{address.port} {getpass.getuser()}@{socket.gethostname()}"
     )
-    found = {"url": url, "api_key_file": key_file, "ssh": tunnel, "run": run_dir}
-    output.show(found, lambda: _print(found, options.run_dir), quiet=url)
+    server = {"url": url, "api_key_file": key_file, "ssh": tunnel, "run": run_dir}
+    output.show(server, lambda: _print(server, options.run_dir), quiet=url)
 
 
-def _check_other(run_dir: str, shown: str, config: Mapping[str, Any]) -> None:
-    """Refuse a folder whose server is another one and has not ended: nothing would show that one any more.
-
-    Raises:
-        ConfigError: there is one.
-    """
+def _refuse_other_server(run_dir: str, shown: str, config: Mapping[str, Any]) -> None:
+    """Refuse a folder in which a different server still runs, since ``status`` would lose track of it."""
     if not storage.exists(storage.join(run_dir, "run.json")):
         return
     [old], [status] = read_run(run_dir)["recipe"]["jobs"], recipe_status(run_dir)
-    if status.state in ("running", "planned") and _plain(old["config"]) != _plain(config):
+    if status.state in ("running", "planned") and _canonical(old["config"]) != _canonical(config):
         raise ConfigError(
             "another server runs from this folder",
             where="--run-dir",
@@ -114,13 +112,13 @@ def _check_other(run_dir: str, shown: str, config: Mapping[str, Any]) -> None:
         )
 
 
-def _plain(config: Mapping[str, Any]) -> str:
+def _canonical(config: Mapping[str, Any]) -> str:
     return json.dumps(dict(config), sort_keys=True)
 
 
 def _wait(run_dir: str, shown: str) -> str:
     """Address of the server, once it answers."""
-    said = ""
+    last_state = ""
     while True:
         [status] = recipe_status(run_dir)
         if status.state in ("failed", "cancelled"):
@@ -132,9 +130,9 @@ def _wait(run_dir: str, shown: str) -> str:
             )
         if (url := _address(status)) and answers(url):
             return url
-        if status.state != said:
+        if status.state != last_state:
             print(f"{status.state}; Ctrl-C ends the wait, not the job", file=sys.stderr)
-            said = status.state
+            last_state = status.state
         time.sleep(_POLL_SECONDS)
 
 
@@ -143,8 +141,8 @@ def _address(status: JobStatus) -> str:
     return str(json.loads(path.read_text())["url"]) if path.exists() else ""
 
 
-def _print(found: dict[str, str], shown: str) -> None:
-    print(f"address   {found['url']}/v1")
-    print(f"key file  {found['api_key_file']}")
-    print(f"from your machine: {found['ssh']}")
+def _print(server: dict[str, str], shown: str) -> None:
+    print(f"address   {server['url']}/v1")
+    print(f"key file  {server['api_key_file']}")
+    print(f"from your machine: {server['ssh']}")
     print(f"tokenmill status {shown} shows it; tokenmill cancel {shown} ends it")

@@ -1,4 +1,4 @@
-"""The verb site."""
+"""``tokenmill site``."""
 
 import shlex
 from typing import Annotated
@@ -17,15 +17,15 @@ from tokenmill.operations.site_probe import site_text
 def site(
     name: Annotated[str, typer.Argument(metavar="NAME", help="A name in slurm/, or a file.")],
     probe: Annotated[
-        bool, typer.Option("--probe", help="Write a first file from what scontrol, sinfo and sacctmgr say.")
+        bool, typer.Option("--probe", help="Write a first file from scontrol, sinfo and sacctmgr.")
     ] = False,
     *,
     output: Output,
 ) -> None:
     """Show all values of a site, or write its file."""
     if not probe:
-        found = values.plain(recipes.load_site(name))
-        output.show(found, lambda: print(yaml.safe_dump(found, sort_keys=False), end=""), found["name"])
+        data = values.plain(recipes.load_site(name))
+        output.show(data, lambda: print(yaml.safe_dump(data, sort_keys=False), end=""), data["name"])
         return
     path = name if name.endswith((".yaml", ".yml")) or "/" in name else f"slurm/{name}.yaml"
     if storage.exists(path):

@@ -1,4 +1,4 @@
-"""The verb ``status``. It is asked often, so it imports little."""
+"""``tokenmill status``. It is called often, so it imports little."""
 
 import contextlib
 import time
@@ -11,8 +11,8 @@ from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.prometheus import PrometheusOption, write_metrics
 from tokenmill.executors.run_state import driver_of
 from tokenmill.operations.cost import total
+from tokenmill.operations.job_labels import overall_state
 from tokenmill.operations.progress import progress
-from tokenmill.operations.report import overall_state
 from tokenmill.operations.tables import print_views
 from tokenmill.operations.watch import JobView, Watcher, plain
 
@@ -30,9 +30,9 @@ def status(
     *,
     output: Output,
 ) -> None:
-    """Show how far each job is and what it took; ``--quiet`` prints one word for the whole run."""
+    """Show the progress and usage of each job; ``--quiet`` prints one word for the whole run."""
     watcher = Watcher(run_dir)
-    views = watcher.look()
+    views = watcher.poll()
     if watch:
         with contextlib.suppress(KeyboardInterrupt):
             views = _watch(run_dir, watcher, prometheus)
@@ -46,17 +46,17 @@ def status(
 
 
 def _watch(run_dir: str, watcher: Watcher, prometheus: str) -> list[JobView]:
-    """Show a run until nothing runs any more; returns what was seen last."""
+    """Show a run until nothing runs any more; returns the last views."""
     from tokenmill.cli.queue import Queue  # it imports every executor
 
     queue = Queue(run_dir)
     with progress() as display:
         while True:
-            goes_on = queue.goes_on()  # asked first: what ends meanwhile is still seen
-            views = watcher.look()
-            display.show(views, queue.words())
+            is_active = queue.is_active()  # before the poll, so that the final state is shown
+            views = watcher.poll()
+            display.show(views, queue.pending())
             if prometheus:
                 write_metrics(prometheus, run_dir, views)
-            if not goes_on:
+            if not is_active:
                 return views
             time.sleep(_WATCH_SECONDS)

@@ -1,1 +1,4 @@
-"""Self-contained HTML pages, SVG plots, and numbers formatted with units."""
+"""Self-contained HTML.
+
+``page`` has sections, tables and figures, ``svg`` plots, ``stylesheet`` the CSS, ``units`` number formats.
+"""

@@ -39,7 +39,7 @@ def ticks(low: float, high: float, count: int) -> list[float]:
 
 def line_plot(x_label: str, y_label: str, lines: Mapping[str, Sequence[Sequence[float]]]) -> str:
     """Line plot with axes, grid and legend; points that are not finite are left out."""
-    clean = {label: _thinned(_finite(line)) for label, line in lines.items()}
+    clean = {label: _downsample(_finite(line)) for label, line in lines.items()}
     points = [point for line in clean.values() for point in line]
     if not points:
         return '<p class="quiet">no points</p>'
@@ -98,7 +98,7 @@ def _finite(line: Sequence[Sequence[float]]) -> list[Point]:
     return [point for point in points if math.isfinite(point[0]) and math.isfinite(point[1])]
 
 
-def _thinned(line: list[Point]) -> list[Point]:
+def _downsample(line: list[Point]) -> list[Point]:
     """At most ``_MAX_POINTS`` points; the lowest and the highest of each bucket stay."""
     if len(line) <= _MAX_POINTS:
         return line
@@ -131,23 +131,22 @@ def job_graph(jobs: Sequence[Mapping[str, Any]], inputs: Sequence[str]) -> str:
         column[job["name"]] = 1 + max(
             (column[name] for name in job["parents"]), default=-1 if not used else 0
         )
-    for name in used:  # an input stands beside its first reader
+    for name in used:  # an input is drawn beside its first reader
         column[name] = min(column[job["name"]] for job in jobs if name in job["parents"]) - 1
     rows: dict[int, int] = {}
-    place: dict[str, tuple[float, float]] = {}
+    at: dict[str, tuple[float, float]] = {}
     for name in [*used, *(job["name"] for job in jobs)]:
         row = rows.get(column[name], 0)
         rows[column[name]] = row + 1
-        place[name] = (8 + column[name] * _PITCH, 40 + row * 64.0)
+        at[name] = (8 + column[name] * _PITCH, 40 + row * 64.0)
     tallest = max(rows.values())
-    place = {name: (x, y + (tallest - rows[column[name]]) * 32.0) for name, (x, y) in place.items()}
-    parts = [_edge(place[parent], place[job["name"]]) for job in jobs for parent in job["parents"]]
-    parts += [_node(name, "recipe input", "input", place[name], "") for name in used]
+    at = {name: (x, y + (tallest - rows[column[name]]) * 32.0) for name, (x, y) in at.items()}
+    parts = [_edge(at[parent], at[job["name"]]) for job in jobs for parent in job["parents"]]
+    parts += [_node(name, "recipe input", "input", at[name], "") for name in used]
     parts += [
-        _node(job["name"], job["note"], job["state"], place[job["name"]], f"#job-{job['name']}")
-        for job in jobs
+        _node(job["name"], job["note"], job["state"], at[job["name"]], f"#job-{job['name']}") for job in jobs
     ]
-    width = max(x for x, _ in place.values()) + _NODE + 8
+    width = max(x for x, _ in at.values()) + _NODE + 8
     return drawing(width, 40 + tallest * 64.0, parts, "job graph")
 
 
@@ -183,7 +182,7 @@ def _node(name: str, note: str, state: str, place: Point, link: str) -> str:
 
 
 def timeline(rows: Sequence[Mapping[str, Any]]) -> str:
-    """When the attempts of each job ran: the height of a band is the number of attempts at that time.
+    """Timeline of each job's attempts; the height of a band is the number of concurrent attempts.
 
     Args:
         rows: mappings with ``name``, ``state``, ``spans`` (list of start and end in seconds) and ``failed``

@@ -1,4 +1,4 @@
-"""Numbers with units, for people.
+"""Human-readable numbers with units.
 
 >>> si(1234567), size(2_500_000), duration(75), duration(0.25)
 ('1.23 M', '2.50 MB', '1 min 15 s', '0.25 s')
@@ -53,7 +53,7 @@ def hours(value: float) -> str:
 
 
 def rate(per_second: float) -> str:
-    """How often something happens, with three digits."""
+    """Rate per second or per minute, with three digits."""
     if per_second >= 1000:
         return f"{si(per_second)}/s"
     return f"{_three(per_second)}/s" if per_second >= 1 else f"{_three(60 * per_second)}/min"

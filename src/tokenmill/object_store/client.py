@@ -1,13 +1,13 @@
-"""Requests to an object store: counted by kind, bounded in time, tried again with jitter.
+"""Requests to an object store: counted by kind, bounded in time, retried with jitter.
 
-Three things may come of a try:
+A try has one of three outcomes:
 
-    an answer     of the server, that it was done, or why not
-    a refusal     for the moment: 500, 502, 503, SlowDown and their like. Probably nothing was done
-    no answer     reset, timeout, body cut short. What was asked may have been done all the same
+    a response        success, or a permanent error
+    a transient error 500, 502, 503, SlowDown and the like. Probably nothing was executed
+    no response       reset, timeout, truncated body. The request may still have been executed
 
 s3fs owns connections, credentials and regions. Its own retries, and botocore's below, are switched off:
-they would hide that an answer was lost, which is what a conditional request has to know.
+they would hide that a response was lost, which a conditional request has to know.
 """
 
 import asyncio
@@ -37,53 +37,53 @@ _BUSY_CODES = {
     "ThrottlingException",
     "XAmzContentSHA256Mismatch",
 }
-"""Codes of refusals that another try may not meet. Bodies that arrived damaged are among them."""
+"""Transient error codes, including those for bodies that were corrupted in transit."""
 _CAUSES_OF_403 = {
     "InvalidAccessKeyId": "this store does not know the key; check AWS_ACCESS_KEY_ID and AWS_ENDPOINT_URL",
     "SignatureDoesNotMatch": "the secret does not belong to the key; check AWS_SECRET_ACCESS_KEY",
     "RequestTimeTooSkewed": "the clock of this machine is wrong",
     "InvalidObjectState": "the object is archived; restore it first",
     "Expired": "the credentials have expired; renew them",
-    "kms:": "the key of KMS may not be used; ask for kms:Decrypt and kms:GenerateDataKey",
+    "kms:": "the KMS key may not be used; ask for kms:Decrypt and kms:GenerateDataKey",
     "not authorized to perform": "a policy forbids this action; ask the bucket's owner for it",
     "": "the store does not say why. Causes are a wrong key, a policy, a missing object where s3:ListBucket "
     "is not granted, or a bucket whose requester pays (FSSPEC_S3_REQUESTER_PAYS=true)",
 }
-"""Words of an answer -> cause; see Amazon S3's "Error responses" and "Troubleshoot access denied"."""
-_NO_ANSWER = {
+"""Substring of a response -> cause; see Amazon S3's "Error responses" and "Troubleshoot access denied"."""
+_NO_RESPONSE = {
     "ConnectionError",  # of botocore: endpoint not reached, connection closed, timeouts
     "HTTPClientError",
     "IncompleteReadError",
     "ResponseParserError",
     "ResponseStreamingError",
-    "ClientError",  # of aiohttp; botocore's is told apart by its response
+    "ClientError",  # of aiohttp; botocore's is recognized by its response
     "OSError",
 }
 
 
 @dataclass(frozen=True, kw_only=True)
 class Policy:
-    """How long and how often a request is tried."""
+    """Timeouts and retry policy."""
 
     deadline_seconds: float = 180.0
     """After this time no further try begins."""
     first_deadline_seconds: float = 45.0
-    """The same before the store has answered for the first time: a wrong address shall be told soon."""
+    """Deadline until the store has responded once, so that a wrong endpoint fails early."""
     request_seconds: float = 120.0
-    """Most time of one try."""
+    """Timeout of one try."""
     connect_seconds: float = 10.0
-    """Most time until a connection stands."""
+    """Timeout for connecting."""
     first_wait_seconds: float = 0.1
-    """Longest wait after the first try; doubled with each further one. The wait is drawn below it."""
+    """Maximum backoff after the first try, doubled with each further one; the wait is jittered below it."""
     most_wait_seconds: float = 10.0
     """Longest wait between two tries."""
 
 
 class RefusedError(StorageError):
-    """The store answered that it will not do what was asked; or s3fs, that it cannot be asked.
+    """The store rejected a request permanently, or s3fs could not send it.
 
     Attributes:
-        status: of HTTP; 0 if nothing was sent.
+        status: HTTP status; 0 if nothing was sent.
     """
 
     def __init__(self, url: str, status: int, text: str) -> None:
@@ -95,11 +95,11 @@ class RefusedError(StorageError):
 
 
 class _BusyError(Exception):
-    """Refused for the moment."""
+    """Transient error."""
 
 
 class _LostError(Exception):
-    """No whole answer: what was asked may have been done."""
+    """No complete response: the request may have been executed."""
 
 
 @dataclass(kw_only=True)
@@ -107,9 +107,7 @@ class Client:
     """Requests to the object store of this process's credentials."""
 
     policy: Policy = field(default_factory=Policy)
-    """How long and how often."""
     sleep: Callable[[float], None] = time.sleep
-    """Waits so many seconds."""
 
     def __post_init__(self) -> None:
         self._counts: dict[str, int] = {}
@@ -132,21 +130,21 @@ class Client:
         check: Callable[[Mapping[str, Any]], str] | None = None,
         **arguments: Any,
     ) -> Any:
-        """Answer of the store; a body is in it as bytes, and whole.
+        """Send a request with retries and return the response, with its complete body as bytes.
 
         Args:
-            kind: how it is counted.
-            method: of botocore's client for S3.
-            url: what it is about, for messages.
-            settle: called after a lost answer: what to return in its place, or None to try again.
-            check: what is wrong with an answer; an answer that is not right is asked for again.
-            **arguments: of the method.
+            kind: counter to increment.
+            method: method of botocore's S3 client.
+            url: for error messages.
+            settle: called after a lost response; returns the result to use, or None to retry.
+            check: returns the problem with a response, if any, which causes a retry.
+            **arguments: passed to the method.
 
         Raises:
-            FileNotFoundError: the object is not there.
+            FileNotFoundError: the object does not exist.
             PermissionError: it may not be read or written.
             RefusedError: the store refuses for another reason.
-            StorageError: there was no answer before the deadline.
+            StorageError: there was no response before the deadline.
         """
         started = time.monotonic()
         tries = 0
@@ -154,12 +152,12 @@ class Client:
             self._count(kind, is_retry=tries > 0)
             tries += 1
             try:
-                answer = self._once(method, url, arguments)
+                response = self._once(method, url, arguments)
                 self._has_answered = True
-                complaint = check(answer) if check else ""
-                if not complaint:
-                    return answer
-                error: Exception = _BusyError(complaint)
+                problem = check(response) if check else ""
+                if not problem:
+                    return response
+                error: Exception = _BusyError(problem)
             except (_BusyError, _LostError) as caught:
                 error = caught
                 self._has_answered |= isinstance(error, _BusyError)
@@ -170,7 +168,7 @@ class Client:
             if settled is not None:
                 return settled
             if is_late:
-                raise _gave_up(url, tries, time.monotonic() - started, error) from error
+                raise _deadline_error(url, tries, time.monotonic() - started, error) from error
 
     def _count(self, kind: str, *, is_retry: bool) -> None:
         with self._lock:
@@ -184,43 +182,43 @@ class Client:
         return time.monotonic() - started >= limit
 
     def _pause(self, tries: int) -> float:
-        """Seconds to wait after so many tries."""
+        """Backoff in seconds."""
         policy = self.policy
         longest = min(policy.most_wait_seconds, policy.first_wait_seconds * 2 ** min(tries - 1, 10))
         return random.uniform(longest / 2, longest)
 
     def _once(self, method: str, url: str, arguments: Mapping[str, Any]) -> Any:
-        """One try, its errors put into the three kinds."""
-        filesystem = self._connected()
+        """One try, with its errors classified."""
+        filesystem = self._connect()
         try:
             return fsspec.asyn.sync(filesystem.loop, self._perform, filesystem, method, arguments)
         except Exception as error:
-            _raise_judged(error, url)
+            _raise_classified(error, url)
             raise
 
     async def _perform(self, filesystem: Any, method: str, arguments: Mapping[str, Any]) -> Any:
         async with asyncio.timeout(self.policy.request_seconds):
             await filesystem.set_session()
             client = await filesystem.get_s3(arguments["Bucket"])
-            _send_once(client)
-            answer = await getattr(client, method)(**{**_settings(filesystem, method), **arguments})
-            if "Body" in answer:
-                async with answer["Body"] as stream:
-                    answer["Body"] = await stream.read()
-                if len(answer["Body"]) != answer["ContentLength"]:
-                    raise _LostError(f"{len(answer['Body'])} of {answer['ContentLength']} bytes")
-            return answer
+            _disable_resends(client)
+            response = await getattr(client, method)(**{**_settings(filesystem, method), **arguments})
+            if "Body" in response:
+                async with response["Body"] as stream:
+                    response["Body"] = await stream.read()
+                if len(response["Body"]) != response["ContentLength"]:
+                    raise _LostError(f"{len(response['Body'])} of {response['ContentLength']} bytes")
+            return response
 
-    def _connected(self) -> Any:
+    def _connect(self) -> Any:
         with self._lock:
             if self._filesystem is None:
                 self._filesystem = _filesystem(self.policy)
             return self._filesystem
 
 
-def _gave_up(url: str, tries: int, seconds: float, error: Exception) -> StorageError:
+def _deadline_error(url: str, tries: int, seconds: float, error: Exception) -> StorageError:
     return StorageError(
-        "the object store did not do what was asked",
+        "the object store did not complete a request",
         where=url,
         expected="an answer before the deadline",
         got=f"{tries} tries in {seconds:.0f} s; the last: {error}",
@@ -231,10 +229,10 @@ def _gave_up(url: str, tries: int, seconds: float, error: Exception) -> StorageE
 def _filesystem(policy: Policy) -> Any:
     """s3fs, configured so that one call is one request and bodies are checked here."""
     try:
-        kind = fsspec.get_filesystem_class("s3")
+        cls = fsspec.get_filesystem_class("s3")
     except ImportError as error:
         raise MissingExtraError.of("for s3://", "s3", "s3://") from error
-    own = fsspec.config.conf.get("s3", {})
+    settings = fsspec.config.conf.get("s3", {})
     config = {
         "connect_timeout": policy.connect_seconds,
         "read_timeout": policy.request_seconds,
@@ -244,17 +242,17 @@ def _filesystem(policy: Policy) -> Any:
         "request_checksum_calculation": "when_required",
         "response_checksum_validation": "when_required",
     }
-    return kind(
+    return cls(
         use_listings_cache=False,
         skip_instance_cache=True,
-        **{**own, "config_kwargs": {**own.get("config_kwargs", {}), **config}},
+        **{**settings, "config_kwargs": {**settings.get("config_kwargs", {}), **config}},
     )
 
 
 def _settings(filesystem: Any, method: str) -> dict[str, Any]:
-    """Arguments that s3fs would add to a request: who pays, keys of encryption, ACL, storage class."""
-    given = {**filesystem.req_kw, **filesystem.s3_additional_kwargs}
-    return {name: value for name, value in given.items() if name in _parameters(method)}
+    """Arguments that s3fs would add to a request: requester pays, encryption keys, ACL, storage class."""
+    settings = {**filesystem.req_kw, **filesystem.s3_additional_kwargs}
+    return {name: value for name, value in settings.items() if name in _parameters(method)}
 
 
 @functools.cache
@@ -265,14 +263,10 @@ def _parameters(method: str) -> frozenset[str]:
     return frozenset(service.operation_model(method.title().replace("_", "")).input_shape.members)
 
 
-def _cause_of_403(text: str) -> str:
-    return next(cause for sign, cause in _CAUSES_OF_403.items() if sign in text)
-
-
-def _send_once(client: Any) -> None:
+def _disable_resends(client: Any) -> None:
     """Keep aiohttp from repeating requests, conditional PUTs among them, on connections that were closed.
 
-    s3fs looks at the same attributes. In a version without them a repeated PUT is refused because of itself,
+    s3fs uses the same attributes. In a version without them a repeated PUT is refused because of itself,
     which ``S3Store`` notices; only the count is then too low.
     """
     http = getattr(getattr(client, "_endpoint", None), "http_session", None)
@@ -280,8 +274,8 @@ def _send_once(client: Any) -> None:
         session._retry_connection = False
 
 
-def _raise_judged(error: Exception, url: str) -> None:
-    """Raise what an error of botocore, aiohttp or the system means here; return if it is none of theirs."""
+def _raise_classified(error: Exception, url: str) -> None:
+    """Translate an error of botocore, aiohttp or the OS and raise it; return for any other error."""
     response = getattr(error, "response", None)
     if isinstance(response, dict):
         status = int(response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
@@ -292,9 +286,10 @@ def _raise_judged(error: Exception, url: str) -> None:
         if status == 404:
             raise FileNotFoundError(code) from error
         if status == 403:
-            raise PermissionError(f"{text}: {_cause_of_403(text)}") from error
+            cause = next(cause for sign, cause in _CAUSES_OF_403.items() if sign in text)
+            raise PermissionError(f"{text}: {cause}") from error
         raise RefusedError(url, status, text) from error
-    if any(kind.__name__ in _NO_ANSWER for kind in type(error).__mro__):
+    if any(kind.__name__ in _NO_RESPONSE for kind in type(error).__mro__):
         raise _LostError(f"{type(error).__name__}: {error}") from error
     if type(error).__module__.startswith("botocore"):  # no credentials, no region, a wrong parameter
         raise RefusedError(url, 0, f"{type(error).__name__}: {error}") from error

@@ -1,7 +1,7 @@
 """Reading and writing one object as a file.
 
 S3Reader   ranged reads in blocks that grow, so that a header costs little and a whole file few requests
-S3Writer   a small object is one PUT; a larger one goes in parts, and is aborted if its writer fails
+S3Writer   a small object is one PUT; a larger one is a multipart upload, aborted if its writer fails
 """
 
 import base64
@@ -19,11 +19,11 @@ from tokenmill.object_store.client import Client, RefusedError
 from tokenmill.object_store.names import bucket_and_key
 
 NONCE = "tokenmill-nonce"
-"""Metadata: whose PUT it was."""
+"""Metadata: identifies the writer."""
 SHA256 = "tokenmill-sha256"
 """Metadata: SHA-256 of the bytes, of objects that were stored by one PUT."""
 _FIRST_BLOCK_BYTES = 1 << 20
-_MOST_BLOCK_BYTES = 16 << 20
+_MAX_BLOCK_BYTES = 16 << 20
 _PART_BYTES = 8 << 20
 _EQUAL_PARTS, _PARTS_TO_DOUBLE = 8000, 80
 _MAX_PART_BYTES = 5 << 30
@@ -60,12 +60,7 @@ def _as_input(url: str) -> Iterator[None]:
 
 
 class S3Reader(io.RawIOBase):
-    """An object for seekable reading; nothing is asked before the first read.
-
-    Args:
-        client: of the store.
-        url: the object.
-    """
+    """Seekable reader of an object; no request is sent before the first read."""
 
     def __init__(self, client: Client, url: str) -> None:
         super().__init__()
@@ -114,38 +109,38 @@ class S3Reader(io.RawIOBase):
                 return 0
             self._fetch()
             offset = self._position - self._start
-        found = self._block[offset : offset + len(view)]
-        view[: len(found)] = found
-        self._position += len(found)
-        return len(found)
+        data = self._block[offset : offset + len(view)]
+        view[: len(data)] = data
+        self._position += len(data)
+        return len(data)
 
     def _num_bytes(self) -> int:
         if self._size is None:
             bucket, key = bucket_and_key(self._url)
             with _as_input(self._url):
-                answer = self._client.call("head", "head_object", self._url, Bucket=bucket, Key=key)
-            self._size = int(answer["ContentLength"])
+                response = self._client.call("head", "head_object", self._url, Bucket=bucket, Key=key)
+            self._size = int(response["ContentLength"])
         return self._size
 
     def _fetch(self) -> None:
         """Get the block that begins at the position."""
         bucket, key = bucket_and_key(self._url)
         start, last = self._position, self._position + self._next_bytes - 1
-        wanted: dict[str, Any] = {"Bucket": bucket, "Key": key, "Range": f"bytes={start}-{last}"}
+        arguments: dict[str, Any] = {"Bucket": bucket, "Key": key, "Range": f"bytes={start}-{last}"}
         try:
             with _as_input(self._url):
-                answer = self._client.call("get", "get_object", self._url, **wanted)
+                response = self._client.call("get", "get_object", self._url, **arguments)
         except RefusedError as error:
             if error.status != 416:
                 raise
             self._start, self._block = start, b""  # beyond the end: an empty object, for example
             return
-        whole = answer.get("ContentRange", "").rpartition("/")[2]  # a store may ignore the range
-        self._start = start if whole else 0
-        self._size = int(whole or answer["ContentLength"])
-        self._block = answer["Body"]
-        self._next_bytes = min(4 * self._next_bytes, _MOST_BLOCK_BYTES)
-        self._check_etag(answer.get("ETag", ""))
+        total = response.get("ContentRange", "").rpartition("/")[2]  # a store may ignore the range
+        self._start = start if total else 0
+        self._size = int(total or response["ContentLength"])
+        self._block = response["Body"]
+        self._next_bytes = min(4 * self._next_bytes, _MAX_BLOCK_BYTES)
+        self._check_etag(response.get("ETag", ""))
 
     def _check_etag(self, etag: str) -> None:
         if self._etag and etag != self._etag:
@@ -160,20 +155,16 @@ class S3Reader(io.RawIOBase):
 
 
 class Completion(Protocol):
-    """Tells whether an object is a writer's own."""
+    """Check whether a writer's upload has completed."""
 
     def __call__(self, url: str, nonce: str, num_bytes: int) -> bool:
-        """True if an object with this nonce and size is there."""
+        """True if an object with this nonce and size exists."""
 
 
 class S3Writer(io.RawIOBase):
-    """A new object; it appears when the writer is closed, whole.
+    """Writer of a new object, which appears atomically on close.
 
-    Args:
-        client: of the store.
-        url: the object.
-        is_there: whether an object of a nonce is there.
-        put: stores a small object by one request.
+    ``put`` stores a small object in one request; ``is_there`` settles a lost response to the completion.
     """
 
     def __init__(self, client: Client, url: str, is_there: Completion, put: Any) -> None:
@@ -228,12 +219,12 @@ class S3Writer(io.RawIOBase):
 
     def _send(self, part: bytes) -> None:
         if not self._upload_id:
-            answer = self._call("create_multipart_upload", Metadata={NONCE: self._nonce})
-            self._upload_id = str(answer["UploadId"])
+            response = self._call("create_multipart_upload", Metadata={NONCE: self._nonce})
+            self._upload_id = str(response["UploadId"])
         number = len(self._parts) + 1
         upload: Mapping[str, Any] = {"UploadId": self._upload_id, "PartNumber": number}
-        answer = self._call("upload_part", **upload, Body=part, ContentMD5=md5_of(part))
-        self._parts.append({"PartNumber": number, "ETag": answer["ETag"]})
+        response = self._call("upload_part", **upload, Body=part, ContentMD5=md5_of(part))
+        self._parts.append({"PartNumber": number, "ETag": response["ETag"]})
 
     def _complete(self) -> None:
         if self._buffer:
@@ -257,10 +248,8 @@ class S3Writer(io.RawIOBase):
         """Abort the upload; what cannot be aborted now is left to ``tokenmill gc``."""
         upload_id, self._upload_id = self._upload_id, ""
         if upload_id:
-            try:
+            with contextlib.suppress(OSError, StorageError):
                 self._call("abort_multipart_upload", UploadId=upload_id)
-            except (OSError, StorageError):
-                return
 
     def _call(self, method: str, **arguments: Any) -> Any:
         kind = "delete" if method.startswith("abort") else "put"

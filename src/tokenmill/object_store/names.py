@@ -1,4 +1,4 @@
-"""What objects and uploads are called."""
+"""Descriptions of stored files and uploads, and parsing of S3 URLs."""
 
 from dataclasses import dataclass
 
@@ -10,19 +10,17 @@ class FileInfo:
     url: str
     """Absolute path or URL."""
     num_bytes: int
-    """Size in bytes."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Upload:
-    """An upload in parts that was begun and neither completed nor aborted."""
+    """A multipart upload that is neither completed nor aborted."""
 
     url: str
-    """The object that it would make."""
+    """The object that it would create."""
     upload_id: str
-    """What the store calls it."""
     started: float
-    """When it was begun, by the store's clock; seconds since 1970."""
+    """Start time by the store's clock, in seconds since 1970."""
 
 
 def bucket_and_key(url: str) -> tuple[str, str]:

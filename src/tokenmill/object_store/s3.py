@@ -1,21 +1,21 @@
-"""What storage asks of an object store: read, write, publish once, list, remove.
+"""Operations of ``storage`` on S3: read, write, publish once, list, remove.
 
 **Publishing once.** Of racing writers exactly one may win. A store that honours ``If-None-Match: *``
 decides that itself. Each process finds out whether it does, once per bucket, with two PUTs of a probe. A
-refusal (412) may be the echo of an own PUT whose answer was lost, so a refused writer compares the object's
-nonce with its own first.
+412 may be caused by the writer's own PUT whose response was lost, so a refused writer first compares the
+object's nonce with its own.
 
-A store that ignores the condition (``rclone serve s3``) cannot decide. The fallback looks, puts and reads
-back, and calls itself the winner if it finds its own bytes. That is no mutual exclusion: two writers can
-both win, and the later record stands. Data stay right all the same, because records of one shard are equal
-up to the attempt that they name and each names files of that attempt alone; so whichever stands names files
-that exist, **as long as no writer removes its files because it thinks that it lost**. ``is_exclusive`` says
-which kind of store it is.
+On a store that ignores the condition (``rclone serve s3``) a writer checks, puts and reads back, and wins if
+it finds its own bytes. That is not mutual exclusion: two writers can both win, and the later record remains.
+The data is still correct, because records of one shard differ only in their attempt and refer only to that
+attempt's files. So the remaining record refers to files that exist, **as long as no writer removes its files
+because it seems to have lost**. ``is_exclusive`` distinguishes the two kinds of store.
 
-**Whose object.** Every object carries a nonce of its writer, and of one PUT also the SHA-256 of its bytes,
-both as metadata. Where a store has lost them, equal bytes count as one's own.
+**Ownership.** The metadata of every object has its writer's nonce and, after a single PUT, the SHA-256 of its
+bytes. If a store drops the metadata, an object with equal bytes counts as the writer's own.
 """
 
+import contextlib
 import hashlib
 import random
 import re
@@ -32,22 +32,18 @@ from tokenmill.object_store.files import NONCE, SHA256, S3Reader, S3Writer, md5_
 from tokenmill.object_store.names import FileInfo, Upload, bucket_and_key
 
 _CONDITION_REFUSED = {400, 405, 501}
-"""Answers of stores that do not know conditional PUTs."""
-_MOST_AT_ONCE = 64 << 20
+"""HTTP statuses of stores without conditional PUTs."""
+_MAX_GET_BYTES = 64 << 20
 """Larger objects are read in pieces, so that each request ends in time."""
-_MOST_PUTS = 6
-"""So often a writer that has no conditional PUTs writes an object that it then does not find."""
+_MAX_PUTS = 6
+"""Tries to write an object that is missing when read back, on stores without conditional PUTs."""
 _SECONDS_TO_SETTLE = 0.1
-_MOST_READS = 3
-"""So often bytes that contradict their checksum are read again."""
+_MAX_READS = 3
+"""Tries to read an object whose checksum does not match."""
 
 
 class S3Store:
-    """Files in the buckets of one S3 service.
-
-    Args:
-        client: its requests.
-    """
+    """Files in the buckets of one S3 service."""
 
     def __init__(self, client: Client) -> None:
         self.client = client
@@ -57,47 +53,47 @@ class S3Store:
     # reading
 
     def head(self, url: str) -> Mapping[str, Any] | None:
-        """What the store says of an object; None if it is not there."""
+        """HEAD response of an object; None if it does not exist."""
         bucket, key = bucket_and_key(url)
         try:
-            answer: Mapping[str, Any] = self.client.call("head", "head_object", url, Bucket=bucket, Key=key)
+            response: Mapping[str, Any] = self.client.call("head", "head_object", url, Bucket=bucket, Key=key)
         except FileNotFoundError:
             return None
-        return answer
+        return response
 
     def exists(self, url: str) -> bool:
-        """True if an object is there."""
+        """True if an object exists."""
         return self.head(url) is not None
 
     def read(self, url: str) -> bytes:
-        """Bytes of an object, checked against what the store knows of them.
+        """Bytes of an object, checked against its checksums.
 
         Raises:
-            FileNotFoundError: it is not there.
-            StorageError: what came is not what was stored, three times; or it changed meanwhile.
+            FileNotFoundError: it does not exist.
+            StorageError: the checksum failed repeatedly, or the object changed during the read.
         """
         bucket, key = bucket_and_key(url)
-        complaints: list[str] = []
+        mismatches: list[str] = []
 
-        def check(answer: Mapping[str, Any]) -> str:
-            complaint = _contradiction(answer)
-            complaints.append(complaint)
-            if complaint and len(complaints) >= _MOST_READS:
+        def check(response: Mapping[str, Any]) -> str:
+            mismatch = _checksum_mismatch(response)
+            mismatches.append(mismatch)
+            if mismatch and len(mismatches) >= _MAX_READS:
                 raise StorageError(
-                    "an object is damaged", where=url, got=complaint, fix="tokenmill verify RUN"
+                    "an object is damaged", where=url, got=mismatch, fix="tokenmill verify RUN"
                 )
-            return complaint
+            return mismatch
 
-        arguments: dict[str, Any] = {"Bucket": bucket, "Key": key, "Range": f"bytes=0-{_MOST_AT_ONCE - 1}"}
+        arguments: dict[str, Any] = {"Bucket": bucket, "Key": key, "Range": f"bytes=0-{_MAX_GET_BYTES - 1}"}
         try:
-            answer = self.client.call("get", "get_object", url, check=check, **arguments)
+            response = self.client.call("get", "get_object", url, check=check, **arguments)
         except RefusedError as error:
-            if error.status != 416:  # of an empty object no range can be had
+            if error.status != 416:  # an empty object has no valid range
                 raise
             return b""
-        if _is_whole(answer):
-            return bytes(answer["Body"])
-        with self.open(url) as reader:  # more than one request should carry
+        if _is_whole(response):
+            return bytes(response["Body"])
+        with self.open(url) as reader:  # too large for one request
             return reader.readall()
 
     def open(self, url: str) -> S3Reader:
@@ -112,37 +108,35 @@ class S3Store:
 
     def create(self, url: str) -> S3Writer:
         """A new object of any size."""
-        return S3Writer(self.client, url, self._is_there, self.write)
+        return S3Writer(self.client, url, self._is_complete, self.write)
 
     def publish(self, url: str, data: bytes) -> bool:
-        """Store an object unless one is there; False if there is one of another writer."""
+        """Store an object unless it exists; False if another writer's object does."""
         nonce = uuid.uuid4().hex
         if self.is_exclusive(url):
             return self._put(url, data, nonce, only_new=True)
         if self.head(url) is not None:
             return False
-        return self._put_and_look(url, data, nonce)
+        return self._put_and_read_back(url, data, nonce)
 
-    def _put_and_look(self, url: str, data: bytes, nonce: str) -> bool:
-        """Store an object and read it back; False if what is there then is another writer's."""
-        for tries in range(1, _MOST_PUTS + 1):
+    def _put_and_read_back(self, url: str, data: bytes, nonce: str) -> bool:
+        """Store an object and read it back; False if another writer has replaced it."""
+        for tries in range(1, _MAX_PUTS + 1):
             self._put(url, data, nonce)
             try:
                 return self.read(url) == data
-            except (
-                FileNotFoundError
-            ):  # rclone takes the old object away before another writer's new one is there
+            except FileNotFoundError:  # rclone deletes the old object before it stores another writer's
                 self.client.sleep(random.uniform(0.5, 1) * _SECONDS_TO_SETTLE * tries)
         raise StorageError(
             "an object is gone whenever it is written",
             where=url,
             expected="the object that was written, or another writer's",
-            got=f"none, {_MOST_PUTS} times",
+            got=f"none, {_MAX_PUTS} times",
             fix="see which program removes objects there, and run the command again",
         )
 
     def is_exclusive(self, url: str) -> bool:
-        """Whether the store lets exactly one of racing writers win; found out once per process and bucket."""
+        """Whether the store lets exactly one of racing writers win; probed once per process and bucket."""
         bucket, _ = bucket_and_key(url)
         with self._lock:
             if bucket not in self._exclusive:
@@ -162,33 +156,33 @@ class S3Store:
             self.remove(url)
 
     def _put(self, url: str, data: bytes, nonce: str, *, only_new: bool = False) -> bool:
-        """One PUT; False if only a new object was wanted and there is one of another writer."""
+        """One PUT; False if ``only_new`` and another writer's object exists."""
         bucket, key = bucket_and_key(url)
         metadata = {NONCE: nonce, SHA256: hashlib.sha256(data).hexdigest()}
         arguments: dict[str, Any] = {"Body": data, "ContentMD5": md5_of(data), "Metadata": metadata}
 
         def settle() -> bool | None:
             is_own = self._is_own(url, data, nonce)
-            return is_own if only_new else is_own or None  # replacing goes on till it is done
+            return is_own if only_new else is_own or None  # an overwrite is retried until it succeeds
 
         if only_new:
             arguments["IfNoneMatch"] = "*"
         try:
-            answer = self.client.call(
+            response = self.client.call(
                 "put", "put_object", url, settle=settle, Bucket=bucket, Key=key, **arguments
             )
         except RefusedError as error:
             if not only_new or error.status != 412:
                 raise
             return bool(self._is_own(url, data, nonce))
-        return answer if isinstance(answer, bool) else True
+        return response if isinstance(response, bool) else True
 
     def _is_own(self, url: str, data: bytes, nonce: str) -> bool | None:
-        """Whether the object that is there is this writer's; None if none is there."""
-        found = self.head(url)
-        if found is None:
+        """Whether the stored object is this writer's; None if there is none."""
+        head = self.head(url)
+        if head is None:
             return None
-        stored = found.get("Metadata", {}).get(NONCE)
+        stored = head.get("Metadata", {}).get(NONCE)
         if stored is not None:
             return bool(stored == nonce)
         try:
@@ -196,47 +190,45 @@ class S3Store:
         except FileNotFoundError:
             return None
 
-    def _is_there(self, url: str, nonce: str, num_bytes: int) -> bool:
-        found = self.head(url)
-        if found is None or found["ContentLength"] != num_bytes:
+    def _is_complete(self, url: str, nonce: str, num_bytes: int) -> bool:
+        head = self.head(url)
+        if head is None or head["ContentLength"] != num_bytes:
             return False
-        return bool(found.get("Metadata", {}).get(NONCE, nonce) == nonce)
+        return bool(head.get("Metadata", {}).get(NONCE, nonce) == nonce)
 
     def remove(self, url: str) -> None:
-        """Remove an object if it is there."""
+        """Remove an object if it exists."""
         bucket, key = bucket_and_key(url)
-        try:
+        with contextlib.suppress(FileNotFoundError):
             self.client.call("delete", "delete_object", url, Bucket=bucket, Key=key)
-        except FileNotFoundError:
-            return
 
     # listing
 
     def names(self, url: str) -> list[str]:
         """Names directly below a URL, sorted; empty if nothing is there."""
         prefix = f"{bucket_and_key(url)[1]}/".lstrip("/")
-        found: set[str] = set()
+        names: set[str] = set()
         for page in self._pages(f"{url}/", {"Delimiter": "/"}):
             keys = [item["Key"] for item in page.get("Contents", [])]
             keys += [item["Prefix"] for item in page.get("CommonPrefixes", [])]
-            found |= {key.removeprefix(prefix).rstrip("/") for key in keys}
-        return sorted(name for name in found if name)
+            names |= {key.removeprefix(prefix).rstrip("/") for key in keys}
+        return sorted(name for name in names if name)
 
     def find(self, url: str) -> list[FileInfo]:
         """Objects below a URL, or matched by a glob, or the one named; in no order."""
         if "*" in url:
             return self._glob(url)
         infos = list(self._infos(f"{url}/"))
-        if not infos and bucket_and_key(url)[1] and (found := self.head(url)) is not None:
-            return [FileInfo(url=url, num_bytes=int(found["ContentLength"]))]
+        if not infos and bucket_and_key(url)[1] and (head := self.head(url)) is not None:
+            return [FileInfo(url=url, num_bytes=int(head["ContentLength"]))]
         return infos
 
     def _glob(self, url: str) -> list[FileInfo]:
         protocol, _, path = url.partition("://")
         pattern = re.compile(glob_translate(path))
 
-        def matches(found: str) -> bool:  # itself or a folder above it
-            parts = found.partition("://")[2].split("/")
+        def matches(candidate: str) -> bool:  # itself or a folder above it
+            parts = candidate.partition("://")[2].split("/")
             return any(pattern.match("/".join(parts[:end])) for end in range(1, len(parts) + 1))
 
         base = re.split(r"[*?\[]", path, maxsplit=1)[0]
@@ -260,23 +252,23 @@ class S3Store:
                 return
             arguments["ContinuationToken"] = page["NextContinuationToken"]
 
-    # uploads that nobody completed
+    # unfinished uploads
 
     def uploads(self, url: str) -> list[Upload]:
-        """Uploads in parts below a URL that were begun and not ended; empty where a store cannot tell."""
+        """Unfinished multipart uploads below a URL; empty if the store cannot list them."""
         protocol, (bucket, prefix) = url.partition("://")[0], bucket_and_key(f"{url}/")
         arguments: dict[str, Any] = {"Bucket": bucket, "Prefix": prefix}
-        found: list[Upload] = []
+        uploads: list[Upload] = []
         while True:
             try:
                 page = self.client.call("list", "list_multipart_uploads", url, **arguments)
-            except FileNotFoundError:  # rclone says so where there is none
-                return found
+            except FileNotFoundError:  # rclone's response if there are none
+                return uploads
             except RefusedError as error:
                 if error.status not in _CONDITION_REFUSED:
                     raise
-                return found
-            found += [
+                return uploads
+            uploads += [
                 Upload(
                     url=f"{protocol}://{bucket}/{item['Key']}",
                     upload_id=item["UploadId"],
@@ -286,44 +278,42 @@ class S3Store:
                 if item["Key"].startswith(prefix)
             ]
             if not page.get("IsTruncated"):
-                return found
+                return uploads
             arguments |= {"KeyMarker": page["NextKeyMarker"], "UploadIdMarker": page["NextUploadIdMarker"]}
 
     def abort(self, upload: Upload) -> None:
-        """End an upload and drop its parts, if it is still there."""
+        """Abort a multipart upload, if it still exists."""
         bucket, key = bucket_and_key(upload.url)
         arguments: dict[str, Any] = {"Bucket": bucket, "Key": key, "UploadId": upload.upload_id}
-        try:
+        with contextlib.suppress(FileNotFoundError):
             self.client.call("delete", "abort_multipart_upload", upload.url, **arguments)
-        except FileNotFoundError:
-            return
 
 
-def _is_whole(answer: Mapping[str, Any]) -> bool:
-    total = answer.get("ContentRange", "").rpartition("/")[2]
-    return not total or int(total) == len(answer["Body"])
+def _is_whole(response: Mapping[str, Any]) -> bool:
+    total = response.get("ContentRange", "").rpartition("/")[2]
+    return not total or int(total) == len(response["Body"])
 
 
-def _contradiction(answer: Mapping[str, Any]) -> str:
-    """What is wrong with the bytes of an answer.
+def _checksum_mismatch(response: Mapping[str, Any]) -> str:
+    """Description of a checksum mismatch in a response; empty if there is none.
 
-    Encrypting stores have ETags that are no MD5, and stores without transactions (``rclone serve s3``) may
-    keep one writer's bytes with another's metadata; so one agreement of the two is enough.
+    Encrypting stores have ETags that are not MD5, and stores without transactions (``rclone serve s3``) may
+    keep one writer's bytes with another's metadata; so one matching checksum is enough.
     """
-    data = answer["Body"]
-    if not _is_whole(answer):
+    data = response["Body"]
+    if not _is_whole(response):
         return ""
-    wanted = {}
-    is_encrypted = "kms" in answer.get("ServerSideEncryption", "") or "SSECustomerAlgorithm" in answer
-    if not is_encrypted and re.fullmatch(r'"?[0-9a-f]{32}"?', etag := answer.get("ETag", "")):
-        wanted[etag.strip('"')] = hashlib.md5(data, usedforsecurity=False).hexdigest()
-    if stored := answer.get("Metadata", {}).get(SHA256):
-        wanted[stored] = hashlib.sha256(data).hexdigest()
-    if not wanted or any(expected == got for expected, got in wanted.items()):
+    digests = {}
+    is_encrypted = "kms" in response.get("ServerSideEncryption", "") or "SSECustomerAlgorithm" in response
+    if not is_encrypted and re.fullmatch(r'"?[0-9a-f]{32}"?', etag := response.get("ETag", "")):
+        digests[etag.strip('"')] = hashlib.md5(data, usedforsecurity=False).hexdigest()
+    if stored := response.get("Metadata", {}).get(SHA256):
+        digests[stored] = hashlib.sha256(data).hexdigest()
+    if not digests or any(expected == got for expected, got in digests.items()):
         return ""
-    return f"{len(data)} bytes with checksums {', '.join(wanted.values())} in place of {', '.join(wanted)}"
+    return f"{len(data)} bytes with checksums {', '.join(digests.values())} in place of {', '.join(digests)}"
 
 
 def connect() -> S3Store:
-    """A store with connections and counts of its own; fsspec's and the AWS settings say where it lies."""
+    """Store with its own connections and counts; the endpoint comes from fsspec's and the AWS settings."""
     return S3Store(Client())

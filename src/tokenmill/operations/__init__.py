@@ -1,1 +1,10 @@
-"""Operations on a run: status, report, explain, verify, gc, cost, notifications. No job depends on them."""
+"""Operations that users run on a run folder. No job depends on them.
+
+watch, cost                              poll the progress and resource usage of jobs
+progress, tables, terminal, job_labels   print them
+report, funnel, report_page, results     report.json, report.html, and the summary in the terminal
+explain, attach, cancel                  examine or stop a job or a shard
+verify, gc, idle                         check and remove files, unless tasks may still need them
+notify, prometheus                       notifications and metrics
+site_probe                               a first site file for a cluster
+"""

@@ -1,4 +1,4 @@
-"""Standing beside an attempt that runs: its log as it grows, or a shell in its allocation."""
+"""Attaching to a running attempt: following its log, or opening a shell in its allocation."""
 
 import shlex
 import time
@@ -11,11 +11,11 @@ from tokenmill.executors.ledger import JobFolder
 
 _POLL_SECONDS = 0.5
 _FIRST_BYTES = 4000
-"""Of what an attempt has written before somebody looks."""
+"""Bytes shown of the log that exists already."""
 
 
 def running_attempt(folder: JobFolder, shard: int | None = None) -> dict[str, Any]:
-    """Record of the newest attempt that runs, of one shard if it is named; of a gang rank 0's.
+    """Record of the newest running attempt, optionally of one shard; for a gang, that of rank 0.
 
     Raises:
         InputError: none runs.
@@ -43,23 +43,23 @@ def follow(
     first_bytes: int = _FIRST_BYTES,
     poll_seconds: float = _POLL_SECONDS,
 ) -> Iterator[str]:
-    """What an attempt writes to its log, from a little before now until it ends.
+    """Yield the tail of an attempt's log, then new output until the attempt ends.
 
     A run folder on an object store has the log only when the attempt has ended.
 
     Args:
         folder: the job's folder.
         attempt: its record.
-        goes_on: False once nothing works on the run any more: a dead attempt does not say that it ended.
-        first_bytes: how much of what is there is shown.
-        poll_seconds: time between two looks.
+        goes_on: False once the run is inactive; needed because a dead attempt never records its end.
+        first_bytes: bytes shown of the existing log.
+        poll_seconds: time between two polls.
     """
     key = (attempt["shard"], attempt["attempt"], attempt["rank"])
     url = folder.log_url(*key)
     position: int | None = None
     while True:
         ended = outcome_of(folder, attempt) != "running" or not goes_on()
-        text, position = _read_on(url, position, first_bytes)
+        text, position = _read_from(url, position, first_bytes)
         if text:
             yield text.decode(errors="replace")
         if ended:
@@ -69,13 +69,13 @@ def follow(
 
 
 def outcome_of(folder: JobFolder, attempt: Mapping[str, Any]) -> str:
-    """How far an attempt is: running, or its end."""
+    """Current outcome of an attempt; ``running`` until it ends."""
     name = f"{attempt['shard']:05d}.{attempt['attempt']}.rank{attempt['rank']}.json"
     return str(storage.read_json(folder.at("attempts", name))["outcome"])
 
 
-def _read_on(url: str, position: int | None, first_bytes: int) -> tuple[bytes, int | None]:
-    """What stands after a position, and the position after it; at first a little, from a whole line on."""
+def _read_from(url: str, position: int | None, first_bytes: int) -> tuple[bytes, int | None]:
+    """Bytes after a position, and the new position; without a position, the last whole lines."""
     try:
         file = storage.open_input(url)
     except InputError:  # not written yet
@@ -94,18 +94,18 @@ def shell_command(job_id: str, attempt: Mapping[str, Any]) -> list[str]:
     """The command that opens a shell in the allocation of an attempt, on its node.
 
     Args:
-        job_id: SLURM's own number of the task's job; an array's task has one beside ``ARRAY_INDEX``.
+        job_id: raw SLURM job id of the task; an array task has its own, besides ``ARRAY_INDEX``.
         attempt: its record.
     """
     return ["srun", "--overlap", f"--jobid={job_id}", f"--nodelist={attempt['host']}", "--pty", "bash"]
 
 
-def own_id(scheduler_id: str, answer: str) -> str:
-    """SLURM's own number of a task, from what squeue says of it.
+def raw_job_id(scheduler_id: str, answer: str) -> str:
+    """Raw SLURM job id of a task, from the output of squeue.
 
     Args:
         scheduler_id: as the attempt names it: ``123``, or ``123_4`` for a task of an array.
-        answer: of ``squeue --noheader --jobs=ID --format=%A``.
+        answer: output of ``squeue --noheader --jobs=ID --format=%A``.
 
     Raises:
         InputError: the task is not in the queue.
@@ -121,7 +121,7 @@ def own_id(scheduler_id: str, answer: str) -> str:
 
 
 def slurm_task(folder: JobFolder, attempt: Mapping[str, Any]) -> str:
-    """SLURM's name of the task that an attempt runs in.
+    """Scheduler id of the task that an attempt runs in.
 
     Raises:
         ConfigError: it does not run in SLURM.

@@ -1,7 +1,7 @@
-"""Ending what runs, from outside the driver.
+"""Cancelling a run, a job or a shard from outside the driver.
 
-A job's ``cancelled.json`` says that it shall not run; starting the run again removes it. The driver of this
-machine is asked to end, and ends its processes itself; tasks in a queue are cancelled by name.
+``cancelled.json`` keeps a job from running; restarting the run removes it. A driver on this machine gets
+SIGTERM and stops its own processes; queued tasks are cancelled by name.
 """
 
 import contextlib
@@ -18,19 +18,14 @@ from tokenmill.errors import IdentityError, SubmissionError
 from tokenmill.executors.controller import cancel_controllers, controller_names
 from tokenmill.executors.launch import Executor, launches_of
 from tokenmill.executors.leases import BEATS_PER_LEASE
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import driver_of, find_shard, folders_of, read_run
+from tokenmill.executors.run_state import driver_of, find_shard, folders_of
 
 _DRIVER_SECONDS = 30.0
 _POLL_SECONDS = 0.1
 
 
 def cancel_shard(run_url: str, target: str) -> str:
-    """Set a shard aside and interrupt the attempt that works on it; returns a sentence.
-
-    Args:
-        run_url: folder of the run.
-        target: ``JOB/SHARD``.
+    """Quarantine the shard ``JOB/SHARD`` and interrupt its attempt; returns a message.
 
     Raises:
         InputError: the folder is not a run.
@@ -48,12 +43,12 @@ def cancel_shard(run_url: str, target: str) -> str:
 
 
 def cancel(run_url: str, executor: Executor, job: str | None = None) -> list[str]:
-    """End what runs of a run, or of one job; returns the names of the jobs that were not complete.
+    """Cancel a run or one job; returns the names of the jobs that were not complete.
 
     Args:
         run_url: folder of the run.
         executor: the one that started the tasks.
-        job: only this job; the driver goes on with jobs that do not need it.
+        job: only this job; the driver continues with jobs that do not need it.
 
     Raises:
         ConfigError: no such job.
@@ -61,16 +56,10 @@ def cancel(run_url: str, executor: Executor, job: str | None = None) -> list[str
         SubmissionError: the scheduler does not answer.
     """
     run_url = storage.absolute(run_url)
-    folders = {
-        row["name"]: JobFolder(storage.join(run_url, row["folder"])) for row in read_run(run_url)["jobs"]
-    }
-    if job is not None and job not in folders:
+    folders = folders_of(run_url, job or "")
+    if job == "":  # unlike None, this does not mean all jobs
         raise unknown("job", job, folders, run_url)
-    ended = {
-        name: folder
-        for name, folder in folders.items()
-        if name == (job or name) and folder.manifest() is None
-    }
+    ended = {name: folder for name, folder in folders.items() if folder.manifest() is None}
     for folder in ended.values():
         storage.write_atomic(folder.at("cancelled.json"), storage.dump_json({"cancelled": time.time()}))
     if job is None:
@@ -89,8 +78,8 @@ def cancel(run_url: str, executor: Executor, job: str | None = None) -> list[str
 
 
 def _end_driver(run_url: str, driver: Mapping[str, Any]) -> None:
-    """Ask the driver to end and wait until it has ended its processes."""
-    is_job = bool(controller_names(run_url))  # then it was cancelled, and its last act is under way
+    """Signal the driver and wait until it has stopped its processes."""
+    is_job = bool(controller_names(run_url))  # then it was cancelled, and is shutting down
     if driver["host"] != socket.gethostname() and not is_job:
         raise IdentityError(
             "the driver of this run is on another machine",

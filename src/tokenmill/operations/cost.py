@@ -1,13 +1,13 @@
-"""What a run takes: core-hours asked and used, GPU-hours, memory, waste, and the price of it.
+"""Resource usage and cost of a run: core-hours, GPU-hours, memory, waste.
 
-    attempts/, heartbeats/  ──Account──>  Usage of a job  ──total──>  Usage of a run
+    attempts/, heartbeats/  ──UsageTracker──>  Usage of a job  ──total──>  Usage of a run
 
-asked     cores (GPUs) of a task times the time from its first sign of life to its last
-used      CPU time of attempts
-wasted    asked by attempts that committed nothing: failed, lost, or late (another was first)
+requested   cores (GPUs) of a task times the time from its first heartbeat to its last
+used        CPU time of attempts
+wasted      requested by attempts that committed nothing: failed, lost, or late (another committed first)
 
-A scheduler is not asked: its accounting may be missing, and tasks say all of it themselves. What is not seen
-is the start of an interpreter before its first sign of life.
+The scheduler is not queried: it may have no accounting, and tasks record everything themselves. Interpreter
+start-up before the first heartbeat is not counted.
 
 >>> total([Usage(core_hours=1.5, max_rss_bytes=7), Usage(core_hours=0.5, max_rss_bytes=9)]).core_hours
 2.0
@@ -16,7 +16,7 @@ is the start of an interpreter before its first sign of life.
 import copy
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -26,24 +26,22 @@ from tokenmill.executors.job import Resources
 from tokenmill.executors.ledger import JobFolder
 
 WASTED = ("error", "forgiven", "late", "lost")
-"""Outcomes of attempts of which nothing is left."""
+"""Outcomes of attempts whose work is discarded."""
 _PRICES = "prices.json"
-_MOST_BEATS = 500
-"""Signs of life of a launch that a look reads, the first aside."""
+_MAX_HEARTBEATS = 500
+"""Heartbeats read per launch and poll; the first poll reads all."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Prices:
-    """What a site charges, in any currency."""
+    """Prices of a site, in any currency."""
 
     core_hour: float = 0.0
-    """Price of a core-hour."""
     gpu_hour: float = 0.0
-    """Price of a GPU-hour."""
 
 
 def record_prices(run_url: str, prices: Prices) -> None:
-    """Let everybody who looks at a run know its prices."""
+    """Save the prices in the run folder."""
     value = {"core_hour": prices.core_hour, "gpu_hour": prices.gpu_hour}
     storage.write_atomic(storage.join(run_url, _PRICES), storage.dump_json(value))
 
@@ -56,16 +54,15 @@ def prices_of(run_url: str) -> Prices:
 
 @dataclass(frozen=True, kw_only=True)
 class Usage:
-    """What a job or a run has taken so far."""
+    """Resource usage of a job or a run so far."""
 
     attempts: Mapping[str, int] = field(default_factory=dict)
     """Attempts by outcome, ranks of a gang counted once."""
     failures: Mapping[str, int] = field(default_factory=dict)
     """Failed and lost attempts by class."""
     launches: int = 0
-    """Launches recorded."""
     tasks: int = 0
-    """Tasks and ranks that showed life."""
+    """Tasks and ranks that started."""
     task_seconds: float = 0.0
     """Time of all tasks and ranks, in seconds."""
     attempt_seconds: float = 0.0
@@ -73,19 +70,19 @@ class Usage:
     done_seconds: float = 0.0
     """Time of attempts that are done, in seconds."""
     core_hours: float = 0.0
-    """Core-hours asked."""
+    """Core-hours requested."""
     used_core_hours: float = 0.0
     """Core-hours of CPU time in attempts that have ended."""
     wasted_core_hours: float = 0.0
-    """Core-hours asked by attempts of which nothing is left."""
+    """Core-hours requested by attempts whose work is discarded."""
     gpu_hours: float = 0.0
-    """GPU-hours asked."""
+    """GPU-hours requested."""
     max_rss_bytes: int = 0
-    """Largest memory of a task, in bytes."""
+    """Peak memory of a task."""
     memory_bytes: int = 0
-    """Memory that a task asks for, in bytes."""
+    """Memory requested per task."""
     cost: float = 0.0
-    """Price of what was asked."""
+    """Price of the requested hours."""
 
     @property
     def mean_seconds(self) -> float:
@@ -108,89 +105,79 @@ def total(usages: Sequence[Usage]) -> Usage:
             *("core_hours", "used_core_hours", "wasted_core_hours", "gpu_hours", "cost"),
         )
     }
-    most = {key: max((getattr(usage, key) for usage in usages), default=0) for key in _LARGEST}
-    return Usage(attempts=dict(attempts), failures=dict(failures), **sums, **most)
+    return Usage(
+        attempts=dict(attempts),
+        failures=dict(failures),
+        max_rss_bytes=max((usage.max_rss_bytes for usage in usages), default=0),
+        memory_bytes=max((usage.memory_bytes for usage in usages), default=0),
+        **sums,
+    )
 
 
-_LARGEST = ("max_rss_bytes", "memory_bytes")
 _TaskKey = tuple[str, int, int]
 
 
-class Account:
-    """Usage of one job, kept up to date: a record that cannot change any more is read once.
-
-    Args:
-        folder: the job's folder.
-        prices: what the site charges.
-    """
+class UsageTracker:
+    """Incremental usage of one job: records that can no longer change are read only once."""
 
     def __init__(self, folder: JobFolder, prices: Prices | None = None) -> None:
         self._folder, self._prices = folder, prices or Prices()
         self._counted: set[str] = set()
-        self._ended_beats: set[tuple[str, str]] = set()
+        self._ended_tasks: set[tuple[str, str]] = set()
         self._tally = _Tally()
-        self._looks = 0
+        self._num_polls = 0
         self._resources = folder.job.resources
         self.running: list[dict[str, Any]] = []
-        """Records of the attempts that had not ended at the last look."""
+        """Records of the attempts that had not ended at the last poll."""
 
-    def look(self, *, alive: bool = True) -> Usage:
-        """Usage up to now.
+    def poll(self, *, alive: bool = True) -> Usage:
+        """Usage up to now; unless tasks may be ``alive``, attempts that never ended count as lost."""
+        return self._update(self._new_records(), alive=alive)
 
-        Args:
-            alive: whether tasks may work on the job; if not, attempts that never ended are lost.
-        """
-        running = self.running = []
+    def _new_records(self) -> Iterator[dict[str, Any]]:
         for name in storage.list_names(self._folder.at("attempts")):
             if name not in self._counted:
                 record = storage.read_json(self._folder.at("attempts", name))
-                if record["outcome"] == "running":
-                    running.append(record)
-                else:
-                    self._tally.add(record)
+                yield record
+                if record["outcome"] != "running":
                     self._counted.add(name)
+
+    def _update(self, records: Iterable[Mapping[str, Any]], *, alive: bool) -> Usage:
+        running = self.running = []
+        for record in records:
+            if record["outcome"] == "running":
+                running.append(dict(record))
+            else:
+                self._tally.add(record)
         launches = storage.list_names(self._folder.at("submissions"))
         for launch in launches:
-            self._look_at_beats(launch)
-        self._looks += 1
+            self._read_heartbeats(launch)
+        self._num_polls += 1
         self._tally.launches = len(launches)
-        dead = [] if alive else [settled(self._folder, record) for record in running]
+        dead = [] if alive else [final_record(self._folder, record) for record in running]
         return self._tally.usage(self._resources, self._prices, running if alive else (), dead)
 
-    def _look_at_beats(self, launch: str) -> None:
+    def _read_heartbeats(self, launch: str) -> None:
         names = storage.list_names(self._folder.at("heartbeats", launch))
-        names = [name for name in names if (launch, name) not in self._ended_beats]
-        first = self._looks * _MOST_BEATS % max(1, len(names))  # of very many some each time, in turn
-        most = _MOST_BEATS if self._looks else len(names)
-        for name in [*names[first:], *names[:first]][:most]:
-            beat = storage.read_json(self._folder.at("heartbeats", launch, name))
-            self._tally.add_beat(launch, beat)
-            if beat.get("state") == "ended":
-                self._ended_beats.add((launch, name))
+        names = [name for name in names if (launch, name) not in self._ended_tasks]
+        first = self._num_polls * _MAX_HEARTBEATS % max(1, len(names))  # round robin
+        limit = _MAX_HEARTBEATS if self._num_polls else len(names)
+        for name in [*names[first:], *names[:first]][:limit]:
+            heartbeat = storage.read_json(self._folder.at("heartbeats", launch, name))
+            self._tally.add_heartbeat(launch, heartbeat)
+            if heartbeat.get("state") == "ended":
+                self._ended_tasks.add((launch, name))
 
 
 def usage_of(
     folder: JobFolder, records: Iterable[Mapping[str, Any]], prices: Prices, *, alive: bool = True
 ) -> Usage:
-    """Usage of a job whose attempt records are at hand; see ``Account.look``."""
-    tally = _Tally()
-    running = []
-    for record in records:
-        if record["outcome"] == "running":
-            running.append(record)
-        else:
-            tally.add(record)
-    launches = storage.list_names(folder.at("submissions"))
-    tally.launches = len(launches)
-    for launch in launches:
-        for name in storage.list_names(folder.at("heartbeats", launch)):
-            tally.add_beat(launch, storage.read_json(folder.at("heartbeats", launch, name)))
-    dead = [] if alive else [settled(folder, record) for record in running]
-    return tally.usage(folder.job.resources, prices, running if alive else (), dead)
+    """Usage of a job whose attempt records are already loaded; see ``UsageTracker.poll``."""
+    return UsageTracker(folder, prices)._update(records, alive=alive)
 
 
-def settled(folder: JobFolder, record: Mapping[str, Any]) -> dict[str, Any]:
-    """An attempt whose record says that it runs though nothing does: done if it is its shard's, else lost."""
+def final_record(folder: JobFolder, record: Mapping[str, Any]) -> dict[str, Any]:
+    """Final record of a dead attempt still marked as running: done if it committed its shard, else lost."""
     try:
         commit = folder.committed(record["shard"])
     except (InputError, StorageError):
@@ -228,12 +215,12 @@ class _Tally:
         self._max_rss_bytes = max(self._max_rss_bytes, int(record.get("max_rss_bytes", 0)))
         _widen(self._spans, record, seconds)
 
-    def add_beat(self, launch: str, beat: Mapping[str, Any]) -> None:
-        """Count a sign of life of a task."""
-        key = (launch, int(beat["task"]), 0)
-        self._last[key] = (int(beat.get("shard", -1)), float(beat.get("seconds", 0.0)))
-        self._uptimes[key] = max(self._uptimes.get(key, 0.0), float(beat.get("uptime_seconds", 0.0)))
-        self._max_rss_bytes = max(self._max_rss_bytes, int(beat.get("rss_bytes", 0)))
+    def add_heartbeat(self, launch: str, heartbeat: Mapping[str, Any]) -> None:
+        """Count a task's heartbeat."""
+        key = (launch, int(heartbeat["task"]), 0)
+        self._last[key] = (int(heartbeat.get("shard", -1)), float(heartbeat.get("seconds", 0.0)))
+        self._uptimes[key] = max(self._uptimes.get(key, 0.0), float(heartbeat.get("uptime_seconds", 0.0)))
+        self._max_rss_bytes = max(self._max_rss_bytes, int(heartbeat.get("rss_bytes", 0)))
 
     def usage(
         self,
@@ -242,7 +229,7 @@ class _Tally:
         running: Sequence[Mapping[str, Any]],
         dead: Sequence[Mapping[str, Any]] = (),
     ) -> Usage:
-        """The sums, with attempts that run counted up to now, and those that died unnoticed."""
+        """Totals, including running attempts up to now and attempts that died unnoticed."""
         if dead:
             whole = copy.deepcopy(self)
             for record in dead:
@@ -253,7 +240,7 @@ class _Tally:
         now = time.time()
         for record in running:
             outcomes["running"] += not record["rank"]
-            seconds = self._so_far(record, now)
+            seconds = self._elapsed(record, now)
             now_seconds += seconds
             _widen(spans, record, seconds)
         walls = {key: end - start for key, (start, end) in spans.items()}
@@ -280,21 +267,18 @@ class _Tally:
         )
 
     def last_seconds(self, record: Mapping[str, Any]) -> float:
-        """How long an attempt had taken when its task showed life for the last time; 0 if it never did."""
+        """Duration of an attempt at its task's last heartbeat; 0 without one."""
         shard, seconds = self._last.get(_key(record), (-1, 0.0))
         return seconds if shard == record["shard"] else 0.0
 
-    def _so_far(self, record: Mapping[str, Any], now: float) -> float:
-        """Seconds of an attempt that has not ended: never beyond the last sign of life of its task."""
-        key = _key(record)
+    def _elapsed(self, record: Mapping[str, Any], now: float) -> float:
+        """Seconds of a running attempt, capped by its task's last heartbeat."""
         seconds = max(0.0, now - float(record["started"]))
-        if key not in self._uptimes:
-            return seconds
-        return min(seconds, self._uptimes[key])
+        return min(seconds, self._uptimes.get(_key(record), seconds))
 
 
 def _key(record: Mapping[str, Any]) -> _TaskKey:
-    """A task or rank of a launch; without a number the process says which."""
+    """Launch, task and rank of an attempt; the pid replaces a missing task number."""
     return (str(record["launch"]), int(record.get("task", record["pid"])), int(record["rank"]))
 
 

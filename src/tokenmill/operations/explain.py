@@ -1,4 +1,4 @@
-"""Why a job or a shard is where it is, in plain sentences, from the run's folder and the queue.
+"""Explanation of the state of a job or a shard, from the run folder and the queue.
 
 >>> print(reason_in_words("QOSMaxJobsPerUserLimit"))
 QOSMaxJobsPerUserLimit: as many of your jobs run as the quality of service (qos) allows
@@ -21,12 +21,12 @@ from tokenmill.executors.run_state import driver_of, find_shard, folders_of, rea
 from tokenmill.executors.slurm import SlurmExecutor
 from tokenmill.html.units import duration, moment
 
-_MOST = 5
-"""Sentences of one kind about a job."""
+_MAX_LISTED = 5
+"""Shards listed per state."""
 REASONS: Mapping[str, str] = {
-    "None": "SLURM has not looked at it yet",
+    "None": "SLURM has not considered it yet",
     "Resources": "it is next, and waits until enough cores, memory or GPUs are free",
-    "Priority": "jobs of a higher priority stand before it in the queue",
+    "Priority": "jobs of a higher priority are ahead of it in the queue",
     "Dependency": "jobs that it depends on have not ended",
     "DependencyNeverSatisfied": "a job that it depends on has failed, so it will never start",
     "JobArrayTaskLimit": "as many tasks of its array run as may run at once",
@@ -47,7 +47,7 @@ REASONS: Mapping[str, str] = {
     "AssocGrpCPUMinutesLimit": "your account has used up its core-hours",
     "Reservation": "it waits for its reservation",
     "Licenses": "it waits for a licence",
-    "BadConstraints": "no node can ever give what it asks for; mend the site or the job's resources",
+    "BadConstraints": "no node can ever give what it asks for; fix the site or the job's resources",
 }
 """Reasons that ``squeue`` gives for a pending job, in words (squeue(1), JOB REASON CODES)."""
 _FAMILIES = {
@@ -57,7 +57,7 @@ _FAMILIES = {
 
 
 def reason_in_words(reason: str) -> str:
-    """What a reason of SLURM means; the reason itself comes first."""
+    """A SLURM reason code followed by its meaning."""
     word = reason.strip("()").partition(",")[0].partition(" ")[0]
     family = next((text for start, text in _FAMILIES.items() if word.startswith(start)), "")
     return f"{reason}: {REASONS.get(word) or family or 'see JOB REASON CODES in `man squeue`'}"
@@ -65,23 +65,18 @@ def reason_in_words(reason: str) -> str:
 
 @dataclass(frozen=True, kw_only=True)
 class Explanation:
-    """Why something is where it is."""
+    """State of a job or a shard, with reasons."""
 
     target: str
     """The job, or job/shard."""
     state: str
     """One word."""
     sentences: tuple[str, ...]
-    """Why, the most important first."""
+    """Reasons, the most important first."""
 
 
 def explain(run_url: str, target: str, executor: Executor) -> Explanation:
-    """Say why a job or a shard is where it is.
-
-    Args:
-        run_url: folder of the run.
-        target: ``JOB`` or ``JOB/SHARD``.
-        executor: the one that started the tasks.
+    """Explain the state of ``JOB`` or ``JOB/SHARD``; ``executor`` is the one that started the tasks.
 
     Raises:
         InputError: the folder is not a run.
@@ -94,13 +89,7 @@ def explain(run_url: str, target: str, executor: Executor) -> Explanation:
 
 
 class _Facts:
-    """What is known of a job.
-
-    Args:
-        run_url: folder of the run.
-        job: name of the job.
-        executor: the one that started the tasks.
-    """
+    """State of one job, from its folder and the scheduler."""
 
     def __init__(self, run_url: str, job: str, executor: Executor) -> None:
         self.job, self.executor, self.run_url = job, executor, run_url
@@ -121,7 +110,7 @@ class _Facts:
 
     @cached_property
     def live(self) -> set[str] | None:
-        """Launches of which a task may still run; None if the scheduler does not answer."""
+        """Launches that may still have running tasks; None if the scheduler does not answer."""
         if self.executor.queues:
             return self.executor.live(self.launches)
         # processes end with their driver, and a job has one launch at a time
@@ -129,20 +118,20 @@ class _Facts:
 
     @cached_property
     def attempts(self) -> list[dict[str, Any]]:
-        """Records of attempts by shard and start; of a gang the rank that failed, or else rank 0."""
-        found: dict[str, dict[str, Any]] = {}
+        """Records of attempts by shard and start; for a gang, the rank that failed, or else rank 0."""
+        by_attempt: dict[str, dict[str, Any]] = {}
         for record in self.folder.attempts():
-            known = found.setdefault(record["attempt"], record)
+            known = by_attempt.setdefault(record["attempt"], record)
             if record["outcome"] == "error" != known["outcome"]:
-                found[record["attempt"]] = record
-        return list(found.values())
+                by_attempt[record["attempt"]] = record
+        return list(by_attempt.values())
 
     def of(self, shard: int) -> list[dict[str, Any]]:
         """Attempts at a shard, oldest first."""
         return [record for record in self.attempts if record["shard"] == shard]
 
     def outcome(self, record: Mapping[str, Any]) -> str:
-        """Outcome of an attempt; what is recorded as running may be lost, or unknown."""
+        """Outcome of an attempt; one that is recorded as running may be lost, or unknown."""
         if record["outcome"] != "running":
             return str(record["outcome"])
         if self.live is None:
@@ -151,14 +140,14 @@ class _Facts:
         return "running" if record["launch"] in self.live and not is_gone else "lost"
 
     def log(self, record: Mapping[str, Any]) -> str:
-        """Where the log of an attempt lies."""
+        """URL of an attempt's log."""
         return self.folder.log_url(record["shard"], record["attempt"], record["rank"])
 
-    def words(self, shard: int) -> str:
-        """What the running attempt at a shard said last, as the end of a sentence."""
+    def message(self, shard: int) -> str:
+        """Latest progress message of a shard's running attempt, as a sentence suffix."""
         url = self.folder.at("now.json")
-        said = storage.read_json(url) if storage.exists(url) else {"shard": -1}
-        return f"; it says: {said['text']}" if said["shard"] == shard else ""
+        latest = storage.read_json(url) if storage.exists(url) else {"shard": -1}
+        return f"; it says: {latest['text']}" if latest["shard"] == shard else ""
 
 
 # Attempts
@@ -170,29 +159,25 @@ def _attempt(facts: _Facts, record: Mapping[str, Any], winner: str) -> str:
     outcome, log = facts.outcome(record), f"; log: {facts.log(record)}"
     if outcome == "running":
         passed = duration(time.time() - record["started"])
-        return f"{name} runs since {began} ({passed}) on {host}{facts.words(record['shard'])}{log}"
+        return f"{name} runs since {began} ({passed}) on {host}{facts.message(record['shard'])}{log}"
     if record["outcome"] == "running" and record["attempt"] == winner:
-        return f"{name} committed the shard and died before it could say so{log}"
+        return f"{name} committed the shard and died before it could record that{log}"
     if outcome == "lost":
-        launch = f"its launch {record['launch']} lives no longer, or its process is gone"
+        launch = f"its launch {record['launch']} has ended, or its process is gone"
         return f"{name} was lost: it began at {began} on {host}, but {launch}{log}"
     if outcome == "unknown":
         return f"{name} began at {began} on {host}; whether it runs only the scheduler knows{log}"
-    took = duration(record["seconds"])
-    return f"{name} {_ENDS[outcome].format(host=host, took=took, winner=winner, **_texts(record))}{log}"
+    took, error = duration(record["seconds"]), " ".join(str(record.get("error", "")).split())
+    return f"{name} {_OUTCOMES[outcome].format(host=host, took=took, winner=winner, error=error)}{log}"
 
 
-_ENDS = {
+_OUTCOMES = {
     "error": "failed after {took} on {host}: {error}",
-    "forgiven": "failed after {took} on {host}, which a resume has forgiven: {error}",
+    "forgiven": "failed after {took} on {host}, which a resume has reset: {error}",
     "stopped": "stopped after {took} on {host}, as it was asked to, with its progress saved",
     "late": "was late: attempt {winner} had committed the shard before it",
     "done": "was done after {took} on {host}, but its commit record was withdrawn",
 }
-
-
-def _texts(record: Mapping[str, Any]) -> dict[str, str]:
-    return {"error": " ".join(str(record.get("error", "")).split())}
 
 
 # A shard
@@ -214,17 +199,17 @@ def _shard(facts: _Facts, shard: int) -> tuple[str, list[str]]:
     failures = outcomes.count("error")
     if shard in facts.quarantined:
         reason = facts.quarantined[shard]
-        verdict = f"{target} is set aside after {_times(failures, 'failed attempt')}: {reason}"
+        verdict = f"{target} is set aside after {_plural(failures, 'failed attempt')}: {reason}"
         return "failed", [verdict, f"{facts.resume} tries it again", *history]
     if "running" in outcomes:
-        return "running", [f"{target} is worked on", *history]
+        return "running", [f"{target} is running", *history]
     verdict = (
-        f"{target} {'is not done and nobody works on it' if attempts else 'was not taken by a task yet'}"
+        f"{target} {'is not done and no task works on it' if attempts else 'was not taken by a task yet'}"
     )
     if failures:
-        most = facts.folder.job.resources.max_attempts
-        verdict += f"; it failed {_times(failures, 'time')} and is set aside after {most}"
-    return "waiting", [verdict, *history, *_waits(facts)]
+        max_attempts = facts.folder.job.resources.max_attempts
+        verdict += f"; it failed {_plural(failures, 'time')} and is set aside after {max_attempts}"
+    return "waiting", [verdict, *history, *_wait_reasons(facts)]
 
 
 def _done(facts: _Facts, commit: Mapping[str, Any], target: str) -> str:
@@ -234,7 +219,7 @@ def _done(facts: _Facts, commit: Mapping[str, Any], target: str) -> str:
     return (
         f"{target} is done, by attempt {commit['attempt']} on {commit['host']} at {moment(commit['ended'])}; "
         f"it took {duration(seconds)}{ratio} {'of ' * bool(median)}{duration(median)} "
-        f"over {_times(len(times), 'done shard')}"
+        f"over {_plural(len(times), 'done shard')}"
     )
 
 
@@ -259,10 +244,10 @@ def _job(facts: _Facts) -> tuple[str, list[str]]:
         log = f"; log: {facts.log(records[-1])}" if records else ""
         sentences.append(f"shard {shard} is set aside: {reason}{log}")
     if facts.quarantined:
-        sentences.append(f"{facts.resume} tries {_times(len(facts.quarantined), 'shard')} again")
-    sentences += [f"shard {record['shard']}: {_attempt(facts, record, '')}" for record in _first(running)]
-    sentences += [f"shard {record['shard']}: {_attempt(facts, record, '')}" for record in _first(lost)]
-    sentences += _queue(facts) if running else _waits(facts)
+        sentences.append(f"{facts.resume} tries {_plural(len(facts.quarantined), 'shard')} again")
+    for record in [*_first(running), *_first(lost)]:
+        sentences.append(f"shard {record['shard']}: {_attempt(facts, record, '')}")
+    sentences += _queue(facts) if running else _wait_reasons(facts)
     if storage.exists(facts.folder.at("cancelled.json")):
         return "cancelled", sentences
     return "failed" if facts.quarantined else "running" if running else "waiting", sentences
@@ -270,7 +255,7 @@ def _job(facts: _Facts) -> tuple[str, list[str]]:
 
 def _complete(facts: _Facts, manifest: Mapping[str, Any]) -> str:
     commits = [(float(commit["seconds"]), int(commit["shard"])) for commit in facts.folder.commits()]
-    text = f"{facts.job} is complete since {moment(manifest['ended'])}: {_times(len(commits), 'shard')}"
+    text = f"{facts.job} is complete since {moment(manifest['ended'])}: {_plural(len(commits), 'shard')}"
     if len(commits) > 1:
         slowest, shard = max(commits)
         median = statistics.median(seconds for seconds, _ in commits)
@@ -288,12 +273,12 @@ def _count(folder: JobFolder) -> str:
 # Waiting
 
 
-def _waits(facts: _Facts) -> list[str]:
-    """Why what is not done is not worked on."""
+def _wait_reasons(facts: _Facts) -> list[str]:
+    """Reasons why no task works on the remaining shards."""
     url = facts.folder.at("cancelled.json")
     if storage.exists(url):
         when = moment(storage.read_json(url)["cancelled"])
-        return [f"the job was cancelled at {when}; {facts.resume} goes on"]
+        return [f"the job was cancelled at {when}; {facts.resume} continues"]
     sentences = [_parent(facts, folder) for folder in facts.parents] + _queue(facts)
     if sentences or facts.quarantined:
         return sentences
@@ -302,32 +287,32 @@ def _waits(facts: _Facts) -> list[str]:
     if facts.live:
         return [f"launch {', '.join(sorted(facts.live))} takes the job's shards one after the other"]
     if facts.is_driven:
-        return ["the driver has not launched it yet: it waits for a free slot, or for its next look"]
-    return [f"nothing works on the run; {facts.resume} goes on"]
+        return ["the driver has not launched it yet: it waits for a free slot, or for its next poll"]
+    return [f"nothing works on the run; {facts.resume} continues"]
 
 
 def _parent(facts: _Facts, parent: JobFolder) -> str:
     name = str(parent.record["job"]["name"])
-    aside = len(parent.quarantined())
-    failed = f", {aside} set aside, so it will not come by itself" if aside else ""
-    asked = f"`tokenmill explain {shlex.quote(facts.run_url)} {name}` says why"
-    return f"it waits for {name}: {_count(parent)}{failed}; {asked}"
+    num_quarantined = len(parent.quarantined())
+    failed = f", {num_quarantined} set aside, so it will not complete by itself" if num_quarantined else ""
+    hint = f"`tokenmill explain {shlex.quote(facts.run_url)} {name}` says why"
+    return f"it waits for {name}: {_count(parent)}{failed}; {hint}"
 
 
 def _queue(facts: _Facts) -> list[str]:
-    """What is queued at SLURM and why it does not start."""
+    """Pending SLURM tasks, with their reasons."""
     if not isinstance(facts.executor, SlurmExecutor):
         return []
     pending = facts.executor.pending(facts.launches) or {}
     return [
-        f"{_times(count, 'task')} of launch {token} queued at SLURM: {reason_in_words(reason)}"
+        f"{_plural(count, 'task')} of launch {token} queued at SLURM: {reason_in_words(reason)}"
         for (token, reason), count in sorted(pending.items())
     ]
 
 
-def _times(count: int, noun: str) -> str:
+def _plural(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def _first(values: Any) -> Sequence[Any]:
-    return list(values)[:_MOST]
+    return list(values)[:_MAX_LISTED]

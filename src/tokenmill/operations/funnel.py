@@ -1,26 +1,21 @@
-"""The funnel of a run: what every job, and every block in it, lets through.
+"""The funnel of a run: documents kept and dropped by each job and block.
 
 Blocks count ``<block>/documents_in``, ``<block>/documents_out``, ``<block>/bytes_in``,
 ``<block>/bytes_out`` and ``<block>/dropped/<reason>``, readers count ``read/broken/<kind>``;
-nothing else is known of them here. As figure 2 of Penedo et al. 2023, arXiv 2306.01116, shows a crawl.
+nothing else is known of them here. After figure 2 of Penedo et al. 2023, arXiv 2306.01116.
 """
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-_MOST_REASONS = 8
-_UNREAD = "read/broken/"
-_READ = "read/"
+_MAX_REASONS = 8
 
 
 def funnel_of(jobs: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Documents and bytes that each job passes on, rejects left out, and the reasons of what it drops.
+    """Documents and bytes that each job of a report keeps, with its drop reasons.
 
-    A block may also divide documents, so that more come out than went in.
-
-    Args:
-        jobs: the jobs of a report.
+    A block may also split documents, so that more come out than went in.
     """
     rows = []
     for job in jobs:
@@ -30,8 +25,8 @@ def funnel_of(jobs: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
             continue
         dropped: Counter[str] = Counter()
         for name, value in counters.items():
-            block, found, reason = name.partition("/dropped/")
-            if found:
+            block, is_drop, reason = name.partition("/dropped/")
+            if is_drop:
                 dropped[f"{block}: {reason}"] += int(value)
         rows.append(
             {
@@ -39,8 +34,8 @@ def funnel_of(jobs: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
                 "documents_in": blocks[0]["documents_in"] or blocks[0]["documents"],
                 "documents": blocks[-1]["documents"],
                 "bytes": job["kept_bytes"],
-                "dropped": [list(item) for item in dropped.most_common(_MOST_REASONS)],
-                "unread": _unread(counters),
+                "dropped": [list(item) for item in dropped.most_common(_MAX_REASONS)],
+                "unread": _top_counts(counters, "read/broken/"),
                 "blocks": blocks,
             }
         )
@@ -48,40 +43,29 @@ def funnel_of(jobs: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
 
 
 def reading_of(jobs: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Counts of what each job found beside sound documents; jobs that found nothing else are left out.
-
-    Args:
-        jobs: the jobs of a report.
-    """
+    """Counts of broken, skipped and unusual input records, for each job of a report that has any."""
     rows = []
     for job in jobs:
         counts: Mapping[str, float] = job["counters"]
         row: dict[str, Any] = {"name": job["name"], "documents": int(counts.get("read/documents", 0))}
         for group in ("broken", "skipped", "noted"):
-            prefix = f"{_READ}{group}/"
-            kinds = {key.removeprefix(prefix): int(n) for key, n in counts.items() if key.startswith(prefix)}
-            row[group] = [list(item) for item in Counter(kinds).most_common(_MOST_REASONS)]
+            row[group] = _top_counts(counts, f"read/{group}/")
         if row["broken"] or row["skipped"] or row["noted"]:
             rows.append(row)
     return rows
 
 
-def _unread(counters: Mapping[str, float]) -> list[list[Any]]:
-    """Kinds of damage for which records did not become documents, with their numbers."""
-    kinds = {
-        name.removeprefix(_UNREAD): int(value) for name, value in counters.items() if name.startswith(_UNREAD)
-    }
-    return [list(item) for item in Counter(kinds).most_common(_MOST_REASONS)]
+def _top_counts(counters: Mapping[str, float], prefix: str) -> list[list[Any]]:
+    """Largest counters below a prefix, as [rest of the name, count]."""
+    counts = {name.removeprefix(prefix): int(n) for name, n in counters.items() if name.startswith(prefix)}
+    return [list(item) for item in Counter(counts).most_common(_MAX_REASONS)]
 
 
 def blocks_of(counters: Mapping[str, float], config: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """A job's blocks in the order in which documents meet them.
+    """A job's blocks in pipeline order.
 
-    Counters come without an order; but what goes into a block came out of the one before.
-
-    Args:
-        counters: of the job.
-        config: of the job; where its ``blocks`` name all of them, their order is that of the config.
+    That is the order in ``config`` if it lists all of them. Otherwise they are sorted by document counts,
+    since a block's input is the output of the one before.
     """
     listed = config.get("blocks")
     kinds = (
@@ -90,30 +74,22 @@ def blocks_of(counters: Mapping[str, float], config: Mapping[str, Any]) -> list[
         else []
     )
     names = [name.removesuffix("/documents_out") for name in counters if name.endswith("/documents_out")]
-    found = []
-    for name in names:
-        reasons = Counter(
-            {
-                key.removeprefix(f"{name}/dropped/"): int(value)
-                for key, value in counters.items()
-                if key.startswith(f"{name}/dropped/")
-            }
-        )
-        found.append(
-            {
-                "name": name,
-                "documents_in": counters.get(f"{name}/documents_in", 0),
-                "documents": counters[f"{name}/documents_out"],
-                "bytes_in": counters.get(f"{name}/bytes_in", 0),
-                "bytes": counters.get(f"{name}/bytes_out", 0),
-                "dropped": [list(item) for item in reasons.most_common(_MOST_REASONS)],
-            }
-        )
+    blocks: list[dict[str, Any]] = [
+        {
+            "name": name,
+            "documents_in": counters.get(f"{name}/documents_in", 0),
+            "documents": counters[f"{name}/documents_out"],
+            "bytes_in": counters.get(f"{name}/bytes_in", 0),
+            "bytes": counters.get(f"{name}/bytes_out", 0),
+            "dropped": _top_counts(counters, f"{name}/dropped/"),
+        }
+        for name in names
+    ]
 
-    def place(block: Mapping[str, Any]) -> tuple[float, float, int]:
+    def by_counts(block: Mapping[str, Any]) -> tuple[float, float, int]:
         at = kinds.index(block["name"]) if block["name"] in kinds else len(kinds)
         return -block["documents_in"], -block["documents"], at
 
-    if all(block["name"] in kinds for block in found):
-        return sorted(found, key=lambda block: kinds.index(block["name"]))
-    return sorted(found, key=place)
+    if all(block["name"] in kinds for block in blocks):
+        return sorted(blocks, key=lambda block: kinds.index(block["name"]))
+    return sorted(blocks, key=by_counts)

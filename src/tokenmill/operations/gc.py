@@ -1,16 +1,16 @@
-"""Removing what no record names: what dead attempts, dead launches and dead writers left behind.
+"""Garbage collection of the files left by dead attempts, launches and writers.
 
     data/         files of attempts that were not committed
-    exchange/     what the ranks of an ended attempt told each other
+    exchange/     messages between the ranks of an ended attempt
     leases/       of ended launches
-    progress/     checkpoints and scored items of a complete job, but not what is its output
+    progress/     checkpoints and scored items of a complete job, except its outputs
     .*.partial    files whose writer died
     upload        of an object store: parts of an object that was never completed
 
-What a commit record or a manifest names is never removed, wherever it lies. Nothing of a live launch is. A
-launch that is thought dead may still have a process on a lost node, whose commit would then name files that
-are gone; so a file goes only if its shard is done by another attempt, or its own attempt has ended. Uploads
-of which no attempt is known go after a day.
+Files of a live launch, and files that a commit record or manifest refers to, are never removed. A launch
+that seems dead may still have a process on a lost node, whose commit would then refer to missing files; so a
+file is removed only if another attempt has done its shard, or its own attempt has ended. Uploads without a
+known attempt are aborted after a day.
 """
 
 import time
@@ -28,54 +28,46 @@ from tokenmill.operations.idle import live_launches
 _ENDED = {"error", "forgiven", "late", "stopped"}
 """Outcomes of attempts that will not commit any more."""
 _PROGRESS = ("progress/step-", "progress/scored/", "progress/written/")
-"""Beginnings of the paths of checkpoints and of records made before an attempt ended; the rest of
-``progress/`` may be needed to go on from the last."""
+"""Path prefixes of checkpoints and partial results; the rest of ``progress/`` may be needed to resume."""
 _OLD_UPLOAD_SECONDS = 86_400.0
 
 
 @dataclass(frozen=True, kw_only=True)
 class Orphan:
-    """A file that no record names."""
+    """A file that no record refers to."""
 
     job: str
     """Name of the job; empty for a file of the run itself."""
     kind: str
     """data, exchange, leases, progress, partial or upload."""
     url: str
-    """Where it lies."""
     num_bytes: int
     """Size in bytes; 0 for an upload, whose parts a store does not count."""
     upload: storage.Upload | None = None
-    """What is to be aborted, of an upload."""
+    """The upload to abort, if this is one."""
 
 
 @dataclass(kw_only=True)
 class _Ledger:
-    """What decides over the files of one job."""
+    """Records that decide which files of a job are kept."""
 
     named: set[str] = field(default_factory=set)
-    """Paths below the folder that a commit record or the manifest names."""
+    """Paths below the folder that a commit record or the manifest refers to."""
     done: set[int] = field(default_factory=set)
-    """Shards that are done."""
     attempts: dict[str, list[dict[str, Any]]] = field(default_factory=dict)
     """Records by attempt; a gang has one for each rank."""
     is_complete: bool = False
-    """Whether the manifest stands."""
+    """Whether the manifest exists and all its shards are done."""
 
 
 def gc(run_url: str, executor: Executor, *, dry_run: bool = False) -> list[Orphan]:
-    """Remove what no record names; returns what was removed, or would be.
-
-    Args:
-        run_url: folder of the run.
-        executor: the one that started the tasks.
-        dry_run: remove nothing.
+    """Remove and return files that no record refers to; ``executor`` is the one that started the tasks.
 
     Raises:
         InputError: the folder is not a run.
         IdentityError: a driver works on it, and without a scheduler its tasks cannot be known.
         SubmissionError: the scheduler does not answer.
-        StorageError: a commit record cannot be read, so what it names is not known.
+        StorageError: a commit record cannot be read, so its files are unknown.
     """
     folders = folders_of(run_url)
     # files first, launches second: a launch that is recorded in between has no file in the list
@@ -110,11 +102,11 @@ def _remove(orphan: Orphan) -> None:
 
 def totals(orphans: Iterable[Orphan]) -> dict[str, tuple[int, int]]:
     """Kind -> number of files and of bytes."""
-    found: dict[str, tuple[int, int]] = {}
+    by_kind: dict[str, tuple[int, int]] = {}
     for orphan in orphans:
-        files, size = found.get(orphan.kind, (0, 0))
-        found[orphan.kind] = (files + 1, size + orphan.num_bytes)
-    return found
+        files, size = by_kind.get(orphan.kind, (0, 0))
+        by_kind[orphan.kind] = (files + 1, size + orphan.num_bytes)
+    return by_kind
 
 
 def _files(folder: JobFolder) -> list[storage.FileInfo]:
@@ -129,13 +121,9 @@ def _orphans(job: str, kind: str, infos: Iterable[storage.FileInfo]) -> list[Orp
 def find_orphans(
     job: str, folder: JobFolder, infos: Iterable[storage.FileInfo], live: set[str]
 ) -> list[Orphan]:
-    """Files of a job that no record names and that no attempt can still need.
+    """Files among ``infos`` that no record refers to and no attempt can still need.
 
-    Args:
-        job: its name.
-        folder: its folder.
-        infos: its files.
-        live: tokens of launches of which a task may still run.
+    ``live`` has the tokens of launches that may still have running tasks.
     """
     ledger = _read(folder)
     rules: Mapping[str, Callable[[list[str]], bool]] = {
@@ -147,29 +135,29 @@ def find_orphans(
         "leases": lambda parts: parts[1] not in live,
         "progress": lambda parts: ledger.is_complete and "/".join(parts).startswith(_PROGRESS),
     }
-    found: list[Orphan] = []
+    orphans: list[Orphan] = []
     for info in infos:
         path = info.url.removeprefix(folder.url).lstrip("/")
         parts = path.split("/")
         if path not in ledger.named and len(parts) > 1 and parts[0] in rules and rules[parts[0]](parts):
-            found += _orphans(job, parts[0], [info])
-    return found
+            orphans += _orphans(job, parts[0], [info])
+    return orphans
 
 
 def find_uploads(
     job: str, folder: JobFolder, uploads: Iterable[storage.Upload], live: set[str]
 ) -> list[Orphan]:
-    """Uploads of a job that nobody will complete; arguments as of ``find_orphans``."""
+    """Uploads of a job that no task will complete; arguments as for ``find_orphans``."""
     uploads = list(uploads)
     ledger = _read(folder) if uploads else _Ledger()
     now = time.time()
-    found: list[Orphan] = []
+    orphans: list[Orphan] = []
     for upload in uploads:
         attempt = _attempt_of(upload.url.rsplit("/", 1)[-1])
         is_old = now - upload.started > _OLD_UPLOAD_SECONDS and _launch_of(attempt) not in live
         if is_old or (attempt and _is_dead(attempt, ledger, live)):
-            found.append(Orphan(job=job, kind="upload", url=upload.url, num_bytes=0, upload=upload))
-    return found
+            orphans.append(Orphan(job=job, kind="upload", url=upload.url, num_bytes=0, upload=upload))
+    return orphans
 
 
 def _read(folder: JobFolder) -> _Ledger:

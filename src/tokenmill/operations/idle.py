@@ -1,4 +1,4 @@
-"""Which launches of a run may still work, for verbs that take things away."""
+"""Checks that a run is idle, for commands that remove files."""
 
 import time
 from collections.abc import Iterable
@@ -12,17 +12,17 @@ from tokenmill.executors.run_state import driver_of
 _QUEUE = "slurm"
 """Name of the executor whose tasks outlive their driver, in the records of launches."""
 _SETTLE_SECONDS = 15.0
-"""Tasks leave the queue a little later than their last commit; that long they are waited for."""
+"""Time to wait for tasks, which leave the queue shortly after their last commit."""
 
 
 def live_launches(run_url: str, folders: Iterable[JobFolder], executor: Executor) -> set[str]:
-    """Tokens of launches of which a task may still run.
+    """Tokens of launches that may still have running tasks.
 
-    Processes end with their driver, so without a scheduler a living driver is all there is to know.
+    Processes end with their driver, so without a scheduler only the driver needs checking.
 
     Raises:
         IdentityError: a driver works on the run, and its processes are known to it alone; or tasks were
-            queued and the executor is not the one to ask.
+            queued and the executor cannot query SLURM.
         SubmissionError: the scheduler does not answer.
     """
     launches = [launch for folder in folders for launch in launches_of(folder)]
@@ -44,11 +44,7 @@ def live_launches(run_url: str, folders: Iterable[JobFolder], executor: Executor
 
 
 def refuse_driver(run_url: str) -> None:
-    """Refuse while a driver works on a run.
-
-    Raises:
-        IdentityError: one does.
-    """
+    """Raise ``IdentityError`` if the run has a live driver."""
     if driver := driver_of(run_url):
         raise IdentityError(
             "a driver works on this run",

@@ -1,4 +1,6 @@
-"""The state of a job in words, for lines and tables."""
+"""States of jobs and runs as text, for progress lines and tables."""
+
+from collections.abc import Sequence
 
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.html.units import duration, rate
@@ -6,27 +8,43 @@ from tokenmill.operations.watch import JobView
 
 
 def shards_done(status: JobStatus) -> str:
-    """Done shards of all, for people."""
+    """Shards as ``done/total``."""
     return "-" if status.num_shards is None else f"{status.done}/{status.num_shards}"
 
 
-def left_words(view: JobView) -> str:
-    """Remaining time of a job, for people; empty if unknown."""
+def time_left_label(view: JobView) -> str:
+    """Remaining time of a job; empty if unknown."""
     return "" if view.left_seconds is None else f"{duration(view.left_seconds)} left"
 
 
-def state_word(status: JobStatus) -> str:
-    """State of a job as people see it: between two shards it is planned for a moment, and still at work."""
+def state_label(status: JobStatus) -> str:
+    """Displayed state: a job that is briefly ``planned`` between two shards counts as running."""
     return "running" if status.state == "planned" and status.done else status.state
 
 
-def pace_words(view: JobView, *, left: bool = True) -> str:
+def rate_label(view: JobView, *, left: bool = True) -> str:
     """Shards per second, and with ``left`` the remaining time."""
     now = rate(view.rate) if view.rate else ""
-    return ", ".join(text for text in (now, left_words(view) if left else "") if text)
+    return ", ".join(text for text in (now, time_left_label(view) if left else "") if text)
 
 
-def task_words(view: JobView) -> str:
-    """Tasks that are alive, and those that are silent."""
+def tasks_label(view: JobView) -> str:
+    """Numbers of live and of unresponsive tasks."""
     silent = f", {view.silent} silent" if view.silent else ""
     return f"{view.alive} alive{silent}" if view.alive or view.silent else ""
+
+
+def overall_state(states: Sequence[str], *, driven: bool = False) -> str:
+    """State of a run from the states of its jobs and from whether a driver works on it.
+
+    >>> overall_state(["complete", "running", "waiting"]), overall_state(["complete", "failed"])
+    ('running', 'failed')
+    >>> overall_state(["complete", "planned"], driven=True), overall_state(["complete", "planned"])
+    ('running', 'unfinished')
+    """
+    if all(state == "complete" for state in states):
+        return "complete"
+    if driven or "running" in states:
+        return "running"
+    stopped = [state for state in ("failed", "cancelled") if state in states]
+    return stopped[0] if stopped else "unfinished" if "complete" in states else "waiting"

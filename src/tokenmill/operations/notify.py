@@ -1,12 +1,12 @@
-"""Telling people that a run has ended: by webhook or mail, again for a while, never at the run's expense.
+"""Notifications at the end of a run, by webhook or mail. They are retried, and never fail the run.
 
-    mailto:me@example.org    mail, by a program that takes what sendmail takes, or by SMTP
-    file:/home/me/.webhook   a file that holds the URL of a webhook: it is a secret, and stands in no YAML
+    mailto:me@example.org    mail, by a sendmail-compatible program or by SMTP
+    file:/home/me/.webhook   a file that holds the URL of a webhook, which is a secret and so not in YAML
     env:WEBHOOK              a variable that holds it
-    https://...              the URL itself; it is not remembered
+    https://...              the URL itself; it is not saved
 
-A webhook gets one POST of JSON with what ``Notice.plain`` says; ``text`` and ``content`` hold it in words, as
-chat servers like it.
+A webhook gets one POST with ``Notice.plain`` as JSON; ``text`` and ``content`` have the message for chat
+servers.
 """
 
 import json
@@ -34,54 +34,52 @@ from tokenmill.executors.site import Mail
 from tokenmill.html.units import duration, hours, price
 
 _PAUSES_SECONDS = (0.0, 1.0, 4.0, 15.0)
-"""Before each try; half of it more or less, by chance."""
-_ANSWER_SECONDS = 10.0
-_MOST_FAILURES = 20
+"""Pause before each try, with a jitter of 50 %."""
+_TIMEOUT_SECONDS = 10.0
+_MAX_FAILURES = 20
 _PROGRAM_FOLDERS = ("/usr/sbin", "/usr/lib")
-_AGAIN = (408, 425, 429)
-"""Refusals that may be taken back, beside the errors of servers."""
+_RETRY_STATUS = (408, 425, 429)
+"""HTTP statuses that are retried, besides 5xx."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Notice:
-    """What is told when a run has ended."""
+    """Notification that a run has ended."""
 
     run: str
     """Folder of the run."""
     recipe: str
-    """Name of the recipe."""
     state: str
-    """State of the run."""
     jobs: Sequence[Mapping[str, Any]]
-    """Of every job its name, state, message, and numbers of shards."""
+    """Name, state, message and shard counts of each job."""
     failures: Sequence[str]
-    """Why it is not complete, a line each."""
+    """Reasons why the run is incomplete, one line each."""
     seconds: float
-    """Since the run was begun, in seconds."""
+    """Time since the run was created."""
     usage: Mapping[str, Any] = field(default_factory=dict)
-    """What it took; see ``cost.Usage``."""
+    """Values of ``cost.Usage``."""
 
     def title(self) -> str:
-        """The news in one line."""
+        """One-line summary."""
         complete = sum(job["state"] == "complete" for job in self.jobs)
         return f"{self.recipe} {self.state}: {complete} of {len(self.jobs)} jobs complete"
 
     def text(self) -> str:
-        """The news in words."""
+        """Message body."""
         took = f"{hours(self.usage.get('core_hours', 0.0))} core-hours"
         if cost := self.usage.get("cost"):
             took += f", cost {price(cost)}"
         lines = [
             self.title(),
-            f"{self.run} on {socket.gethostname()}, {duration(self.seconds)} after its begin, {took}",
+            f"{self.run} on {socket.gethostname()}, {duration(self.seconds)} after its start, {took}",
         ]
-        lines += self.failures[:_MOST_FAILURES]
-        if more := len(self.failures) - _MOST_FAILURES:
-            lines += [f"and {more} more"] if more > 0 else []
+        lines += self.failures[:_MAX_FAILURES]
+        if (more := len(self.failures) - _MAX_FAILURES) > 0:
+            lines.append(f"and {more} more")
         return "\n".join(lines)
 
     def plain(self) -> dict[str, Any]:
-        """Plain values for programs."""
+        """JSON payload."""
         return {
             "event": "run_ended",
             "run": self.run,
@@ -99,29 +97,29 @@ class Notice:
 
 @dataclass(frozen=True)
 class Channel:
-    """One way to tell people."""
+    """Destination of notifications."""
 
     name: str
-    """For people; holds no secret."""
+    """Display name, without secrets."""
     secrets: tuple[str, ...]
-    """What must not be seen."""
+    """Strings to redact from errors."""
     send: Callable[[Notice, Redactor], None]
-    """Tell it once."""
+    """Sends a notice once, without retries."""
 
 
 class _RefusedError(Exception):
-    """The other side has understood, and does not want it: another try would be in vain."""
+    """Permanent rejection, which is not retried."""
 
 
 _TRANSIENT = (OSError, HTTPException, smtplib.SMTPException, subprocess.SubprocessError)
 
 
 def channels(targets: Sequence[str], mail: Mail, variable: Callable[[str], str]) -> list[Channel]:
-    """Channels to targets; whatever is wrong with them is said before a run starts.
+    """Channels for the targets, validated so that errors show before a run starts.
 
     Args:
         targets: mailto:, file:, env:, http: or https: URLs.
-        mail: how mail leaves this site.
+        mail: the site's mail settings.
         variable: value of a variable of the environment; empty if it is not set.
 
     Raises:
@@ -130,26 +128,24 @@ def channels(targets: Sequence[str], mail: Mail, variable: Callable[[str], str])
     return [_channel(target, mail, variable) for target in targets]
 
 
-def tell(found: Sequence[Channel], notice: Notice, redactor: Redactor, warn: Callable[[str], None]) -> int:
-    """Tell every channel, each for a while; returns how many have heard. Nothing is raised.
+def send_all(
+    found: Sequence[Channel], notice: Notice, redactor: Redactor, warn: Callable[[str], None]
+) -> int:
+    """Send a notice to all channels, with retries; returns how many received it.
 
-    Args:
-        found: the channels.
-        notice: what is told.
-        redactor: hides secrets in it.
-        warn: takes a line for each channel that could not be reached.
+    Nothing is raised: ``warn`` gets a line for each channel that could not be reached.
     """
-    heard = 0
+    num_sent = 0
     for channel in found:
-        error = _insist(channel, notice, redactor)
-        heard += not error
+        error = _send_with_retries(channel, notice, redactor)
+        num_sent += not error
         if error:
             warn(f"no notification: {channel.name}: {Redactor(channel.secrets).text(redactor.text(error))}")
-    return heard
+    return num_sent
 
 
-def _insist(channel: Channel, notice: Notice, redactor: Redactor) -> str:
-    """Try a few times; returns the last error."""
+def _send_with_retries(channel: Channel, notice: Notice, redactor: Redactor) -> str:
+    """Returns the last error; empty on success."""
     error = ""
     for pause in _PAUSES_SECONDS:
         time.sleep(pause * random.uniform(0.5, 1.5))
@@ -157,8 +153,8 @@ def _insist(channel: Channel, notice: Notice, redactor: Redactor) -> str:
             channel.send(notice, redactor)
         except _RefusedError as refusal:
             return str(refusal)
-        except _TRANSIENT as trouble:
-            error = f"{type(trouble).__name__}: {trouble}"
+        except _TRANSIENT as caught:
+            error = f"{type(caught).__name__}: {caught}"
         else:
             return ""
     return f"{error} ({len(_PAUSES_SECONDS)} tries)"
@@ -180,7 +176,7 @@ def _channel(target: str, mail: Mail, variable: Callable[[str], str]) -> Channel
     if kind == "env":
         return _webhook(variable(rest), target)
     raise ConfigError(
-        "an unknown way to tell people",
+        "unknown notification target",
         where="--notify or the site's notify",
         expected="mailto:ADDRESS, file:PATH or env:NAME of a webhook's URL, or https://...",
         got=target,
@@ -194,9 +190,7 @@ def _webhook(url: str, target: str) -> Channel:
     parts = urllib.parse.urlsplit(url)
     is_given = target == url
     if parts.scheme not in ("http", "https") or not parts.hostname:
-        raise ConfigError(
-            "there is no URL of a webhook", where=target, expected="https://...", got="something else"
-        )
+        raise ConfigError("no webhook URL", where=target, expected="https://...", got="something else")
     name = f"webhook of {parts.hostname}" + ("" if is_given else f" ({target})")
 
     def send(notice: Notice, redactor: Redactor) -> None:
@@ -204,11 +198,11 @@ def _webhook(url: str, target: str) -> Channel:
         headers = {"Content-Type": "application/json; charset=utf-8", "User-Agent": "tokenmill"}
         request = urllib.request.Request(url, body, headers)  # noqa: S310 - the scheme is checked above
         try:
-            with urllib.request.urlopen(request, timeout=_ANSWER_SECONDS) as answer:  # noqa: S310 - as above
+            with urllib.request.urlopen(request, timeout=_TIMEOUT_SECONDS) as answer:  # noqa: S310 - as above
                 answer.read(1)
         except urllib.error.HTTPError as error:
             error.close()
-            if error.code < 500 and error.code not in _AGAIN:
+            if error.code < 500 and error.code not in _RETRY_STATUS:
                 raise _RefusedError(f"it answers {error.code} {error.reason}") from error
             raise
 
@@ -240,20 +234,20 @@ def _mail_channel(address: str, mail: Mail) -> Channel:
 
 def message(notice: Notice, address: str, mail: Mail, redactor: Redactor) -> EmailMessage:
     """The mail to an address."""
-    made = EmailMessage()
-    made["To"] = address
-    made["From"] = mail.sender or f"{pwd.getpwuid(os.getuid()).pw_name}@{socket.getfqdn()}"
-    made["Subject"] = redactor.text(f"[tokenmill] {notice.title()}")
-    made["Auto-Submitted"] = "auto-generated"
+    email = EmailMessage()
+    email["To"] = address
+    email["From"] = mail.sender or f"{pwd.getpwuid(os.getuid()).pw_name}@{socket.getfqdn()}"
+    email["Subject"] = redactor.text(f"[tokenmill] {notice.title()}")
+    email["Auto-Submitted"] = "auto-generated"
     states = [
         f"{job['name']}: {job['state']} {job['done']}/{job['num_shards'] or '-'}" for job in notice.jobs
     ]
-    made.set_content(redactor.text("\n".join([notice.text(), "", *states, ""])))
-    return made
+    email.set_content(redactor.text("\n".join([notice.text(), "", *states, ""])))
+    return email
 
 
 def _by_smtp(notice: Notice, address: str, mail: Mail, redactor: Redactor) -> None:
-    with smtplib.SMTP(mail.smtp_host, mail.smtp_port, timeout=_ANSWER_SECONDS) as server:
+    with smtplib.SMTP(mail.smtp_host, mail.smtp_port, timeout=_TIMEOUT_SECONDS) as server:
         server.send_message(message(notice, address, mail, redactor))
 
 
@@ -262,9 +256,9 @@ def _by_program(notice: Notice, address: str, mail: Mail, program: str, redactor
         [program, "-t", "-i"],
         input=message(notice, address, mail, redactor).as_bytes(),
         capture_output=True,
-        timeout=6 * _ANSWER_SECONDS,
+        timeout=6 * _TIMEOUT_SECONDS,
         check=False,
     )
     if done.returncode:
-        words = " ".join(done.stderr.decode(errors="replace").split())
-        raise OSError(f"{program} ended with {done.returncode}: {words}")
+        stderr = " ".join(done.stderr.decode(errors="replace").split())
+        raise OSError(f"{program} ended with {done.returncode}: {stderr}")

@@ -1,4 +1,4 @@
-"""How far a run is, while it runs: a board on a terminal, a line per change elsewhere; always on stderr."""
+"""Progress of a run on stderr: a live board on a terminal, otherwise one line per change."""
 
 import contextlib
 import sys
@@ -8,34 +8,34 @@ from typing import Protocol
 
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.html.units import size
-from tokenmill.operations.job_labels import left_words, pace_words, shards_done, state_word, task_words
+from tokenmill.operations.job_labels import rate_label, shards_done, state_label, tasks_label, time_left_label
 from tokenmill.operations.verify import Verification
 from tokenmill.operations.watch import JobView
 
-_WORDS_SECONDS, _WORDS_SHARE = 10.0, 0.02
-"""Seconds between two lines with a job's own words, or this share of its time, if that is more."""
-_READ_SECONDS = 10.0
-"""Seconds between two lines about what was read."""
+_MESSAGE_SECONDS, _MESSAGE_SHARE = 10.0, 0.02
+"""Time between two messages of a job: these seconds, or this share of its run time if that is longer."""
+_VERIFY_SECONDS = 10.0
+"""Time between two progress lines of ``verify``."""
 
 
 class Display(Protocol):
-    """Shows people how far a run is."""
+    """Progress display of a run."""
 
     wants_views: bool
-    """Whether ``tick`` has a use for views."""
+    """Whether ``tick`` needs views."""
 
     def tick(self, statuses: Sequence[JobStatus], views: Sequence[JobView] | None) -> None:
-        """Show the states of jobs, and what a watcher saw if it has looked again."""
+        """Show the states of jobs; ``views`` is None unless the watcher has polled again."""
 
     def show(self, views: Sequence[JobView], queue: Mapping[str, str]) -> None:
-        """Show what a watcher saw, and what the queue says of jobs by their names."""
+        """Show the views; ``queue`` describes pending tasks by job name."""
 
 
 @contextlib.contextmanager
 def progress(*, silent: bool = False) -> Iterator[Display]:
-    """What shows a run: a board on a terminal, lines elsewhere, or nothing."""
+    """Display for a run: a board on a terminal, otherwise lines, or nothing if ``silent``."""
     if silent:
-        yield Silence()
+        yield NoDisplay()
     elif sys.stderr.isatty():
         from tokenmill.operations.terminal import live_board  # rich takes a tenth of a second
 
@@ -45,21 +45,21 @@ def progress(*, silent: bool = False) -> Iterator[Display]:
         yield _Lines()
 
 
-def reading(*, silent: bool = False) -> Callable[[Verification], None]:
-    """A function that says once in a while how much was verified."""
-    spoken = time.monotonic()
+def verify_progress(*, silent: bool = False) -> Callable[[Verification], None]:
+    """Callback that periodically prints the progress of ``verify``."""
+    printed_at = time.monotonic()
 
-    def show(found: Verification) -> None:
-        nonlocal spoken
-        if not silent and time.monotonic() - spoken >= _READ_SECONDS:
-            spoken = time.monotonic()
-            damaged = f"{len(found.damages)} damaged"
-            _print(f"verify: {found.num_files} files, {size(found.num_bytes)}, {damaged}")
+    def show(result: Verification) -> None:
+        nonlocal printed_at
+        if not silent and time.monotonic() - printed_at >= _VERIFY_SECONDS:
+            printed_at = time.monotonic()
+            damaged = f"{len(result.damages)} damaged"
+            _print(f"verify: {result.num_files} files, {size(result.num_bytes)}, {damaged}")
 
     return show
 
 
-class Silence:
+class NoDisplay:
     """Shows nothing."""
 
     wants_views = False
@@ -78,38 +78,38 @@ class _Lines:
 
     def __init__(self) -> None:
         self._shown: dict[str, tuple[str, int]] = {}
-        self._heard: dict[str, tuple[float, float]] = {}
+        self._message_times: dict[str, tuple[float, float]] = {}
         self._left: dict[str, str] = {}
 
     def tick(self, statuses: Sequence[JobStatus], views: Sequence[JobView] | None) -> None:
         for view in views or ():
-            self._left[view.status.name] = left_words(view)
+            self._left[view.status.name] = time_left_label(view)
         for status in statuses:
             left = self._left.get(status.name) if status.state == "running" else ""
             self._line(status, f", {left}" if left else "")
 
     def show(self, views: Sequence[JobView], queue: Mapping[str, str]) -> None:
         for view in views:
-            more = [pace_words(view), task_words(view), queue.get(view.status.name, "")]
+            more = [rate_label(view), tasks_label(view), queue.get(view.status.name, "")]
             self._line(view.status, "".join(f", {text}" for text in more if text))
 
     def _line(self, status: JobStatus, more: str) -> None:
         tenth = 10 * status.done // status.num_shards if status.num_shards else 0
-        news = (state_word(status), tenth)
-        if self._shown.get(status.name, ("waiting", 0)) != news:
-            self._shown[status.name] = news
+        current = (state_label(status), tenth)
+        if self._shown.get(status.name, ("waiting", 0)) != current:
+            self._shown[status.name] = current
             failed = f", {status.failed} failed" if status.failed else ""
-            _print(f"{status.name}: {news[0]} {shards_done(status)}{failed}{more}")
-        elif status.state != "failed" and (status.message or more) and self._may_speak(status.name):
+            _print(f"{status.name}: {current[0]} {shards_done(status)}{failed}{more}")
+        elif status.state != "failed" and (status.message or more) and self._is_message_due(status.name):
             _print(f"{status.name}: {status.message or shards_done(status)}{more}")
 
-    def _may_speak(self, name: str) -> bool:
-        """True once in a while, so that a job's own words do not flood the log."""
+    def _is_message_due(self, name: str) -> bool:
+        """Rate limit, so that a job's messages do not flood the log."""
         now = time.monotonic()
-        first, last = self._heard.setdefault(name, (now, now))
-        if now - last < max(_WORDS_SECONDS, _WORDS_SHARE * (now - first)):
+        first, last = self._message_times.setdefault(name, (now, now))
+        if now - last < max(_MESSAGE_SECONDS, _MESSAGE_SHARE * (now - first)):
             return False
-        self._heard[name] = first, now
+        self._message_times[name] = first, now
         return True
 
 

@@ -1,16 +1,17 @@
-"""Numbers of a run as a text file for Prometheus: point node_exporter's textfile collector at its folder.
+"""Metrics of a run as a text file for Prometheus: point node_exporter's textfile collector at its folder.
 
     tokenmill run ... --prometheus /var/lib/node_exporter/lines.prom
 
-The file is replaced as a whole, so a scrape sees the old numbers or the new ones. Counters may fall when a
-shard is withdrawn or a run is started anew: Prometheus takes that for a restart.
+The file is replaced atomically, so a scrape never sees a mixture. Counters may decrease when a shard is
+withdrawn or a run is restarted; Prometheus treats that as a counter reset.
 
 The format: https://prometheus.io/docs/instrumenting/exposition_formats/
 """
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from tokenmill import storage
 from tokenmill.operations.watch import JobView
@@ -25,24 +26,13 @@ class _Metric:
     name: str
     kind: str
     help: str
-    samples: Callable[[JobView], Iterator[Sample]]
+    value: Callable[[JobView], Any]
+    """A number, or with ``label`` a mapping from the label's values to numbers."""
+    label: str = ""
 
-
-def _one(value: Callable[[JobView], float]) -> Callable[[JobView], Iterator[Sample]]:
-    def samples(view: JobView) -> Iterator[Sample]:
-        yield {}, value(view)
-
-    return samples
-
-
-def _by(
-    label: str, values: Callable[[JobView], Mapping[str, float]]
-) -> Callable[[JobView], Iterator[Sample]]:
-    def samples(view: JobView) -> Iterator[Sample]:
-        for key, value in values(view).items():
-            yield {label: key}, value
-
-    return samples
+    def samples(self, view: JobView) -> list[Sample]:
+        value = self.value(view)
+        return [({self.label: key}, item) for key, item in value.items()] if self.label else [({}, value)]
 
 
 def _shards(view: JobView) -> dict[str, float]:
@@ -53,68 +43,64 @@ def _shards(view: JobView) -> dict[str, float]:
 
 
 _METRICS = (
-    _Metric("shards", "gauge", "Shards of a job by state.", _by("state", _shards)),
+    _Metric("shards", "gauge", "Shards of a job by state.", _shards, label="state"),
     _Metric(
         "job_state",
         "gauge",
         "1 for the state that a job is in.",
-        _by("state", lambda view: {state: float(view.status.state == state) for state in _STATES}),
+        lambda view: {state: float(view.status.state == state) for state in _STATES},
+        label="state",
     ),
-    _Metric("shards_per_second", "gauge", "Shards done per second now.", _one(lambda view: view.rate)),
+    _Metric("shards_per_second", "gauge", "Shards done per second now.", lambda view: view.rate),
     _Metric(
         "left_seconds",
         "gauge",
         "Estimated seconds until the last shard of a job is done; -1 if unknown.",
-        _one(lambda view: -1.0 if view.left_seconds is None else view.left_seconds),
+        lambda view: -1.0 if view.left_seconds is None else view.left_seconds,
     ),
     _Metric(
         "tasks",
         "gauge",
-        "Tasks of the newest launch that show life, and those that ought to.",
-        _by("state", lambda view: {"alive": view.alive, "silent": view.silent}),
+        "Live and unresponsive tasks of the newest launch.",
+        lambda view: {"alive": view.alive, "silent": view.silent},
+        label="state",
     ),
     _Metric(
         "attempts_total",
         "counter",
         "Attempts at shards by outcome; running ones have none yet.",
-        _by("outcome", lambda view: dict(view.usage.attempts)),
+        lambda view: view.usage.attempts,
+        label="outcome",
     ),
     _Metric(
         "failures_total",
         "counter",
         "Failed and lost attempts by class.",
-        _by("class", lambda view: dict(view.usage.failures)),
+        lambda view: view.usage.failures,
+        label="class",
     ),
-    _Metric("launches_total", "counter", "Launches recorded.", _one(lambda view: view.usage.launches)),
-    _Metric(
-        "task_seconds_total", "counter", "Seconds of all tasks.", _one(lambda view: view.usage.task_seconds)
-    ),
-    _Metric("core_hours_total", "counter", "Core-hours asked.", _one(lambda view: view.usage.core_hours)),
-    _Metric(
-        "used_core_hours_total", "counter", "CPU hours used.", _one(lambda view: view.usage.used_core_hours)
-    ),
+    _Metric("launches_total", "counter", "Launches recorded.", lambda view: view.usage.launches),
+    _Metric("task_seconds_total", "counter", "Seconds of all tasks.", lambda view: view.usage.task_seconds),
+    _Metric("core_hours_total", "counter", "Core-hours requested.", lambda view: view.usage.core_hours),
+    _Metric("used_core_hours_total", "counter", "CPU hours used.", lambda view: view.usage.used_core_hours),
     _Metric(
         "wasted_core_hours_total",
         "counter",
-        "Core-hours asked by attempts of which nothing is left.",
-        _one(lambda view: view.usage.wasted_core_hours),
+        "Core-hours requested by attempts whose work is discarded.",
+        lambda view: view.usage.wasted_core_hours,
     ),
-    _Metric("gpu_hours_total", "counter", "GPU-hours asked.", _one(lambda view: view.usage.gpu_hours)),
-    _Metric("cost_total", "counter", "Price of what was asked.", _one(lambda view: view.usage.cost)),
+    _Metric("gpu_hours_total", "counter", "GPU-hours requested.", lambda view: view.usage.gpu_hours),
+    _Metric("cost_total", "counter", "Price of the requested hours.", lambda view: view.usage.cost),
+    _Metric("max_memory_bytes", "gauge", "Largest memory of a task.", lambda view: view.usage.max_rss_bytes),
     _Metric(
-        "max_memory_bytes", "gauge", "Largest memory of a task.", _one(lambda view: view.usage.max_rss_bytes)
-    ),
-    _Metric(
-        "asked_memory_bytes",
-        "gauge",
-        "Memory that a task asks for.",
-        _one(lambda view: view.usage.memory_bytes),
+        "asked_memory_bytes", "gauge", "Memory requested per task.", lambda view: view.usage.memory_bytes
     ),
     _Metric(
         "main_counter",
         "gauge",
         "Main counters of a job's entry; estimated while the job runs.",
-        _by("name", lambda view: dict(view.counters)),
+        lambda view: view.counters,
+        label="name",
     ),
 )
 
@@ -131,7 +117,7 @@ def render(
         run_url: folder of the run; the label ``run`` of every sample.
         views: the jobs.
         requests: requests to object stores that this process has made, by method.
-        now: time of the look, in seconds since 1970.
+        now: time of the poll, in seconds since 1970.
     """
     run = {"run": run_url}
     lines: list[str] = []
@@ -145,7 +131,7 @@ def render(
     counted = [({**run, "method": method}, count) for method, count in (requests or {}).items()]
     lines += _family("store_requests_total", "counter", "Requests to object stores of this process.", counted)
     seen = time.time() if now is None else now
-    lines += _family("look_timestamp_seconds", "gauge", "When these numbers were read.", [(run, seen)])
+    lines += _family("look_timestamp_seconds", "gauge", "Time of the last poll.", [(run, seen)])
     return "\n".join(lines) + "\n"
 
 
@@ -160,7 +146,7 @@ def _family(name: str, kind: str, help_text: str, samples: Sequence[tuple[Labels
     full = f"tokenmill_{name}"
     lines = [f"# HELP {full} {help_text}", f"# TYPE {full} {kind}"]
     for labels, value in samples:
-        text = ",".join(f'{key}="{_escaped(label)}"' for key, label in labels.items())
+        text = ",".join(f'{key}="{_escape(label)}"' for key, label in labels.items())
         lines.append(f"{full}{{{text}}} {_number(value)}")
     return lines
 
@@ -169,5 +155,5 @@ def _number(value: float) -> str:
     return str(int(value)) if float(value).is_integer() and abs(value) < 1e15 else repr(float(value))
 
 
-def _escaped(text: str) -> str:
+def _escape(text: str) -> str:
     return text.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")

@@ -1,4 +1,4 @@
-"""The report of a run: ``report.json`` for programs, ``report.html`` for people.
+"""The report of a run: ``report.json`` for programs, ``report.html`` for users.
 
     run.json, job folders ──collect──> plain values ──dump──> report.json
                                                     ──html_page─> report.html
@@ -18,28 +18,25 @@ from tokenmill.executors.commits import merge_commits
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import JobStatus, driver_of, job_status, read_run
 from tokenmill.executors.secrets import Redactor
-from tokenmill.html import page
 from tokenmill.operations import cost
 from tokenmill.operations.funnel import funnel_of, reading_of
+from tokenmill.operations.job_labels import overall_state
+from tokenmill.operations.report_page import html_page
 from tokenmill.telemetry import Counters
 
 _FORMAT = 1
-_MOST_OUTPUTS = 1000
-_MOST_FAILURES = 20
+_MAX_OUTPUTS = 1000
+_MAX_FAILURES = 20
 _LOG_TAIL_LINES = 40
 _LOG_TAIL_BYTES = 20_000
-ENDED_BADLY = ("error", "forgiven", "lost")
+FAILED_OUTCOMES = ("error", "forgiven", "lost")
 """Outcomes of attempts that failed."""
-_WORDS = ("message", "config", "figures", "failures", "inputs")
-"""What of a report may hold words of entries, of people and of other programs."""
+_REDACTED_KEYS = ("message", "config", "figures", "failures", "inputs")
+"""Keys whose text comes from entries, users or other programs, and so may contain secrets."""
 
 
 def write_report(run_url: str, redactor: Redactor | None = None) -> str:
     """Write ``report.json`` and ``report.html`` at the top of a run folder; returns the URL of the page.
-
-    Args:
-        run_url: folder of the run.
-        redactor: hides secrets.
 
     Raises:
         InputError: the folder is not a run.
@@ -47,10 +44,10 @@ def write_report(run_url: str, redactor: Redactor | None = None) -> str:
     run_url = storage.absolute(run_url)
     report = collect(run_url)
     for part in (report["run"], *report["jobs"]):
-        part.update({key: (redactor or Redactor()).value(part[key]) for key in _WORDS if key in part})
+        part.update({key: (redactor or Redactor()).value(part[key]) for key in _REDACTED_KEYS if key in part})
     storage.write_atomic(storage.join(run_url, "report.json"), storage.dump_json(report, indent=1))
     url = storage.join(run_url, "report.html")
-    storage.write_atomic(url, page.html_page(report).encode())
+    storage.write_atomic(url, html_page(report).encode())
     return url
 
 
@@ -65,7 +62,7 @@ def collect(run_url: str) -> dict[str, Any]:
         status = job_status(folder, driven=driven)
         attempts = folder.attempts()
         usages.append(cost.usage_of(folder, attempts, prices, alive=bool(status.running)))
-        attempts = with_losses(folder, attempts, driven=driven)
+        attempts = mark_lost(folder, attempts, driven=driven)
         job = _job(folder, status, attempts, usages[-1])
         job["parents"] = [*row["parents"], *_recipe_inputs(job, run["recipe"]["inputs"])]
         jobs.append(job)
@@ -105,7 +102,7 @@ def _recipe_inputs(job: Mapping[str, Any], inputs: Mapping[str, Any]) -> list[st
 def _job(
     folder: JobFolder, status: JobStatus, attempts: Sequence[Mapping[str, Any]], usage: cost.Usage
 ) -> dict[str, Any]:
-    """What the report says about one job."""
+    """Report values of one job."""
     job = folder.job
     result = folder.manifest() or merge_commits(folder.record, list(folder.commits()))
     rejected = f"{(job.config.get('writer') or {}).get('rejected_port') or 'rejected'}/"
@@ -139,11 +136,11 @@ def _job(
         ),
         "outputs": [
             {key: output[key] for key in ("name", "bytes", "sha256")}
-            for output in result["outputs"][:_MOST_OUTPUTS]
+            for output in result["outputs"][:_MAX_OUTPUTS]
         ],
-        "outputs_left_out": max(0, len(result["outputs"]) - _MOST_OUTPUTS),
-        "failures": failures[:_MOST_FAILURES],
-        "failures_left_out": max(0, len(failures) - _MOST_FAILURES),
+        "outputs_left_out": max(0, len(result["outputs"]) - _MAX_OUTPUTS),
+        "failures": failures[:_MAX_FAILURES],
+        "failures_left_out": max(0, len(failures) - _MAX_FAILURES),
     }
 
 
@@ -153,30 +150,27 @@ def _failures(folder: JobFolder, attempts: Sequence[Mapping[str, Any]]) -> list[
     failed = [
         attempt
         for attempt in reversed(attempts)
-        if attempt["outcome"] in ENDED_BADLY and attempt["shard"] not in done
+        if attempt["outcome"] in FAILED_OUTCOMES and attempt["shard"] not in done
     ]
     return [
         {
             **{key: attempt[key] for key in ("shard", "attempt", "rank", "host", "started")},
             "class": attempt.get("class", ""),
-            "error": attempt.get("error") or "it ended without a word",
+            "error": attempt.get("error") or "it ended without a message",
             "log_tail": log_tail(folder.log_url(attempt["shard"], attempt["attempt"], attempt["rank"]))
-            if index < _MOST_FAILURES
+            if index < _MAX_FAILURES
             else "",
         }
         for index, attempt in enumerate(failed)
     ]
 
 
-def with_losses(
+def mark_lost(
     folder: JobFolder, attempts: Sequence[Mapping[str, Any]], *, driven: bool
 ) -> list[dict[str, Any]]:
-    """Attempts, those among them settled that ended unnoticed: most of them are lost.
+    """Attempt records, with those that died unnoticed marked as lost or done.
 
-    Args:
-        folder: the job's folder.
-        attempts: records of the job's attempts.
-        driven: whether a driver works on the run; without one only tasks of a queue can still run.
+    Unless the run is ``driven``, only tasks in a scheduler's queue can still be running.
     """
     order = folder.launch_order()
     newest = order[-1] if order and folder.manifest() is None else ""
@@ -184,7 +178,7 @@ def with_losses(
         intent = storage.read_json(folder.at("submissions", newest, "intent.json"))
         newest = newest if intent["executor"] == "slurm" else ""
     return [
-        cost.settled(folder, attempt)
+        cost.final_record(folder, attempt)
         if attempt["outcome"] == "running" and attempt["launch"] != newest
         else dict(attempt)
         for attempt in attempts
@@ -192,7 +186,7 @@ def with_losses(
 
 
 def log_tail(url: str, num_lines: int = _LOG_TAIL_LINES) -> str:
-    """Last lines of a log; says so if the log is not there."""
+    """Last lines of a log, or a note that it is missing."""
     try:
         with storage.open_input(url) as file:
             end = file.seek(0, 2)
@@ -204,12 +198,14 @@ def log_tail(url: str, num_lines: int = _LOG_TAIL_LINES) -> str:
 
 
 def _spans(attempts: Sequence[Mapping[str, Any]], state: str, now: float) -> dict[str, Any]:
-    """Begin and end of every attempt; one that died without a word ends with the last one that did not."""
+    """Start and end of every attempt; one without a recorded end lasts until the last recorded one."""
     last = max((attempt.get("ended", attempt["started"]) for attempt in attempts), default=0.0)
     open_end = now if state == "running" else last
     spans = [[attempt["started"], attempt.get("ended") or open_end] for attempt in attempts]
     failed = [
-        attempt.get("ended", attempt["started"]) for attempt in attempts if attempt["outcome"] in ENDED_BADLY
+        attempt.get("ended", attempt["started"])
+        for attempt in attempts
+        if attempt["outcome"] in FAILED_OUTCOMES
     ]
     return {"spans": spans, "failed": failed}
 
@@ -226,7 +222,7 @@ def _totals(
         "shards": sum(job["num_shards"] or 0 for job in jobs),
         "done": sum(job["done"] for job in jobs),
         "attempts": outcomes.total(),
-        "failed_attempts": sum(outcomes[name] for name in ENDED_BADLY),
+        "failed_attempts": sum(outcomes[name] for name in FAILED_OUTCOMES),
         "wall_seconds": max((end for row in timeline for _, end in row["spans"]), default=0.0),
         "core_hours": usage.core_hours,
         "gpu_hours": usage.gpu_hours,
@@ -234,19 +230,3 @@ def _totals(
         "outputs": sum(job["num_outputs"] for job in jobs),
         "output_bytes": sum(job["output_bytes"] for job in jobs),
     }
-
-
-def overall_state(states: Sequence[str], *, driven: bool = False) -> str:
-    """State of a run from the states of its jobs and from whether a driver works on it.
-
-    >>> overall_state(["complete", "running", "waiting"]), overall_state(["complete", "failed"])
-    ('running', 'failed')
-    >>> overall_state(["complete", "planned"], driven=True), overall_state(["complete", "planned"])
-    ('running', 'unfinished')
-    """
-    if all(state == "complete" for state in states):
-        return "complete"
-    if driven or "running" in states:
-        return "running"
-    found = [state for state in ("failed", "cancelled") if state in states]
-    return found[0] if found else "unfinished" if "complete" in states else "waiting"

@@ -16,7 +16,7 @@ from tokenmill.html.units import printable
 from tokenmill.operations.tables import print_funnel, print_heading, print_reading, terminal_width
 
 _SCORES = ("Held-out text", "Multiple choice", "Written answers")
-"""Beginnings of the titles of an evaluation's tables; a model's name may follow."""
+"""Title prefixes of an evaluation's tables; a model's name may follow."""
 _ALWAYS = (*_SCORES, "Warnings of ")
 _MAX_CELL = 36
 """Characters shown of a cell."""
@@ -32,35 +32,28 @@ def results_of(report: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Figures with results, each with the name of its ``job``: losses, then scores, then generated texts.
 
     Every table of a job that no other job reads counts as a result.
-
-    Args:
-        report: content of ``report.json``.
     """
     losses, texts = [], []
     tables: list[dict[str, Any]] = []
     for job in report["jobs"]:
         for figure in job["figures"]:
-            found = {"job": job["name"], **figure}
+            result = {"job": job["name"], **figure}
             if figure["title"] == "Loss" and figure.get("x_label") == "step":
-                losses.append(found)
+                losses.append(result)
             elif figure["title"] == "Generated text":
-                texts.append(found)
+                texts.append(result)
             elif figure["title"] == "Rows" and figure["kind"] == "bars":
                 title = f"Rows of {job['name']}"
-                tables.append({**found, "kind": "table", "title": title, "columns": ["outcome", "rows"]})
+                tables.append({**result, "kind": "table", "title": title, "columns": ["outcome", "rows"]})
             elif figure["kind"] == "table" and (job["is_last"] or figure["title"].startswith(_ALWAYS)):
-                is_known = any({**table, "job": job["name"]} == found for table in tables)
-                tables += [] if is_known else [found]  # what merges the results of one shard repeats them
+                is_known = any({**table, "job": job["name"]} == result for table in tables)
+                tables += [] if is_known else [result]  # a job that merges one shard repeats its tables
     tables.sort(key=lambda figure: [not figure["title"].startswith(title) for title in _SCORES])
     return losses + tables + texts
 
 
 def print_results(report: Mapping[str, Any]) -> None:
-    """Print documents kept and dropped, results, and records that were not read, as far as there are any.
-
-    Args:
-        report: content of ``report.json``.
-    """
+    """Print the funnel, results and unread records of ``report.json``, if it has any."""
     print_funnel(report["funnel"])
     results = results_of(report)
     if losses := [figure for figure in results if figure["kind"] == "series"]:
@@ -74,7 +67,7 @@ def print_results(report: Mapping[str, Any]) -> None:
 
 
 def print_next(report: Mapping[str, Any], run_dir: str) -> None:
-    """Print where the outputs of a complete run lie, and how to ask a model that it trained."""
+    """Print the outputs of a complete run, and the command to try a model that it trained."""
     latest = storage.join(run_dir, "latest")
     if report["totals"]["state"] != "complete" or not storage.exists(latest):
         return
@@ -84,7 +77,7 @@ def print_next(report: Mapping[str, Any], run_dir: str) -> None:
         for port in dict.fromkeys(output["name"].partition("/")[0] for output in job["outputs"])
     ]
     print(f"results: {latest}/")
-    print(_wrapped(" ".join(ports)))
+    print(_wrap(" ".join(ports)))
     kinds = {port.partition("/")[2] for port in ports}
     if {"checkpoint", "examples"} <= kinds:
         print(f"talk to the model: tokenmill chat {shlex.quote(run_dir)}")
@@ -110,7 +103,7 @@ def _print_table(figure: Mapping[str, Any]) -> None:
     if len(columns) == 1:
         print_heading(printable(figure["title"]))
         for row in rows[:_MAX_ROWS]:
-            print(_wrapped(str(row[0])))
+            print(_wrap(str(row[0])))
         return
     if not rows or max(len(str(value)) for row in rows for value in row) > _MAX_TABLE_CELL:
         return
@@ -120,11 +113,11 @@ def _print_table(figure: Mapping[str, Any]) -> None:
         sum(widths[: index + 1]) + 2 * (index + 1) <= terminal_width() for index in range(len(columns))
     )
     print_heading(printable(figure["title"]))
-    has_words = [any(row[index][:1].isalpha() for row in cells[1:]) for index in range(shown)]
+    is_text = [any(row[index][:1].isalpha() for row in cells[1:]) for index in range(shown)]
     for row in cells[: _MAX_ROWS + 1]:
         aligned = [
             cell.ljust(width) if is_left else cell.rjust(width)
-            for cell, width, is_left in zip(row, widths, has_words, strict=False)
+            for cell, width, is_left in zip(row, widths, is_text, strict=False)
         ]
         print("  ".join(["", *aligned]).rstrip())
     if len(rows) > _MAX_ROWS:
@@ -147,12 +140,12 @@ def _print_texts(figure: Mapping[str, Any]) -> None:
     shown = figure["items"][:_NUM_TEXTS]
     for item in shown:
         text = f"[{item['title']}]{item['text'] or ' (nothing: the model ended the text at once)'}"
-        print(_wrapped(text if len(text) <= _MAX_TEXT else f"{text[:_MAX_TEXT]} …"))
+        print(_wrap(text if len(text) <= _MAX_TEXT else f"{text[:_MAX_TEXT]} …"))
     if len(figure["items"]) > _NUM_TEXTS or any(len(item["text"]) > _MAX_TEXT for item in shown):
         print("  report.html has all texts at full length")
 
 
-def _wrapped(text: str) -> str:
+def _wrap(text: str) -> str:
     """A text in lines that fit the terminal, indented."""
     words = " ".join(printable(text).split())
     return textwrap.fill(

@@ -1,4 +1,4 @@
-"""A first site file, from what a cluster says of itself."""
+"""A first site file, generated from a cluster's SLURM configuration."""
 
 import json
 import math
@@ -10,34 +10,36 @@ from tokenmill.executors.site import Site
 from tokenmill.executors.slurm_limits import ClusterFacts
 
 _SHARE_OF_SUBMISSIONS = 0.5
-"""Of the jobs that a user may queue, for one launch: the rest is for its children."""
+"""Share of a user's job limit for one launch; the rest is for downstream jobs."""
 
 
 def site_text(cluster: ClusterFacts) -> str:
     """YAML, with the limits and the other choices in comments; raises SubmissionError without a cluster."""
     config = cluster.config
     lines = [f"# Cluster {config.get('ClusterName')}, SLURM {config.get('SLURM_VERSION')}. Its partitions:"]
-    lines += [f"#   {name}: {_described(cluster, name)}" for name in cluster.partitions]
+    lines += [f"#   {name}: {_describe(cluster, name)}" for name in cluster.partitions]
     lines += [f"{key}: {json.dumps(value)}  # {note}" for key, value, note in _settings(cluster)]
     return "\n".join([*lines, "setup: []  # shell lines before every task, such as module load cuda", ""])
 
 
 def _gpu_types(cluster: ClusterFacts, partition: str) -> set[str]:
-    """Types of a partition's GPUs, an empty one for those without."""
+    """GPU types of a partition; an empty string for GPUs without a type."""
     gres = ",".join(each["gres"] for each in cluster.nodes if each["partition"] == partition)
     return set(re.findall(r"\bgpu:(?:([^:,(]+):)?\d+", gres))
 
 
-def _described(cluster: ClusterFacts, name: str) -> str:
+def _describe(cluster: ClusterFacts, name: str) -> str:
     limits, settings = cluster.limits(name), cluster.partitions[name]
-    words = ["no time limit" if limits.seconds == math.inf else f"{limits.seconds / 60:.0f} minutes"]
+    notes = ["no time limit" if limits.seconds == math.inf else f"{limits.seconds / 60:.0f} minutes"]
     sizes = {"task": limits.memory_bytes, "CPU": limits.memory_per_cpu_bytes} if limits.has_memory else {}
-    words += [f"{size / 1e9:.1f} GB a {what}" for what, size in sizes.items() if size < math.inf]
-    words += [f"GPUs {kind}".strip() for kind in sorted(_gpu_types(cluster, name))]
-    usual = {"Hidden": "NO", "PreemptMode": "OFF", "GraceTime": "0", "State": "UP"}
-    usual |= dict.fromkeys(("AllowAccounts", "AllowGroups", "AllowQos"), "ALL")
-    words += [f"{key}={settings[key]}" for key, value in usual.items() if settings.get(key, value) != value]
-    return ", ".join(words)
+    notes += [f"{size / 1e9:.1f} GB a {what}" for what, size in sizes.items() if size < math.inf]
+    notes += [f"GPUs {kind}".strip() for kind in sorted(_gpu_types(cluster, name))]
+    defaults = {"Hidden": "NO", "PreemptMode": "OFF", "GraceTime": "0", "State": "UP"}
+    defaults |= dict.fromkeys(("AllowAccounts", "AllowGroups", "AllowQos"), "ALL")
+    notes += [
+        f"{key}={settings[key]}" for key, value in defaults.items() if settings.get(key, value) != value
+    ]
+    return ", ".join(notes)
 
 
 def _settings(cluster: ClusterFacts) -> Iterator[tuple[str, Any, str]]:
@@ -52,9 +54,9 @@ def _settings(cluster: ClusterFacts) -> Iterator[tuple[str, Any, str]]:
     yield "partition", partition, "for jobs without GPUs"
     if with_gpus := [name for name in usable if _gpu_types(cluster, name)]:
         chosen = min(with_gpus, key=lambda name: ("gpu" not in name, name != partition))
-        kinds = sorted(_gpu_types(cluster, chosen))
+        gpu_types = sorted(_gpu_types(cluster, chosen))
         yield "gpu_partition", chosen, f"of {', '.join(with_gpus)}"
-        yield "gpu_type", "" if kinds[1:] else kinds[0], "empty: any"
+        yield "gpu_type", "" if gpu_types[1:] else gpu_types[0], "empty: any"
     if accounts:
         yield "account", "" if accounts[1:] else accounts[0], f"of {', '.join(accounts)}; empty: your default"
         qualities = sorted({name for each in cluster.associations for name in each["qos"].split(",")})

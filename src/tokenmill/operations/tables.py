@@ -1,4 +1,4 @@
-"""Tables for people: coloured on a terminal, aligned words elsewhere."""
+"""Printed tables: coloured on a terminal, otherwise plain aligned text."""
 
 import shutil
 import sys
@@ -7,7 +7,7 @@ from typing import Any
 
 from tokenmill.executors.preview import JobPreview
 from tokenmill.html.units import duration, hours, price, printable
-from tokenmill.operations.job_labels import left_words, shards_done
+from tokenmill.operations.job_labels import shards_done, time_left_label
 from tokenmill.operations.watch import JobView
 
 _MAX_REASONS = 4
@@ -17,7 +17,7 @@ _GROUPS = {"broken": "unreadable", "skipped": "passed over", "noted": "odd, but 
 
 
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    """Print a table: coloured on a terminal, aligned words elsewhere."""
+    """Print a table: coloured on a terminal, otherwise plain aligned text."""
     if sys.stdout.isatty():
         from tokenmill.operations import terminal  # rich takes a tenth of a second
 
@@ -29,12 +29,7 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
 
 
 def print_views(views: Sequence[JobView], *, has_reasons: bool = True) -> None:
-    """Print the state of jobs, what they took and say.
-
-    Args:
-        views: jobs.
-        has_reasons: whether to say why jobs failed; an error that follows says it.
-    """
+    """Print state, usage and messages of jobs; messages of failed jobs only with ``has_reasons``."""
     has_cost = any(view.usage.cost for view in views)
     rows = []
     for view in views:
@@ -46,10 +41,10 @@ def print_views(views: Sequence[JobView], *, has_reasons: bool = True) -> None:
     print_table(columns, rows)
     for view in views:
         status = view.status
-        said = status.message if has_reasons or status.state != "failed" else ""
-        words = [printable(said), left_words(view) if status.state == "running" else ""]
-        if any(words):
-            print(f"{status.name}: {', '.join(filter(None, words))}")
+        message = status.message if has_reasons or status.state != "failed" else ""
+        notes = [printable(message), time_left_label(view) if status.state == "running" else ""]
+        if any(notes):
+            print(f"{status.name}: {', '.join(filter(None, notes))}")
 
 
 def terminal_width() -> int:
@@ -69,47 +64,39 @@ def print_heading(text: str) -> None:
 
 
 def print_funnel(funnel: Sequence[Mapping[str, Any]]) -> None:
-    """Print the documents that each job let through and what took most of the others; nothing without jobs.
-
-    Args:
-        funnel: as ``funnel_of`` gives it.
-    """
+    """Print the rows of ``funnel_of``: documents that each job kept, and its main drop reasons."""
     if not funnel:
         return
     print_heading("Documents")
     width = max(len(row["name"]) for row in funnel)
     for row in funnel:
-        came, kept = round(row["documents_in"]), round(row["documents"])
-        share = f"{kept / came:>4.0%}" if came else "none"
-        words = f"{share} kept" if kept <= came else "long ones divided"
-        print(f"  {row['name']:<{width}}  {came:>9,} -> {kept:>9,}  {words}")
+        num_in, kept = round(row["documents_in"]), round(row["documents"])
+        share = f"{kept / num_in:>4.0%}" if num_in else "none"
+        note = f"{share} kept" if kept <= num_in else "long ones split"
+        print(f"  {row['name']:<{width}}  {num_in:>9,} -> {kept:>9,}  {note}")
         shown = row["dropped"][:_MAX_REASONS]
         for reason, count in shown:
             print(f"  {'':<{width}}  {-count:>9,}  {printable(reason)}")
-        others = came - kept - sum(count for _, count in shown)
+        others = num_in - kept - sum(count for _, count in shown)
         if others > 0:
             print(f"  {'':<{width}}  {-others:>9,}  for other reasons; the report has them")
 
 
 def print_reading(reading: Sequence[Mapping[str, Any]]) -> None:
-    """Print what jobs found in their input beside sound documents; nothing if that is nothing.
-
-    Args:
-        reading: as ``reading_of`` gives it.
-    """
+    """Print the rows of ``reading_of``: broken, skipped and unusual input records."""
     if not reading:
         return
     print_heading("Read")
     width = max(len(row["name"]) for row in reading)
     for row in reading:
         print(f"  {row['name']:<{width}}  {row['documents']:>9,}  documents")
-        for group, words in _GROUPS.items():
+        for group, label in _GROUPS.items():
             for kind, count in row[group]:
-                print(f"  {'':<{width}}  {count:>9,}  {words}: {printable(kind)}")
+                print(f"  {'':<{width}}  {count:>9,}  {label}: {printable(kind)}")
 
 
 def print_plan(previews: Sequence[JobPreview], last: str) -> None:
-    """Print what would be done, with its scripts, and last lines."""
+    """Print the scripts and the table of planned jobs, then ``last``."""
     has_arrays = any(preview.arrays for preview in previews)
     rows = [
         (

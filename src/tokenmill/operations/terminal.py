@@ -1,6 +1,6 @@
 """Coloured output on a terminal: the board of a running job, tables, headings.
 
-Apart from ``progress`` and ``tables``, which are imported by every command: rich takes a tenth of a second.
+Separate from ``progress`` and ``tables``, which every command imports: rich takes a tenth of a second.
 """
 
 import contextlib
@@ -15,12 +15,12 @@ from rich.text import Text
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.html.units import duration, hours, price, rate, si
 from tokenmill.operations.cost import total
-from tokenmill.operations.job_labels import pace_words, shards_done, state_word, task_words
+from tokenmill.operations.job_labels import rate_label, shards_done, state_label, tasks_label
 from tokenmill.operations.watch import JobView
 
-_SHORTEST_BAR, _LONGEST_BAR, _WORDS_WIDTH = 8, 30, 80
+_MIN_BAR_WIDTH, _MAX_BAR_WIDTH, _TEXT_WIDTH = 8, 30, 80
 _QUIET = ("complete", "waiting")
-"""States of jobs of which nothing more is said."""
+"""States in which a job's counters and messages are not shown."""
 COLOURS = {"complete": "green", "failed": "red", "cancelled": "red", "running": "blue"}
 
 
@@ -45,7 +45,7 @@ def live_board() -> Iterator["Board"]:
 
 
 class Board:
-    """Shows bars that stay in their place."""
+    """Progress bars that update in place."""
 
     wants_views = True
 
@@ -53,50 +53,44 @@ class Board:
         self._live = live
 
     def tick(self, statuses: Sequence[JobStatus], views: Sequence[JobView] | None) -> None:
-        """Show the jobs if a watcher has looked again."""
+        """Show the jobs if a watcher has polled again."""
         if views is not None:
             self.show(views, {})
 
     def show(self, views: Sequence[JobView], queue: Mapping[str, str]) -> None:
-        """Show what a watcher saw, and what the queue says of jobs by their names."""
+        """Show the views; ``queue`` describes pending tasks by job name."""
         self._live.update(board(views, queue, self._live.console.width), refresh=True)
 
 
 def board(views: Sequence[JobView], queue: Mapping[str, str], width: int = 120) -> Group:
-    """The jobs of a run with bars, then what those at work say.
-
-    Args:
-        views: the jobs.
-        queue: name of a job -> what the queue holds of it.
-        width: of the terminal, in letters; bars get what words leave.
-    """
-    bar_width = max(_SHORTEST_BAR, min(_LONGEST_BAR, width - _WORDS_WIDTH))
+    """Progress bars of all jobs, then messages of the active ones; bars shrink to fit ``width``."""
+    bar_width = max(_MIN_BAR_WIDTH, min(_MAX_BAR_WIDTH, width - _TEXT_WIDTH))
     table = Table("job", "state", "", "shards", "pace", "left", "tasks", box=None, pad_edge=False)
     table.columns[3].justify = "right"
-    said: list[Text] = []
+    messages: list[Text] = []
     for view in views:
         status = view.status
-        state = state_word(status)
+        state = state_label(status)
         left = "" if view.left_seconds is None else duration(view.left_seconds)
-        tasks = ", ".join(text for text in (task_words(view), queue.get(status.name, "")) if text)
+        tasks = ", ".join(text for text in (tasks_label(view), queue.get(status.name, "")) if text)
         cells = (Text(status.name, "bold"), Text(state, COLOURS.get(state, "dim")), bar(status, bar_width))
-        table.add_row(*cells, _shards(status), pace_words(view, left=False), left, tasks)
-        words = [" ".join(text.split()) for text in (_counters(view), view.words) if state not in _QUIET]
-        said += [
-            Text.assemble((f"{status.name}  ", "bold"), (text, "dim"), no_wrap=True) for text in words if text
+        table.add_row(*cells, _shards(status), rate_label(view, left=False), left, tasks)
+        texts = [" ".join(text.split()) for text in (_counters(view), view.words) if state not in _QUIET]
+        messages += [
+            Text.assemble((f"{status.name}  ", "bold"), (text, "dim"), no_wrap=True) for text in texts if text
         ]
     usage = total([view.usage for view in views])
-    took = [
+    totals = [
         f"{hours(usage.core_hours)} core-hours",
         f"{hours(usage.gpu_hours)} GPU-hours" if usage.gpu_hours else "",
     ]
-    took += [f"cost {price(usage.cost)}" if usage.cost else "", _failures(usage.failures)]
-    last = Text(f"{time.strftime('%H:%M:%S')}  {', '.join(text for text in took if text)}", "dim")
-    return Group(table, *said, last)
+    totals += [f"cost {price(usage.cost)}" if usage.cost else "", _failures(usage.failures)]
+    last = Text(f"{time.strftime('%H:%M:%S')}  {', '.join(text for text in totals if text)}", "dim")
+    return Group(table, *messages, last)
 
 
 def bar(status: JobStatus, width: int) -> Text:
-    """Done, failed, running and other shards as pieces of a bar; what is there at all has a cell at least."""
+    """Bar of done, failed, running and other shards; a nonzero count gets at least one cell."""
     whole = status.num_shards or 0
     parts = ((status.done, "green", "━"), (status.failed, "red", "━"), (status.running, "blue", "─"))
     text, used = Text(), 0

@@ -1,4 +1,4 @@
-"""Results and details of evaluations, wherever a user says that they lie.
+"""Loading results and details of evaluations from paths on the command line.
 
 A PATH is a file, a folder or a pattern of files, the folder of a run, or one of its jobs, ``RUN/JOB``. The
 name of a model may follow those: ``RUN/MODEL``, ``RUN/JOB/MODEL``. ``NAME=PATH`` gives it a name.
@@ -23,41 +23,41 @@ from tokenmill.values import unknown
 
 
 @dataclass(frozen=True, kw_only=True)
-class Evaluated:
+class NamedResults:
     """Results of one model."""
 
     name: str
-    """What the user calls it, or nothing."""
+    """NAME of ``NAME=PATH``; empty if not given."""
     job: str
     """The job that evaluated it, where a run has several."""
     result: Mapping[str, Any]
     """Content of its ``results.json``."""
 
 
-def results_of(paths: Iterable[str], *, may_lack: bool = False) -> Iterator[Evaluated]:
-    """All results that paths hold; with ``may_lack`` a run that evaluated nothing is told and left out.
+def results_of(paths: Iterable[str], *, may_lack: bool = False) -> Iterator[NamedResults]:
+    """All results at the paths; with ``may_lack`` a run without results is skipped with a warning.
 
     Raises:
         FormatError: a file holds something else.
         InputError: a path holds nothing.
     """
     for text in paths:
-        name, path = _named(text)
+        name, path = _split_name(text)
         files, model = _files(path, "results")
-        found = [(job, _result(url)) for job, url in files]
-        wanted = [(job, result) for job, result in found if model in ("", result["model"]["name"])]
-        if not found and may_lack:
+        results = [(job, _read_result(url)) for job, url in files]
+        wanted = [(job, result) for job, result in results if model in ("", result["model"]["name"])]
+        if not results and may_lack:
             print(f"left out, there are no results yet: {path}", file=sys.stderr)
         elif not wanted:
-            raise no_model(path, model, {result["model"]["name"] for _, result in found})
+            raise no_model(path, model, {result["model"]["name"] for _, result in results})
         for job, result in wanted:
-            yield Evaluated(name=name, job=job, result=result)
+            yield NamedResults(name=name, job=job, result=result)
 
 
-def _result(url: str) -> Mapping[str, Any]:
+def _read_result(url: str) -> Mapping[str, Any]:
     try:
-        found = storage.read_json(url)
-        is_known = found["format"] == "tokenmill.results"
+        result: Mapping[str, Any] = storage.read_json(url)
+        is_known = result["format"] == "tokenmill.results"
     except (ValueError, KeyError, TypeError):
         is_known = False
     if not is_known:
@@ -67,7 +67,6 @@ def _result(url: str) -> Mapping[str, Any]:
             expected="results.json of an evaluation",
             fix="results of lm-evaluation-harness and lighteval come in by tokenmill.evaluation.history.run",
         )
-    result: Mapping[str, Any] = found
     return result
 
 
@@ -79,19 +78,19 @@ def details_of(path: str) -> list[Record]:
         InputError: there is none.
     """
     files, wanted = _files(path, "details")
-    models: dict[tuple[str, str], tuple[str, list[Record]]] = {}  # several jobs may ask one model
+    models: dict[tuple[str, str], tuple[str, list[Record]]] = {}  # several jobs may evaluate one model
     for job, url in files:
         header, records = read_details(piece_of(url))
         key = (boards.model_of(header), header["model"]["digest"])
         models.setdefault(key, (job, []))[1].extend(records)
     counts = Counter(name for name, _ in models)
-    found = {
+    by_name = {
         name if counts[name] == 1 else f"{job}/{name}": records
         for (name, _), (job, records) in models.items()
     }
-    names = [name for name in found if wanted in ("", name)]
+    names = [name for name in by_name if wanted in ("", name)]
     if not names:
-        raise no_model(path, wanted, found)
+        raise no_model(path, wanted, by_name)
     if len(names) > 1:
         raise ConfigError(
             "details of several models",
@@ -100,25 +99,25 @@ def details_of(path: str) -> list[Record]:
             got=", ".join(names),
             fix=f"name one, as in {storage.join(path, names[-1])}",
         )
-    return found[names[0]]
+    return by_name[names[0]]
 
 
 def piece_of(path: str) -> Piece:
-    """All of a file."""
+    """Piece that covers a whole file."""
     return Piece(url=path, name=path, file_index=0, start=0, end=sys.maxsize, num_bytes=0)
 
 
 def no_model(path: str, model: str, known: Iterable[str]) -> TokenmillError:
-    """The error of a path that does not hold a model, or any."""
+    """Error for a path that lacks the named model, or has no model at all."""
     if not model:
         return InputError("there is nothing yet", where=path, fix="see how far the run is: tokenmill status")
     return unknown("model", model, known, path)
 
 
-def _named(text: str) -> tuple[str, str]:
+def _split_name(text: str) -> tuple[str, str]:
     """Name and path of ``NAME=PATH``; a file may have such a name itself."""
-    found = re.fullmatch(r"([^=*?\[]+)=(.+)", text)
-    return (found[1], found[2]) if found and not storage.list_files(text) else ("", text)
+    match = re.fullmatch(r"([^=*?\[]+)=(.+)", text)
+    return (match[1], match[2]) if match and not storage.list_files(text) else ("", text)
 
 
 def _files(path: str, port: str) -> tuple[Sequence[tuple[str, str]], str]:
@@ -132,7 +131,7 @@ def _files(path: str, port: str) -> tuple[Sequence[tuple[str, str]], str]:
     top, rest = path.rstrip("/"), ""
     while not storage.exists(storage.join(top, "run.json")):
         if storage.exists(storage.join(top, "job.yaml")):
-            return [("", url) for url in _of_job(JobFolder(storage.absolute(top)), port).values()], rest
+            return [("", url) for url in _port_files(JobFolder(storage.absolute(top)), port).values()], rest
         if storage.list_files(top) or "/" not in top:
             files = [("", file.url) for file in storage.list_files(path)]
             if not files:
@@ -144,18 +143,18 @@ def _files(path: str, port: str) -> tuple[Sequence[tuple[str, str]], str]:
     job, _, model = rest.partition("/")
     if job in folders:
         folders, rest = {job: folders[job]}, model
-    found: dict[str, tuple[str, str]] = {}
+    by_digest: dict[str, tuple[str, str]] = {}
     for name, folder in folders.items():
-        for digest, url in _of_job(folder, port).items():
-            found.setdefault(digest, (name, url))  # a job that merges one part writes what is there already
-    several = len({name for name, _ in found.values()}) > 1
-    return [(name if several else "", url) for name, url in found.values()], rest
+        for digest, url in _port_files(folder, port).items():
+            by_digest.setdefault(digest, (name, url))  # merging a single part duplicates its file
+    several = len({name for name, _ in by_digest.values()}) > 1
+    return [(name if several else "", url) for name, url in by_digest.values()], rest
 
 
-def _of_job(folder: JobFolder, port: str) -> dict[str, str]:
+def _port_files(folder: JobFolder, port: str) -> dict[str, str]:
     """URL of every file of a port, by its digest."""
     manifest = folder.manifest()
-    if manifest is None:  # an evaluation in a training or beside it shows what it has
+    if manifest is None:  # partial results of an evaluation during training
         return {file.url: file.url for file in storage.list_files(folder.at("progress", port))}
     outputs = [output for output in manifest["outputs"] if output["name"].startswith(f"{port}/")]
     return {output["sha256"]: folder.at(output["path"]) for output in outputs}

@@ -1,4 +1,4 @@
-"""Telling the world how a run goes: numbers for Prometheus while it runs, a notice when it has ended."""
+"""Prometheus metrics during a run, and notifications when it ends."""
 
 import sys
 import time
@@ -9,16 +9,15 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tokenmill import config, storage
+from tokenmill.cli.placement import site_of
 from tokenmill.cli.prometheus import PrometheusOption, write_metrics
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.run_state import read_run
 from tokenmill.executors.secrets import Redactor
-from tokenmill.executors.site import Site
-from tokenmill.executors.slurm import SlurmExecutor
 from tokenmill.executors.worker import variable
 from tokenmill.operations.cost import total
-from tokenmill.operations.report import overall_state
+from tokenmill.operations.job_labels import overall_state
 from tokenmill.operations.watch import JobView
 
 if TYPE_CHECKING:
@@ -26,7 +25,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Telling:
+class NotifyOptions:
     """Options for notifications and metrics."""
 
     prometheus: PrometheusOption = ""
@@ -35,8 +34,8 @@ class Telling:
         typer.Option(
             "--notify",
             metavar="TARGET",
-            help="Tell TARGET when the run has ended: mailto:ADDRESS, a webhook's URL, or file:PATH or "
-            "env:NAME that holds one; may come often.",
+            help="Notify TARGET when the run has ended: mailto:ADDRESS, a webhook's URL, or file:PATH or "
+            "env:NAME that holds one; repeatable.",
         ),
     ] = None
 
@@ -45,45 +44,40 @@ def _url(run_dir: str) -> str:
     return storage.join(run_dir, "telling.json")
 
 
-def remember_telling(run_dir: str, telling: Telling) -> None:
-    """Let ``resume`` tell the same people; URLs of webhooks are secrets and left out."""
+def save_notify_options(run_dir: str, telling: NotifyOptions) -> None:
+    """Save the options for ``resume``, except webhook URLs, which are secrets."""
     kept = [target for target in telling.notify or () if not target.startswith(("http:", "https:"))]
     path = storage.absolute(telling.prometheus) if telling.prometheus else ""
     value = asdict(replace(telling, prometheus=path, notify=kept))
     storage.write_atomic(_url(run_dir), storage.dump_json(value))
 
 
-def recalled_telling(run_dir: str, telling: Telling) -> Telling:
-    """The options, and those of the last time where they are not given."""
+def load_notify_options(run_dir: str, telling: NotifyOptions) -> NotifyOptions:
+    """Saved options, overridden by the given ones."""
     if not storage.exists(_url(run_dir)):
         return telling
-    old = config.build(Telling, storage.read_json(_url(run_dir)), _url(run_dir))
-    return Telling(prometheus=telling.prometheus or old.prometheus, notify=telling.notify or old.notify)
+    old = config.build(NotifyOptions, storage.read_json(_url(run_dir)), _url(run_dir))
+    return NotifyOptions(prometheus=telling.prometheus or old.prometheus, notify=telling.notify or old.notify)
 
 
-def warn_if_nobody_stays(telling: Telling, executor: Executor) -> None:
+def warn_if_detached(telling: NotifyOptions, executor: Executor) -> None:
     """Warn that a run without a driver sends no notifications."""
-    site = executor.site.notify if isinstance(executor, SlurmExecutor) else ()
-    if telling.notify or site:
+    if telling.notify or site_of(executor).notify:
         _warn("with --detach no notifications are sent, since no driver stays; --controller job sends them")
 
 
-class Teller:
+class Notifier:
     """Sends notifications and writes metrics of one run; a failure is a single warning, not an error.
 
-    Args:
-        run_dir: folder of the run.
-        telling: options for notifications and metrics.
-        executor: executor of the run; its site may name further targets.
-        redactor: hides secrets.
+    The executor's site may add targets.
 
     Raises:
         ConfigError: a target of a new run is invalid; for a run that continues this is a warning.
     """
 
-    def __init__(self, run_dir: str, telling: Telling, executor: Executor, redactor: Redactor) -> None:
+    def __init__(self, run_dir: str, telling: NotifyOptions, executor: Executor, redactor: Redactor) -> None:
         self._run_dir, self._path, self._redactor = run_dir, telling.prometheus, redactor
-        site = executor.site if isinstance(executor, SlurmExecutor) else Site(name="")
+        site = site_of(executor)
         targets = list(dict.fromkeys([*(telling.notify or ()), *site.notify]))
         is_new = not storage.exists(storage.join(run_dir, "run.json"))
         self._channels: list[Channel] = []
@@ -100,11 +94,11 @@ class Teller:
 
     @property
     def wants_views(self) -> bool:
-        """Whether ``tick`` has a use for views."""
+        """Whether ``tick`` needs views."""
         return bool(self._path)
 
     def tick(self, views: Sequence[JobView]) -> None:
-        """Tell Prometheus."""
+        """Write the Prometheus metrics."""
         if not self._path:
             return
         try:
@@ -115,7 +109,7 @@ class Teller:
             self._warned = True
 
     def end(self, views: Sequence[JobView], error: BaseException | None = None) -> None:
-        """Tell everybody that the run has ended, and why if it is not complete."""
+        """Notify all targets that the run has ended, with the reasons if it is incomplete."""
         self.tick(views)
         if not self._channels:
             return
@@ -141,7 +135,7 @@ class Teller:
             seconds=max(0.0, time.time() - run["created"]),
             usage=asdict(total([view.usage for view in views])),
         )
-        notify.tell(self._channels, notice, self._redactor, _warn)
+        notify.send_all(self._channels, notice, self._redactor, _warn)
 
 
 def _warn(line: str) -> None:

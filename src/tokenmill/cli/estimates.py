@@ -1,4 +1,4 @@
-"""What the jobs of a recipe would take, as their entries tell it: for ``plan``."""
+"""Estimated time, memory and cost of a recipe's jobs, for ``plan`` and ``run --dry-run``."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
@@ -8,6 +8,7 @@ import typer
 
 from tokenmill import config, recipes, storage
 from tokenmill.cli.command import Output
+from tokenmill.cli.placement import site_of
 from tokenmill.errors import ConfigError
 from tokenmill.executors.estimate import Hardware, Outlook, Request, outlook_of
 from tokenmill.executors.graph import source_of
@@ -15,7 +16,6 @@ from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.ledger import input_files
 from tokenmill.executors.preview import JobPreview, preview_recipe
-from tokenmill.executors.site import Site
 from tokenmill.executors.slurm import SlurmExecutor
 from tokenmill.operations.tables import print_plan, print_table
 
@@ -23,7 +23,7 @@ _MEASURED = "this"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Foresight:
+class EstimateOptions:
     """Options of ``plan`` for predictions."""
 
     hardware: Annotated[
@@ -31,7 +31,7 @@ class Foresight:
         typer.Option(
             "--hardware",
             metavar="NAME",
-            help="What trainings would run on: a file, or a name in configs/hardware; `this` measures this "
+            help="Hardware for training jobs: a file, or a name in configs/hardware; `this` measures this "
             "machine. Default: h100 for jobs with GPUs, else cpu.",
         ),
     ] = ""
@@ -39,7 +39,7 @@ class Foresight:
         bool,
         typer.Option(
             "--only-layouts",
-            help="Show only what trainings would take, and layouts that fit; inputs need not be there.",
+            help="Show only training estimates and layouts that fit; inputs need not exist.",
         ),
     ] = False
 
@@ -54,30 +54,32 @@ def load_hardware(name: str) -> Hardware:
     return config.build(Hardware, values.mapping, values.place)
 
 
-def outlooks(recipe: Recipe, hardware: str = "") -> dict[str, Outlook]:
-    """Job -> what it would take, of jobs whose entries tell it.
+def estimate_jobs(recipe: Recipe, hardware: str = "") -> dict[str, Outlook]:
+    """Job name -> estimate, for jobs whose entries provide one.
 
     Args:
         recipe: the recipe; inputs that exist are read.
-        hardware: name of a description, or ``this``; empty: by what each job asks for.
+        hardware: name of a hardware file, or ``this``; if empty, chosen by each job's resources.
 
     Raises:
-        ConfigError: no such description.
+        ConfigError: no such hardware file.
     """
-    found = {}
+    by_job = {}
     for job in recipe.jobs:
         function, cls = config.load_entry(job.entry)
-        if (tell := outlook_of(function)) is not None:
-            found[job.name] = tell(config.build(cls, job.config, job.name), _request(recipe, job, hardware))
-    return found
+        if (estimator := outlook_of(function)) is not None:
+            by_job[job.name] = estimator(
+                config.build(cls, job.config, job.name), _request(recipe, job, hardware)
+            )
+    return by_job
 
 
 def _request(recipe: Recipe, job: Job, hardware: str) -> Request:
     resources = job.resources
-    usual = "h100" if resources.mean_gpus else "cpu"
-    described = load_hardware(hardware if hardware not in ("", _MEASURED) else usual)
+    default = "h100" if resources.mean_gpus else "cpu"
+    spec = load_hardware(hardware if hardware not in ("", _MEASURED) else default)
     if hardware == _MEASURED:
-        described = replace(described, name=_MEASURED)
+        spec = replace(spec, name=_MEASURED)
     files = {
         name: _files(recipe, reference)
         for name, reference in job.inputs.items()
@@ -87,7 +89,7 @@ def _request(recipe: Recipe, job: Job, hardware: str) -> Request:
         num_tasks=max(1, resources.tasks),
         gpus=resources.mean_gpus,
         memory_bytes=float(resources.memory_bytes),
-        hardware=described,
+        hardware=spec,
         inputs={name: urls for name, urls in files.items() if urls},
         vocab_size=_vocab_size(recipe, job),
     )
@@ -117,12 +119,12 @@ def _vocab_size(recipe: Recipe, job: Job) -> int:
     return 0
 
 
-def plain_outlooks(found: Mapping[str, Outlook]) -> dict[str, Any]:
+def plain_estimates(found: Mapping[str, Outlook]) -> dict[str, Any]:
     """Plain values, for JSON."""
     return {name: {**predicted.values, "problem": predicted.problem} for name, predicted in found.items()}
 
 
-def print_outlooks(found: Mapping[str, Outlook]) -> None:
+def print_estimates(found: Mapping[str, Outlook]) -> None:
     """Print all tables; those of jobs with equal tables once."""
     groups: dict[tuple[Any, ...], list[str]] = {}
     for name, predicted in found.items():
@@ -135,40 +137,41 @@ def print_outlooks(found: Mapping[str, Outlook]) -> None:
             print(f"\n{', '.join(names)}: {problem}")
 
 
-def refuse(found: Mapping[str, Outlook]) -> None:
-    """End with the first problem that is certain.
+def check_estimates(found: Mapping[str, Outlook]) -> None:
+    """Raise the first problem that is certain.
 
     Raises:
-        ConfigError: a job cannot run as it is asked for.
+        ConfigError: a job cannot run with its parallel layout.
     """
     for name, predicted in found.items():
         if predicted.problem and predicted.is_certain:
-            raise ConfigError("a job cannot run as it is divided", where=f"job {name}", got=predicted.problem)
+            raise ConfigError(
+                "a job cannot run with its parallel layout", where=f"job {name}", got=predicted.problem
+            )
 
 
-def quiet_outlooks(found: Mapping[str, Outlook]) -> str:
-    """A line for each job: its name, and whether something is against it."""
+def quiet_estimates(found: Mapping[str, Outlook]) -> str:
+    """One line per job: its name, and its problem or ``fits``."""
     return "\n".join(f"{name} {predicted.problem or 'fits'}" for name, predicted in found.items())
 
 
 def show_plan(output: Output, recipe: Recipe, run_dir: str, executor: Executor, hardware: str = "") -> None:
-    """Show jobs, shards, core-hours, cost and what trainings take.
+    """Show jobs, shards, core-hours, cost and training estimates.
 
     Raises:
-        ConfigError: a job cannot run as it is divided.
+        ConfigError: a job cannot run with its parallel layout.
     """
     previews = preview_recipe(recipe, run_dir, executor)
-    known = {preview.name for preview in previews if preview.state == "complete"}
-    known |= {job.name for job in recipe.jobs if "size" in job.inputs}  # another job chooses their model
-    predicted = {name: each for name, each in outlooks(recipe, hardware).items() if name not in known}
+    skipped = {preview.name for preview in previews if preview.state == "complete"}
+    skipped |= {job.name for job in recipe.jobs if "size" in job.inputs}  # another job chooses their model
+    predicted = {name: each for name, each in estimate_jobs(recipe, hardware).items() if name not in skipped}
     hours = sum(preview.core_hours for preview in previews)
-    site = executor.site if isinstance(executor, SlurmExecutor) else Site(name="")
+    site = site_of(executor)
     cost = hours * site.core_hour_cost + _gpu_hours(recipe, previews) * site.gpu_hour_cost
     limits = executor.limits() if isinstance(executor, SlurmExecutor) else []
     jobs = [{**asdict(preview), "shards_per_task": preview.shards_per_task} for preview in previews]
-    value = {"core_hours": hours, "cost": cost, "limits": limits, "jobs": jobs} | {
-        "outlooks": plain_outlooks(predicted)
-    }
+    value: dict[str, Any] = {"core_hours": hours, "cost": cost, "limits": limits, "jobs": jobs}
+    value["outlooks"] = plain_estimates(predicted)
     priced = f", {cost:.2f} in cost" if cost else ""
     last = f"at most {hours:.2f} core-hours{priced} if every task took its time limit, which few do"
     lines = [*limits, f"{last}; nothing was written or submitted"]
@@ -176,10 +179,10 @@ def show_plan(output: Output, recipe: Recipe, run_dir: str, executor: Executor, 
 
     def show() -> None:
         print_plan(previews, "\n".join(lines))
-        print_outlooks(predicted)
+        print_estimates(predicted)
 
     output.show(value, show, quiet)
-    refuse(predicted)
+    check_estimates(predicted)
 
 
 def _gpu_hours(recipe: Recipe, previews: Sequence[JobPreview]) -> float:

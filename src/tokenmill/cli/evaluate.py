@@ -1,4 +1,4 @@
-"""Verbs over what evaluations wrote: signal, compare, leaderboard, tasks. For PATH see ``evaluated``."""
+"""``tokenmill evaluate``: signal, compare, leaderboard, tasks. For PATH see ``evaluation_results``."""
 
 import functools
 import itertools
@@ -14,7 +14,7 @@ import typer
 
 from tokenmill import storage
 from tokenmill.cli.command import Output, SetOption, app, command
-from tokenmill.cli.evaluated import Evaluated, details_of, no_model, piece_of, results_of
+from tokenmill.cli.evaluation_results import NamedResults, details_of, no_model, piece_of, results_of
 from tokenmill.config import Values, build, override
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation import leaderboard as boards
@@ -39,19 +39,19 @@ from tokenmill.values import Place, T
 
 group = typer.Typer(
     no_args_is_help=True,
-    help="Look at what evaluations wrote: benchmarks to trust, two models, many models, prompts.",
+    help="Analyze evaluation results: reliable benchmarks, two models, many models, prompts.",
     rich_markup_mode=None,
     context_settings={"max_content_width": 120},
 )
 app.add_typer(group, name="evaluate")
-verb = functools.partial(command, group=group)
+subcommand = functools.partial(command, group=group)
 
 PageOption = Annotated[str, typer.Option("--page", metavar="FILE", help="Write an HTML page as well.")]
 _LINE = "─" * 60
 _END_CHARACTERS = 12
 
 
-@verb
+@subcommand
 def signal(
     paths: Annotated[
         list[str],
@@ -68,10 +68,10 @@ def signal(
     *,
     output: Output,
 ) -> None:
-    """Say which benchmarks can be trusted at this scale: over steps, seeds and data sets of trainings."""
-    asked = _config(SignalConfig, changes)
-    trainings = trainings_of((*_training(found), found.result) for found in results_of(paths))
-    rows = judged(trainings, asked)
+    """Show which benchmarks are reliable at this scale, across training steps, seeds and data sets."""
+    config = _config(SignalConfig, changes)
+    trainings = trainings_of((*_training(model), model.result) for model in results_of(paths))
+    rows = judged(trainings, config)
     shown = rows if every else best_of(rows)
     trusted = sorted({row["task"] for row in rows if not row["problems"]})
     if page:
@@ -90,16 +90,16 @@ def signal(
     output.show({"trusted": trusted, "rows": rows}, text, quiet="\n".join(trusted))
 
 
-def _training(found: Evaluated) -> tuple[str, str]:
-    """Data set and seed that results were named, or else what they and their job say themselves."""
-    if not found.name:
-        job = re.sub(r"-(\d+)$", r"/\1", found.job)
-        return training_of(f"{job}/{found.result['model']['name']}".lstrip("/"))
-    data_set, slash, seed = found.name.rpartition("/")
-    return (data_set, seed) if slash else (found.name, "0")
+def _training(model: NamedResults) -> tuple[str, str]:
+    """Data set and seed from ``DATA/SEED=PATH``, or else from the names of the job and the model."""
+    if not model.name:
+        job = re.sub(r"-(\d+)$", r"/\1", model.job)
+        return training_of(f"{job}/{model.result['model']['name']}".lstrip("/"))
+    data_set, slash, seed = model.name.rpartition("/")
+    return (data_set, seed) if slash else (model.name, "0")
 
 
-@verb
+@subcommand
 def compare(
     first: Annotated[str, typer.Argument(metavar="PATH", help="Details of a model, or a run with one.")],
     second: Annotated[str, typer.Argument(metavar="PATH", help="Those of another on the same items.")],
@@ -107,11 +107,11 @@ def compare(
     *,
     output: Output,
 ) -> None:
-    """Compare two models item by item: how much better the second is, and how sure that is."""
+    """Compare two models item by item: how much better the second is, and with what confidence."""
     config = _config(pairs.PairsConfig, changes)
     paired, num_alone = pairs.pair(details_of(first), details_of(second), any_prompt=config.any_prompt)
-    rows = [row for name, found in paired.items() for row in pairs.compared(name, found, config.confidence)]
-    changed = [one for found in paired.values() for one in pairs.changed(found, config.normalisation)]
+    rows = [row for name, items in paired.items() for row in pairs.compared(name, items, config.confidence)]
+    changed = [one for items in paired.values() for one in pairs.changed(items, config.normalisation)]
     gained = sum(one["right"] == "second" for one in changed)
 
     def text() -> None:
@@ -124,7 +124,7 @@ def compare(
     output.show(value, text, quiet="\n".join(f"{one['task']} {one['id']}" for one in changed))
 
 
-@verb
+@subcommand
 def leaderboard(
     paths: Annotated[list[str], typer.Argument(metavar="[NAME=]PATH...", help="Results of models.")],
     page: PageOption = "",
@@ -132,66 +132,66 @@ def leaderboard(
     *,
     output: Output,
 ) -> None:
-    """Rank models by their results; those that cannot be told apart share their places."""
+    """Rank models by their results; models without a significant difference share a rank."""
     config = _config(boards.LeaderboardConfig, changes)
     board = boards.board_of(_models(paths), config)
-    shared = set.intersection(*(set(place.scores) for place in board))
+    shared = set.intersection(*(set(entry.scores) for entry in board))
     if page:
         storage.write_atomic(storage.absolute(page), boards.page(board, config).encode())
 
     def text() -> None:
         _print(*boards.table_of(board))
-        if any(place.scores.keys() != shared for place in board):
+        if any(entry.scores.keys() != shared for entry in board):
             print(f"\nmean: of what all have, {', '.join(sorted(shared))}")
         if page:
             print(page)
 
-    output.show(boards.plain(board), text, quiet="\n".join(place.name for place in board))
+    output.show(boards.plain(board), text, quiet="\n".join(entry.name for entry in board))
 
 
 def _models(paths: Sequence[str]) -> dict[str, Mapping[str, Any]]:
-    """Name of a model -> its results. Where several have one name, their run's or job's is put before it.
+    """Model name -> results. Duplicate names are prefixed with their run or job.
 
     Raises:
-        ConfigError: two models have one name even so.
+        ConfigError: two models still have the same name.
         InputError: there are no results.
     """
-    found: list[tuple[str, str, Mapping[str, Any]]] = []
+    entries: list[tuple[str, str, Mapping[str, Any]]] = []
     for path in paths:
         results = list(results_of([path], may_lack=len(paths) > 1))
         for one in results:
-            own = boards.model_of(one.result)
-            model = own if not one.name else one.name if len(results) == 1 else f"{one.name} {own}"
-            held = path.rstrip("/").rsplit("/", 1)[-1]
-            found.append((f"{held}/{one.job}".rstrip("/"), model, one.result))
-    if not found:
+            recorded = boards.model_of(one.result)
+            model = recorded if not one.name else one.name if len(results) == 1 else f"{one.name} {recorded}"
+            prefix = path.rstrip("/").rsplit("/", 1)[-1]
+            entries.append((f"{prefix}/{one.job}".rstrip("/"), model, one.result))
+    if not entries:
         raise no_model(" ".join(paths), "", ())
-    counts = Counter(model for _, model, _ in found)
+    counts = Counter(model for _, model, _ in entries)
     models: dict[str, Mapping[str, Any]] = {}
-    for held, model, result in found:
-        name = model if counts[model] == 1 else f"{held}/{model}"
+    for prefix, model, result in entries:
+        name = model if counts[model] == 1 else f"{prefix}/{model}"
         if name in models:
             raise ConfigError(
-                "two models have one name", where="leaderboard", got=name, fix="name them: NAME=PATH"
+                "two models have the same name", where="leaderboard", got=name, fix="name them: NAME=PATH"
             )
         models[name] = result
     return models
 
 
 @dataclass(frozen=True, kw_only=True)
-class Asking:
-    """How benchmarks are asked."""
+class TaskPromptOptions:
+    """Options for the prompts of benchmarks."""
 
-    suite: Annotated[str, typer.Option("--suite", metavar="NAME", help="Ask as this suite does.")] = ""
-    shots: Annotated[str, typer.Option("--shots", metavar="FILE", help="Rows for examples.")] = ""
+    suite: Annotated[str, typer.Option("--suite", metavar="NAME", help="Use this suite's prompts.")] = ""
+    shots: Annotated[str, typer.Option("--shots", metavar="FILE", help="Rows for few-shot examples.")] = ""
     definitions: Annotated[
         list[str] | None,
-        typer.Option("--task", metavar="FILE", help="A definition of your own; may come often."),
+        typer.Option("--task", metavar="FILE", help="A custom task definition; repeatable."),
     ] = None
     changes: SetOption = None
 
     def asker(self, name: str) -> Asker:
-        """What makes prompts; of one benchmark, if it is named.
+        """Prompt builder for the named benchmark, or for all if ``name`` is empty.
 
         Raises:
             ConfigError: there is no such benchmark or suite, or a definition is wrong.
@@ -202,7 +202,7 @@ class Asking:
         return Asker(self.suite, {"*": name} if name else {}, asks, definitions, shots)
 
 
-@verb
+@subcommand
 def tasks(
     name: Annotated[str, typer.Argument(metavar="[NAME]", help="Only this benchmark.")] = "",
     row: Annotated[
@@ -210,22 +210,22 @@ def tasks(
     ] = "",
     number: Annotated[int, typer.Option("--number", min=0, help="Which row, from 0.")] = 0,
     *,
-    asking: Asking,
+    asking: TaskPromptOptions,
     output: Output,
 ) -> None:
     """Show the benchmarks that are known; with ``--row`` print a prompt exactly as a model sees it.
 
-    ``--set formulation=letters`` and ``--set num_shots=5`` ask in another way.
+    ``--set formulation=letters`` and ``--set num_shots=5`` change the prompt.
     """
     asker = asking.asker(name)
     if row:
-        found = next(itertools.islice(asker.read(piece_of(row)), number, None), None)
-        if found is None:
+        item = next(itertools.islice(asker.read(piece_of(row)), number, None), None)
+        if item is None:
             raise InputError("the file has no such row", where=row, got=f"--number {number}")
-        value = asdict(found) | {"prompt": found.prefix + found.query}
-        output.show(value, lambda: _print_item(found), quiet=found.prefix + found.query)
+        value = asdict(item) | {"prompt": item.prefix + item.query}
+        output.show(value, lambda: _print_item(item), quiet=item.prefix + item.query)
         return
-    rows = [_described(asker, one) for one in sorted(asker.benchmarks) if one == (name or one)]
+    rows = [_describe(asker, one) for one in sorted(asker.benchmarks) if one == (name or one)]
 
     def text() -> None:
         _print(["benchmark", *list(rows[0])[1:]], [list(one.values()) for one in rows])
@@ -236,8 +236,8 @@ def tasks(
     output.show(rows, text, quiet="\n".join(one["name"] for one in rows))
 
 
-def _described(asker: Asker, name: str) -> dict[str, Any]:
-    """What is known of a benchmark, and how the suite asks it."""
+def _describe(asker: Asker, name: str) -> dict[str, Any]:
+    """Table row of a benchmark and its settings in the suite."""
     benchmark, ask = asker.benchmarks[name], asker.ask_of(name)
     return {
         "name": name,
@@ -250,32 +250,32 @@ def _described(asker: Asker, name: str) -> dict[str, Any]:
     }
 
 
-def _print_item(found: Item | Problem) -> None:
-    """The prompt between two lines, then what follows it; in quotation marks, since spaces count."""
-    prompt = found.prefix + found.query
-    print(f"{found.task}, item {found.id}, prompt version {found.prompt_version}, {len(prompt):,} characters")
+def _print_item(item: Item | Problem) -> None:
+    """Print the prompt, then its continuations, quoted because spaces matter."""
+    prompt = item.prefix + item.query
+    print(f"{item.task}, item {item.id}, prompt version {item.prompt_version}, {len(prompt):,} characters")
     print(_LINE, prompt, _LINE, sep="\n")
-    print(f"after {_quoted(prompt[-_END_CHARACTERS:])}", end=" ")
-    if isinstance(found, Problem):
-        print(f"the model writes at most {found.max_new_tokens} tokens, judged as {found.judge}")
-        print("  ends at", ", ".join(map(_quoted, found.stops)) or "the end of the document")
-        print("  right  ", ", ".join(map(_quoted, found.answers)))
+    print(f"after {_quote(prompt[-_END_CHARACTERS:])}", end=" ")
+    if isinstance(item, Problem):
+        print(f"the model generates at most {item.max_new_tokens} tokens, judged as {item.judge}")
+        print("  ends at", ", ".join(map(_quote, item.stops)) or "the end of the document")
+        print("  right  ", ", ".join(map(_quote, item.answers)))
         return
     print("these are scored")
-    for index, choice in enumerate(found.choices):
-        print("  right" if index in (found.gold, *found.also_right) else "       ", _quoted(choice))
-    if found.bare_query is not None:
-        print(f"  and once more after {_quoted(found.bare_query)}")
-    if found.common_end:
-        print(f"  and what they end in, {_quoted(found.common_end)}, alone")
+    for index, choice in enumerate(item.choices):
+        print("  right" if index in (item.gold, *item.also_right) else "       ", _quote(choice))
+    if item.bare_query is not None:
+        print(f"  and once more after {_quote(item.bare_query)}")
+    if item.common_end:
+        print(f"  and what they end in, {_quote(item.common_end)}, alone")
 
 
-def _quoted(text: str) -> str:
+def _quote(text: str) -> str:
     return json.dumps(text, ensure_ascii=False)
 
 
 def _config(cls: type[T], changes: Sequence[str] | None) -> T:
-    """Settings with what ``--set`` changes."""
+    """Default config with the ``--set`` overrides applied."""
     values = override(Values({}, Place("settings", ())), changes or [])
     return build(cls, values.mapping, values.place)
 

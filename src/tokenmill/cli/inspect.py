@@ -1,4 +1,4 @@
-"""The verb that looks at documents: inspect."""
+"""``tokenmill inspect``."""
 
 import re
 from dataclasses import asdict
@@ -27,7 +27,7 @@ def inspect(
             help='Search what was kept and dropped: words, a "phrase", domain:x.org, reason:"regex: found".',
         ),
     ] = "",
-    limit: Annotated[int, typer.Option("--limit", min=1, help="Most hits of a search.")] = 10,
+    limit: Annotated[int, typer.Option("--limit", min=1, help="Maximum number of hits.")] = 10,
     domains: Annotated[int, typer.Option("--domains", min=1, help="Domains to show, the largest.")] = 20,
     per_domain: Annotated[
         int, typer.Option("--documents", min=1, help="Documents to show of each, kept and dropped.")
@@ -40,35 +40,28 @@ def inspect(
         _search(run_dir, job, query, limit, output)
         return
     settings = page.InspectionSettings(num_domains=domains, documents_per_domain=per_domain)
-    found = page.inspect_run(run_dir, job, settings)
-    url = page.write_page(run_dir, found, settings)
-    value = {
-        "page": url,
-        "jobs": [
-            {
-                "job": one.job,
-                "domains": {
-                    name: {"kept": domain.kept, "dropped": domain.dropped, "reasons": domain.reasons}
-                    for name, domain in sorted(one.domains.items(), key=lambda item: -item[1].documents)[
-                        :domains
-                    ]
-                },
-            }
-            for one in found
-        ],
-    }
-    output.show(value, lambda: print(url), quiet=url)
+    inspections = page.inspect_run(run_dir, job, settings)
+    url = page.write_page(run_dir, inspections, settings)
+    jobs = []
+    for inspection in inspections:
+        largest = sorted(inspection.domains.items(), key=lambda item: -item[1].documents)[:domains]
+        counts = {
+            name: {"kept": domain.kept, "dropped": domain.dropped, "reasons": domain.reasons}
+            for name, domain in largest
+        }
+        jobs.append({"job": inspection.job, "domains": counts})
+    output.show({"page": url, "jobs": jobs}, lambda: print(url), quiet=url)
 
 
 def _search(run_dir: str, job: str, query: str, limit: int, output: Output) -> None:
     """Search indexes that jobs have made, or one made of the named job's documents."""
-    found = folders_of(run_dir, job)
-    urls = [url for name, folder in found.items() for url in _indexes(run_dir, name, folder, alone=bool(job))]
+    jobs = folders_of(run_dir, job)
+    urls = [url for name, folder in jobs.items() for url in _indexes(run_dir, name, folder, alone=bool(job))]
     if not urls:
         raise ConfigError(
             "no job of the run has made a search index",
             where=run_dir,
-            expected=f"a job: {', '.join(name for name, one in found.items() if page.document_files(one))}",
+            expected=f"a job: {', '.join(name for name, one in jobs.items() if page.document_files(one))}",
             fix="name one of these after the run: an index of its documents is made at once",
         )
     total, hits = search.search(urls, query, limit)

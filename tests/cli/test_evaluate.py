@@ -90,7 +90,7 @@ def test_models_are_ranked(tmp_path: Path) -> None:
     assert "best" in page.read_text()
     code, text = say("leaderboard", weak, weak)  # one file, one model
     assert code != 0
-    assert "two models have one name" in text
+    assert "two models have the same name" in text
 
 
 def test_benchmarks_that_can_be_trusted(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tokenmill.cli.changed import changed_jobs
+from tokenmill.cli.changes import changed_jobs
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Job, Recipe
 
@@ -21,7 +21,7 @@ def recipe(**config: Any) -> Recipe:
 @pytest.mark.parametrize(
     ("config", "sentence"),
     [
-        ({"num_steps": 80}, "(num_steps was 40, is 80): it goes on after the steps that are done"),
+        ({"num_steps": 80}, "(num_steps was 40, is 80): it continues after the steps that are done"),
         ({"num_steps": 20}, "(num_steps was 40, is 20): it begins anew, and its earlier results stay"),
         ({"schedule": {"peak": 0.2}}, "(schedule.peak was 0.1, is 0.2): it begins anew"),
         (

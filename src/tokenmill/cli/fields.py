@@ -1,4 +1,4 @@
-"""The verb that says what can be set: fields."""
+"""``tokenmill fields``."""
 
 import ast
 import dataclasses
@@ -37,26 +37,26 @@ def fields(
     """Show the options of a block or a job, with types and defaults; without NAME list the blocks."""
     kinds = {_kind(cls): cls for cls in typing.get_args(BlockConfig)}
     if not name:
-        blocks = {kind: _sentence(BLOCKS[cls]) for kind, cls in sorted(kinds.items())}
+        blocks = {kind: _summary(BLOCKS[cls]) for kind, cls in sorted(kinds.items())}
         output.show(
             blocks, lambda: print_table(["block", "what it does"], [*blocks.items()]), "\n".join(blocks)
         )
         return
-    names = ""
+    ports = ""
     if "." in name and name.rpartition(".")[2][0:1].isupper():  # a class; entries are functions
         cls = find_class(name, "tokenmill fields")
     elif "." in name:
         function, cls = load_entry(name, "tokenmill fields")
-        names = _names(function, cls)
+        ports = _describe_ports(function, cls)
     elif name in kinds:
         cls = kinds[name]
     else:
         raise unknown("kind of block", name, kinds, "tokenmill fields")
-    found = list(_fields(cls))
+    options = list(_fields(cls))
     output.show(
-        found,
-        lambda: _print(f"{name}: {_sentence(BLOCKS.get(cls, cls))}{names}", found),
-        "\n".join(one["name"] for one in found),
+        options,
+        lambda: _print(f"{name}: {_summary(BLOCKS.get(cls, cls))}{ports}", options),
+        "\n".join(one["name"] for one in options),
     )
 
 
@@ -64,30 +64,30 @@ def _kind(cls: type[Any]) -> str:
     return str(next(item.default for item in dataclasses.fields(cls) if item.name == _KIND))
 
 
-def _names(function: Callable[..., None], cls: type[Any]) -> str:
+def _describe_ports(function: Callable[..., None], cls: type[Any]) -> str:
     """Lines with the inputs and ports of an entry whose settings all have defaults."""
     missing = dataclasses.MISSING
     if any(item.default is missing and item.default_factory is missing for item in dataclasses.fields(cls)):
         return ""
-    found = ports_of(function, cls())
-    if found is None:
+    ports = ports_of(function, cls())
+    if ports is None:
         return ""
     rows = {
-        "inputs, by default": [name or "one of any name" for name in found.needs],
-        "and if given": found.takes,
-        "ports": list(filter(None, found.gives)),
+        "inputs, by default": [name or "one of any name" for name in ports.needs],
+        "and if given": ports.takes,
+        "ports": list(filter(None, ports.gives)),
     }
     return "".join(f"\n  {title}: {', '.join(names)}" for title, names in rows.items() if names)
 
 
-def _sentence(cls: Any) -> str:
+def _summary(cls: Any) -> str:
     """First paragraph of a docstring; empty if it is the signature that ``dataclass`` generates."""
-    found = (inspect.getdoc(cls) or "").split("\n\n")[0].replace("\n", " ")
-    return "" if found.startswith(f"{cls.__name__}(") else found
+    summary = (inspect.getdoc(cls) or "").split("\n\n")[0].replace("\n", " ")
+    return "" if summary.startswith(f"{cls.__name__}(") else summary
 
 
-def _fields(cls: type[Any], above: str = "") -> typing.Iterator[dict[str, str]]:
-    """Name, type, default and meaning of each field as its source has them; those of a dataclass below it."""
+def _fields(cls: type[Any], prefix: str = "") -> typing.Iterator[dict[str, str]]:
+    """Name, type, default and docstring of each field, from the source; nested dataclasses are flattened."""
     hints = typing.get_type_hints(cls)
     body = ast.parse(textwrap.dedent(inspect.getsource(cls))).body[0]
     statements = body.body if isinstance(body, ast.ClassDef) else []
@@ -98,12 +98,12 @@ def _fields(cls: type[Any], above: str = "") -> typing.Iterator[dict[str, str]]:
         if name == _KIND:
             continue
         if dataclasses.is_dataclass(inner := hints[name]) and isinstance(inner, type):
-            yield from _fields(inner, f"{above}{name}.")
+            yield from _fields(inner, f"{prefix}{name}.")
             continue
-        said = after.value if isinstance(after, ast.Expr) else None
-        meaning = said.value if isinstance(said, ast.Constant) else ""
+        docstring = after.value if isinstance(after, ast.Expr) else None
+        meaning = docstring.value if isinstance(docstring, ast.Constant) else ""
         yield {
-            "name": f"{above}{name}",
+            "name": f"{prefix}{name}",
             "type": ast.unparse(statement.annotation),
             "default": _default(statement.value),
             "meaning": " ".join(str(meaning).split()),
@@ -111,16 +111,16 @@ def _fields(cls: type[Any], above: str = "") -> typing.Iterator[dict[str, str]]:
 
 
 def _default(value: ast.expr | None) -> str:
-    """A default as the source has it, without what says that later releases added it."""
+    """Source text of a default, without the ``added`` marker."""
     if isinstance(value, ast.Call) and ast.unparse(value.func) == added.__name__:
         [value] = value.args
     return ast.unparse(value) if value else ""
 
 
-def _print(first: str, found: list[dict[str, str]]) -> None:
-    print(first.removesuffix(": "))
-    for one in found:
-        default = f" = {one['default']}" if one["default"] else ", must be given"
-        print(f"\n  {one['name']}: {one['type']}{default}")
-        if one["meaning"]:
-            print(textwrap.fill(one["meaning"], 100, initial_indent="      ", subsequent_indent="      "))
+def _print(title: str, options: list[dict[str, str]]) -> None:
+    print(title.removesuffix(": "))
+    for option in options:
+        default = f" = {option['default']}" if option["default"] else ", must be given"
+        print(f"\n  {option['name']}: {option['type']}{default}")
+        if option["meaning"]:
+            print(textwrap.fill(option["meaning"], 100, initial_indent="      ", subsequent_indent="      "))

@@ -1,4 +1,4 @@
-"""``plan --simulate``: a rehearsal on a simulated cluster."""
+"""``plan --simulate``: a run on a simulated cluster."""
 
 import sys
 from collections.abc import Sequence
@@ -18,15 +18,15 @@ from tokenmill.simulation.tables import print_rehearsal
 
 
 @dataclass(frozen=True, kw_only=True)
-class Rehearsal:
-    """What is rehearsed, and on what."""
+class SimulationOptions:
+    """Options of ``plan --simulate``."""
 
     simulate: Annotated[
         str,
         typer.Option(
             "--simulate",
             metavar="SCENARIO",
-            help="Rehearse on a simulated cluster: a file, or a name in configs/simulation.",
+            help="Run on a simulated cluster: a file, or a name in configs/simulation.",
         ),
     ] = ""
     assume: Annotated[
@@ -37,7 +37,7 @@ class Rehearsal:
         str, typer.Option("--from-run", metavar="RUN", help="Take the durations of shards from this run.")
     ] = ""
     page: Annotated[
-        str, typer.Option("--page", metavar="FILE", help="Write the rehearsal as an HTML page with plots.")
+        str, typer.Option("--page", metavar="FILE", help="Write the simulation as an HTML page with plots.")
     ] = ""
 
 
@@ -52,10 +52,10 @@ def load_scenario(name: str, overrides: Sequence[str]) -> Scenario:
     return config.build(Scenario, values.mapping, values.place)
 
 
-def show_rehearsal(
-    output: Output, recipe: str, overrides: Sequence[str], run_dir: str, rehearsal: Rehearsal
+def show_simulation(
+    output: Output, recipe: str, overrides: Sequence[str], run_dir: str, rehearsal: SimulationOptions
 ) -> None:
-    """Simulate the run and its variants, and show what came out."""
+    """Simulate the run and its variants, and show the results."""
     loaded = recipes.load_recipe(recipe, overrides, need_inputs=False)
     scenario = load_scenario(rehearsal.simulate, rehearsal.assume or ())
     for name in scenario.jobs:
@@ -66,11 +66,11 @@ def show_rehearsal(
     if rehearsal.from_run:
         scenario = with_measured(scenario, rehearsal.from_run)
 
-    def tell(line: str) -> None:
+    def on_progress(line: str) -> None:
         if not (output.quiet or output.json):
             print(f"simulating: {line}", file=sys.stderr, flush=True)
 
-    variants = rehearse(loaded, scenario, plan_bytes(loaded, storage.absolute(run_dir)), tell)
+    variants = rehearse(loaded, scenario, plan_bytes(loaded, storage.absolute(run_dir)), on_progress)
     if rehearsal.page:
         page = rehearsal_page(loaded.name, scenario, variants)
         storage.write_atomic(storage.absolute(rehearsal.page), page.encode())

@@ -1,4 +1,4 @@
-"""The verb that shows token shards as text: tokens."""
+"""``tokenmill tokens``."""
 
 from typing import Annotated, Any
 
@@ -28,10 +28,10 @@ def tokens(
     output: Output,
 ) -> None:
     """Show what a token shard holds, as text."""
-    opened = _opened(shard)
+    opened = _open_shard(shard)
     if verify:
         opened.verify()
-    decoder = _tokenizer_of(opened, tokenizer, end_token) if tokenizer else None
+    decoder = _load_tokenizer(opened, tokenizer, end_token) if tokenizer else None
     chosen = range(min(first, len(opened)), min(first + count, len(opened)))
     value: dict[str, Any] = {
         "documents": len(opened),
@@ -46,12 +46,7 @@ def tokens(
     output.show(value, lambda: _print(value, first), quiet="\n".join(one["text"] for one in value["shown"]))
 
 
-def _opened(url: str) -> TokenShard:
-    """The shard.
-
-    Raises:
-        ConfigError: a folder was named.
-    """
+def _open_shard(url: str) -> TokenShard:
     try:
         return TokenShard(url)
     except IsADirectoryError as error:
@@ -62,12 +57,7 @@ def _opened(url: str) -> TokenShard:
         ) from error
 
 
-def _tokenizer_of(shard: TokenShard, url: str, end_token: str) -> Tokenizer:
-    """The tokenizer.
-
-    Raises:
-        ConfigError: the shard was made with another one.
-    """
+def _load_tokenizer(shard: TokenShard, url: str, end_token: str) -> Tokenizer:
     decoder = Tokenizer.load(url, end_token="" if end_token == END_TOKEN else end_token)
     if decoder.sha256 != shard.tokenizer_sha256:
         raise ConfigError(

@@ -1,4 +1,4 @@
-"""Jobs whose config is not the one that they had when their run folder was last used."""
+"""Jobs whose config has changed since their run folder was last used."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -13,12 +13,7 @@ _NUM_STEPS = "num_steps"
 
 
 def changed_jobs(recipe: Recipe, run_dir: str) -> list[str]:
-    """A sentence for each job whose config is not the one that the run had last.
-
-    Args:
-        recipe: what is about to run.
-        run_dir: folder of the run; it need not be there.
-    """
+    """A message for each job whose config differs from the recorded one; ``run_dir`` need not exist."""
     if not storage.exists(storage.join(run_dir, "run.json")):
         return []
     before = {job["name"]: job["config"] for job in read_run(run_dir)["recipe"]["jobs"]}
@@ -38,16 +33,16 @@ def _sentence(name: str, changes: Mapping[str, tuple[Any, Any]], *, is_known: bo
     more = f" and {len(changes) - _MAX_SHOWN} more" if len(changes) > _MAX_SHOWN else ""
     [(old, new), *others] = changes.values()
     if is_known:
-        then = "it had these values earlier, and goes on from there"
+        then = "it had these values earlier, and continues from there"
     elif not others and next(iter(changes)).rpartition(".")[2] == _NUM_STEPS and new > old:
-        then = "it goes on after the steps that are done, if its inputs are as they were"
+        then = "it continues after the steps that are done, if its inputs are as they were"
     else:
         then = "it begins anew, and its earlier results stay beside the new ones"
     return f"job {name}: its config has changed ({', '.join(shown)}{more}): {then}"
 
 
 def _changes(old: Any, new: Any, key: str = "") -> Iterator[tuple[str, tuple[Any, Any]]]:
-    """Dotted keys with the values before and now, of all that is not equal."""
+    """Dotted key, old value and new value of every difference."""
     if isinstance(old, Mapping) and isinstance(new, Mapping):
         for name in dict.fromkeys([*old, *new]):
             yield from _changes(old.get(name), new.get(name), f"{key}.{name}" if key else name)

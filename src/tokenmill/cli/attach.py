@@ -1,0 +1,62 @@
+"""``tokenmill attach``."""
+
+import contextlib
+import shlex
+import subprocess
+import sys
+from collections.abc import Mapping
+from typing import Annotated, Any
+
+import typer
+
+from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.queue import Queue
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.run_state import find_shard, folders_of
+from tokenmill.executors.slurm_client import run_client
+from tokenmill.operations.attach import (
+    follow,
+    outcome_of,
+    raw_job_id,
+    running_attempt,
+    shell_command,
+    slurm_task,
+)
+
+
+@command
+def attach(
+    run_dir: RunArgument,
+    target: Annotated[str, typer.Argument(metavar="JOB[/SHARD]", help="A job or a shard of it.")],
+    shell: Annotated[
+        bool,
+        typer.Option("--shell", help="Open a shell in its SLURM allocation; without a terminal print how."),
+    ] = False,
+    *,
+    output: Output,
+) -> None:
+    """Follow the log of a running attempt until it ends; Ctrl-C ends only the display."""
+    job, shard = find_shard(run_dir, target)
+    folder = folders_of(run_dir, job)[job]
+    attempt = running_attempt(folder, shard)
+    if shell:
+        _open_shell(folder, attempt, output)
+        return
+    print(f"{job}/{attempt['shard']} attempt {attempt['attempt']} on {attempt['host']}", file=sys.stderr)
+    queue = Queue(run_dir)
+    with contextlib.suppress(KeyboardInterrupt):
+        for text in follow(folder, attempt, goes_on=queue.is_active):
+            print(text, end="", flush=True)
+    ended = {"job": job, **attempt, "outcome": outcome_of(folder, attempt)}
+    output.show(ended, lambda: print(f"outcome: {ended['outcome']}", file=sys.stderr))
+
+
+def _open_shell(folder: JobFolder, attempt: Mapping[str, Any], output: Output) -> None:
+    """Open a shell in an attempt's allocation; without a terminal only print the command."""
+    scheduler_id = slurm_task(folder, attempt)
+    answer = run_client(["squeue", "--all", "--noheader", f"--jobs={scheduler_id}", "--format=%A"])
+    argv = shell_command(raw_job_id(scheduler_id, answer), attempt)
+    line = shlex.join(argv)
+    output.show({"command": argv}, lambda: print(line, flush=True), quiet=line)
+    if sys.stdin.isatty() and not (output.json or output.quiet):
+        raise typer.Exit(subprocess.run(argv, check=False).returncode)

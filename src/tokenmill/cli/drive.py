@@ -1,0 +1,42 @@
+"""``tokenmill drive``: unattended runs, with the driver as a job or as a gate between launches."""
+
+import signal
+from types import FrameType
+
+from tokenmill import recipes, storage
+from tokenmill.cli.command import ControllerOption, Output, RunArgument, command
+from tokenmill.cli.notifications import NotifyOptions, load_notify_options
+from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
+from tokenmill.cli.run import DriverArguments, drive_run, with_secrets
+from tokenmill.executors.controller import check_kind, hand_over
+from tokenmill.executors.run_state import read_run
+
+
+@command
+def drive(
+    run_dir: RunArgument,
+    controller: ControllerOption = "process",
+    *,
+    placement: PlacementOptions,
+    telling: NotifyOptions,
+    output: Output,
+) -> None:
+    """Continue a run whose driver has ended; controller jobs run this command."""
+    loaded = recipes.recipe_of_run(read_run(run_dir)["recipe"], storage.join(run_dir, "run.json"))
+    placement = load_placement(run_dir, placement)
+    executor = make_executor(placement)
+    check_kind(controller, executor)
+    is_ending = False
+
+    def on_time_limit(signum: int, frame: FrameType | None) -> None:
+        nonlocal is_ending
+        is_ending = True
+
+    signal.signal(signal.SIGUSR1, on_time_limit)  # the time limit of this job is near
+    loaded = with_secrets(loaded, executor)
+    work = DriverArguments(
+        recipe=loaded, executor=executor, detach=controller == "gate", relay=lambda: is_ending
+    )
+    drive_run(work, run_dir, placement, load_notify_options(run_dir, telling), output)
+    if controller == "gate" or is_ending:
+        hand_over(run_dir, controller, executor)

@@ -1,0 +1,26 @@
+"""``tokenmill explain``."""
+
+from dataclasses import asdict
+from typing import Annotated
+
+import typer
+
+from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
+from tokenmill.executors.run_state import read_run
+from tokenmill.operations.explain import explain as explain_target
+
+
+@command
+def explain(
+    run_dir: RunArgument,
+    target: Annotated[str, typer.Argument(metavar="JOB[/SHARD]", help="A job or a shard of it.")],
+    *,
+    placement: PlacementOptions,
+    output: Output,
+) -> None:
+    """Explain the state of a job or a shard; ``--quiet`` prints one word."""
+    read_run(run_dir)
+    executor = make_executor(load_placement(run_dir, placement), only_look=True)
+    result = explain_target(run_dir, target, executor)
+    output.show(asdict(result), lambda: print(*result.sentences, sep="\n"), quiet=result.state)

@@ -1,0 +1,66 @@
+"""``tokenmill logs``."""
+
+import sys
+from typing import Annotated, Any
+
+import typer
+
+from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.run_state import driver_of, find_shard, folders_of
+from tokenmill.operations import report as reports
+from tokenmill.operations.tables import print_table
+
+
+@command
+def logs(
+    run_dir: RunArgument,
+    target: Annotated[str, typer.Argument(metavar="[JOB[/SHARD]]", help="Only this job or shard.")] = "",
+    failed: Annotated[bool, typer.Option("--failed", help="Only attempts that failed.")] = False,
+    tail: Annotated[
+        int, typer.Option("--tail", min=0, help="Only the last N lines of each log; 0: all.")
+    ] = 0,
+    *,
+    output: Output,
+) -> None:
+    """Print the logs of attempts; without JOB and ``--failed`` list the attempts."""
+    attempts = _attempts(run_dir, target, failed=failed)
+
+    def text() -> None:
+        if not attempts:
+            print("no attempt failed" if failed else "no attempt has begun")
+            for name, folder in folders_of(run_dir, target.partition("/")[0]).items():
+                words = "" if folder.attempts() else folder.last_words(*folder.launch_order()[-1:])
+                if words:
+                    print(f"{name}: its tasks ended before an attempt; their last output: {words}")
+        elif target or failed:
+            for attempt in attempts:
+                shard = f"{attempt['job']}/{attempt['shard']}"
+                print(f"=== {shard} attempt {attempt['attempt']} {attempt['outcome']}")
+                print(reports.log_tail(attempt["log"], tail or sys.maxsize).rstrip())
+        else:
+            columns = ["job", "shard", "attempt", "rank", "host", "outcome", "class", "seconds"]
+            print_table(columns, [[_cell(attempt.get(column)) for column in columns] for attempt in attempts])
+
+    output.show(attempts, text, quiet="\n".join(attempt["log"] for attempt in attempts))
+
+
+def _cell(value: Any) -> str:
+    return "-" if value in (None, "") else f"{value:.2f}" if isinstance(value, float) else str(value)
+
+
+def _attempts(run_dir: str, target: str, *, failed: bool) -> list[dict[str, Any]]:
+    """Attempts of a run, ``JOB`` or ``JOB/SHARD``, each with its job and the URL of its log."""
+    job, shard = find_shard(run_dir, target) if target else ("", None)
+    driven = driver_of(run_dir) is not None
+
+    def records(folder: JobFolder) -> list[dict[str, Any]]:
+        every = reports.mark_lost(folder, folder.attempts(), driven=driven)
+        return [attempt for attempt in every if not failed or attempt["outcome"] in reports.FAILED_OUTCOMES]
+
+    return [
+        {"job": name, **attempt, "log": folder.log_url(attempt["shard"], attempt["attempt"], attempt["rank"])}
+        for name, folder in folders_of(run_dir, job).items()
+        for attempt in records(folder)
+        if shard in (None, attempt["shard"])
+    ]

@@ -1,0 +1,20 @@
+"""``tokenmill report``."""
+
+from tokenmill import storage
+from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.placement import redactor_of
+from tokenmill.operations import report as reports
+from tokenmill.operations.results import print_results
+
+
+@command
+def report(run_dir: RunArgument, *, output: Output) -> None:
+    """Write report.json and report.html into the run folder; print the results of the run."""
+    page = reports.write_report(run_dir, redactor_of(run_dir))
+    value = storage.read_json(storage.join(run_dir, "report.json"))
+
+    def text() -> None:
+        print_results(value)
+        print(f"\n{page}")
+
+    output.show(value, text, quiet=page)

@@ -1,0 +1,200 @@
+"""``tokenmill run``: load the recipe, make the executor, drive the run, print the results.
+
+``resume`` and ``drive`` share everything after loading. The next step is ``executors.driver.run_recipe``.
+"""
+
+import contextlib
+import os
+import signal
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from types import FrameType
+from typing import Annotated
+
+import typer
+
+from tokenmill import recipes, storage
+from tokenmill.cli.changes import changed_jobs
+from tokenmill.cli.command import (
+    ControllerOption,
+    DetachOption,
+    Output,
+    RecipeArgument,
+    RunOption,
+    SetOption,
+    command,
+)
+from tokenmill.cli.estimates import show_plan
+from tokenmill.cli.notifications import Notifier, NotifyOptions, save_notify_options, warn_if_detached
+from tokenmill.cli.placement import PlacementOptions, make_executor, save_placement, site_of
+from tokenmill.errors import JobError
+from tokenmill.executors import secrets, worker
+from tokenmill.executors.controller import check_kind, hand_over
+from tokenmill.executors.driver import run_recipe
+from tokenmill.executors.job import Recipe
+from tokenmill.executors.launch import Executor
+from tokenmill.executors.run_state import JobStatus
+from tokenmill.executors.slurm import SlurmExecutor
+from tokenmill.executors.torchrun import TorchrunExecutor, serve_if_rank
+from tokenmill.native.ahead import compile_ahead
+from tokenmill.operations import report as reports
+from tokenmill.operations.progress import progress
+from tokenmill.operations.results import print_next, print_results, results_of
+from tokenmill.operations.tables import print_views
+from tokenmill.operations.watch import JobView, Watcher, plain
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunMode:
+    """Options for whether and where the driver runs."""
+
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the plan and stop.")] = False
+    detach: DetachOption = False
+    controller: ControllerOption = "process"
+
+
+@command
+def run(
+    recipe: RecipeArgument,
+    run_dir: RunOption,
+    overrides: SetOption = None,
+    *,
+    manner: RunMode,
+    placement: PlacementOptions,
+    telling: NotifyOptions,
+    output: Output,
+) -> None:
+    """Run a recipe, or continue a run; complete jobs are left as they are."""
+    if not manner.dry_run:
+        serve_torchrun_rank(placement, run_dir)
+    loaded = recipes.load_recipe(recipe, overrides or ())
+    changes = changed_jobs(loaded, run_dir)
+    for line in changes:
+        print(line, file=sys.stderr)
+    executor = make_executor(placement, run_dir, only_look=manner.dry_run)
+    if manner.dry_run:
+        show_plan(output, loaded, run_dir, executor)
+        return
+    is_here = not isinstance(executor, SlurmExecutor)
+    if is_here:
+        recipes.check_packages(loaded)
+    compile_ahead([(job.entry, job.config) for job in loaded.jobs], is_here=is_here)
+    check_kind(manner.controller, executor)
+    if manner.detach and manner.controller == "process":
+        warn_if_detached(telling, executor)
+    detach = manner.detach or manner.controller != "process"
+    work = DriverArguments(recipe=with_secrets(loaded, executor), executor=executor, detach=detach)
+    try:
+        drive_run(work, run_dir, placement, telling, output)
+    except JobError:
+        if changes:  # repeat the hint, which has scrolled away
+            print(changes[-1], file=sys.stderr)
+        raise
+    if manner.controller != "process":
+        hand_over(run_dir, manner.controller, executor)
+
+
+def serve_torchrun_rank(placement: PlacementOptions, run_dir: str) -> None:
+    """On torchrun ranks other than 0, which drives the run, work until the run ends and then exit."""
+    if placement.executor == "torchrun":
+        code = serve_if_rank(storage.absolute(run_dir))
+        if code is not None:
+            raise typer.Exit(code)
+
+
+def with_secrets(recipe: Recipe, executor: Executor) -> Recipe:
+    """Recipe with the site's secret files added; those that exist on this machine are checked.
+
+    Raises:
+        ConfigError: a file is missing, empty, or readable by others, or a variable of the site is a secret.
+    """
+    site = site_of(executor)
+    secrets.check_variables(site.variables, f"site {site.name}")
+    files = secrets.merged(recipe.secrets, site.secrets)
+    secrets.check(files, must_exist=not isinstance(executor, SlurmExecutor))
+    return replace(recipe, secrets=files)
+
+
+@dataclass(frozen=True, kw_only=True)
+class DriverArguments:
+    """Arguments of ``run_recipe``."""
+
+    recipe: Recipe
+    executor: Executor
+    detach: bool
+    retry_failed: bool = False
+    relay: Callable[[], bool] | None = None
+
+
+def drive_run(
+    work: DriverArguments, run_dir: str, placement: PlacementOptions, telling: NotifyOptions, output: Output
+) -> None:
+    """Drive a run with progress on stderr; the report is written even if a job failed."""
+    redactor = worker.redactor(secrets.known_values(work.recipe.secrets))
+    notifier = Notifier(run_dir, telling, work.executor, redactor)
+    watcher: Watcher | None = None
+    latest: list[JobStatus] = []
+
+    def on_change(statuses: Sequence[JobStatus]) -> None:
+        nonlocal watcher
+        if watcher is None:  # the run folder exists from the first call on
+            save_placement(run_dir, placement)
+            save_notify_options(run_dir, telling)
+            watcher = Watcher(run_dir)
+        latest[:] = statuses
+        views = None
+        if (display.wants_views or notifier.wants_views) and watcher.is_due():
+            views = watcher.poll(statuses)
+            notifier.tick(views)
+        display.tick(statuses, views)
+
+    error: BaseException | None = None
+    signals = [signal.SIGTERM] + [signal.SIGINT] * (signal.getsignal(signal.SIGINT) != signal.SIG_IGN)
+    old_handlers = {number: signal.signal(number, _on_interrupt) for number in signals}
+    ranks = work.executor if isinstance(work.executor, TorchrunExecutor) else contextlib.nullcontext()
+    silent = output.quiet or output.json
+    try:
+        with ranks, contextlib.redirect_stdout(sys.stderr), progress(silent=silent) as display:
+            run_recipe(
+                work.recipe,
+                run_dir,
+                work.executor,
+                retry_failed=work.retry_failed,
+                detach=work.detach,
+                relay=work.relay,
+                on_change=on_change,
+            )
+    except BaseException as raised:
+        error = raised
+        raise
+    finally:
+        for number, handler in old_handlers.items():
+            signal.signal(number, handler)
+        if watcher is not None and (final := watcher.poll(latest)):
+            _show_results(run_dir, final, reports.write_report(run_dir, redactor), error, output)
+            is_over = error is not None or all(view.status.state == "complete" for view in final)
+            if is_over and not isinstance(error, KeyboardInterrupt):
+                notifier.end(final, error)
+
+
+def _on_interrupt(number: int, frame: FrameType | None) -> None:
+    """Acknowledge Ctrl-C or ``cancel`` at once, since tasks take some seconds to stop."""
+    os.write(2, b"stopping: tasks end, and what they have done stays\n")  # print is not reentrant
+    signal.default_int_handler(number, frame)
+
+
+def _show_results(
+    run_dir: str, views: Sequence[JobView], page: str, error: BaseException | None, output: Output
+) -> None:
+    report = storage.read_json(storage.join(run_dir, "report.json"))
+    value = {"run": run_dir, "report": page, "jobs": [plain(view) for view in views]}
+    value |= {"funnel": report["funnel"], "results": results_of(report)}
+
+    def text() -> None:
+        print_views(views, has_reasons=not isinstance(error, JobError))  # the error has the reasons
+        print_results(report)
+        print(f"\nreport: {page}")
+        print_next(report, run_dir)
+
+    output.show(value, text, quiet=page)

@@ -1,0 +1,41 @@
+"""``tokenmill verify``."""
+
+import shlex
+from dataclasses import asdict
+from typing import Annotated
+
+import typer
+
+from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
+from tokenmill.html import units
+from tokenmill.operations.progress import verify_progress
+from tokenmill.operations.verify import repair as withdraw
+from tokenmill.operations.verify import verify as verify_run
+
+
+@command
+def verify(
+    run_dir: RunArgument,
+    job: Annotated[str, typer.Argument(metavar="[JOB]", help="Only this job.")] = "",
+    repair: Annotated[
+        bool, typer.Option("--repair", help="Withdraw damaged shards, so that `resume` redoes them.")
+    ] = False,
+    *,
+    placement: PlacementOptions,
+    output: Output,
+) -> None:
+    """Read every committed file and compare it with its record; exit code 1 if one is damaged."""
+    result = verify_run(run_dir, job, verify_progress(silent=output.quiet or output.json))
+    damages = result.damages
+    withdrawn: list[str] = []
+    if repair and damages:
+        withdrawn = withdraw(run_dir, damages, make_executor(load_placement(run_dir, placement)))
+        withdrawn.append(f"`tokenmill resume {shlex.quote(run_dir)}` makes it again")
+    lines = [f"{one.job}{'' if one.shard is None else f'/{one.shard}'} {one.file}" for one in damages]
+    messages = [f"{line} {one.problem}" for line, one in zip(lines, damages, strict=True)] + withdrawn
+    messages.append(f"{result.num_files} files, {units.size(result.num_bytes)}, {len(damages)} damaged")
+    value = {"run": run_dir, **asdict(result), "withdrawn": withdrawn}
+    output.show(value, lambda: print(*messages, sep="\n"), quiet="\n".join(lines))
+    if damages and not repair:
+        raise typer.Exit(1)
