@@ -1,4 +1,4 @@
-"""The command: commands, outputs, overrides, errors."""
+"""The CLI: commands, outputs, overrides, errors."""
 
 import json
 import os
@@ -319,9 +319,9 @@ def test_resume_remembers_the_executor(world):
 def test_help_and_version():
     assert invoke("--version").stdout.startswith("tokenmill ")
     commands = ("run", "plan", "status", "logs", "resume", "report", "explain", "verify", "gc")
-    for command in commands:
-        text = invoke(command, "--help").stdout
-        assert all(option in text for option in ("--json", "--quiet", "--debug")), command
+    for name in commands:
+        text = invoke(name, "--help").stdout
+        assert all(option in text for option in ("--json", "--quiet", "--debug")), name
     assert "--executor" in invoke("resume", "--help").stdout
     assert (
         "show what would be done; nothing is written or submitted\n" in command("--help", COLUMNS="80").stdout
@@ -440,8 +440,8 @@ def test_help_names_every_command_and_imports_none():
     commands = [line.split()[0] for line in done.stdout.partition("Commands:\n")[2].splitlines()[:-1]]
     assert commands == list(cli.COMMANDS)
     assert cli.VERBS["gc"] == ("gc", cli.COMMANDS["gc"])
-    for command in commands:
-        assert invoke(command, "--help").exit_code == 0
+    for name in commands:
+        assert invoke(name, "--help").exit_code == 0
     assert "Did you mean 'status'?" in invoke("statsu").stderr
 
 

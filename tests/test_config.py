@@ -166,7 +166,7 @@ def test_mappings_can_be_merged_and_keep_their_lines():
     assert values.mapping["c"] == {"x": 1, "y": 2, "z": 4}
     assert "line 1" in str(values.place.at("b", "x"))
     assert "line 2" in str(values.place.at("b", "y"))
-    with pytest.raises(ConfigError, match="there twice"):
+    with pytest.raises(ConfigError, match="appears twice"):
         config.parse_yaml("a: &base {x: 1}\nb: {<<: *base, y: 1, y: 2}", "r.yaml")
 
 

@@ -179,7 +179,7 @@ def test_input_without_bytes(recipe_path, crawl):
 def test_duplicate_jobs_are_refused(tmp_path):
     path = tmp_path / "r.yaml"
     path.write_text(RECIPE.replace("  count:", "  extract:"))
-    with pytest.raises(ConfigError, match="there twice") as caught:
+    with pytest.raises(ConfigError, match="appears twice") as caught:
         recipes.load_recipe(str(path))
     assert caught.value.got == "line 4 and line 8"
 

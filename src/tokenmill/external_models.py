@@ -38,7 +38,7 @@ def with_imports(jobs: Jobs, inputs: Inputs) -> tuple[dict[str, Mapping[str, Any
             continue
         if len(urls) > 1:
             raise ConfigError(
-                "an external model among other models",
+                "an external model beside others",
                 where=f"inputs.{name}",
                 expected="one external model, or any number of checkpoints",
                 got=", ".join(urls),

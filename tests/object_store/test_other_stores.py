@@ -81,7 +81,7 @@ def test_settings_of_s3fs_reach_the_store(s3_base, monkeypatch):
     [
         ("SignatureDoesNotMatch", "", "AWS_SECRET_ACCESS_KEY"),
         ("RequestTimeTooSkewed", "", "clock"),
-        ("AccessDenied", "is not authorized to perform: kms:Decrypt", "key of KMS"),
+        ("AccessDenied", "is not authorized to perform: kms:Decrypt", "KMS key"),
         ("403", "Forbidden", "s3:ListBucket.*requester pays"),
     ],
 )

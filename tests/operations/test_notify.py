@@ -172,8 +172,8 @@ def test_mail_by_smtp(monkeypatch):
         ("me@example.org", "unknown notification target"),
         ("mailto:me", "unknown notification target"),
         ("file:/nowhere/hook", "cannot be read"),
-        ("env:NO_SUCH_VARIABLE", "no URL of a webhook"),
-        ("env:SCHEME", "no URL of a webhook"),
+        ("env:NO_SUCH_VARIABLE", "no webhook URL"),
+        ("env:SCHEME", "no webhook URL"),
         ("mailto:me@example.org", "no program for mail"),
     ],
 )
