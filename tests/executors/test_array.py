@@ -13,11 +13,19 @@ from entries import make_recipe
 from run_folders import attempts, outputs, wait_for_workers
 
 from tokenmill.errors import JobError
-from tokenmill.executors.array import MANY_TASKS, MOST_HANDS, MOST_REFUSALS, _Sharer
-from tokenmill.executors.attempt import Place
+from tokenmill.executors.array import MANY_TASKS, MAX_LEASE_CONFLICTS, MAX_STANDBY_TASKS, _ArrayTask
+from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.job import Job, Recipe, Resources, Sharding
-from tokenmill.executors.leases import Heart, Held, Observer, Overtaken, Vital, choose, straggler_seconds
+from tokenmill.executors.leases import (
+    Heartbeat,
+    HeldShard,
+    LaunchMonitor,
+    Observer,
+    Overtaken,
+    choose_takeover,
+    straggler_seconds,
+)
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.local import LocalExecutor
 from tokenmill.executors.processes import ProcessesExecutor
@@ -138,16 +146,16 @@ def test_a_shard_that_ends_its_tasks_is_set_aside(text_folder: Path, tmp_path: P
 
 def test_who_is_helped_first() -> None:
     held = [
-        Held(shard=1, generation=0, is_silent=False, seconds=9.0),
-        Held(shard=2, generation=1, is_silent=False, seconds=99.0),
-        Held(shard=3, generation=0, is_silent=False, seconds=12.0),
+        HeldShard(shard=1, generation=0, is_silent=False, seconds=9.0),
+        HeldShard(shard=2, generation=1, is_silent=False, seconds=99.0),
+        HeldShard(shard=3, generation=0, is_silent=False, seconds=12.0),
     ]
-    assert choose(held, 10.0) == held[2]
-    assert choose(held, 20.0) is None
-    silent = Held(shard=4, generation=2, is_silent=True, seconds=0.0)
-    assert choose([*held, silent], 10.0) == held[2]  # three tasks of this launch fell silent over it
-    silent = Held(shard=4, generation=1, is_silent=True, seconds=0.0)
-    assert choose([*held, silent], 10.0) == silent
+    assert choose_takeover(held, 10.0) == held[2]
+    assert choose_takeover(held, 20.0) is None
+    silent = HeldShard(shard=4, generation=2, is_silent=True, seconds=0.0)
+    assert choose_takeover([*held, silent], 10.0) == held[2]  # three tasks of this launch fell silent over it
+    silent = HeldShard(shard=4, generation=1, is_silent=True, seconds=0.0)
+    assert choose_takeover([*held, silent], 10.0) == silent
 
 
 def test_from_when_on_a_shard_is_a_straggler() -> None:
@@ -180,19 +188,19 @@ def test_a_launch_lives_while_a_task_may_yet_begin(
     folder = JobFolder(str(tmp_path))
     folder.write_job(Job(name="j", entry="x.y"), "0" * 64, {})
     now = 0.0
-    vital = Vital(lambda: now)
+    vital = LaunchMonitor(lambda: now)
 
-    def shows_life() -> bool:
-        return vital.shows_life(folder, "one", 2, lease_seconds=3.0, left=lambda: left)
+    def is_alive() -> bool:
+        return vital.is_alive(folder, "one", 2, lease_seconds=3.0, left=lambda: left)
 
-    assert shows_life(), "none has begun"
-    folder.write_beat("one", {"task": 0, "number": 1, "state": "working", "machine": "another"})
+    assert is_alive(), "none has begun"
+    folder.write_heartbeat("one", {"task": 0, "number": 1, "state": "working", "machine": "another"})
     now = 1.0
-    assert shows_life()
+    assert is_alive()
     now = 3.9
-    assert shows_life()
+    assert is_alive()
     now = 4.5  # task 0 is frozen; task 1 waits, or died before its first word
-    assert shows_life() is alive
+    assert is_alive() is alive
 
 
 def test_how_long_a_shard_is_held_is_told_by_the_stores_clock(tmp_path: Path) -> None:
@@ -200,7 +208,7 @@ def test_how_long_a_shard_is_held_is_told_by_the_stores_clock(tmp_path: Path) ->
     folder.write_job(Job(name="j", entry="x.y"), "0" * 64, {})
     folder.lease("one", 3, {"task": 7})
     lease = Path(folder.at("leases/one/00003.json"))
-    folder.write_beat("one", {"task": 0, "state": "idle"})
+    folder.write_heartbeat("one", {"task": 0, "state": "idle"})
     own = Path(folder.at("heartbeats/one/0.json"))
     for path, moment in ((lease, 1_000.0), (own, 1_040.0)):  # a store whose clock is decades behind
         os.utime(path, (moment, moment))
@@ -214,14 +222,14 @@ def test_a_heart_interrupts_only_what_may_be_interrupted(tmp_path: Path) -> None
     folder = JobFolder(str(tmp_path))
     folder.write_job(Job(name="j", entry="x.y", resources=Resources(lease_seconds=0.3)), "0" * 64, {})
     folder.commit({"shard": 4})
-    with Heart(folder, "one", 0, "here") as heart, heart.working_on(4):
+    with Heartbeat(folder, "one", 0, "here") as heart, heart.working_on(4):
         time.sleep(0.2)  # a commit, say: nothing happens
         with pytest.raises(Overtaken), heart.interruptible():
             time.sleep(30)
-        beat = folder.beat("one", 0)
+        beat = folder.heartbeat("one", 0)
         assert beat is not None
         assert (beat["shard"], beat["state"]) == (4, "working")
-    ended = folder.beat("one", 0)
+    ended = folder.heartbeat("one", 0)
     assert ended is not None
     assert ended["state"] == "ended"
     assert ended["number"] > beat["number"]
@@ -256,7 +264,9 @@ def test_leases_are_listed_again_when_others_have_them(
 ) -> None:
     folder = JobFolder(str(tmp_path))
     folder.write_job(Job(name="j", entry="x.y", sharding=Sharding(mode="count", count=60)), "0" * 64, {})
-    sharer = _Sharer(folder, Place(launch="one", num_tasks=2), Stop(), Heart(folder, "one", 0, "here"))
+    sharer = _ArrayTask(
+        folder, TaskPosition(launch="one", num_tasks=2), Stop(), Heartbeat(folder, "one", 0, "here")
+    )
     shards = sharer._leases()
     assert [next(shards).index, next(shards).index] == [0, 1]  # the second one was listed
     for index in range(2, 50):
@@ -267,7 +277,7 @@ def test_leases_are_listed_again_when_others_have_them(
         folder, "lease", lambda launch, index, holder: tried.append(index) or lease(launch, index, holder)
     )
     assert [shard.index for shard in shards] == list(range(50, 60))
-    assert tried == [*range(2, 2 + MOST_REFUSALS), *range(50, 60)]
+    assert tried == [*range(2, 2 + MAX_LEASE_CONFLICTS), *range(50, 60)]
 
 
 def test_of_many_tasks_a_few_wait(tmp_path: Path) -> None:
@@ -276,13 +286,16 @@ def test_of_many_tasks_a_few_wait(tmp_path: Path) -> None:
 
     def stay(num_held: int) -> list[bool]:
         launch = f"l{num_held}"
-        places = [Place(launch=launch, index=index, num_tasks=MANY_TASKS + 1) for index in range(20)]
-        hearts = [Heart(folder, launch, place.index, "here") for place in places]
+        places = [TaskPosition(launch=launch, index=index, num_tasks=MANY_TASKS + 1) for index in range(20)]
+        hearts = [Heartbeat(folder, launch, place.index, "here") for place in places]
         pairs = zip(places, hearts, strict=True)
-        return [not _Sharer(folder, place, Stop(), heart)._are_enough(num_held) for place, heart in pairs]
+        return [
+            not _ArrayTask(folder, place, Stop(), heart)._has_enough_standby(num_held)
+            for place, heart in pairs
+        ]
 
     assert sum(stay(3)) == 3
-    assert stay(100) == [True] * MOST_HANDS + [False] * (20 - MOST_HANDS)
+    assert stay(100) == [True] * MAX_STANDBY_TASKS + [False] * (20 - MAX_STANDBY_TASKS)
     assert folder.launch_order() == []
 
 
@@ -292,12 +305,12 @@ def test_a_task_that_leaves_takes_over_the_shards_of_dead_ones(tmp_path: Path) -
         Job(name="j", entry="entries.numbered", sharding=Sharding(mode="count", count=4)), "0" * 64, {}
     )
     with contextlib.ExitStack() as stack:
-        hearts = [stack.enter_context(Heart(folder, "one", task, "here")) for task in range(4)]
+        hearts = [stack.enter_context(Heartbeat(folder, "one", task, "here")) for task in range(4)]
         for task in (1, 2, 3):
             stack.enter_context(hearts[task].working_on(task))
             folder.lease("one", task, {"task": task})
             folder.lease("one.hands", task - 1, {"task": 9})
         for beat in sorted(tmp_path.glob("*beats/one/*"))[2:]:
             os.utime(beat, (0, 0))
-        _Sharer(folder, Place(launch="one", num_tasks=MANY_TASKS + 1), Stop(), hearts[0]).run(None)
+        _ArrayTask(folder, TaskPosition(launch="one", num_tasks=MANY_TASKS + 1), Stop(), hearts[0]).run(None)
     assert folder.done() == {0, 2, 3}

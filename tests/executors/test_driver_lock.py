@@ -12,7 +12,7 @@ from tokenmill import storage
 from tokenmill.errors import IdentityError
 from tokenmill.executors import driver_lock as module
 from tokenmill.executors.driver import Driver, run_recipe
-from tokenmill.executors.driver_lock import Reign, newest_epoch, reign_over
+from tokenmill.executors.driver_lock import DriverLock, lock_run, newest_epoch
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.local import LocalExecutor
 from tokenmill.executors.run_state import driver_of
@@ -21,7 +21,7 @@ from tokenmill.executors.run_state import driver_of
 def test_claims_are_numbered_and_leave_no_driver_behind(tmp_path: Path) -> None:
     run = str(tmp_path)
     for epoch in (1, 2):
-        with reign_over(run) as reign:
+        with lock_run(run) as reign:
             assert reign.epoch == epoch == newest_epoch(run)
             driver = driver_of(run)
             assert driver is not None
@@ -40,9 +40,9 @@ def elsewhere(run: Path, number: int) -> dict[str, Any]:
 def test_a_silent_driver_elsewhere_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "SILENCE_SECONDS", 1.5)
     elsewhere(tmp_path, 5)
-    old = Reign(str(tmp_path), 1)
+    old = DriverLock(str(tmp_path), 1)
     old.check()
-    with reign_over(str(tmp_path)) as reign:
+    with lock_run(str(tmp_path)) as reign:
         assert reign.epoch == 2
         with pytest.raises(IdentityError, match="another driver has taken over this run"):
             old.check()
@@ -53,7 +53,7 @@ def test_a_living_driver_elsewhere_is_left_alone(tmp_path: Path, monkeypatch: py
     elsewhere(tmp_path, 5)
     timer = threading.Timer(0.5, lambda: elsewhere(tmp_path, 6))
     timer.start()
-    with pytest.raises(IdentityError, match="process 7 on elsewhere"), reign_over(str(tmp_path)):
+    with pytest.raises(IdentityError, match="process 7 on elsewhere"), lock_run(str(tmp_path)):
         pass
     timer.join()
     assert newest_epoch(str(tmp_path)) == 1
@@ -63,7 +63,7 @@ def test_a_replaced_driver_launches_nothing(text_folder: Path, tmp_path: Path) -
     recipe, run = make_recipe(text_folder), str(tmp_path / "run")
     nodes = lay_out(recipe, run)
     write_run(recipe, run, nodes)
-    with reign_over(run) as reign:
+    with lock_run(run) as reign:
         driver = Driver(nodes, LocalExecutor(), reign)
         storage.publish_once(storage.join(run, "drivers/000002.json"), b"{}")
         with pytest.raises(IdentityError, match="taken over"):

@@ -18,7 +18,7 @@ from ledgers import make_run
 from run_folders import attempts, outputs, wait_for_workers
 
 from tokenmill.errors import ConfigError, IdentityError, InputError, JobError
-from tokenmill.executors.attempt import Place
+from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Job, Recipe, Resources
@@ -350,11 +350,11 @@ def test_a_task_whose_time_is_over_leaves_the_rest_to_the_next_launch(
     folder.write_job(nodes["upper"].job, nodes["upper"].identity, nodes["upper"].sources)
     over = Stop()
     over.request()
-    assert work(folder, Place(launch="one"), over) == EXIT_STOPPED
-    assert work(folder, Place(launch="two"), Stop(seconds=60, margin=61)) == EXIT_STOPPED
+    assert work(folder, TaskPosition(launch="one"), over) == EXIT_STOPPED
+    assert work(folder, TaskPosition(launch="two"), Stop(seconds=60, margin=61)) == EXIT_STOPPED
     assert folder.done() == set()
     assert folder.attempts() == []
-    assert work(folder, Place(launch="three"), Stop(seconds=60, margin=1)) == EXIT_DONE
+    assert work(folder, TaskPosition(launch="three"), Stop(seconds=60, margin=1)) == EXIT_DONE
     assert folder.done() == set(range(6))
     assert folder.manifest() is not None
 
@@ -365,10 +365,10 @@ def test_tasks_share_the_shards_of_a_launch(text_folder: Path, tmp_path: Path) -
     folder = nodes["upper"].folder
     folder.write_job(nodes["upper"].job, nodes["upper"].identity, nodes["upper"].sources)
     assert folder.lease("one", 2, {})  # taken by a task that died: this launch leaves it alone
-    assert work(folder, Place(launch="one"), Stop()) == EXIT_DONE
+    assert work(folder, TaskPosition(launch="one"), Stop()) == EXIT_DONE
     assert folder.done() == {0, 1, 3, 4, 5}
     assert folder.manifest() is None
-    assert work(folder, Place(launch="two"), Stop()) == EXIT_DONE
+    assert work(folder, TaskPosition(launch="two"), Stop()) == EXIT_DONE
     assert folder.manifest() is not None
 
 
@@ -409,7 +409,7 @@ def test_a_lost_submission_speaks_in_the_status(text_folder: Path, tmp_path: Pat
     assert upper.message == "submitted to SLURM as 77; no task has begun"
     Path(launch.url, "chunk0.77_0.out").write_text("module: command not found\n")
     upper = recipe_status(str(tmp_path / "run"))[0]
-    assert upper.message.endswith("the last words of its tasks: module: command not found")
+    assert upper.message.endswith("the last output of its tasks: module: command not found")
 
 
 def test_an_error_that_would_repeat_is_not_tried_again(text_folder: Path, tmp_path: Path) -> None:

@@ -14,9 +14,9 @@ from tokenmill.executors.failures import (
     bad_hosts_of_gang,
     death_class,
     error_class,
-    grown,
-    hopeless,
-    most_memory,
+    grow_resources,
+    memory_cap,
+    quarantine_reason,
     state_class,
 )
 from tokenmill.executors.job import Resources
@@ -125,20 +125,22 @@ def failed(attempt: str, kind: str, **values: Any) -> dict[str, Any]:
 )
 def test_when_a_shard_is_set_aside(records: list[dict[str, Any]], expected: str) -> None:
     resources = Resources(memory_bytes=2 * GB, time_seconds=100, max_attempts=2, max_lost=4)
-    found = hopeless(records, resources)
+    found = quarantine_reason(records, resources)
     assert expected in found if expected else found == ""
 
 
 def test_resources_grow_to_a_cap() -> None:
     resources = Resources(memory_bytes=2 * GB, time_seconds=100)
-    assert grown(resources, [failed("a", "node")]) == resources
-    more = grown(
+    assert grow_resources(resources, [failed("a", "node")]) == resources
+    more = grow_resources(
         resources, [failed("a", "oom", memory_bytes=2 * GB), failed("b", "timeout", time_seconds=150)]
     )
     assert (more.memory_bytes, more.time_seconds) == (3 * GB, 225)
-    assert grown(resources, [failed("a", "oom", memory_bytes=7 * GB)]).memory_bytes == most_memory(resources)
+    assert grow_resources(resources, [failed("a", "oom", memory_bytes=7 * GB)]).memory_bytes == memory_cap(
+        resources
+    )
     assert (
-        grown(Resources(memory_bytes=2 * GB, max_memory_bytes=GB), [failed("a", "oom")]).memory_bytes
+        grow_resources(Resources(memory_bytes=2 * GB, max_memory_bytes=GB), [failed("a", "oom")]).memory_bytes
         == 2 * GB
     )
 
@@ -178,7 +180,7 @@ def test_a_node_that_ends_a_gang_twice_is_avoided() -> None:
 
 
 def test_no_node_is_avoided_if_all_ended_without_a_word() -> None:
-    silent = [record | {"error": "ended without a word"} for name in "abc" for record in gang(name, bad=2)]
+    silent = [record | {"error": "ended unexpectedly"} for name in "abc" for record in gang(name, bad=2)]
     assert bad_hosts_of_gang(silent) == []
     one_node = [record | {"host": "n0"} for name in "abc" for record in gang(name, bad=2)]
     assert bad_hosts_of_gang(one_node) == []
@@ -192,18 +194,20 @@ def test_a_node_that_hangs_is_avoided_as_the_watch_says() -> None:
         for record in gang(name, bad=0)
     ]
     assert bad_hosts_of_gang(records) == ["n0"]
-    assert hopeless(records, Resources()) == error
+    assert quarantine_reason(records, Resources()) == error
 
 
 def test_the_message_of_a_gang_names_the_rank() -> None:
     wrong = gang("a", bad=3, kind="mistake")
-    assert hopeless(wrong, Resources()) == "rank 3 of 4 on n1: mistake!"
+    assert quarantine_reason(wrong, Resources()) == "rank 3 of 4 on n1: mistake!"
     named = [record | {"error": "TrainingError: no number\n  where: step 3, rank 2"} for record in wrong]
-    assert hopeless(named, Resources()) == named[0]["error"]
+    assert quarantine_reason(named, Resources()) == named[0]["error"]
     lost = [record for name in "abc" for record in gang(name, bad=2)]
-    assert hopeless(lost, Resources(max_lost=4)) == "", "each attempt counts once"
-    assert "ended once before it was done (once killed" in hopeless(lost[:4], Resources(max_lost=1))
-    assert "(3 times killed, rank 2 on n1 ended first 3 times)" in hopeless(lost, Resources(max_lost=3))
+    assert quarantine_reason(lost, Resources(max_lost=4)) == "", "each attempt counts once"
+    assert "ended once before it was done (once killed" in quarantine_reason(lost[:4], Resources(max_lost=1))
+    assert "(3 times killed, rank 2 on n1 ended first 3 times)" in quarantine_reason(
+        lost, Resources(max_lost=3)
+    )
     own = [record for name in "ab" for record in gang(name, bad=2, kind="error")]
-    assert hopeless(own[:4], Resources(max_lost=1)) == ""
-    assert hopeless(own, Resources(max_lost=1)) == "rank 2 of 4 on n1: error!"
+    assert quarantine_reason(own[:4], Resources(max_lost=1)) == ""
+    assert quarantine_reason(own, Resources(max_lost=1)) == "rank 2 of 4 on n1: error!"

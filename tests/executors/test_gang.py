@@ -13,7 +13,7 @@ from entries import SUPPORT
 from run_folders import attempts, outputs
 
 from tokenmill.errors import JobError
-from tokenmill.executors.attempt import Place, attempt_name
+from tokenmill.executors.attempt import TaskPosition, attempt_name
 from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.gang import close_predecessors
 from tokenmill.executors.job import Job, Recipe, Resources
@@ -183,7 +183,11 @@ def test_other_executors_have_no_use_for_segments(text_folder: Path, tmp_path: P
 
 def test_attempts_that_the_scheduler_killed_are_said_to_be_lost(tmp_path: Path) -> None:
     folder = JobFolder(str(tmp_path))
-    places = [Place(launch="0a", restart=0), Place(launch="0a", restart=1), Place(launch="0b")]
+    places = [
+        TaskPosition(launch="0a", restart=0),
+        TaskPosition(launch="0a", restart=1),
+        TaskPosition(launch="0b"),
+    ]
     for place in places:
         name = attempt_name(place, "gang")
         record = {

@@ -10,11 +10,14 @@ from pathlib import Path
 import pytest
 
 from tokenmill.errors import HangError
-from tokenmill.executors.hang import Stand, culprits, describe, watched
+from tokenmill.executors.hang import RankLocation, culprits, describe, watch_for_hang
 from tokenmill.executors.job import Job, Resources, Shard, Task
-from tokenmill.executors.pace import LEAST_PIECES, Pace, Work
+from tokenmill.executors.pace import MIN_SAMPLES, Pace, TimedActivity
 
-STUCK, WAITS = Stand(place="loader.py:7 in read", waits=False), Stand(place="collectives.py:9", waits=True)
+STUCK, WAITS = (
+    RankLocation(place="loader.py:7 in read", waits=False),
+    RankLocation(place="collectives.py:9", waits=True),
+)
 
 
 def task_of(folder: Path, rank: int, world_size: int = 2, *, hang_seconds: float = 0.0) -> Task:
@@ -28,15 +31,15 @@ def task_of(folder: Path, rank: int, world_size: int = 2, *, hang_seconds: float
 def test_the_median_of_a_kind_says_what_is_late(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
     monkeypatch.setattr(time, "monotonic", lambda: now)
-    pace, work = Pace(), Work("step", "step 9")
+    pace, work = Pace(), TimedActivity("step", "step 9")
     assert pace.allowed_seconds(work) == float("inf"), "nothing was expected"
     pace.expect(factor=10, least_seconds=3)
-    for seconds in (9.0, *[2.0] * (LEAST_PIECES - 1)):
+    for seconds in (9.0, *[2.0] * (MIN_SAMPLES - 1)):
         assert pace.allowed_seconds(work) == float("inf"), "too few pieces"
         with pace.doing("step", "a step"):
             now += seconds
     assert pace.allowed_seconds(work) == 20
-    assert pace.allowed_seconds(Work("save", "a save")) == float("inf")
+    assert pace.allowed_seconds(TimedActivity("save", "a save")) == float("inf")
     pace.expect(factor=10, least_seconds=300)
     assert pace.allowed_seconds(work) == 300
 
@@ -63,16 +66,14 @@ def test_work_that_fails_counts_for_nothing_and_the_outer_goes_on() -> None:
         ({0: WAITS, 1: WAITS, 2: WAITS}, [0, 1, 2]),
     ],
 )
-def test_who_is_at_fault(stands: dict[int, Stand], named: list[int]) -> None:
+def test_who_is_at_fault(stands: dict[int, RankLocation], named: list[int]) -> None:
     assert culprits(stands, 3) == named
 
 
 def test_alike_ranks_share_a_line() -> None:
     said = describe({0: WAITS, 2: WAITS, 3: STUCK}, [1])
     assert said.startswith("rank 1 does not answer")
-    assert said.endswith(
-        "rank 0, 2 waits for others at collectives.py:9; rank 3 stands at loader.py:7 in read"
-    )
+    assert said.endswith("rank 0, 2 waits for others at collectives.py:9; rank 3 is at loader.py:7 in read")
 
 
 def test_a_rank_without_the_interpreter_leaves_its_stacks_and_is_named(tmp_path: Path) -> None:
@@ -80,7 +81,7 @@ def test_a_rank_without_the_interpreter_leaves_its_stacks_and_is_named(tmp_path:
     stacks, ended = tmp_path / "log", threading.Event()
     task = task_of(tmp_path, 1)
     task.pace.expect(factor=1, least_seconds=0.5)
-    with watched(task, lambda error: ended.set(), stacks):
+    with watch_for_hang(task, lambda error: ended.set(), stacks):
         time.sleep(0.3)  # the watch polls
         ctypes.PyDLL(None).usleep(900_000)
     assert "most recent call first" in stacks.read_text()
@@ -98,16 +99,16 @@ def test_the_watch_names_the_rank_that_does_not_answer(
         ended.set()
 
     task.pace.expect(factor=2, least_seconds=0.3)
-    with caplog.at_level(logging.ERROR, "tokenmill.task"), watched(task, end, tmp_path / "log"):
-        for _ in range(LEAST_PIECES):
+    with caplog.at_level(logging.ERROR, "tokenmill.task"), watch_for_hang(task, end, tmp_path / "log"):
+        for _ in range(MIN_SAMPLES):
             with task.doing("step", "a step"):
                 pass
         with task.doing("step", "step 6"):
             assert ended.wait(30)
-    assert "where the threads stand" in caplog.text
+    assert "stacks of all threads" in caplog.text
     assert "test_the_watch_names" in caplog.text
     assert "rank 1 of 2 is at fault" in errors[0].what
     assert "step 6 takes longer than 0.3 s" in errors[0].got
     assert "rank 1 does not answer" in errors[0].got
     assert task.findings["hangs"] == [1]
-    assert task.signs == LEAST_PIECES + 1
+    assert task.signs == MIN_SAMPLES + 1

@@ -4,7 +4,8 @@ from typing import Any
 import pytest
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Job, Recipe, Resources, Shard, Sharding, Task, identity_of
+from tokenmill.executors.graph import identity_of
+from tokenmill.executors.job import Job, Recipe, Resources, Shard, Sharding, Task
 
 
 def job(name: str, *, after: tuple[str, ...] = (), **inputs: str) -> Job:

@@ -22,16 +22,16 @@ from tokenmill.executors.launch import launches_of
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.local import LocalExecutor
 from tokenmill.executors.mpi import MpiExecutor
-from tokenmill.executors.mpi_start import Starter
+from tokenmill.executors.mpi_start import MpiLauncher
 from tokenmill.executors.run_state import recipe_status
 
 GOLDEN = Path(__file__).parent / "golden" / "mpi_commands.txt"
 JOB = Job(name="filter", entry="x.y", resources=Resources(cpus=2))
 STARTERS = {
-    "MPICH here": Starter(program="/opt/bin/mpiexec", library="MPICH"),
-    "Open MPI here": Starter(program="/opt/bin/mpiexec", library="Open MPI"),
-    "MPICH in an allocation": Starter(program="srun", library="MPICH", pmi="pmi2"),
-    "Open MPI in an allocation": Starter(program="srun", library="Open MPI", pmi="pmix"),
+    "MPICH here": MpiLauncher(program="/opt/bin/mpiexec", library="MPICH"),
+    "Open MPI here": MpiLauncher(program="/opt/bin/mpiexec", library="Open MPI"),
+    "MPICH in an allocation": MpiLauncher(program="srun", library="MPICH", pmi="pmi2"),
+    "Open MPI in an allocation": MpiLauncher(program="srun", library="Open MPI", pmi="pmix"),
 }
 LIST_22_05 = """MPI plugin types are...
 \tpmix
@@ -80,7 +80,7 @@ def fake_mpiexec(tmp_path: Path, text: str) -> MpiExecutor:
     program.write_text(f"#!/bin/sh\n{text}\n")
     program.chmod(0o755)
     executor = MpiExecutor(3)
-    executor.__dict__["starter"] = Starter(program=str(program), library="MPICH")
+    executor.__dict__["starter"] = MpiLauncher(program=str(program), library="MPICH")
     return executor
 
 

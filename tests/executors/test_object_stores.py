@@ -53,7 +53,7 @@ def test_a_loser_leaves_its_data_where_the_store_cannot_decide(
     folder = make_run(storage.join(s3_url, "run"), {"sleep": 1}, {})["sleep"]  # type: ignore[arg-type]
     [shard] = folder.ensure_plan()
     monkeypatch.setattr(attempts, "_work_and_commit", lose)
-    place = attempts.Place(launch="aaaa")
+    place = attempts.TaskPosition(launch="aaaa")
     assert attempts.run_attempt(folder, shard, place, lambda: False) == "late"
     left = storage.list_files(folder.at("data"))
     assert len(left) == (0 if "seaweed" in request.node.name else 1)

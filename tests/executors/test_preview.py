@@ -5,12 +5,12 @@ from pathlib import Path
 import pytest
 from entries import lab_site
 
-from tokenmill.executors.job import Job, Part, Recipe, Resources, Sharding
+from tokenmill.executors.job import GangPart, Job, Recipe, Resources, Sharding
 from tokenmill.executors.preview import preview_recipe
 from tokenmill.executors.slurm import SlurmExecutor
 from tokenmill.operations.tables import print_plan
 
-PARTS = (Part(ranks=1, cpus=4), Part(ranks=3, cpus=2))
+PARTS = (GangPart(ranks=1, cpus=4), GangPart(ranks=3, cpus=2))
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ import pytest
 from tokenmill.errors import GangError, StartError, WorldError
 from tokenmill.executors import roll_call
 from tokenmill.executors.job import Job, Resources, Shard, Task, TaskStopped
-from tokenmill.executors.roll_call import call_roll, check_size, patience
+from tokenmill.executors.roll_call import call_roll, check_size, stop_check
 
 
 def task_of(folder: Path, rank: int, world_size: int, **values: Any) -> Task:
@@ -106,7 +106,7 @@ def test_a_world_of_another_size_is_refused_with_the_fix(
 
 def test_patience_ends_some_time_after_the_announcement(monkeypatch: pytest.MonkeyPatch) -> None:
     announced = False
-    check = patience(lambda: announced)
+    check = stop_check(lambda: announced)
     check()
     announced = True
     check()  # the others may be on their way

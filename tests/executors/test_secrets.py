@@ -70,7 +70,7 @@ def test_names_that_tell():
         "KEY_FILE": str(SUPPORT),
         "EDITOR": "abcdefghi",
     }
-    assert secrets.telling(environment) == ["0123456789", "/abcdefghij", "12345678"]
+    assert secrets.secret_values(environment) == ["0123456789", "/abcdefghij", "12345678"]
 
 
 def test_files(tmp_path):

@@ -9,12 +9,12 @@ from entries import lab_site
 from tokenmill.errors import ConfigError, SubmissionError
 from tokenmill.executors import slurm, slurm_client, slurm_limits
 from tokenmill.executors.driver import run_recipe
-from tokenmill.executors.failures import grown
-from tokenmill.executors.hetjob import gpu_lines, part_flags
-from tokenmill.executors.job import Job, Part, Recipe, Resources, Sharding
+from tokenmill.executors.failures import grow_resources
+from tokenmill.executors.job import GangPart, Job, Recipe, Resources, Sharding
 from tokenmill.executors.launch import Obstacle
 from tokenmill.executors.site import Site
-from tokenmill.executors.slurm_requests import bounded, fitted
+from tokenmill.executors.slurm_limits import bounded, fitted
+from tokenmill.executors.slurm_script import batch_script, gpu_lines, part_flags
 from tokenmill.executors.slurm_states import ends_of, obstacle_of
 from tokenmill.executors.worker import allocated_tasks
 from tokenmill.operations.site_probe import site_text
@@ -51,15 +51,16 @@ def cluster(monkeypatch):
 )
 def test_growth_ends_at_the_limits(cluster, asked, flags, seconds, megabytes):
     records = [{"class": "oom", "memory_bytes": 1e12}, {"class": "timeout", "time_seconds": 1e6}]
-    found = grown(bounded(Resources(**asked), replace(SITE, flags=flags), cluster), records)
+    found = grow_resources(bounded(Resources(**asked), replace(SITE, flags=flags), cluster), records)
     assert (found.time_seconds, found.memory_bytes // MB) == (seconds, megabytes)
 
 
 def test_parts_grow_and_get_the_cpus_for_their_memory(cluster):
     asked = Resources(
-        tasks=2, parts=(Part(ranks=1, memory_bytes=3000 * MB), Part(ranks=1, gpus=1, memory_bytes=4000 * MB))
+        tasks=2,
+        parts=(GangPart(ranks=1, memory_bytes=3000 * MB), GangPart(ranks=1, gpus=1, memory_bytes=4000 * MB)),
     )
-    found = fitted(grown(asked, [{"class": "oom"}]), SITE, cluster)
+    found = fitted(grow_resources(asked, [{"class": "oom"}]), SITE, cluster)
     assert [(part.cpus, part.memory_bytes // MB) for part in found.parts] == [(3, 4500), (1, 6000)]
 
 
@@ -81,14 +82,14 @@ def test_a_first_site(cluster):
     ],
 )
 def test_flags_of_a_site_replace_ours(flags, changes):
-    part, common = Part(ranks=2, gpus=1, memory_bytes=800 * MB), {"requeue": True, "exclude": "n1"}
+    part, common = GangPart(ranks=2, gpus=1, memory_bytes=800 * MB), {"requeue": True, "exclude": "n1"}
     ours, merged = (part_flags(common, part, site) for site in (SITE, replace(SITE, flags=flags)))
     assert {name: merged.get(name) for name in ours | merged if ours.get(name) != merged.get(name)} == changes
 
 
 def test_a_site_keeps_its_binding_and_cannot_rename_jobs():
     site = replace(SITE, flags={"gpu-bind": "closest"})
-    assert not gpu_lines([Part(ranks=2, gpus=1)], site)
+    assert not gpu_lines([GangPart(ranks=2, gpus=1)], site)
     with pytest.raises(ConfigError, match="job-name"):
         replace(SITE, flags={"job_name": "mine"})
 
@@ -139,7 +140,7 @@ def test_an_allocation_without_a_number_of_tasks(monkeypatch):
 def test_the_driver_goes_on_beside_a_full_queue_and_obstacles(fake_slurm, tmp_path, monkeypatch):
     """Jobs are held at their first submission; that of ``never`` is said to be hopeless."""
     fake_slurm.fail("sbatch", "sbatch: error: AssocMaxSubmitJobLimit", times=5)
-    script, first = slurm.batch_script, lambda launch: launch.folder.launch_order()[0] == launch.token
+    script, first = batch_script, lambda launch: launch.folder.launch_order()[0] == launch.token
 
     def held(launch, chunk, site, *rest):
         return script(launch, chunk, replace(site, flags={"hold": first(launch)}), *rest)

@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 from tokenmill.cli import app
 from tokenmill.errors import JobError, SubmissionError
 from tokenmill.executors.driver import run_recipe
-from tokenmill.executors.job import Job, Part, Recipe, Resources, Sharding
+from tokenmill.executors.job import GangPart, Job, Recipe, Resources, Sharding
 from tokenmill.executors.launch import launches_of
 from tokenmill.executors.run_state import folders_of
 from tokenmill.executors.slurm import SlurmExecutor
@@ -148,7 +148,7 @@ class TestCampus:
             6000
         ] * 2
 
-    @pytest.mark.parametrize("parts", [(), (Part(ranks=1, memory_bytes=400 * MB),) * 2])
+    @pytest.mark.parametrize("parts", [(), (GangPart(ranks=1, memory_bytes=400 * MB),) * 2])
     def test_a_gang_out_of_memory_gets_more(self, run, tmp_path, parts):
         config = {"megabytes": 430, "seconds": 6}
         run(job(ranks=2, config=config, memory_bytes=210 * MB, parts=parts, max_lost=2), seconds=120)
@@ -232,7 +232,7 @@ class TestMinimal:
     def test_no_arrays_and_no_memory(self, run, tmp_path):
         assert len(run(job(shards=5, tasks=3), replace(job("b", ranks=2), after=("a",)))) == 7
         folder = folders_of(str(tmp_path / "run"))["a"]
-        assert sorted(folder.beats(folder.launch_order()[0])) == [0, 1, 2]
+        assert sorted(folder.heartbeats(folder.launch_order()[0])) == [0, 1, 2]
 
     def test_probe(self, tmp_path):
         assert probed(tmp_path).flags == {"mem": ""}

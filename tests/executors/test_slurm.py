@@ -10,10 +10,13 @@ import pytest
 
 from tokenmill.errors import ConfigError, SubmissionError
 from tokenmill.executors import slurm, slurm_client
-from tokenmill.executors.job import Job, Part, Resources, identity_of
+from tokenmill.executors.graph import identity_of
+from tokenmill.executors.job import GangPart, Job, Resources
 from tokenmill.executors.launch import Launch
+from tokenmill.executors.leases import start_time
 from tokenmill.executors.preview import PREVIEW_TOKEN
 from tokenmill.executors.site import Site
+from tokenmill.executors.slurm_script import ALLOWED, batch_script, chunks_of
 
 GOLDEN = Path(__file__).parent / "golden"
 SITE = Site(
@@ -54,8 +57,8 @@ GANG = Job(
     resources=Resources(tasks=4, cpus=8, gpus=1, memory_bytes=64_000_000_000, time_seconds=86_400),
 )
 PARTS = (
-    Part(ranks=1, cpus=4, memory_bytes=16_000_000_000, constraint="bigmem"),
-    Part(ranks=3, cpus=8, gpus=1, memory_bytes=64_000_000_000),
+    GangPart(ranks=1, cpus=4, memory_bytes=16_000_000_000, constraint="bigmem"),
+    GangPart(ranks=3, cpus=8, gpus=1, memory_bytes=64_000_000_000),
 )
 UNEVEN = Job(
     name="train",
@@ -78,9 +81,9 @@ def test_scripts_equal_their_golden_files(
     name: str, job: Job, tasks: int, chunk: int, parents: tuple[str, ...], request: pytest.FixtureRequest
 ) -> None:
     launch = launch_of(job, tasks)
-    chunks = slurm.chunks_of(launch, 11)
+    chunks = chunks_of(launch, 11)
     previous = "44" if chunks[chunk].segment else ""
-    script = slurm.batch_script(launch, chunks[chunk], SITE, parents, previous)
+    script = batch_script(launch, chunks[chunk], SITE, parents, previous)
     path = GOLDEN / f"{name}.sbatch"
     if os.environ.get("TOKENMILL_ACCEPT"):
         path.write_text(script)
@@ -90,11 +93,11 @@ def test_scripts_equal_their_golden_files(
 
 
 def test_arrays_are_cut_to_exact_sizes() -> None:
-    chunks = slurm.chunks_of(launch_of(ARRAY, 25), 11)
+    chunks = chunks_of(launch_of(ARRAY, 25), 11)
     assert [(chunk.first_task, chunk.num_tasks) for chunk in chunks] == [(0, 11), (11, 11), (22, 3)]
-    scripts = [slurm.batch_script(launch_of(ARRAY, 25), chunk, SITE, ()) for chunk in chunks]
+    scripts = [batch_script(launch_of(ARRAY, 25), chunk, SITE, ()) for chunk in chunks]
     assert ["--array=0-10%11" in scripts[0], "--array=0-2%3" in scripts[2]] == [True, True]
-    assert len(slurm.chunks_of(launch_of(GANG, 25), 11)) == 1
+    assert len(chunks_of(launch_of(GANG, 25), 11)) == 1
 
 
 def test_segments_of_a_gang_follow_each_other() -> None:
@@ -134,18 +137,16 @@ def test_parts_are_placement_and_their_sum_is_identity() -> None:
 
 
 def test_every_array_of_every_parent_is_waited_for() -> None:
-    script = slurm.batch_script(
-        launch_of(ARRAY, 1), slurm.chunks_of(launch_of(ARRAY, 1), 11)[0], SITE, ("1", "2")
-    )
+    script = batch_script(launch_of(ARRAY, 1), chunks_of(launch_of(ARRAY, 1), 11)[0], SITE, ("1", "2"))
     assert "#SBATCH --dependency=afterok:1:2\n" in script
     assert "#SBATCH --kill-on-invalid-dep=yes\n" in script
 
 
 def test_environment_is_passed_by_name_only() -> None:
     launch = launch_of(ARRAY, 1)
-    script = slurm.batch_script(launch, slurm.chunks_of(launch, 11)[0], SITE, ())
+    script = batch_script(launch, chunks_of(launch, 11)[0], SITE, ())
     exports = next(line for line in script.splitlines() if "--export" in line)
-    assert exports == f"#SBATCH --export={','.join((*slurm.ALLOWED, 'MODULESHOME', 'MODULEPATH', 'HF_HOME'))}"
+    assert exports == f"#SBATCH --export={','.join((*ALLOWED, 'MODULESHOME', 'MODULEPATH', 'HF_HOME'))}"
 
 
 def fake(folder: Path, name: str, text: str) -> None:
@@ -210,6 +211,19 @@ def test_an_accepted_submission_that_looked_refused_is_adopted(programs: Path) -
     assert slurm_client.submit("tokenmill-x-1-c0", "/x/job.sbatch", "x") == "77"
 
 
+def test_an_sbatch_that_hangs_is_killed_and_tried_again(
+    programs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(slurm_client, "_PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr(slurm_client, "COMMAND_SECONDS", 1.0)
+    pid = tmp_path / "pid"
+    second = f"[ -e {pid} ] && echo Submitted batch job 80 && exit 0"
+    fake(programs, "sbatch", f"{second}; echo $$ > {pid}; /bin/sleep 30; :")
+    fake(programs, "squeue", "exit 0")
+    assert slurm_client.submit("tokenmill-x-1-c0", "/x/job.sbatch", "x") == "80"
+    assert not start_time(int(pid.read_text()))
+
+
 def test_a_submission_without_answer_is_made_again_only_if_the_queue_does_not_know_it(
     programs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -242,7 +256,7 @@ def test_array_size_comes_from_the_cluster(programs: Path) -> None:
     fake(programs, "scontrol", "echo 'MaxArraySize            = 4001'")
     assert slurm.SlurmExecutor(Site(name="s")).max_array_size == 4001
     fake(programs, "scontrol", "echo nothing")
-    with pytest.raises(SubmissionError, match="does not say its MaxArraySize"):
+    with pytest.raises(SubmissionError, match="does not report its MaxArraySize"):
         _ = slurm.SlurmExecutor(Site(name="s")).max_array_size
 
 
@@ -255,5 +269,5 @@ def test_a_run_folder_out_of_reach_of_nodes_is_refused() -> None:
 
 def test_the_worker_python_is_this_one_unless_the_site_says_otherwise() -> None:
     launch = launch_of(ARRAY, 1)
-    script = slurm.batch_script(launch, slurm.chunks_of(launch, 11)[0], Site(name="s"), ())
+    script = batch_script(launch, chunks_of(launch, 11)[0], Site(name="s"), ())
     assert f"exec {sys.executable} -u -m tokenmill.executors.worker" in script

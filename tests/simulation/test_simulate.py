@@ -19,11 +19,11 @@ from tokenmill.executors.job import Job, Recipe, Resources
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.local import LocalExecutor
 from tokenmill.simulation import simulate as simulation
-from tokenmill.simulation.compare import rehearse
+from tokenmill.simulation.compare import simulate_variants
 from tokenmill.simulation.measured import with_measured
-from tokenmill.simulation.page import rehearsal_page, stack
-from tokenmill.simulation.scenario import Compare, Durations, Faults, Machines, Scenario, Work
-from tokenmill.simulation.simulate import Outcome, narrowed, simulate
+from tokenmill.simulation.page import simulation_page, stack
+from tokenmill.simulation.scenario import Compare, Durations, Faults, JobWorkload, Machines, Scenario
+from tokenmill.simulation.simulate import Outcome, select_jobs, simulate
 from tokenmill.simulation.tasks import draw_seconds
 
 QUIET = Machines(slots=64, starts_per_second=1000, start_seconds=0, poll_seconds=5, settle_seconds=0)
@@ -42,7 +42,7 @@ def one_job(**resources: Any) -> Recipe:
 
 def scenario_of(num_shards: int = 200, mean: float = 60.0, **values: Any) -> Scenario:
     """A scenario of one kind of work."""
-    work = Work(num_shards=num_shards, durations=Durations(mean_seconds=mean), overhead_seconds=0.1)
+    work = JobWorkload(num_shards=num_shards, durations=Durations(mean_seconds=mean), overhead_seconds=0.1)
     return replace(Scenario(machines=QUIET, default=work), **values)
 
 
@@ -132,7 +132,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
 
 
 def test_errors_end_in_quarantine() -> None:
-    work = Work(num_shards=20, durations=Durations(mean_seconds=10), error_share=1.0)
+    work = JobWorkload(num_shards=20, durations=Durations(mean_seconds=10), error_share=1.0)
     outcome = simulate(one_job(max_attempts=2), scenario_of(default=work))
     assert outcome.state == "failed"
     assert outcome.num_done == 0
@@ -152,7 +152,10 @@ def test_children_wait_and_gangs_need_all_their_slots() -> None:
     train = Job(
         name="train", entry="x.y", inputs={"in": "read"}, layout="gang", resources=Resources(tasks=16, cpus=2)
     )
-    works = {"read": Work(num_shards=40), "train": Work(durations=Durations(mean_seconds=600, sigma=0))}
+    works = {
+        "read": JobWorkload(num_shards=40),
+        "train": JobWorkload(durations=Durations(mean_seconds=600, sigma=0)),
+    }
     outcome = simulate(recipe_of(read, train), Scenario(machines=QUIET, jobs=works))
     assert outcome.state == "complete"
     assert outcome.num_shards == 41
@@ -164,7 +167,7 @@ def test_children_wait_and_gangs_need_all_their_slots() -> None:
 def test_checkpoints_save_what_was_done() -> None:
     gang = Job(name="train", entry="x.y", inputs={"in": "pages"}, layout="gang", resources=Resources(tasks=2))
     faults = Faults(kill_seconds=(1000.0,))
-    work = Work(durations=Durations(mean_seconds=1500, sigma=0))
+    work = JobWorkload(durations=Durations(mean_seconds=1500, sigma=0))
     spans = []
     for every in (0.0, 100.0):
         works = {"train": replace(work, checkpoint_seconds=every)}
@@ -176,7 +179,7 @@ def test_checkpoints_save_what_was_done() -> None:
 def test_packing_saves_starts() -> None:
     machines = replace(QUIET, starts_per_second=2)
     scenario = scenario_of(num_shards=400, mean=1.0, machines=machines, compare=Compare(packing=(1, 50)))
-    variants = {one.name: one.outcome for one in rehearse(one_job(tasks=16), scenario, {})}
+    variants = {one.name: one.outcome for one in simulate_variants(one_job(tasks=16), scenario, {})}
     unpacked, packed = variants["1 shard per task"], variants["50 shards per task"]
     assert (unpacked.tasks, packed.tasks) == (400, 8)
     assert packed.makespan_seconds < unpacked.makespan_seconds / 2
@@ -188,7 +191,7 @@ def test_packing_saves_starts() -> None:
 def test_numbers_of_tasks_are_capped_by_the_cluster() -> None:
     machines = replace(QUIET, max_tasks=10)
     scenario = scenario_of(num_shards=50, machines=machines, compare=Compare(packing=(), tasks=(5,)))
-    variants = rehearse(one_job(tasks=0), scenario, {})
+    variants = simulate_variants(one_job(tasks=0), scenario, {})
     assert [one.outcome.tasks for one in variants] == [10, 10, 5]
 
 
@@ -236,10 +239,10 @@ def test_durations_of_a_run(tmp_path: Path, text_folder: Path) -> None:
 def test_only_the_named_jobs() -> None:
     first = Job(name="a", entry="x.y", inputs={"in": "pages"})
     second = Job(name="b", entry="x.y", inputs={"in": "a.out"}, after=("a",))
-    alone = narrowed(recipe_of(first, second), ["b"])
+    alone = select_jobs(recipe_of(first, second), ["b"])
     assert [job.name for job in alone.jobs] == ["b"]
     assert alone.parents(alone.jobs[0]) == ()
-    both = narrowed(recipe_of(first, second), ["a", "b"])
+    both = select_jobs(recipe_of(first, second), ["a", "b"])
     assert both.parents(both.jobs[1]) == ("a",)
 
 
@@ -250,7 +253,7 @@ def test_only_the_named_jobs() -> None:
         (Machines, {"poll_seconds": 0}, "poll_seconds"),
         (Faults, {"slow_task_share": 1.5}, "slow_task_share"),
         (Faults, {"slow_factor": 0.5}, "slow_factor"),
-        (Work, {"error_share": -0.1}, "error_share"),
+        (JobWorkload, {"error_share": -0.1}, "error_share"),
         (Durations, {"mean_seconds": -1}, "mean_seconds"),
         (Durations, {"measured_seconds": (1.0,), "measured_bytes": (1, 2)}, "belong together"),
     ],
@@ -279,7 +282,7 @@ def test_the_page_and_the_command(tmp_path: Path) -> None:
     page = tmp_path / "page.html"
     shown = run(app, [*arguments, "--page", str(page)])
     assert shown.exit_code == 0, shown.output
-    for word in ("makespan", "without speculation", "10 shards per task", "2 tasks", "CPU of a look"):
+    for word in ("makespan", "without speculation", "10 shards per task", "2 tasks", "CPU of a poll"):
         assert word in shown.output
     text = page.read_text()
     assert "&lt;small&gt;" in text
@@ -296,8 +299,10 @@ def test_the_page_and_the_command(tmp_path: Path) -> None:
 
 def test_an_empty_stack() -> None:
     assert "svg" in stack([])
-    page = rehearsal_page("r", Scenario(), rehearse(one_job(tasks=2), scenario_of(num_shards=3), {}))
-    assert "Core-hours that nothing came of" in page
+    page = simulation_page(
+        "r", Scenario(), simulate_variants(one_job(tasks=2), scenario_of(num_shards=3), {})
+    )
+    assert "Wasted core-hours" in page
 
 
 @pytest.mark.parametrize(
@@ -306,7 +311,7 @@ def test_an_empty_stack() -> None:
 def test_a_large_launch_makes_up_for_its_dead_tasks(num_tasks: int, num_seeds: int) -> None:
     """The mean over seeds counts: a makespan is that of the one shard with the worst luck."""
     machines = Machines(slots=num_tasks, max_tasks=num_tasks, queue_wait_seconds=300, poll_seconds=60)
-    work, ratios = Work(num_shards=5 * num_tasks, durations=Durations(mean_seconds=600, sigma=0.4)), []
+    work, ratios = JobWorkload(num_shards=5 * num_tasks, durations=Durations(mean_seconds=600, sigma=0.4)), []
     for seed in range(num_seeds):
         calm, struck = (
             simulate(

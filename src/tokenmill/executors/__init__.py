@@ -1,17 +1,23 @@
-"""Executors: a job becomes shards, tasks take shards, and commit records say what is done.
+"""Executors: a job is cut into shards, tasks lease shards, and commit records mark them done.
 
-::
+A recipe passes one file per step::
 
-    recipe ──> driver ──> launch ──> task ──> attempt ──> commit record ──> manifest
-                 │          │          │                       │               │
-               graph     executor    worker                 ledger        what the next
-                     (local, processes, mpi, torchrun, slurm)              job reads
+    graph       gives every job its identity and folder
+    plan        cuts a job's inputs into shards
+    driver      polls the jobs and launches those that can run
+    launch      the interface of the executors: local, processes, mpi, torchrun, slurm
+    worker      one task; works through shards (array) or as one rank (gang)
+    attempt     calls the entry, ``run(config, task)``, and commits its outputs
 
-``job`` holds the values, ``plan`` cuts inputs into shards, ``ledger`` owns every path of a job's folder,
-``attempt`` calls an entry and commits its outputs, ``worker`` is one task, ``gang`` one rank of several that
-begin with a ``roll_call``, exchange data through a ``world`` and are watched by ``hang``, which knows their
-``pace``, ``driver`` applies one rule until nothing is left to do, ``preview`` is the dry run, ``status``,
-``explain`` and ``report`` read the folders for people, ``verify`` and ``gc`` compare them with the records.
+The other modules, by subject::
+
+    entries     job, ports, estimate, world, secrets
+    run folder  ledger, commits, run_state, latest, driver_lock
+    inputs      sources, other_runs, changes
+    failures    failures, postmortem, leases, stop; in gangs roll_call, hang, pace
+    SLURM       site, slurm_script, slurm_client, slurm_limits, slurm_states, controller
+    MPI         mpi_start, mpi_rank, mpi_world
+    dry run     preview
 
 >>> from tokenmill.executors.plan import InputFile, cut
 >>> files = [InputFile(url="/in/a.jsonl", name="a.jsonl", num_bytes=250)]

@@ -1,8 +1,8 @@
 """One attempt at one shard: the entry is called, its outputs are committed, and the attempt is recorded.
 
-The order is the whole point: outputs are written under private names and made durable, then the commit record
-is published, then the attempt is recorded as done. Death before the commit leaves files that nobody reads;
-death after it leaves a finished shard.
+The order matters: outputs are written under private names and made durable, then the commit record is
+published, then the attempt is recorded as done. A crash before the commit leaves files that are never read;
+a crash after it leaves a finished shard.
 """
 
 import functools
@@ -23,11 +23,11 @@ import tokenmill
 from tokenmill import storage, values
 from tokenmill.errors import ConfigError, GangError, HangError, StorageError, TokenmillError
 from tokenmill.executors.failures import error_class
-from tokenmill.executors.hang import watched
+from tokenmill.executors.hang import watch_for_hang
 from tokenmill.executors.job import Job, Shard, Task, TaskStopped, cpu_seconds
-from tokenmill.executors.leases import Heart, Overtaken, peak_rss_bytes
+from tokenmill.executors.leases import Heartbeat, Overtaken, peak_rss_bytes
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.roll_call import call_roll, check_size, patience
+from tokenmill.executors.roll_call import call_roll, check_size, stop_check
 from tokenmill.executors.world import FileWorld, World
 from tokenmill.telemetry import Counters, Report
 
@@ -37,8 +37,8 @@ _PROGRESS_NAMES = 4
 
 
 @dataclass(frozen=True, kw_only=True)
-class Place:
-    """Where a task stands among its like."""
+class TaskPosition:
+    """Position of a task in its launch."""
 
     launch: str
     """Token of the launch."""
@@ -47,42 +47,34 @@ class Place:
     num_tasks: int = 1
     """Tasks of the launch."""
     rank: int = 0
-    """Rank in the gang."""
     world_size: int = 1
     """Ranks of the gang; 1 in an array."""
     local_rank: int = 0
     """Rank within the node."""
     host: str = field(default_factory=socket.gethostname)
-    """Name of the node."""
     scheduler_id: str = ""
-    """The task as its scheduler names it."""
+    """The scheduler's id of the task."""
     segment: int = 0
-    """Which of the launch's submissions that follow each other; of a gang."""
+    """Index of a gang's submission in the launch's chain of submissions."""
     restart: int = 0
-    """How often the scheduler has started this submission before; of a gang."""
+    """Number of times the scheduler has requeued this submission of a gang."""
     world: World | None = None
-    """The ranks' connection, where the executor has one; else they meet at files."""
+    """The executor's connection between ranks; None: they communicate through files."""
     in_driver: bool = False
-    """This process is the driver's own, so it must not be ended."""
-
-
-def attempt_name(place: Place, layout: str) -> str:
-    """Name of a new attempt: unique, and for a gang the same on all its ranks."""
-    unique = f"s{place.segment}r{place.restart}" if layout == "gang" else os.urandom(3).hex()
-    return f"{place.launch}-{unique}"
+    """Whether the task runs in the driver's process, which must not be killed."""
 
 
 def run_attempt(
-    folder: JobFolder, shard: Shard, place: Place, stop: Callable[[], bool], heart: Heart | None = None
+    folder: JobFolder,
+    shard: Shard,
+    place: TaskPosition,
+    stop: Callable[[], bool],
+    heart: Heartbeat | None = None,
 ) -> str:
-    """Try a shard; returns the outcome: done, late (another attempt was first), stopped or error.
+    """Attempt a shard; returns the outcome: done, late (another attempt was first), stopped or error.
 
-    Args:
-        folder: the job's folder.
-        shard: what to work on.
-        place: where this task stands.
-        stop: whether the end was announced.
-        heart: interrupts the entry when another attempt has committed the shard.
+    ``stop`` becomes ``Task.stop_requested``. ``heart`` interrupts the entry when another attempt has
+    committed the shard.
     """
     job = folder.job
     attempt = attempt_name(place, job.layout)
@@ -102,7 +94,7 @@ def run_attempt(
         "started": time.time(),
         "outcome": "running",
     }
-    if job.layout == "gang":  # failures after new progress are not held against those before it
+    if job.layout == "gang":  # new progress resets the count of failures
         record["progress"] = storage.list_names(folder.at("progress"))[-_PROGRESS_NAMES:]
     folder.write_attempt(record)
     with _attempt_log(folder, shard.index, attempt, place.rank) as log:
@@ -125,7 +117,7 @@ def run_attempt(
             redact=folder.redactor.text,
         )
         task.world = place.world or _file_world(task)
-        end = functools.partial(_end_hanging, folder, record, task)
+        end = functools.partial(_exit_on_hang, folder, record, task)
         with _watch(folder, task, end) if job.layout == "gang" and not place.in_driver else nullcontext():
             outcome, error = _call(folder, task, record, heart)
         log.info("outcome: %s", outcome)
@@ -133,65 +125,73 @@ def run_attempt(
     return outcome
 
 
+def attempt_name(place: TaskPosition, layout: str) -> str:
+    """Name of a new attempt: unique, and for a gang the same on all its ranks."""
+    unique = f"s{place.segment}r{place.restart}" if layout == "gang" else os.urandom(3).hex()
+    return f"{place.launch}-{unique}"
+
+
 @contextmanager
-def _counting_requests(task: Task) -> typing.Iterator[None]:
-    """Note what the entry and the commit asked of object stores."""
-    before = storage.requests()
+def _attempt_log(folder: JobFolder, shard: int, attempt: str, rank: int) -> typing.Iterator[logging.Logger]:
+    """Logger whose lines go to the attempt's log file."""
+    url = folder.log_url(shard, attempt, rank)
+    handler: logging.Handler
+    buffer = io.StringIO()
+    if storage.is_local(url):
+        path = url.removeprefix("file://")
+        try:
+            handler = logging.FileHandler(path, encoding="utf-8")
+        except FileNotFoundError:  # the first log of the job
+            os.makedirs(os.path.dirname(path), exist_ok=True)
+            handler = logging.FileHandler(path, encoding="utf-8")
+    else:  # object stores cannot append: the log is stored when the attempt ends
+        handler = logging.StreamHandler(buffer)
+    handler.setFormatter(folder.redactor.formatter("%(asctime)s %(levelname)s %(message)s"))
+    root = logging.getLogger("tokenmill")
+    level = root.level
+    root.addHandler(handler)
+    root.setLevel(logging.INFO)
     try:
-        yield
+        yield logging.getLogger("tokenmill.task")
     finally:
-        if (after := storage.requests()) != before:
-            task.findings["requests"] = dict(Counter(after) - Counter(before))
-
-
-def _watch(folder: JobFolder, task: Task, end: Callable[[HangError], None]) -> AbstractContextManager[None]:
-    url = folder.log_url(task.shard.index, task.attempt, task.rank)
-    return watched(task, end, storage.local_path(url) if storage.is_local(url) else None)
-
-
-def _end_hanging(folder: JobFolder, record: Mapping[str, Any], task: Task, error: GangError) -> None:
-    """End this process: the thread of the entry may be stuck where no Python runs."""
-    _write_end(folder, record, task, "error", error)
-    if reason := folder.hopeless(task.shard.index):
-        folder.quarantine(task.shard.index, reason)
-    os._exit(1)
+        root.removeHandler(handler)
+        root.setLevel(level)
+        with suppress(OSError, TokenmillError):  # a log that cannot be written must not fail the shard
+            handler.close()
+            if buffer.getvalue():
+                storage.write_atomic(url, buffer.getvalue().encode())
 
 
 def _file_world(task: Task) -> World:
     return FileWorld(
         rank=task.rank,
         world_size=task.world_size,
-        check=patience(task.stop_requested),
+        check=stop_check(task.stop_requested),
         url=storage.join(task.exchange_url, "world"),
     )
 
 
-def _write_end(
-    folder: JobFolder, record: Mapping[str, Any], task: Task, outcome: str, error: Exception | None
-) -> None:
-    folder.write_attempt(
-        {
-            **record,
-            **task.findings,
-            "outcome": outcome,
-            "error": "" if error is None else folder.redactor.text(f"{type(error).__name__}: {error}"),
-            "class": "" if error is None else error_class(error),
-            "ended": time.time(),
-            "seconds": time.time() - record["started"],
-            "cpu_seconds": cpu_seconds() - task.cpu_start,
-            "max_rss_bytes": peak_rss_bytes(),
-        }
-    )
+def _watch(folder: JobFolder, task: Task, end: Callable[[HangError], None]) -> AbstractContextManager[None]:
+    url = folder.log_url(task.shard.index, task.attempt, task.rank)
+    return watch_for_hang(task, end, storage.local_path(url) if storage.is_local(url) else None)
+
+
+def _exit_on_hang(folder: JobFolder, record: Mapping[str, Any], task: Task, error: GangError) -> None:
+    """Record the hang and exit the process: the entry's thread may be stuck in native code."""
+    _write_end(folder, record, task, "error", error)
+    if reason := folder.quarantine_reason(task.shard.index):
+        folder.quarantine(task.shard.index, reason)
+    os._exit(1)
 
 
 def _call(
-    folder: JobFolder, task: Task, record: Mapping[str, Any], heart: Heart | None
+    folder: JobFolder, task: Task, record: Mapping[str, Any], heartbeat: Heartbeat | None
 ) -> tuple[str, Exception | None]:
     """Call the entry and commit; returns the outcome and the error."""
     error: Exception | None = None
     try:
         with _counting_requests(task):
-            outcome = _work_and_commit(folder, task, record, heart)
+            outcome = _work_and_commit(folder, task, record, heartbeat)
     except TaskStopped:
         return "stopped", None
     except Overtaken:
@@ -204,20 +204,27 @@ def _call(
         if isinstance(raised, TokenmillError):
             raised.fill("jobs.JOB.", f"jobs.{task.job.name}.")
         task.log.error("%s", traceback.format_exc())
-        # if the failure came after the record was there, its files are needed
+        # after a commit the outputs must stay, whatever failed
         outcome, error = ("done", None) if _is_committed(folder, task) else ("error", raised)
     if outcome != "done":
         _discard(folder, task, error)
     return outcome, error
 
 
-@functools.lru_cache(maxsize=1)
-def _load_entry(entry: str, where: str) -> tuple[Callable[..., None], type[Any]]:
-    """The entry of the job that this process works on, looked up once for all of its shards."""
-    return values.load_entry(entry, where=where)
+@contextmanager
+def _counting_requests(task: Task) -> typing.Iterator[None]:
+    """Record the object store requests of the entry and the commit."""
+    before = storage.requests()
+    try:
+        yield
+    finally:
+        if (after := storage.requests()) != before:
+            task.findings["requests"] = dict(Counter(after) - Counter(before))
 
 
-def _work_and_commit(folder: JobFolder, task: Task, record: Mapping[str, Any], heart: Heart | None) -> str:
+def _work_and_commit(
+    folder: JobFolder, task: Task, record: Mapping[str, Any], heartbeat: Heartbeat | None
+) -> str:
     cpu_start = cpu_seconds()
     function, config_type = _load_entry(task.job.entry, f"job {task.job.name}")
     config: Any = values.build(config_type, task.job.config, where=f"job {task.job.name}, config")
@@ -225,8 +232,8 @@ def _work_and_commit(folder: JobFolder, task: Task, record: Mapping[str, Any], h
         check_size(task)
     if task.world_size > 1:
         task.findings |= call_roll(task, folder.record["identity"])
-    task.signs += 1  # from here on a gang may hang
-    with heart.interruptible() if heart else nullcontext():
+    task.signs += 1  # arms the hang watchdog
+    with heartbeat.interruptible() if heartbeat else nullcontext():
         function(config, task)
     if task.rank:
         _send_outputs(folder, task)
@@ -234,6 +241,40 @@ def _work_and_commit(folder: JobFolder, task: Task, record: Mapping[str, Any], h
     _gather_outputs(task)
     won = folder.commit(_commit_record(folder, task, record, cpu_seconds() - cpu_start))
     return "done" if won else "late"
+
+
+@functools.lru_cache(maxsize=1)
+def _load_entry(entry: str, where: str) -> tuple[Callable[..., None], type[Any]]:
+    """Entry function and config type, loaded once for all shards."""
+    return values.load_entry(entry, where=where)
+
+
+def _send_outputs(folder: JobFolder, task: Task) -> None:
+    figures = folder.redactor.value(task.report.figures)
+    task.publish(
+        f"outputs-{task.rank}",
+        {"outputs": task.outputs, "counters": task.counters.values, "figures": figures},
+    )
+
+
+def _gather_outputs(task: Task) -> None:
+    """Rank 0 waits for the outputs of its peers and merges them in order of ranks."""
+    deadline, check = time.monotonic() + _PEER_SECONDS, stop_check(task.stop_requested)
+    for rank in range(1, task.world_size):
+        while (sent := task.published(f"outputs-{rank}")) is None:
+            if time.monotonic() > deadline:
+                raise GangError(
+                    "a rank did not finish",
+                    where=f"job {task.job.name}, rank {rank} of {task.world_size}",
+                    expected=f"its outputs within {_PEER_SECONDS:.0f} s of rank 0's",
+                    fix="read its log in the job folder",
+                )
+            check()
+            time.sleep(_POLL_SECONDS)
+        task.outputs.extend(sent["outputs"])
+        task.counters.merge(Counters(sent["counters"]))
+        merged = Report(figures=task.report.figures)
+        merged.merge(sent["figures"])
 
 
 def _commit_record(
@@ -265,12 +306,12 @@ def _is_committed(folder: JobFolder, task: Task) -> bool:
 def _discard(folder: JobFolder, task: Task, error: Exception | None) -> None:
     """Remove the private files of an attempt that will not be committed; ``tokenmill gc`` finds what stays.
 
-    They stay where the record may name them yet: on stores on which a loser of the race to publish cannot be
-    sure that it lost, and after a store did not say whether it took the record.
+    They are kept if a record may still refer to them: on stores without exclusive creation, and after a
+    store failed to confirm whether it took the record.
     """
     if isinstance(error, StorageError) and not storage.is_local(folder.url):
         return
-    with suppress(StorageError):  # the attempt's own error is the one to tell
+    with suppress(StorageError):  # do not mask the attempt's own error
         if not storage.is_exclusive(folder.url):
             return
         for output in task.outputs:
@@ -278,63 +319,22 @@ def _discard(folder: JobFolder, task: Task, error: Exception | None) -> None:
                 storage.remove(folder.at(output["path"]))
 
 
-def _send_outputs(folder: JobFolder, task: Task) -> None:
-    figures = folder.redactor.value(task.report.figures)
-    task.publish(
-        f"outputs-{task.rank}",
-        {"outputs": task.outputs, "counters": task.counters.values, "figures": figures},
+def _write_end(
+    folder: JobFolder, record: Mapping[str, Any], task: Task, outcome: str, error: Exception | None
+) -> None:
+    folder.write_attempt(
+        {
+            **record,
+            **task.findings,
+            "outcome": outcome,
+            "error": "" if error is None else folder.redactor.text(f"{type(error).__name__}: {error}"),
+            "class": "" if error is None else error_class(error),
+            "ended": time.time(),
+            "seconds": time.time() - record["started"],
+            "cpu_seconds": cpu_seconds() - task.cpu_start,
+            "max_rss_bytes": peak_rss_bytes(),
+        }
     )
-
-
-def _gather_outputs(task: Task) -> None:
-    """Rank 0 waits for the outputs of its peers and merges them in order of ranks."""
-    deadline, check = time.monotonic() + _PEER_SECONDS, patience(task.stop_requested)
-    for rank in range(1, task.world_size):
-        while (sent := task.published(f"outputs-{rank}")) is None:
-            if time.monotonic() > deadline:
-                raise GangError(
-                    "a rank did not finish",
-                    where=f"job {task.job.name}, rank {rank} of {task.world_size}",
-                    expected=f"its outputs within {_PEER_SECONDS:.0f} s of rank 0's",
-                    fix="read its log in the job folder",
-                )
-            check()
-            time.sleep(_POLL_SECONDS)
-        task.outputs.extend(sent["outputs"])
-        task.counters.merge(Counters(sent["counters"]))
-        merged = Report(figures=task.report.figures)
-        merged.merge(sent["figures"])
-
-
-@contextmanager
-def _attempt_log(folder: JobFolder, shard: int, attempt: str, rank: int) -> typing.Iterator[logging.Logger]:
-    """Logger whose lines go to the attempt's log file."""
-    url = folder.log_url(shard, attempt, rank)
-    handler: logging.Handler
-    buffer = io.StringIO()
-    if storage.is_local(url):
-        path = url.removeprefix("file://")
-        try:
-            handler = logging.FileHandler(path, encoding="utf-8")
-        except FileNotFoundError:  # the first log of the job
-            os.makedirs(os.path.dirname(path), exist_ok=True)
-            handler = logging.FileHandler(path, encoding="utf-8")
-    else:  # object stores cannot append: the log is stored when the attempt ends
-        handler = logging.StreamHandler(buffer)
-    handler.setFormatter(folder.redactor.formatter("%(asctime)s %(levelname)s %(message)s"))
-    root = logging.getLogger("tokenmill")
-    level = root.level
-    root.addHandler(handler)
-    root.setLevel(logging.INFO)
-    try:
-        yield logging.getLogger("tokenmill.task")
-    finally:
-        root.removeHandler(handler)
-        root.setLevel(level)
-        with suppress(OSError, TokenmillError):  # a log is for people: without space for it the work stands
-            handler.close()
-            if buffer.getvalue():
-                storage.write_atomic(url, buffer.getvalue().encode())
 
 
 def shard_of(folder: JobFolder, job: Job) -> Shard:

@@ -1,7 +1,7 @@
-"""Recipe inputs that changed after a job was planned: nobody shall take old results for new ones.
+"""Detection of recipe inputs that changed after a job was planned.
 
-A plan names files and sizes, and what was done by it stands, since it may have cost much. So whoever runs a
-recipe again is told what is new. A job that has left nothing yet, not even a checkpoint, is planned again.
+Finished work may have been expensive, so it is kept, and a warning lists the changes. A job that has no
+finished shard and no checkpoint is planned again.
 """
 
 import logging
@@ -9,16 +9,16 @@ import logging
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
 from tokenmill.executors.ledger import JobFolder, input_files
-from tokenmill.executors.plan_file import load_header
+from tokenmill.executors.plan import load_header
 from tokenmill.executors.sources import Source
 
 _PLAN = "plan.jsonl"
-_MOST_SHOWN = 3
+_MAX_SHOWN = 3
 _log = logging.getLogger("tokenmill.driver")
 
 
 def changed_inputs(folder: JobFolder) -> list[str]:
-    """Files that are new, or others, among a job's recipe inputs since it was planned; a few words for each.
+    """One line for each file of a job's recipe inputs that is new or modified since the job was planned.
 
     Missing files are not listed: a job that still needs them reports them itself.
     """
@@ -30,9 +30,9 @@ def changed_inputs(folder: JobFolder) -> list[str]:
     except StorageError:  # `verify` reports it
         return []
     return [
-        words
+        change
         for name, source in folder.sources.items()
-        for words in _changed(source, {file: size for file, _, size in header["files"].get(name, ())}, url)
+        for change in _changed(source, {file: size for file, _, size in header["files"].get(name, ())}, url)
     ]
 
 
@@ -42,18 +42,18 @@ def _changed(source: Source, planned: dict[str, int], plan_url: str) -> list[str
         return []
     if source.parts:
         return _changed_parts(source, planned)
-    found = []
+    changes = []
     planned_at = storage.written_at(plan_url)
     for info in (info for path in source.paths for info in storage.list_files(path)):
         size = planned.get(info.url)
         written_at = storage.written_at(info.url)
         if size is None:
-            found.append(f"{info.url} is new")
+            changes.append(f"{info.url} is new")
         elif size != info.num_bytes:
-            found.append(f"{info.url} had {size:,} bytes, has {info.num_bytes:,}")
+            changes.append(f"{info.url} had {size:,} bytes, has {info.num_bytes:,}")
         elif planned_at is not None and written_at is not None and written_at > planned_at:
-            found.append(f"{info.url} was written again")
-    return found
+            changes.append(f"{info.url} was written again")
+    return changes
 
 
 def _changed_parts(source: Source, planned: dict[str, int]) -> list[str]:
@@ -65,31 +65,31 @@ def _changed_parts(source: Source, planned: dict[str, int]) -> list[str]:
     return [f"{file.url} is new" for file in files if file.url not in planned]
 
 
-def tell_changes(folder: JobFolder) -> None:
-    """Warn of a job that stands on other inputs than there are now."""
-    if _is_fresh(folder) or not (found := changed_inputs(folder)):
+def warn_of_changes(folder: JobFolder) -> None:
+    """Warn if a job's finished work is based on inputs that have changed."""
+    if _is_fresh(folder) or not (changes := changed_inputs(folder)):
         return
-    more = f", and {len(found) - _MOST_SHOWN} more" if len(found) > _MOST_SHOWN else ""
+    more = f", and {len(changes) - _MAX_SHOWN} more" if len(changes) > _MAX_SHOWN else ""
     _log.warning(
-        "job %s: inputs have changed since it was planned, and what is done stands as it was: %s%s. "
+        "job %s: inputs have changed since it was planned, and finished work is kept as it is: %s%s. "
         "For the new inputs choose another --run-dir",
         folder.job.name,
-        "; ".join(found[:_MOST_SHOWN]),
+        "; ".join(changes[:_MAX_SHOWN]),
         more,
     )
 
 
 def is_outdated(folder: JobFolder) -> bool:
-    """Whether a plan was made from other inputs, and nothing was done by it."""
+    """Whether the plan was made from other inputs and no work is based on it yet."""
     return folder.num_shards() is not None and _is_fresh(folder) and bool(changed_inputs(folder))
 
 
 def renew_plan(folder: JobFolder) -> None:
-    """Withdraw an outdated plan; no task may be at work."""
+    """Withdraw an outdated plan; no task may be running."""
     if is_outdated(folder):
         folder.withdraw(_PLAN)
 
 
 def _is_fresh(folder: JobFolder) -> bool:
-    """Whether nothing would be lost with the plan: neither shards nor what long ones leave on their way."""
+    """Whether the job has neither finished shards nor checkpoints."""
     return not folder.done() and not storage.list_names(folder.at("progress"))

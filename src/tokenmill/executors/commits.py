@@ -1,10 +1,10 @@
 """Commit records: a file each, folded into one file per thousand shards once all of them are done.
 
     done/00003/03017.json    the commit record of one shard
-    done/00003.jsonl         those of shards 3000 to 3999, in order; counts before their own files
+    done/00003.jsonl         those of shards 3000 to 3999, in order; takes precedence over single files
 
 So resuming a job of a hundred thousand shards reads a hundred files. A task that wakes up late may publish
-the record of a folded shard again: it stands beside the segment and counts for nothing.
+the record of a folded shard again; that record is ignored.
 """
 
 import itertools
@@ -22,34 +22,30 @@ _ENDING = ".jsonl"
 
 
 class Commits:
-    """The commit records of a job.
-
-    Args:
-        url: the folder ``done/`` of the job.
-    """
+    """Commit records in ``url``, the folder ``done/`` of a job."""
 
     def __init__(self, url: str) -> None:
         self.url = url
 
     def url_of(self, shard: int) -> str:
-        """Where the record of a shard is published."""
+        """URL of a shard's own record."""
         return storage.join(self.url, f"{shard // PER_SEGMENT:05d}", f"{shard:05d}.json")
 
     def segment_url(self, shard: int) -> str:
-        """Where the record of a shard is once its thousand is folded."""
+        """URL of the segment that holds a shard's record after folding."""
         return storage.join(self.url, f"{shard // PER_SEGMENT:05d}{_ENDING}")
 
     def publish(self, record: Mapping[str, Any]) -> bool:
         """Publish a record; False if another attempt was first.
 
-        A crash of the machine may take it away, whole, until ``sync``: the shard is then done again, and
-        nobody has read what it wrote, since only manifests are read.
+        Until ``sync``, a machine crash may lose the whole record. The shard is then done again, which is
+        safe because other jobs read only manifests.
         """
         url, data = self.url_of(record["shard"]), storage.dump_json(dict(record))
         return storage.publish_once(url, data, sync_name=False)
 
     def sync(self) -> None:
-        """Wait until the disk has all records."""
+        """Make all records durable."""
         _, loose = self._layout()
         for prefix in loose:
             storage.sync_names(storage.join(self.url, f"{prefix:05d}"))
@@ -61,17 +57,13 @@ class Commits:
     def indices(self) -> set[int]:
         """Shards that are done."""
         folded, loose = self._layout()
-        found = {
-            int(name.partition(".")[0])
-            for prefix in loose
-            for name in storage.list_names(storage.join(self.url, f"{prefix:05d}"))
-        }
+        done = {int(name.partition(".")[0]) for prefix in loose for name in self._loose(prefix)}
         for prefix in folded:
-            found.update(range(prefix * PER_SEGMENT, (prefix + 1) * PER_SEGMENT))
-        return found
+            done.update(range(prefix * PER_SEGMENT, (prefix + 1) * PER_SEGMENT))
+        return done
 
     def _layout(self) -> tuple[set[int], list[int]]:
-        """Numbers of the thousands that are folded, and of those that are not."""
+        """Indices of the folded segments, and of the others."""
         names = storage.list_names(self.url)
         folded = {int(name.removesuffix(_ENDING)) for name in names if name.endswith(_ENDING)}
         return folded, [int(name) for name in names if name.isdigit() and int(name) not in folded]
@@ -80,7 +72,7 @@ class Commits:
         """The record of a shard that is done.
 
         Raises:
-            InputError: it is not.
+            InputError: the shard is not done.
             StorageError: the record is damaged.
         """
         url = self.segment_url(shard)
@@ -98,7 +90,7 @@ class Commits:
                 yield from (storage.read_json(self.url_of(shard)) for shard in shards)
 
     def fold(self) -> int:
-        """Fold every thousand that is done as a whole; returns how many were."""
+        """Fold every complete segment; returns their number."""
         folded, loose = self._layout()
         full = [prefix for prefix in loose if len(self._loose(prefix)) == PER_SEGMENT]
         for prefix in full:
@@ -106,7 +98,7 @@ class Commits:
             records = [storage.read_json(self.url_of(shard)) for shard in range(first, first + PER_SEGMENT)]
             lines = b"".join(storage.dump_json(record) for record in records)
             storage.write_atomic(self.segment_url(first), lines)
-        for prefix in {*folded, *full}:  # death in between leaves files: the next fold removes them
+        for prefix in {*folded, *full}:  # including files left by an interrupted fold
             for name in self._loose(prefix):
                 storage.remove(storage.join(self.url, f"{prefix:05d}", name))
         return len(full)
@@ -115,7 +107,7 @@ class Commits:
         return storage.list_names(storage.join(self.url, f"{prefix:05d}"))
 
     def unfold(self, shard: int) -> None:
-        """Give the shards of a folded thousand files of their own again, so that one can be withdrawn."""
+        """Split a shard's segment into single records again, so that one can be withdrawn."""
         url = self.segment_url(shard)
         if not storage.exists(url):
             return

@@ -1,12 +1,12 @@
-"""A driver that is itself a job, so that nobody has to stay logged in.
+"""Controllers: drivers that run as SLURM jobs, so that the user need not stay logged in.
 
     process   the driver runs where it was started (default)
     job       the driver is a SLURM job; shortly before its time limit it submits its successor and ends
-    gate      no driver runs: a short job waits for the end, good or bad, of all that is queued; it then looks
-              at the records, submits what is left and the next gate, or finds the run complete or failed
+    gate      no driver runs: a short job waits until all queued jobs have ended, reads the records, and
+              submits the remaining work and the next gate, unless the run is complete or has failed
 
 Either kind applies the same rule to the same records as a driver in a terminal, which may be started at any
-time beside them: only one drives.
+time as well: the driver lock admits only one.
 """
 
 import os
@@ -21,9 +21,17 @@ from tokenmill.config import unknown
 from tokenmill.errors import ConfigError, QueueFullError
 from tokenmill.executors.launch import Executor, launches_of
 from tokenmill.executors.run_state import folders_of
-from tokenmill.executors.site_flags import Flags, exported, header_line, setup_lines, with_site
-from tokenmill.executors.slurm import NAME_PREFIX, SlurmExecutor, escaped
+from tokenmill.executors.slurm import SlurmExecutor
 from tokenmill.executors.slurm_client import cancel_jobs, submit, warn_once
+from tokenmill.executors.slurm_script import (
+    NAME_PREFIX,
+    Flags,
+    escaped,
+    exported,
+    header_line,
+    setup_lines,
+    with_site,
+)
 
 KINDS = ("process", "job", "gate")
 NOTICE_SECONDS = 120
@@ -35,7 +43,6 @@ class Controller:
     """A driver that runs as a job."""
 
     run_url: str
-    """Folder of the run."""
     kind: str
     """job or gate."""
     token: str
@@ -53,13 +60,7 @@ class Controller:
 
 
 def controller_script(controller: Controller, executor: SlurmExecutor, after: Sequence[str]) -> str:
-    """The batch script.
-
-    Args:
-        controller: what to start.
-        executor: its site says where.
-        after: ids of jobs that must have ended, well or not.
-    """
+    """Batch script of a controller that starts once the job ids ``after`` have ended, in any state."""
     site = executor.fitted_site
     flags: Flags = {
         "job-name": controller.name,
@@ -76,7 +77,7 @@ def controller_script(controller: Controller, executor: SlurmExecutor, after: Se
         "account": site.account,
         "qos": site.qos,
         "dependency": f"afterany:{':'.join(after)}" if after else "",
-        "requeue": True,  # a node that fails takes its driver with it: SLURM starts that again
+        "requeue": True,  # restart the driver if its node fails
     }
     header = [header_line(*flag) for flag in with_site(flags, site, has_gpus=False).items()]
     words = [site.python or sys.executable, "-u", "-m", "tokenmill.cli", "drive", controller.run_url]
@@ -85,13 +86,7 @@ def controller_script(controller: Controller, executor: SlurmExecutor, after: Se
 
 
 def start_controller(run_url: str, kind: str, executor: SlurmExecutor, after: Sequence[str] = ()) -> str:
-    """Submit a controller; returns its job id.
-
-    Args:
-        run_url: folder of the run, which exists.
-        kind: job or gate.
-        executor: where to.
-        after: ids of jobs that must have ended first.
+    """Submit a controller for an existing run, to start after the job ids ``after``; returns its job id.
 
     Raises:
         ConfigError: the folder is out of reach of compute nodes.
@@ -117,10 +112,10 @@ def start_controller(run_url: str, kind: str, executor: SlurmExecutor, after: Se
 
 
 def check_kind(kind: str, executor: Executor) -> None:
-    """Refuse a kind of controller that is not there.
+    """Validate ``--controller``.
 
     Raises:
-        ConfigError: it is unknown, or not one for this executor.
+        ConfigError: the kind is unknown, or the executor does not support it.
     """
     if kind not in KINDS:
         raise unknown("controller", kind, KINDS, "--controller")

@@ -1,17 +1,18 @@
-"""Which driver decides: one at a time, each with a number that grows.
+"""The driver lock: one driver per run at a time, fenced by an increasing epoch.
 
-    drivers/000003.json   the claim of the third driver of a run: whoever publishes it first has it
-    driver.json           the driver that works now, rewritten while it lives
+    drivers/000003.json   the claim of epoch 3: the first driver to publish it holds the lock
+    driver.json           heartbeat of the current driver
 
-A driver that was thought dead and wakes up finds a higher number and decides nothing any more. What it had
-submitted is harmless: commits decide.
+A driver that was presumed dead and wakes up finds a higher epoch and stops. Its submissions are harmless,
+because only the first commit of a shard counts.
 """
 
+import itertools
 import os
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
@@ -21,33 +22,29 @@ from tokenmill.errors import IdentityError, TokenmillError
 from tokenmill.executors.leases import machine_id, start_time
 from tokenmill.executors.run_state import driver_of
 
-BEAT_SECONDS = 5.0
+HEARTBEAT_SECONDS = 5.0
 SILENCE_SECONDS = 30.0
-"""A driver on another machine that was silent for so long is taken to be dead."""
+"""Time without a heartbeat after which a driver on another machine is presumed dead."""
 
 
 @dataclass(frozen=True)
-class Reign:
-    """A driver's claim to decide."""
+class DriverLock:
+    """A driver's lock on a run."""
 
     run_url: str = ""
-    """Folder of the run; empty: nobody else can claim it."""
+    """Folder of the run; empty: no locking."""
     epoch: int = 0
     """Number of the claim."""
 
     def check(self) -> None:
-        """Refuse to decide after another driver has taken over.
-
-        Raises:
-            IdentityError: one has.
-        """
+        """Raise ``IdentityError`` if another driver has taken over."""
         if self.run_url and (newest := newest_epoch(self.run_url)) != self.epoch:
             raise IdentityError(
                 "another driver has taken over this run",
                 where=self.run_url,
                 expected=f"driver {self.epoch}",
                 got=f"driver {newest}",
-                fix="nothing is lost: the other one goes on; tokenmill status shows it",
+                fix="nothing is lost: the other one continues; tokenmill status shows it",
             )
 
 
@@ -58,66 +55,59 @@ def newest_epoch(run_url: str) -> int:
 
 
 @contextmanager
-def reign_over(run_url: str) -> Iterator[Reign]:
-    """Be the one driver of a run while this lasts.
+def lock_run(run_url: str) -> Iterator[DriverLock]:
+    """Hold the driver lock of a run.
 
-    A driver on another machine whose sign of life stands still is waited for and then replaced.
+    A driver on another machine is replaced once its heartbeat has expired.
 
     Raises:
         IdentityError: a living driver works on the run, or another one claimed it at the same moment.
     """
-    _wait_for_silence(run_url)
-    reign = Reign(run_url, newest_epoch(run_url) + 1)
-    mine = {
-        "epoch": reign.epoch,
+    _wait_for_expiry(run_url)
+    lock = DriverLock(run_url, newest_epoch(run_url) + 1)
+    owner = {
+        "epoch": lock.epoch,
         "host": socket.gethostname(),
         "pid": os.getpid(),
         "started": start_time(os.getpid()),
         "machine": machine_id(),
     }
-    claim = storage.join(run_url, "drivers", f"{reign.epoch:06d}.json")
-    if not storage.publish_once(claim, storage.dump_json(mine)):
-        raise _refusal(run_url, dict(storage.read_json(claim)))
+    claim = storage.join(run_url, "drivers", f"{lock.epoch:06d}.json")
+    if not storage.publish_once(claim, storage.dump_json(owner)):
+        raise _locked_error(run_url, dict(storage.read_json(claim)))
     url = storage.join(run_url, "driver.json")
-    over = threading.Event()
-    number = 0
+    released = threading.Event()
+    numbers = itertools.count(1)
 
-    def show_life() -> None:
-        nonlocal number
-        number += 1
-        storage.write_atomic(url, storage.dump_json(mine | {"number": number}), durable=False)
+    def write_heartbeat() -> None:
+        storage.write_atomic(url, storage.dump_json(owner | {"number": next(numbers)}), durable=False)
 
-    show_life()
-    thread = threading.Thread(target=_beat, args=(over, reign, show_life), name="reign", daemon=True)
+    def keep_alive() -> None:
+        while not released.wait(HEARTBEAT_SECONDS):
+            with suppress(TokenmillError, OSError):
+                lock.check()
+                write_heartbeat()
+
+    write_heartbeat()
+    thread = threading.Thread(target=keep_alive, name="driver-lock", daemon=True)
     thread.start()
     try:
-        yield reign
+        yield lock
     finally:
-        over.set()
-        thread.join(BEAT_SECONDS)
-        if newest_epoch(run_url) == reign.epoch:
+        released.set()
+        thread.join(HEARTBEAT_SECONDS)
+        if newest_epoch(run_url) == lock.epoch:
             storage.remove(url)
 
 
-def _beat(over: threading.Event, reign: Reign, show_life: Callable[[], None]) -> None:
-    while not over.wait(BEAT_SECONDS):
-        with suppress(TokenmillError, OSError):
-            reign.check()
-            show_life()
-
-
-def _wait_for_silence(run_url: str) -> None:
-    """Return once no driver shows life.
-
-    Raises:
-        IdentityError: one does.
-    """
+def _wait_for_expiry(run_url: str) -> None:
+    """Wait until the previous driver's heartbeat expires; raises ``IdentityError`` if it is alive."""
     other = driver_of(run_url)
     if other is None:
         return
     if other.get("machine") == machine_id():
         if other["pid"] != os.getpid():
-            raise _refusal(run_url, other)
+            raise _locked_error(run_url, other)
         return
     deadline = time.monotonic() + SILENCE_SECONDS
     while time.monotonic() < deadline:
@@ -126,10 +116,10 @@ def _wait_for_silence(run_url: str) -> None:
         if now is None:
             return
         if now.get("number") != other.get("number"):
-            raise _refusal(run_url, now)
+            raise _locked_error(run_url, now)
 
 
-def _refusal(run_url: str, other: dict[str, Any]) -> IdentityError:
+def _locked_error(run_url: str, other: dict[str, Any]) -> IdentityError:
     return IdentityError(
         "another driver works on this run",
         where=run_url,

@@ -1,13 +1,14 @@
 """A recipe laid out in a run folder: every job gets its identity, its folder and its sources."""
 
+import hashlib
 import time
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 
 import tokenmill
-from tokenmill import storage
+from tokenmill import moved, storage
 from tokenmill.errors import ConfigError, IdentityError
-from tokenmill.executors.job import Job, Recipe, identity_of
+from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import read_run
 from tokenmill.executors.sources import Source
@@ -15,7 +16,7 @@ from tokenmill.executors.sources import Source
 _FORMAT = 1
 _RUN_STORES = ("s3", "s3a", "gs", "gcs", "memory")
 _OWN = ("driver.json", "drivers", "jobs", "torchrun")
-"""What a driver, or a rank of torchrun, writes before run.json: it may have died in between."""
+"""Names that a driver or a torchrun rank creates before run.json; it may have died in between."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -23,13 +24,10 @@ class Node:
     """A job of a run and its folder."""
 
     job: Job
-    """The job."""
     identity: str
-    """Digest of what fixes its output."""
+    """Digest of everything that determines its output."""
     folder: JobFolder
-    """Its folder."""
     sources: Mapping[str, Source]
-    """Where its inputs come from."""
     parents: tuple[str, ...]
     """Jobs it waits for."""
 
@@ -46,7 +44,7 @@ def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
                 sources[name] = Source(folder=nodes[parent].folder.url, port=port)
                 identities[name] = f"{nodes[parent].identity}.{port}"
             else:
-                # without a source: an optional input that was not given; the job does without
+                # an optional input that was not given has no source
                 sources |= {name: source} if (source := source_of(recipe, reference)) else {}
                 identities[name] = "\n".join(_identities(recipe, reference))
         identity = identity_of(job, identities)
@@ -59,14 +57,14 @@ def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
 
 def source_of(recipe: Recipe, name: str) -> Source | None:
     """Source of a recipe input; None if the input was not given."""
-    given = recipe.inputs[name]
-    results = list(dict.fromkeys(recipe.results[path] for path in given if path in recipe.results))
-    paths = tuple(storage.absolute(path) for path in given if path not in recipe.results)
-    beside = Source(paths=paths) if paths else None
+    values = recipe.inputs[name]
+    results = list(dict.fromkeys(recipe.results[path] for path in values if path in recipe.results))
+    paths = tuple(storage.absolute(path) for path in values if path not in recipe.results)
+    path_source = Source(paths=paths) if paths else None
     if not results:
-        return beside
+        return path_source
     parts = [Source(folder=result.folder, port=result.port) for result in results]
-    return Source(parts=(*parts, *([beside] if beside else [])))
+    return Source(parts=(*parts, *([path_source] if path_source else [])))
 
 
 def _identities(recipe: Recipe, name: str) -> list[str]:
@@ -76,6 +74,26 @@ def _identities(recipe: Recipe, name: str) -> list[str]:
         f"{results[path].identity}.{results[path].port}" if path in results else storage.absolute(path)
         for path in recipe.inputs[name]
     ]
+
+
+def identity_of(job: Job, input_identities: Mapping[str, str]) -> str:
+    """Hexadecimal digest of everything that determines a job's output.
+
+    Args:
+        job: the job.
+        input_identities: for every input name the identity of the producing job and port, or the
+            absolute URL of a recipe input.
+    """
+    ranks = job.resources.tasks if job.layout == "gang" else 0  # a gang's size changes rounding
+    value = {
+        "entry": moved.first_name(job.entry),
+        "config": job.config,
+        "inputs": dict(input_identities),
+        "layout": job.layout,
+        "ranks": ranks,
+        "sharding": vars(job.sharding),
+    }
+    return hashlib.sha256(storage.dump_json(value)).hexdigest()
 
 
 def refuse_foreign(recipe: Recipe, run_url: str) -> None:

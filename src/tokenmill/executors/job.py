@@ -1,7 +1,7 @@
-"""What a job is, and what a job's entry gets to see.
+"""Recipes, jobs, and the ``Task`` that a job's entry receives.
 
-A job is a frozen value. Its *identity* (entry, config, inputs, sharding) fixes where its output lies; its
-*placement* (tasks, time, memory, partition) never does. Every entry of every hall has one shape::
+A job is a frozen value. Its *identity* (entry, config, inputs, sharding) determines its output folder; its
+*placement* (tasks, time, memory, partition) never does. Every entry has the same signature::
 
     def run(config: Config, task: Task) -> None
 
@@ -11,7 +11,6 @@ where ``Config`` is a frozen dataclass. The worker calls it once per shard attem
 
 import contextlib
 import difflib
-import hashlib
 import logging
 import re
 import resource
@@ -19,7 +18,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from tokenmill import moved, storage
+from tokenmill import storage
 from tokenmill.errors import ConfigError
 from tokenmill.executors.pace import Pace
 from tokenmill.executors.world import World
@@ -30,34 +29,29 @@ Layout = Literal["array", "gang"]
 
 def cpu_seconds() -> float:
     """CPU time of this process and of its children that have ended."""
-    found = map(resource.getrusage, (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
-    return sum(used.ru_utime + used.ru_stime for used in found)
+    usages = map(resource.getrusage, (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
+    return sum(used.ru_utime + used.ru_stime for used in usages)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Sharding:
-    """How inputs become shards. Part of the identity: it fixes the files of the output."""
+    """Division of inputs into shards. Part of the identity: it determines the output files."""
 
     mode: Literal["pieces", "whole", "count"] = "pieces"
     """pieces: cut one input by bytes; whole: one shard with everything; count: N shards with everything."""
     over: str = ""
     """Name of the input that is cut (mode pieces); the first input if empty. Other inputs come whole."""
     target_bytes: int = 64_000_000
-    """Wanted stored bytes of a shard (mode pieces)."""
+    """Target size of a shard in stored bytes (mode pieces)."""
     count: int = 1
     """Number of shards (mode count)."""
     split_files: bool = True
-    """Cut files larger than target_bytes on record borders (mode pieces)."""
+    """Cut files larger than target_bytes at record boundaries (mode pieces)."""
     each: str = ""
-    """Name of an input whose folders are taken one by one, checkpoints for example: every shard that there
-    would be without it is made for each of them, and gets the files of this one folder."""
+    """Name of an input that is processed folder by folder, checkpoints for example: all shards are repeated
+    for each folder, and get only that folder's files."""
 
     def __post_init__(self) -> None:
-        """Refuse what makes no shards, or endlessly many.
-
-        Raises:
-            ConfigError: ``target_bytes`` or ``count`` is not positive.
-        """
         for name, number in (("target_bytes", self.target_bytes), ("count", self.count)):
             if number < 1:
                 raise ConfigError(
@@ -74,8 +68,8 @@ class Sharding:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Part:
-    """Ranks of a gang that ask for something else than the others; a component of a heterogeneous job."""
+class GangPart:
+    """Ranks of a gang with their own resources; a component of a heterogeneous job."""
 
     ranks: int
     """Number of ranks."""
@@ -91,7 +85,7 @@ class Part:
 
 @dataclass(frozen=True, kw_only=True)
 class Resources:
-    """What a task asks of a site. Part of the placement."""
+    """Resources and retry limits of a job's tasks. Part of the placement."""
 
     tasks: int = 0
     """Number of tasks (array) or ranks (gang); 0: as many as there are shards, at most the site's limit."""
@@ -104,33 +98,28 @@ class Resources:
     time_seconds: int = 3600
     """Time limit of a submission in seconds."""
     max_shards: int = 0
-    """Shards that a task takes before it ends, so that what leaks ends with it; 0: until none is left."""
+    """Shards after which a task exits, to contain memory leaks; 0: no limit."""
     max_attempts: int = 2
     """Attempts at a shard that may end in an error before it is quarantined."""
     max_lost: int = 8
     """Attempts at a shard that may end with their task (preempted, killed, lost) before it is quarantined."""
     max_memory_bytes: int = 0
-    """Most memory per task that a shard may get after running out of it; 0: four times ``memory_bytes``."""
+    """Cap on the memory per task after out-of-memory failures; 0: four times ``memory_bytes``."""
     max_time_seconds: int = 0
-    """Longest time limit that a shard may get after exceeding it; 0: four times ``time_seconds``."""
+    """Cap on the time limit after timeouts; 0: four times ``time_seconds``."""
     lease_seconds: float = 60.0
-    """A task that showed no life for so long loses its shards to others."""
+    """Seconds without a heartbeat after which a task loses its shards to others."""
     segments: int = 1
-    """Submissions of a gang that queue one behind the other: the next waits in line while one runs."""
-    parts: tuple[Part, ...] = ()
-    """Groups of a gang's ranks that ask for different things, numbered through; empty: all are alike."""
+    """Number of chained submissions of a gang: the next is queued while one runs."""
+    parts: tuple[GangPart, ...] = ()
+    """Groups of consecutive ranks of a gang with different resources; empty: all ranks are alike."""
     hang_seconds: float = 0.0
     """End an attempt of a gang that shows no progress (a step of a training, ``Task.tell``, an output) for so
     long; 0: never."""
 
     def __post_init__(self) -> None:
-        """Refuse parts that do not add up.
-
-        Raises:
-            ConfigError: their ranks are not the gang's, or a number is too small.
-        """
         # records hold plain values
-        parts = tuple(Part(**part) if isinstance(part, Mapping) else part for part in self.parts)
+        parts = tuple(GangPart(**part) if isinstance(part, Mapping) else part for part in self.parts)
         object.__setattr__(self, "parts", parts)
         ranks = [part.ranks for part in parts]
         if parts and (sum(ranks) != self.tasks or min(ranks) < 1):
@@ -156,7 +145,7 @@ class Resources:
         return sum(part.ranks * part.gpus for part in self.parts) / self.tasks if self.parts else self.gpus
 
     def tasks_for(self, num_shards: int) -> int:
-        """Tasks of an array that so many shards give work to.
+        """Number of array tasks for this many shards.
 
         >>> Resources(tasks=8).tasks_for(100), Resources(max_shards=30).tasks_for(100)
         (8, 4)
@@ -169,27 +158,19 @@ class Resources:
 class Tolerance:
     """Share of the input that may be missing before a shard fails.
 
-    No part of the identity, since no output depends on it: a job whose shards failed goes on with another
-    tolerance where it stopped.
+    Not part of the identity, since no output depends on it: a job whose shards failed can be resumed with
+    another tolerance.
     """
 
     broken_share: float = 0.01
     """Share of a shard's records, and of its bytes, that may be unreadable."""
     lost_files: bool = False
-    """Whether files may give nothing at all, or end too early."""
+    """Whether files may be entirely unreadable or truncated."""
 
     def __post_init__(self) -> None:
-        """Refuse what is no share.
-
-        Raises:
-            ConfigError: it is below 0 or above 1.
-        """
         if not 0 <= self.broken_share <= 1:
             raise ConfigError(
-                "not a share",
-                where="tolerance.broken_share",
-                expected="0 … 1",
-                got=str(self.broken_share),
+                "not a share", where="tolerance.broken_share", expected="0 … 1", got=str(self.broken_share)
             )
 
 
@@ -210,20 +191,15 @@ class Job:
     layout: Layout = "array"
     """array: independent tasks; gang: ranks that start together and share one shard."""
     sharding: Sharding = Sharding()
-    """How inputs become shards."""
+    """Division of inputs into shards."""
     resources: Resources = Resources()
-    """What a task asks of a site."""
+    """Resources and retry limits of the tasks."""
     tolerance: Tolerance = Tolerance()
     """Loss of input that does not fail a shard."""
 
     def __post_init__(self) -> None:
-        """Refuse what only a gang can have.
-
-        Raises:
-            ConfigError: an array has parts or segments.
-        """
-        for name, given in (("parts", self.resources.parts), ("segments", self.resources.segments > 1)):
-            if given and self.layout != "gang":
+        for name, is_set in (("parts", self.resources.parts), ("segments", self.resources.segments > 1)):
+            if is_set and self.layout != "gang":
                 raise ConfigError(
                     f"only a gang has {name}",
                     where=f"job {self.name}, resources",
@@ -236,16 +212,13 @@ class Result:
     """Output port of a complete job of another run."""
 
     folder: str
-    """The job's folder."""
     identity: str
-    """The job's identity."""
     port: str
-    """Output port."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Recipe:
-    """A graph of jobs and the names of its inputs."""
+    """A graph of jobs and its inputs; bad, duplicate or unknown names and cycles raise ``ConfigError``."""
 
     name: str
     """Name of the recipe."""
@@ -254,16 +227,11 @@ class Recipe:
     jobs: tuple[Job, ...]
     """Jobs in any order."""
     secrets: Mapping[str, str] = field(default_factory=dict)
-    """Variable of the workers -> file of mode 0600 that holds its value; no part of any identity."""
+    """Environment variable -> file of mode 0600 that holds its value; not part of any identity."""
     results: Mapping[str, Result] = field(default_factory=dict)
     """``RUN:job.port`` among the inputs -> the result that it named when the recipe was loaded."""
 
     def __post_init__(self) -> None:
-        """Refuse a graph that cannot run.
-
-        Raises:
-            ConfigError: duplicate job, bad name, unknown reference or dependency cycle.
-        """
         names = [job.name for job in self.jobs]
         for name in names:
             if not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):
@@ -288,18 +256,18 @@ class Recipe:
             ConfigError: an input or ``after`` names neither a job nor a recipe input.
         """
         names = [other.name for other in self.jobs]
-        found: dict[str, None] = {}
+        parents: dict[str, None] = {}
         for key, reference in job.inputs.items():
             source = reference.partition(".")[0]
             if source in names:
-                found[source] = None
+                parents[source] = None
             elif reference not in self.inputs:
                 raise _unknown(f"job {job.name}, input {key}", reference, [*names, *self.inputs])
         for name in job.after:
             if name not in names:
                 raise _unknown(f"job {job.name}, after", name, names)
-            found[name] = None
-        return tuple(found)
+            parents[name] = None
+        return tuple(parents)
 
     def in_order(self) -> tuple[Job, ...]:
         """Jobs with parents before children; otherwise in the order of the recipe.
@@ -332,37 +300,15 @@ def _unknown(where: str, name: str, known: Sequence[str]) -> ConfigError:
     return ConfigError("unknown name", where=where, got=repr(name), fix=hint)
 
 
-def identity_of(job: Job, input_identities: Mapping[str, str]) -> str:
-    """Hexadecimal digest of what fixes a job's output.
-
-    Args:
-        job: the job.
-        input_identities: for every input name the identity of the producing job and port, or the
-            absolute URL of a recipe input.
-    """
-    ranks = job.resources.tasks if job.layout == "gang" else 0  # a gang's size changes rounding
-    sharding = dict(vars(job.sharding).items())
-    value = {
-        "entry": moved.first_name(job.entry),
-        "config": job.config,
-        "inputs": dict(input_identities),
-        "layout": job.layout,
-        "ranks": ranks,
-        "sharding": sharding,
-    }
-    return hashlib.sha256(storage.dump_json(value)).hexdigest()
-
-
 @dataclass(frozen=True, kw_only=True)
 class Piece:
     """A file, or the records of it that begin in a byte range."""
 
     url: str
-    """Where the file lies."""
     name: str
     """Logical name: stable over attempts, executors and machines; unique within the input."""
     file_index: int
-    """Place of the file in its input, in order of logical names."""
+    """Index of the file in its input, in order of logical names."""
     start: int
     """First byte."""
     end: int
@@ -386,9 +332,7 @@ class Task:
     """One attempt at one shard, as the entry sees it."""
 
     job: Job
-    """The job."""
     shard: Shard
-    """The shard to work on."""
     num_shards: int
     """Number of shards of the job."""
     attempt: str
@@ -408,7 +352,7 @@ class Task:
     log: logging.Logger = field(default_factory=lambda: logging.getLogger("tokenmill.task"))
     """Writes into the attempt's log file."""
     stop_requested: Callable[[], bool] = lambda: False
-    """True once the scheduler has announced the end: save progress and raise ``TaskStopped``."""
+    """True once the task was asked to stop: save progress and raise ``TaskStopped``."""
     redact: Callable[[str], str] = str
     """Hides the secrets of the run in a text."""
     cpu_start: float = field(default_factory=cpu_seconds)
@@ -418,11 +362,11 @@ class Task:
     outputs: list[dict[str, Any]] = field(default_factory=list)
     """Finished outputs; filled by ``output`` and ``adopt``."""
     findings: dict[str, Any] = field(default_factory=dict)
-    """What was measured at the start; goes into the attempt's record."""
+    """Measurements to add to the attempt's record."""
     signs: int = 0
-    """Signs of progress so far, for ``Resources.hang_seconds``."""
+    """Count of progress events, for ``Resources.hang_seconds``."""
     pace: Pace = field(default_factory=Pace)
-    """How long pieces of work take; what takes far longer than those before it may hang."""
+    """Durations of activities, for hang detection."""
 
     @property
     def shard_name(self) -> str:
@@ -469,12 +413,7 @@ class Task:
         )
 
     def tell(self, text: str, *, left_seconds: float | None = None) -> None:
-        """Report the progress of this attempt to people, in one line; in a gang only rank 0 does.
-
-        Args:
-            text: the line.
-            left_seconds: estimated time until the shard is done; None if unknown.
-        """
+        """Report one line of progress and the estimated time left; in a gang only rank 0's is shown."""
         self.signs += 1
         if self.rank == 0:
             value = {"shard": self.shard.index, "text": self.redact(text), "left_seconds": left_seconds}
@@ -482,11 +421,11 @@ class Task:
 
     @contextlib.contextmanager
     def doing(self, kind: str, name: str) -> Iterator[None]:
-        """Say what this rank does now; the end is a sign of progress.
+        """Time an activity; its end counts as progress.
 
         Args:
-            kind: the like of it takes about as long; the watch over a gang compares (``pace.expect``).
-            name: for people.
+            kind: groups activities of similar duration, which the hang watchdog compares (``pace.expect``).
+            name: for messages.
         """
         with self.pace.doing(kind, name):
             yield
@@ -494,15 +433,15 @@ class Task:
 
     @property
     def exchange_url(self) -> str:
-        """Folder of what the ranks of this attempt tell each other."""
+        """Folder through which the ranks of this attempt exchange values."""
         return storage.join(self.job_url, "exchange", self.attempt)
 
     def publish(self, key: str, value: Mapping[str, Any]) -> bool:
-        """Tell the other ranks of this attempt a small value; False if the key was published before."""
+        """Share a small value with the other ranks; False if the key was published before."""
         return storage.publish_once(self._exchange_url(key), storage.dump_json(dict(value)))
 
     def published(self, key: str) -> dict[str, Any] | None:
-        """What a rank of this attempt has published under a key; None if nothing yet."""
+        """Value that a rank of this attempt has published under a key; None if there is none yet."""
         url = self._exchange_url(key)
         return dict(storage.read_json(url)) if storage.exists(url) else None
 
@@ -510,7 +449,7 @@ class Task:
         return storage.join(self.exchange_url, f"{key}.json")
 
 
-class TaskStopped(Exception):  # noqa: N818 - not an error: progress is saved and the shard goes on later
+class TaskStopped(Exception):  # noqa: N818 - not an error: progress is saved and the shard resumes later
     """Raised by an entry that has saved its progress because ``stop_requested`` was true."""
 
 

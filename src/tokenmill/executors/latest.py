@@ -25,12 +25,12 @@ _log = logging.getLogger("tokenmill.driver")
 def pinned(url: str) -> str:
     """Resolve the link in a path or glob below ``latest/JOB/PORT``; others stay as they are.
 
-    Otherwise a job that has read half of its input could go on with the output of another config.
+    Otherwise a job that has read half of its input could continue with the output of another config.
     """
-    found = _BELOW_PORT.fullmatch(url)
-    if found is None or not storage.is_local(url) or not os.path.islink(found[1]):
+    match = _BELOW_PORT.fullmatch(url)
+    if match is None or not storage.is_local(url) or not os.path.islink(match[1]):
         return url
-    return os.path.realpath(found[1]) + found[2]
+    return os.path.realpath(match[1]) + match[2]
 
 
 def refresh_latest(run_url: str) -> set[str]:
@@ -40,12 +40,12 @@ def refresh_latest(run_url: str) -> set[str]:
     current = _current_folders(run_url)
     complete = {name for name, url in current.items() if storage.exists(storage.join(url, "manifest.json"))}
     latest = os.path.join(storage.local_path(run_url), "latest")
-    with _tolerated(latest):
+    with _log_os_errors(latest):
         for name in os.listdir(latest) if os.path.exists(latest) else ():
             if name not in complete:  # or hidden: left by a process that died
                 shutil.rmtree(os.path.join(latest, name))
     for name in complete:
-        if _shown(os.path.join(latest, name)) != current[name].rpartition("/")[2]:
+        if _linked_folder(os.path.join(latest, name)) != current[name].rpartition("/")[2]:
             show_latest(current[name])
     return complete
 
@@ -64,7 +64,7 @@ def show_latest(job_url: str) -> None:
     for output in storage.read_json(storage.join(job_url, "manifest.json"))["outputs"]:
         port, _, rest = output["name"].partition("/")
         ports.setdefault(port, []).append((rest, output["path"]))
-    with _tolerated(latest):
+    with _log_os_errors(latest):
         os.makedirs(new)
         try:
             for port, outputs in ports.items():
@@ -82,8 +82,8 @@ def hide_latest(job_url: str) -> None:
     run_url, _, job_folder = job_url.removesuffix("/").rpartition("/jobs/")
     if run_url and storage.is_local(job_url):
         folder = os.path.join(storage.local_path(run_url), "latest", job_folder.rpartition("-")[0])
-        if _shown(folder) == job_folder:
-            with _tolerated(folder):
+        if _linked_folder(folder) == job_folder:
+            with _log_os_errors(folder):
                 shutil.rmtree(folder)
 
 
@@ -95,7 +95,7 @@ def _current_folders(run_url: str) -> dict[str, str]:
     return {row["name"]: storage.join(run_url, row["folder"]) for row in storage.read_json(url)["jobs"]}
 
 
-def _shown(folder: str) -> str:
+def _linked_folder(folder: str) -> str:
     """Name of the job folder to which the links lead; empty if there are none."""
     path = os.path.join(folder, _MARK)
     return storage.read_text(path) if os.path.exists(path) else ""
@@ -105,7 +105,7 @@ def _links(folder: str) -> dict[str, str]:
     """Port -> target of its link; empty for a folder of links, which depends on the job folder alone."""
     names = os.listdir(folder) if os.path.exists(folder) else []
     paths = {name: os.path.join(folder, name) for name in names}
-    return {_MARK: _shown(folder)} | {
+    return {_MARK: _linked_folder(folder)} | {
         name: os.readlink(path) if os.path.islink(path) else ""
         for name, path in paths.items()
         if name != _MARK
@@ -143,8 +143,8 @@ def _folder_of(job_path: str, outputs: Sequence[tuple[str, str]]) -> str:
     folder = folders.pop()
     if folders or not folder:
         return ""
-    found = set(_files_below(os.path.join(job_path, folder), folder))
-    return folder if found == {path for _, path in outputs} else ""
+    present = set(_files_below(os.path.join(job_path, folder), folder))
+    return folder if present == {path for _, path in outputs} else ""
 
 
 def _root_of(rest: str, path: str) -> str:
@@ -165,12 +165,12 @@ def _root_of(rest: str, path: str) -> str:
 def _files_below(path: str, name: str) -> Iterator[str]:
     """Paths of files below a folder, which is called ``name`` in them; without the hidden ones of writers."""
     for folder, _, files in os.walk(path):
-        place = name + folder.removeprefix(path)
-        yield from (f"{place}/{file}" for file in files if not file.startswith("."))
+        prefix = name + folder.removeprefix(path)
+        yield from (f"{prefix}/{file}" for file in files if not file.startswith("."))
 
 
 @contextlib.contextmanager
-def _tolerated(path: str) -> Iterator[None]:
+def _log_os_errors(path: str) -> Iterator[None]:
     """Log errors of the file system: a run must not fail because it cannot make links."""
     try:
         yield

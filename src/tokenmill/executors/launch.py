@@ -1,7 +1,7 @@
 """Launches and the interface of executors.
 
-A launch is one decision to work on a job: some tasks, started now or queued. Its token names everything that
-belongs to it, at the scheduler too, because scheduler ids are used again.
+A launch is a set of tasks for one job, started or queued together. Its token names everything that belongs
+to it, at the scheduler too, because scheduler ids are reused.
 """
 
 import os
@@ -16,26 +16,25 @@ from tokenmill.executors.ledger import JobFolder
 
 @dataclass(frozen=True, kw_only=True)
 class Launch:
-    """One decision to work on a job."""
+    """A set of tasks for one job."""
 
     token: str
     """Unique name: eight hexadecimal digits."""
     folder: JobFolder
-    """The job's folder."""
     num_tasks: int
     """Tasks (array) or ranks (gang)."""
     after: tuple["Launch", ...] = ()
     """Launches of parents that must succeed first; only for executors that queue."""
     resources: Resources | None = None
-    """What a task gets; None: what the job asks for. More, after attempts that ran out of it."""
+    """Resources that override the job's, for example after attempts ran out of memory."""
     exclude: tuple[str, ...] = ()
     """Nodes to avoid."""
     epoch: int = 0
-    """Which driver decided it."""
+    """Epoch of the driver that made the launch."""
 
     @property
     def asked(self) -> Resources:
-        """What a task of this launch gets."""
+        """Resources requested for a task of this launch."""
         return self.resources or self.folder.job.resources
 
     @property
@@ -45,16 +44,16 @@ class Launch:
 
 
 class Executor(Protocol):
-    """Starts tasks and says which may still run; knows nothing of shards."""
+    """Starts tasks and reports which may still run; knows nothing of shards."""
 
     name: str
-    """As the user names it."""
+    """Value of ``--executor``."""
     queues: bool
     """True if it can hold a job until the job's parents have ended."""
     poll_seconds: float
-    """Seconds between two looks."""
+    """Seconds between polls."""
     settle_seconds: float
-    """A launch counts as ended once out of sight for so long: its last records may be on the way."""
+    """Time out of the queue after which a launch has ended: its last records may be delayed."""
 
     def num_tasks(self, wanted: int) -> int:
         """Tasks that one launch may have, given how many are wanted."""
@@ -72,19 +71,54 @@ class Executor(Protocol):
         """Numbers of its tasks that wait or run; None if they are not known one by one."""
 
     def ends(self, launch: Launch) -> Mapping[str, str]:
-        """Classes of failures (see ``tokenmill.executors.failures``) by the scheduler's name of the task.
-
-        A hint: what is not known is left out.
-        """
+        """Scheduler id of a task -> failure class (see ``failures``), where known."""
 
     def nudge(self, launches: Sequence[Launch]) -> None:
-        """Tell tasks of a job that is complete to look up: what they work on is done by others."""
+        """Prompt the tasks of a complete job to check whether their shards are done."""
 
     def cancel(self, launches: Sequence[Launch]) -> None:
         """End the tasks of launches."""
 
     def preview(self, launch: Launch) -> list[str]:
-        """What ``launch`` would submit: scripts, or a line for people."""
+        """Scripts that ``launch`` would submit, or a one-line description."""
+
+
+class BlockingExecutor:
+    """Base of executors whose ``launch`` runs one task in the driver's process and returns at its end."""
+
+    queues = False
+    poll_seconds = 0.1
+    settle_seconds = 0.0
+
+    def num_tasks(self, wanted: int) -> int:
+        """At most one."""
+        return min(wanted, 1)
+
+    def free_slots(self) -> int:
+        """Always one."""
+        return 1
+
+    def live(self, launches: Sequence[Launch]) -> set[str]:
+        """Always empty."""
+        return set()
+
+    def tasks_left(self, launch: Launch) -> set[int]:
+        """Always empty."""
+        return set()
+
+    def ends(self, launch: Launch) -> dict[str, str]:
+        """Always empty: a task that dies takes the driver with it."""
+        return {}
+
+    def nudge(self, launches: Sequence[Launch]) -> None:
+        """Do nothing."""
+
+    def cancel(self, launches: Sequence[Launch]) -> None:
+        """Do nothing."""
+
+    def preview(self, launch: Launch) -> list[str]:
+        """Always empty: no script is needed."""
+        return []
 
 
 class Obstacle(NamedTuple):
@@ -99,10 +133,10 @@ class Scheduler(Protocol):
     """Further methods of an executor whose cluster has rules of its own."""
 
     def bounded(self, resources: Resources) -> Resources:
-        """The resources, with no more growth after a failure than the cluster grants."""
+        """The resources, with their growth after failures capped at the cluster's limits."""
 
     def obstacle(self, launch: Launch) -> Obstacle | None:
-        """That of a launch, as of the last call of ``live``."""
+        """Obstacle of a launch, as of the last call of ``live``."""
 
 
 def new_token() -> str:
@@ -111,7 +145,7 @@ def new_token() -> str:
 
 
 def record_intent(launch: Launch, executor: str) -> None:
-    """Write down what is about to be started, before it is."""
+    """Record a launch before it starts."""
     value: dict[str, Any] = {
         "launch": launch.token,
         "number": len(launch.folder.launch_order()),

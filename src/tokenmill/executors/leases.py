@@ -1,11 +1,11 @@
-"""Which task works on which shard of a launch, and when another may take a shard over.
+"""Leases and heartbeats: which task works on which shard, and when another may take it over.
 
     leases/<launch>/00007.json      task 3 took shard 7
-    leases/<launch>/00007.1.json    task 3 fell silent, or its shard is a straggler: task 9 works on it too
-    heartbeats/<launch>/3.json      rewritten while task 3 lives: a number that grows, its shard, its memory
+    leases/<launch>/00007.1.json    task 3 seems dead, or its shard is a straggler: task 9 works on it too
+    heartbeats/<launch>/3.json      rewritten while task 3 lives: a counter, its shard, its memory
 
-A lease is advice: two tasks may work on one shard, and the first commit wins. So a lease may be wrong, and
-only costs time. No two clocks are compared: a task is silent once its number has stood still for
+Leases are advisory: two tasks may work on one shard, and the first commit wins, so a wrong lease only costs
+time. Clocks are never compared: a task is *silent* once its heartbeat counter has not changed for
 ``lease_seconds`` of the observer's own monotonic clock, or its process is gone from the observer's machine.
 """
 
@@ -23,27 +23,27 @@ from typing import Any
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.ledger import JobFolder
 
-BEATS_PER_LEASE = 6
-_MOST_ASKED = 64
-"""Tasks of a launch whose signs of life a driver reads at a look; if all of them are silent, it reads all."""
+HEARTBEATS_PER_LEASE = 6
+_MAX_SAMPLED = 64
+"""Heartbeats that a driver samples per poll; if all of them are silent, it reads the rest."""
 STRAGGLER_FACTOR = 3.0
 """A shard that takes so many times the 95th percentile of the others is tried a second time."""
-_FEWEST_TIMES = 3
+_MIN_DURATIONS = 3
 """Finished shards from which a percentile is taken."""
-_LEAST_STRAGGLER_SECONDS = 0.5
-MOST_TAKEOVERS = 2
-"""After so many within a launch, a shard whose tasks fall silent may be what ends them: the driver judges."""
+_MIN_STRAGGLER_SECONDS = 0.5
+MAX_TAKEOVERS = 2
+"""Takeovers in a launch after which a shard is suspected of killing its tasks and left to the driver."""
 
 
 class Overtaken(BaseException):
-    """Another attempt has committed the shard, or the shard was cancelled: work on it is in vain.
+    """Another attempt has committed the shard, or the shard was cancelled.
 
     Not an ``Exception``: an entry that survives bad documents must not survive this.
     """
 
 
 def machine_id() -> str:
-    """What two processes share if each can see whether the other lives: a boot and a process namespace."""
+    """Boot id and PID namespace: processes that share them can see whether the other is alive."""
     try:
         with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
             return f"{file.read().strip()}:{os.readlink('/proc/self/ns/pid')}"
@@ -52,7 +52,7 @@ def machine_id() -> str:
 
 
 def start_time(pid: int) -> str:
-    """When a process of this machine began, in clock ticks since boot; empty if there is none."""
+    """Start time of a local process in clock ticks since boot; empty if there is no such process."""
     try:
         with open(f"/proc/{pid}/stat", encoding="utf-8", errors="replace") as file:
             fields = file.read().rpartition(")")[2].split()
@@ -62,9 +62,9 @@ def start_time(pid: int) -> str:
 
 
 def peak_rss_bytes() -> int:
-    """Most memory that this process has held, in bytes.
+    """Peak resident memory of this process.
 
-    Not ``ru_maxrss`` where it can be helped: a process inherits that from the one that started it.
+    ``ru_maxrss`` is only the fallback, because a process inherits it from its parent.
     """
     try:
         with open("/proc/self/status", "rb", buffering=0) as file:
@@ -73,29 +73,23 @@ def peak_rss_bytes() -> int:
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 
 
-class Heart:
-    """Shows that a task lives, and interrupts an attempt whose shard is done by another.
+class Heartbeat:
+    """Writes a task's heartbeats, and interrupts an attempt whose shard another task has committed.
 
     Use it as a context manager in the main thread of the task's process.
-
-    Args:
-        folder: the job's folder.
-        launch: token of the launch.
-        task: number of the task in the launch.
-        host: name of the node.
     """
 
     def __init__(self, folder: JobFolder, launch: str, task: int, host: str) -> None:
         self._folder, self._launch = folder, launch
-        self._seconds = folder.job.resources.lease_seconds / BEATS_PER_LEASE
-        self._born = time.monotonic()
+        self._seconds = folder.job.resources.lease_seconds / HEARTBEATS_PER_LEASE
+        self._started = time.monotonic()
         self._number = 0
         self._shard, self._since, self._state = -1, 0.0, "working"
         self._may_interrupt = False
         self._lock = threading.Lock()
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._old_handler: Any = None
-        self._still = {
+        self._identity = {
             "task": task,
             "host": host,
             "pid": os.getpid(),
@@ -103,52 +97,52 @@ class Heart:
             "machine": machine_id(),
         }
 
-    def __enter__(self) -> "Heart":
+    def __enter__(self) -> "Heartbeat":
         if threading.current_thread() is threading.main_thread():
             self._old_handler = signal.signal(signal.SIGUSR2, self._interrupt)
         self.beat()
-        threading.Thread(target=self._run, name="heart", daemon=True).start()
+        threading.Thread(target=self._run, name="heartbeat", daemon=True).start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._over.set()
+        self._stopped.set()
         self._state = "ended"
-        with contextlib.suppress(TokenmillError, OSError):  # e.g. no space left: silence says the same
+        with contextlib.suppress(TokenmillError, OSError):  # e.g. a full disk; the lease then expires
             self.beat()
         if self._old_handler is not None:
             signal.signal(signal.SIGUSR2, self._old_handler)
 
     def beat(self) -> None:
-        """Show life once."""
+        """Write one heartbeat."""
         with self._lock:
             self._number += 1
             now = time.monotonic()
-            self._folder.write_beat(
+            self._folder.write_heartbeat(
                 self._launch,
                 {
-                    **self._still,
+                    **self._identity,
                     "number": self._number,
                     "state": self._state,
                     "shard": self._shard,
                     "seconds": now - self._since if self._shard >= 0 else 0.0,
-                    "uptime_seconds": now - self._born,
+                    "uptime_seconds": now - self._started,
                     "rss_bytes": peak_rss_bytes(),
                 },
             )
 
     def idle(self) -> None:
-        """Say that this task waits for what others may lose."""
+        """Report that this task stands by."""
         self._state = "idle"
         self.beat()
 
     def busy(self) -> None:
-        """Say that this task works again, before it takes a lease."""
+        """Report that this task works again; called before it takes a lease."""
         self._state = "working"
         self.beat()
 
     @contextlib.contextmanager
     def working_on(self, shard: int) -> Iterator[None]:
-        """While it lasts, the task says that it works on a shard."""
+        """Name the shard in heartbeats written during the block."""
         self._shard, self._since, self._state = shard, time.monotonic(), "working"
         try:
             yield
@@ -157,7 +151,7 @@ class Heart:
 
     @contextlib.contextmanager
     def interruptible(self) -> Iterator[None]:
-        """While it lasts, ``Overtaken`` may be raised anywhere in the main thread."""
+        """Allow ``Overtaken`` to be raised anywhere in the main thread during the block."""
         self._may_interrupt = self._old_handler is not None
         try:
             yield
@@ -165,12 +159,12 @@ class Heart:
             self._may_interrupt = False
 
     def _run(self) -> None:
-        while not self._over.wait(self._seconds):
+        while not self._stopped.wait(self._seconds):
             with contextlib.suppress(TokenmillError, OSError):
                 self.beat()
-                self._look()
+                self._check_shard()
 
-    def _look(self) -> None:
+    def _check_shard(self) -> None:
         shard = self._shard
         if shard >= 0 and self._may_interrupt and self._folder.is_settled(shard):
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR2)
@@ -183,28 +177,27 @@ class Heart:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Held:
-    """A shard that some task of the launch holds and that is not done, as an idle task sees it."""
+class HeldShard:
+    """An unfinished shard that another task holds, as an idle task sees it."""
 
     shard: int
-    """Index of the shard."""
     generation: int
     """Generation of its newest lease."""
     is_silent: bool
-    """Whether the holder has ended or shows no life."""
+    """Whether the holder has exited or its heartbeat has expired."""
     seconds: float
-    """For how long at least it is worked on."""
+    """Lower bound on the time spent on it so far."""
 
 
-def choose(held: Sequence[Held], straggler_seconds: float) -> Held | None:
+def choose_takeover(held: Sequence[HeldShard], straggler_seconds: float) -> HeldShard | None:
     """The shard that an idle task takes over; None if it is better to wait.
 
     A silent holder's shard first. Then stragglers, the longest first, each at most once: a second attempt at
-    a shard that is slow by itself helps nobody.
+    a shard that is slow by itself gains nothing.
 
     Args:
         held: shards that others hold.
-        straggler_seconds: from when on a shard is a straggler; infinite if that is not known yet.
+        straggler_seconds: duration above which a shard is a straggler; infinite if not known yet.
     """
     silent = [one for one in held if one.is_silent and not is_suspect(one)]
     if silent:
@@ -213,133 +206,119 @@ def choose(held: Sequence[Held], straggler_seconds: float) -> Held | None:
     return max(late, key=lambda one: one.seconds, default=None)
 
 
-def is_suspect(held: Held) -> bool:
-    """True if so many tasks fell silent over a shard that no further one of this launch shall try it."""
-    return held.is_silent and held.generation >= MOST_TAKEOVERS
+def is_suspect(held: HeldShard) -> bool:
+    """Whether so many tasks died on a shard that no other task of this launch should attempt it."""
+    return held.is_silent and held.generation >= MAX_TAKEOVERS
 
 
 def straggler_seconds(times: Sequence[float]) -> float:
-    """From when on a shard is a straggler, given what others took; infinite if too few are done."""
-    if len(times) < _FEWEST_TIMES:
+    """Straggler threshold, given the durations of finished shards; infinite if there are too few."""
+    if len(times) < _MIN_DURATIONS:
         return float("inf")
     ordered = sorted(times)
     percentile = ordered[min(len(ordered) - 1, int(0.95 * len(ordered)))]
-    return max(STRAGGLER_FACTOR * percentile, _LEAST_STRAGGLER_SECONDS)
-
-
-@dataclass
-class _Seen:
-    """What an observer knows of a task."""
-
-    number: int
-    """Of the newest beat."""
-    when: float
-    """When that beat was first seen, by the observer's monotonic clock."""
+    return max(STRAGGLER_FACTOR * percentile, _MIN_STRAGGLER_SECONDS)
 
 
 @dataclass
 class Observer:
-    """An idle task's view of the others of its launch.
-
-    Attributes:
-        folder: the job's folder.
-        launch: token of the launch.
-        lease_seconds: silence after which a task counts as dead.
-        clock: seconds that never go back.
-    """
+    """An idle task's view of the other tasks of its launch; ``clock`` is monotonic."""
 
     folder: JobFolder
     launch: str
     lease_seconds: float
     clock: Callable[[], float] = time.monotonic
-    _seen: dict[int, _Seen] = field(default_factory=dict)
+    _seen: dict[int, tuple[int, float]] = field(default_factory=dict)
+    """Task -> its newest heartbeat counter, and the time at which that was first seen."""
     _held_since: dict[tuple[int, int], float] = field(default_factory=dict)
     _holders: dict[int, int] = field(default_factory=dict)
     _machine: str = field(default_factory=machine_id)
     _store_ahead: float | None = None
-    """The store's clock minus ``clock``; None if the store does not say."""
+    """The store's clock minus ``clock``; None if the store has no timestamps."""
 
     def set_clock(self, task: int) -> None:
-        """Learn the store's time from the sign of life that the observing task has just given."""
-        now, written = self.clock(), self.folder.beat_at(self.launch, task)
+        """Calibrate against the store's clock, using the heartbeat that ``task`` has just written."""
+        now, written = self.clock(), self.folder.heartbeat_at(self.launch, task)
         self._store_ahead = None if written is None else written - now
 
     def _age(self, shard: int, generation: int) -> float:
-        """For how long a shard has been held, by the times of the store; 0 if it does not say."""
+        """Age of a lease by the store's clock; 0 if unknown."""
         if self._store_ahead is None:
             return 0.0
         taken = self.folder.leased_at(self.launch, shard, generation)
         return 0.0 if taken is None else self.clock() + self._store_ahead - taken
 
     def is_silent(self, task: int, beat: Mapping[str, Any] | None) -> bool:
-        """Whether a task has ended or shows no life."""
+        """Whether a task has exited or its heartbeat has expired."""
         if beat is not None and (beat["state"] == "ended" or self._is_gone(beat)):
             return True
         number, now = 0 if beat is None else int(beat["number"]), self.clock()
-        seen = self._seen.get(task)
-        if seen is None or seen.number != number:
-            self._seen[task] = _Seen(number, now)
+        last_number, since = self._seen.get(task, (None, now))
+        if last_number != number:
+            self._seen[task] = number, now
             return False
-        return now - seen.when > self.lease_seconds
+        return now - since > self.lease_seconds
 
-    def abandoned(self, shards: Set[int]) -> list[Held]:
+    def abandoned(self, shards: Set[int]) -> list[HeldShard]:
         """Those of some shards whose holder's last heartbeat is too old by the store's clock; never waits."""
-        found = []
+        abandoned = []
         for held in self.held(shards):
             task = self._holders.get(held.shard)
-            written = None if task is None else self.folder.beat_at(self.launch, task)
+            written = None if task is None else self.folder.heartbeat_at(self.launch, task)
             is_old = (
                 written is not None
                 and self._store_ahead is not None
                 and self.clock() + self._store_ahead - written > self.lease_seconds
             )
             if held.is_silent or is_old:
-                found.append(replace(held, is_silent=True))
-        return found
+                abandoned.append(replace(held, is_silent=True))
+        return abandoned
 
-    def _is_gone(self, beat: Mapping[str, Any]) -> bool:
-        mine = beat["machine"] == self._machine
-        return bool(mine) and start_time(beat["pid"]) != beat["process_started"]
+    def _is_gone(self, heartbeat: Mapping[str, Any]) -> bool:
+        is_local = heartbeat["machine"] == self._machine
+        return bool(is_local) and start_time(heartbeat["pid"]) != heartbeat["process_started"]
 
-    def held(self, unfinished: Set[int]) -> list[Held]:
+    def held(self, unfinished: Set[int]) -> list[HeldShard]:
         """The unfinished shards as they are held now; one without a lease counts as lost."""
         leases = self.folder.leased(self.launch)
-        found = [
-            Held(shard=shard, generation=-1, is_silent=True, seconds=0.0)
+        held = [
+            HeldShard(shard=shard, generation=-1, is_silent=True, seconds=0.0)
             for shard in unfinished - leases.keys()
         ]
         now = self.clock()
         for shard in unfinished & leases.keys():
             generation = leases[shard]
             task = self._holders[shard] = int(self.folder.holder(self.launch, shard, generation)["task"])
-            beat = self.folder.beat(self.launch, task)
+            heartbeat = self.folder.heartbeat(self.launch, task)
             since = self._held_since.setdefault((shard, generation), now)
-            said = float(beat["seconds"]) if beat is not None and beat["shard"] == shard else 0.0
-            found.append(
-                Held(
+            reported = (
+                float(heartbeat["seconds"]) if heartbeat is not None and heartbeat["shard"] == shard else 0.0
+            )
+            held.append(
+                HeldShard(
                     shard=shard,
                     generation=generation,
-                    is_silent=self.is_silent(task, beat) or _gave_up(beat),
-                    seconds=max(now - since, said, self._age(shard, generation)),
+                    is_silent=self.is_silent(task, heartbeat) or _gave_up(heartbeat),
+                    seconds=max(now - since, reported, self._age(shard, generation)),
                 )
             )
-        return found
+        return held
 
 
-def _gave_up(beat: Mapping[str, Any] | None) -> bool:
-    """Whether a living holder looks for other work: it does not come back to what it could not do."""
-    return beat is not None and beat["state"] == "idle"
+def _gave_up(heartbeat: Mapping[str, Any] | None) -> bool:
+    """Whether the holder is alive but idle: it does not return to a shard that it failed."""
+    return heartbeat is not None and heartbeat["state"] == "idle"
 
 
-class Vital:
-    """A driver's view of launches: whether any of their tasks still shows life."""
+class LaunchMonitor:
+    """The driver's check of whether any task of a launch still sends heartbeats."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self.clock = clock
         self._observers: dict[str, Observer] = {}
-        self._looked: dict[str, float] = {}
+        self._last_poll: dict[str, float] = {}
 
-    def shows_life(
+    def is_alive(
         self,
         folder: JobFolder,
         launch: str,
@@ -347,38 +326,33 @@ class Vital:
         lease_seconds: float,
         left: Callable[[], Set[int] | None] = lambda: None,
     ) -> bool:
-        """False once no task of a launch shows life and none has yet to begin; looks only now and then.
+        """False once all tasks of a launch are silent and none is pending; reads once per heartbeat period.
 
-        Args:
-            folder: the job's.
-            launch: its token.
-            num_tasks: as many as it has.
-            lease_seconds: a task that says nothing for longer is silent.
-            left: gives the tasks that the scheduler still knows, None if that is unknown; asked when all that
-                have begun are silent and some never began: they wait, or died before their first word.
+        ``left`` returns the tasks that the scheduler still lists, or None if unknown. It distinguishes
+        pending tasks from those that died before their first heartbeat.
         """
         now = self.clock()
-        if now - self._looked.get(launch, float("-inf")) < lease_seconds / BEATS_PER_LEASE:
+        if now - self._last_poll.get(launch, float("-inf")) < lease_seconds / HEARTBEATS_PER_LEASE:
             return True
-        self._looked[launch] = now
+        self._last_poll[launch] = now
         observer = self._observers.setdefault(launch, Observer(folder, launch, lease_seconds, self.clock))
-        numbers = folder.beating(launch)
-        sample = numbers[:: max(1, len(numbers) // _MOST_ASKED)]
-        if not numbers or _lives(folder, observer, sample):
+        numbers = folder.started_tasks(launch)
+        sample = numbers[:: max(1, len(numbers) // _MAX_SAMPLED)]
+        if not numbers or _any_alive(folder, observer, sample):
             return True
         if len(numbers) < num_tasks:
             known = left()
             if known is None or known - set(numbers):
                 return True
-        return _lives(folder, observer, numbers) or _have_ended(folder, launch, numbers)
+        return _any_alive(folder, observer, numbers) or _have_ended(folder, launch, numbers)
 
 
-def _lives(folder: JobFolder, observer: Observer, tasks: Sequence[int]) -> bool:
-    # every task is asked, so that the silence of each is measured from now on
-    silent = [observer.is_silent(task, folder.beat(observer.launch, task)) for task in tasks]
+def _any_alive(folder: JobFolder, observer: Observer, tasks: Sequence[int]) -> bool:
+    # no short circuit: every task's timeout must start now
+    silent = [observer.is_silent(task, folder.heartbeat(observer.launch, task)) for task in tasks]
     return not all(silent)
 
 
 def _have_ended(folder: JobFolder, launch: str, tasks: Sequence[int]) -> bool:
-    """Whether all say that they have ended: the scheduler will say so soon."""
-    return all((folder.beat(launch, task) or {"state": ""})["state"] == "ended" for task in tasks)
+    """Whether all tasks exited cleanly, which the scheduler will soon report."""
+    return all((folder.heartbeat(launch, task) or {"state": ""})["state"] == "ended" for task in tasks)

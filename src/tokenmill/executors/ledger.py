@@ -1,10 +1,10 @@
-"""A job's folder: the only class that knows its paths, and the records that are the only truth.
+"""The ledger: the paths and records of a job's folder, which are the only source of truth.
 
     jobs/<name>-<identity>/
-      job.yaml             what the job is, for people and workers; its YAML is JSON
+      job.yaml             the job's definition; written as JSON, which is valid YAML
       plan.jsonl           the shards, written once
-      submissions/<launch>/  what was asked of the scheduler: scripts, receipt
-      leases/<launch>/     advice: which task took which shard
+      submissions/<launch>/  intent, batch scripts, receipts
+      leases/<launch>/     advisory: which task took which shard
       heartbeats/<launch>/ one per task, rewritten while it lives
       attempts/            one record per attempt
       logs/                one log per attempt
@@ -12,12 +12,12 @@
       done/                commit records: the first attempt to publish one wins
       quarantine/          shards that failed too often
       progress/            checkpoints of a gang, shared by its attempts
-      now.json             what a running attempt says of itself, for people
+      now.json             progress message of a running attempt
       manifest.json        published when every shard is done; what the next job reads
       withdrawn/           records that no longer count, as they were
 
 Scheduler ids, states and exit codes are hints. A shard is done when its commit record exists, whatever a
-scheduler says.
+scheduler reports.
 """
 
 import contextlib
@@ -31,11 +31,10 @@ import tokenmill
 from tokenmill import storage
 from tokenmill.errors import IdentityError, InputError, StorageError, VersionError
 from tokenmill.executors.commits import Commits, merge_commits
-from tokenmill.executors.failures import hopeless
+from tokenmill.executors.failures import quarantine_reason
 from tokenmill.executors.job import Job, Resources, Sharding, Tolerance
 from tokenmill.executors.latest import hide_latest, show_latest
-from tokenmill.executors.plan import InputFile, make_plan
-from tokenmill.executors.plan_file import Plan, dump_plan, load_header, load_plan
+from tokenmill.executors.plan import InputFile, Plan, dump_plan, load_header, load_plan, make_plan
 from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.sources import Source, differences, digest_of, recorded_source, short_names
 
@@ -44,11 +43,7 @@ FORMAT = 1
 
 
 class JobFolder:
-    """All reading and writing of one job's folder.
-
-    Args:
-        url: the folder.
-    """
+    """All reading and writing of one job's folder."""
 
     def __init__(self, url: str) -> None:
         self.url = url.rstrip("/")
@@ -60,10 +55,14 @@ class JobFolder:
         """URL of something in the folder."""
         return storage.join(self.url, *parts)
 
-    # what the job is
+    def _read_optional(self, *parts: str) -> dict[str, Any] | None:
+        url = self.at(*parts)
+        return dict(storage.read_json(url)) if storage.exists(url) else None
+
+    # the job
 
     def write_job(self, job: Job, identity: str, sources: Mapping[str, Source]) -> None:
-        """Record the job, or check that the folder holds this very job.
+        """Record the job, or check that the folder holds the same job.
 
         Placement may change from launch to launch, so the record is rewritten.
 
@@ -89,7 +88,7 @@ class JobFolder:
                     got=f"identity {old}",
                     fix="use another run folder, or remove this one",
                 )
-        text = json.dumps(record, indent=2, ensure_ascii=False)  # JSON is YAML that is read at once
+        text = json.dumps(record, indent=2, ensure_ascii=False)  # valid YAML, and fast to parse
         storage.write_atomic(self.at("job.yaml"), text.encode() + b"\n")
         for name in ("record", "job"):
             self.__dict__.pop(name, None)
@@ -124,18 +123,18 @@ class JobFolder:
         value["after"] = tuple(value["after"])
         value["sharding"] = Sharding(**value["sharding"])
         value["resources"] = Resources(**value["resources"])
-        value["tolerance"] = Tolerance(**value.get("tolerance", {}))  # not in records before it was there
+        value["tolerance"] = Tolerance(**value.get("tolerance", {}))  # missing in older records
         return Job(**value)
 
     @property
     def sources(self) -> dict[str, Source]:
-        """Where the inputs come from, as recorded."""
+        """Sources of the inputs, as recorded."""
         return {name: recorded_source(value) for name, value in self.record["sources"].items()}
 
     # the plan
 
     def ensure_plan(self) -> Plan:
-        """The plan; made and published by whoever comes first.
+        """The plan; the first caller makes and publishes it.
 
         Raises:
             InputError: an input is missing, empty, or has changed since the plan was made.
@@ -154,17 +153,15 @@ class JobFolder:
         storage.publish_once(self.at("plan.jsonl"), dump_plan(header, shards, files))
 
     def _withdraw_stale(self, inputs: str) -> None:
-        """After a plan was withdrawn: drop what was made from other inputs than the new plan's."""
+        """After a plan was withdrawn, drop the work that is based on other inputs than the new plan's."""
         old = self.at("withdrawn", "plan.jsonl")
-        with contextlib.suppress(StorageError):  # of a damaged plan nothing is known
+        with contextlib.suppress(StorageError):  # a damaged plan counts as different
             if not storage.exists(old) or load_header(old).get("inputs") == inputs:
                 return
         for info in storage.list_files(self.at("progress")):
             if not storage.exists(self.at("plan.jsonl")):  # another worker may be ahead of this one
                 storage.remove(info.url)
-        for commit in list(
-            self.commits()
-        ):  # each says its inputs, so that no new one is taken for an old one
+        for commit in list(self.commits()):  # another worker may have committed under the new plan already
             if commit.get("inputs") != inputs:
                 self.withdraw_commit(commit["shard"])
 
@@ -174,7 +171,7 @@ class JobFolder:
 
     @property
     def plan_inputs(self) -> str:
-        """Digest of the inputs that the plan was made from; empty if the plan does not say."""
+        """Digest of the inputs that the plan was made from; empty if it is not recorded."""
         return str(self._plan_header.get("inputs", ""))
 
     def plan(self) -> Plan:
@@ -203,71 +200,58 @@ class JobFolder:
     # leases, attempts, commits
 
     def lease(self, launch: str, shard: int, holder: Mapping[str, Any], generation: int = 0) -> bool:
-        """Take a shard within a launch; False if another task has it. Advice: the commit is the law.
+        """Take an advisory lease on a shard within a launch; False if another task has it.
 
-        Args:
-            launch: token of the launch.
-            shard: index of the shard.
-            holder: who takes it, with the key ``task``.
-            generation: 0 for the first holder; one more each time a shard is taken over.
+        ``holder`` must have the key ``task``. ``generation`` increases by one with each takeover.
         """
-        suffix = f".{generation}" if generation else ""
-        return storage.publish_once(
-            self.at("leases", launch, f"{shard:05d}{suffix}.json"),
-            storage.dump_json(dict(holder)),
-            durable=False,
-        )
+        url = self._lease_url(launch, shard, generation)
+        return storage.publish_once(url, storage.dump_json(dict(holder)), durable=False)
 
     def leased(self, launch: str) -> dict[int, int]:
         """Shards taken within a launch, with the newest generation of their leases."""
-        found: dict[int, int] = {}
+        newest: dict[int, int] = {}
         for name in storage.list_names(self.at("leases", launch)):
             shard, *generation = name.removesuffix(".json").split(".")
-            found[int(shard)] = max(found.get(int(shard), 0), int(generation[0]) if generation else 0)
-        return found
+            newest[int(shard)] = max(newest.get(int(shard), 0), int(generation[0]) if generation else 0)
+        return newest
 
     def holder(self, launch: str, shard: int, generation: int) -> dict[str, Any]:
-        """Who took a shard."""
+        """Holder of a lease."""
         return dict(storage.read_json(self._lease_url(launch, shard, generation)))
 
     def leased_at(self, launch: str, shard: int, generation: int) -> float | None:
-        """When a shard was taken, by the store's clock; None if it does not say."""
+        """Time of a lease by the store's clock; None if unknown."""
         return storage.written_at(self._lease_url(launch, shard, generation))
 
-    def beat_at(self, launch: str, task: int) -> float | None:
-        """When a task gave its last sign of life, by the store's clock; None if it does not say."""
+    def heartbeat_at(self, launch: str, task: int) -> float | None:
+        """Time of a task's last heartbeat by the store's clock; None if unknown."""
         return storage.written_at(self.at("heartbeats", launch, f"{task}.json"))
 
     def _lease_url(self, launch: str, shard: int, generation: int) -> str:
         suffix = f".{generation}" if generation else ""
         return self.at("leases", launch, f"{shard:05d}{suffix}.json")
 
-    def write_beat(self, launch: str, beat: Mapping[str, Any]) -> None:
-        """Show that a task of a launch lives."""
+    def write_heartbeat(self, launch: str, beat: Mapping[str, Any]) -> None:
+        """Write a task's heartbeat."""
         url = self.at("heartbeats", launch, f"{beat['task']}.json")
         storage.write_atomic(url, storage.dump_json(dict(beat)), durable=False)
 
-    def beats(self, launch: str) -> dict[int, dict[str, Any]]:
-        """Last sign of life of every task of a launch that gave one, by its number."""
-        names = storage.list_names(self.at("heartbeats", launch))
-        return {int(name.removesuffix(".json")): self._beat(launch, name) for name in names}
+    def heartbeats(self, launch: str) -> dict[int, dict[str, Any]]:
+        """Task index -> last heartbeat, for a launch."""
+        folder, tasks = self.at("heartbeats", launch), self.started_tasks(launch)
+        return {task: dict(storage.read_json(storage.join(folder, f"{task}.json"))) for task in tasks}
 
-    def beating(self, launch: str) -> list[int]:
-        """Numbers of the tasks of a launch that gave a sign of life, in order."""
+    def started_tasks(self, launch: str) -> list[int]:
+        """Sorted indices of the tasks of a launch that have written a heartbeat."""
         names = storage.list_names(self.at("heartbeats", launch))
         return sorted(int(name.removesuffix(".json")) for name in names)
 
-    def beat(self, launch: str, task: int) -> dict[str, Any] | None:
-        """Last sign of life of a task; None if it gave none."""
-        if not storage.exists(self.at("heartbeats", launch, f"{task}.json")):
-            return None
-        return self._beat(launch, f"{task}.json")
-
-    def _beat(self, launch: str, name: str) -> dict[str, Any]:
-        return dict(storage.read_json(self.at("heartbeats", launch, name)))
+    def heartbeat(self, launch: str, task: int) -> dict[str, Any] | None:
+        """Last heartbeat of a task, if any."""
+        return self._read_optional("heartbeats", launch, f"{task}.json")
 
     def write_attempt(self, record: Mapping[str, Any]) -> None:
-        """Write or rewrite the record of an attempt; that it failed must outlive a crash of the machine."""
+        """Write or rewrite the record of an attempt; failures and stops are written durably."""
         name = f"{record['shard']:05d}.{record['attempt']}.rank{record['rank']}.json"
         durable = record["outcome"] not in ("running", "done", "late")
         storage.write_atomic(self.at("attempts", name), storage.dump_json(dict(record)), durable=durable)
@@ -286,71 +270,74 @@ class JobFolder:
         records = [storage.read_json(self.at("attempts", name)) for name in names]
         return sorted(records, key=lambda record: (record["shard"], record["started"], record["rank"]))
 
-    def hopeless(self, shard: int) -> str:
-        """Why a shard is not tried again; empty if it is."""
-        return hopeless(self.attempts(f"{shard:05d}."), self.job.resources)
+    def quarantine_reason(self, shard: int) -> str:
+        """Reason to quarantine a shard; empty if it is retried."""
+        return quarantine_reason(self.attempts(f"{shard:05d}."), self.job.resources)
 
     def last_class(self, shard: int) -> str:
-        """Class of how the last attempt at a shard failed; empty if there was none or it did not."""
+        """Failure class of the last attempt at a shard; empty if there was none or it did not fail."""
         records = self.attempts(f"{shard:05d}.")
         return str(records[-1].get("class", "")) if records else ""
 
     def is_settled(self, shard: int) -> bool:
-        """True if work on a shard is in vain: it is done, or set aside, or the job is cancelled."""
-        set_aside = self.at("quarantine", f"{shard:05d}.json"), self.at("cancelled.json")
-        return self._commits.has(shard) or any(storage.exists(url) for url in set_aside)
+        """Whether a shard needs no more work: it is done or quarantined, or the job is cancelled."""
+        quarantine_url = self.at("quarantine", f"{shard:05d}.json")
+        return self._commits.has(shard) or storage.exists(quarantine_url) or self.is_cancelled()
+
+    def is_cancelled(self) -> bool:
+        """Whether the user has cancelled the job."""
+        return storage.exists(self.at("cancelled.json"))
 
     def num_stopped(self) -> int:
         """Number of attempts that saved their progress and stopped on request."""
         return sum(record["outcome"] == "stopped" for record in self.attempts())
 
     def intent(self, launch: str) -> dict[str, Any]:
-        """What was to be started; empty if that was never written down. It never changes."""
+        """Immutable record of a launch's request; empty if there is none."""
         if launch not in self._intents:
-            url = self.at("submissions", launch, "intent.json")
-            self._intents[launch] = dict(storage.read_json(url)) if storage.exists(url) else {}
+            self._intents[launch] = self._read_optional("submissions", launch, "intent.json") or {}
         return self._intents[launch]
 
     def launch_order(self) -> list[str]:
         """Tokens of recorded launches, oldest first."""
         intents = [
-            (storage.read_json(self.at("submissions", token, "intent.json"))["number"], token)
+            (intent["number"], token)
             for token in storage.list_names(self.at("submissions"))
-            if storage.exists(self.at("submissions", token, "intent.json"))
+            if (intent := self._read_optional("submissions", token, "intent.json")) is not None
         ]
         return [token for _, token in sorted(intents)]
 
     def num_idle_launches(self) -> int:
-        """Newest launches, without a gap, in which no task began an attempt though nothing stood before it.
+        """Number of most recent consecutive launches in which no task began an attempt.
 
-        Those that a person has seen and forgiven do not count, nor those that waited for parents.
+        Launches before the last reset do not count, nor those that waited for parents.
         """
         names = storage.list_names(self.at("attempts"))
         worked = {name.split(".")[1].partition("-")[0] for name in names}
         url = self.at("forgiven.json")
-        forgiven = int(storage.read_json(url)["launches"]) if storage.exists(url) else 0
+        num_reset = int(storage.read_json(url)["launches"]) if storage.exists(url) else 0
         idle = 0
-        for launch in reversed(self.launch_order()[forgiven:]):
+        for launch in reversed(self.launch_order()[num_reset:]):
             if launch in worked:
                 break
             idle += not self.intent(launch)["after"]
         return idle
 
-    def forgive_launches(self) -> None:
-        """Start to count idle launches anew."""
+    def reset_idle_launches(self) -> None:
+        """Reset the count of idle launches."""
         if order := self.launch_order():
             storage.write_atomic(self.at("forgiven.json"), storage.dump_json({"launches": len(order)}))
 
-    def last_words(self, launch: str = "") -> str:
-        """End of what the tasks of a launch printed; empty if nothing, or without a launch."""
+    def output_tail(self, launch: str = "") -> str:
+        """Tail of the output of a launch's tasks; empty if there is none."""
         folder = self.at("submissions", launch or "none")
         names = [name for name in storage.list_names(folder) if name.endswith(".out")]
         texts = (storage.read_bytes(storage.join(folder, name)) for name in reversed(names))
-        spoken = next((text for text in texts if text.strip()), b"")
-        return " ".join(spoken[-400:].decode(errors="replace").split())
+        output = next((text for text in texts if text.strip()), b"")
+        return " ".join(output[-400:].decode(errors="replace").split())
 
     def log_url(self, shard: int, attempt: str, rank: int = 0) -> str:
-        """Where the log of an attempt lies."""
+        """URL of an attempt's log."""
         suffix = f".rank{rank}" if rank else ""
         return self.at("logs", f"{shard:05d}.{attempt}{suffix}.log")
 
@@ -359,16 +346,11 @@ class JobFolder:
         return self._commits.publish(record)
 
     def done_url(self, shard: int) -> str:
-        """Where the commit record of a shard is published."""
+        """URL of a shard's commit record."""
         return self._commits.url_of(shard)
 
     def committed(self, shard: int) -> dict[str, Any]:
-        """The commit record of a shard that is done.
-
-        Raises:
-            InputError: it is not.
-            StorageError: the record is damaged.
-        """
+        """Commit record of a shard that is done; raises as ``Commits.read``."""
         return self._commits.read(shard)
 
     def done(self) -> set[int]:
@@ -384,29 +366,29 @@ class JobFolder:
         return self._commits.fold()
 
     def quarantine(self, shard: int, reason: str) -> None:
-        """Set a shard aside: no task tries it again until it is released."""
+        """Quarantine a shard: no task attempts it again until it is released."""
         storage.publish_once(
             self.at("quarantine", f"{shard:05d}.json"), storage.dump_json({"shard": shard, "reason": reason})
         )
 
     def quarantined(self) -> dict[int, str]:
-        """Shards set aside, with the last error."""
+        """Quarantined shard -> reason."""
         names = storage.list_names(self.at("quarantine"))
         records = [storage.read_json(self.at("quarantine", name)) for name in names]
         return {record["shard"]: record["reason"] for record in records}
 
     def release(self) -> None:
-        """Take all shards out of quarantine and forgive their failures."""
+        """Take all shards out of quarantine and reset their failure counts."""
         for record in self.attempts():
             if record["outcome"] in ("error", "lost"):
                 self.write_attempt(record | {"outcome": "forgiven"})
         for name in storage.list_names(self.at("quarantine")):
             storage.remove(self.at("quarantine", name))
 
-    # taking back
+    # withdrawal
 
     def withdraw(self, name: str) -> None:
-        """Move a record to ``withdrawn/``: it counts no longer. Death in between leaves it in both places."""
+        """Invalidate a record by moving it to ``withdrawn/``; a crash may leave it in both places."""
         self.__dict__.pop("_plan_header", None)
         if name == "manifest.json":
             hide_latest(self.url)
@@ -415,7 +397,7 @@ class JobFolder:
             storage.remove(self.at(name))
 
     def withdraw_commit(self, shard: int) -> None:
-        """Make a shard not done: its commit record and its leases count no longer."""
+        """Mark a shard as not done: withdraw its commit record and remove its leases."""
         self._commits.unfold(shard)
         self.withdraw(self.done_url(shard).removeprefix(self.url + "/"))
         for launch in storage.list_names(self.at("leases")):
@@ -423,18 +405,17 @@ class JobFolder:
                 if name.startswith(f"{shard:05d}."):
                     storage.remove(self.at("leases", launch, name))
 
-    # the end
+    # the manifest
 
     def manifest(self) -> dict[str, Any] | None:
         """The published manifest; None while the job is not complete."""
-        url = self.at("manifest.json")
-        return dict(storage.read_json(url)) if storage.exists(url) else None
+        return self._read_optional("manifest.json")
 
     def finish(self, launch: str) -> bool:
         """Publish the manifest if every shard is done; True if they are.
 
-        Of the tasks of a launch, which end at about the same time, one does it: merging the records of many
-        shards is no small work. Should it die, the driver or the first reader of the manifest does it.
+        Only one task of a launch does it, since they finish together and merging many records is expensive.
+        If that task dies, the driver or the first reader of the manifest does it.
         """
         num_shards = self.num_shards()
         if num_shards is None or len(self.done()) < num_shards:
@@ -445,7 +426,7 @@ class JobFolder:
         return True
 
     def publish_manifest(self) -> bool:
-        """Publish the manifest if every shard is done; True if it stands afterwards."""
+        """Publish the manifest if every shard is done; True if it exists afterwards."""
         if storage.exists(self.at("manifest.json")):
             return True
         num_shards = self.num_shards()
@@ -468,28 +449,28 @@ def input_files(source: Source, name: str) -> list[InputFile]:
         return _parent_files(source)
     if source.parts:
         return _files_of_parts(source.parts, name)
-    found: dict[str, storage.FileInfo] = {}
+    by_url: dict[str, storage.FileInfo] = {}
     for path in source.paths:
         infos = storage.list_files(path)
         if not infos:
             raise InputError("no such input", where=f"input {name}", got=path, fix="check the path")
-        found |= {info.url: info for info in infos}
-    names = short_names(sorted(found))
-    files = [InputFile(url=url, name=names[url], num_bytes=found[url].num_bytes) for url in found]
+        by_url |= {info.url: info for info in infos}
+    names = short_names(sorted(by_url))
+    files = [InputFile(url=url, name=names[url], num_bytes=by_url[url].num_bytes) for url in by_url]
     return sorted(files, key=lambda file: file.name)
 
 
 def _files_of_parts(parts: Sequence[Source], name: str) -> list[InputFile]:
     """Files of all parts; if there are several, each part has a folder in the logical names."""
-    places = [f"{part.folder.rpartition('-')[0]}/{part.port}" for part in parts if part.folder]
-    labels = [*differences(places), "paths"]  # only the last part may be paths
-    found = []
+    ports = [f"{part.folder.rpartition('-')[0]}/{part.port}" for part in parts if part.folder]
+    labels = [*differences(ports), "paths"]  # only the last part may be paths
+    renamed = []
     for part, label in zip(parts, labels, strict=False):
         files = input_files(part, name)
         short = [file.name.removeprefix(f"{part.port}/" if part.folder else "") for file in files]
         names = [f"{label}/{each}" for each in short] if len(parts) > 1 else short
-        found += [replace(file, name=each) for file, each in zip(files, names, strict=True)]
-    return sorted(found, key=lambda file: file.name)
+        renamed += [replace(file, name=each) for file, each in zip(files, names, strict=True)]
+    return sorted(renamed, key=lambda file: file.name)
 
 
 def _parent_files(source: Source) -> list[InputFile]:

@@ -1,30 +1,18 @@
 """Tasks inside the driver's own process, one after the other: for debugging and for small runs."""
 
 import time
-from collections.abc import Sequence
 
-from tokenmill.executors.attempt import Place
-from tokenmill.executors.launch import Launch, record_intent
+from tokenmill.executors.attempt import TaskPosition
+from tokenmill.executors.launch import BlockingExecutor, Launch, record_intent
 from tokenmill.executors.processes import end_processes, has_failed, start_tasks
 from tokenmill.executors.stop import Stop
-from tokenmill.executors.worker import equip, work
+from tokenmill.executors.worker import install_secrets, work
 
 
-class LocalExecutor:
-    """One task in this process; only the ranks of a gang of several are processes, since they must be."""
+class LocalExecutor(BlockingExecutor):
+    """One task in this process; only gangs of several ranks get their own processes."""
 
     name = "local"
-    queues = False
-    poll_seconds = 0.1
-    settle_seconds = 0.0
-
-    def num_tasks(self, wanted: int) -> int:
-        """One."""
-        return min(wanted, 1)
-
-    def free_slots(self) -> int:
-        """One: a launch returns when it has ended."""
-        return 1
 
     def launch(self, launch: Launch) -> None:
         """Work on the job until no shard is left."""
@@ -32,30 +20,8 @@ class LocalExecutor:
         if launch.folder.job.layout == "gang" and launch.num_tasks > 1:
             _run_ranks(launch)
         else:
-            equip(launch.folder, streams=False)
-            work(launch.folder, Place(launch=launch.token, in_driver=True), Stop())
-
-    def live(self, launches: Sequence[Launch]) -> set[str]:
-        """None: a launch returns when it has ended."""
-        return set()
-
-    def tasks_left(self, launch: Launch) -> set[int]:
-        """None: a launch returns when it has ended."""
-        return set()
-
-    def ends(self, launch: Launch) -> dict[str, str]:
-        """Nothing: a task that dies takes the driver with it."""
-        return {}
-
-    def nudge(self, launches: Sequence[Launch]) -> None:
-        """Nothing to do: a launch returns when it has ended."""
-
-    def cancel(self, launches: Sequence[Launch]) -> None:
-        """Nothing to do: a launch returns when it has ended."""
-
-    def preview(self, launch: Launch) -> list[str]:
-        """Nothing: no script is needed."""
-        return []
+            install_secrets(launch.folder, streams=False)
+            work(launch.folder, TaskPosition(launch=launch.token, in_driver=True), Stop())
 
 
 def _run_ranks(launch: Launch) -> None:

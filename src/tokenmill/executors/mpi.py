@@ -6,7 +6,7 @@
 A launch is one world. Rank 0 decides by messages who takes which shard, so that ranks never compete for a
 lease; attempts and commits are those of every other executor. Rank 0 works as well: with one rank per core a
 rank that only hands out would waste a core, and one that answers between its own shards would let the others
-wait for as long as a shard takes. Nobody waits inside MPI, which keeps a core busy: waits probe and sleep.
+wait for as long as a shard takes. Blocking MPI calls spin on a core, so all waits probe and sleep.
 
 A rank that dies ends its world, since mpiexec and srun end the others; the driver launches what is left.
 """
@@ -27,8 +27,8 @@ from tokenmill.executors.mpi_start import (
     REFUSED,
     START_SECONDS,
     STARTED,
-    Starter,
-    find_starter,
+    MpiLauncher,
+    find_launcher,
     rank_command,
     start_command,
     start_fix,
@@ -42,8 +42,7 @@ class MpiExecutor:
     """Tasks as ranks of one MPI world per launch.
 
     Args:
-        workers: most ranks at a time, gangs aside; 0: the tasks of the allocation, or one per core.
-
+        workers: maximum concurrent ranks, gangs aside; 0: the tasks of the allocation, or one per core.
     """
 
     name = "mpi"
@@ -57,17 +56,12 @@ class MpiExecutor:
         self._running: dict[str, tuple[Launch, subprocess.Popen[bytes], float]] = {}
 
     @cached_property
-    def starter(self) -> Starter:
-        """What starts ranks here; looked for once."""
-        return find_starter(allocated=allocated_tasks() > 0)
+    def starter(self) -> MpiLauncher:
+        """The MPI launcher of this machine or allocation."""
+        return find_launcher(allocated=allocated_tasks() > 0)
 
     def check(self) -> None:
-        """Refuse to start without MPI.
-
-        Raises:
-            MissingExtraError: mpi4py is not installed.
-            SubmissionError: there is no MPI library, or nothing that starts its ranks.
-        """
+        """Check that MPI is usable; raises as ``find_launcher``."""
         _ = self.starter
 
     def num_tasks(self, wanted: int) -> int:
@@ -75,14 +69,12 @@ class MpiExecutor:
         return min(wanted, self.workers)
 
     def free_slots(self) -> int:
-        """Workers that are no rank now."""
+        """Workers that are not in use."""
         return self.workers - sum(launch.num_tasks for launch, _, _ in self._running.values())
 
     def launch(self, launch: Launch) -> None:
         """Start a world."""
-        command = start_command(
-            self.starter, launch.folder.job, launch.num_tasks, rank_command(launch, self.starter)
-        )
+        command = self._command(launch)
         record_intent(launch, self.name)
         with contextlib.ExitStack() as stack:
             output = None
@@ -97,7 +89,7 @@ class MpiExecutor:
                 start_new_session=True,  # Ctrl-C is for the driver, which decides
             )
         self._running[launch.token] = (launch, process, time.monotonic())
-        # a driver looks no more once all shards are done, but the world may need another moment
+        # the driver stops polling once all shards are done, but the world may exit later
         threading.Thread(target=_reap, args=(process,), name="reap", daemon=True).start()
 
     def live(self, launches: Sequence[Launch]) -> set[str]:
@@ -127,7 +119,7 @@ class MpiExecutor:
         return {}
 
     def nudge(self, launches: Sequence[Launch]) -> None:
-        """Nothing to do: ranks look up by themselves."""
+        """Do nothing: ranks poll by themselves."""
 
     def cancel(self, launches: Sequence[Launch]) -> None:
         """End the worlds that this driver started."""
@@ -140,14 +132,15 @@ class MpiExecutor:
 
     def preview(self, launch: Launch) -> list[str]:
         """The command."""
-        command = start_command(
-            self.starter, launch.folder.job, launch.num_tasks, rank_command(launch, self.starter)
-        )
-        return [subprocess.list2cmdline(command)]
+        return [subprocess.list2cmdline(self._command(launch))]
+
+    def _command(self, launch: Launch) -> list[str]:
+        rank = rank_command(launch, self.starter)
+        return start_command(self.starter, launch.folder.job, launch.num_tasks, rank)
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:
-    """Ask a world to end, and make it after a grace."""
+    """Ask a world to stop, and kill it after a grace period."""
     # mpiexec and srun hand USR1 to every rank; TERM would end ranks in the middle of a shard
     for signum, seconds in ((signal.SIGUSR1, _GRACE_SECONDS), (signal.SIGTERM, 5.0), (signal.SIGKILL, 5.0)):
         if process.poll() is None:
@@ -162,7 +155,7 @@ def _reap(process: subprocess.Popen[bytes]) -> None:
         process.stdin.close()
 
 
-def _never_started(launch: Launch, starter: Starter, seconds: float) -> GangError:
+def _never_started(launch: Launch, starter: MpiLauncher, seconds: float) -> GangError:
     return GangError(
         "the ranks did not find each other",
         where=f"job {launch.folder.job.name}, {launch.url}",

@@ -3,7 +3,7 @@
     rank 0   works, and hands out shards from a thread
     rank r   asks rank 0, works, asks again
 
-Gangs are one shard, so nobody asks; their ranks share a world for collectives instead.
+A gang has only one shard, so nothing is handed out; its ranks use the world for collectives.
 """
 
 import argparse
@@ -24,16 +24,16 @@ import numpy as np
 
 from tokenmill import storage
 from tokenmill.errors import GangError, MissingExtraError, TokenmillError
-from tokenmill.executors.attempt import Place
+from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.job import Shard
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.mpi_start import REFUSED, START_SECONDS, STARTED
 from tokenmill.executors.mpi_world import MpiWorld, check_world
 from tokenmill.executors.plan import remaining
-from tokenmill.executors.roll_call import patience
+from tokenmill.executors.roll_call import stop_check
 from tokenmill.executors.stop import Stop
-from tokenmill.executors.worker import EXIT_FAILED, equip, log_to_stdout, work
+from tokenmill.executors.worker import EXIT_FAILED, install_secrets, log_to_stdout, redirect_output, work
 
 _ANSWER_SECONDS = 600.0
 _PEER_SECONDS = 600.0
@@ -42,11 +42,77 @@ _ABORT_SECONDS = 10.0
 _ASK, _ANSWER = 1, 2
 
 
-class Connection:
-    """This process as a rank of an MPI world; connects when it is made.
+def _die() -> NoReturn:
+    """Exit without MPI_Finalize, which waits for the other ranks; the launcher then kills them."""
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(EXIT_FAILED)
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Entry of a rank: ``mpiexec -n N python -m tokenmill.executors.mpi_rank``."""
+    parser = argparse.ArgumentParser(prog="tokenmill.executors.mpi_rank", description="Work as one rank.")
+    parser.add_argument("--job-folder", required=True)
+    parser.add_argument("--launch", required=True)
+    parser.add_argument("--ranks", type=int, required=True)
+    parser.add_argument("--end-with-stdin", action="store_true", help="rank 0 ends when its input ends")
+    options = parser.parse_args(arguments)
+    folder = JobFolder(options.job_folder)
+    try:
+        launch = Launch(token=options.launch, folder=folder, num_tasks=options.ranks)
+        return run_rank(launch, end_with_stdin=options.end_with_stdin)
+    except TokenmillError as error:
+        print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
+    except BaseException:
+        traceback.print_exc()
+    _die()
+
+
+def run_rank(launch: Launch, *, end_with_stdin: bool) -> int:
+    """Connect, check the world, work; returns an exit code.
 
     Args:
-        stop_requested: whether the end was announced.
+        launch: what to work on.
+        end_with_stdin: rank 0 ends when its standard input does: the driver is gone.
+
+    Raises:
+        GangError: it is not the world that was asked for; also recorded in the launch's folder.
+    """
+    stop = Stop()
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C may reach the whole group; the driver decides
+    faulthandler.dump_traceback_later(START_SECONDS, exit=True)  # connecting has no deadline of its own
+    world = Connection(stop.requested)
+    stop.install_handlers()  # after connecting, since MPI may install its own
+    _print_to(launch, world.rank)
+    install_secrets(launch.folder)
+    log_to_stdout()
+    where = f"job {launch.folder.job.name}, launch {launch.token}"
+    try:
+        world.check(launch.num_tasks, where)
+    except GangError as error:
+        fields = {key: getattr(error, key) for key in ("what", "where", "expected", "got", "fix")}
+        storage.write_atomic(storage.join(launch.url, REFUSED), storage.dump_json(fields))
+        raise
+    faulthandler.cancel_dump_traceback_later()
+    if end_with_stdin and world.rank == 0:  # only now: in a broken world all are rank 0, most without input
+        threading.Thread(target=_end_with_stdin, args=(world,), name="end-with-stdin", daemon=True).start()
+    if world.rank == 0:
+        started = {"world_size": world.world_size, "library": world.library}
+        storage.write_atomic(storage.join(launch.url, STARTED), storage.dump_json(started))
+    return work_as_rank(launch.folder, _position(launch, world), stop, world)
+
+
+def _print_to(launch: Launch, rank: int) -> None:
+    """Redirect this rank's output to its own file, separate from mpiexec's."""
+    if not storage.is_local(launch.url):
+        return
+    path = storage.local_path(storage.join(launch.url, f"task-{rank}.out"))
+    path.parent.mkdir(parents=True, exist_ok=True)
+    redirect_output(str(path))
+
+
+class Connection:
+    """This process as a rank of an MPI world; connects when it is made.
 
     Raises:
         MissingExtraError: mpi4py is not installed.
@@ -64,7 +130,10 @@ class Connection:
         self.local_rank: int = self._comm.Split_type(MPI.COMM_TYPE_SHARED).rank
         self.library = MPI.Get_library_version().strip().partition("\n")[0]
         self.world = MpiWorld(
-            rank=self.rank, world_size=self.world_size, comm=self._comm.Dup(), check=patience(stop_requested)
+            rank=self.rank,
+            world_size=self.world_size,
+            comm=self._comm.Dup(),
+            check=stop_check(stop_requested),
         )
 
     def check(self, wanted: int, where: str) -> None:
@@ -117,14 +186,14 @@ class Connection:
         thread.join()
 
     def wait_for_all(self, seconds: float = float("inf")) -> None:
-        """Wait until every rank is here; the end of MPI would wait as well, but keep its core busy.
+        """Barrier over all ranks; MPI_Finalize would wait too, but spin on a core.
 
         Args:
-            seconds: how long; ranks of an array may rightly work for as long as their shards take, and a
+            seconds: timeout; by default none, since array ranks work for as long as their shards take, and a
                 rank that dies ends its world.
 
         Raises:
-            GangError: some did not come in time.
+            GangError: timeout.
         """
         replace(self.world, timeout_seconds=seconds, check=lambda: None).barrier()
 
@@ -133,11 +202,23 @@ class Connection:
         self._mpi.COMM_WORLD.Abort(EXIT_FAILED)
 
 
-def work_as_rank(folder: JobFolder, place: Place, stop: Stop, world: Connection) -> int:
+def _position(launch: Launch, connection: Connection) -> TaskPosition:
+    if launch.folder.job.layout != "gang":
+        return TaskPosition(launch=launch.token, index=connection.rank, num_tasks=connection.world_size)
+    return TaskPosition(
+        launch=launch.token,
+        rank=connection.rank,
+        world_size=connection.world_size,
+        local_rank=connection.local_rank,
+        world=connection.world,
+    )
+
+
+def work_as_rank(folder: JobFolder, place: TaskPosition, stop: Stop, world: Connection) -> int:
     """Work until no shard is left, or as a rank of a gang; returns an exit code."""
     if folder.job.layout == "gang":
         code = work(folder, place, stop)
-        if code == EXIT_FAILED:  # without the farewell of MPI, so that the others end as well
+        if code == EXIT_FAILED:  # skip MPI_Finalize, so that the other ranks are killed
             _die()
         world.wait_for_all(_PEER_SECONDS)
         return code
@@ -147,7 +228,7 @@ def work_as_rank(folder: JobFolder, place: Place, stop: Stop, world: Connection)
         index = ask()
         if index is None:
             return None
-        # nobody competes for the shard; the lease shows that it is worked on
+        # the lease is uncontested; it marks the shard as running
         folder.lease(place.launch, index, {"task": place.index, "pid": os.getpid()})
         return shards[index]
 
@@ -156,17 +237,17 @@ def work_as_rank(folder: JobFolder, place: Place, stop: Stop, world: Connection)
         world.wait_for_all()
         return code
     left = remaining(list(shards.values()), done=folder.done(), quarantined=set(folder.quarantined()))
-    deal = Dealer([shard.index for shard in left])
+    deal = ShardQueue([shard.index for shard in left])
     with world.handing_out(deal):
         code = work(folder, place, stop, functools.partial(take, deal))
         world.wait_for_all()
     return code
 
 
-class Dealer:
-    """Gives each shard to one rank, in order; two threads may ask.
+class ShardQueue:
+    """Thread-safe queue that gives each shard to one rank, in order.
 
-    >>> deal = Dealer([4, 7])
+    >>> deal = ShardQueue([4, 7])
     >>> [deal(), deal(), deal(), deal()]
     [4, 7, None, None]
     """
@@ -179,13 +260,6 @@ class Dealer:
         """The next shard; None if none is left."""
         with self._lock:
             return next(self._shards, None)
-
-
-def _die() -> NoReturn:
-    """End without the farewell of MPI, which waits for the other ranks: the launcher ends them instead."""
-    sys.stdout.flush()
-    sys.stderr.flush()
-    os._exit(EXIT_FAILED)
 
 
 def _or_die(action: Callable[[], object]) -> None:
@@ -202,85 +276,8 @@ def _end_with_stdin(world: Connection) -> None:
     sys.stdout.flush()
     sys.stderr.flush()
     faulthandler.dump_traceback_later(_ABORT_SECONDS, exit=True)
-    # mpiexec ends the others when it sees this rank end, which it can miss (pmodels/mpich#4862): it is told
+    # abort explicitly: mpiexec can miss the exit of this rank (pmodels/mpich#4862)
     world.abort()
-
-
-def _print_to(launch: Launch, rank: int) -> None:
-    """Send what this rank prints to a file of its own, apart from what mpiexec says."""
-    if not storage.is_local(launch.url):
-        return
-    path = storage.local_path(storage.join(launch.url, f"task-{rank}.out"))
-    path.parent.mkdir(parents=True, exist_ok=True)
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
-    os.dup2(descriptor, 1)
-    os.dup2(descriptor, 2)
-
-
-def run_rank(launch: Launch, *, end_with_stdin: bool) -> int:
-    """Connect, check the world, work; returns an exit code.
-
-    Args:
-        launch: what to work on.
-        end_with_stdin: rank 0 ends when its standard input does: the driver is gone.
-
-    Raises:
-        GangError: it is not the world that was asked for; the launch's folder says so.
-    """
-    stop = Stop()
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C may reach the whole group; the driver decides
-    faulthandler.dump_traceback_later(START_SECONDS, exit=True)  # connecting has no deadline of its own
-    world = Connection(stop.requested)
-    for signum in (signal.SIGTERM, signal.SIGUSR1):  # MPI may have set handlers of its own
-        signal.signal(signum, stop.request)
-    _print_to(launch, world.rank)
-    equip(launch.folder)
-    log_to_stdout()
-    where = f"job {launch.folder.job.name}, launch {launch.token}"
-    try:
-        world.check(launch.num_tasks, where)
-    except GangError as error:
-        fields = {key: getattr(error, key) for key in ("what", "where", "expected", "got", "fix")}
-        storage.write_atomic(storage.join(launch.url, REFUSED), storage.dump_json(fields))
-        raise
-    faulthandler.cancel_dump_traceback_later()
-    if end_with_stdin and world.rank == 0:  # only now: in a broken world all are rank 0, most without input
-        threading.Thread(target=_end_with_stdin, args=(world,), name="end-with-stdin", daemon=True).start()
-    if world.rank == 0:
-        started = {"world_size": world.world_size, "library": world.library}
-        storage.write_atomic(storage.join(launch.url, STARTED), storage.dump_json(started))
-    return work_as_rank(launch.folder, _place(launch, world), stop, world)
-
-
-def _place(launch: Launch, mine: Connection) -> Place:
-    if launch.folder.job.layout != "gang":
-        return Place(launch=launch.token, index=mine.rank, num_tasks=mine.world_size)
-    return Place(
-        launch=launch.token,
-        rank=mine.rank,
-        world_size=mine.world_size,
-        local_rank=mine.local_rank,
-        world=mine.world,
-    )
-
-
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Entry of a rank: ``mpiexec -n N python -m tokenmill.executors.mpi_rank``."""
-    parser = argparse.ArgumentParser(prog="tokenmill.executors.mpi_rank", description="Work as one rank.")
-    parser.add_argument("--job-folder", required=True)
-    parser.add_argument("--launch", required=True)
-    parser.add_argument("--ranks", type=int, required=True)
-    parser.add_argument("--end-with-stdin", action="store_true", help="rank 0 ends when its input ends")
-    options = parser.parse_args(arguments)
-    folder = JobFolder(options.job_folder)
-    try:
-        launch = Launch(token=options.launch, folder=folder, num_tasks=options.ranks)
-        return run_rank(launch, end_with_stdin=options.end_with_stdin)
-    except TokenmillError as error:
-        print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
-    except BaseException:
-        traceback.print_exc()
-    _die()
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""How ranks of an MPI world are started: what is here, what it is asked, and what is refused.
+"""Discovery of the MPI launcher, and the commands that start ranks.
 
-mpi4py ──> library (MPICH, Open MPI) ──> mpiexec of that library, or srun with what the library speaks
+mpi4py ──> library (MPICH, Open MPI) ──> mpiexec of that library, or srun with the library's PMI
 """
 
 import importlib.util
@@ -16,7 +16,7 @@ from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch
 
 PMI = {"MPICH": "pmi2", "Open MPI": "pmix"}
-"""What srun must speak so that ranks of an MPI library find each other."""
+"""MPI library -> process management interface that srun must provide."""
 START_SECONDS = 120.0
 """A world that has not begun to work by then never will."""
 REFUSED, STARTED = "refused.json", "started.json"
@@ -25,39 +25,31 @@ _PROGRAM_SECONDS = 60.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class Starter:
-    """What starts the ranks here."""
+class MpiLauncher:
+    """The program that starts MPI ranks."""
 
     program: str
     """mpiexec with its path, or srun."""
     library: str
     """The MPI library that mpi4py loads: a key of ``PMI``."""
     pmi: str = ""
-    """What srun is asked to speak; empty for mpiexec."""
+    """Value of ``srun --mpi``; empty for mpiexec."""
 
 
-def start_command(starter: Starter, job: Job, num_ranks: int, words: Sequence[str]) -> list[str]:
-    """The command that starts a world: a pure function of its arguments.
-
-    Args:
-        starter: what starts ranks here.
-        job: the job.
-        num_ranks: size of the world.
-        words: the command of one rank.
-
-    """
+def start_command(starter: MpiLauncher, job: Job, num_ranks: int, words: Sequence[str]) -> list[str]:
+    """Command that starts a world in which every rank runs the command ``words``."""
     if starter.pmi:
         # steps overlap as processes of one machine do: a job must not wait for the steps of another
         flags = [f"--mpi={starter.pmi}", f"--ntasks={num_ranks}", f"--cpus-per-task={job.resources.cpus}"]
         flags += ["--overlap", "--kill-on-bad-exit=1", "--export=ALL", "--input=0"]
     else:
         flags = ["-n", str(num_ranks)]
-        if starter.library == "Open MPI":  # it would refuse more ranks than cores, and nail each to one core
+        if starter.library == "Open MPI":  # it would refuse more ranks than cores, and pin each to one core
             flags = ["--oversubscribe", "--bind-to", "none", *flags]
     return [starter.program, *flags, *words]
 
 
-def rank_command(launch: Launch, starter: Starter) -> list[str]:
+def rank_command(launch: Launch, starter: MpiLauncher) -> list[str]:
     """The command of one rank."""
     words = [sys.executable, "-u", "-m", "tokenmill.executors.mpi_rank", "--job-folder", launch.folder.url]
     words += ["--launch", launch.token, "--ranks", str(launch.num_tasks)]
@@ -66,10 +58,10 @@ def rank_command(launch: Launch, starter: Starter) -> list[str]:
 
 
 def library_of(version: str) -> str:
-    """Name of an MPI library, from what it says of itself.
+    """Name of an MPI library, from its version string.
 
     Raises:
-        SubmissionError: it is none that tokenmill can start.
+        SubmissionError: the library is not supported.
     """
     for name in PMI:
         if version.startswith(name):
@@ -84,14 +76,10 @@ def library_of(version: str) -> str:
 
 
 def pmi_of(library: str, offered: str) -> str:
-    """What srun must speak for an MPI library.
-
-    Args:
-        library: a key of ``PMI``.
-        offered: what ``srun --mpi=list`` printed.
+    """PMI for an MPI library, given the output of ``srun --mpi=list``.
 
     Raises:
-        SubmissionError: srun does not speak it.
+        SubmissionError: srun does not offer it.
     """
     words = offered.replace(",", " ").split()
     if PMI[library] in words:
@@ -108,9 +96,7 @@ def pmi_of(library: str, offered: str) -> str:
 
 def _output_of(command: Sequence[str], purpose: str) -> str:
     try:
-        done = subprocess.run(
-            command, capture_output=True, text=True, timeout=_PROGRAM_SECONDS, check=False
-        )  # srun lists on stderr
+        done = subprocess.run(command, capture_output=True, text=True, timeout=_PROGRAM_SECONDS, check=False)
     except (OSError, subprocess.TimeoutExpired) as error:
         raise SubmissionError(f"{command[0]} does not answer", where=purpose, got=str(error)) from error
     if done.returncode:
@@ -119,14 +105,11 @@ def _output_of(command: Sequence[str], purpose: str) -> str:
             got=" ".join(done.stderr.split()[-40:]) or f"exit code {done.returncode}",
             fix="pip install 'tokenmill[mpi]', or load an MPI library that mpi4py finds",
         )
-    return done.stdout + done.stderr
+    return done.stdout + done.stderr  # srun lists on stderr
 
 
-def find_starter(*, allocated: bool) -> Starter:
-    """What starts ranks here.
-
-    Args:
-        allocated: inside a SLURM allocation, where ranks are a step.
+def find_launcher(*, allocated: bool) -> MpiLauncher:
+    """Find the launcher: srun inside a SLURM allocation (``allocated``), else mpiexec.
 
     Raises:
         MissingExtraError: mpi4py is not installed.
@@ -134,13 +117,13 @@ def find_starter(*, allocated: bool) -> Starter:
     """
     if importlib.util.find_spec("mpi4py") is None:
         raise MissingExtraError.of("mpi4py", "mpi", "--executor mpi")
-    # in a process of its own: the driver is no rank, and a loaded MPI library changes a process
+    # in a subprocess: the driver is not a rank, and loading MPI has side effects
     code = "import mpi4py; mpi4py.rc.initialize = False; from mpi4py import MPI"
     asked = [sys.executable, "-c", f"{code}; print(MPI.Get_library_version())"]
     library = library_of(_output_of(asked, "load an MPI library"))
     if allocated:
-        offered = _output_of(["srun", "--mpi=list"], "ask srun what it speaks")
-        return Starter(program="srun", library=library, pmi=pmi_of(library, offered))
+        offered = _output_of(["srun", "--mpi=list"], "list the MPI plugins of srun")
+        return MpiLauncher(program="srun", library=library, pmi=pmi_of(library, offered))
     # beside Python first: pip puts mpiexec there together with the library that mpi4py prefers
     program = shutil.which("mpiexec", path=str(Path(sys.executable).parent)) or shutil.which("mpiexec")
     if program is None:
@@ -149,15 +132,11 @@ def find_starter(*, allocated: bool) -> Starter:
             expected=f"mpiexec of {library}",
             fix="pip install 'tokenmill[mpi]', or load the cluster's MPI",
         )
-    return Starter(program=program, library=library)
+    return MpiLauncher(program=program, library=library)
 
 
 def start_fix(library: str) -> str:
-    """What to do so that ranks find each other.
-
-    Args:
-        library: a key of ``PMI``, or what an unknown library says of itself.
-    """
+    """Fix for ranks that do not connect; ``library`` is a key of ``PMI`` or a version string."""
     return (
         f"start ranks with the mpiexec of {library}, the library that mpi4py loads, "
         f"or with srun --mpi={PMI.get(library, 'pmi2 or pmix')}"

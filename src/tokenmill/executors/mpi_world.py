@@ -1,7 +1,6 @@
 """Collectives over MPI, and the check that the ranks are the world that was asked for.
 
-Nobody waits inside MPI: every call is begun, then looked at again and again with a pause, so that a rank that
-waits leaves its core to others and gives up when nobody comes.
+All calls are nonblocking and polled with pauses, so that a waiting rank frees its core and can time out.
 """
 
 import contextlib
@@ -15,9 +14,9 @@ from numpy.typing import NDArray
 
 from tokenmill.errors import GangError, WorldError
 from tokenmill.executors.mpi_start import PMI, start_fix
-from tokenmill.executors.world import Bytes, World, late
+from tokenmill.executors.world import Bytes, World, timeout_error
 
-_MOST_PAUSE_SECONDS = 0.002
+_MAX_PAUSE_SECONDS = 0.002
 _BYTES_PER_SECOND = 1e7
 """Of a slow network."""
 
@@ -27,32 +26,32 @@ class MpiWorld(World):
     """Ranks that are an MPI world."""
 
     comm: Any
-    """mpi4py's communicator; nobody else uses it."""
+    """An mpi4py communicator used by this object alone."""
 
     def gather_bytes(self, value: Bytes) -> list[Bytes]:
         """Values of all ranks, in order of rank, on every rank."""
         sizes = np.empty(self.world_size, np.int64)
-        mine = np.frombuffer(value, np.uint8)
-        with self._explained("a gather"):
+        sent = np.frombuffer(value, np.uint8)
+        with self._translate_errors("a gather"):
             self.finish(self.comm.Iallgather(np.array([len(value)], np.int64), sizes), "lengths of a gather")
-            got = np.empty(int(sizes.sum()), np.uint8)
-            self.finish(self.comm.Iallgatherv(mine, [got, sizes]), "a gather", got.size)
-        return _split(got, sizes)
+            received = np.empty(int(sizes.sum()), np.uint8)
+            self.finish(self.comm.Iallgatherv(sent, [received, sizes]), "a gather", received.size)
+        return _split(received, sizes)
 
     def exchange_bytes(self, parts: Sequence[Bytes]) -> list[Bytes]:
         """Part r goes to rank r; returns what each rank had for this one, in order of rank."""
-        given = np.array([len(part) for part in parts], np.int64)
+        send_sizes = np.array([len(part) for part in parts], np.int64)
         sizes = np.empty(self.world_size, np.int64)
-        mine = np.frombuffer(b"".join(parts), np.uint8)
-        with self._explained("an exchange"):
-            self.finish(self.comm.Ialltoall(given, sizes), "lengths of an exchange")
-            got = np.empty(int(sizes.sum()), np.uint8)
-            call = self.comm.Ialltoallv([mine, given], [got, sizes])
-            self.finish(call, "an exchange", mine.size + got.size)
-        return _split(got, sizes)
+        sent = np.frombuffer(b"".join(parts), np.uint8)
+        with self._translate_errors("an exchange"):
+            self.finish(self.comm.Ialltoall(send_sizes, sizes), "lengths of an exchange")
+            received = np.empty(int(sizes.sum()), np.uint8)
+            call = self.comm.Ialltoallv([sent, send_sizes], [received, sizes])
+            self.finish(call, "an exchange", sent.size + received.size)
+        return _split(received, sizes)
 
     @contextlib.contextmanager
-    def _explained(self, what: str) -> Iterator[None]:
+    def _translate_errors(self, what: str) -> Iterator[None]:
         try:
             yield
         except RuntimeError as error:  # mpi4py's errors are RuntimeErrors
@@ -64,26 +63,26 @@ class MpiWorld(World):
             ) from error
 
     def finish(self, request: Any, what: str, num_bytes: int = 0) -> None:
-        """Wait for a call that was begun.
+        """Wait for a nonblocking call.
 
         Args:
             request: mpi4py's handle.
-            what: what it is, for messages.
-            num_bytes: what it moves at this rank: looking is what moves them, so it is done without pauses
-                for as long as that may take.
+            what: name of the operation, for messages.
+            num_bytes: bytes that it transfers at this rank. Polling drives the transfer, so there are no
+                pauses for as long as that may take.
 
         Raises:
-            GangError: the others did not come in time.
+            GangError: timeout.
         """
         began, pause = time.monotonic(), 0.00002
         busy = num_bytes / _BYTES_PER_SECOND
         while not request.Test():
             seconds = time.monotonic() - began
             if seconds > self.timeout_seconds:
-                raise late(self, what)
+                raise timeout_error(self, what)
             self.check()
             time.sleep(0.0 if seconds < busy else pause)
-            pause = pause if seconds < busy else min(_MOST_PAUSE_SECONDS, pause * 1.5)
+            pause = pause if seconds < busy else min(_MAX_PAUSE_SECONDS, pause * 1.5)
 
 
 def _split(data: NDArray[np.uint8], sizes: NDArray[np.int64]) -> list[Bytes]:

@@ -1,8 +1,8 @@
 """The result of a job of another run as the input of a recipe: ``RUN:job.port``.
 
 A job's folder is ``jobs/NAME-IDENTITY``, and those of earlier configs stay beside it. So a glob over
-``jobs/NAME-*`` reads old results with the new ones. ``RUN:job.port`` means what the job has written as the
-run stands now, and nothing else.
+``jobs/NAME-*`` reads old results with the new ones. ``RUN:job.port`` means only the job's output under the
+run's current config.
 """
 
 import difflib
@@ -16,12 +16,12 @@ from tokenmill.executors.job import Result
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import driver_of, folders_of
 
-Spell = Callable[[str], str]
+FormatOption = Callable[[str], str]
 """Returns the command-line option that replaces the given path by another one."""
 _RESULT = re.compile(r"(.+):([\w-]+)(?:\.([^/.*?]*))?")
 _LATEST = re.compile(r"(.+)/latest/([\w-]+)/([^/*?\[]+)/*")
 _JOB_FOLDER = re.compile(r"(.+)/jobs/([\w-]{1,64})-[0-9a-f]{10}(?=/|$)")
-_MAX_LOOKED_AT = 5
+_MAX_CANDIDATES = 5
 
 
 def result_named(text: str, *, is_path: bool) -> str:
@@ -31,12 +31,12 @@ def result_named(text: str, *, is_path: bool) -> str:
         text: as it was given; the folder ``RUN/latest/job/port`` also names the result.
         is_path: whether there is a file or folder of this name.
     """
-    if (found := _LATEST.fullmatch(storage.absolute(text))) and _is_run(found[1]):
-        return f"{found[1]}:{found[2]}.{found[3]}"
+    if (match := _LATEST.fullmatch(storage.absolute(text))) and _is_run(match[1]):
+        return f"{match[1]}:{match[2]}.{match[3]}"
     return text if not is_path and _RESULT.fullmatch(text) else ""
 
 
-def find_result(text: str, where: str, spell: Spell) -> Result:
+def find_result(text: str, where: str, spell: FormatOption) -> Result:
     """The current result of ``RUN:job.port``.
 
     Args:
@@ -47,9 +47,9 @@ def find_result(text: str, where: str, spell: Spell) -> Result:
     Raises:
         InputError: there is no such run, job or port, or the job is not complete.
     """
-    found = _RESULT.fullmatch(text)
-    assert found is not None, "result_named checks the form"
-    run, job, port = found[1], found[2], found[3] or ""
+    match = _RESULT.fullmatch(text)
+    assert match is not None, "result_named checks the form"
+    run, job, port = match[1], match[2], match[3] or ""
     base = storage.absolute(run)
     if not _is_run(base):
         near = _run_beside(run)
@@ -83,7 +83,7 @@ def results_of(folders: Iterable[JobFolder]) -> list[str]:
     return [f"{folder.job.name}.{port}" for folder in folders for port in _ports(folder) or ()]
 
 
-def refuse_mixed(name: str, path: str, urls: Iterable[str], where: str, spell: Spell) -> None:
+def refuse_mixed(name: str, path: str, urls: Iterable[str], where: str, spell: FormatOption) -> None:
     """Refuse files of two identities of one job, and the folder of a run as a whole.
 
     Args:
@@ -96,12 +96,12 @@ def refuse_mixed(name: str, path: str, urls: Iterable[str], where: str, spell: S
     Raises:
         InputError: results of several configs or jobs are mixed.
     """
-    places = {url.rpartition("/")[0] for url in urls}
-    found = {match[0]: match for match in map(_JOB_FOLDER.match, sorted(places)) if match}
+    parents = {url.rpartition("/")[0] for url in urls}
+    matches = {match[0]: match for match in map(_JOB_FOLDER.match, sorted(parents)) if match}
     asked = storage.absolute(path)
     here = storage.absolute(".") + "/"  # for short paths in fixes
     run = asked.removesuffix("/jobs").removesuffix("/latest")
-    if (run != asked or any(match[1] == run for match in found.values())) and _is_run(run):
+    if (run != asked or any(match[1] == run for match in matches.values())) and _is_run(run):
         of_run = folders_of(run)
         known = results_of(of_run.values())
         near = _closest(f"{list(of_run)[-1]}.{name}", known) if known else ""
@@ -114,11 +114,11 @@ def refuse_mixed(name: str, path: str, urls: Iterable[str], where: str, spell: S
             fix=spell(f"{run}:{near}") if near else f"tokenmill resume {shlex.quote(run)}",
         )
     jobs: dict[tuple[str, str], list[str]] = {}
-    for folder, match in found.items():
+    for folder, match in matches.items():
         jobs.setdefault((match[1], match[2]), []).append(folder)
     for (run, job), folders in jobs.items():
         if len(folders) > 1:
-            current = f"{run.removeprefix(here)}:{job}.{_port_of(places, folders, name)}"
+            current = f"{run.removeprefix(here)}:{job}.{_port_of(parents, folders, name)}"
             raise InputError(
                 f"old and new results of the job {job!r} are mixed",
                 where=where,
@@ -128,10 +128,10 @@ def refuse_mixed(name: str, path: str, urls: Iterable[str], where: str, spell: S
             )
 
 
-def _port_of(places: Iterable[str], folders: Sequence[str], name: str) -> str:
+def _port_of(parents: Iterable[str], folders: Sequence[str], name: str) -> str:
     """Port of a job that the given files belong to, else the one with the name nearest to the input's."""
     ports = {port for folder in folders for port in _ports(JobFolder(folder)) or ()}
-    read = [port for port in sorted(ports) if any(f"/data/{port}/" in f"{place}/" for place in places)]
+    read = [port for port in sorted(ports) if any(f"/data/{port}/" in f"{place}/" for place in parents)]
     return read[0] if read else _closest(name, sorted(ports)) if ports else "PORT"
 
 
@@ -154,7 +154,7 @@ def _closest(word: str, known: Sequence[str]) -> str:
 def _run_beside(run: str) -> str:
     """The run in the same folder with the nearest name; empty if there is none."""
     parent, slash, name = run.rpartition("/")
-    near = difflib.get_close_matches(name, storage.list_names(parent or "."), n=_MAX_LOOKED_AT, cutoff=0.0)
+    near = difflib.get_close_matches(name, storage.list_names(parent or "."), n=_MAX_CANDIDATES, cutoff=0.0)
     return next((url for other in near if _is_run(url := f"{parent}{slash}{other}")), "")
 
 

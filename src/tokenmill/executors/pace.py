@@ -1,7 +1,6 @@
-"""How long a rank takes for each kind of work; what takes far longer than those before it may hang.
+"""Durations of a rank's activities; one that takes far longer than usual indicates a hang.
 
-entry   task.doing("step", "step 7") ──> Pace ──> median of the last steps, the step under way
-watch   Pace.now, Pace.allowed_seconds  (hang.py)
+The entry times them with ``task.doing("step", "step 7")``; the watchdog in ``hang`` reads them.
 """
 
 import contextlib
@@ -12,43 +11,43 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 _WINDOW = 64
-LEAST_PIECES = 5
-"""Pieces of work of a kind before its median says something: the first ones compile and warm up."""
+MIN_SAMPLES = 5
+"""Samples needed before a median is trusted: the first activities compile and warm up."""
 
 
 @dataclass(frozen=True, eq=False)
-class Work:
-    """A piece of work under way."""
+class TimedActivity:
+    """An activity in progress."""
 
     kind: str
-    """Its like have about the same length."""
+    """Groups activities of similar duration."""
     name: str
-    """For people."""
+    """For messages."""
 
 
 class Pace:
-    """Notes how long pieces of work take; the entry writes, the thread of the watch reads.
+    """Recent durations by kind of activity; the entry writes, the watchdog thread reads.
 
     Attributes:
-        now: the piece of work under way, the innermost one; None between two of them.
-        factor: a piece that takes so many times the median of its kind is late; 0: none is.
-        least_seconds: a piece shorter than this is never late.
+        now: the innermost activity in progress, if any.
+        factor: multiple of the median after which an activity is overdue; 0: never.
+        least_seconds: a shorter activity is never overdue.
     """
 
     def __init__(self) -> None:
-        self.now: Work | None = None
+        self.now: TimedActivity | None = None
         self.factor, self.least_seconds = 0.0, 0.0
         self._seconds: dict[str, deque[float]] = defaultdict(lambda: deque(maxlen=_WINDOW))
 
     def expect(self, *, factor: float, least_seconds: float) -> None:
-        """Say from when on a piece of work is late; sets the attributes."""
+        """Set the thresholds for overdue activities."""
         self.factor, self.least_seconds = factor, least_seconds
 
     @contextlib.contextmanager
     def doing(self, kind: str, name: str) -> Iterator[None]:
-        """Note a piece of work; one that fails counts for nothing."""
+        """Time an activity; one that raises is not counted."""
         before, began = self.now, time.monotonic()
-        self.now = Work(kind, name)
+        self.now = TimedActivity(kind, name)
         try:
             yield
             self._seconds[kind].append(time.monotonic() - began)
@@ -56,12 +55,12 @@ class Pace:
             self.now = before
 
     def median_seconds(self, kind: str) -> float:
-        """Median length of the last pieces of a kind; infinite while there are too few."""
+        """Median of the recent durations of a kind; infinite while there are too few."""
         seconds = list(self._seconds[kind]) if kind in self._seconds else []
-        return statistics.median(seconds) if len(seconds) >= LEAST_PIECES else float("inf")
+        return statistics.median(seconds) if len(seconds) >= MIN_SAMPLES else float("inf")
 
-    def allowed_seconds(self, work: Work) -> float:
-        """How long a piece of work may take; infinite if nothing is known or nothing is late."""
+    def allowed_seconds(self, work: TimedActivity) -> float:
+        """Timeout of an activity; infinite if disabled or not known yet."""
         if not self.factor:
             return float("inf")
         return max(self.least_seconds, self.factor * self.median_seconds(work.kind))

@@ -1,19 +1,25 @@
-"""Inputs become shards: a pure function of the job and of the names and sizes of its input files.
+"""The plan of a job: its shards, a pure function of the job and the names and sizes of its input files.
 
-All files of an input stand one behind the other as one stream of bytes, which is cut into equal parts. A part
+The files of an input are concatenated into one stream of bytes, which is cut into equal parts. A part
 is a list of pieces; a piece means *the records that begin in its byte range*, so the planner may cut at any
 byte and needs to know nothing of a format but whether its reader can begin in the middle. Cuts that fall near
-a file border are moved onto it.
+a file boundary are moved onto it.
+
+``plan.jsonl`` has a header, then one line per shard with the inputs that it does not get whole. Lines are
+parsed on access, since a task needs only a few of perhaps a hundred thousand.
 """
 
 import itertools
+import json
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
+from typing import Any, overload
 
-from tokenmill.errors import InputError
+from tokenmill import storage
+from tokenmill.errors import InputError, StorageError
 from tokenmill.executors.job import Job, Piece, Shard
 
-ENTERABLE = (
+SPLITTABLE = (
     ".warc",
     ".warc.gz",
     ".warc.zst",
@@ -38,21 +44,15 @@ class InputFile:
     """A file that a job reads."""
 
     url: str
-    """Where it lies."""
     name: str
     """Logical name, unique within the input."""
     num_bytes: int
-    """Size in bytes."""
     sha256: str = ""
     """Checksum of its bytes, in hexadecimal; empty for a recipe input."""
 
 
 def make_plan(job: Job, inputs: Mapping[str, Sequence[InputFile]]) -> list[Shard]:
-    """Shards of a job.
-
-    Args:
-        job: the job.
-        inputs: files of every input, in order of logical names.
+    """Shards of a job, given the files of every input in order of logical names.
 
     Raises:
         InputError: an input has no files.
@@ -65,9 +65,7 @@ def make_plan(job: Job, inputs: Mapping[str, Sequence[InputFile]]) -> list[Shard
                 expected="at least one file",
                 fix="check the path, or the output port of the job that should have written it",
             )
-    whole = {
-        name: tuple(_whole(index, file) for index, file in enumerate(files)) for name, files in inputs.items()
-    }
+    whole = _whole(inputs)
     each = job.sharding.each
     if each:
         _check_input(job, "each", each, inputs)
@@ -105,7 +103,7 @@ def _check_input(job: Job, field: str, name: str, inputs: Mapping[str, Sequence[
 
 
 def _by_folder(pieces: Sequence[Piece]) -> list[tuple[Piece, ...]]:
-    """Files that lie together, folder by folder."""
+    """Pieces grouped by folder."""
     groups: dict[str, list[Piece]] = {}
     for piece in pieces:
         groups.setdefault(piece.name.rpartition("/")[0], []).append(piece)
@@ -115,9 +113,7 @@ def _by_folder(pieces: Sequence[Piece]) -> list[tuple[Piece, ...]]:
 def remaining(
     shards: Sequence[Shard], *, done: Set[int], quarantined: Set[int], live: Set[int] = frozenset()
 ) -> list[Shard]:
-    """What is left to do: the plan minus done, minus quarantined, minus live.
-
-    All of resuming is this function on what the ledger holds.
+    """Shards that are neither done, quarantined nor live; this is all that resuming takes.
 
     >>> shards = [Shard(index=index, inputs={}) for index in range(5)]
     >>> [shard.index for shard in remaining(shards, done={0, 3}, quarantined={1}, live={4})]
@@ -147,13 +143,13 @@ def cut(files: Sequence[InputFile], target_bytes: int, *, split_files: bool) -> 
 
 def _cuts_inside(file: InputFile, offset: int, ideal: float, split_files: bool) -> list[int]:
     """Byte offsets at which a file is cut, given the bytes before it in the stream."""
-    if not file.name.endswith(ENTERABLE) or not split_files or ideal <= 0:
+    if not file.name.endswith(SPLITTABLE) or not split_files or ideal <= 0:
         return []
     first = int(offset / ideal) + 1
     last = int((offset + file.num_bytes) / ideal)
-    places = [round(number * ideal) - offset for number in range(first, last + 1)]
+    cuts = [round(number * ideal) - offset for number in range(first, last + 1)]
     slack = _SNAP * ideal
-    return [place for place in places if slack < place < file.num_bytes - slack]
+    return [position for position in cuts if slack < position < file.num_bytes - slack]
 
 
 def _piece(index: int, file: InputFile, start: int, end: int) -> Piece:
@@ -162,5 +158,98 @@ def _piece(index: int, file: InputFile, start: int, end: int) -> Piece:
     )
 
 
-def _whole(index: int, file: InputFile) -> Piece:
-    return _piece(index, file, 0, file.num_bytes)
+def _whole(inputs: Mapping[str, Sequence[InputFile]]) -> dict[str, tuple[Piece, ...]]:
+    return {
+        name: tuple(_piece(index, file, 0, file.num_bytes) for index, file in enumerate(files))
+        for name, files in inputs.items()
+    }
+
+
+class Plan(Sequence[Shard]):
+    """The shards of a job in order of their indices.
+
+    Args:
+        header: first line of the file, parsed.
+        rows: the other lines.
+    """
+
+    def __init__(self, header: Mapping[str, Any], rows: Sequence[bytes]) -> None:
+        self._rows = rows
+        self._files = {
+            name: [InputFile(url=url, name=logical, num_bytes=size) for url, logical, size in files]
+            for name, files in header["files"].items()
+        }
+        self._whole = _whole(self._files)
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    @overload
+    def __getitem__(self, index: int) -> Shard: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> list[Shard]: ...
+
+    def __getitem__(self, index: int | slice) -> Shard | list[Shard]:
+        if isinstance(index, slice):
+            return [self._shard(row) for row in self._rows[index]]
+        return self._shard(self._rows[index])
+
+    def _shard(self, row: bytes) -> Shard:
+        value = _parse(row, "plan.jsonl")
+        pieces = {
+            name: tuple(_piece(index, self._files[name][index], start, end) for index, start, end in parts)
+            for name, parts in value["pieces"].items()
+        }
+        return Shard(index=value["shard"], inputs=self._whole | pieces)
+
+
+def dump_plan(
+    header: Mapping[str, Any], shards: Sequence[Shard], files: Mapping[str, Sequence[InputFile]]
+) -> bytes:
+    """Serialize a plan; the files of every input and the number of shards are added to the header."""
+    listing = {
+        name: [[file.url, file.name, file.num_bytes] for file in listed] for name, listed in files.items()
+    }
+    lines = [storage.dump_json({**header, "num_shards": len(shards), "files": listing})]
+    for shard in shards:
+        pieces = {
+            name: [[piece.file_index, piece.start, piece.end] for piece in parts]
+            for name, parts in shard.inputs.items()
+            if not _is_whole(parts, len(files[name]))
+        }
+        lines.append(storage.dump_json({"shard": shard.index, "pieces": pieces}))
+    return b"".join(lines)
+
+
+def load_plan(url: str) -> tuple[dict[str, Any], Plan]:
+    """Header and shards of a plan.
+
+    Raises:
+        InputError: there is none.
+        StorageError: it is damaged.
+    """
+    first, *rows = storage.read_bytes(url).splitlines()
+    header = _parse(first, url)
+    return header, Plan(header, rows)
+
+
+def load_header(url: str) -> dict[str, Any]:
+    """Header of a plan; raises as ``load_plan``."""
+    with storage.open_input(url) as file:
+        return _parse(file.readline(), url)
+
+
+def _parse(line: bytes, url: str) -> dict[str, Any]:
+    try:
+        return dict(json.loads(line))
+    except ValueError as error:
+        raise StorageError(
+            "a plan is damaged", where=url, got=str(error), fix="tokenmill verify RUN --repair"
+        ) from error
+
+
+def _is_whole(parts: Sequence[Piece], num_files: int) -> bool:
+    return len(parts) == num_files and all(
+        piece.start == 0 and piece.end == piece.num_bytes for piece in parts
+    )

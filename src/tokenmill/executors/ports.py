@@ -1,9 +1,9 @@
-"""What an entry reads and writes, by name, so that a typo in a recipe is found before anything runs.
+"""Declared inputs and outputs of an entry, so that a typo in a recipe is found before anything runs.
 
     @ports(lambda config: Ports(needs=(config.signatures,), gives=("pairs",)))
     def run_buckets(config: BucketsConfig, task: Task) -> None: ...
 
-An entry that does not say is not checked.
+An entry without a declaration is not checked.
 """
 
 import difflib
@@ -15,7 +15,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.values import Place, nearest, unknown
 
 ONLY = ""
-"""Stands for the one input that has no other use, whatever its name."""
+"""Placeholder for the one input that has no other use, whatever its name."""
 Describe = Callable[[Any], "Ports"]
 Function = TypeVar("Function", bound=Callable[..., None])
 
@@ -25,34 +25,30 @@ class Ports:
     """Names of inputs and outputs."""
 
     needs: tuple[str, ...] = ()
-    """Inputs without which there is nothing to do; one may be ``ONLY``."""
+    """Required inputs; one may be ``ONLY``."""
     takes: tuple[str, ...] = ()
-    """Inputs that may be given."""
+    """Optional inputs."""
     gives: tuple[str, ...] = ()
     """Output ports."""
     reasons: Mapping[str, str] = field(default_factory=dict)
     """Input -> why it is needed, where only the config's values make it so."""
     packages: tuple[str, ...] = ()
-    """Packages of an extra without which the entry cannot work."""
+    """Optional packages that the entry requires."""
 
     def check_inputs(self, given: Sequence[str], place: Place) -> None:
-        """Compare the inputs that a job has with those that are read.
-
-        Args:
-            given: names of the job's inputs.
-            place: where the job stands.
+        """Check the input names of the job at ``place`` in a recipe against the declared ones.
 
         Raises:
             ConfigError: nothing reads an input, or one is missing.
         """
         known = list(dict.fromkeys(name for name in (*self.needs, *self.takes) if name != ONLY))
-        odd = [name for name in given if name not in known]
+        undeclared = [name for name in given if name not in known]
         missing = [name for name in known if name in self.needs and name not in given]
-        if len(odd) > (ONLY in self.needs):
+        if len(undeclared) > (ONLY in self.needs):
             # a name that is nearly a known one is a typo; else the first of several is the one to read
-            near = [name for name in odd if difflib.get_close_matches(name, missing or known, n=1)]
-            raise self._unread((near or odd)[-1], known, missing, place)
-        if missing or (ONLY in self.needs and not odd):
+            near = [name for name in undeclared if difflib.get_close_matches(name, missing or known, n=1)]
+            raise self._unread((near or undeclared)[-1], known, missing, place)
+        if missing or (ONLY in self.needs and not undeclared):
             raise ConfigError(
                 f"the job lacks the input {missing[0]!r}" if missing else "the job has no input to read",
                 where=str(place.at("inputs") if given else place),
@@ -78,22 +74,14 @@ class Ports:
 
 
 def check_port(port: str, known: Iterable[str], place: Place) -> None:
-    """Refuse the port of another job that is not among those it writes.
-
-    Raises:
-        ConfigError: it is not.
-    """
+    """Raise ``ConfigError`` if a port is not among the known output ports of a job."""
     names = [name for name in known if name]
     if port and port not in names:
         raise unknown("port", port, names, place)
 
 
 def ports(describe: Describe) -> Callable[[Function], Function]:
-    """Let an entry say what it reads and writes.
-
-    Args:
-        describe: gives the ports under a config.
-    """
+    """Decorator that declares an entry's ports as a function of its config."""
 
     def mark(function: Function) -> Function:
         function.__dict__["ports"] = describe
@@ -103,6 +91,6 @@ def ports(describe: Describe) -> Callable[[Function], Function]:
 
 
 def ports_of(function: Callable[..., None], config: Any) -> Ports | None:
-    """What an entry reads and writes under a config; None if it does not say."""
+    """Ports of an entry under a config; None if it declares none."""
     describe: Describe | None = getattr(function, "ports", None)
     return describe(config) if describe is not None else None

@@ -5,27 +5,25 @@ from dataclasses import dataclass
 
 from tokenmill import storage
 from tokenmill.executors.graph import Node, lay_out
-from tokenmill.executors.job import Job, Recipe, Resources
+from tokenmill.executors.job import Recipe, Resources
 from tokenmill.executors.launch import Executor, Launch
 from tokenmill.executors.ledger import JobFolder, input_files
 from tokenmill.executors.plan import make_plan
 from tokenmill.executors.sources import Source
 
 PREVIEW_TOKEN = "0" * 8
-"""Stands in scripts for the token that a launch would get."""
+"""Placeholder for the launch token in scripts."""
 _ARRAY = re.compile(r"^#SBATCH --array=0-(\d+)", re.MULTILINE)
 
 
 @dataclass(frozen=True, kw_only=True)
 class JobPreview:
-    """What would be done for a job."""
+    """Dry run of one job."""
 
     name: str
-    """Name of the job."""
     identity: str
-    """Digest of what fixes its output."""
+    """Digest of everything that determines its output."""
     folder: str
-    """Where its output would lie."""
     state: str
     """complete, or to do."""
     parents: tuple[str, ...]
@@ -35,15 +33,15 @@ class JobPreview:
     tasks: int
     """Number of tasks, or ranks of a gang."""
     core_hours: float
-    """Most core-hours that the launch can take: tasks x cores x time limit, over all segments."""
+    """Upper bound for the launch: tasks x cores x time limit, over all segments."""
     scripts: tuple[str, ...]
-    """What would be submitted."""
+    """Scripts that would be submitted."""
     arrays: tuple[int, ...] = ()
     """Tasks of every array among the scripts."""
 
     @property
     def shards_per_task(self) -> float | None:
-        """How many shards a task takes on average; None if that depends on jobs still to run."""
+        """Mean number of shards per task; None if that depends on jobs still to run."""
         return None if self.shards is None else self.shards / self.tasks
 
 
@@ -57,13 +55,14 @@ def _preview(node: Node, executor: Executor) -> JobPreview:
     job = node.job
     complete = node.folder.manifest() is not None
     is_planned = complete or storage.exists(node.folder.at("plan.jsonl"))
-    shards = node.folder.num_shards() if is_planned else _foreseen_shards(node)
+    shards = node.folder.num_shards() if is_planned else _expected_shards(node)
     wanted = job.resources.tasks_for(shards) if shards else job.resources.tasks or 1
     tasks = max(1, job.resources.tasks) if job.layout == "gang" else max(1, executor.num_tasks(wanted))
-    folder = _PreviewFolder(node.folder.url, job)
+    folder = JobFolder(node.folder.url)
+    folder.job = job  # job.yaml need not exist
     launch = Launch(token=PREVIEW_TOKEN, folder=folder, num_tasks=tasks)
     scripts = () if complete else tuple(executor.preview(launch))
-    arrays = [found for script in scripts if (found := _ARRAY.search(script))]
+    arrays = [match for script in scripts if (match := _ARRAY.search(script))]
     return JobPreview(
         name=job.name,
         identity=node.identity,
@@ -74,14 +73,16 @@ def _preview(node: Node, executor: Executor) -> JobPreview:
         tasks=tasks,
         core_hours=0.0 if complete else _core_hours(job.resources, tasks),
         scripts=scripts,
-        arrays=tuple(int(found[1]) + 1 for found in arrays),
+        arrays=tuple(int(match[1]) + 1 for match in arrays),
     )
 
 
-def _foreseen_shards(node: Node) -> int | None:
+def _expected_shards(node: Node) -> int | None:
     """Number of shards; None if it depends on files of a job that is not complete."""
     job, sharding = node.job, node.job.sharding
-    files = {name: input_files(source, name) for name, source in node.sources.items() if _is_there(source)}
+    files = {
+        name: input_files(source, name) for name, source in node.sources.items() if _is_available(source)
+    }
     if len(files) == len(node.sources):
         return len(make_plan(job, files))
     needed = {sharding.each} if sharding.each and job.layout == "array" else set()
@@ -90,22 +91,9 @@ def _foreseen_shards(node: Node) -> int | None:
     return len(make_plan(job, {name: files[name] for name in needed})) if needed <= files.keys() else None
 
 
-def _is_there(source: Source) -> bool:
+def _is_available(source: Source) -> bool:
     return not source.folder or JobFolder(source.folder).manifest() is not None
 
 
 def _core_hours(resources: Resources, tasks: int) -> float:
     return tasks * resources.mean_cpus * resources.segments * resources.time_seconds / 3600
-
-
-class _PreviewFolder(JobFolder):
-    """A job's folder that need not exist."""
-
-    def __init__(self, url: str, job: Job) -> None:
-        super().__init__(url)
-        self._job = job
-
-    @property
-    def job(self) -> Job:
-        """The job."""
-        return self._job

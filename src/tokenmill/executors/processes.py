@@ -1,7 +1,7 @@
 """Tasks as processes of this machine (multiprocessing, spawn).
 
 The processes end with the driver: a driver that is killed leaves no worker behind. Two drivers would still be
-safe, since commits decide.
+safe, since only the first commit of a shard counts.
 """
 
 import contextlib
@@ -16,7 +16,7 @@ from multiprocessing.process import BaseProcess
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
-from tokenmill.executors.attempt import Place
+from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.stop import Stop
@@ -24,65 +24,23 @@ from tokenmill.executors.worker import (
     EXIT_DONE,
     EXIT_FAILED,
     EXIT_STOPPED,
-    equip,
+    install_secrets,
     log_to_stdout,
+    redirect_output,
     watch_parent,
     work,
 )
 
 _GRACE_SECONDS = 10.0
 _LOST_SECONDS = 1.0
-"""Grace for the peers of a rank that failed: they can only wait for it."""
-
-
-def process_main(job_url: str, place: Place, output: str, parent: int) -> None:
-    """Body of a worker process; its printed lines go to ``output``."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the whole group; the driver decides
-    if output:
-        descriptor = os.open(output, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
-        os.dup2(descriptor, 1)
-        os.dup2(descriptor, 2)
-    watch_parent(parent, lambda: os._exit(EXIT_FAILED))
-    stop = Stop()
-    signal.signal(signal.SIGTERM, stop.request)
-    signal.signal(signal.SIGUSR1, stop.request)
-    try:
-        folder = JobFolder(job_url)
-        equip(folder)
-        log_to_stdout()
-        sys.exit(work(folder, replace(place, scheduler_id=str(os.getpid())), stop))
-    except TokenmillError as error:
-        print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
-        sys.exit(EXIT_FAILED)
-
-
-def start_tasks(launch: Launch) -> list[BaseProcess]:
-    """Start the processes of a launch: one per task or rank."""
-    context = multiprocessing.get_context("spawn")
-    gang = launch.folder.job.layout == "gang"
-    started: list[BaseProcess] = []
-    for index in range(launch.num_tasks):
-        if gang:
-            place = Place(launch=launch.token, rank=index, world_size=launch.num_tasks, local_rank=index)
-        else:
-            place = Place(launch=launch.token, index=index, num_tasks=launch.num_tasks)
-        output = storage.join(launch.url, f"task-{index}.out") if storage.is_local(launch.url) else ""
-        process = context.Process(
-            target=process_main,
-            args=(launch.folder.url, place, output, os.getpid()),
-            name=f"{launch.folder.job.name}-{index}",
-        )
-        process.start()
-        started.append(process)
-    return started
+"""Grace period for the peers of a rank that failed: they can only wait for it."""
 
 
 class ProcessesExecutor:
     """Tasks as processes of this machine.
 
     Args:
-        workers: most processes at a time; a gang may have more, since its ranks start together.
-
+        workers: maximum concurrent processes; a gang may have more, since its ranks start together.
     """
 
     name = "processes"
@@ -129,7 +87,7 @@ class ProcessesExecutor:
         return alive & {launch.token for launch in launches}
 
     def tasks_left(self, launch: Launch) -> set[int] | None:
-        """Tasks whose processes run; unknown of a gang."""
+        """Tasks whose processes run; unknown for a gang."""
         if launch.token in self._gangs:
             return None
         return {
@@ -157,11 +115,52 @@ class ProcessesExecutor:
         return []
 
 
+def start_tasks(launch: Launch) -> list[BaseProcess]:
+    """Start the processes of a launch: one per task or rank."""
+    context = multiprocessing.get_context("spawn")
+    gang = launch.folder.job.layout == "gang"
+    started: list[BaseProcess] = []
+    for index in range(launch.num_tasks):
+        if gang:
+            place = TaskPosition(
+                launch=launch.token, rank=index, world_size=launch.num_tasks, local_rank=index
+            )
+        else:
+            place = TaskPosition(launch=launch.token, index=index, num_tasks=launch.num_tasks)
+        output = storage.join(launch.url, f"task-{index}.out") if storage.is_local(launch.url) else ""
+        process = context.Process(
+            target=process_main,
+            args=(launch.folder.url, place, output, os.getpid()),
+            name=f"{launch.folder.job.name}-{index}",
+        )
+        process.start()
+        started.append(process)
+    return started
+
+
+def process_main(job_url: str, place: TaskPosition, output: str, parent: int) -> None:
+    """Body of a worker process; its printed lines go to ``output``."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the whole group; the driver decides
+    if output:
+        redirect_output(output)
+    watch_parent(parent, lambda: os._exit(EXIT_FAILED))
+    stop = Stop()
+    stop.install_handlers()
+    try:
+        folder = JobFolder(job_url)
+        install_secrets(folder)
+        log_to_stdout()
+        sys.exit(work(folder, replace(place, scheduler_id=str(os.getpid())), stop))
+    except TokenmillError as error:
+        print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
+        sys.exit(EXIT_FAILED)
+
+
 def _interrupt(processes: Sequence[BaseProcess]) -> None:
     for process in processes:
         if process.is_alive() and process.pid:
             with contextlib.suppress(ProcessLookupError):
-                os.kill(process.pid, signal.SIGUSR2)  # see leases.Heart
+                os.kill(process.pid, signal.SIGUSR2)  # see leases.Heartbeat
 
 
 def has_failed(processes: Sequence[BaseProcess]) -> bool:
@@ -170,7 +169,7 @@ def has_failed(processes: Sequence[BaseProcess]) -> bool:
 
 
 def end_processes(processes: Sequence[BaseProcess], grace_seconds: float = _GRACE_SECONDS) -> None:
-    """Ask processes to end, and make them after a grace."""
+    """Terminate processes, and kill them after a grace period."""
     deadline = time.monotonic() + grace_seconds
     for process in processes:
         if process.is_alive():

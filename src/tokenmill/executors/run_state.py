@@ -1,4 +1,4 @@
-"""What a run is doing, read from its folder alone.
+"""State of a run, read from its folder alone.
 
 <run>/
 run.json             recipe, version, and the folder of every job
@@ -28,9 +28,8 @@ class JobStatus:
     """State of one job of a run."""
 
     name: str
-    """Name of the job."""
     state: State
-    """waiting: for parents; planned: shards known; running: shards taken now; failed: shards set aside."""
+    """waiting: for parents; planned: shards known; running: shards leased; failed: shards quarantined."""
     num_shards: int | None
     """Shards of the plan; None before there is one."""
     done: int
@@ -40,13 +39,12 @@ class JobStatus:
     running: int
     """Shards leased in the newest launch and not done."""
     folder: str
-    """The job's folder."""
     counters: Mapping[str, Number] = field(default_factory=dict)
     """Counters of the manifest; empty before the job is complete."""
     seconds: float = 0.0
     """Task seconds spent in committed attempts."""
     message: str = ""
-    """Why the job failed, what a running attempt says of itself, or what became of its submission."""
+    """Failure reason, progress message of a running attempt, or state of the submission."""
     left_seconds: float | None = None
     """Remaining time of a shard, as its attempt reported last; None if unknown."""
 
@@ -129,13 +127,7 @@ def recipe_status(run_url: str) -> list[JobStatus]:
 
 
 def job_status(folder: JobFolder, *, driven: bool = True) -> JobStatus:
-    """State of a job.
-
-    Args:
-        folder: the job's folder.
-        driven: whether a driver works on the run; without one only SLURM tasks can still run.
-
-    """
+    """State of a job; unless a driver is running (``driven``), only SLURM tasks count as alive."""
     name = str(folder.record["job"]["name"])
     manifest = folder.manifest()
     if manifest is not None:
@@ -155,15 +147,15 @@ def job_status(folder: JobFolder, *, driven: bool = True) -> JobStatus:
     state: State = "waiting" if num_shards is None else "planned"
     if quarantined:
         state = "failed"
-    elif storage.exists(folder.at("cancelled.json")):
+    elif folder.is_cancelled():
         state = "cancelled"
     elif leased:
         state = "running"
     message, left_seconds = _reasons(quarantined), None
     if state == "running":
-        message, left_seconds = _words(folder, leased)
+        message, left_seconds = _progress_message(folder, leased)
     elif state in ("waiting", "planned"):
-        message = _submitted(folder)
+        message = _submission_message(folder)
     return JobStatus(
         name=name,
         state=state,
@@ -178,31 +170,31 @@ def job_status(folder: JobFolder, *, driven: bool = True) -> JobStatus:
 
 
 def _reasons(quarantined: Mapping[int, str]) -> str:
-    """Why shards failed: the first three reasons, each with the shards that share it."""
+    """The first three failure reasons, each with the shards that share it."""
     sharing: dict[str, list[int]] = {}
     for shard, reason in sorted(quarantined.items()):
         sharing.setdefault(reason, []).append(shard)
-    told = []
+    lines = []
     for reason, shards in list(sharing.items())[:3]:
         more = f" and {len(shards) - 5} more" if len(shards) > 5 else ""
-        told.append(f"shard{'s' * (len(shards) > 1)} {', '.join(map(str, shards[:5]))}{more}: {reason}")
-    return ("\n" if any("\n" in reason for reason in sharing) else "; ").join(told)
+        lines.append(f"shard{'s' * (len(shards) > 1)} {', '.join(map(str, shards[:5]))}{more}: {reason}")
+    return ("\n" if any("\n" in reason for reason in sharing) else "; ").join(lines)
 
 
-def _words(folder: JobFolder, leased: set[int]) -> tuple[str, float | None]:
+def _progress_message(folder: JobFolder, leased: set[int]) -> tuple[str, float | None]:
     """Last message and remaining seconds reported by a running attempt; empty and None if there are none."""
     url = folder.at("now.json")
-    said = storage.read_json(url) if storage.exists(url) else {"shard": -1}
-    return (str(said["text"]), said.get("left_seconds")) if said["shard"] in leased else ("", None)
+    now = storage.read_json(url) if storage.exists(url) else {"shard": -1}
+    return (str(now["text"]), now.get("left_seconds")) if now["shard"] in leased else ("", None)
 
 
-def _submitted(folder: JobFolder) -> str:
-    """What is known of the newest submission of a job on which no task works."""
+def _submission_message(folder: JobFolder) -> str:
+    """State of the newest submission of a job that has no running task."""
     order = folder.launch_order()
     if not order:
         return ""
-    if words := folder.last_words(order[-1]):
-        return f"no task works on it now; the last words of its tasks: {words}"
+    if tail := folder.output_tail(order[-1]):
+        return f"no task works on it now; the last output of its tasks: {tail}"
     names = storage.list_names(folder.at("submissions", order[-1]))
     receipts = [name for name in names if name.startswith("receipt")]
     ids = [storage.read_json(folder.at("submissions", order[-1], name))["job_id"] for name in receipts]

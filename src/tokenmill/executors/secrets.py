@@ -1,11 +1,11 @@
 """Secrets: from files on the node into the worker's environment, and out of everything that is written.
 
-    recipe or site:   secrets: {HF_TOKEN: /home/me/.hf_token}      names and files; values stand nowhere
+    recipe or site:   secrets: {HF_TOKEN: /home/me/.hf_token}      names and files; never values
     worker:           file (0600) ──load──> its environment ──> the entry
     what is written:  logs, records, reports, messages ──Redactor──> ***
 
-A value is known to a process if its file is named in the run, or if it stands in the process's environment
-under a name that says what it is (``telling``). Data that an entry writes as its output is the entry's own.
+A process knows a secret if the run names its file, or if it is in an environment variable with a secret-like
+name (``secret_values``). The outputs of an entry are not redacted.
 
 >>> Redactor(["hunter2-hunter2"]).text("login with hunter2-hunter2 failed")
 'login with *** failed'
@@ -26,23 +26,18 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError
 
 HIDDEN = "***"
-"""What stands in the place of a secret."""
-_LEAST_LETTERS = 8
-"""Shorter values of the environment are left: they would be found in ordinary words."""
-_FEWEST_LETTERS = 4
-"""Of the value in a file."""
-_LEAST_LINE = 16
-"""Letters of a line of a secret of several lines (a private key) that is hidden by itself."""
-_TELLING = re.compile(r"TOKEN(?!MILL|IZER)|SECRET|PASSW|CREDENTIAL|KEY", re.IGNORECASE)
+"""Replacement for a secret."""
+_MIN_VARIABLE_CHARS = 8
+"""Shorter environment values are not redacted: they would match ordinary words."""
+_MIN_FILE_CHARS = 4
+_MIN_LINE_CHARS = 16
+"""Length from which a line of a multi-line secret (a private key) is redacted by itself."""
+_SECRET_NAME = re.compile(r"TOKEN(?!MILL|IZER)|SECRET|PASSW|CREDENTIAL|KEY", re.IGNORECASE)
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 
 class Redactor:
-    """Replaces known secrets in texts.
-
-    Args:
-        values: the secrets; also found as they stand in JSON, URLs and base64.
-    """
+    """Replaces secret values in texts, also in their JSON, URL and base64 encodings."""
 
     def __init__(self, values: Iterable[str] = ()) -> None:
         forms = {form for value in values if value for form in _forms(value)}
@@ -100,46 +95,39 @@ class _RedactingStream:
 
 
 def _forms(value: str) -> set[str]:
-    """A secret as it may stand in texts."""
+    """Encodings in which a secret may appear."""
     forms = {value, json.dumps(value)[1:-1], repr(value)[1:-1], quote(value), quote(value, safe="")}
     forms.add(base64.b64encode(value.encode()).decode().rstrip("="))
-    forms |= {line.strip() for line in value.splitlines() if len(line.strip()) >= _LEAST_LINE}
+    forms |= {line.strip() for line in value.splitlines() if len(line.strip()) >= _MIN_LINE_CHARS}
     return forms
 
 
-def telling(environment: Mapping[str, str]) -> list[str]:
+def secret_values(environment: Mapping[str, str]) -> list[str]:
     """Values of an environment that are secrets by their name; paths of files are not.
 
-    >>> telling({"HF_TOKEN": "hf_0123456789", "HF_TOKEN_PATH": "/etc/passwd", "TOKENIZERS": "parallel"})
+    >>> secret_values({"HF_TOKEN": "hf_0123456789", "HF_TOKEN_PATH": "/etc/passwd", "TOKENIZERS": "parallel"})
     ['hf_0123456789']
     """
     return [
         value
         for name, value in environment.items()
-        if _TELLING.search(name) and len(value) >= _LEAST_LETTERS and not os.path.exists(value)
+        if _SECRET_NAME.search(name) and len(value) >= _MIN_VARIABLE_CHARS and not os.path.exists(value)
     ]
 
 
 def check_variables(variables: Mapping[str, str], where: str) -> None:
-    """Refuse variables whose values would stand in scripts though their names say that they are secrets.
-
-    Raises:
-        ConfigError: there is one.
-    """
+    """Raise ``ConfigError`` for a variable with a secret-like name, since scripts would show its value."""
     for name, value in variables.items():
-        if telling({name: value}):
+        if secret_values({name: value}):
             raise ConfigError(
-                "a secret would stand in scripts for all to read",
+                "a secret would appear in scripts for all to read",
                 where=f"{where}, variables.{name}",
                 fix=f"write its value into a file of mode 0600 and name that file as secrets.{name}",
             )
 
 
 def load(files: Mapping[str, str]) -> dict[str, str]:
-    """Values of secrets by name.
-
-    Args:
-        files: name of a variable -> file on this machine that holds its value.
+    """Read secrets: variable -> value, from variable -> local file.
 
     Raises:
         ConfigError: a file is missing, empty, or readable by others.
@@ -182,12 +170,12 @@ def files_of_run(run_url: str) -> dict[str, str]:
 
 def files_of_job(job_url: str) -> dict[str, str]:
     """Names and files of the secrets of the run that a job's folder belongs to."""
-    run_url, found, _ = job_url.rpartition("/jobs/")
-    return files_of_run(run_url) if found else {}
+    run_url, separator, _ = job_url.rpartition("/jobs/")
+    return files_of_run(run_url) if separator else {}
 
 
 def known_values(files: Mapping[str, str]) -> list[str]:
-    """Values of those secrets that this process may read; of the others it cannot write anything."""
+    """Values of the secrets that this process can read; it cannot leak the others."""
     values = []
     for name, path in files.items():
         with contextlib.suppress(ConfigError):
@@ -220,10 +208,10 @@ def _read(name: str, path: str) -> str:
         text = value.decode().rstrip("\r\n")
     except UnicodeDecodeError as error:
         raise ConfigError("the file of a secret is not text", where=where, expected="UTF-8") from error
-    if len(text) < _FEWEST_LETTERS or "\0" in text:
+    if len(text) < _MIN_FILE_CHARS or "\0" in text:
         raise ConfigError(
             "the file of a secret holds no value",
             where=where,
-            expected=f"text of {_FEWEST_LETTERS} letters or more: shorter ones cannot be hidden",
+            expected=f"text of {_MIN_FILE_CHARS} letters or more: shorter ones cannot be hidden",
         )
     return text

@@ -1,4 +1,4 @@
-"""What a cluster is like: values of ``slurm/<site>.yaml``, never jobs."""
+"""Configuration of a cluster: the values of ``slurm/<site>.yaml``."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -8,12 +8,12 @@ from tokenmill.errors import ConfigError
 
 @dataclass(frozen=True, kw_only=True)
 class Mail:
-    """How mail leaves this site."""
+    """Outgoing mail options."""
 
     program: str = "sendmail"
     """Program that reads a message with its headers, as ``sendmail -t`` does."""
     smtp_host: str = ""
-    """Server that takes mail; the program is not used then."""
+    """SMTP server to use instead of the program."""
     smtp_port: int = 25
     """Its port."""
     sender: str = ""
@@ -41,13 +41,13 @@ class Site:
     environment: tuple[str, ...] = ()
     """Names of variables passed from the submitting shell to jobs; nothing else is passed."""
     variables: Mapping[str, str] = field(default_factory=dict)
-    """Variables set in jobs. Values stand in scripts for all to read: no secrets."""
+    """Variables set in jobs. Their values are visible in scripts: no secrets."""
     secrets: Mapping[str, str] = field(default_factory=dict)
     """Variable of the workers -> file of mode 0600, on every node, that holds its value."""
     notify: tuple[str, ...] = ()
-    """Who is told of a run's end: mailto:ADDRESS, or file:PATH or env:NAME that holds a webhook's URL."""
+    """Recipients of notifications: mailto:ADDRESS, or file:PATH or env:NAME that holds a webhook's URL."""
     mail: Mail = Mail()
-    """How mail leaves this site."""
+    """Outgoing mail options."""
     setup: tuple[str, ...] = ()
     """Shell lines run before the worker (modules, containers)."""
     python: str = ""
@@ -55,7 +55,7 @@ class Site:
     max_array_size: int = 0
     """Largest array of the cluster; 0: ask ``scontrol show config``."""
     max_tasks: int = 1000
-    """Most array tasks that one launch of a job asks for."""
+    """Maximum array tasks in one launch of a job."""
     srun_args: tuple[str, ...] = ()
     """Further arguments of ``srun`` for gangs."""
     flags: Mapping[str, str | bool] = field(default_factory=dict)
@@ -63,7 +63,7 @@ class Site:
     signal_seconds: int = 90
     """Notice before the time limit, in seconds."""
     poll_seconds: float = 10.0
-    """Seconds between two looks at the queue."""
+    """Seconds between polls of the queue."""
     controller_seconds: int = 86_400
     """Time limit of a driver that is itself a job, in seconds; it submits its successor before that."""
     settle_seconds: float = 3.0

@@ -1,165 +1,42 @@
 """Tasks as SLURM jobs: arrays of independent tasks, or one job of many ranks for a gang.
 
-submitit writes the ``#SBATCH`` header and reads the answer of ``sbatch``; nothing is pickled: a batch script
-runs ``python -m tokenmill.executors.worker`` on a job folder.
+Nothing is pickled: a batch script (``slurm_script``) runs ``python -m tokenmill.executors.worker`` on a job
+folder, and is submitted by ``slurm_client``.
 
-What SLURM says is a hint. Launches are found by the token in the job's name, never by id alone, because a
-restarted controller may forget jobs and give their ids to others.
+SLURM's answers are hints. Launches are found by the token in the job's name, never by id alone, because a
+restarted controller may forget jobs and reuse their ids.
 """
 
 import logging
 import re
-import shlex
 import shutil
-import sys
 from collections import Counter, defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import cached_property
-from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
-from tokenmill.executors import site_flags, slurm_requests
-from tokenmill.executors.hetjob import gpu_lines, part_flags, parts_of, srun_words, with_components
+from tokenmill.executors import slurm_limits
 from tokenmill.executors.job import Resources
 from tokenmill.executors.launch import Launch, Obstacle, record_intent
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.site import Site
 from tokenmill.executors.slurm_client import OWN_JOBS, cancel_jobs, run_client, submit, warn_once
 from tokenmill.executors.slurm_limits import ClusterFacts
+from tokenmill.executors.slurm_script import (
+    NAME_PREFIX,
+    LaunchChunk,
+    batch_script,
+    chunks_of,
+    job_name,
+    parts_of,
+)
 from tokenmill.executors.slurm_states import ends_of, obstacle_of, ran_out_of_memory
 
-ALLOWED = site_flags.ALLOWED
-NAME_PREFIX = "tokenmill"
 _DEFAULT_ARRAY_SIZE = 1001
-"""MaxArraySize where slurm.conf does not say (its manual page)."""
+"""Default of MaxArraySize, from slurm.conf(5)."""
 _log = logging.getLogger("tokenmill.slurm")
-
-
-@dataclass(frozen=True, kw_only=True)
-class Chunk:
-    """One ``sbatch`` call of a launch."""
-
-    number: int
-    """Number of the chunk in its launch."""
-    first_task: int
-    """Number of its first task in the launch."""
-    num_tasks: int
-    """Array tasks (array), or ranks (gang)."""
-    segment: int = 0
-    """Which of a gang's submissions that follow each other."""
-    is_single: bool = False
-    """One task as a plain job, on a cluster without arrays."""
-
-
-def chunks_of(launch: Launch, max_array_size: int) -> list[Chunk]:
-    """Cut a launch into arrays of at most ``max_array_size`` tasks with indices from 0, or into segments."""
-    if launch.folder.job.layout == "gang":
-        segments = range(launch.folder.job.resources.segments)
-        return [Chunk(number=k, first_task=0, num_tasks=launch.num_tasks, segment=k) for k in segments]
-    if not max_array_size:
-        return [Chunk(number=k, first_task=k, num_tasks=1, is_single=True) for k in range(launch.num_tasks)]
-    starts = range(0, launch.num_tasks, max_array_size)
-    return [
-        Chunk(number=number, first_task=start, num_tasks=min(max_array_size, launch.num_tasks - start))
-        for number, start in enumerate(starts)
-    ]
-
-
-def job_name(launch: Launch, chunk: Chunk) -> str:
-    """Name of a chunk at the scheduler: holds the launch's token."""
-    return f"{NAME_PREFIX}-{launch.folder.job.name}-{launch.token}-c{chunk.number}"
-
-
-def batch_script(
-    launch: Launch, chunk: Chunk, site: Site, parent_ids: Sequence[str], previous: str = ""
-) -> str:
-    """The batch script of a chunk: a pure function of its arguments.
-
-    Args:
-        launch: what to start.
-        chunk: which tasks of it.
-        site: the cluster.
-        parent_ids: ids of all arrays of all parents; the chunk waits until every one has succeeded.
-        previous: id of the gang's segment before this one, which must have ended, well or not.
-
-    """
-    job = launch.folder.job
-    gang = job.layout == "gang"
-    first, *others = parts_of(launch.asked)
-    minutes = max(1, -(-launch.asked.time_seconds // 60))
-    flags = _flags(launch, chunk, site, parent_ids, previous)
-    own = part_flags({**flags, "time": str(minutes)}, first if gang else replace(first, ranks=1), site)
-    unset: Any = None  # else the header would say --wckey=submitit and, for a gang, --nodes=1
-    from submitit.slurm.slurm import _make_sbatch_string as make_sbatch_string
-
-    script = make_sbatch_string(
-        command=_command(launch, chunk, site, gang),
-        folder="unused",
-        wckey=unset,
-        nodes=unset if gang else 1,
-        job_name=job_name(launch, chunk),
-        time=unset,
-        ntasks_per_node=None,
-        signal_delay_s=site.signal_seconds,
-        stderr_to_stdout=True,
-        array_parallelism=chunk.num_tasks,
-        map_count=None if gang or chunk.is_single else chunk.num_tasks,
-        setup=site_flags.setup_lines(site) or None,
-        use_srun=False,
-        additional_parameters=own,
-    )
-    return with_components(script, flags, [first, *others], site, minutes)
-
-
-def _flags(
-    launch: Launch, chunk: Chunk, site: Site, parent_ids: Sequence[str], previous: str
-) -> dict[str, Any]:
-    job = launch.folder.job
-    gang = job.layout == "gang"
-    output = f"chunk{chunk.number}.{'%j' if gang or chunk.is_single else '%A_%a'}.out"
-    flags: dict[str, Any] = {
-        "comment": f"{NAME_PREFIX}:{launch.token}",
-        "export": site_flags.exported(site),
-        "open-mode": "append",
-        "output": f"{escaped(launch.url)}/{output}",
-        # the batch shell of an array task becomes the worker; a gang's srun passes step signals on
-        "signal": f"{'' if gang else 'B:'}USR1@{site.signal_seconds}",
-        # One actor per event: a gang that SLURM kills, for another job or with its node, keeps its place in
-        # the queue, and one that ended by itself is launched by the driver. What is lost of an array is
-        # always launched: a requeue by SLURM as well would do the work twice.
-        "requeue" if gang else "no-requeue": True,
-        "account": site.account,
-        "qos": site.qos,
-        "exclude": ",".join(launch.exclude),
-    }
-    # a segment waits for the parents as well: the one before it may never have run
-    waits = [f"afterany:{previous}"] if previous else []
-    if parent_ids:
-        waits.append("afterok:" + ":".join(parent_ids))
-        flags["kill-on-invalid-dep"] = "yes"  # else a child of a failed parent waits for ever
-    flags["dependency"] = ",".join(waits)
-    return flags
-
-
-def escaped(path: str) -> str:
-    """A path of which SLURM replaces no part."""
-    return path.replace("\\", "\\\\").replace("%", "%%")
-
-
-def _command(launch: Launch, chunk: Chunk, site: Site, gang: bool) -> str:
-    words = [
-        *(site.python or sys.executable, "-u", "-m", "tokenmill.executors.worker"),
-        *("--job-folder", launch.folder.url, "--launch", launch.token),
-        *("--first-task", str(chunk.first_task), "--num-tasks", str(launch.num_tasks)),
-        *("--signal-seconds", str(site.signal_seconds)),
-    ]
-    if not gang:
-        return "exec " + shlex.join(words)
-    words += ["--segment", str(chunk.segment)]
-    parts = parts_of(launch.asked)
-    return "\n".join([*gpu_lines(parts, site), "exec " + shlex.join(srun_words(parts, site, words))])
 
 
 class SlurmExecutor:
@@ -167,16 +44,14 @@ class SlurmExecutor:
 
     Args:
         site: the cluster.
-        only_look: nothing will be submitted: a cluster that does not answer is assumed to be as SLURM is by
-            default.
-
+        only_look: for dry runs: assume SLURM's defaults if the cluster does not answer.
     """
 
     name = "slurm"
     queues = True
 
     def __init__(self, site: Site, *, only_look: bool = False) -> None:
-        self.site, self._only_look = site, only_look
+        self.site, self._dry_run = site, only_look
         self.poll_seconds = site.poll_seconds
         self.settle_seconds = site.settle_seconds
         self._cluster = ClusterFacts()
@@ -186,7 +61,7 @@ class SlurmExecutor:
     @cached_property
     def fitted_site(self) -> Site:
         """The site, with the flags that its cluster needs."""
-        return slurm_requests.without_unknown_memory(self.site, self._cluster)
+        return slurm_limits.without_unknown_memory(self.site, self._cluster)
 
     @property
     def controller_seconds(self) -> int:
@@ -196,26 +71,26 @@ class SlurmExecutor:
 
     def bounded(self, resources: Resources) -> Resources:
         """As ``Scheduler.bounded``."""
-        return slurm_requests.bounded(resources, self.site, self._cluster)
+        return slurm_limits.bounded(resources, self.site, self._cluster)
 
     def obstacle(self, launch: Launch) -> Obstacle | None:
         """As ``Scheduler.obstacle``."""
         return obstacle_of(self._queue.get(launch.token, []))
 
     def _fitted(self, launch: Launch) -> Launch:
-        return replace(launch, resources=slurm_requests.fitted(launch.asked, self.site, self._cluster))
+        return replace(launch, resources=slurm_limits.fitted(launch.asked, self.site, self._cluster))
 
     @cached_property
     def max_array_size(self) -> int:
         """Tasks in the largest array: the site's value, or the cluster's own; 0: there are no arrays.
 
         Raises:
-            SubmissionError: the cluster does not say.
+            SubmissionError: the cluster does not report it.
         """
         return self._array_limit[0]
 
     def limits(self) -> list[str]:
-        """What bounds the submissions, and where each number comes from."""
+        """Limits on submissions, each with its source."""
         size, source = self._array_limit
         return [
             f"at most {self.site.max_tasks:,} tasks in a launch of a job: max_tasks of site {self.site.name}",
@@ -227,11 +102,11 @@ class SlurmExecutor:
         if self.site.max_array_size:
             return self.site.max_array_size, f"max_array_size of site {self.site.name}"
         try:
-            return _asked_array_size(self._cluster, self.site.name)
+            return _query_array_size(self._cluster, self.site.name)
         except SubmissionError as error:
-            if not self._only_look:
+            if not self._dry_run:
                 raise
-            return _DEFAULT_ARRAY_SIZE, f"assumed, MaxArraySize of SLURM as it comes ({error.what})"
+            return _DEFAULT_ARRAY_SIZE, f"assumed, SLURM's default MaxArraySize ({error.what})"
 
     def num_tasks(self, wanted: int) -> int:
         """At most the site's limit."""
@@ -241,12 +116,12 @@ class SlurmExecutor:
         """As many as the site allows: SLURM queues what cannot start."""
         return self.site.max_tasks
 
-    def scripts(self, launch: Launch) -> list[tuple[Chunk, str]]:
+    def scripts(self, launch: Launch) -> list[tuple[LaunchChunk, str]]:
         """Every chunk with its batch script."""
         chunks = chunks_of(launch, self.max_array_size)
         return [(chunk, self.script(launch, chunk)) for chunk in chunks]
 
-    def script(self, launch: Launch, chunk: Chunk, previous: str = "") -> str:
+    def script(self, launch: Launch, chunk: LaunchChunk, previous: str = "") -> str:
         """The batch script of a chunk; without the id of the segment before it, it holds that one's name."""
         parent_ids = [job_id for parent in launch.after for job_id in self.awaited_ids(parent)]
         if chunk.segment and not previous:
@@ -260,7 +135,7 @@ class SlurmExecutor:
     def launch(self, launch: Launch) -> None:
         """Submit every chunk, or as many tasks as the queue takes: any task can do any shard.
 
-        A job that still waits for parents is queued whole or after them, when their places are free.
+        A job that waits for parents is queued whole, or deferred until they have left the queue.
 
         Raises:
             QueueFullError: nothing of the launch is queued for now.
@@ -282,7 +157,7 @@ class SlurmExecutor:
             except SubmissionError as error:
                 self.cancel([launch])
                 if launch.after and "dependency" in str(error).lower():
-                    # what it waits for has ended, or was forgotten, since the last look: the next one decides
+                    # a dependency ended or was purged since the last poll; the next poll decides
                     _log.warning("job %s is not queued now: %s", launch.folder.job.name, error.got)
                     return
                 raise
@@ -295,7 +170,7 @@ class SlurmExecutor:
         else:
             shutil.rmtree(storage.local_path(launch.url))
 
-    def _submit(self, launch: Launch, chunk: Chunk, previous: str) -> str:
+    def _submit(self, launch: Launch, chunk: LaunchChunk, previous: str) -> str:
         """Submit a chunk, halved until the queue takes it, and record its id."""
         job, name = launch.folder.job, job_name(launch, chunk)
         path = str(storage.local_path(storage.join(launch.url, f"chunk{chunk.number}.sbatch")))
@@ -340,7 +215,7 @@ class SlurmExecutor:
         return {launch.token for launch in launches if launch.token in self._queue}
 
     def tasks_left(self, launch: Launch) -> set[int] | None:
-        """Array tasks that ``squeue`` still knows; None of a gang, and while it does not answer."""
+        """Array tasks that ``squeue`` still knows; None for a gang, and while it does not answer."""
         if launch.folder.job.layout == "gang":
             return None
         first = {
@@ -362,12 +237,12 @@ class SlurmExecutor:
         except SubmissionError:
             return None
         tokens = {launch.token for launch in launches}
-        found: Counter[tuple[str, str]] = Counter()
+        counts: Counter[tuple[str, str]] = Counter()
         for line in answer.splitlines():
             name, _, reason = line.strip().partition("|")
             if name.startswith(NAME_PREFIX + "-") and name.split("-")[-2] in tokens:
-                found[name.split("-")[-2], reason] += 1
-        return dict(found)
+                counts[name.split("-")[-2], reason] += 1
+        return dict(counts)
 
     def ends(self, launch: Launch) -> dict[str, str]:
         """Failures of the tasks of a launch, by sacct if it answers, and by a gang's logs."""
@@ -378,15 +253,15 @@ class SlurmExecutor:
             answer = run_client(command) if ids else ""
         except SubmissionError:
             answer = ""
-        found = ends_of(answer.splitlines(), launch.token)
+        classes = ends_of(answer.splitlines(), launch.token)
         if launch.folder.job.layout == "gang":
             for log in filter(ran_out_of_memory, storage.local_path(launch.url).glob("chunk*.[0-9]*.out")):
                 leader = int(log.name.split(".")[1])
-                found |= {str(leader + part): "oom" for part in range(len(parts_of(launch.asked)))}
-        return found
+                classes |= {str(leader + part): "oom" for part in range(len(parts_of(launch.asked)))}
+        return classes
 
     def nudge(self, launches: Sequence[Launch]) -> None:
-        """Nothing to do: tasks look up by themselves, and killing them would fail jobs that wait for them."""
+        """Do nothing: tasks poll by themselves, and killing them would fail dependent jobs."""
 
     def cancel(self, launches: Sequence[Launch]) -> None:
         """Cancel by name: it holds the token, so no other job can be hit."""
@@ -397,23 +272,19 @@ class SlurmExecutor:
             cancel_jobs(names)
 
 
-def _asked_array_size(cluster: ClusterFacts, site: str) -> tuple[int, str]:
-    found = cluster.array_size()
-    if found is None:
+def _query_array_size(cluster: ClusterFacts, site: str) -> tuple[int, str]:
+    limit = cluster.array_size()
+    if limit is None:
         raise SubmissionError(
-            "the cluster does not say its MaxArraySize",
+            "the cluster does not report its MaxArraySize",
             where="scontrol show config",
             fix=f"set max_array_size in site {site}",
         )
-    return found[0], f"{found[1]} of the cluster"
+    return limit[0], f"{limit[1]} of the cluster"
 
 
 def check_folder(folder: JobFolder) -> None:
-    """Refuse a run folder that compute nodes could not reach.
-
-    Raises:
-        ConfigError: scripts and SLURM's own logs need a path.
-    """
+    """Raise ``ConfigError`` for a run folder that is not a path, which scripts and SLURM's logs need."""
     if not storage.is_local(folder.url):
         raise ConfigError(
             "the slurm executor needs a run folder on a shared file system",

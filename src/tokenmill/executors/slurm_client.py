@@ -1,12 +1,15 @@
-"""SLURM's client programs, and what to believe of their answers.
+"""Calls of SLURM's client programs, and exactly-once submission; ``sbatch`` is run through submitit.
 
 A controller that is down lets a client wait for about 20 s and fail. One that hangs does the same and may do
-the work all the same, later. So a failed ``sbatch`` decides nothing: the queue is asked for the job's name
-until it answers, and only then is a submission believed to be lost.
+the work later anyway. So a failed ``sbatch`` proves nothing: the queue is polled for the job's name until it
+answers, and only then does a submission count as lost.
 """
 
+import contextlib
 import functools
+import io
 import logging
+import os
 import re
 import shutil
 import subprocess
@@ -21,11 +24,13 @@ PROGRAMS = ("sbatch", "squeue", "scancel", "scontrol")
 OWN_JOBS = ("squeue", "--me", "--all", "--noheader")
 """Without --all, jobs in hidden partitions and on other clusters of a federation are left out."""
 COMMAND_SECONDS = 60.0
-"""Clients block about 20 s while the controller is down, then say so."""
+"""Timeout of a client; they block for about 20 s while the controller is down, then fail."""
 ANSWER_SECONDS = 1800.0
-"""How long a controller that does not answer is waited for in the middle of a submission."""
+"""Timeout for a controller that stops answering during a submission."""
 _PAUSE_SECONDS = 2.0
-_MOST_SUBMISSIONS = 5
+_TIMEOUT_CODES = (-9, 124, 137)
+"""Return codes of timeout(1) after it killed its process group; they differ between implementations."""
+_MAX_SUBMISSIONS = 5
 _NO_ANSWER = re.compile(
     r"timed out|Unable to contact|Connection refused|Zero Bytes|Transport endpoint|Communication connection"
     r"|did not answer|temporarily|Slurm backup controller|Resource temporarily unavailable",
@@ -34,10 +39,10 @@ _NO_ANSWER = re.compile(
 """Errors after which the job may exist."""
 _QUEUE_FULL = re.compile(r"(QOS|Assoc)?(Max|Grp)SubmitJob\w+")
 _OPTIONS = ("SBATCH_", "SQUEUE_", "SCANCEL_", "SACCT_", "SINFO_", "SCONTROL_", "SLURM_")
-"""Beginnings of variables that act as options of the clients; those of sbatch even win over a script's."""
+"""Prefixes of variables that act as client options; those of sbatch even override a script's."""
 _CONNECTION = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_JWT", "SLURM_CLUSTERS")
 _DEFAULTS = ("account", "partition", "qos", "reservation", "constraint", "wckey")
-"""Flags for which clusters ask their users to set SBATCH_…; these count where the site says nothing."""
+"""Flags for which clusters ask their users to set SBATCH_…; these apply unless the site sets the flag."""
 _log = logging.getLogger("tokenmill.slurm")
 
 
@@ -47,24 +52,24 @@ def submit(name: str, path: str, job: str) -> str:
     Args:
         name: the job's unique name at the scheduler.
         path: the script.
-        job: what it is for, for messages.
+        job: name for messages.
 
     Raises:
         QueueFullError: a limit on queued jobs is reached.
         SubmissionError: SLURM refused, or does not answer.
     """
     last: SubmissionError | None = None
-    for _ in range(_MOST_SUBMISSIONS):
+    for _ in range(_MAX_SUBMISSIONS):
         try:
-            return _id_in(_sbatch(path))
+            return _parse_job_id(_sbatch(path))
         except SubmissionError as error:
             last = error
         if limit := _QUEUE_FULL.search(last.got):
             raise QueueFullError(
                 "SLURM takes no more jobs for now", where=f"job {job}", got=limit[0]
             ) from last
-        if found := _look_up(name):
-            return found
+        if job_id := _find_job(name):
+            return job_id
         if not _NO_ANSWER.search(str(last)):
             break
         _log.warning("job %s: sbatch had no answer and the queue does not know %s: again", job, name)
@@ -72,42 +77,60 @@ def submit(name: str, path: str, job: str) -> str:
         "SLURM refused a submission",
         where=f"job {job}, {path}",
         got=f"{last.what}: {last.got}".rstrip(": ") if last else "",
-        fix="mend the site's values or the job's resources, then run again",
+        fix="fix the site's values or the job's resources, then run again",
     ) from last
 
 
 def _sbatch(path: str) -> str:
-    """Answer of sbatch to a script that names the variables which its tasks may see.
+    """Output of sbatch for a script that names the variables which its tasks may see.
 
     With ``--export=NAMES`` SLURM starts a login shell before every task and adds what that sets: a quarter of
-    a second, and variables that nobody named. So sbatch is shown those variables alone, and exports all.
+    a second, and unrequested variables. So sbatch gets only the named variables, and exports all.
     """
     script = Path(path).read_text(encoding="utf-8") if Path(path).exists() else ""
     named = re.search(r"^#SBATCH --export=(.+)$", script, re.MULTILINE)
     names = named[1].split(",") if named else []
     if not names or {"ALL", "NONE", "NIL"} & set(names) or "=" in "".join(names):
-        return run_client(["sbatch", path], _for_sbatch(variables(), script))  # the site's own --export
-    return run_client(["sbatch", "--export=ALL", path], _for_sbatch(environment(names), script, names))
+        return _run_sbatch([path], _for_sbatch(variables(), script))  # the site's own --export
+    return _run_sbatch(["--export=ALL", path], _for_sbatch(environment(names), script, names))
 
 
-def _for_sbatch(given: Mapping[str, str], script: str, named: Collection[str] = ()) -> dict[str, str]:
-    """The variables without those that would change a script; says which count and which do not."""
-    kept = _without_options(given)
+def _run_sbatch(arguments: Sequence[str], env: dict[str, str]) -> str:
+    from submitit.helpers import CommandFunction
+
+    # submitit has no timeout, and a hung sbatch must be dead before the script is submitted again
+    timeout = shutil.which("timeout", path=os.defpath) or "timeout"
+    check_programs(["sbatch", timeout])
+    command = [timeout, "--signal=KILL", f"{COMMAND_SECONDS:g}", "sbatch", *arguments]
+    try:
+        with contextlib.redirect_stderr(io.StringIO()):  # submitit also prints the error that it raises
+            return str(CommandFunction(command, verbose=False, env=env)())
+    except RuntimeError as error:
+        code = getattr(error.__cause__, "returncode", None)
+        if code in _TIMEOUT_CODES:
+            raise SubmissionError(f"sbatch did not answer in {COMMAND_SECONDS:.0f} s") from error
+        got = " ".join(str(error).split()) or f"exit code {code}"
+        raise SubmissionError("sbatch failed", got=got) from error
+
+
+def _for_sbatch(shell: Mapping[str, str], script: str, named: Collection[str] = ()) -> dict[str, str]:
+    """The variables without those that would override a script; logs which apply and which are ignored."""
+    kept = _without_options(shell)
     unset = {f"SBATCH_{flag.upper()}" for flag in _DEFAULTS if f"#SBATCH --{flag}=" not in script}
-    for name in sorted(given.keys() - kept.keys() | given.keys() & {"SLURM_CLUSTERS"}):
+    for name in sorted(shell.keys() - kept.keys() | shell.keys() & {"SLURM_CLUSTERS"}):
         if name in kept or name in unset or (name in named and name.startswith("SLURM_")):
-            kept[name] = given[name]
+            kept[name] = shell[name]
             warn_once(
-                f"{name}={given[name]} of your shell applies to jobs for which the site says nothing else"
+                f"{name}={shell[name]} of your shell applies to jobs for which the site says nothing else"
             )
-        elif name.startswith("SBATCH_") or "SLURM_JOB_ID" not in given:
+        elif name.startswith("SBATCH_") or "SLURM_JOB_ID" not in shell:
             warn_once(f"{name} of your shell is ignored; options of jobs belong in the site's file")
     return kept
 
 
-def _without_options(given: Mapping[str, str]) -> dict[str, str]:
+def _without_options(shell: Mapping[str, str]) -> dict[str, str]:
     return {
-        name: value for name, value in given.items() if name in _CONNECTION or not name.startswith(_OPTIONS)
+        name: value for name, value in shell.items() if name in _CONNECTION or not name.startswith(_OPTIONS)
     }
 
 
@@ -117,29 +140,25 @@ def warn_once(text: str) -> None:
     _log.warning("%s", text)
 
 
-def _id_in(answer: str) -> str:
-    from submitit.core.utils import FailedSubmissionError
-    from submitit.slurm.slurm import SlurmExecutor as SubmititExecutor
-
-    try:
-        return str(SubmititExecutor._get_job_id_from_submission_command(answer))
-    except FailedSubmissionError as error:
-        raise SubmissionError("sbatch did not answer as expected", got=answer.strip() or "nothing") from error
+def _parse_job_id(answer: str) -> str:
+    if match := re.search(r"job ([0-9]+)", answer):
+        return match[1]
+    raise SubmissionError("sbatch did not answer as expected", got=answer.strip() or "nothing")
 
 
-def _look_up(name: str) -> str:
-    """Id of the job of a name, or nothing; asks until the controller answers, and then once more.
+def _find_job(name: str) -> str:
+    """Id of the job with this name, or empty; polls until the controller answers, and then once more.
 
-    A controller that hung works off what was sent to it meanwhile, the submission too: hence the second look.
+    The second poll is for a controller that hung and is still working through its backlog of submissions.
     """
     for pause in (0.0, _PAUSE_SECONDS):
         time.sleep(pause)
-        if ids := _ask_patiently(name).split():
+        if ids := _query_with_retries(name).split():
             return ids[0]
     return ""
 
 
-def _ask_patiently(name: str) -> str:
+def _query_with_retries(name: str) -> str:
     command = [*OWN_JOBS, "--states=all", f"--name={name}", "--format=%F"]
     deadline = time.monotonic() + ANSWER_SECONDS
     while True:
@@ -156,7 +175,7 @@ def run_client(command: Sequence[str], shown: Mapping[str, str] | None = None) -
 
     Args:
         command: the program and its arguments.
-        shown: all that it sees of the environment; None: that of this process, less SLURM's options.
+        shown: its whole environment; None: that of this process without SLURM's options.
 
     Raises:
         SubmissionError: it failed or did not answer.
@@ -186,9 +205,9 @@ def run_client(command: Sequence[str], shown: Mapping[str, str] | None = None) -
 
 
 def cancel_jobs(names: Collection[str]) -> None:
-    """Cancel the jobs of some names, as far as the queue knows them.
+    """Cancel the queued or running jobs with these names.
 
-    scancel takes one name: of several with commas between it finds none, and says nothing.
+    scancel takes one name: a comma-separated list silently matches nothing.
 
     Raises:
         SubmissionError: the controller does not answer.
@@ -199,11 +218,7 @@ def cancel_jobs(names: Collection[str]) -> None:
 
 
 def check_programs(programs: Sequence[str] = PROGRAMS) -> None:
-    """Refuse to start without SLURM's client programs.
-
-    Raises:
-        SubmissionError: one is missing.
-    """
+    """Raise ``SubmissionError`` if one of the programs is not on PATH."""
     for program in programs:
         if shutil.which(program) is None:
             raise SubmissionError(

@@ -1,4 +1,4 @@
-"""The meaning of what ``squeue`` and ``sacct`` say of jobs. See SLURM's page "Job Reason Codes"."""
+"""Interpretation of job states from ``squeue`` and ``sacct``. See SLURM's page "Job Reason Codes"."""
 
 import re
 from collections.abc import Iterable, Sequence
@@ -12,8 +12,10 @@ _NEVER = re.compile(
     r"|(QOS|Assoc)Max\w+Per(Job|Node)(Limit)?|QOSMin\w+|Job's (QOS|account) not permitted.*"
 )
 _REQUEUED = re.compile(r"JobHoldMaxRequeue|.*requeued.(in.)?held.*")
-_FOR_PEOPLE = re.compile(r"JobHeld\w+|Partition(NodeLimit|Down|Inactive)|(QOS|Assoc)Grp\w*(?<!Run)Minutes\w*")
-"""PartitionNodeLimit is also said of nodes that are down for a while."""
+_NEEDS_ACTION = re.compile(
+    r"JobHeld\w+|Partition(NodeLimit|Down|Inactive)|(QOS|Assoc)Grp\w*(?<!Run)Minutes\w*"
+)
+"""PartitionNodeLimit is also reported for nodes that are down for a while."""
 _OUT_OF_MEMORY = re.compile(rb"oom.kill event|task \d+: Out Of Memory|[Ee]xceeded (job |step )?memory limit")
 _LOG_BYTES = 1 << 20
 
@@ -27,7 +29,7 @@ def obstacle_of(jobs: Sequence[Sequence[str]]) -> Obstacle | None:
             return Obstacle("relaunch", reason)
         if _NEVER.fullmatch(reason):  # of several partitions the reason is that of one
             return Obstacle("wait" if "," in partitions else "fail", f"{reason} in partition {partitions}")
-        if _FOR_PEOPLE.fullmatch(reason):
+        if _NEEDS_ACTION.fullmatch(reason):
             return Obstacle("wait", reason)
     return None
 
@@ -39,21 +41,21 @@ def ends_of(lines: Iterable[str], token: str) -> dict[str, str]:
     heterogeneous job calls itself 124, or 123 within a step.
     """
     rows = [[*line.split("|"), "", "", ""][:4] for line in lines]
-    # ids are used again: only the name tells whose answer this is
+    # ids are reused: only the name identifies our job
     own = {job_id.partition("+")[0] for job_id, name, _, _ in rows if token in name}
-    found: dict[str, str] = {}
+    classes: dict[str, str] = {}
     for job_id, _, state, exit_code in rows:
         job, _, step = job_id.partition(".")
         leader, _, offset = job.partition("+")
         kind = state_class(state, exit_code)
         if leader in own and kind and (kind == "oom" or not step):
             names = [leader, str(int(leader) + int(offset))] if offset else [leader]
-            found |= {name: kind for name in names if kind == "oom" or name not in found}
-    return found
+            classes |= {name: kind for name in names if kind == "oom" or name not in classes}
+    return classes
 
 
 def ran_out_of_memory(log: Path) -> bool:
-    """True if SLURM says so at the end of a job's log, as it does without accounting too."""
+    """Whether the tail of a job's log has SLURM's out-of-memory message; works without accounting."""
     with log.open("rb") as file:
         file.seek(max(0, log.stat().st_size - _LOG_BYTES))
         return _OUT_OF_MEMORY.search(file.read()) is not None

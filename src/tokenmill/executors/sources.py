@@ -11,7 +11,7 @@ from tokenmill.executors.plan import InputFile
 
 @dataclass(frozen=True, kw_only=True)
 class Source:
-    """Where the files of one input come from."""
+    """Origin of the files of one input."""
 
     folder: str = ""
     """Folder of the job that writes them; empty for a recipe input."""
@@ -37,7 +37,8 @@ def recorded_source(value: Mapping[str, Any]) -> Source:
 def digest_of(files: Mapping[str, Sequence[InputFile]]) -> str:
     """Hexadecimal digest of a job's inputs: names, and checksums where a job wrote them, else sizes."""
     value = {
-        name: [[file.name, file.sha256 or file.num_bytes] for file in found] for name, found in files.items()
+        name: [[file.name, file.sha256 or file.num_bytes] for file in listed]
+        for name, listed in files.items()
     }
     return hashlib.sha256(storage.dump_json(value)).hexdigest()
 
@@ -57,7 +58,7 @@ def differences(paths: Sequence[str]) -> list[str]:
 
 
 def short_names(urls: Sequence[str]) -> dict[str, str]:
-    """Names of files below their common folder, so that they do not depend on where the folder lies."""
+    """Names of files below their common folder, so that they do not depend on its location."""
     if len(urls) == 1:
         return {urls[0]: urls[0].rsplit("/", 1)[-1]}
     split = [url.split("/")[:-1] for url in urls]

@@ -1,12 +1,13 @@
-"""Whether a task may still begin something."""
+"""Stop requests and the time limit of a task."""
 
+import signal
 import threading
 import time
 from types import FrameType
 
 
 class Stop:
-    """Whether the scheduler has announced the end, or the time limit is near.
+    """Tracks whether a stop was requested or the time limit is near.
 
     Args:
         seconds: time limit of the submission in seconds; 0 for none.
@@ -17,14 +18,19 @@ class Stop:
         self._requested = threading.Event()
         self._deadline = time.monotonic() + seconds - margin if seconds else float("inf")
 
+    def install_handlers(self) -> None:
+        """Treat SIGTERM and SIGUSR1 as stop requests; main thread only."""
+        signal.signal(signal.SIGTERM, self.request)
+        signal.signal(signal.SIGUSR1, self.request)
+
     def request(self, signum: int = 0, frame: FrameType | None = None) -> None:
-        """Ask for an end; usable as a signal handler."""
+        """Request a stop; usable as a signal handler."""
         self._requested.set()
 
     def requested(self) -> bool:
-        """True once the end was announced."""
+        """Whether a stop was requested."""
         return self._requested.is_set()
 
     def leaves(self, seconds: float) -> bool:
-        """True if there is time for something that takes so many seconds."""
+        """Whether there is time left for work of this duration."""
         return not self.requested() and time.monotonic() + seconds < self._deadline

@@ -7,7 +7,6 @@ import argparse
 import logging
 import os
 import re
-import signal
 import socket
 import sys
 import threading
@@ -19,7 +18,7 @@ import tokenmill
 from tokenmill.errors import GangError, TokenmillError, VersionError
 from tokenmill.executors import secrets
 from tokenmill.executors.array import work_array
-from tokenmill.executors.attempt import Place
+from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.gang import work_gang
 from tokenmill.executors.job import Shard
 from tokenmill.executors.ledger import JobFolder
@@ -34,31 +33,104 @@ _PARENT_POLL_SECONDS = 0.5
 _log = logging.getLogger("tokenmill.worker")
 
 
-def check_version(folder: JobFolder) -> None:
-    """Refuse to work for a launch of another version.
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Entry of a batch script: ``python -m tokenmill.executors.worker``."""
+    parser = argparse.ArgumentParser(prog="tokenmill.executors.worker", description="Work on a job's shards.")
+    parser.add_argument("--job-folder", required=True)
+    parser.add_argument("--launch", required=True)
+    parser.add_argument("--first-task", type=int, default=0)
+    parser.add_argument("--num-tasks", type=int, default=1)
+    parser.add_argument("--segment", type=int, default=0)
+    parser.add_argument("--signal-seconds", type=float, default=0.0)
+    options = parser.parse_args(arguments)
+    try:
+        folder = JobFolder(options.job_folder)
+        install_secrets(folder)
+        log_to_stdout()
+        limit = folder.intent(options.launch).get("time_seconds", folder.job.resources.time_seconds)
+        stop = Stop(limit, options.signal_seconds)
+        stop.install_handlers()
+        place = slurm_position(options.launch, options.first_task, options.num_tasks, options.segment)
+        if folder.job.layout == "array" and not variable("SLURM_ARRAY_TASK_ID"):  # the cluster has no arrays
+            place = replace(place, index=options.first_task, num_tasks=options.num_tasks)
+        return work(folder, place, stop)
+    except TokenmillError as error:
+        print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
+        return EXIT_FAILED
+
+
+def install_secrets(folder: JobFolder, *, streams: bool = True) -> None:
+    """Put the run's secrets into the environment, and keep secrets out of what this process writes.
+
+    Args:
+        folder: the job's folder, whose records and logs are redacted.
+        streams: redact standard output and error too; only if they belong to this task.
 
     Raises:
-        VersionError: the job was launched by another version of tokenmill.
+        ConfigError: the file of a secret is missing, empty, or readable by others.
     """
-    wanted = folder.record["tokenmill"]
-    if wanted != tokenmill.__version__:
-        raise VersionError(
-            "this worker is of another version than the launch",
-            where=f"{folder.url}, {sys.executable}",
-            expected=f"tokenmill {wanted}",
-            got=f"tokenmill {tokenmill.__version__}",
-            fix="install one version for submission and workers, or run again to launch with this one",
+    values = secrets.load(secrets.files_of_job(folder.url))
+    os.environ.update(values)
+    folder.redactor = redactor(values.values())
+    if streams:
+        sys.stdout, sys.stderr = folder.redactor.stream(sys.stdout), folder.redactor.stream(sys.stderr)
+
+
+def log_to_stdout() -> None:
+    """Send the worker's lines to standard output, where the scheduler keeps them."""
+    handler = logging.StreamHandler(sys.stdout)
+    handler.setFormatter(logging.Formatter("%(asctime)s %(message)s"))
+    _log.addHandler(handler)
+    _log.setLevel(logging.INFO)
+    _log.propagate = False  # an attempt's log holds the lines of the attempt alone
+    # unused fields that cost a third of the time per log line
+    logging.logThreads = logging.logProcesses = logging.logMultiprocessing = False
+
+
+def slurm_position(launch: str, first_task: int, num_tasks: int, segment: int = 0) -> TaskPosition:
+    """Position of this process, from the variables that SLURM sets.
+
+    Raises:
+        GangError: a variable is missing, so this is not a SLURM task.
+    """
+    environment = os.environ
+    host = environment.get("SLURMD_NODENAME", socket.gethostname())
+    job_id = environment.get("SLURM_JOB_ID", "")
+    try:
+        if "SLURM_ARRAY_TASK_ID" in environment:
+            number = int(environment["SLURM_ARRAY_TASK_ID"])
+            name = f"{environment.get('SLURM_ARRAY_JOB_ID', job_id)}_{number}"
+            index = first_task + number
+            return TaskPosition(launch=launch, index=index, num_tasks=num_tasks, host=host, scheduler_id=name)
+        return TaskPosition(
+            launch=launch,
+            rank=int(environment["SLURM_PROCID"]),
+            world_size=int(environment["SLURM_NTASKS"]),
+            local_rank=int(environment["SLURM_LOCALID"]),
+            segment=segment,
+            restart=int(environment.get("SLURM_RESTART_COUNT", "0")),
+            host=host,
+            scheduler_id=job_id,
         )
+    except KeyError as error:
+        raise GangError(
+            "this process is not a SLURM task",
+            expected="SLURM_ARRAY_TASK_ID, or SLURM_PROCID, SLURM_NTASKS and SLURM_LOCALID",
+            got=f"{error} is not set",
+            fix="start workers through sbatch and srun, as the scripts in submissions/ do",
+        ) from error
 
 
-def work(folder: JobFolder, place: Place, stop: Stop, take: Callable[[], Shard | None] | None = None) -> int:
+def work(
+    folder: JobFolder, place: TaskPosition, stop: Stop, take: Callable[[], Shard | None] | None = None
+) -> int:
     """Take shards until none is left; returns an exit code.
 
     Args:
         folder: the job's folder.
-        place: where this task stands.
-        stop: whether the end was announced.
-        take: gives the next shard, or None; by default tasks agree by leases in files.
+        place: position of this task in its launch.
+        stop: stop request and time limit.
+        take: returns the next shard, or None; by default tasks coordinate through lease files.
 
     Raises:
         TokenmillError: the job cannot be worked on at all.
@@ -68,6 +140,19 @@ def work(folder: JobFolder, place: Place, stop: Stop, take: Callable[[], Shard |
         return _GANG_CODES[work_gang(folder, place, stop)]
     work_array(folder, place, stop, take)
     return _exit_code(folder, place.launch, stop)
+
+
+def check_version(folder: JobFolder) -> None:
+    """Raise ``VersionError`` if another version of tokenmill launched the job."""
+    wanted = folder.record["tokenmill"]
+    if wanted != tokenmill.__version__:
+        raise VersionError(
+            "this worker is of another version than the launch",
+            where=f"{folder.url}, {sys.executable}",
+            expected=f"tokenmill {wanted}",
+            got=f"tokenmill {tokenmill.__version__}",
+            fix="install one version for submission and workers, or run again to launch with this one",
+        )
 
 
 def _exit_code(folder: JobFolder, launch: str, stop: Stop) -> int:
@@ -89,67 +174,24 @@ def watch_parent(parent: int, action: Callable[[], None]) -> None:
     threading.Thread(target=watch, name="watch-parent", daemon=True).start()
 
 
-def log_to_stdout() -> None:
-    """Send the worker's lines to standard output, where the scheduler keeps them."""
-    handler = logging.StreamHandler(sys.stdout)
-    handler.setFormatter(logging.Formatter("%(asctime)s %(message)s"))
-    _log.addHandler(handler)
-    _log.setLevel(logging.INFO)
-    _log.propagate = False  # an attempt's log holds the lines of the attempt alone
-    # no line shows these, and looking them up takes a third of a line's time
-    logging.logThreads = logging.logProcesses = logging.logMultiprocessing = False
-
-
-def slurm_place(launch: str, first_task: int, num_tasks: int, segment: int = 0) -> Place:
-    """Place of this process, from the variables that SLURM sets.
-
-    Raises:
-        GangError: a variable is missing, so this is not a SLURM task.
-    """
-    environment = os.environ
-    host, job_id = (
-        environment.get("SLURMD_NODENAME", socket.gethostname()),
-        environment.get("SLURM_JOB_ID", ""),
-    )
-    try:
-        if "SLURM_ARRAY_TASK_ID" in environment:
-            number = int(environment["SLURM_ARRAY_TASK_ID"])
-            name = f"{environment.get('SLURM_ARRAY_JOB_ID', job_id)}_{number}"
-            index = first_task + number
-            return Place(launch=launch, index=index, num_tasks=num_tasks, host=host, scheduler_id=name)
-        return Place(
-            launch=launch,
-            rank=int(environment["SLURM_PROCID"]),
-            world_size=int(environment["SLURM_NTASKS"]),
-            local_rank=int(environment["SLURM_LOCALID"]),
-            segment=segment,
-            restart=int(environment.get("SLURM_RESTART_COUNT", "0")),
-            host=host,
-            scheduler_id=job_id,
-        )
-    except KeyError as error:
-        raise GangError(
-            "this process is not a SLURM task",
-            expected="SLURM_ARRAY_TASK_ID, or SLURM_PROCID, SLURM_NTASKS and SLURM_LOCALID",
-            got=f"{error} is not set",
-            fix="start workers through sbatch and srun, as the scripts in submissions/ do",
-        ) from error
+def redirect_output(path: str) -> None:
+    """Append this process's standard output and error to a file."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+    os.dup2(descriptor, 1)
+    os.dup2(descriptor, 2)
 
 
 @dataclass(frozen=True, kw_only=True)
 class TorchrunRank:
-    """What torchrun says of this process."""
+    """Rank of a process started by torchrun."""
 
     rank: int
-    """Rank over all nodes."""
     world_size: int
-    """Number of ranks."""
     local_rank: int
-    """Rank within the node."""
 
 
 def torchrun_rank() -> TorchrunRank:
-    """Which rank this process is, from the variables that torchrun sets.
+    """Rank of this process, from the variables that torchrun sets.
 
     Raises:
         GangError: a variable is missing, so torchrun has not started this process.
@@ -167,30 +209,13 @@ def torchrun_rank() -> TorchrunRank:
     return TorchrunRank(rank=rank, world_size=world_size, local_rank=local_rank)
 
 
-def equip(folder: JobFolder, *, streams: bool = True) -> None:
-    """Put the run's secrets into the environment, and keep secrets out of what this process writes.
-
-    Args:
-        folder: the job's folder; its records and logs are kept clean.
-        streams: standard output and error are this task's own, and kept clean as well.
-
-    Raises:
-        ConfigError: the file of a secret is missing, empty, or readable by others.
-    """
-    values = secrets.load(secrets.files_of_job(folder.url))
-    os.environ.update(values)
-    folder.redactor = redactor(values.values())
-    if streams:
-        sys.stdout, sys.stderr = folder.redactor.stream(sys.stdout), folder.redactor.stream(sys.stderr)
-
-
 def redactor(values: Iterable[str] = ()) -> secrets.Redactor:
     """Hides these values and those of the environment that are secrets by their name."""
-    return secrets.Redactor([*values, *secrets.telling(os.environ)])
+    return secrets.Redactor([*values, *secrets.secret_values(os.environ)])
 
 
 def variable(name: str) -> str:
-    """Value of a variable of the environment that a person named; empty if it is not set."""
+    """Value of an environment variable; empty if it is not set."""
     return os.environ.get(name, "")
 
 
@@ -202,7 +227,7 @@ def variables() -> dict[str, str]:
 def environment(names: Collection[str]) -> dict[str, str]:
     """The variables of these names, and what SLURM's own programs need.
 
-    A driver that is a job itself does not pass on what its own allocation is like.
+    A driver that is itself a job does not pass on the variables of its own allocation.
     """
     own = ["SBATCH_", "SPANK_", "FAKE_SLURM_", *(() if "SLURM_JOB_ID" in os.environ else ("SLURM_",))]
     wanted = {*names, "PATH", "LD_LIBRARY_PATH", "SLURM_CONF"}
@@ -216,33 +241,6 @@ def allocated_tasks() -> int:
     # SLURM_NTASKS is set only if a number was asked for; the other has the form 2(x3),1
     counts = variable("SLURM_NTASKS") or variable("SLURM_TASKS_PER_NODE") or "1"
     return sum(int(tasks) * int(nodes or 1) for tasks, nodes in re.findall(r"(\d+)(?:\(x(\d+)\))?", counts))
-
-
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Entry of a batch script: ``python -m tokenmill.executors.worker``."""
-    parser = argparse.ArgumentParser(prog="tokenmill.executors.worker", description="Work on a job's shards.")
-    parser.add_argument("--job-folder", required=True)
-    parser.add_argument("--launch", required=True)
-    parser.add_argument("--first-task", type=int, default=0)
-    parser.add_argument("--num-tasks", type=int, default=1)
-    parser.add_argument("--segment", type=int, default=0)
-    parser.add_argument("--signal-seconds", type=float, default=0.0)
-    options = parser.parse_args(arguments)
-    try:
-        folder = JobFolder(options.job_folder)
-        equip(folder)
-        log_to_stdout()
-        limit = folder.intent(options.launch).get("time_seconds", folder.job.resources.time_seconds)
-        stop = Stop(limit, options.signal_seconds)
-        signal.signal(signal.SIGUSR1, stop.request)
-        signal.signal(signal.SIGTERM, stop.request)
-        place = slurm_place(options.launch, options.first_task, options.num_tasks, options.segment)
-        if folder.job.layout == "array" and not variable("SLURM_ARRAY_TASK_ID"):  # the cluster has no arrays
-            place = replace(place, index=options.first_task, num_tasks=options.num_tasks)
-        return work(folder, place, stop)
-    except TokenmillError as error:
-        print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
-        return EXIT_FAILED
 
 
 if __name__ == "__main__":

@@ -1,10 +1,10 @@
-"""Collectives between the ranks of one attempt, for jobs that ask: the same calls on every executor.
+"""Collectives between the ranks of one attempt: the same calls on every executor.
 
     task.world.all_to_all(parts)  ──> MPI messages, where the ranks are an MPI world (mpi_world.py)
                                   └─> files in the attempt's folder of exchange/, everywhere else
 
-Two rounds of bytes are all that a kind of world provides; the rest is built on them, so that results are the
-same, to the last bit of a sum, wherever a job runs.
+A backend provides only two byte-level primitives. The rest is built on them, so that results are bitwise
+identical wherever a job runs.
 
 >>> import numpy as np
 >>> World(rank=0, world_size=1).all_reduce(np.array([1, 2])).tolist()
@@ -28,27 +28,25 @@ from tokenmill.errors import GangError
 Bytes = bytes | bytearray | memoryview
 Scalar = TypeVar("Scalar", bound="np.generic")
 TIMEOUT_SECONDS = 600.0
-"""How long ranks wait for each other unless somebody says otherwise."""
+"""Default timeout of a collective."""
 _NUMBER_BYTES = 8
 
 
 @dataclass(kw_only=True)
 class World:
-    """Ranks that work on one shard together, seen from one of them; by itself the world of one.
+    """Collectives over the ranks of a gang; the base class is a world of one rank.
 
-    Every rank must make the same calls in the same order.
+    Every rank must make the same calls in the same order. All of them raise ``GangError`` on timeout.
     """
 
     rank: int
-    """This rank."""
     world_size: int
-    """Number of ranks."""
     timeout_seconds: float = TIMEOUT_SECONDS
-    """How long a call may wait for the other ranks."""
+    """Timeout of a call."""
     check: Callable[[], None] = lambda: None
     """Called while waiting; may raise to give up."""
 
-    # what a kind of world provides
+    # primitives of a backend
 
     def gather_bytes(self, value: Bytes) -> list[Bytes]:
         """Values of all ranks, in order of rank, on every rank."""
@@ -58,74 +56,41 @@ class World:
         """Part r goes to rank r; returns what each rank had for this one, in order of rank."""
         return [parts[0]]
 
-    # what is built on it
+    # collectives
 
     def barrier(self) -> None:
-        """Wait until every rank is here.
-
-        Raises:
-            GangError: a rank did not come in time.
-        """
+        """Wait for all ranks."""
         self.gather_bytes(b"")
 
     def broadcast(self, value: bytes, *, source: int = 0) -> bytes:
-        """The value of one rank, on every rank.
-
-        Args:
-            value: what to give; of ranks other than the source it is ignored.
-            source: whose value it is.
-
-        Raises:
-            GangError: a rank did not come in time.
-        """
+        """The value of rank ``source``, on every rank; the values of other ranks are ignored."""
         return bytes(self.gather_bytes(value if self.rank == source else b"")[source])
 
     def all_gather(self, value: bytes) -> list[bytes]:
-        """Values of all ranks, in order of rank, on every rank.
-
-        Args:
-            value: what this rank has; lengths may differ.
-
-        Raises:
-            GangError: a rank did not come in time.
-        """
+        """Values of all ranks, in order of rank, on every rank; lengths may differ."""
         return [bytes(part) for part in self.gather_bytes(value)]
 
     def all_to_all(self, parts: "Sequence[NDArray[Scalar]]") -> "list[NDArray[Scalar]]":
-        """Send every rank an array and receive one from each.
+        """Send ``parts[r]`` to rank r; returns the arrays received, in order of rank.
 
-        Args:
-            parts: one array of one dimension per rank; one dtype, the same on all ranks; lengths may differ.
-
-        Returns:
-            What each rank had for this one, in order of rank.
-
-        Raises:
-            GangError: a rank did not come in time.
+        Arrays are one-dimensional and have one dtype on all ranks; lengths may differ.
         """
         import numpy as np
 
         assert len(parts) == self.world_size, f"{len(parts)} parts for {self.world_size} ranks"
         dtype = parts[0].dtype
-        got = self.exchange_bytes([_bytes_of(part) for part in parts])
-        return [np.frombuffer(bytearray(part), dtype=dtype) for part in got]
+        received = self.exchange_bytes([_bytes_of(part) for part in parts])
+        return [np.frombuffer(bytearray(part), dtype=dtype) for part in received]
 
     def all_reduce(self, values: "NDArray[Scalar]") -> "NDArray[Scalar]":
-        """Sum of an array over all ranks, on every rank; added in order of ranks, so always the same bits.
-
-        Args:
-            values: same shape and dtype on every rank.
-
-        Raises:
-            GangError: a rank did not come in time.
-        """
+        """Sum of arrays of equal shape and dtype over all ranks; added in rank order, so reproducible."""
         import numpy as np
 
         pieces = np.array_split(values.reshape(-1), self.world_size)  # each rank adds up a piece
-        mine: Any = 0
+        total: Any = 0
         for part in self.all_to_all(pieces):
-            mine = mine + part
-        whole = b"".join(self.gather_bytes(_bytes_of(mine.astype(values.dtype))))
+            total = total + part
+        whole = b"".join(self.gather_bytes(_bytes_of(total.astype(values.dtype))))
         return np.frombuffer(bytearray(whole), dtype=values.dtype).reshape(values.shape)
 
 
@@ -138,10 +103,10 @@ def _bytes_of(array: "NDArray[Any]") -> memoryview:
 
 @dataclass(kw_only=True)
 class FileWorld(World):
-    """Ranks that meet at files: slow, but wherever they see one folder.
+    """Backend that communicates through files: slow, but needs only a shared folder.
 
     A round is one file per rank, with a part for each reader. A rank that has read a round's files removes
-    its own file of the round before: whoever is in this round has read that one.
+    its own file of the round before: every rank in this round has read that one.
     """
 
     url: str
@@ -150,23 +115,23 @@ class FileWorld(World):
 
     def gather_bytes(self, value: Bytes) -> list[Bytes]:
         """Values of all ranks, in order of rank, on every rank."""
-        return [value] if self.world_size == 1 else self._meet([value], part=0)
+        return [value] if self.world_size == 1 else self._exchange([value], part=0)
 
     def exchange_bytes(self, parts: Sequence[Bytes]) -> list[Bytes]:
         """Part r goes to rank r; returns what each rank had for this one, in order of rank."""
-        return [parts[0]] if self.world_size == 1 else self._meet(parts, part=self.rank)
+        return [parts[0]] if self.world_size == 1 else self._exchange(parts, part=self.rank)
 
-    def _meet(self, parts: Sequence[Bytes], *, part: int) -> list[Bytes]:
+    def _exchange(self, parts: Sequence[Bytes], *, part: int) -> list[Bytes]:
         numbers = [len(parts), *itertools.accumulate((len(value) for value in parts), initial=0)]
         header = struct.pack(f"<{len(numbers)}Q", *numbers)
         storage.write_atomic(self._url(self._round, self.rank), b"".join([header, *parts]))
         self._wait()
         urls = [self._url(self._round, rank) for rank in range(self.world_size)]
-        got: list[Bytes] = [_part_of(url, part) for url in urls]
+        received: list[Bytes] = [_part_of(url, part) for url in urls]
         if self._round:
             storage.remove(self._url(self._round - 1, self.rank))
         self._round += 1
-        return got
+        return received
 
     def _url(self, number: int, rank: int) -> str:
         return storage.join(self.url, f"round-{number}", f"{rank}.bin")
@@ -178,11 +143,11 @@ class FileWorld(World):
             names = storage.list_names(storage.join(self.url, f"round-{self._round}"))
             missing -= {int(name.partition(".")[0]) for name in names}
             if missing and time.monotonic() > deadline:
-                raise late(self, f"round {self._round} in {self.url}", sorted(missing))
+                raise timeout_error(self, f"round {self._round} in {self.url}", sorted(missing))
             if missing:
                 self.check()
                 time.sleep(pause)
-                pause = min(0.2, pause * 1.5)  # a shared file system does not like to be asked often
+                pause = min(0.2, pause * 1.5)  # back off to spare the shared file system
 
 
 def _part_of(url: str, part: int) -> bytes:
@@ -193,8 +158,8 @@ def _part_of(url: str, part: int) -> bytes:
         return file.read(bounds[part + 1] - bounds[part])
 
 
-def late(world: World, where: str, missing: Sequence[int] = ()) -> GangError:
-    """The error that says who did not come."""
+def timeout_error(world: World, where: str, missing: Sequence[int] = ()) -> GangError:
+    """Timeout error of a collective, naming the missing ranks if known."""
     return GangError(
         "ranks did not come in time",
         where=f"rank {world.rank} of {world.world_size}, {where}",

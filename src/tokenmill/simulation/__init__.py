@@ -1,11 +1,12 @@
-"""A rehearsal: the controller of a real run, a simulated cluster, simulated time.
+"""Simulation of a run: the real driver, on a simulated cluster, in simulated time.
 
 ::
 
-    scenario ──> simulate ──> driver (the product's) ──> executor ──> cluster ──> tasks
+    scenario ──> simulate ──> driver (the real one) ───> executor ──> cluster ──> tasks
                     │                                                               │
                  outcome <── usage <───────────────── ledger (in memory) <──────────┘
 
-``scenario`` says what is assumed, ``events`` is the clock, ``cluster`` queues, starts and kills tasks,
-``tasks`` follows the worker's rules, ``compare`` runs variants, ``show`` and ``picture`` are for people.
+``scenario`` holds the assumptions, ``measured`` takes them from an earlier run, ``events`` is the clock,
+``cluster`` queues, starts and kills tasks, ``tasks`` follows the worker's rules, ``compare`` runs variants,
+and ``tables`` and ``page`` present the results.
 """

@@ -1,6 +1,6 @@
 """A simulated cluster: arrays wait in a queue, tasks start at the scheduler's pace, and die.
 
-What a task does between its start and its end is the business of ``tasks``.
+The behaviour of a running task is in ``tasks``.
 """
 
 import functools
@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from tokenmill.executors.array import SHORTEST_PAUSE
+from tokenmill.executors.array import MIN_PAUSE_SECONDS
 from tokenmill.simulation.events import Events
 from tokenmill.simulation.scenario import Faults, Machines
 
@@ -25,97 +25,65 @@ CLASSES = {
 """Cause of death -> class of failure (see ``executors.failures``)."""
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class SimulatedTask:
     """One array task, or all ranks of a gang."""
 
-    __slots__ = (
-        "alive",
-        "attempt_began",
-        "began_at",
-        "crew",
-        "deadline",
-        "ended_at",
-        "ended_well",
-        "factor",
-        "free_share",
-        "generation",
-        "index",
-        "is_helping",
-        "last_shard",
-        "mean_seconds",
-        "num_attempts",
-        "pause",
-        "position",
-        "record",
-        "repeats",
-        "scanned",
-        "shard",
-        "since",
-        "slots",
-        "straggler_seconds",
-        "turn",
-        "watches_since",
-        "width",
-    )
-
-    def __init__(self, crew: "Crew", index: int, width: int) -> None:
-        self.crew = crew
-        self.index = index
-        self.width = width
-        """Slots that it takes."""
-        self.slots: list[int] = []
-        self.alive = True
-        self.turn = 0
-        """Counts what it has begun, so that events of what it has left are known as such."""
-        self.since = 0.0
-        """When it began what it does now."""
-        self.shard = -1
-        self.generation = 0
-        """Of its lease: how many had the shard before."""
-        self.began_at = self.ended_at = 0.0
-        """When it could take shards, and when it was gone."""
-        self.ended_well = False
-        self.last_shard = -1
-        """What it worked on when it died."""
-        self.attempt_began = 0.0
-        self.record: dict[str, Any] = {}
-        """Of its attempt."""
-        self.repeats: list[int] = []
-        """Shards that failed here and are tried again."""
-        self.position = 0
-        """Where it looks for the next free shard."""
-        self.scanned = 0
-        """Shards it has looked at."""
-        self.free_share = 1.0
-        """Share of the shards that were free when it listed them."""
-        self.is_helping = False
-        """It has found nothing free and waits for what others lose."""
-        self.watches_since = 0.0
-        self.pause = SHORTEST_PAUSE
-        self.straggler_seconds = math.inf
-        self.factor = 1.0
-        """How much slower than others it is."""
-        self.deadline = math.inf
-        self.mean_seconds = 0.0
-        self.num_attempts = 0
+    crew: "SimulatedLaunch"
+    index: int
+    width: int
+    """Number of slots that it occupies."""
+    slots: list[int] = field(default_factory=list)
+    alive: bool = True
+    turn: int = 0
+    """Incremented with every change of activity, to recognize stale events."""
+    since: float = 0.0
+    """Start of its current activity."""
+    shard: int = -1
+    generation: int = 0
+    """Generation of its lease."""
+    began_at: float = 0.0
+    """Time from which it could take shards."""
+    ended_at: float = 0.0
+    ended_well: bool = False
+    last_shard: int = -1
+    """Its shard when it died."""
+    attempt_began: float = 0.0
+    record: dict[str, Any] = field(default_factory=dict)
+    """Record of its attempt."""
+    repeats: list[int] = field(default_factory=list)
+    """Failed shards to retry."""
+    position: int = 0
+    """Index at which the search for a free shard continues."""
+    scanned: int = 0
+    """Shards that the search has passed."""
+    free_share: float = 1.0
+    """Share of the shards that were free when it listed them."""
+    is_helping: bool = False
+    """Whether it found no free shard and stands by."""
+    watches_since: float = 0.0
+    pause: float = MIN_PAUSE_SECONDS
+    straggler_seconds: float = math.inf
+    factor: float = 1.0
+    """Slowdown relative to other tasks."""
+    deadline: float = math.inf
+    mean_seconds: float = 0.0
+    num_attempts: int = 0
 
 
 @dataclass(kw_only=True)
-class Crew:
+class SimulatedLaunch:
     """The tasks of one launch."""
 
     token: str
-    """Token of the launch."""
     job: str
-    """Name of the job."""
     num_tasks: int
-    """Tasks of the launch."""
     width: int = 1
     """Slots of a task: the ranks of a gang, else 1."""
     time_seconds: float = math.inf
     """Time limit."""
-    after: tuple["Crew", ...] = ()
-    """Crews that must end well first."""
+    after: tuple["SimulatedLaunch", ...] = ()
+    """Launches that must succeed first."""
     begin: Callable[[SimulatedTask], None] = lambda task: None
     """Called when a task has started and can take shards."""
     interrupt: Callable[[SimulatedTask, str], None] = lambda task, cause: None
@@ -125,13 +93,13 @@ class Crew:
     left: int = 0
     """Tasks that have not ended."""
     failed: bool = False
-    """A task has ended badly."""
+    """Whether a task has failed."""
     tasks: set[SimulatedTask] = field(default_factory=set)
     """Tasks that run."""
     num_hands: int = 0
-    """Tasks that have waited for what others lose."""
+    """Tasks that have stood by."""
     ends: dict[int, str] = field(default_factory=dict)
-    """Task that died -> class of its end, as the scheduler would tell."""
+    """Dead task -> failure class, as the scheduler would report it."""
     exclude: frozenset[str] = frozenset()
     """Nodes to avoid."""
 
@@ -142,28 +110,20 @@ class Crew:
 
 
 class Cluster:
-    """Slots, nodes, the queue and the faults.
-
-    Args:
-        machines: the cluster.
-        faults: what goes wrong.
-        events: the simulated clock.
-        rng: draws waits and faults.
-
-    """
+    """Slots, nodes, the queue and the faults."""
 
     def __init__(self, machines: Machines, faults: Faults, events: Events, rng: random.Random) -> None:
         self.machines, self.faults, self.events, self.rng = machines, faults, events, rng
-        self.crews: dict[str, Crew] = {}
+        self.crews: dict[str, SimulatedLaunch] = {}
         self.num_running = 0
         self.num_queued = 0
         self.num_deaths = 0
         self.wait_seconds = 0.0
         self._free = list(range(machines.slots - 1, -1, -1))
         self._nodes: dict[int, set[SimulatedTask]] = {}
-        self._away: set[int] = set()
+        self._down: set[int] = set()
         self._used: set[int] = set()
-        self._queue: deque[tuple[Crew, int, int, float]] = deque()
+        self._queue: deque[tuple[SimulatedLaunch, int, int, float]] = deque()
         self._next_start = 0.0
         for seconds in faults.kill_seconds:
             events.at(seconds, self._kill_one)
@@ -171,8 +131,8 @@ class Cluster:
 
     # the queue
 
-    def submit(self, crew: Crew, arrays: Iterable[tuple[int, int]]) -> None:
-        """Queue the arrays of a crew: pairs of first task and number of tasks."""
+    def submit(self, crew: SimulatedLaunch, arrays: Iterable[tuple[int, int]]) -> None:
+        """Queue the arrays of a launch: pairs of first task and number of tasks."""
         self.crews[crew.token] = crew
         for first, count in arrays:
             crew.left += count
@@ -181,7 +141,7 @@ class Cluster:
             self.wait_seconds += wait * count
             self.events.after(wait, functools.partial(self._may_start, crew, first, first + count))
 
-    def _may_start(self, crew: Crew, first: int, end: int) -> None:
+    def _may_start(self, crew: SimulatedLaunch, first: int, end: int) -> None:
         if crew.token not in self.crews:  # cancelled meanwhile
             self.num_queued -= end - first
         elif any(parent.live for parent in crew.after):
@@ -192,15 +152,15 @@ class Cluster:
             self._queue.append((crew, first, end, self.events.now))
             self._dispatch()
 
-    def _drop(self, crew: Crew, count: int) -> None:
+    def _drop(self, crew: SimulatedLaunch, count: int) -> None:
         self.num_queued -= count
         crew.failed = True
         crew.left -= count
         self._check_children(crew)
 
     def _dispatch(self) -> None:
-        """Give free slots to what is queued, in order; gangs that do not fit are passed by."""
-        passed: list[tuple[Crew, int, int, float]] = []
+        """Give free slots to what is queued, in order; gangs that do not fit are skipped."""
+        passed: list[tuple[SimulatedLaunch, int, int, float]] = []
         while self._queue and self._free:
             crew, first, end, since = self._queue.popleft()
             slots = self._take_slots(crew)
@@ -216,8 +176,8 @@ class Cluster:
                 self._queue.appendleft((crew, first + 1, end, since))
         self._queue.extendleft(reversed(passed))
 
-    def _take_slots(self, crew: Crew) -> list[int]:
-        """Slots for a task of a crew; none if there are too few."""
+    def _take_slots(self, crew: SimulatedLaunch) -> list[int]:
+        """Slots for a task of a launch; none if there are too few."""
         if not crew.exclude:
             slots = self._free[-crew.width :] if crew.width <= len(self._free) else []
             del self._free[len(self._free) - len(slots) :]
@@ -238,7 +198,7 @@ class Cluster:
         crew = task.crew
         self.num_queued -= 1
         if crew.token not in self.crews:  # cancelled meanwhile
-            self._give_back(task)
+            self._release_slots(task)
             return
         self.num_running += task.width
         crew.tasks.add(task)
@@ -264,7 +224,7 @@ class Cluster:
         self.events.after(limits[cause], functools.partial(_if_alive, task, die))
 
     def die(self, task: SimulatedTask, cause: str) -> None:
-        """End a task badly."""
+        """Kill a task."""
         self.num_deaths += 1
         task.last_shard = task.shard
         task.crew.ends[task.index] = CLASSES[cause]
@@ -276,7 +236,7 @@ class Cluster:
         return self._name(task.slots[0])
 
     def end(self, task: SimulatedTask, *, failed: bool = False, died: bool = False) -> None:
-        """End a task: its slots are free again, unless their node is away."""
+        """End a task: its slots are free again, unless their node is down."""
         if not task.alive:
             return
         task.alive = False
@@ -288,20 +248,20 @@ class Cluster:
         crew.failed = crew.failed or failed
         crew.left -= 1
         self.num_running -= task.width
-        self._give_back(task)
+        self._release_slots(task)
         self._check_children(crew)
         if self._queue:
             self._dispatch()
 
-    def _give_back(self, task: SimulatedTask) -> None:
+    def _release_slots(self, task: SimulatedTask) -> None:
         for slot in task.slots:
             node = slot // self.machines.slots_per_node
             self._nodes.get(node, set()).discard(task)
             self._used.discard(slot)
-            if node not in self._away:
+            if node not in self._down:
                 self._free.append(slot)
 
-    def _check_children(self, crew: Crew) -> None:
+    def _check_children(self, crew: SimulatedLaunch) -> None:
         if crew.live:
             return
         for child in list(self.crews.values()):
@@ -311,7 +271,7 @@ class Cluster:
                     self._may_start(child, first, end)
 
     def cancel(self, tokens: Iterable[str]) -> None:
-        """End all tasks of crews, and take them out of the queue."""
+        """End all tasks of launches, and take them out of the queue."""
         for token in tokens:
             crew = self.crews.pop(token, None)
             if crew is None:
@@ -344,8 +304,8 @@ class Cluster:
     def _lose_node(self) -> None:
         num_nodes = math.ceil(self.machines.slots / self.machines.slots_per_node)
         node = self.rng.randrange(num_nodes)
-        if node not in self._away:
-            self._away.add(node)
+        if node not in self._down:
+            self._down.add(node)
             self._free = [slot for slot in self._free if slot // self.machines.slots_per_node != node]
             for task in sorted(self._nodes.get(node, ()), key=lambda task: task.index):
                 self.die(task, "node lost")
@@ -353,7 +313,7 @@ class Cluster:
         self._schedule_node_loss()
 
     def _repair(self, node: int) -> None:
-        self._away.discard(node)
+        self._down.discard(node)
         first = node * self.machines.slots_per_node
         slots = range(first, min(first + self.machines.slots_per_node, self.machines.slots))
         self._free.extend(slot for slot in slots if slot not in self._used)

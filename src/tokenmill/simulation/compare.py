@@ -1,4 +1,4 @@
-"""The same work in other ways: with other numbers of tasks, packed otherwise, without speculation."""
+"""Variants of a simulated run: other task counts, other packing, speculation on or off."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -10,31 +10,25 @@ from tokenmill.simulation.simulate import Bytes, Outcome, count_shards, simulate
 
 @dataclass(frozen=True, kw_only=True)
 class Variant:
-    """One way of doing the work, and what came out of it."""
+    """One variant and its outcome."""
 
     kind: str
     """as planned, tasks, packing, or speculation."""
     name: str
-    """For people."""
     value: float
     """Number of tasks, shards per task, or 0 and 1 for without and with."""
     outcome: Outcome
-    """What came out."""
 
 
-def rehearse(
+def simulate_variants(
     recipe: Recipe,
     scenario: Scenario,
     known_bytes: Mapping[str, Bytes],
     tell: Callable[[str], None] = lambda line: None,
 ) -> list[Variant]:
-    """The run as planned, and the variants that the scenario asks for.
+    """Simulate the run as planned, then the scenario's variants.
 
-    Args:
-        recipe: the graph of jobs.
-        scenario: what is assumed.
-        known_bytes: stored bytes of the shards of jobs that could be planned.
-        tell: hears what is simulated next.
+    ``tell`` is called with the name of each before it starts; the other arguments are as in ``simulate``.
     """
     variants: list[Variant] = []
     for kind, name, value, other, changed in _plans(recipe, scenario, known_bytes):
@@ -82,8 +76,8 @@ def _tasks(job: Job, scenario: Scenario, sizes: Mapping[str, int]) -> int:
 
 
 def _tasks_around(wanted: int, num_shards: int, scenario: Scenario) -> Sequence[int]:
-    most = min(scenario.machines.max_tasks, num_shards)
-    counts = {max(1, wanted // 4), max(1, wanted // 2), min(most, wanted * 2)}
+    limit = min(scenario.machines.max_tasks, num_shards)
+    counts = {max(1, wanted // 4), max(1, wanted // 2), min(limit, wanted * 2)}
     return sorted(counts - {wanted})
 
 

@@ -1,4 +1,4 @@
-"""Simulated time, and what will happen in it."""
+"""The discrete-event clock, and the set of free shards."""
 
 import heapq
 import itertools
@@ -23,16 +23,16 @@ class Events:
         self._order = itertools.count()
 
     def at(self, seconds: float, action: Callable[[], object]) -> None:
-        """Let something happen at a moment; at the same moment, first said is first done."""
+        """Schedule an action at a time; ties run in the order of scheduling."""
         if seconds < math.inf:
             heapq.heappush(self._heap, (max(seconds, self.now), next(self._order), action))
 
     def after(self, seconds: float, action: Callable[[], object]) -> None:
-        """Let something happen after so many seconds."""
+        """Schedule an action after a delay."""
         self.at(self.now + seconds, action)
 
     def run_until(self, seconds: float) -> None:
-        """Let everything happen up to a moment, which is then now."""
+        """Run all events up to a time, and advance the clock to it."""
         while self._heap and self._heap[0][0] <= seconds:
             self.now, _, action = heapq.heappop(self._heap)
             action()
@@ -40,9 +40,9 @@ class Events:
 
 
 class Unclaimed:
-    """Numbers below a limit of which the next free one at or after a place is wanted, in cyclic order.
+    """Set of free indices, with a cyclic search for the next one.
 
-    A forest of jumps with path halving: claiming all of them costs time nearly linear in their number.
+    A disjoint-set forest with path halving: claiming all of them takes nearly linear time.
 
     >>> free = Unclaimed([True, False, True])
     >>> free.claim(1), free.claim(1), free.claim(1)
@@ -66,13 +66,13 @@ class Unclaimed:
         return True
 
     def claim(self, start: int) -> int | None:
-        """Claim the next free number from a place on, and say which; None if there is none."""
+        """Claim and return the next free index from ``start``; None if there is none."""
         if not self.left:
             return None
-        found = self._next(start)
-        found = self._next(0) if found == self._size else found
-        self.take(found)
-        return found
+        number = self._next(start)
+        number = self._next(0) if number == self._size else number
+        self.take(number)
+        return number
 
     def _next(self, number: int) -> int:
         jump = self._jump

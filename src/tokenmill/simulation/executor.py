@@ -1,22 +1,16 @@
-"""An executor whose tasks are simulated: the controller cannot tell it from a scheduler."""
+"""The executor of a simulation, which behaves like a scheduler towards the driver."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from tokenmill.executors.launch import Launch, record_intent
-from tokenmill.executors.slurm import chunks_of
+from tokenmill.executors.slurm_script import chunks_of
 from tokenmill.simulation.cluster import Cluster
 from tokenmill.simulation.tasks import SimulatedJob
 
 
 class SimulatedExecutor:
-    """Tasks on a simulated cluster.
-
-    Args:
-        cluster: the machines and their queue.
-        jobs: what the tasks work on, by name of the job.
-
-    """
+    """Tasks on a simulated cluster."""
 
     name = "simulated"
     queues = True
@@ -62,7 +56,7 @@ class SimulatedExecutor:
         return {f"{launch.token}_{task}": kind for task, kind in crew.ends.items()} if crew else {}
 
     def nudge(self, launches: Sequence[Launch]) -> None:
-        """Nothing: tasks look up by themselves."""
+        """Do nothing: tasks poll by themselves."""
 
     def cancel(self, launches: Sequence[Launch]) -> None:
         """End the tasks of launches."""

@@ -1,7 +1,7 @@
-"""A job's folder of which the records of shards lie in memory, for rehearsals of a hundred thousand shards.
+"""A job folder that keeps shard records in memory, for simulations of a hundred thousand shards.
 
-What belongs to launches (intents, receipts, the job itself) are real files in a temporary folder, so the
-controller reads and writes them as it does in a run.
+The job and the records of launches are real files in a temporary folder, so the driver handles them as in a
+real run.
 """
 
 from collections.abc import Iterator, Mapping
@@ -10,20 +10,13 @@ from typing import Any
 
 from tokenmill.executors.commits import PER_SEGMENT
 from tokenmill.executors.ledger import FORMAT, JobFolder
-from tokenmill.executors.plan_file import Plan
+from tokenmill.executors.plan import Plan
 from tokenmill.simulation.cluster import SimulatedTask
 from tokenmill.simulation.events import Events
 
 
 class SimulatedFolder(JobFolder):
-    """The records of one simulated job.
-
-    Args:
-        url: the job's folder: a temporary one.
-        num_shards: shards of the plan, once it is made.
-        events: the simulated clock.
-
-    """
+    """The records of one simulated job."""
 
     def __init__(self, url: str, num_shards: int, events: Events) -> None:
         super().__init__(url)
@@ -36,7 +29,7 @@ class SimulatedFolder(JobFolder):
         self.taken: dict[str, dict[int, int]] = {}
         self.stops = 0
         self.reads = 0
-        """Files and folders that the controller has read."""
+        """Files and folders that the driver has read."""
         self.beat_seconds = 10.0
         self.pulses: dict[str, dict[int, SimulatedTask]] = {}
         """Tasks of a launch that have begun."""
@@ -69,7 +62,7 @@ class SimulatedFolder(JobFolder):
         """Number of shards; None before the plan is made."""
         return self.size if self._planned else None
 
-    # what tasks do
+    # writes of tasks
 
     def lease(self, launch: str, shard: int, holder: Mapping[str, Any], generation: int = 0) -> bool:
         """Take a shard within a launch; False if another task has it."""
@@ -84,24 +77,24 @@ class SimulatedFolder(JobFolder):
         self.reads += 1
         return dict(self.taken.get(launch, {}))
 
-    def beats(self, launch: str) -> dict[int, dict[str, Any]]:
-        """Last sign of life of every task of a launch that gave one, by its number."""
+    def heartbeats(self, launch: str) -> dict[int, dict[str, Any]]:
+        """Task index -> last heartbeat, for a launch."""
         tasks = self.pulses.get(launch, {})
         self.reads += 1 + len(tasks)
-        return {number: self._beat_of(task) for number, task in tasks.items()}
+        return {number: self._heartbeat_of(task) for number, task in tasks.items()}
 
-    def beating(self, launch: str) -> list[int]:
-        """Numbers of the tasks of a launch that gave a sign of life."""
+    def started_tasks(self, launch: str) -> list[int]:
+        """Indices of the tasks of a launch that have written a heartbeat."""
         self.reads += 1
         return list(self.pulses.get(launch, {}))
 
-    def beat(self, launch: str, task: int) -> dict[str, Any] | None:
-        """Last sign of life of a task; None if it gave none."""
+    def heartbeat(self, launch: str, task: int) -> dict[str, Any] | None:
+        """Last heartbeat of a task, if any."""
         self.reads += 1
-        found = self.pulses.get(launch, {}).get(task)
-        return None if found is None else self._beat_of(found)
+        running = self.pulses.get(launch, {}).get(task)
+        return None if running is None else self._heartbeat_of(running)
 
-    def _beat_of(self, task: SimulatedTask) -> dict[str, Any]:
+    def _heartbeat_of(self, task: SimulatedTask) -> dict[str, Any]:
         seen = self.events.now if task.alive else task.ended_at
         return {
             "task": task.index,
@@ -118,7 +111,7 @@ class SimulatedFolder(JobFolder):
         }
 
     def write_attempt(self, record: Mapping[str, Any]) -> None:
-        """Keep the record of an attempt; the controller rewrites those of dead tasks."""
+        """Keep the record of an attempt; the driver rewrites those of dead tasks."""
         self.tries[record["attempt"]] = record
         same = self.by_shard.setdefault(record["shard"], [])
         same[:] = [old for old in same if old["attempt"] != record["attempt"]] + [record]
@@ -132,14 +125,10 @@ class SimulatedFolder(JobFolder):
         self.seconds += record["seconds"]
         return True
 
-    # what the controller asks
+    # reads of the driver
 
     def attempts(self, part: str = "") -> list[dict[str, Any]]:
-        """Records of attempts, by shard and start.
-
-        Args:
-            part: only those with this in their name: ``00007.`` for a shard, the token of a launch.
-        """
+        """Records of attempts, by shard and start."""
         self.reads += 1
         if part.endswith("."):
             tries = self.by_shard.get(int(part[:-1]), [])
@@ -149,11 +138,11 @@ class SimulatedFolder(JobFolder):
         return sorted(map(dict, tries), key=lambda record: (record["shard"], record["started"]))
 
     def is_settled(self, shard: int) -> bool:
-        """True if work on a shard is in vain: it is done, or set aside."""
+        """Whether a shard is done or quarantined."""
         return shard in self.finished or shard in self.aside
 
     def num_idle_launches(self) -> int:
-        """Newest launches, without a gap, in which no task began an attempt."""
+        """Number of most recent consecutive launches in which no task began an attempt."""
         idle = 0
         for launch in reversed(self.launch_order()):
             if self.taken.get(launch):
@@ -166,7 +155,7 @@ class SimulatedFolder(JobFolder):
         return self.stops
 
     def done(self) -> set[int]:
-        """Shards that are done; a set of its own, as a listing is."""
+        """Shards that are done, as a copy."""
         self.reads += 1 + self.size // PER_SEGMENT
         return set(self.finished)
 
@@ -179,11 +168,11 @@ class SimulatedFolder(JobFolder):
         return iter(())
 
     def quarantine(self, shard: int, reason: str) -> None:
-        """Set a shard aside."""
+        """Quarantine a shard."""
         self.aside.setdefault(shard, reason)
 
     def quarantined(self) -> dict[int, str]:
-        """Shards set aside, with the last error."""
+        """Quarantined shard -> reason."""
         self.reads += 1 + len(self.aside)
         return dict(self.aside)
 
@@ -202,6 +191,6 @@ class SimulatedFolder(JobFolder):
         }
 
     def publish_manifest(self) -> bool:
-        """Publish the manifest if every shard is done; True if it stands afterwards."""
+        """Publish the manifest if every shard is done; True if it exists afterwards."""
         self._published = self._published or (self._planned and len(self.finished) == self.size)
         return self._published

@@ -1,4 +1,4 @@
-"""Durations of an earlier run, for the rehearsal of a larger one."""
+"""Durations of an earlier run, for the simulation of a larger one."""
 
 from dataclasses import replace
 
@@ -7,7 +7,7 @@ from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import folders_of
 from tokenmill.simulation.scenario import Durations, Scenario
 
-_MOST_SAMPLES = 5000
+_MAX_SAMPLES = 5000
 
 
 def with_measured(scenario: Scenario, run_url: str) -> Scenario:
@@ -29,7 +29,7 @@ def with_measured(scenario: Scenario, run_url: str) -> Scenario:
 def durations_of(folder: JobFolder) -> Durations:
     """Seconds and stored bytes of the shards of a job that are done, or of a sample of them."""
     done = sorted(folder.done())
-    sample = done[:: max(1, len(done) // _MOST_SAMPLES)]
+    sample = done[:: max(1, len(done) // _MAX_SAMPLES)]
     plan = folder.plan() if done else ()
     sizes = [
         sum(piece.end - piece.start for pieces in plan[shard].inputs.values() for piece in pieces)

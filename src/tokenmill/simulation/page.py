@@ -1,4 +1,4 @@
-"""What a rehearsal found, as an HTML page with drawings."""
+"""Simulation results as an HTML page with plots."""
 
 from collections.abc import Mapping, Sequence
 from html import escape
@@ -17,24 +17,25 @@ _ROW = 30.0
 _LEFT, _WIDTH = 190.0, 560.0
 
 
-def rehearsal_page(recipe: str, scenario: Scenario, variants: Sequence[Variant]) -> str:
-    """The page of a rehearsal: the run as planned first, then the comparisons."""
+def simulation_page(recipe: str, scenario: Scenario, variants: Sequence[Variant]) -> str:
+    """The page of a simulation: the run as planned first, then the comparisons."""
     outcome = variants[0].outcome
     body = [
         _header(recipe, scenario, outcome),
         page.page_section("The run as planned", page.figure_grid(_run_figures(outcome))),
-        page.page_section("Core-hours that nothing came of", stack([_waste(one) for one in variants])),
+        page.page_section("Wasted core-hours", stack([_waste(one) for one in variants])),
         page.page_section("Other ways to run it", page.figure_grid(_comparisons(variants))),
         page.page_section(
-            "In numbers", page.table(tables.COMPARED, [tables.compared(one) for one in variants])
+            "In numbers",
+            page.table(tables.COMPARISON_COLUMNS, [tables.comparison_row(one) for one in variants]),
         ),
         page.page_section("Controller and file system", page.table(["", ""], tables.load(outcome))),
         page.page_section(
-            "What was assumed", f"<pre>{escape(dump_json(plain(scenario), indent=2).decode())}</pre>"
+            "Assumptions", f"<pre>{escape(dump_json(plain(scenario), indent=2).decode())}</pre>"
         ),
         f"<footer>tokenmill {escape(tokenmill.__version__)}, simulated</footer>",
     ]
-    return page.whole_page(f"{recipe} · tokenmill rehearsal", body)
+    return page.whole_page(f"{recipe} · tokenmill simulation", body)
 
 
 def _header(recipe: str, scenario: Scenario, outcome: Outcome) -> str:
@@ -45,7 +46,7 @@ def _header(recipe: str, scenario: Scenario, outcome: Outcome) -> str:
         (f"{sum(outcome.core_hours.values()):,.0f}", "core-hours"),
         (f"{100 * (1 - outcome.waste_share):.1f} %", "of them useful"),
         (f"{outcome.deaths:,}", "tasks died"),
-        (f"{1000 * outcome.load.tick_seconds:.1f} ms", "CPU of a controller's look"),
+        (f"{1000 * outcome.load.tick_seconds:.1f} ms", "CPU of a controller poll"),
     ]
     cells = "".join(
         f"<div><b>{escape(value)}</b><span>{escape(label)}</span></div>" for value, label in tiles
@@ -53,7 +54,7 @@ def _header(recipe: str, scenario: Scenario, outcome: Outcome) -> str:
     state = f'<span class="pill {escape(outcome.state)}">{escape(outcome.state)}</span>'
     failures = "".join(f"<pre>{escape(line)}</pre>" for line in outcome.failures)
     return (
-        f'<header><p class="kicker">tokenmill · rehearsal on a simulated cluster</p>'
+        f'<header><p class="kicker">tokenmill · run on a simulated cluster</p>'
         f"<h1>{escape(recipe)}: {escape(scenario.name)} {state}</h1>"
         f'{failures}<div class="tiles">{cells}</div></header>'
     )
@@ -68,12 +69,12 @@ def _run_figures(outcome: Outcome) -> list[dict[str, Any]]:
     }
     done = {"done": [(one.seconds / factor, float(one.done)) for one in moments]}
     calls = {"calls": [(when / factor, value) for when, value in outcome.load.operations_over_time]}
-    looks = {"a look": [(when / factor, 1000 * spent) for when, spent in outcome.load.ticks_over_time]}
+    polls = {"poll": [(when / factor, 1000 * spent) for when, spent in outcome.load.ticks_over_time]}
     return [
         _series("Tasks over time", unit, "tasks", lines),
         _series("Shards done over time", unit, "shards", done),
-        _series("Calls of tasks on files", unit, "calls a second", calls),
-        _series("CPU of the controller's looks", unit, "milliseconds", looks),
+        _series("File system calls of tasks", unit, "calls a second", calls),
+        _series("CPU of the controller's polls", unit, "milliseconds", polls),
     ]
 
 
@@ -83,14 +84,14 @@ def _comparisons(variants: Sequence[Variant]) -> list[dict[str, Any]]:
     by_tasks = sorted([first, *(one for one in variants if one.kind == "tasks")], key=lambda one: one.value)
     packed = [one for one in variants if one.kind == "packing"]
     speculation = [one for one in variants if one.kind == "speculation"]
-    found: list[dict[str, Any]] = []
+    figures: list[dict[str, Any]] = []
     if len(by_tasks) > 1:
-        found.append(_bars(f"Makespan by number of tasks, {unit}", by_tasks, unit, factor))
+        figures.append(_bars(f"Makespan by number of tasks, {unit}", by_tasks, unit, factor))
     if packed:
-        found.append(_bars(f"Makespan by packing, {unit}", packed, unit, factor))
+        figures.append(_bars(f"Makespan by packing, {unit}", packed, unit, factor))
     if speculation:
-        found.append(_bars(f"Makespan and speculation, {unit}", [first, *speculation], unit, factor))
-    return found
+        figures.append(_bars(f"Makespan and speculation, {unit}", [first, *speculation], unit, factor))
+    return figures
 
 
 def _series(title: str, x_label: str, y_label: str, lines: Mapping[str, Any]) -> dict[str, Any]:
@@ -110,7 +111,7 @@ def _unit(seconds: float) -> tuple[str, float]:
 
 def _waste(variant: Variant) -> tuple[str, dict[str, float], str]:
     """Name of a variant, its core-hours but the useful ones by group, and a note."""
-    groups = tables.grouped(variant.outcome)
+    groups = tables.hours_by_group(variant.outcome)
     useful = groups.pop("useful")
     wasted = sum(groups.values())
     share = 100 * wasted / (wasted + useful) if wasted else 0.0
@@ -118,25 +119,21 @@ def _waste(variant: Variant) -> tuple[str, dict[str, float], str]:
 
 
 def stack(rows: Sequence[tuple[str, Mapping[str, float], str]]) -> str:
-    """Horizontal bars of several parts, with a legend.
-
-    Args:
-        rows: name, parts, and a note behind the bar.
-    """
-    most = max((sum(parts.values()) for _, parts, _ in rows), default=0.0) or 1.0
+    """Stacked horizontal bars with a legend; a row is a name, its parts, and a note after the bar."""
+    longest = max((sum(parts.values()) for _, parts, _ in rows), default=0.0) or 1.0
     parts: list[str] = []
-    x_ticks = [tick for tick in svg.ticks(0.0, most, 5) if tick <= 1.02 * most]
+    x_ticks = [tick for tick in svg.ticks(0.0, longest, 5) if tick <= 1.02 * longest]
     bottom = 8 + _ROW * len(rows)
     for tick in x_ticks:
-        x = _LEFT + _WIDTH * tick / most
+        x = _LEFT + _WIDTH * tick / longest
         parts.append(f'<line class="grid" x1="{x:.1f}" x2="{x:.1f}" y1="4" y2="{bottom:.1f}"/>')
         parts.append(svg.text(x, bottom + 16, units.si(tick), "tick middle"))
     for index, (name, values, note) in enumerate(rows):
-        parts.extend(_stacked(name, values, 8 + _ROW * index, _WIDTH / most))
-        end = _LEFT + _WIDTH * sum(values.values()) / most
+        parts.extend(_stacked(name, values, 8 + _ROW * index, _WIDTH / longest))
+        end = _LEFT + _WIDTH * sum(values.values()) / longest
         parts.append(svg.text(end + 8, 8 + _ROW * index + 18, note, "tick"))
     legend = svg.legend(list(rows[0][1])) if rows else ""
-    return svg.drawing(_LEFT + _WIDTH + 150, bottom + 24, parts, "core-hours by what they went into") + legend
+    return svg.drawing(_LEFT + _WIDTH + 150, bottom + 24, parts, "core-hours by cause") + legend
 
 
 def _stacked(name: str, values: Mapping[str, float], top: float, scale: float) -> list[str]:

@@ -1,4 +1,4 @@
-"""What a rehearsal assumes of a cluster, its faults and the work: values of ``configs/simulation/*.yaml``."""
+"""Assumptions of a simulation about cluster, faults and workload: ``configs/simulation/*.yaml``."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -7,28 +7,20 @@ from tokenmill.errors import ConfigError
 
 
 def at_least(name: str, value: float, least: float) -> None:
-    """Refuse a value that is too small.
-
-    Raises:
-        ConfigError: it is.
-    """
+    """Raise ``ConfigError`` if a value is too small."""
     if not value >= least:
         raise ConfigError(f"{name} is too small", expected=f"at least {least:g}", got=f"{value:g}")
 
 
 def share(name: str, value: float) -> None:
-    """Refuse a share that is not between 0 and 1.
-
-    Raises:
-        ConfigError: it is not.
-    """
+    """Raise ``ConfigError`` if a share is not between 0 and 1."""
     if not 0 <= value <= 1:
         raise ConfigError(f"{name} is not a share", expected="0 to 1", got=f"{value:g}")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Durations:
-    """How long one attempt at a shard takes on a node that is not slow."""
+    """Distribution of the duration of an attempt on a normal node."""
 
     mean_seconds: float = 60.0
     """Mean over shards in seconds, of a log-normal distribution."""
@@ -42,7 +34,6 @@ class Durations:
     """Stored bytes of these shards, in bytes; if given, a shard takes seconds in proportion to its bytes."""
 
     def __post_init__(self) -> None:
-        """Refuse values that no duration can have."""
         at_least("mean_seconds", self.mean_seconds, 0)
         at_least("sigma", self.sigma, 0)
         at_least("seconds_per_byte", self.seconds_per_byte, 0)
@@ -55,8 +46,8 @@ class Durations:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Work:
-    """What a job has to do."""
+class JobWorkload:
+    """Workload of a job."""
 
     num_shards: int = 0
     """Shards; 0: as many as the recipe's inputs make, or as the parents have."""
@@ -65,14 +56,13 @@ class Work:
     durations: Durations = Durations()
     """Seconds of an attempt."""
     error_share: float = 0.0
-    """Share of attempts that end in an error of the job's own."""
+    """Share of attempts in which the entry raises an error."""
     overhead_seconds: float = 0.05
     """Seconds of a shard beyond the entry: lease, attempt record, log, commit."""
     checkpoint_seconds: float = 0.0
-    """Seconds between two checkpoints that the next attempt goes on from (gangs); 0: none."""
+    """Seconds between two checkpoints that the next attempt resumes from (gangs); 0: none."""
 
     def __post_init__(self) -> None:
-        """Refuse values that no job can have."""
         at_least("num_shards", self.num_shards, 0)
         at_least("tasks", self.tasks, 0)
         at_least("overhead_seconds", self.overhead_seconds, 0)
@@ -88,7 +78,7 @@ class Machines:
     slots_per_node: int = 16
     """Tasks on one node."""
     max_tasks: int = 20_000
-    """Most array tasks that one launch of a job asks for."""
+    """Maximum array tasks in one launch of a job."""
     max_array_size: int = 1000
     """Tasks in the largest array."""
     starts_per_second: float = 40.0
@@ -102,14 +92,13 @@ class Machines:
     call_seconds: float = 0.001
     """Seconds of one call on the shared file system, where a task makes many of them in a row."""
     poll_seconds: float = 10.0
-    """Seconds between two looks of the controller."""
+    """Seconds between polls of the controller."""
     settle_seconds: float = 3.0
-    """Seconds for which a launch must be out of the queue before the controller judges it."""
+    """Seconds for which a launch must be out of the queue before the controller treats it as ended."""
     sees_processes: bool = False
     """All nodes are one machine: tasks see at once that the process of another is gone."""
 
     def __post_init__(self) -> None:
-        """Refuse values that no cluster can have."""
         for name in ("slots", "slots_per_node", "max_tasks", "max_array_size"):
             at_least(name, getattr(self, name), 1)
         for name in (
@@ -126,12 +115,12 @@ class Machines:
 
 @dataclass(frozen=True, kw_only=True)
 class Faults:
-    """What goes wrong."""
+    """Injected faults."""
 
     kills_per_task_hour: float = 0.0
-    """Tasks that die without a word, per hour of a task."""
+    """Tasks that die unexpectedly, per hour of a task."""
     preemptions_per_task_hour: float = 0.0
-    """Tasks that the scheduler takes back, per hour of a task."""
+    """Tasks that the scheduler preempts, per hour of a task."""
     node_losses_per_node_hour: float = 0.0
     """Nodes lost with all their tasks, per hour of a node."""
     repair_seconds: float = 1800.0
@@ -139,15 +128,13 @@ class Faults:
     slow_task_share: float = 0.0
     """Share of tasks on a slow node."""
     slow_factor: float = 20.0
-    """How much longer everything takes there."""
+    """Slowdown on such a node."""
     slow_shards: tuple[int, ...] = ()
     """Shards of which the first attempt is slow, wherever it runs."""
     kill_seconds: tuple[float, ...] = ()
-    """Moments at which a running task is killed, in seconds from the start of the run: for a rehearsal of
-    a test whose faults are known."""
+    """Seconds from the start of the run at which a running task is killed; to replay known faults."""
 
     def __post_init__(self) -> None:
-        """Refuse values that no fault can have."""
         for name in ("kills", "preemptions"):
             at_least(f"{name}_per_task_hour", getattr(self, f"{name}_per_task_hour"), 0)
         at_least("node_losses_per_node_hour", self.node_losses_per_node_hour, 0)
@@ -158,7 +145,7 @@ class Faults:
 
 @dataclass(frozen=True, kw_only=True)
 class Compare:
-    """Which other ways of running the same work are rehearsed beside it."""
+    """Variants to simulate for comparison."""
 
     packing: tuple[int, ...] = (1, 10, 100)
     """Shards per task."""
@@ -170,29 +157,29 @@ class Compare:
 
 @dataclass(frozen=True, kw_only=True)
 class Scenario:
-    """All that a rehearsal assumes."""
+    """All assumptions of a simulation."""
 
     name: str = "rehearsal"
-    """Name, for people."""
+    """Display name."""
     seed: int = 0
-    """Seed of everything that is drawn: the same seed gives the same result."""
+    """Random seed: the same seed gives the same result."""
     machines: Machines = Machines()
     """The cluster and its scheduler."""
     faults: Faults = Faults()
-    """What goes wrong."""
-    default: Work = Work()
+    """Injected faults."""
+    default: JobWorkload = JobWorkload()
     """The work of jobs that ``jobs`` does not name."""
-    jobs: Mapping[str, Work] = field(default_factory=dict)
+    jobs: Mapping[str, JobWorkload] = field(default_factory=dict)
     """The work of jobs of the recipe, by name."""
     only_named: bool = False
-    """Rehearse only the jobs that ``jobs`` names, as if the others were complete."""
+    """Simulate only the jobs that ``jobs`` names, as if the others were complete."""
     speculation: bool = True
     """Whether stragglers get a second attempt."""
     most_seconds: float = 60 * 86400.0
     """Simulated seconds after which a run that does not end is given up."""
     compare: Compare = Compare()
-    """Which other ways are rehearsed beside it."""
+    """Variants to simulate for comparison."""
 
-    def work(self, job: str) -> Work:
+    def work(self, job: str) -> JobWorkload:
         """The work of a job."""
         return self.jobs.get(job, self.default)

@@ -1,4 +1,4 @@
-"""A recipe's run in simulated time: the controller of a real run drives tasks of a simulated cluster."""
+"""A recipe's run in simulated time: the real driver launches tasks on a simulated cluster."""
 
 import logging
 import random
@@ -22,39 +22,39 @@ from tokenmill.simulation.events import Events
 from tokenmill.simulation.executor import SimulatedExecutor
 from tokenmill.simulation.ledger import SimulatedFolder
 from tokenmill.simulation.scenario import Scenario
-from tokenmill.simulation.tasks import Setting, SimulatedJob, draw_seconds
-from tokenmill.simulation.usage import USEFUL, Usage
+from tokenmill.simulation.tasks import SimulatedJob, SimulationContext, draw_seconds
+from tokenmill.simulation.usage import USEFUL, SlotUsage
 
 Bytes = npt.NDArray[np.float64]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Load:
-    """What the controller and the tasks ask of others."""
+class SimulatedLoad:
+    """Load on the driver, the scheduler and the file system."""
 
     ticks: int
-    """Looks of the controller."""
+    """Polls of the driver."""
     tick_seconds: float
-    """Mean CPU seconds of a look, measured on this machine with the shards' records in memory."""
+    """Mean CPU seconds of a poll, measured on this machine with the shards' records in memory."""
     longest_tick_seconds: float
-    """Most CPU seconds of a look."""
+    """Maximum CPU seconds of a poll."""
     tick_reads: float
-    """Mean files and folders that the controller reads in a look."""
+    """Mean number of files and folders read per poll."""
     scheduler_calls: Mapping[str, int]
     """Calls of the scheduler's programs, by name."""
     operations: Mapping[str, int]
     """Calls of tasks on the file system, by kind."""
     peak_operations_per_second: float
-    """Most of these per second, over ten seconds."""
+    """Peak rate of these calls, over ten seconds."""
     operations_over_time: Sequence[tuple[float, float]] = ()
     """Seconds since the start, and calls on the file system per second."""
     ticks_over_time: Sequence[tuple[float, float]] = ()
-    """Seconds since the start, and CPU seconds of the look."""
+    """Seconds since the start, and CPU seconds of the poll."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Moment:
-    """The run at one look of the controller."""
+    """State of the run at one poll."""
 
     seconds: float
     """Since the start."""
@@ -68,55 +68,47 @@ class Moment:
 
 @dataclass(frozen=True, kw_only=True)
 class Outcome:
-    """What came out of one simulated run."""
+    """Result of one simulated run."""
 
     state: str
     """complete, failed, or given up."""
     makespan_seconds: float
-    """From the start of the controller to its end."""
+    """From the start of the driver to its end."""
     num_shards: int
     """Shards of all jobs."""
     num_done: int
     """Shards with a commit record."""
     core_hours: Mapping[str, float]
-    """Core-hours by what they went into."""
+    """Core-hours by cause."""
     slot_seconds: Mapping[str, float]
-    """Seconds of slots by what they went into."""
+    """Slot-seconds by cause."""
     attempts: Mapping[str, int]
     """Attempts by outcome."""
     deaths: int
-    """Tasks that ended badly."""
+    """Tasks that died."""
     launches: int
     """Launches of jobs."""
     tasks: int
     """Tasks of the largest launch."""
     queue_hours: float
     """Hours that tasks waited for a slot, over all tasks."""
-    load: Load
-    """What the controller and the tasks ask of others."""
+    load: SimulatedLoad
     moments: Sequence[Moment] = field(default_factory=list)
     """The run over time."""
     failures: Sequence[str] = ()
-    """Why jobs could not go on."""
+    """One line per failed job."""
     seconds: float = 0.0
     """Seconds that the simulation itself took."""
 
     @property
     def waste_share(self) -> float:
-        """Share of the core-hours that no commit came out of."""
+        """Share of the core-hours that produced no commit."""
         total = sum(self.core_hours.values())
         return 1 - self.core_hours.get(USEFUL, 0.0) / total if total else 0.0
 
 
 def simulate(recipe: Recipe, scenario: Scenario, known_bytes: Mapping[str, Bytes] | None = None) -> Outcome:
-    """Run a recipe on a simulated cluster.
-
-    Args:
-        recipe: the graph of jobs.
-        scenario: what is assumed of the cluster and the work.
-        known_bytes: stored bytes of the shards of jobs that could be planned, as of ``plan_bytes``.
-
-    """
+    """Run a recipe on a simulated cluster; ``known_bytes`` are shard sizes from ``plan_bytes``."""
     began = time.perf_counter()
     recipe = with_tasks(recipe, {job.name: scenario.work(job.name).tasks for job in recipe.jobs})
     with tempfile.TemporaryDirectory(prefix="tokenmill-simulation-") as url:
@@ -139,21 +131,15 @@ def _silence(name: str) -> Iterator[None]:
 
 
 class _Run:
-    """One simulated run."""
-
     def __init__(
         self, recipe: Recipe, scenario: Scenario, known_bytes: Mapping[str, Bytes], url: str
     ) -> None:
         self.scenario = scenario
-        self.events, self.usage = Events(), Usage()
+        self.events, self.usage = Events(), SlotUsage()
         rng = random.Random(scenario.seed)
         cluster = Cluster(scenario.machines, scenario.faults, self.events, rng)
-        setting = Setting(
-            events=self.events,
-            cluster=cluster,
-            usage=self.usage,
-            rng=rng,
-            speculation=scenario.speculation,
+        setting = SimulationContext(
+            events=self.events, cluster=cluster, usage=self.usage, rng=rng, speculation=scenario.speculation
         )
         sizes = count_shards(recipe, scenario, known_bytes)
         self.folders: dict[str, SimulatedFolder] = {}
@@ -175,24 +161,26 @@ class _Run:
         self.moments: list[Moment] = []
 
     def drive(self) -> str:
-        """Let the controller look until nothing is left to do; how it ended."""
+        """Poll until nothing is left to do; returns the final state."""
         busy = True
         while busy and self.events.now < self.scenario.most_seconds:
             began = time.process_time()
             busy = self.driver.tick()
             self.driver.statuses()
             self.ticks.append(time.process_time() - began)
-            self._note()
+            self._snapshot()
             if busy:
                 self.events.run_until(self.events.now + self.executor.poll_seconds)
         self.makespan = self.events.now
-        patience = max(folder.job.resources.lease_seconds for folder in self.folders.values())
-        self.events.run_until(self.makespan + patience)  # attempts that others overtook end a little later
+        lease_seconds = max(folder.job.resources.lease_seconds for folder in self.folders.values())
+        self.events.run_until(
+            self.makespan + lease_seconds
+        )  # attempts that others overtook end a little later
         if busy:
             return "given up"
         return "complete" if all(folder.publish_manifest() for folder in self.folders.values()) else "failed"
 
-    def _note(self) -> None:
+    def _snapshot(self) -> None:
         cluster = self.executor.cluster
         done = sum(len(folder.finished) for folder in self.folders.values())
         self.moments.append(
@@ -200,7 +188,6 @@ class _Run:
         )
 
     def outcome(self, state: str) -> Outcome:
-        """What came out of it."""
         crews = list(self.executor.cluster.crews.values())
         return Outcome(
             state=state,
@@ -214,7 +201,7 @@ class _Run:
             launches=len(crews),
             tasks=max((crew.num_tasks * crew.width for crew in crews), default=0),
             queue_hours=self.executor.cluster.wait_seconds / 3600,
-            load=Load(
+            load=SimulatedLoad(
                 ticks=len(self.ticks),
                 tick_seconds=sum(self.ticks) / len(self.ticks),
                 longest_tick_seconds=max(self.ticks),
@@ -233,7 +220,7 @@ class _Run:
 
 
 def with_tasks(recipe: Recipe, tasks: Mapping[str, int]) -> Recipe:
-    """The recipe with another number of tasks for the arrays that are named with one."""
+    """The recipe with the task counts of arrays overridden; 0 keeps a job's own."""
 
     def placed(job: Job) -> Job:
         wanted = tasks.get(job.name, 0) if job.layout == "array" else 0
@@ -242,8 +229,8 @@ def with_tasks(recipe: Recipe, tasks: Mapping[str, int]) -> Recipe:
     return replace(recipe, jobs=tuple(placed(job) for job in recipe.jobs))
 
 
-def narrowed(recipe: Recipe, names: Collection[str]) -> Recipe:
-    """The recipe with only these jobs; what they read of others comes from inputs of the recipe."""
+def select_jobs(recipe: Recipe, names: Collection[str]) -> Recipe:
+    """The recipe with only these jobs; their inputs from other jobs become placeholder recipe inputs."""
 
     def alone(job: Job) -> Job:
         inputs = {key: value if value in recipe.inputs else "parents" for key, value in job.inputs.items()}
@@ -256,42 +243,37 @@ def narrowed(recipe: Recipe, names: Collection[str]) -> Recipe:
 
 
 def plan_bytes(recipe: Recipe, run_url: str) -> dict[str, Bytes]:
-    """Stored bytes of every shard of the jobs that read recipe inputs which are there.
-
-    Args:
-        recipe: the graph of jobs.
-        run_url: folder of the run; need not exist.
-    """
-    found: dict[str, Bytes] = {}
+    """Stored bytes per shard, for jobs that read only existing recipe inputs; the run need not exist."""
+    sizes: dict[str, Bytes] = {}
     for name, node in lay_out(recipe, run_url).items():
         if not node.sources or any(source.folder for source in node.sources.values()):
             continue
         try:
             files = {key: input_files(source, key) for key, source in node.sources.items()}
-        except InputError:  # a rehearsal needs no input
+        except InputError:  # a simulation needs no input
             continue
         shards = make_plan(node.job, files)
-        found[name] = np.array(
+        sizes[name] = np.array(
             [
                 sum(piece.end - piece.start for pieces in shard.inputs.values() for piece in pieces)
                 for shard in shards
             ],
             dtype=np.float64,
         )
-    return found
+    return sizes
 
 
 def count_shards(recipe: Recipe, scenario: Scenario, known_bytes: Mapping[str, Bytes]) -> dict[str, int]:
-    """Shards of every job: given, planned, or as many as the parent has that has most."""
+    """Shard count of every job: configured, planned, or that of its largest parent."""
     sizes: dict[str, int] = {}
     for job in recipe.in_order():
-        given = scenario.work(job.name).num_shards
+        configured = scenario.work(job.name).num_shards
         if job.layout == "gang" or job.sharding.mode == "whole":
             sizes[job.name] = 1
         elif job.sharding.mode == "count":
             sizes[job.name] = job.sharding.count
-        elif given or job.name in known_bytes:
-            sizes[job.name] = given or len(known_bytes[job.name])
+        elif configured or job.name in known_bytes:
+            sizes[job.name] = configured or len(known_bytes[job.name])
         else:
             parents = [sizes[parent] for parent in recipe.parents(job)]
             sizes[job.name] = max(parents, default=1)

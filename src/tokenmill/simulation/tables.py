@@ -1,4 +1,4 @@
-"""What a rehearsal found, for people: tables on the terminal."""
+"""Simulation results as terminal tables."""
 
 from collections.abc import Mapping, Sequence
 
@@ -17,18 +17,18 @@ GROUPS: Mapping[str, tuple[str, ...]] = {
     "lost with tasks": ("killed", "preempted", "node lost", "timeout", "cancelled"),
     "done twice": ("late",),
 }
-"""What core-hours go into, for people, and the causes of ``usage`` behind it."""
+"""Displayed group of core-hours -> its causes in ``usage``."""
 
 
-def grouped(outcome: Outcome) -> dict[str, float]:
+def hours_by_group(outcome: Outcome) -> dict[str, float]:
     """Core-hours by group."""
     return {
         group: sum(outcome.core_hours.get(cause, 0.0) for cause in causes) for group, causes in GROUPS.items()
     }
 
 
-def print_rehearsal(scenario: Scenario, variants: Sequence[Variant], page: str = "") -> None:
-    """Print what was found, and where the page lies."""
+def print_simulation(scenario: Scenario, variants: Sequence[Variant], page: str = "") -> None:
+    """Print the results and the path of the page."""
     first = variants[0].outcome
     print_table(["run", scenario.name], summary(first))
     print()
@@ -37,7 +37,7 @@ def print_rehearsal(scenario: Scenario, variants: Sequence[Variant], page: str =
     print_table(["controller and file system", ""], load(first))
     if len(variants) > 1:
         print()
-        print_table(COMPARED, [compared(variant) for variant in variants])
+        print_table(COMPARISON_COLUMNS, [comparison_row(variant) for variant in variants])
     for line in first.failures:
         print(f"failed: {line}")
     seconds = sum(variant.outcome.seconds for variant in variants)
@@ -47,7 +47,7 @@ def print_rehearsal(scenario: Scenario, variants: Sequence[Variant], page: str =
 
 
 def summary(outcome: Outcome) -> list[tuple[str, str]]:
-    """What came out, in a few rows."""
+    """Summary rows of an outcome."""
     attempts = ", ".join(f"{count:,} {word}" for word, count in outcome.attempts.items())
     return [
         ("state", outcome.state),
@@ -61,36 +61,36 @@ def summary(outcome: Outcome) -> list[tuple[str, str]]:
 
 
 def hours(outcome: Outcome) -> list[tuple[str, str, str]]:
-    """Core-hours by what they went into."""
+    """Rows of core-hours by group."""
     total = sum(outcome.core_hours.values())
     rows = [
         (group, f"{value:,.2f}", f"{100 * value / total:.1f} %" if total else "-")
-        for group, value in grouped(outcome).items()
+        for group, value in hours_by_group(outcome).items()
     ]
     return [*rows, ("all", f"{total:,.2f}", "100 %")]
 
 
 def load(outcome: Outcome) -> list[tuple[str, str]]:
-    """What the controller and the tasks ask of others."""
-    found = outcome.load
+    """Rows of the load on the driver, the scheduler and the file system."""
+    stats = outcome.load
     per_hour = 3600 / max(1.0, outcome.makespan_seconds)
     calls = ", ".join(
-        f"{count:,} {name} ({count * per_hour:,.0f} an hour)" for name, count in found.scheduler_calls.items()
+        f"{count:,} {name} ({count * per_hour:,.0f} an hour)" for name, count in stats.scheduler_calls.items()
     )
-    operations = ", ".join(f"{units.si(count)} {kind}" for kind, count in found.operations.items())
-    mean = sum(found.operations.values()) / max(1.0, outcome.makespan_seconds)
-    longest = 1000 * found.longest_tick_seconds
+    operations = ", ".join(f"{units.si(count)} {kind}" for kind, count in stats.operations.items())
+    mean = sum(stats.operations.values()) / max(1.0, outcome.makespan_seconds)
+    longest = 1000 * stats.longest_tick_seconds
     return [
-        ("looks of the controller", f"{found.ticks:,}"),
-        ("CPU of a look", f"{1000 * found.tick_seconds:.1f} ms, at most {longest:.0f} ms"),
-        ("files read in a look", f"{found.tick_reads:,.0f}"),
+        ("polls of the controller", f"{stats.ticks:,}"),
+        ("CPU of a poll", f"{1000 * stats.tick_seconds:.1f} ms, at most {longest:.0f} ms"),
+        ("files read in a poll", f"{stats.tick_reads:,.0f}"),
         ("calls of the scheduler", calls),
         ("calls of tasks on files", operations),
-        ("of these a second", f"{units.si(mean)}, at most {units.si(found.peak_operations_per_second)}"),
+        ("of these a second", f"{units.si(mean)}, at most {units.si(stats.peak_operations_per_second)}"),
     ]
 
 
-COMPARED = (
+COMPARISON_COLUMNS = (
     "variant",
     "state",
     "tasks",
@@ -103,7 +103,7 @@ COMPARED = (
 )
 
 
-def compared(variant: Variant) -> tuple[str, ...]:
+def comparison_row(variant: Variant) -> tuple[str, ...]:
     """A row of the comparison."""
     outcome = variant.outcome
     return (

@@ -1,7 +1,7 @@
-"""What simulated tasks do: lease shards, try them, try again, then help others out.
+"""Behaviour of simulated tasks: lease shards, attempt them, retry, then stand by.
 
 The rules are those of ``executors.array``, and its decisions are called, not copied: which shard an idle task
-takes over, and from when on a shard is a straggler. Only time is simulated.
+takes over, and the straggler threshold. Only time is simulated.
 """
 
 import functools
@@ -17,36 +17,39 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.executors.array import (
-    LONGEST_PAUSE,
     MANY_TASKS,
-    MOST_HANDS,
-    MOST_REFUSALS,
+    MAX_LEASE_CONFLICTS,
+    MAX_PAUSE_SECONDS,
+    MAX_STANDBY_TASKS,
+    MIN_PAUSE_SECONDS,
     NUM_CHECKED,
     SAMPLE,
-    SHORTEST_PAUSE,
 )
 from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch
-from tokenmill.executors.leases import BEATS_PER_LEASE, MOST_TAKEOVERS, Held, choose, straggler_seconds
-from tokenmill.simulation.cluster import Cluster, Crew, SimulatedTask
+from tokenmill.executors.leases import (
+    HEARTBEATS_PER_LEASE,
+    MAX_TAKEOVERS,
+    HeldShard,
+    choose_takeover,
+    straggler_seconds,
+)
+from tokenmill.simulation.cluster import Cluster, SimulatedLaunch, SimulatedTask
 from tokenmill.simulation.events import Events, Unclaimed
 from tokenmill.simulation.ledger import SimulatedFolder
-from tokenmill.simulation.scenario import Durations, Work
-from tokenmill.simulation.usage import USEFUL, Usage
+from tokenmill.simulation.scenario import Durations, JobWorkload
+from tokenmill.simulation.usage import USEFUL, SlotUsage
 
 _PER_FOLDER = 1000
 
 
 @dataclass(kw_only=True)
-class Setting:
-    """What all simulated jobs share."""
+class SimulationContext:
+    """State shared by all simulated jobs."""
 
     events: Events
-    """The clock."""
     cluster: Cluster
-    """The machines."""
-    usage: Usage
-    """The account."""
+    usage: SlotUsage
     rng: random.Random
     """Draws errors and moments of polls."""
     speculation: bool = True
@@ -58,15 +61,7 @@ class Setting:
 def draw_seconds(
     durations: Durations, num_shards: int, num_bytes: npt.NDArray[np.float64] | None, seed: int
 ) -> npt.NDArray[np.float64]:
-    """Seconds of an attempt at each shard, on a node that is not slow.
-
-    Args:
-        durations: the distribution.
-        num_shards: how many are drawn.
-        num_bytes: stored bytes of the shards, shape (num_shards,); None if they are not known.
-        seed: the same seed gives the same draws.
-
-    """
+    """Draw the duration of an attempt at each shard; ``num_bytes`` has shape (num_shards,) if known."""
     rng = np.random.default_rng(seed)
     if durations.measured_seconds:
         picked = rng.integers(len(durations.measured_seconds), size=num_shards)
@@ -82,45 +77,36 @@ def draw_seconds(
 
 
 class SimulatedJob:
-    """The shards of one job and the tasks that work on them.
-
-    Args:
-        job: the job.
-        folder: its ledger.
-        work: what it has to do.
-        seconds: seconds of an attempt at each shard, shape (num_shards,).
-        setting: the clock, the machines and the account.
-
-    """
+    """The shards of one job and their tasks; ``seconds`` holds the duration of each shard."""
 
     def __init__(
         self,
         job: Job,
         folder: SimulatedFolder,
-        work: Work,
+        work: JobWorkload,
         seconds: npt.NDArray[np.float64],
-        setting: Setting,
+        setting: SimulationContext,
     ) -> None:
         self.job, self.folder, self.work, self.setting = job, folder, work, setting
         self.seconds: list[float] = seconds.tolist()
         self.elapsed: dict[int, float] = {}
         """Seconds that committed attempts took, by shard."""
-        self._beat_seconds = job.resources.lease_seconds / BEATS_PER_LEASE
-        folder.beat_seconds = self._beat_seconds
+        self._heartbeat_seconds = job.resources.lease_seconds / HEARTBEATS_PER_LEASE
+        folder.beat_seconds = self._heartbeat_seconds
         self._usual: tuple[int, float] = (0, math.inf)
-        self._most_shards = job.resources.max_shards
+        self._max_shards = job.resources.max_shards
         self._running: dict[int, list[SimulatedTask]] = {}
         self._oldest: deque[tuple[SimulatedTask, int]] = deque()
         self._silent: dict[int, float] = {}
         self._unclaimed: dict[str, Unclaimed] = {}
-        self._hands: set[SimulatedTask] = set()
+        self._standby: set[SimulatedTask] = set()
 
     # tasks begin and end
 
-    def crew(self, launch: Launch, after: tuple[Crew, ...]) -> Crew:
+    def crew(self, launch: Launch, after: tuple[SimulatedLaunch, ...]) -> SimulatedLaunch:
         """The tasks of a launch of this job."""
         gang = self.job.layout == "gang"
-        return Crew(
+        return SimulatedLaunch(
             token=launch.token,
             job=self.job.name,
             num_tasks=1 if gang else launch.num_tasks,
@@ -133,7 +119,7 @@ class SimulatedJob:
         )
 
     def begin(self, task: SimulatedTask) -> None:
-        """A task can take shards."""
+        """Handle a task that is ready to take shards."""
         self.folder.ensure_plan()
         self._spend("start", task)
         token, size = task.crew.token, self.folder.size
@@ -146,17 +132,17 @@ class SimulatedJob:
         task.began_at = self.setting.events.now
         task.position = task.index * size // max(1, task.crew.num_tasks)
         task.scanned = 0
-        self._touch("list", 3 + size // _PER_FOLDER)
+        self._count_calls("list", 3 + size // _PER_FOLDER)
         self._next(task)
 
     def interrupt(self, task: SimulatedTask, cause: str) -> None:
-        """A task dies with what it holds: others may go on with its shard after a while."""
-        self._hands.discard(task)
+        """Handle a task's death; others may take over its shard after the lease expires."""
+        self._standby.discard(task)
         if task.shard < 0:
             self._spend("idle" if task.num_attempts else "start", task)
             return
         now, shard = self.setting.events.now, task.shard
-        self._leave(task)
+        self._release(task)
         saved = self._saved(max(0.0, now - task.attempt_began))
         self.seconds[shard] -= saved / task.factor
         task.since += saved
@@ -165,8 +151,8 @@ class SimulatedJob:
         self.setting.usage.outcomes[cause] += 1
         newest = self.folder.taken[task.crew.token].get(shard, 0)
         if shard not in self.folder.finished and task.generation == newest:
-            lived = max(0.0, now - task.attempt_began)  # the last beat was some time ago
-            self._silent[shard] = now - min(lived, self.setting.rng.uniform(0, self._beat_seconds))
+            lived = max(0.0, now - task.attempt_began)  # the last heartbeat was some time ago
+            self._silent[shard] = now - min(lived, self.setting.rng.uniform(0, self._heartbeat_seconds))
 
     def _saved(self, elapsed: float) -> float:
         """Seconds of an attempt that a checkpoint keeps."""
@@ -175,53 +161,53 @@ class SimulatedJob:
 
     def _end(self, task: SimulatedTask) -> None:
         if task.alive and task.shard < 0:
-            self._hands.discard(task)
+            self._standby.discard(task)
             self._spend("idle", task)
-            out_of_time = not self._leaves(task, 0.0) and not self._is_over()
+            out_of_time = not self._has_time(task, 0.0) and not self._is_over()
             self.setting.cluster.end(task, failed=out_of_time or bool(self.folder.aside))
 
-    # what a task does next
+    # the task's loop
 
     def _next(self, task: SimulatedTask) -> None:
         if task.is_helping:
-            self._look(task)
+            self._poll(task)
         elif not self._may_begin(task):
             self._end(task)
         else:
-            if task.num_attempts <= 1:  # the leases are listed when the first shard is behind
+            if task.num_attempts <= 1:  # the leases are listed after the first shard
                 task.free_share = self._unclaimed[task.crew.token].left / self.folder.size
             before = task.scanned
             shard = self._claim(task)
             refused = round((task.scanned - before) * task.free_share)
-            if refused > MOST_REFUSALS:  # the listing is old: it lists again
-                refused = MOST_REFUSALS
+            if refused > MAX_LEASE_CONFLICTS:  # the listing is stale
+                refused = MAX_LEASE_CONFLICTS
                 task.free_share = self._unclaimed[task.crew.token].left / self.folder.size
-                self._touch("list", 3 + self.folder.size // _PER_FOLDER)
-            self._touch("lease", refused)
+                self._count_calls("list", 3 + self.folder.size // _PER_FOLDER)
+            self._count_calls("lease", refused)
             pause = refused * self.setting.cluster.machines.call_seconds
             if shard is not None:
                 self._attempt(task, shard, 0, pause)
             else:
-                self._soon(task, pause, functools.partial(self._go_on, task))
+                self._schedule(task, pause, functools.partial(self._retry_or_stand_by, task))
 
-    def _go_on(self, task: SimulatedTask) -> None:
-        """Nothing is free."""
+    def _retry_or_stand_by(self, task: SimulatedTask) -> None:
+        """Retry, stand by or exit, once no shard is free."""
         self._spend("overhead", task)
         if task.repeats:
             self._attempt(task, task.repeats.pop(), 0)
-        elif task.crew.num_tasks > 1 and self._has_room(task):
+        elif task.crew.num_tasks > 1 and self._has_quota(task):
             task.is_helping = True
-            self._begin_to_help(task)
+            self._stand_by(task)
         else:
             self._end(task)
 
     def _may_begin(self, task: SimulatedTask) -> bool:
-        return self._has_room(task) and self._leaves(task, task.mean_seconds)
+        return self._has_quota(task) and self._has_time(task, task.mean_seconds)
 
-    def _has_room(self, task: SimulatedTask) -> bool:
-        return not self._most_shards or task.num_attempts < self._most_shards
+    def _has_quota(self, task: SimulatedTask) -> bool:
+        return not self._max_shards or task.num_attempts < self._max_shards
 
-    def _leaves(self, task: SimulatedTask, seconds: float) -> bool:
+    def _has_time(self, task: SimulatedTask, seconds: float) -> bool:
         """The worker's rule: something is begun only if it would end before the limit."""
         return self.setting.events.now + seconds < task.deadline - self.setting.signal_seconds
 
@@ -229,7 +215,7 @@ class SimulatedJob:
         return len(self.folder.finished) + len(self.folder.aside) >= self.folder.size
 
     def _claim(self, task: SimulatedTask) -> int | None:
-        """The next free shard in the task's order; it has been refused at those that it passed."""
+        """The next free shard in the task's order; those that it passes count as scanned."""
         size = self.folder.size
         shard = self._unclaimed[task.crew.token].claim(task.position)
         passed = size - task.scanned if shard is None else (shard - task.position) % size
@@ -238,88 +224,86 @@ class SimulatedJob:
             task.position = (shard + 1) % size
         return shard
 
-    # helping others
+    # standby
 
-    def _begin_to_help(self, task: SimulatedTask) -> None:
+    def _stand_by(self, task: SimulatedTask) -> None:
         num_held = self.folder.size - len(self.folder.finished) - len(self.folder.aside)
-        wanted = min(num_held, MOST_HANDS)
+        wanted = min(num_held, MAX_STANDBY_TASKS)
         many = task.crew.num_tasks > MANY_TASKS
         calls = 2 + self.folder.size // _PER_FOLDER + (2 if many else task.crew.num_tasks)
-        self._touch("look", calls)
+        self._count_calls("look", calls)
         task.watches_since = self.setting.events.now
-        if (task.crew.num_hands if many else len(self._hands)) >= wanted:
+        if (task.crew.num_hands if many else len(self._standby)) >= wanted:
             if many and self._rescue(task, num_held):
                 return
             calls_seconds = calls * self.setting.cluster.machines.call_seconds
-            self._soon(task, calls_seconds, functools.partial(self._end, task))
+            self._schedule(task, calls_seconds, functools.partial(self._end, task))
             return
         task.crew.num_hands += 1
-        self._hands.add(task)
-        self._look(task)
+        self._standby.add(task)
+        self._poll(task)
 
     def _rescue(self, task: SimulatedTask, num_held: int) -> bool:
         """Take over the shard of a dead task, if a sample of those that are held has one."""
         checked = self.setting.rng.sample(range(num_held), min(NUM_CHECKED, num_held))
-        self._touch("look", 4 * len(checked) + 1)
-        leases, before = (
-            self.folder.taken[task.crew.token],
-            self.setting.events.now - self.job.resources.lease_seconds,
-        )
+        self._count_calls("look", 4 * len(checked) + 1)
+        leases = self.folder.taken[task.crew.token]
+        before = self.setting.events.now - self.job.resources.lease_seconds
         silent = list(self._silent)  # as if these were the first of the shards that are held
-        for shard in (silent[place] for place in checked if place < len(silent)):
-            if self._silent[shard] < before and leases.get(shard, 0) < MOST_TAKEOVERS:
+        for shard in (silent[index] for index in checked if index < len(silent)):
+            if self._silent[shard] < before and leases.get(shard, 0) < MAX_TAKEOVERS:
                 del self._silent[shard]
                 task.is_helping = False
                 self._attempt(task, shard, leases.get(shard, 0) + 1)
                 return True
         return False
 
-    def _look(self, task: SimulatedTask) -> None:
-        """One look of an idle task at what others hold."""
-        self._hands.add(task)
+    def _poll(self, task: SimulatedTask) -> None:
+        """One poll of a standby task."""
+        self._standby.add(task)
         if self._is_over() or not self._may_begin(task):
             self._end(task)
             return
         held = self._held(task)
-        choice = choose(held, self._late_after(task))
-        self._touch("look", 3 * (self.folder.size - len(self.folder.finished)))
+        choice = choose_takeover(held, self._straggler_threshold(task))
+        self._count_calls("look", 3 * (self.folder.size - len(self.folder.finished)))
         if choice is not None:
-            task.pause = SHORTEST_PAUSE
-            self._hands.discard(task)
+            task.pause = MIN_PAUSE_SECONDS
+            self._standby.discard(task)
             self._spend("idle", task)
             self._silent.pop(choice.shard, None)
             self._attempt(task, choice.shard, choice.generation + 1)
             return
-        usual = max(SHORTEST_PAUSE, task.mean_seconds / 2)
-        self._soon(task, task.pause, functools.partial(self._look, task))
-        task.pause = min(1.5 * task.pause, LONGEST_PAUSE, usual)
+        usual = max(MIN_PAUSE_SECONDS, task.mean_seconds / 2)
+        self._schedule(task, task.pause, functools.partial(self._poll, task))
+        task.pause = min(1.5 * task.pause, MAX_PAUSE_SECONDS, usual)
 
-    def _held(self, task: SimulatedTask) -> list[Held]:
-        """Of what others hold, that which ``choose`` could choose: what is silent, and what takes longest."""
+    def _held(self, task: SimulatedTask) -> list[HeldShard]:
+        """The only candidates for a takeover: the first abandoned shard and the longest-running one."""
         now, leases = self.setting.events.now, self.folder.taken[task.crew.token]
-        ripe = (shard for shard in self._ripe(task, now) if leases.get(shard, 0) < MOST_TAKEOVERS)
-        found = [
-            Held(shard=shard, generation=leases.get(shard, 0), is_silent=True, seconds=0.0)
-            for shard in itertools.islice(ripe, 1)
+        abandoned = (shard for shard in self._abandoned(task, now) if leases.get(shard, 0) < MAX_TAKEOVERS)
+        held = [
+            HeldShard(shard=shard, generation=leases.get(shard, 0), is_silent=True, seconds=0.0)
+            for shard in itertools.islice(abandoned, 1)
         ]
         while self._oldest:
             other, turn = self._oldest[0]
             if other.turn == turn and not leases.get(other.shard, 0):
                 seconds = now - other.attempt_began
-                found.append(Held(shard=other.shard, generation=0, is_silent=False, seconds=seconds))
+                held.append(HeldShard(shard=other.shard, generation=0, is_silent=False, seconds=seconds))
                 break
             self._oldest.popleft()
-        return found
+        return held
 
-    def _ripe(self, task: SimulatedTask, now: float) -> Iterator[int]:
+    def _abandoned(self, task: SimulatedTask, now: float) -> Iterator[int]:
         """Shards of tasks that an idle task knows to be dead, in order of their deaths."""
         at_once = self.setting.cluster.machines.sees_processes
-        patience = self.job.resources.lease_seconds
+        lease_seconds = self.job.resources.lease_seconds
         for shard, last in self._silent.items():
-            if at_once or now - max(last, task.watches_since) > patience:
+            if at_once or now - max(last, task.watches_since) > lease_seconds:
                 yield shard
 
-    def _late_after(self, task: SimulatedTask) -> float:
+    def _straggler_threshold(self, task: SimulatedTask) -> float:
         if not self.setting.speculation:
             return math.inf
         if task.straggler_seconds == math.inf:
@@ -352,9 +336,9 @@ class SimulatedJob:
         finish = self._succeed
         if self.work.error_share and setting.rng.random() < self.work.error_share:
             seconds, finish = seconds * setting.rng.random(), self._fail
-        self._soon(task, pause + seconds + self.work.overhead_seconds, functools.partial(finish, task))
-        self._touch("lease", 1)
-        self._touch("attempt", 1)
+        self._schedule(task, pause + seconds + self.work.overhead_seconds, functools.partial(finish, task))
+        self._count_calls("lease", 1)
+        self._count_calls("attempt", 1)
 
     def _record(self, task: SimulatedTask) -> dict[str, Any]:
         return {
@@ -374,8 +358,8 @@ class SimulatedJob:
 
     def _succeed(self, task: SimulatedTask) -> None:
         shard, elapsed = task.shard, self.setting.events.now - task.attempt_began
-        self._leave(task)
-        self._touch("commit", 1)
+        self._release(task)
+        self._count_calls("commit", 1)
         if not self.folder.commit({"shard": shard, "seconds": elapsed}):
             self._after(task, "late", elapsed)
             return
@@ -384,22 +368,22 @@ class SimulatedJob:
         task.since += overhead
         self.elapsed[shard] = elapsed
         for other in self._running.get(shard, []):
-            delay = self.setting.rng.uniform(0, self._beat_seconds)
-            self._soon(other, delay, functools.partial(self._give_up, other))
+            delay = self.setting.rng.uniform(0, self._heartbeat_seconds)
+            self._schedule(other, delay, functools.partial(self._give_up, other))
         self._after(task, "done", elapsed)
 
     def _give_up(self, task: SimulatedTask) -> None:
         """Another attempt has committed the shard."""
         elapsed = self.setting.events.now - task.attempt_began
-        self._leave(task)
+        self._release(task)
         self._after(task, "late", elapsed)
 
     def _fail(self, task: SimulatedTask) -> None:
         shard, elapsed = task.shard, self.setting.events.now - task.attempt_began
-        self._leave(task)
+        self._release(task)
         task.record |= {"error": "simulated", "class": "error"}
         task.record["outcome"] = "error"
-        if reason := self.folder.hopeless(shard):
+        if reason := self.folder.quarantine_reason(shard):
             self.folder.quarantine(shard, reason)
         else:
             task.repeats.append(shard)
@@ -410,12 +394,12 @@ class SimulatedJob:
         task.record |= {"outcome": outcome, "seconds": elapsed, "ended": self.setting.events.now}
         task.mean_seconds += (elapsed - task.mean_seconds) / task.num_attempts
         self.setting.usage.outcomes[outcome] += 1
-        self._touch("attempt", 1)
-        self._touch("heartbeat", int(elapsed / self._beat_seconds))
+        self._count_calls("attempt", 1)
+        self._count_calls("heartbeat", int(elapsed / self._heartbeat_seconds))
         self._next(task)
 
-    def _leave(self, task: SimulatedTask) -> None:
-        """A task lets go of its shard."""
+    def _release(self, task: SimulatedTask) -> None:
+        """Release a task's shard."""
         runners = self._running[task.shard]
         runners.remove(task)
         if not runners:
@@ -423,8 +407,8 @@ class SimulatedJob:
         task.shard = -1
         task.turn += 1
 
-    def _soon(self, task: SimulatedTask, seconds: float, action: Callable[[], None]) -> None:
-        """Let a task do something after a while, unless it has died or gone on to something else."""
+    def _schedule(self, task: SimulatedTask, seconds: float, action: Callable[[], None]) -> None:
+        """Schedule an action of a task, which is dropped if the task dies or changes activity first."""
         turn = task.turn
 
         def act() -> None:
@@ -441,6 +425,6 @@ class SimulatedJob:
         self.setting.usage.spend(cause, now - task.since, task.width, self.job.resources.cpus)
         task.since = now
 
-    def _touch(self, kind: str, count: int) -> None:
+    def _count_calls(self, kind: str, count: int) -> None:
         if count:
             self.setting.usage.touch(self.setting.events.now, kind, count)

@@ -1,4 +1,4 @@
-"""What slots were used for, and what tasks did to the file system, in simulated time."""
+"""Accounting of slot time and file system calls in a simulation."""
 
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
@@ -17,12 +17,12 @@ CAUSES = (
     "late",
     "cancelled",
 )
-"""What the seconds of a slot can have gone into: work that was committed, and the rest by cause."""
+"""Categories of slot time: committed work, and the rest by cause."""
 BIN_SECONDS = 10.0
 
 
 @dataclass(kw_only=True)
-class Usage:
+class SlotUsage:
     """Sums over all tasks."""
 
     seconds: dict[str, float] = field(default_factory=lambda: defaultdict(float))
@@ -37,18 +37,18 @@ class Usage:
     """Calls on the file system by time, in bins."""
 
     def spend(self, cause: str, seconds: float, width: int, cpus: int) -> None:
-        """Note what a task's time went into."""
+        """Charge a task's time to a cause."""
         self.seconds[cause] += seconds * width
         self.core_seconds[cause] += seconds * width * cpus
 
     def touch(self, now: float, kind: str, count: int = 1) -> None:
-        """Note calls on the file system."""
+        """Count file system calls."""
         self.operations[kind] += count
         self.bins[int(now // BIN_SECONDS)] += count
 
     @property
     def peak_per_second(self) -> float:
-        """Most calls per second over a bin."""
+        """Peak calls per second over a bin."""
         return max(self.bins.values(), default=0) / BIN_SECONDS
 
     def over_time(self) -> list[tuple[float, float]]:
