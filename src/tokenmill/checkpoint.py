@@ -1,4 +1,4 @@
-"""Checkpoints: tensors in safetensors files, and an index that says where every box of them lies.
+"""Checkpoints: tensors in safetensors files, and an index that locates every box of them.
 
     step-000123/
       shard-00000.safetensors     boxes owned by rank 0
@@ -7,7 +7,7 @@
                                   and the sha256 of all that
 
 A box is a rectangular part of a tensor: an offset and a shape. Any layout of ranks writes boxes and any
-other reads them back. The index is published last, so a folder without one is no checkpoint.
+other reads them back. The index is published last, so a folder without one is not a checkpoint.
 
 Tensors are named ``model.<parameter>`` and ``optimizer.<state>.<parameter>``; this module knows no model.
 """
@@ -44,11 +44,9 @@ class Box:
     """A rectangular part of a global tensor and the values in it."""
 
     values: Tensor
-    """The values; their shape is the box's."""
     offset: Shape
     """First index of the box in every dim."""
     global_shape: Shape
-    """Shape of the whole tensor."""
 
     @classmethod
     def whole(cls, values: Tensor) -> "Box":
@@ -58,7 +56,7 @@ class Box:
 
 @dataclass(frozen=True, kw_only=True)
 class State:
-    """What a checkpoint says beside its tensors."""
+    """Metadata of a checkpoint."""
 
     step: int
     """Optimizer steps done."""
@@ -67,7 +65,7 @@ class State:
     model: Mapping[str, Any]
     """Sizes of the model: keyword arguments of its config class."""
     extra: Mapping[str, Any]
-    """Anything else of plain values: the run's config, the tokenizer's sha256."""
+    """Other plain values: the run's config, the tokenizer's sha256."""
 
 
 def step_folder(root_url: str, step: int) -> str:
@@ -80,17 +78,12 @@ def step_folder(root_url: str, step: int) -> str:
 
 
 def write_shard(folder_url: str, rank: int, boxes: Mapping[str, Box]) -> dict[str, Any]:
-    """Write the boxes that one rank owns, tensor by tensor, so that no second copy of them is made.
+    """Write the boxes that one rank owns, tensor by tensor, without making a second copy.
 
     A file that an earlier attempt left behind is replaced.
 
-    Args:
-        folder_url: the checkpoint's folder.
-        rank: number for the file's name.
-        boxes: tensor name -> box.
-
     Returns:
-        Plain values which rank 0 hands to ``write_index``.
+        The shard's index entry, which rank 0 passes to ``write_index``.
 
     Raises:
         StorageError: the bytes could not be written.
@@ -132,15 +125,10 @@ def _safetensors(values: Mapping[str, Tensor]) -> Iterator[bytes | memoryview]:
 
 
 def write_index(folder_url: str, state: State, shards: Sequence[Mapping[str, Any]]) -> None:
-    """Make the checkpoint exist.
-
-    Args:
-        folder_url: the checkpoint's folder, all shards written.
-        state: what it says beside its tensors.
-        shards: what ``write_shard`` gave on every rank, in order of rank.
+    """Commit a checkpoint. ``shards`` has the results of ``write_shard`` on all ranks, in rank order.
 
     Raises:
-        FormatError: two boxes do not belong to one tensor, or they leave a part of it out.
+        FormatError: the boxes of a tensor disagree, overlap or do not cover it.
         StorageError: the index could not be written, or another one is already there.
     """
     tensors: dict[str, dict[str, Any]] = {}
@@ -171,7 +159,7 @@ def write_index(folder_url: str, state: State, shards: Sequence[Mapping[str, Any
 
 
 def _digest(index: Mapping[str, Any]) -> str:
-    """SHA-256 of an index, whatever its spaces."""
+    """SHA-256 of an index, independent of whitespace."""
     return hashlib.sha256(storage.dump_json(dict(index))).hexdigest()
 
 
@@ -183,13 +171,13 @@ def _dtype_name(dtype: torch.dtype, where: str) -> str:
 
 
 def _check_cover(name: str, entry: Mapping[str, Any]) -> None:
-    held = sum(math.prod(box["shape"]) for box in entry["boxes"])
-    if held != math.prod(entry["shape"]):
+    numel = sum(math.prod(box["shape"]) for box in entry["boxes"])
+    if numel != math.prod(entry["shape"]):
         raise FormatError(
             "the boxes of a tensor do not fill it",
             where=name,
             expected=f"{math.prod(entry['shape'])} values",
-            got=f"{held} values",
+            got=f"{numel} values",
         )
     if pair := _overlapping(entry["boxes"]):
         raise FormatError(
@@ -198,7 +186,7 @@ def _check_cover(name: str, entry: Mapping[str, Any]) -> None:
 
 
 def _overlapping(boxes: Sequence[Mapping[str, Any]]) -> tuple[Mapping[str, Any], ...]:
-    """Two boxes with a common value, if there are any; a sweep over the rows."""
+    """Two overlapping boxes, if there are any, found by a sweep over the rows."""
     active: list[Mapping[str, Any]] = []
     for box in sorted(boxes, key=lambda box: cast("list[int]", box["offset"])):
         first = box["offset"][:1]
@@ -212,7 +200,7 @@ def _overlapping(boxes: Sequence[Mapping[str, Any]]) -> tuple[Mapping[str, Any],
 
 
 def _end_row(box: Mapping[str, Any]) -> list[int]:
-    """Row after the last, as a list; one value without dims fills its tensor for ever."""
+    """Exclusive end row, as a list. For a scalar, [0] compares greater than its empty offset."""
     return [box["offset"][0] + box["shape"][0]] if box["shape"] else [0]
 
 
@@ -221,7 +209,7 @@ class Checkpoint:
 
     Args:
         index_url: URL of the index.
-        files: file name -> URL; files that are not named lie beside the index.
+        files: file name -> URL; other files are next to the index.
 
     Raises:
         InputError: there is no index.
@@ -229,7 +217,7 @@ class Checkpoint:
         VersionError: a newer tokenmill wrote it.
 
     Attributes:
-        state: what the checkpoint says beside its tensors.
+        state: its metadata.
         names: names of all tensors, sorted.
     """
 
@@ -256,14 +244,10 @@ class Checkpoint:
         return self._sha256.get(name, "")
 
     def verify(self, *, part: int = 0, num_parts: int = 1) -> None:
-        """Read every file once, or a part of them if others read the rest.
-
-        Args:
-            part: which part.
-            num_parts: number of readers.
+        """Verify the files' checksums; ``num_parts`` readers can split the work, each taking one ``part``.
 
         Raises:
-            FormatError: a file is missing, cut or changed.
+            FormatError: a file is missing, truncated or changed.
         """
         for name in sorted(self._sha256)[part::num_parts]:
             url, expected = self._urls[name], self._sha256[name]
@@ -287,7 +271,7 @@ class Checkpoint:
         return tuple(self._entry(name)["shape"])
 
     def tensors(self, prefix: str = "model.") -> dict[str, Tensor]:
-        """All whole tensors whose names begin with a prefix, without it."""
+        """All tensors whose names start with a prefix, in full, keyed by the rest of the name."""
         return {name.removeprefix(prefix): self.read(name) for name in self.names if name.startswith(prefix)}
 
     def read(self, name: str, *, offset: Shape | None = None, shape: Shape | None = None) -> Tensor:
@@ -337,7 +321,7 @@ class Checkpoint:
             ) from error
 
     def _remote_slice(self, url: str, name: str, source: tuple[slice, ...]) -> Tensor:
-        """Part of a tensor in a file that cannot be mapped: the rows it lies in are fetched."""
+        """Read a slice from a file that cannot be memory-mapped, by fetching the rows that contain it."""
         with storage.open_input(url) as file:
             if url not in self._headers:
                 length = int.from_bytes(file.read(8), "little")
@@ -355,7 +339,7 @@ class Checkpoint:
 def _intersect(
     offset: Shape, shape: Shape, box_offset: Shape, box_shape: Shape
 ) -> tuple[tuple[slice, ...], tuple[slice, ...]] | None:
-    """Slices of the common part, within the wanted box and within the stored one."""
+    """Slices of the intersection, within the requested box and within the stored one."""
     target, source = [], []
     for first, size, box_first, box_size in zip(offset, shape, box_offset, box_shape, strict=True):
         low, high = max(first, box_first), min(first + size, box_first + box_size)
@@ -417,7 +401,7 @@ def open_pieces(pieces: Iterable[Piece]) -> Checkpoint:
 
 
 def list_steps(root_url: str, *, complete: bool = True) -> list[int]:
-    """Steps below a folder whose checkpoints are complete, or that have a folder at all; oldest first."""
+    """Steps of the checkpoints below a folder, oldest first; incomplete ones too unless ``complete``."""
     numbers = [name.removeprefix("step-") for name in storage.list_names(root_url)]
     steps = sorted(int(number) for number in numbers if number.isdigit())
     if not complete:
@@ -426,10 +410,10 @@ def list_steps(root_url: str, *, complete: bool = True) -> list[int]:
 
 
 def remove(folder_url: str) -> None:
-    """Remove a checkpoint, its index first, so that no reader takes the rest for one."""
+    """Remove a checkpoint, index first, so that no reader sees a partial one."""
     storage.remove(storage.join(folder_url, INDEX_NAME))
     for info in storage.list_files(folder_url):
         storage.remove(info.url)
     if storage.is_local(folder_url):
-        with contextlib.suppress(OSError):  # not there, or somebody put something in
+        with contextlib.suppress(OSError):  # already removed, or no longer empty
             storage.local_path(folder_url).rmdir()

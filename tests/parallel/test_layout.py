@@ -36,5 +36,5 @@ def test_one_process_is_alone_in_every_group() -> None:
 def test_an_unknown_order_is_refused() -> None:
     world = World(rank=0, mesh=Mesh(), device=torch.device("cpu"), store=None, timeout_seconds=1)
     assert not Layout.of(world, sequence_parallel=True).sequence_parallel  # nothing to divide
-    with pytest.raises(ConfigError, match=r"no such order of contexts(.|\n)*zigzag or contiguous"):
+    with pytest.raises(ConfigError, match=r"unknown context order(.|\n)*zigzag or contiguous"):
         Layout.of(world, context_order="zebra")

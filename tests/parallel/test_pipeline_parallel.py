@@ -130,7 +130,7 @@ def test_a_rank_that_fails_is_told_to_the_others_with_their_place() -> None:
 
 def test_a_chunk_that_forgets_its_input() -> None:
     case = Case(breaks={(0, 1): "forgets"}, num_chunks=2, name="interleaved")
-    with pytest.raises(TrainingError, match="something else than it should"):
+    with pytest.raises(TrainingError, match="the wrong shape or dtype"):
         by_pipeline(alone(torch.device("cpu")), case)
     results = pool(2).run(in_world, Case(breaks={(1, 1): "forgets"}), mesh=Mesh(pp=2))
     assert isinstance(results[1], TrainingError)

@@ -12,7 +12,7 @@ from tokenmill.errors import ConfigError, FormatError
 from tokenmill.parallel.schedule import (
     GENERATORS,
     LANES,
-    Schedule,
+    PipelineSchedule,
     Step,
     Timeline,
     breadth_first,
@@ -30,7 +30,7 @@ from tokenmill.parallel.schedule import (
 )
 
 
-def schedules(num_ranks: int) -> list[Schedule]:
+def schedules(num_ranks: int) -> list[PipelineSchedule]:
     """All that can be made for a number of ranks, up to 32 microbatches and 4 chunks."""
     found = []
     for name, m, v in itertools.product(GENERATORS, range(1, 33), range(1, 5)):
@@ -57,7 +57,7 @@ def test_every_schedule_is_valid_and_as_idle_as_theory_says(num_ranks: int) -> N
         check_memory(schedule, timeline)
 
 
-def check_memory(schedule: Schedule, timeline: Timeline) -> None:
+def check_memory(schedule: PipelineSchedule, timeline: Timeline) -> None:
     p, m, v = schedule.num_ranks, schedule.num_microbatches, schedule.num_chunks
     for rank, peak in enumerate(timeline.peak_activations):
         if schedule.name in ("afab", "breadth-first"):
@@ -90,7 +90,7 @@ def test_known_figures(name: str, chunks: int, small: float, large: float, peak:
 
 
 @pytest.mark.parametrize("schedule", [schedules(3)[60], *map(forward_only, schedules(4)[-3:])])
-def test_text_parses_back(schedule: Schedule) -> None:
+def test_text_parses_back(schedule: PipelineSchedule) -> None:
     assert parse(schedule.text()) == schedule
 
 
@@ -127,7 +127,7 @@ def test_what_is_not_the_text_of_a_schedule(text: str, message: str) -> None:
 
 
 WRONG = [
-    ("0: F0.0 F0.1 B0.0 B0.1", "it has not one plan a rank\n  where: 1 plans"),
+    ("0: F0.0 F0.1 B0.0 B0.1", "it needs one plan per rank\n  where: 1 plans"),
     ("0: F0.0 F0.0 B0.0 B0.1\n1: ", "comes twice or does not belong to it\n  where: rank 0, F0.0"),
     ("0: F0.0 F1.0\n1: ", "comes twice or does not belong to it\n  where: rank 0, F1.0"),
     ("0: F0.0 B0.1\n1: ", "before its forward pass\n  where: rank 0, B0.1"),
@@ -168,7 +168,7 @@ def test_bad_sizes() -> None:
     with pytest.raises(ConfigError, match=r"groups as large(.|\n)*expected: a multiple of pp = 4\n  got: 6"):
         make("interleaved", num_ranks=4, num_microbatches=6, num_chunks=2)
     for name in ("afab", "1f1b"):
-        with pytest.raises(ConfigError, match=f"the schedule {name} has one chunk a rank"):
+        with pytest.raises(ConfigError, match=f"the schedule {name} has one chunk per rank"):
             make(name, num_ranks=2, num_microbatches=2, num_chunks=2)
     with pytest.raises(ConfigError, match="not positive"):
         validate(parse("x p=0 m=1 v=1"))

@@ -9,7 +9,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.parallel.collectives import Group, World, alone
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.mesh import Mesh
-from tokenmill.parallel.parts import Part, equal_part, key_part, vocabulary_part
+from tokenmill.parallel.parts import DimSlice, equal_part, key_part, vocabulary_part
 from tokenmill.parallel.tensor_parallel import (
     ColumnLinear,
     RowLinear,
@@ -31,7 +31,7 @@ def layout(rank: int, size: int, *, sequence_parallel: bool = False) -> Layout:
     return replace(Layout.alone(), tp=groups(size)[rank], sequence_parallel=sequence_parallel)
 
 
-def indices(parts: list[Part]) -> list[int]:
+def indices(parts: list[DimSlice]) -> list[int]:
     """All indices of the parts that are owned."""
     return [index for part in parts if part.is_owner for index in range(part.start, part.end)]
 
@@ -75,7 +75,7 @@ def test_what_has_no_equal_parts_is_refused() -> None:
 
 
 def test_placements_of_layers() -> None:
-    part = Part(size=12, start=4, end=8, sums=("kv",), is_owner=False)
+    part = DimSlice(size=12, start=4, end=8, sums=("kv",), is_owner=False)
     column = ColumnLinear(5, part, bias=True)
     assert tuple(column.weight.shape) == (4, 5)
     assert column.placements["weight"].shape == (12, 5)
@@ -84,7 +84,7 @@ def test_placements_of_layers() -> None:
     for placement in column.placements.values():
         assert placement.sums == ("kv",)
         assert not placement.is_owner
-    row = RowLinear(Part(size=12, start=4, end=8), 5, layout(1, 3, sequence_parallel=True), bias=True)
+    row = RowLinear(DimSlice(size=12, start=4, end=8), 5, layout(1, 3, sequence_parallel=True), bias=True)
     assert tuple(row.weight.shape) == (5, 4)
     assert row.placements["weight"].offset == (0, 4)
     assert row.placements["weight"].sums == ()
@@ -99,7 +99,7 @@ def test_placements_of_layers() -> None:
 
 
 def test_without_a_bias_there_is_none() -> None:
-    part = Part(size=4, start=0, end=4)
+    part = DimSlice(size=4, start=0, end=4)
     assert set(ColumnLinear(5, part).state_dict()) == set(ColumnLinear(5, part).placements) == {"weight"}
     row = RowLinear(part, 5, Layout.alone())
     assert set(row.state_dict()) == set(row.placements) == {"weight"}

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from tokenmill.parallel import pipeline_parallel
-from tokenmill.parallel.collectives import Group, Pending, World
+from tokenmill.parallel.collectives import Group, PendingCollective, World
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.pipeline_parallel import Boundary, Pipeline, chunks_of_rank, lane_groups
 from tokenmill.parallel.schedule import forward_only, make
@@ -190,7 +190,7 @@ def _note(events: list[str], event: str, parameter: Tensor) -> None:
 
 
 def _counted(
-    sent: list[int], original: Callable[..., Pending], tensor: Tensor, *args: Any, **named: Any
-) -> Pending:
+    sent: list[int], original: Callable[..., PendingCollective], tensor: Tensor, *args: Any, **named: Any
+) -> PendingCollective:
     sent.append(tensor.numel())
     return original(tensor, *args, **named)

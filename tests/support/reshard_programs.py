@@ -7,7 +7,7 @@ from parity_runs import MODELS, Case, make_learner
 
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
-from tokenmill.training.progress import Progress, RunIdentity, SavePolicy
+from tokenmill.training.checkpointer import Checkpointer, RunIdentity, SavePolicy
 
 IDENTITY = RunIdentity(model={}, config={}, tokenizer_sha256="ab")
 
@@ -20,12 +20,12 @@ def take_over(
     log, policy = logging.getLogger("reshard"), SavePolicy(in_background=False)
     done = 0
     if source is not None:
-        state = Progress(source, IDENTITY, world.everyone, log, policy).restore(learner.held())
+        state = Checkpointer(source, IDENTITY, world.everyone, log, policy).restore(learner.held())
         assert state is not None
         learner.restore(state.extra["counters"])
         done = state.step
     losses = [learner.learn(step).loss for step in range(done + 1, done + num_steps + 1)]
-    progress = Progress(target, IDENTITY, world.everyone, log, policy)
+    progress = Checkpointer(target, IDENTITY, world.everyone, log, policy)
     step = done + num_steps
     progress.save(learner.held(), step=step, consumed_tokens=step, counters=learner.counters())
     return losses

@@ -17,11 +17,11 @@ from tokenmill.parallel.data_parallel import GradientBuckets
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import divide
+from tokenmill.training.checkpointer import Checkpointer, RunIdentity, SavePolicy
 from tokenmill.training.clipping import clip_scale, gradient_norm
 from tokenmill.training.optimizer import AdamW
 from tokenmill.training.optimizer_config import OptimizerConfig
-from tokenmill.training.progress import Progress, RunIdentity, SavePolicy
-from tokenmill.training.saving import held_tensors
+from tokenmill.training.saving import local_tensors
 
 IDENTITY = RunIdentity(model={"width": 7}, config={"seed": 1}, tokenizer_sha256="ab")
 ROWS = 12
@@ -72,7 +72,7 @@ class Small:
         rows = {name: rows.values for name, rows in self.buckets.rows.items()}
         self.optimizer = AdamW(rows, OptimizerConfig(max_gradient_norm=0.5))
         log = logging.getLogger("small")
-        self.progress = Progress(url, identity, layout.everyone, log, policy)
+        self.progress = Checkpointer(url, identity, layout.everyone, log, policy)
 
     def learn(self, num_steps: int) -> None:
         """Do steps; every rank takes its part of the rows."""
@@ -94,13 +94,13 @@ class Small:
 
     def save(self) -> None:
         """Begin to write a checkpoint."""
-        held = held_tensors([self.buckets], self.optimizer)
+        held = local_tensors([self.buckets], self.optimizer)
         counters = {"num_updates": self.optimizer.num_updates}
         self.progress.save(held, step=self.done, consumed_tokens=self.done * ROWS, counters=counters)
 
     def restore(self) -> bool:
         """Go on from the newest checkpoint."""
-        state = self.progress.restore(held_tensors([self.buckets], self.optimizer))
+        state = self.progress.restore(local_tensors([self.buckets], self.optimizer))
         if state is None:
             return False
         self.done, self.optimizer.num_updates = state.step, state.extra["counters"]["num_updates"]
@@ -110,7 +110,7 @@ class Small:
         """Begin where the newest checkpoint of another run ends."""
         step = checkpoint.list_steps(url)[-1]
         opened = checkpoint.open_folder(checkpoint.step_folder(url, step))
-        state = self.progress.branch(opened, held_tensors([self.buckets], self.optimizer))
+        state = self.progress.branch(opened, local_tensors([self.buckets], self.optimizer))
         self.done, self.optimizer.num_updates = state.step, state.extra["counters"]["num_updates"]
 
     def parameters(self) -> dict[str, Tensor]:
@@ -233,7 +233,7 @@ class Part:
             for kind, values in kinds.items():
                 box = values.movedim(0, rows[name].dim)
                 box.copy_(self._cut(name, kind, rows[name].placement, tuple(box.shape)) * float(fill))
-        self.held = held_tensors([self.buckets], self.optimizer)
+        self.held = local_tensors([self.buckets], self.optimizer)
 
     def wrong(self) -> list[str]:
         """Tensors that do not hold the values that belong there."""

@@ -15,13 +15,13 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.tokens.shards import ShardWriter, open_shards
-from tokenmill.training.divided import DividedModel
 from tokenmill.training.guard import GuardConfig
 from tokenmill.training.learner import Learner
 from tokenmill.training.loader import Loader, TokenStream
-from tokenmill.training.lr_schedule import Schedule, ScheduleConfig
+from tokenmill.training.lr_schedule import LearningRateSchedule, ScheduleConfig
 from tokenmill.training.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
+from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.trainer import run
 from tokenmill.training.trainer_config import TrainerConfig
 
@@ -77,7 +77,7 @@ def learner(world: World, urls: Sequence[str], config: TrainerConfig = CONFIG) -
     stream = TokenStream(
         open_shards(urls), seq_len=config.seq_len, mask_document_starts=config.mask_document_starts
     )
-    model = DividedModel(
+    model = ParallelModel(
         config.model,
         world,
         config.parallel,
@@ -240,9 +240,11 @@ def changed(**values: Any) -> TrainerConfig:
     return replace(CONFIG, **values)
 
 
-def schedule(**values: Any) -> Schedule:
+def schedule(**values: Any) -> LearningRateSchedule:
     """A schedule of 1000 tokens."""
-    return Schedule(**{"shape": "cosine", "peak": 1.0, "warmup_tokens": 100, "total_tokens": 1000, **values})
+    return LearningRateSchedule(
+        **{"shape": "cosine", "peak": 1.0, "warmup_tokens": 100, "total_tokens": 1000, **values}
+    )
 
 
 OPTIMIZER = OptimizerConfig()

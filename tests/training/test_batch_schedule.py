@@ -66,7 +66,7 @@ def test_every_stage_must_divide() -> None:
 
 @pytest.mark.parametrize("text", ["", "0:", "x:4", "0:4,1K:8", "0:4 1X:8", "0:4 -1:8", ":4", "0:4.5"])
 def test_no_such_form(text: str) -> None:
-    with pytest.raises(ConfigError, match="no such form of batch sizes"):
+    with pytest.raises(ConfigError, match="invalid batch size schedule"):
         BatchSchedule.parse(text, seq_len=8)
 
 

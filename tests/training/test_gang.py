@@ -17,9 +17,9 @@ from tokenmill.executors.job import TaskStopped
 from tokenmill.executors.stop import Stop
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.training import training_loop
-from tokenmill.training.divided import DividedModel
 from tokenmill.training.gang import choose_device, connect
 from tokenmill.training.learner import Learner
+from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.trainer import run
 
 
@@ -67,8 +67,8 @@ def test_devices() -> None:
 
 
 MOMENTS: dict[str, tuple[Any, str, int]] = {
-    "warm-up": (training_loop, "DividedModel", 1),
-    "a step": (DividedModel, "backward", 3),
+    "warm-up": (training_loop, "build_learner", 1),
+    "a step": (ParallelModel, "backward", 3),
     "an evaluation": (Learner, "evaluate", 1),
     "a save": (checkpoint, "write_shard", 1),
 }

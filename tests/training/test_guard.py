@@ -49,7 +49,7 @@ def test_a_spike_is_far_above_the_median_of_a_full_window() -> None:
     assert judge(subject, 6, 2.1) == "take", "the median of 9, 1, 1, 2 is 1.5"
     assert judge(subject, 7, 3.9) == "roll_back"
     assert judge(subject, 8, 1.0) == "take"
-    with pytest.raises(TrainingError, match=r"jumps again and again\n  where: step 9(.|\n)*after 1 times"):
+    with pytest.raises(TrainingError, match=r"keeps spiking\n  where: step 9(.|\n)*after 1 rollbacks"):
         judge(subject, 9, 10.0)
 
 

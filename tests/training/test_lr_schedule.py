@@ -7,7 +7,7 @@ import pytest
 from training_programs import schedule
 
 from tokenmill.errors import ConfigError
-from tokenmill.training.lr_schedule import Schedule, between, learning_rate
+from tokenmill.training.lr_schedule import LearningRateSchedule, interpolate, learning_rate
 
 SHAPES = ("cosine", "linear", "wsd", "constant")
 
@@ -71,7 +71,7 @@ def test_parts_that_do_not_fit(name: str, value: float) -> None:
 
 
 def test_is_a_value() -> None:
-    assert schedule() == Schedule(shape="cosine", peak=1.0, warmup_tokens=100, total_tokens=1000)
+    assert schedule() == LearningRateSchedule(shape="cosine", peak=1.0, warmup_tokens=100, total_tokens=1000)
 
 
 def test_a_cool_down_equals_its_trunk_and_then_falls_to_the_floor() -> None:
@@ -100,5 +100,5 @@ def test_a_cool_down_of_no_tokens() -> None:
 
 
 def test_between_two_values() -> None:
-    assert [between(0.1, 0.5, 100, tokens) for tokens in (0, 25, 100, 900)] == [0.1, 0.2, 0.5, 0.5]
-    assert between(0.3, 0.3, 100, 33) == pytest.approx(0.3, rel=1e-15)
+    assert [interpolate(0.1, 0.5, 100, tokens) for tokens in (0, 25, 100, 900)] == [0.1, 0.2, 0.5, 0.5]
+    assert interpolate(0.3, 0.3, 100, 33) == pytest.approx(0.3, rel=1e-15)

@@ -6,7 +6,7 @@ from tokenmill.telemetry import Report
 from tokenmill.training.metrics import (
     TimeLeft,
     add_to_report,
-    line_for_people,
+    format_log_line,
     model_flops_utilization,
     peak_flops,
     peak_memory_bytes,
@@ -56,12 +56,12 @@ def test_the_time_left_after_going_back_to_a_checkpoint() -> None:
 
 
 def test_the_line() -> None:
-    line = line_for_people(RECORD, 10)
+    line = format_log_line(RECORD, 10)
     assert line == (
         "step 3/10  loss 2.5000  learning rate 0.001  gradient norm 0.750  tokens/s 1000  per rank 500  "
         "MFU unknown  memory 2.00 GB"
     )
-    assert "MFU 41.2%" in line_for_people({**RECORD, "mfu": 0.412}, 10)
+    assert "MFU 41.2%" in format_log_line({**RECORD, "mfu": 0.412}, 10)
 
 
 def test_memory_is_measured() -> None:

@@ -39,7 +39,7 @@ def test_plain_numbers() -> None:
 
 @pytest.mark.parametrize("share", ["", "much", "5:1", "0:1 0:2", "0:1 8:2 4:3", "0:-1", "0:1 8B", "nan"])
 def test_no_share(share: Share) -> None:
-    with pytest.raises(ConfigError, match=r"no such share(.|\n)*mixture.web"):
+    with pytest.raises(ConfigError, match=r"invalid mixture weight(.|\n)*mixture.web"):
         mixture_stages({"web": share}, seq_len=4)
 
 

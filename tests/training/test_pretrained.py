@@ -22,7 +22,7 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.tokenizer import Tokenizer, train
 from tokenmill.training import pretrained
-from tokenmill.training.pretrained import ExportConfig, ImportConfig, run_export, run_import
+from tokenmill.training.pretrained import ModelExportConfig, ModelImportConfig, run_export, run_import
 
 MODEL = preset("test", 96)
 PORTS = ("checkpoint", "tokenizer")
@@ -78,7 +78,7 @@ def test_there_and_back(tmp_path: Path, shard_bytes: int) -> None:
     (tmp_path / "theirs" / "tokenizer.json").write_bytes(tokenizer)
     (tmp_path / "theirs" / "tokenizer_config.json").write_text('{"eos_token": "</s>", "chat_template": "x"}')
     task = task_for(str(tmp_path / "import"), {"model": files(tmp_path / "theirs")})
-    run_import(ImportConfig(shard_bytes=shard_bytes), task)
+    run_import(ModelImportConfig(shard_bytes=shard_bytes), task)
     made = outputs(task)
     assert made["tokenizer/tokenizer.json"].read_bytes() == tokenizer
     opened = checkpoint.open_folder(str(made["checkpoint/index.json"].parent))
@@ -94,7 +94,7 @@ def test_there_and_back(tmp_path: Path, shard_bytes: int) -> None:
         "tokenizer": [str(path) for name, path in made.items() if name.startswith("tokenizer/")],
     }
     task = task_for(str(tmp_path / "export"), inputs)
-    run_export(ExportConfig(dtype="float32"), task)
+    run_export(ModelExportConfig(dtype="float32"), task)
     folder = outputs(task)["model/config.json"].parent
     assert sorted(path.name for path in folder.iterdir()) == [
         "README.md",
@@ -125,7 +125,7 @@ def test_a_folder_may_have_the_file_of_sentencepiece_alone(tmp_path: Path) -> No
     )
     pieces = sentencepiece.SentencePieceProcessor(model_file=str(tmp_path / "theirs" / "tokenizer.model"))
     task = task_for(str(tmp_path / "import"), {"model": files(tmp_path / "theirs")})
-    run_import(ImportConfig(), task)
+    run_import(ModelImportConfig(), task)
     made = outputs(task)
     tokenizer = Tokenizer.load(str(made["tokenizer/tokenizer.json"]))
     assert tokenizer.encode("the cat sat.") == pieces.encode("the cat sat.")
@@ -140,11 +140,11 @@ def test_transformers_reads_an_export_as_it_is(tmp_path: Path) -> None:
     tokenizer = train(["the cat sat"], vocab_size=300)
     (tmp_path / "theirs" / "tokenizer.json").write_bytes(tokenizer.data)
     task = task_for(str(tmp_path / "import"), {"model": files(tmp_path / "theirs")})
-    run_import(ImportConfig(), task)
+    run_import(ModelImportConfig(), task)
     made = outputs(task)
     ports = {port: [str(path) for name, path in made.items() if name.startswith(port)] for port in PORTS}
     task = task_for(str(tmp_path / "export"), ports)
-    run_export(ExportConfig(), task)
+    run_export(ModelExportConfig(), task)
     folder = outputs(task)["model/config.json"].parent
     model = transformers.AutoModelForCausalLM.from_pretrained(folder)
     assert model.generation_config.eos_token_id == tokenizer.end_id
@@ -161,26 +161,27 @@ def test_a_gguf_file_goes_out_and_comes_in(tmp_path: Path) -> None:
     model = write_model(tmp_path / "theirs", replace(MODEL, vocab_size=300))
     (tmp_path / "theirs" / "tokenizer.json").write_bytes(train(["the cat sat"], vocab_size=300).data)
     task = task_for(str(tmp_path / "import"), {"model": files(tmp_path / "theirs")})
-    run_import(ImportConfig(), task)
+    run_import(ModelImportConfig(), task)
     ports = {
         port: [str(path) for name, path in outputs(task).items() if name.startswith(port)] for port in PORTS
     }
     for _ in range(2):  # a second attempt replaces what the first one left
         task = task_for(str(tmp_path / "export"), ports)
-        run_export(ExportConfig(format="gguf", dtype="float32"), task)
+        run_export(ModelExportConfig(format="gguf", dtype="float32"), task)
     [path] = outputs(task).values()
     assert path.name == "model.gguf"
     task = task_for(str(tmp_path / "again"), {"model": [str(path)]})
-    run_import(ImportConfig(), task)
+    run_import(ModelImportConfig(), task)
     made = outputs(task)
     opened = checkpoint.open_folder(str(made["checkpoint/index.json"].parent))
     assert all(torch.equal(opened.read(f"model.{name}"), value) for name, value in model.named_parameters())
     with pytest.raises(InputError, match="needs the tokenizer"):
         run_export(
-            ExportConfig(format="gguf"), task_for(str(tmp_path / "x"), {"checkpoint": ports["checkpoint"]})
+            ModelExportConfig(format="gguf"),
+            task_for(str(tmp_path / "x"), {"checkpoint": ports["checkpoint"]}),
         )
     with pytest.raises(ConfigError, match=r"of GGUF files alone[^$]*config\.format=gguf"):
-        run_export(ExportConfig(dtype="q4_0"), task_for(str(tmp_path / "y"), ports))
+        run_export(ModelExportConfig(dtype="q4_0"), task_for(str(tmp_path / "y"), ports))
 
 
 def test_a_tokenizer_beside_a_gguf_file_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -202,7 +203,7 @@ def test_an_import_begins_anew_after_it_was_cut_off(tmp_path: Path) -> None:
     write_model(tmp_path / "theirs")
     for _ in range(2):
         task = task_for(str(tmp_path / "import"), {"model": files(tmp_path / "theirs")})
-        run_import(ImportConfig(dtype="bfloat16"), task)
+        run_import(ModelImportConfig(dtype="bfloat16"), task)
     opened = checkpoint.open_folder(str(outputs(task)["checkpoint/index.json"].parent))
     assert opened.read("model.norm.weight").dtype == torch.bfloat16
 
@@ -211,7 +212,7 @@ def test_what_must_be_exact_stays_so(tmp_path: Path) -> None:
     mamba = MambaConfig(num_heads=8, head_dim=8, state_size=4)
     model = write_model(tmp_path / "theirs", replace(MODEL, mamba=mamba, intermediate_size=0))
     task = task_for(str(tmp_path / "import"), {"model": files(tmp_path / "theirs")})
-    run_import(ImportConfig(dtype="bfloat16"), task)
+    run_import(ModelImportConfig(dtype="bfloat16"), task)
     opened = checkpoint.open_folder(str(outputs(task)["checkpoint/index.json"].parent))
     assert opened.read("model.layers.0.mamba.z.weight").dtype == torch.bfloat16
     for name in ("a_log", "d", "dt_bias"):
@@ -225,17 +226,17 @@ def test_inputs_that_are_no_model(tmp_path: Path, names: list[str]) -> None:
         (tmp_path / name).write_text("x")
     task = task_for(str(tmp_path / "import"), {"model": [str(tmp_path / name) for name in names]})
     with pytest.raises(InputError, match=r"no model in the input(.|\n)*config\.json, or one model \*\.gguf"):
-        run_import(ImportConfig(), task)
+        run_import(ModelImportConfig(), task)
 
 
 def test_a_damaged_gguf_file_is_named(tmp_path: Path) -> None:
     (tmp_path / "a.gguf").write_text("x" * 100)
     task = task_for(str(tmp_path / "import"), {"model": [str(tmp_path / "a.gguf")]})
     with pytest.raises(FormatError, match=r"no GGUF file(.|\n)*a\.gguf"):
-        run_import(ImportConfig(), task)
+        run_import(ModelImportConfig(), task)
 
 
 def test_export_needs_a_checkpoint(tmp_path: Path) -> None:
     task: Any = task_for(str(tmp_path / "export"), {"checkpoint": []})
     with pytest.raises(InputError, match="no checkpoint in this input"):
-        run_export(ExportConfig(), task)
+        run_export(ModelExportConfig(), task)

@@ -15,7 +15,7 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.training.parallel_config import ParallelConfig, Recompute, check
-from tokenmill.training.recompute import through
+from tokenmill.training.recompute import block_runner
 
 KINDS: list[Recompute] = ["selective", "full"]
 
@@ -85,7 +85,7 @@ def kept_bytes(kind: Recompute, model: str = "llama tied") -> int:
 
     ids = torch.arange(256).view(2, 128) % 131
     with torch.autograd.graph.saved_tensors_hooks(keep, lambda value: value):
-        result = subject(ids, through=through(kind))
+        result = subject(ids, through=block_runner(kind))
         total = sum(kept.values())
     assert result.requires_grad
     return total
@@ -102,14 +102,14 @@ def test_tokens_are_counted_once() -> None:
     for kind in KINDS:
         for module in experts:
             module.counts.zero_()
-        subject(ids, through=through(kind)).sum().backward()
+        subject(ids, through=block_runner(kind)).sum().backward()
         assert [int(module.counts.sum()) for module in experts] == [64] * len(experts)
 
 
 def test_without_gradients_nothing_is_kept_or_counted() -> None:
     subject, ids = Transformer(MODELS["moe"]), torch.arange(32).view(2, 16)
     with torch.no_grad():
-        assert torch.equal(subject(ids, through=through("full")), subject(ids))
+        assert torch.equal(subject(ids, through=block_runner("full")), subject(ids))
 
 
 def test_compiled_blocks_cannot_select() -> None:

@@ -21,8 +21,8 @@ from tokenmill.checkpoint import State
 from tokenmill.errors import FormatError, IdentityError, StorageError
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.mesh import Mesh
-from tokenmill.training.progress import RunIdentity, load
-from tokenmill.training.saving import Background, Marks, boxes_of, prune, written_here
+from tokenmill.training.checkpointer import RunIdentity, load
+from tokenmill.training.saving import BackgroundWriter, ShardMarkers, boxes_of, prune, tensors_to_write
 
 STATE = State(step=1, consumed_tokens=1, model={}, extra={})
 
@@ -36,7 +36,7 @@ def random_mesh(draw: random.Random) -> tuple[Mesh, bool]:
 
 def write(folder: Path, layout: tuple[Mesh, bool], parts: list[Part]) -> None:
     shards = [
-        checkpoint.write_shard(str(folder), rank, boxes_of(written_here(part.held), copy=False))
+        checkpoint.write_shard(str(folder), rank, boxes_of(tensors_to_write(part.held), copy=False))
         for rank, part in enumerate(parts)
     ]
     checkpoint.write_index(str(folder), STATE, shards)  # refuses holes and overlaps
@@ -75,7 +75,7 @@ def test_any_layout_writes_and_any_other_reads(tmp_path: Path, seed: int) -> Non
 def test_replicas_are_written_in_equal_shares() -> None:
     for shard, share in ((False, 1.05), (True, 1.25)):  # rows of small tensors do not divide
         parts = ranks_of((Mesh(dp=4), shard), fill=True)
-        loads = [sum(item.values.nbytes for item in written_here(part.held)) for part in parts]
+        loads = [sum(item.values.nbytes for item in tensors_to_write(part.held)) for part in parts]
         assert max(loads) - min(loads) <= max(item.values.nbytes for item in parts[0].held)
         assert max(loads) <= share * min(loads)
 
@@ -262,7 +262,7 @@ def test_an_error_of_the_thread_shows_at_every_occasion(
 
 
 def test_one_piece_of_work_at_a_time() -> None:
-    subject = Background()
+    subject = BackgroundWriter()
     subject.check()
     done: list[int] = []
     subject.start(lambda: done.append(1))
@@ -296,8 +296,8 @@ def test_a_save_under_way_may_end_after_an_error_of_the_training(tmp_path: Path)
 
 def test_marks_of_another_save_do_not_count(tmp_path: Path) -> None:
     folder = str(tmp_path)
-    Marks(folder, 1, 2).put(0, {"file": "old"})
-    marks = Marks(folder, 2, 2)
+    ShardMarkers(folder, 1, 2).put(0, {"file": "old"})
+    marks = ShardMarkers(folder, 2, 2)
     marks.put(1, {"file": "b"})
     with pytest.raises(StorageError, match=r"not all ranks(.|\n)*within 0\.05 s\n  got: missing: rank 0\n"):
         marks.collect(timeout_seconds=0.05)

@@ -8,7 +8,8 @@ import pytest
 from training_programs import task_for, write_tokens
 
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.training import size_choice, sizing
+from tokenmill.training import sizing
+from tokenmill.training.planning import size_choice
 from tokenmill.training.sizing import sized
 from tokenmill.training.sizing_config import SizingConfig
 from tokenmill.training.trainer import run

@@ -13,7 +13,7 @@ from training_runs import Inputs, metrics, one
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.training.profiler import StepProfiler
 from tokenmill.training.trackers import open_trackers
-from tokenmill.training.trainer_config import first_and_last
+from tokenmill.training.trainer_config import parse_step_range
 
 
 class Writer:
@@ -81,7 +81,7 @@ def test_a_run_leaves_traces_and_says_where_its_time_went(tmp_path: Path, inputs
 @pytest.mark.parametrize("text", ["10", "3:2", "0:2", "a:b", "1:2:3"])
 def test_steps_that_are_none(text: str) -> None:
     with pytest.raises(ConfigError, match="profile_steps"):
-        first_and_last(text)
+        parse_step_range(text)
     with pytest.raises(ConfigError, match="profile_steps"):
         changed(profile_steps=text)
 

@@ -102,7 +102,7 @@ def test_a_decay_that_does_not_fit(decay_steps: int) -> None:
 def test_it_says_how_far_it_is_and_how_long_it_takes(
     tmp_path: Path, inputs: Inputs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tokenmill.training.training_loop._TELL_SECONDS", 0.0)
+    monkeypatch.setattr("tokenmill.training.training_loop._STATUS_SECONDS", 0.0)
     one(tmp_path, inputs)
     said = json.loads((tmp_path / "now.json").read_text())
     num_steps = CONFIG.num_steps
@@ -184,7 +184,7 @@ def test_a_mixture_of_inputs(tmp_path: Path, inputs: Inputs) -> None:
         ({"model": replace(MODEL, vocab_size=64)}, r"another tokenizer(.|\n)*vocab_size 64"),
         ({"model": None, "preset": "tset"}, r"unknown model preset(.|\n)*did you mean test\?"),
         ({"device": "tpu"}, r"no such device(.|\n)*auto, cpu or cuda"),
-        ({"mixture": {"tokens": -1.0}}, "no such share"),
+        ({"mixture": {"tokens": -1.0}}, "invalid mixture weight"),
     ],
 )
 def test_wrong_config(tmp_path: Path, inputs: Inputs, values: dict[str, Any], message: str) -> None:

@@ -1,17 +1,18 @@
-"""Ranks in a named grid, and what they send each other.
+"""A named mesh of ranks, and the forms of parallelism built on it.
 
-    mesh            rank ◄──► (pp, dp, cp, tp); ep lies within dp × cp
+    mesh            rank ◄──► (pp, dp, cp, tp); ep is within dp × cp
       │ lists of ranks
-    collectives     groups and their collectives; the one room's one file that calls torch.distributed
+    collectives     groups and their collectives; the only module that calls torch.distributed
       │ groups
-    layout                one rank's groups, layers and pieces of parameters
-    autograd_collectives  collectives with a gradient, each beside its transpose
-    tensor_parallel       heads, channels and rows of the vocabulary; sequences between the layers
-    data_parallel         gradients in flat buckets, summed over dp × cp while the backward pass goes on
-    context_parallel      parts of sequences; keys and values go round the cp ranks
-    expert_parallel       tokens go to the ranks that hold their experts, and back
-    pipeline_parallel     chunks of layers; runs what a schedule says
-    schedule              ... which is data: who passes which microbatch through which layers when
+    layout                one rank's groups, and the placement of its parameter shards
+    parts                 sharding arithmetic, without torch
+    autograd_collectives  differentiable collectives
+    tensor_parallel       shards heads, channels and the vocabulary, and sequences between the layers
+    data_parallel         gradients in flat buckets, reduced over dp × cp during the backward pass
+    context_parallel      shards sequences; keys and values circulate over the cp ranks
+    expert_parallel       dispatches tokens to the ranks that hold their experts, and back
+    pipeline_parallel     runs a schedule over chunks of layers
+    schedule              pipeline schedules as data, without torch
 
 A group of size one runs the same code.
 

@@ -1,16 +1,17 @@
-"""Collectives with a gradient: tensor and sequence parallel layers are built of these alone.
+"""Differentiable collectives, the only communication in tensor and sequence parallel layers.
 
 Each is a linear map over all ranks, and its backward pass is the transposed map:
 
-    copy_in       R ◄── I    copy                     sum the gradient
-    sum_out       I ◄── P    sum                      copy the gradient
-    gather_seq    R ◄── V    put the parts together   sum the gradient, keep one's part
-    scatter_seq   V ◄── P    sum, keep one's part     put the gradients together
-    split_seq     V ◄── I    keep one's part          put the gradients together
-    swap_rows     V ◄── V    rows to other ranks      gradients back
+    function      type       forward            backward
+    copy_in       R ◄── I    identity           all-reduce
+    sum_out       I ◄── P    all-reduce         identity
+    gather_seq    R ◄── V    all-gather         reduce-scatter
+    scatter_seq   V ◄── P    reduce-scatter     all-gather
+    split_seq     V ◄── I    keep local slice   all-gather
+    swap_rows     V ◄── V    all-to-all         reverse all-to-all
 
 Types of values, after ``spmd_types``: R replicated, its gradient partial; I invariant, value and gradient
-equal on all ranks; V varying; P partial, to be summed. Over a group of one each gives back its argument.
+equal on all ranks; V varying; P partial, to be summed. Over a group of one each returns its argument.
 
 Papers: Megatron-LM (arXiv:1909.08053, section 3), functions f and g; sequence parallelism
 (arXiv:2205.05198, section 4.2.2).
@@ -27,15 +28,7 @@ from tokenmill.parallel.collectives import Group, all_gather, all_reduce, all_to
 
 
 def copy_in(inputs: Tensor, group: Group) -> Tensor:
-    """Enter a region in which every rank does other work: I → R.
-
-    Args:
-        inputs: equal on all ranks.
-        group: the ranks.
-
-    Returns:
-        The same; its gradient is summed over the group.
-    """
+    """Enter a tensor parallel region with a tensor that is equal on all ranks: I → R."""
     if group.size == 1:
         return inputs
     result: Tensor = _CopyIn.apply(inputs, group)  # type: ignore[no-untyped-call]  # torch's
@@ -43,15 +36,7 @@ def copy_in(inputs: Tensor, group: Group) -> Tensor:
 
 
 def sum_out(inputs: Tensor, group: Group) -> Tensor:
-    """Leave such a region: P → I.
-
-    Args:
-        inputs: this rank's share of a sum.
-        group: the ranks.
-
-    Returns:
-        The sum; its gradient goes to every rank.
-    """
+    """Leave a tensor parallel region by summing the ranks' partial results: P → I."""
     if group.size == 1:
         return inputs
     result: Tensor = _SumOut.apply(inputs, group)  # type: ignore[no-untyped-call]  # torch's
@@ -59,16 +44,7 @@ def sum_out(inputs: Tensor, group: Group) -> Tensor:
 
 
 def gather_seq(inputs: Tensor, group: Group, *, dim: int = 1) -> Tensor:
-    """Put the parts of all ranks together and enter a region in which every rank does other work: V → R.
-
-    Args:
-        inputs: this rank's part, as long as all others.
-        group: the ranks.
-        dim: dim along which the parts lie one after the other.
-
-    Returns:
-        The whole; its gradient is summed over the group, of which this rank keeps its part.
-    """
+    """Enter a tensor parallel region by concatenating the ranks' equal-sized slices along ``dim``: V → R."""
     if group.size == 1:
         return inputs
     result: Tensor = _GatherSeq.apply(inputs, group, dim)  # type: ignore[no-untyped-call]  # torch's
@@ -76,18 +52,10 @@ def gather_seq(inputs: Tensor, group: Group, *, dim: int = 1) -> Tensor:
 
 
 def scatter_seq(inputs: Tensor, group: Group, *, dim: int = 1) -> Tensor:
-    """Leave such a region with one's part of the sum: P → V.
-
-    Args:
-        inputs: this rank's share of a sum.
-        group: the ranks.
-        dim: dim that is divided.
-
-    Returns:
-        This rank's part of the sum; the gradients of all parts go to every rank.
+    """Leave a tensor parallel region with this rank's slice of the sum along ``dim``: P → V.
 
     Raises:
-        ConfigError: the dim has no equal parts.
+        ConfigError: the group size does not divide the dim.
     """
     if group.size == 1:
         return inputs
@@ -97,18 +65,10 @@ def scatter_seq(inputs: Tensor, group: Group, *, dim: int = 1) -> Tensor:
 
 
 def split_seq(inputs: Tensor, group: Group, *, dim: int = 1) -> Tensor:
-    """Keep one's part of what all ranks have: I → V.
-
-    Args:
-        inputs: equal on all ranks.
-        group: the ranks.
-        dim: dim that is divided.
-
-    Returns:
-        This rank's part; the gradients of all parts are put together.
+    """Keep this rank's slice along ``dim`` of a tensor that is equal on all ranks: I → V.
 
     Raises:
-        ConfigError: the dim has no equal parts.
+        ConfigError: the group size does not divide the dim.
     """
     if group.size == 1:
         return inputs
@@ -118,17 +78,7 @@ def split_seq(inputs: Tensor, group: Group, *, dim: int = 1) -> Tensor:
 
 
 def swap_rows(inputs: Tensor, group: Group, *, sent: Sequence[int], received: Sequence[int]) -> Tensor:
-    """Give every rank some rows and take rows from every rank: V → V.
-
-    Args:
-        inputs: rows for rank 0, then for rank 1, ...
-        group: the ranks.
-        sent: number of rows for every rank.
-        received: number of rows from every rank.
-
-    Returns:
-        Rows from rank 0, then from rank 1, ...; their gradients go back to where they came from.
-    """
+    """Differentiable ``all_to_all``, with ``sent`` rows for and ``received`` rows from each rank: V → V."""
     if group.size == 1:
         return inputs
     result: Tensor = _SwapRows.apply(inputs, group, sent, received)  # type: ignore[no-untyped-call]  # torch's

@@ -2,6 +2,8 @@
 
 Types of values, after ``spmd_types``: R replicated, its gradient partial; I invariant, value and gradient
 equal on all ranks; V varying; P partial, to be summed.
+
+Every collective raises GangError if a rank is lost. ``to`` and ``source`` are ranks within the group.
 """
 
 import contextlib
@@ -19,29 +21,25 @@ from torch import Tensor, distributed
 from tokenmill.errors import GangError
 from tokenmill.parallel.mesh import Mesh
 
-
-def _of_torch(name: str, older: str) -> Callable[..., Any]:
-    """A function of torch.distributed, or what an older torch calls it; newer ones warn of that name."""
-    found: Callable[..., Any] = getattr(distributed, name, None) or getattr(distributed, older)
-    return found
-
-
-_ALL_GATHER = _of_torch("all_gather_single", "all_gather_into_tensor")
-_REDUCE_SCATTER = _of_torch("reduce_scatter_single", "reduce_scatter_tensor")
+# Newer torch versions have renamed these, and warn about the old names.
+_ALL_GATHER: Any = getattr(distributed, "all_gather_single", None) or distributed.all_gather_into_tensor
+_REDUCE_SCATTER: Any = (
+    getattr(distributed, "reduce_scatter_single", None) or distributed.reduce_scatter_tensor
+)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Group:
-    """Ranks that talk to each other, seen from one of them."""
+    """A process group, seen from one of its ranks."""
 
     rank: int
-    """Place of this rank in the group."""
+    """Rank within the group."""
     ranks: tuple[int, ...]
     """Global ranks, in order."""
     device: torch.device
-    """Where this rank's tensors lie."""
+    """This rank's device."""
     handle: Any = None
-    """What torch.distributed calls a process group; None for a group of one."""
+    """The torch.distributed process group; None for a group of one."""
 
     @property
     def size(self) -> int:
@@ -55,28 +53,28 @@ def alone(device: torch.device) -> Group:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Pending:
-    """A collective under way."""
+class PendingCollective:
+    """An asynchronous collective in flight."""
 
     work: Any
     """torch.distributed's handle; None if there is nothing to wait for."""
     where: str
-    """Who waits for what, for messages."""
+    """Operation and rank, for error messages."""
 
     def wait(self) -> None:
-        """Wait until the result is there; raises GangError if a rank is gone."""
+        """Wait for the result; raises GangError if a rank is lost."""
         if self.work is not None:
-            with _explained(self.where):
+            with _as_gang_error(self.where):
                 self.work.wait()
 
     @property
     def is_done(self) -> bool:
-        """True if ``wait`` would not wait; gloo does not know of what it sends."""
+        """Whether ``wait`` would return at once; gloo does not report completed sends."""
         return self.work is None or bool(self.work.is_completed())
 
 
 class Store:
-    """The small key-value server through which the ranks of a world find each other.
+    """Key-value store for the rendezvous of a world.
 
     Args:
         host: where rank 0 listens.
@@ -86,7 +84,7 @@ class Store:
         timeout_seconds: how long to wait for the others.
 
     Raises:
-        GangError: nobody answers.
+        GangError: the server does not respond.
 
     Attributes:
         port: the port in use.
@@ -95,7 +93,7 @@ class Store:
     def __init__(
         self, *, host: str, port: int, world_size: int, is_server: bool, timeout_seconds: float
     ) -> None:
-        with _explained(f"rendezvous at {host}:{port}"):
+        with _as_gang_error(f"rendezvous at {host}:{port}"):
             self.handle: Any = distributed.TCPStore(  # type: ignore[attr-defined]  # torch exports it by *
                 host,
                 port,
@@ -107,13 +105,9 @@ class Store:
         self.port = int(self.handle.port)
 
     def meet(self, rank: int, world_size: int, *, timeout_seconds: float) -> None:
-        """Wait until all ranks are here.
-
-        Raises:
-            GangError: some are not; it names them.
-        """
+        """Wait for all ranks; on timeout, raise a GangError that names the missing ones."""
         deadline = time.monotonic() + timeout_seconds
-        with _explained(f"rank {rank} of {world_size} at the rendezvous"):
+        with _as_gang_error(f"rank {rank} of {world_size} at the rendezvous"):
             self.handle.set(f"arrived/{rank}", "1")
             missing = list(range(world_size))
             while missing:
@@ -124,13 +118,13 @@ class Store:
                         where=f"rank {rank} of {world_size}",
                         expected=f"all ranks within {timeout_seconds:g} s",
                         got=f"missing: rank {', '.join(map(str, missing))}",
-                        fix="look at the missing ranks' logs",
+                        fix="check the missing ranks' logs",
                     )
                 time.sleep(0.02)
 
 
 def own_host() -> str:
-    """A name under which other nodes reach this one; 127.0.0.1 if its own name resolves to nothing."""
+    """A name under which other nodes reach this one; 127.0.0.1 if its own name does not resolve."""
     name = socket.gethostname()
     try:
         socket.getaddrinfo(name, None)
@@ -145,16 +139,14 @@ class World:
     Args:
         rank: this rank.
         mesh: the grid.
-        device: where this rank's tensors lie.
-        store: where the ranks meet; None for a world of one.
+        device: this rank's device.
+        store: the rendezvous store; None for a world of one.
         timeout_seconds: how long a collective may take.
 
     Raises:
-        GangError: a rank did not come.
+        GangError: a rank did not join.
 
     Attributes:
-        rank: this rank.
-        mesh: the grid.
         everyone: the group of all ranks.
     """
 
@@ -166,7 +158,7 @@ class World:
         if self._connected:
             assert store is not None
             store.meet(rank, mesh.world_size, timeout_seconds=timeout_seconds)
-            with _explained(f"rank {rank} of {mesh.world_size} waiting for the others"):
+            with _as_gang_error(f"rank {rank} of {mesh.world_size} waiting for the others"):
                 distributed.init_process_group(
                     "nccl" if device.type == "cuda" else "gloo",
                     store=store.handle,
@@ -180,7 +172,7 @@ class World:
         self.everyone = Group(rank=rank, ranks=ranks, device=device, handle=handle)
 
     def group(self, axes: Sequence[str]) -> Group:
-        """This rank's group with some axes free; all ranks must ask for the same axes in the same order."""
+        """This rank's group along ``axes``. All ranks must make the same calls in the same order."""
         return self.pick(self.mesh.groups(axes))
 
     def expert_group(self) -> Group:
@@ -188,19 +180,19 @@ class World:
         return self.pick(self.mesh.expert_groups())
 
     def pick(self, groups: Sequence[tuple[int, ...]], *, is_new: bool = False) -> Group:
-        """This rank's of some groups, which divide the world; all ranks must ask alike, in the same order.
+        """This rank's group in a partition of the world. All ranks must make the same calls in order.
 
         With ``is_new`` it shares no connection with any other group, the world's own included.
         """
-        mine = next(ranks for ranks in groups if self.rank in ranks)
+        own = next(ranks for ranks in groups if self.rank in ranks)
         handle = None
-        if len(mine) > 1 and len(mine) == self.mesh.world_size and not is_new:
+        if len(own) > 1 and len(own) == self.mesh.world_size and not is_new:
             handle = self.everyone.handle
-        elif len(mine) > 1:
+        elif len(own) > 1:
             for ranks in groups:  # every rank takes part in making every group
-                made = distributed.new_group(list(ranks))
-                handle = made if ranks == mine else handle
-        return Group(rank=mine.index(self.rank), ranks=mine, device=self.device, handle=handle)
+                created = distributed.new_group(list(ranks))
+                handle = created if ranks == own else handle
+        return Group(rank=own.index(self.rank), ranks=own, device=self.device, handle=handle)
 
     def __enter__(self) -> "World":
         return self
@@ -217,50 +209,28 @@ class World:
 
 
 def all_reduce(tensor: Tensor, group: Group, *, operation: str = "sum") -> Tensor:
-    """Reduce a tensor in place over a group: P → I.
-
-    Args:
-        tensor: same shape on every rank.
-        group: who takes part.
-        operation: ``sum``, ``max`` or ``min``.
-
-    Returns:
-        The tensor.
-
-    Raises:
-        GangError: a rank is gone.
-    """
+    """Reduce a tensor in place and return it: P → I. ``operation`` is ``sum``, ``max`` or ``min``."""
     start_all_reduce(tensor, group, operation=operation).wait()
     return tensor
 
 
-def start_all_reduce(tensor: Tensor, group: Group, *, operation: str = "sum") -> Pending:
-    """Begin what ``all_reduce`` does; the tensor must not be touched before ``wait``."""
-    kinds = {
-        "sum": distributed.ReduceOp.SUM,
-        "max": distributed.ReduceOp.MAX,
-        "min": distributed.ReduceOp.MIN,
-    }
+def start_all_reduce(tensor: Tensor, group: Group, *, operation: str = "sum") -> PendingCollective:
+    """Start an ``all_reduce``; the tensor must not be touched before ``wait``."""
+    ops = {"sum": distributed.ReduceOp.SUM, "max": distributed.ReduceOp.MAX, "min": distributed.ReduceOp.MIN}
     return _begin(
         operation,
         group,
-        lambda: distributed.all_reduce(tensor, kinds[operation], group=group.handle, async_op=True),
+        lambda: distributed.all_reduce(tensor, ops[operation], group=group.handle, async_op=True),
     )
 
 
 def start_all_gather(
     tensor: Tensor, output: Tensor, group: Group, *, sizes: Sequence[int] | None = None
-) -> Pending:
-    """Begin to give every rank the tensors of all, one after the other in dim 0: V → I.
+) -> PendingCollective:
+    """Start to concatenate the tensors of all ranks along dim 0 into ``output``: V → I.
 
-    Args:
-        tensor: this rank's part, contiguous.
-        output: where the whole goes, contiguous; neither may be touched before ``wait``.
-        group: who takes part.
-        sizes: rows of every rank's part; None: all have as many.
-
-    Raises:
-        GangError: a rank is gone.
+    Both tensors must be contiguous and stay untouched until ``wait``. ``sizes`` has each rank's number of
+    rows; by default they are equal.
     """
     if group.size == 1:
         output.copy_(tensor)
@@ -268,20 +238,16 @@ def start_all_gather(
         parts = torch.split(output, list(sizes))
         parts[group.rank].copy_(tensor)
         works = [
-            _begin("gather", group, functools.partial(_give, part, group, source)).work
+            _begin("gather", group, functools.partial(_broadcast_async, part, group, source)).work
             for source, part in enumerate(parts)
             if part.numel()
         ]
-        return Pending(work=_Works(works), where=_where("gather", group))
-    return _begin(
-        "gather",
-        group,
-        lambda: _ALL_GATHER(output, tensor, group=group.handle, async_op=True),
-    )
+        return PendingCollective(work=_Works(works), where=_where("gather", group))
+    return _begin("gather", group, lambda: _ALL_GATHER(output, tensor, group=group.handle, async_op=True))
 
 
 def all_gather(tensor: Tensor, group: Group, *, sizes: Sequence[int] | None = None) -> Tensor:
-    """The tensors of all ranks, one after the other in dim 0; arguments as in ``start_all_gather``."""
+    """The tensors of all ranks, concatenated along dim 0; arguments as in ``start_all_gather``."""
     rows = sum(sizes) if sizes is not None else tensor.shape[0] * group.size
     output = tensor.new_empty((rows, *tensor.shape[1:]))
     start_all_gather(tensor.contiguous(), output, group, sizes=sizes).wait()
@@ -290,17 +256,10 @@ def all_gather(tensor: Tensor, group: Group, *, sizes: Sequence[int] | None = No
 
 def start_reduce_scatter(
     tensor: Tensor, output: Tensor, group: Group, *, sizes: Sequence[int] | None = None
-) -> Pending:
-    """Begin to give every rank the sum over the ranks of one part of dim 0: P → V.
+) -> PendingCollective:
+    """Start to sum ``tensor`` over the ranks and write this rank's rows of the sum to ``output``: P → V.
 
-    Args:
-        tensor: same shape on every rank, contiguous.
-        output: where this rank's part goes, contiguous; neither may be touched before ``wait``.
-        group: who takes part.
-        sizes: rows of every rank's part; None: all have as many.
-
-    Raises:
-        GangError: a rank is gone.
+    ``tensor`` has the same shape on every rank. Otherwise the arguments are as in ``start_all_gather``.
     """
     if group.size == 1:
         output.copy_(tensor)
@@ -312,9 +271,7 @@ def start_reduce_scatter(
             lambda: distributed.reduce_scatter(output, parts, group=group.handle, async_op=True),
         )
     return _begin(
-        "reduce_scatter",
-        group,
-        lambda: _REDUCE_SCATTER(output, tensor, group=group.handle, async_op=True),
+        "reduce_scatter", group, lambda: _REDUCE_SCATTER(output, tensor, group=group.handle, async_op=True)
     )
 
 
@@ -329,48 +286,29 @@ def reduce_scatter(tensor: Tensor, group: Group, *, sizes: Sequence[int] | None 
 def all_to_all(
     tensor: Tensor, group: Group, *, sent: Sequence[int] | None = None, received: Sequence[int] | None = None
 ) -> Tensor:
-    """Give every rank some rows of one's tensor, and take rows from every rank: V → V.
+    """Send rows to every rank and return the rows received, both in rank order: V → V.
 
-    Args:
-        tensor: rows for rank 0, then for rank 1, ...
-        group: who takes part.
-        sent: rows for every rank; None: equal parts.
-        received: rows from every rank; None: equal parts.
-
-    Returns:
-        Rows from rank 0, then from rank 1, ...
-
-    Raises:
-        GangError: a rank is gone.
+    ``sent`` and ``received`` have the number of rows for and from each rank; by default they are equal.
     """
     rows = sum(received) if received is not None else tensor.shape[0]
     output = tensor.new_empty((rows, *tensor.shape[1:]))
     if group.size == 1:
         return output.copy_(tensor)
-    given = tensor.contiguous()
+    inputs = tensor.contiguous()
     to, source = (None if sizes is None else list(sizes) for sizes in (sent, received))
     _begin(
         "all_to_all",
         group,
-        lambda: distributed.all_to_all_single(output, given, source, to, group=group.handle, async_op=True),
+        lambda: distributed.all_to_all_single(output, inputs, source, to, group=group.handle, async_op=True),
     ).wait()
     return output
 
 
-def start_send(tensor: Tensor, group: Group, *, to: int, tag: int = 0) -> Pending:
-    """Begin to send a tensor to one rank, which must not be the sender.
+def start_send(tensor: Tensor, group: Group, *, to: int, tag: int = 0) -> PendingCollective:
+    """Start to send a contiguous tensor to another rank; keep it alive and untouched until ``wait``.
 
-    The tensor must be kept and left alone until ``wait``. NCCL knows no tags: there the messages of a pair
-    must be sent and received in one order.
-
-    Args:
-        tensor: contiguous.
-        group: of the two ranks.
-        to: place of the receiver in the group.
-        tag: tells messages between two ranks apart.
-
-    Raises:
-        GangError: a rank is gone.
+    ``tag`` distinguishes the messages between two ranks. NCCL ignores it, so there they must be sent and
+    received in the same order.
     """
     return _begin(
         f"send {tag} to {group.ranks[to]}",
@@ -379,8 +317,8 @@ def start_send(tensor: Tensor, group: Group, *, to: int, tag: int = 0) -> Pendin
     )
 
 
-def start_receive(tensor: Tensor, group: Group, *, source: int, tag: int = 0) -> Pending:
-    """Begin to receive a tensor in place from one rank; arguments as in ``start_send``."""
+def start_receive(tensor: Tensor, group: Group, *, source: int, tag: int = 0) -> PendingCollective:
+    """Start to receive a tensor in place from one rank; arguments as in ``start_send``."""
     return _begin(
         f"receive {tag} from {group.ranks[source]}",
         group,
@@ -390,24 +328,15 @@ def start_receive(tensor: Tensor, group: Group, *, source: int, tag: int = 0) ->
 
 def start_exchange(
     sent: Sequence[Tensor], received: Sequence[Tensor], group: Group, *, to: int, source: int
-) -> Pending:
-    """Begin to send tensors to one rank while as many come from another: a turn of a ring.
+) -> PendingCollective:
+    """Start one ring step: send tensors to one rank and receive equally many, in place, from another.
 
-    All in one batch, because NCCL may block where every rank first sends and then receives.
-
-    Args:
-        sent: contiguous, kept and left alone until ``wait``.
-        received: contiguous, overwritten.
-        group: of all ranks of the ring.
-        to: place of the receiver in the group.
-        source: place of the sender in the group.
-
-    Raises:
-        GangError: a rank is gone.
+    All tensors must be contiguous and stay alive and untouched until ``wait``. The operations are batched,
+    because NCCL may deadlock if every rank sends before it receives.
     """
     if group.size == 1:
-        for mine, theirs in zip(received, sent, strict=True):
-            mine.copy_(theirs)
+        for target, values in zip(received, sent, strict=True):
+            target.copy_(values)
 
     def batch() -> "_Works":
         operations = [
@@ -424,32 +353,23 @@ def start_exchange(
 
 
 def broadcast(tensor: Tensor, group: Group, *, source: int = 0) -> Tensor:
-    """Give every rank the tensor of one, in place: V → I.
-
-    Args:
-        tensor: same shape on every rank.
-        group: who takes part.
-        source: place of the giver in the group.
-
-    Raises:
-        GangError: a rank is gone.
-    """
-    _begin("broadcast", group, functools.partial(_give, tensor, group, source)).wait()
+    """Overwrite a tensor with that of rank ``source``, which has the same shape: V → I."""
+    _begin("broadcast", group, functools.partial(_broadcast_async, tensor, group, source)).wait()
     return tensor
 
 
 def gather_objects(value: Any, group: Group) -> list[Any]:
-    """Plain values of all ranks, in order of rank, on every rank; raises GangError if a rank is gone."""
+    """Plain values of all ranks, in rank order, on every rank."""
     if group.size == 1:
         return [value]
     result: list[Any] = [None] * group.size
-    with _explained(f"gather over {group.size} ranks, rank {group.rank}"):
+    with _as_gang_error(_where("gather", group)):
         distributed.all_gather_object(result, value, group=group.handle)
     return result
 
 
 def barrier(group: Group) -> None:
-    """Wait for all ranks of a group; raises GangError if a rank is gone."""
+    """Wait for all ranks of a group."""
     if group.size > 1:
         all_reduce(torch.zeros(1, device=group.device), group)
 
@@ -469,27 +389,27 @@ def _where(kind: str, group: Group) -> str:
     return f"{kind} over {group.size} ranks, rank {group.rank}"
 
 
-def _begin(kind: str, group: Group, call: Callable[[], Any]) -> Pending:
-    """Begin a collective; all that sends anything comes through here. A group of one has nothing to do."""
+def _begin(kind: str, group: Group, call: Callable[[], Any]) -> PendingCollective:
+    """Start a collective; all tensor communication passes through here. A no-op for a group of one."""
     where = _where(kind, group)
     if group.size == 1:
-        return Pending(work=None, where=where)
-    with _explained(where):
-        return Pending(work=call(), where=where)
+        return PendingCollective(work=None, where=where)
+    with _as_gang_error(where):
+        return PendingCollective(work=call(), where=where)
 
 
-def _give(tensor: Tensor, group: Group, source: int) -> Any:
+def _broadcast_async(tensor: Tensor, group: Group, source: int) -> Any:
     return distributed.broadcast(tensor, group.ranks[source], group=group.handle, async_op=True)
 
 
 @contextlib.contextmanager
-def _explained(where: str) -> Iterator[None]:
+def _as_gang_error(where: str) -> Iterator[None]:
     try:
         yield
-    except RuntimeError as error:  # torch's DistError and its kin are RuntimeErrors
+    except RuntimeError as error:  # torch's DistError and its subclasses are RuntimeErrors
         raise GangError(
             "lost contact with the other ranks",
             where=where,
             got=str(error).splitlines()[0],
-            fix="look at the other ranks' logs: the first error there is the cause",
+            fix="check the other ranks' logs: the first error there is the cause",
         ) from error

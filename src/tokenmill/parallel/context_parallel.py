@@ -1,14 +1,14 @@
-"""Context parallelism: ranks hold parts of the same sequences, keys and values go round a ring.
+"""Context parallelism: ranks hold slices of the same sequences, and keys and values circulate in a ring.
 
-    contiguous, 4 ranks     0 0 1 1 2 2 3 3     what stands first attends to little: rank 3 works most
+    contiguous, 4 ranks     0 0 1 1 2 2 3 3     early tokens attend to few keys: rank 3 works most
     zigzag, 4 ranks         0 1 2 3 3 2 1 0     rank r has chunks r and 2c - 1 - r: equal work
 
     turn 0   rank r attends to its own keys                       ring: keys of r to r + 1
     turn i   rank r attends to keys of r - i, merges the parts    ring: keys of r - i to r + 1
-    back     the same turns; gradients of keys travel with them, one rank further at the end: home
+    backward the same turns; key gradients travel with the keys, and one extra hop returns them to their owner
 
-Keys are sent before a turn's work begins, so that they arrive meanwhile. A turn in which every key stands
-after every query has no work.
+Keys are sent before each turn's computation, so that the two overlap. A turn in which every key comes after
+every query is skipped.
 
 Papers: Ring Attention (arXiv:2310.01889), section 3; merging: FlashAttention-2 (arXiv:2307.08691), 3.1;
 zigzag order: Llama 3 (arXiv:2407.21783), section 3.3.2.
@@ -21,14 +21,14 @@ from typing import Any, NamedTuple, Protocol, Self
 import torch
 from torch import Tensor
 
-from tokenmill.parallel.collectives import Group, Pending, start_exchange
+from tokenmill.parallel.collectives import Group, PendingCollective, start_exchange
 from tokenmill.parallel.parts import local_ranges
 
 Pair = tuple[Tensor, Tensor]
 
 
-class Spans(Protocol):
-    """The keys that each query attends to, one run of them: a named tuple of two tensors [B, S] int32."""
+class KeySpans(Protocol):
+    """The contiguous key range that each query attends to: a named tuple of two [B, S] int32 tensors."""
 
     @property
     def first(self) -> Tensor:
@@ -42,16 +42,16 @@ class Spans(Protocol):
 
 
 class ForwardKernel(Protocol):
-    """Attention over some keys, with the log-sum-exp of its scores."""
+    """Attention over a block of keys, with the log-sum-exp of its scores."""
 
     def __call__(
         self, query: Tensor, key: Tensor, value: Tensor, *, causal: bool = False, mask: Any = None
     ) -> Pair:
-        """Give out [B, H, S, D] and lse [B, H, S]; zeros and -∞ where a query attends to nothing."""
+        """Return out [B, H, S, D] and lse [B, H, S]; zeros and -∞ where a query attends to nothing."""
 
 
 class BackwardKernel(Protocol):
-    """Gradients of attention over some keys, given out and lse over all keys."""
+    """Gradients of attention over a block of keys, given out and lse over all keys."""
 
     def __call__(
         self,
@@ -64,50 +64,34 @@ class BackwardKernel(Protocol):
         causal: bool = False,
         mask: Any = None,
     ) -> tuple[Tensor, Tensor, Tensor]:
-        """Give the gradients of query, key and value, in at least float32."""
+        """Return the gradients of query, key and value, in at least float32."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Kernels:
-    """Attention as the ring needs it."""
+    """The attention kernels that the ring calls."""
 
     forward: ForwardKernel
-    """Over some keys."""
     backward: BackwardKernel
-    """Its gradients."""
     sinks: Tensor | None = None
     """[H], for each head the score of one more key, whose value is zero, that all queries attend to."""
     sinks_gradient: Callable[[Tensor, Pair, Tensor], Tensor] | None = None
-    """Their gradient, from that of the result, out and lse over all keys, and the sinks."""
+    """Gradient of the sinks, from the output gradient, (out, lse) over all keys, and the sinks."""
 
 
 def local_positions(seq_len: int, group: Group, order: str) -> Tensor:
     """Global positions of this rank's tokens, for rotary embeddings: [S / c] int64, ascending.
 
-    Args:
-        seq_len: positions of the whole sequence, S.
-        group: ranks that share it.
-        order: ``zigzag`` or ``contiguous``.
-
-    Raises:
-        ConfigError: the sequence cannot be divided into equal chunks.
+    See ``parts.local_ranges`` for ``order`` and the errors.
     """
     return _positions(seq_len, group.size, group.rank, order, group.device)
 
 
 def take_local(whole: Tensor, group: Group, order: str, *, dim: int = 1) -> Tensor:
-    """This rank's part of something that is there for every position: ids, labels, spans.
+    """This rank's slice along ``dim`` of a per-position tensor, such as ids, labels or spans.
 
-    Labels are shifted before they are divided: the label of a part's last token lies on another rank.
-
-    Args:
-        whole: any tensor with S positions.
-        group: ranks that share the sequence.
-        order: ``zigzag`` or ``contiguous``.
-        dim: dim of the positions.
-
-    Raises:
-        ConfigError: the sequence cannot be divided into equal chunks.
+    Shift labels first: the label of a slice's last token is on another rank. See ``parts.local_ranges`` for
+    ``order`` and the errors.
     """
     ranges = local_ranges(whole.shape[dim], group.size, group.rank, order)
     return torch.cat([whole.narrow(dim, start, end - start) for start, end in ranges], dim=dim)
@@ -116,8 +100,8 @@ def take_local(whole: Tensor, group: Group, order: str, *, dim: int = 1) -> Tens
 def join_parts(parts: Sequence[Tensor], order: str, *, dim: int = 1) -> Tensor:
     """The whole sequences from the parts of all ranks, in order of rank: undoes ``take_local``."""
     size, length = len(parts), parts[0].shape[dim]
-    places = [_positions(size * length, size, rank, order, parts[0].device) for rank in range(size)]
-    return torch.cat(list(parts), dim=dim).index_select(dim, torch.cat(places).argsort())
+    positions = [_positions(size * length, size, rank, order, parts[0].device) for rank in range(size)]
+    return torch.cat(list(parts), dim=dim).index_select(dim, torch.cat(positions).argsort())
 
 
 def ring_attention(
@@ -128,9 +112,9 @@ def ring_attention(
     kernels: Kernels,
     *,
     order: str = "zigzag",
-    spans: Spans | None = None,
+    spans: KeySpans | None = None,
 ) -> Tensor:
-    """Causal attention over sequences whose parts lie on the ranks of a group.
+    """Causal attention over sequences that are sharded over the ranks of a group.
 
     Over two sets of keys: lse = log(e^lse₁ + e^lse₂), out = out₁ e^(lse₁ - lse) + out₂ e^(lse₂ - lse),
     in at least float32.
@@ -140,7 +124,7 @@ def ring_attention(
         key: [B, KVH, S, D] of the same positions.
         value: [B, KVH, S, D].
         group: ranks that share the sequences.
-        kernels: attention over some keys.
+        kernels: attention over a block of keys.
         order: how the sequences are divided, ``zigzag`` or ``contiguous``.
         spans: keys that each of this rank's queries attends to, in global positions, for documents and
             windows: it must attend to itself and to nothing after it; None: to all before it.
@@ -150,7 +134,7 @@ def ring_attention(
 
     Raises:
         ConfigError: the rank's positions are not two equal chunks, in zigzag order.
-        GangError: a rank is gone.
+        GangError: a rank is lost.
     """
     local_ranges(query.shape[2] * group.size, group.size, group.rank, order)
     ring = _Ring(group, kernels, order, query.shape[2], spans)
@@ -159,7 +143,7 @@ def ring_attention(
 
 
 class _Tile(NamedTuple):
-    """What a rank does in one turn."""
+    """The queries and keys of one turn."""
 
     queries: slice
     keys: slice
@@ -168,71 +152,65 @@ class _Tile(NamedTuple):
 
 @dataclass(frozen=True)
 class _Ring:
-    """Who attends to what when."""
+    """One rank's view of the ring."""
 
     group: Group
     kernels: Kernels
     order: str
     length: int
-    spans: Spans | None
-
-    def source(self, turn: int) -> int:
-        """Whose keys are here."""
-        return (self.group.rank - turn) % self.group.size
+    spans: KeySpans | None
 
     def tile(self, turn: int) -> _Tile | None:
-        """The queries and keys of a turn; None if every key stands after every query."""
-        rank, source = self.group.rank, self.source(turn)
+        """The queries and keys of a turn; None if every key comes after every query."""
+        rank, source = self.group.rank, (self.group.rank - turn) % self.group.size
         everything, half = slice(0, self.length), self.length // 2
         if source == rank:
-            return self._masked(everything, everything, source)
+            return self._make_tile(everything, everything, source)
         if self.order == "contiguous":
-            return self._masked(everything, everything, source) if source < rank else None
-        if source < rank:  # its second chunk stands after both of ours
-            return self._masked(everything, slice(0, half), source)
-        return self._masked(
-            slice(half, self.length), everything, source
-        )  # our first chunk stands before both
+            return self._make_tile(everything, everything, source) if source < rank else None
+        if source < rank:  # its second chunk comes after both of ours
+            return self._make_tile(everything, slice(0, half), source)
+        # our first chunk comes before both of its chunks
+        return self._make_tile(slice(half, self.length), everything, source)
 
-    def _masked(self, queries: slice, keys: slice, source: int) -> _Tile:
+    def _make_tile(self, queries: slice, keys: slice, source: int) -> _Tile:
         if self.spans is None:
             return _Tile(queries, keys, {"causal": source == self.group.rank})
         size = self.group.size
-        here = _positions(self.length * size, size, source, self.order, self.group.device)[keys]
+        positions = _positions(self.length * size, size, source, self.order, self.group.device)[keys]
         first, end = (
-            torch.searchsorted(here, bound[:, queries].contiguous().long()).int()
+            torch.searchsorted(positions, bound[:, queries].contiguous().long()).int()
             for bound in (self.spans.first, self.spans.end)
         )
         return _Tile(queries, keys, {"mask": self.spans._replace(first=first, end=end)})
 
     def exchange(self, sent: Sequence[Tensor]) -> "_Exchange":
-        """Begin to send tensors to the next rank, and to receive those of the rank before."""
+        """Start to send tensors to the next rank and to receive those of the previous one."""
         size, rank = self.group.size, self.group.rank
         received = [torch.empty_like(tensor) for tensor in sent]
         to, source = (rank + 1) % size, (rank - 1) % size
         return _Exchange(sent, received, start_exchange(sent, received, self.group, to=to, source=source))
 
     def turns(self, key: Tensor, value: Tensor) -> Iterator[tuple[int, list[Tensor]]]:
-        """Turn, and the keys and values that are here in it; the next are under way meanwhile."""
-        here = [key.contiguous(), value.contiguous()]
+        """Yield each turn with its keys and values, while the next ones are in flight."""
+        current = [key.contiguous(), value.contiguous()]
         for turn in range(self.group.size):
-            coming = None if turn == self.group.size - 1 else self.exchange(here)
-            yield turn, here
-            if coming is not None:
-                here = coming.wait()
+            incoming = None if turn == self.group.size - 1 else self.exchange(current)
+            yield turn, current
+            if incoming is not None:
+                current = incoming.wait()
 
 
 @dataclass(frozen=True)
 class _Exchange:
-    """Tensors under way in both directions."""
+    """Tensors in flight in both directions."""
 
     sent: Sequence[Tensor]
-    """Kept until they have gone."""
+    """Kept alive until the send completes."""
     received: list[Tensor]
-    pending: Pending
+    pending: PendingCollective
 
     def wait(self) -> list[Tensor]:
-        """What has come."""
         self.pending.wait()
         return self.received
 
@@ -265,13 +243,13 @@ class _RingAttention(torch.autograd.Function):
         ring: _Ring = ctx.ring
         exact = lse.dtype
         grad_query = torch.zeros(query.shape, dtype=exact, device=query.device)
-        coming: _Exchange | None = None
+        incoming: _Exchange | None = None
         for turn, (keys, values) in ring.turns(key, value):
             tile = ring.tile(turn)
-            shares: tuple[Tensor, ...] = ()
+            partials: tuple[Tensor, ...] = ()
             if tile is not None:
                 queries = tile.queries
-                shares = ring.kernels.backward(
+                partials = ring.kernels.backward(
                     gradients[0][:, :, queries],
                     query[:, :, queries],
                     keys[:, :, tile.keys],
@@ -279,22 +257,22 @@ class _RingAttention(torch.autograd.Function):
                     (out[:, :, queries], lse[:, :, queries]),
                     **tile.options,
                 )
-                grad_query[:, :, queries] += shares[0]
-            if coming is None:
-                whole = [each.new_zeros(each.shape, dtype=exact) for each in (keys, values)]
+                grad_query[:, :, queries] += partials[0]
+            if incoming is None:
+                grad_kv = [each.new_zeros(each.shape, dtype=exact) for each in (keys, values)]
             else:
-                whole = coming.wait()
+                grad_kv = incoming.wait()
             if tile is not None:
-                for sums, share in zip(whole, shares[1:], strict=True):
-                    sums[:, :, tile.keys] += share
-            coming = ring.exchange(whole)
-        assert coming is not None
-        grad_key, grad_value = coming.wait()
+                for sums, partial in zip(grad_kv, partials[1:], strict=True):
+                    sums[:, :, tile.keys] += partial
+            incoming = ring.exchange(grad_kv)
+        assert incoming is not None
+        grad_key, grad_value = incoming.wait()
         grads = grad_query.to(query.dtype), grad_key.to(key.dtype), grad_value.to(value.dtype)
-        of_sinks = None
+        grad_sinks = None
         if sinks is not None and ring.kernels.sinks_gradient is not None:
-            of_sinks = ring.kernels.sinks_gradient(gradients[0], (out, lse), sinks)
-        return *grads, of_sinks, None
+            grad_sinks = ring.kernels.sinks_gradient(gradients[0], (out, lse), sinks)
+        return *grads, grad_sinks, None
 
 
 def _merge(whole: Pair, part: Pair) -> None:

@@ -4,8 +4,8 @@
                                                                                               │
     results [T, k, H] ◄── in order of tokens ◄── all-to-all ◄── in order of arrival ◄─────────┘
 
-Nothing is padded and no token is dropped here (MegaBlocks, arXiv:2211.15841): counts travel first, then as
-many rows as they say. Over a group of one rank nothing is sent.
+Nothing is padded and no token is dropped here (MegaBlocks, arXiv:2211.15841): the counts are exchanged first,
+then exactly that many rows. A group of one rank sends nothing.
 """
 
 import torch
@@ -16,17 +16,17 @@ from tokenmill.parallel.collectives import Group, all_to_all
 
 
 class Exchange:
-    """Where the tokens of one call go, and the way back.
+    """Dispatch of one forward pass's tokens to their experts, and the way back.
 
     Args:
         experts: [T, k] int64: experts of every token.
         num_experts: experts of all ranks together.
         group: ranks that share them, equally many each.
-        drops: some of ``experts`` are ``num_experts``: the token goes to nobody.
+        drops: ``experts`` may contain ``num_experts``, which marks a dropped assignment.
 
     Attributes:
         counts: [num_experts] int64: tokens of this rank for every expert.
-        ends: [experts of this rank] int32: for each the row after its last, in what ``send`` gives.
+        ends: [local experts] int32: end row of each expert in the result of ``send``.
     """
 
     def __init__(self, experts: Tensor, *, num_experts: int, group: Group, drops: bool = False) -> None:
@@ -35,18 +35,18 @@ class Exchange:
         flat = experts.flatten()
         self.counts = torch.bincount(flat, minlength=num_experts + 1)[:num_experts]
         self._order = torch.argsort(flat, stable=True)
-        if drops:  # what goes to nobody is sorted last
+        if drops:  # dropped assignments sort last
             self._order = self._order[: int(self.counts.sum())]
         self._sent: list[int] = []
         self._received: list[int] = []
         self._regrouped: Tensor | None = None
         per_rank = self.counts.view(group.size, -1)
         if group.size > 1:
-            per_rank = self._agree(per_rank)
+            per_rank = self._exchange_counts(per_rank)
         self.ends = per_rank.sum(dim=0).cumsum(dim=0).to(torch.int32)
 
-    def _agree(self, counts: Tensor) -> Tensor:
-        """Tell every rank how many rows come; gives [ranks, experts of this rank]."""
+    def _exchange_counts(self, counts: Tensor) -> Tensor:
+        """Exchange row counts; return the incoming ones as [ranks, local experts]."""
         ones = [1] * self._group.size
         arriving = all_to_all(counts.contiguous(), self._group, sent=ones, received=ones)
         self._sent, self._received = counts.sum(dim=1).tolist(), arriving.sum(dim=1).tolist()
@@ -65,7 +65,7 @@ class Exchange:
         return arrived[self._regrouped]
 
     def bring_back(self, rows: Tensor) -> Tensor:
-        """Results [T, k, H] of the rows that ``send`` gave; zeros where a token went to no expert."""
+        """Results [T, k, H] of the rows that ``send`` returned; zeros where a token went to no expert."""
         if self._regrouped is not None:
             arrived = torch.empty_like(rows).index_copy(0, self._regrouped, rows)
             rows = swap_rows(arrived, self._group, sent=self._received, received=self._sent)

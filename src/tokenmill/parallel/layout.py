@@ -1,4 +1,4 @@
-"""How one rank takes part: its groups, its layers, and where its pieces of parameters lie in the whole ones.
+"""One rank's process groups, and the placement of its shards within the global parameters.
 
 Models get a ``Layout`` and a ``Chunk``; they know no ranks and no mesh. Groups of size one send nothing, so
 the same code runs on one process.
@@ -17,34 +17,34 @@ from tokenmill.parallel.parts import Shape
 
 @dataclass(frozen=True, kw_only=True)
 class Placement:
-    """Where a rank's piece of a parameter lies, and what its gradient needs beside the data parallel sum."""
+    """Position of a rank's shard in a parameter, and the extra reductions that its gradient needs."""
 
     shape: Shape
     """Shape of the whole parameter."""
     offset: Shape
-    """First index of this rank's piece in every dim."""
+    """First index of this rank's shard in every dim."""
     sums: tuple[str, ...] = ()
-    """Groups of ``Layout`` over which the gradient of this piece is partial: ``tp`` for what is replicated
+    """Groups of ``Layout`` over which the gradient of this shard is partial: ``tp`` for what is replicated
     within a region that sequence parallelism divides, ``kv`` for key and value heads that ranks share,
     ``mamba`` for groups of Mamba's heads that they share."""
     is_owner: bool = True
-    """Of the ranks that hold this piece, data parallel ones aside, this one counts it and saves it."""
+    """Whether this rank counts and saves the shard, among its holders other than data parallel replicas."""
     is_expert: bool = False
     """Data parallel over ``expert_data``, not over ``data``: other ranks hold other experts."""
 
     @classmethod
     def whole(cls, *shape: int) -> "Placement":
-        """A parameter that is not divided and of which nobody else but data parallel ranks has a copy."""
+        """An unsharded parameter that only data parallel ranks replicate."""
         return cls(shape=shape, offset=(0,) * len(shape))
 
     def rows(self, start: int) -> "Placement":
-        """The placement of a part that begins at some row of this piece."""
+        """Placement of the slice that starts at row ``start`` of this shard."""
         return replace(self, offset=(self.offset[0] + start, *self.offset[1:]))
 
 
 @dataclass(frozen=True, kw_only=True)
 class Layout:
-    """Groups of one rank and how they are used. All ranks make theirs in the same order."""
+    """One rank's process groups and sharding options."""
 
     everyone: Group
     """All ranks."""
@@ -67,10 +67,9 @@ class Layout:
     model: Group
     """pp × tp: ranks that together hold one whole model and see the same data, expert parallelism aside."""
     sequence_parallel: bool = False
-    """Norms and residuals hold seq_len / tp tokens a rank (arXiv:2205.05198, section 4.2)."""
+    """Norms and residuals hold seq_len / tp tokens per rank (arXiv:2205.05198, section 4.2)."""
     context_order: str = "zigzag"
-    """How sequences are divided over cp: ``zigzag``, a rank having chunks r and 2·cp - 1 - r, which is equal
-    work for causal attention, or ``contiguous``."""
+    """``contiguous``, or ``zigzag`` (chunks r and 2·cp - 1 - r) to balance causal attention."""
     uneven_heads: bool = False
     """Tensor parallel ranks may have different numbers of heads; for inference."""
     named: Mapping[str, Group] = field(default_factory=lambda: MappingProxyType({}))
@@ -78,14 +77,14 @@ class Layout:
 
     @classmethod
     def of(cls, world: World, *, sequence_parallel: bool = False, context_order: str = "zigzag") -> "Layout":
-        """This rank's layout; all ranks must call it alike.
+        """This rank's layout; all ranks must call it with the same arguments.
 
         Raises:
-            ConfigError: an unknown order of contexts.
+            ConfigError: unknown ``context_order``.
         """
         if context_order not in ("zigzag", "contiguous"):
             raise ConfigError(
-                "no such order of contexts",
+                "unknown context order",
                 where="context_order",
                 expected="zigzag or contiguous",
                 got=context_order,
@@ -126,6 +125,6 @@ class Layout:
         """A group by the name that ``Placement.sums`` uses."""
         if name in self.named:
             return self.named[name]
-        found = getattr(self, name)
-        assert isinstance(found, Group), name
-        return found
+        group = getattr(self, name)
+        assert isinstance(group, Group), name
+        return group

@@ -66,7 +66,7 @@ class Mesh:
         return self.pp * self.dp * self.cp * self.tp
 
     def coordinate(self, rank: int) -> dict[str, int]:
-        """Place of a rank on every axis."""
+        """Index of a rank on every axis."""
         assert 0 <= rank < self.world_size
         result = {}
         for axis in reversed(AXES):
@@ -74,20 +74,20 @@ class Mesh:
         return result
 
     def rank(self, coordinate: dict[str, int]) -> int:
-        """Rank at a place; the inverse of ``coordinate``."""
+        """Rank at a coordinate; the inverse of ``coordinate``."""
         rank = 0
         for axis in AXES:
             rank = rank * self._size(axis) + coordinate[axis]
         return rank
 
     def peers(self, rank: int, axes: Sequence[str]) -> tuple[int, ...]:
-        """Ranks that differ from a rank only on some axes, in order of rank, itself included."""
-        here = self.coordinate(rank)
-        ranges = [range(self._size(axis)) if axis in axes else (here[axis],) for axis in AXES]
-        return tuple(self.rank(dict(zip(AXES, place, strict=True))) for place in itertools.product(*ranges))
+        """Ranks that differ from a rank only on ``axes``, in order of rank, itself included."""
+        origin = self.coordinate(rank)
+        ranges = [range(self._size(axis)) if axis in axes else (origin[axis],) for axis in AXES]
+        return tuple(self.rank(dict(zip(AXES, point, strict=True))) for point in itertools.product(*ranges))
 
     def groups(self, axes: Sequence[str]) -> list[tuple[int, ...]]:
-        """All groups with some axes free, in order of their first rank."""
+        """All groups along ``axes``, in order of their first rank."""
         return sorted({self.peers(rank, axes) for rank in range(self.world_size)})
 
     def expert_groups(self) -> list[tuple[int, ...]]:

@@ -1,4 +1,4 @@
-"""Parts of a model or a batch that ranks hold, as arithmetic: it needs no torch and no processes."""
+"""Sharding arithmetic: which slice of a model or a sequence a rank holds. Does not import torch."""
 
 from dataclasses import dataclass
 from typing import Protocol
@@ -7,15 +7,15 @@ from tokenmill.errors import ConfigError
 
 Shape = tuple[int, ...]
 _VOCABULARY_UNIT = 64
-"""Rows of a vocabulary are dealt out in so many where it is large enough: matrix products are fast then."""
+"""A large vocabulary is sharded in multiples of this many rows, which keeps matmuls fast."""
 
 
 class Ranks(Protocol):
-    """Ranks that share something, seen from one of them: a group, or numbers alone."""
+    """A rank and a group size: a ``Group``, or a ``RankOf``."""
 
     @property
     def rank(self) -> int:
-        """Place of this rank among them."""
+        """Rank within the group."""
 
     @property
     def size(self) -> int:
@@ -24,28 +24,26 @@ class Ranks(Protocol):
 
 @dataclass(frozen=True)
 class RankOf:
-    """One of some ranks, of which no process need exist."""
+    """A rank and a group size, without any processes."""
 
     size: int
-    """Number of ranks."""
     rank: int = 0
-    """Its place."""
 
 
 def divide(size: int, parts: int, index: int) -> tuple[int, int]:
-    """Start and end of one of several parts of a range; the first parts are larger by one where it must be.
+    """Start and end of one of ``parts`` nearly equal slices of a range; the first ones take the remainder.
 
     >>> [divide(10, 4, index) for index in range(4)]
     [(0, 3), (3, 6), (6, 8), (8, 10)]
     """
-    least, larger = divmod(size, parts)
-    start = index * least + min(index, larger)
-    return start, start + least + (index < larger)
+    base, remainder = divmod(size, parts)
+    start = index * base + min(index, remainder)
+    return start, start + base + (index < remainder)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Chunk:
-    """Consecutive layers of a model, with its first and last parts where they belong to them."""
+    """Consecutive layers of a model, possibly with the embedding or the output layer."""
 
     first_layer: int
     """First layer, numbered in the whole model."""
@@ -58,20 +56,19 @@ class Chunk:
 
     @classmethod
     def whole(cls, num_layers: int) -> "Chunk":
-        """All of a model."""
+        """The whole model."""
         return cls(first_layer=0, end_layer=num_layers, has_embedding=True, has_head=True)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Part:
-    """Part of one dim of a parameter that a rank holds."""
+class DimSlice:
+    """A rank's slice of one dim of a parameter."""
 
     size: int
     """Size of the whole dim."""
     start: int
-    """First index here."""
     end: int
-    """Index after the last."""
+    """Exclusive."""
     sums: tuple[str, ...] = ()
     """As in ``Placement``."""
     is_owner: bool = True
@@ -79,21 +76,15 @@ class Part:
 
     @property
     def length(self) -> int:
-        """Number of indices here."""
+        """Length of the slice."""
         return self.end - self.start
 
 
-def equal_part(number: int, group: Ranks, *, unit: int = 1, what: str) -> Part:
-    """A rank's part of things of which all ranks have as many.
-
-    Args:
-        number: how many things: heads, channels.
-        group: ranks.
-        unit: indices of a thing.
-        what: what they are, for the message.
+def equal_part(number: int, group: Ranks, *, unit: int = 1, what: str) -> DimSlice:
+    """A rank's equal share of ``number`` items, such as heads or channels, each ``unit`` indices wide.
 
     Raises:
-        ConfigError: they cannot be divided so.
+        ConfigError: the group size does not divide ``number``; the message calls the items ``what``.
     """
     each, rest = divmod(number, group.size)
     if rest:
@@ -105,50 +96,35 @@ def equal_part(number: int, group: Ranks, *, unit: int = 1, what: str) -> Part:
             fix="choose a tp that divides it",
         )
     start = group.rank * each * unit
-    return Part(size=number * unit, start=start, end=start + each * unit)
+    return DimSlice(size=number * unit, start=start, end=start + each * unit)
 
 
-def key_part(num_kv_heads: int, head_dim: int, group: Ranks) -> Part:
-    """A rank's part of the key or value heads; ranks share one if there are fewer heads than ranks.
-
-    Query heads lie in order, so those of a rank belong to just these key heads.
-
-    Raises:
-        ConfigError: neither number divides the other.
-    """
+def key_part(num_kv_heads: int, head_dim: int, group: Ranks) -> DimSlice:
+    """A rank's ``shared_part`` of the key or value heads: exactly those that its query heads use."""
     return shared_part(num_kv_heads, group, unit=head_dim, what="num_kv_heads", sums="kv")
 
 
-def group_part(num_groups: int, state_size: int, group: Ranks) -> Part:
-    """A rank's part of Mamba's groups of heads; ranks share one if there are fewer groups than ranks.
-
-    Raises:
-        ConfigError: neither number divides the other.
-    """
+def group_part(num_groups: int, state_size: int, group: Ranks) -> DimSlice:
+    """A rank's ``shared_part`` of Mamba's head groups."""
     return shared_part(num_groups, group, unit=state_size, what="num_groups of Mamba", sums="mamba")
 
 
-def shared_part(number: int, group: Ranks, *, unit: int, what: str, sums: str) -> Part:
-    """A rank's part of things of which ranks share one if there are fewer than ranks.
+def shared_part(number: int, group: Ranks, *, unit: int, what: str, sums: str) -> DimSlice:
+    """Like ``equal_part``, but items are replicated if there are fewer items than ranks.
 
-    Args:
-        number: how many things.
-        group: ranks.
-        unit: indices of a thing.
-        what: what they are, for the message.
-        sums: group of ``with_sharing``, over which the gradient of a shared thing is summed.
+    ``sums`` names the group of ``with_sharing`` over which the gradient of a replicated item is summed.
 
     Raises:
-        ConfigError: neither number divides the other.
+        ConfigError: neither of ``number`` and the group size divides the other.
     """
     if number >= group.size or group.size % number:
         return equal_part(number, group, unit=unit, what=what)
-    index, place = divmod(group.rank, group.size // number)
+    index, replica = divmod(group.rank, group.size // number)
     start = index * unit
-    return Part(size=number * unit, start=start, end=start + unit, sums=(sums,), is_owner=place == 0)
+    return DimSlice(size=number * unit, start=start, end=start + unit, sums=(sums,), is_owner=replica == 0)
 
 
-def vocabulary_part(vocab_size: int, group: Ranks) -> Part:
+def vocabulary_part(vocab_size: int, group: Ranks) -> DimSlice:
     """A rank's rows of the vocabulary: as even as whole units of rows allow, without padding.
 
     Raises:
@@ -164,15 +140,11 @@ def vocabulary_part(vocab_size: int, group: Ranks) -> Part:
         )
     unit = _VOCABULARY_UNIT if vocab_size >= _VOCABULARY_UNIT * group.size else 1
     start, end = divide(-(-vocab_size // unit), group.size, group.rank)
-    return Part(size=vocab_size, start=start * unit, end=min(end * unit, vocab_size))
+    return DimSlice(size=vocab_size, start=start * unit, end=min(end * unit, vocab_size))
 
 
-def expert_part(num_experts: int, group: Ranks) -> Part:
-    """A rank's experts: as many for each.
-
-    Raises:
-        ConfigError: they cannot be divided so.
-    """
+def expert_part(num_experts: int, group: Ranks) -> DimSlice:
+    """A rank's equal share of the experts; raises ConfigError if the group size does not divide them."""
     each, rest = divmod(num_experts, group.size)
     if rest:
         raise ConfigError(
@@ -182,7 +154,7 @@ def expert_part(num_experts: int, group: Ranks) -> Part:
             got=str(num_experts),
             fix="choose an ep that divides it",
         )
-    return Part(size=num_experts, start=group.rank * each, end=(group.rank + 1) * each)
+    return DimSlice(size=num_experts, start=group.rank * each, end=(group.rank + 1) * each)
 
 
 def local_ranges(seq_len: int, size: int, rank: int, order: str) -> list[tuple[int, int]]:
@@ -211,6 +183,6 @@ def local_ranges(seq_len: int, size: int, rank: int, order: str) -> list[tuple[i
             where=f"context parallelism over {size} ranks, {order}",
             expected=f"a multiple of {size * len(chunks)}",
             got=f"{seq_len} positions",
-            fix="change seq_len or cp, or take context_order contiguous",
+            fix="change seq_len or cp, or use context_order contiguous",
         )
     return [(chunk * length, (chunk + 1) * length) for chunk in chunks]

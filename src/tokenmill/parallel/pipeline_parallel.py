@@ -1,12 +1,12 @@
 """Runs a pipeline schedule over the chunks of a rank: one loop for all schedules and any number of ranks.
 
     for every step of the rank's plan
-        wait for what it needs ◄── receives posted ahead, one a channel
+        wait for its input ◄── receives are posted ahead, one per channel
         forward or backward pass of one microbatch through one chunk
-        send what it gives     ──► sends under way, their tensors kept until they have gone
+        send its output    ──► asynchronous; the tensor is kept until the send completes
 
-Nothing blocks in a send: two ranks that both did would wait for each other. Messages of a pipeline of one
-rank do not leave it; the order of all computation is the same.
+Sends never block, because two ranks blocked in a send would deadlock. A pipeline of one rank passes its
+messages in memory and computes in the same order.
 """
 
 import contextlib
@@ -20,16 +20,16 @@ from torch import Tensor
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 
 from tokenmill.errors import GangError, TrainingError
-from tokenmill.parallel.collectives import Group, Pending, World, start_receive, start_send
+from tokenmill.parallel.collectives import Group, PendingCollective, World, start_receive, start_send
 from tokenmill.parallel.parts import Chunk, Shape
 from tokenmill.parallel.schedule import (
     BACKWARD,
     FORWARD,
     LANES,
-    Message,
-    Schedule,
+    PipelineSchedule,
+    StageMessage,
     Step,
-    split_layers,
+    stage_chunks,
     stages_of,
 )
 
@@ -37,69 +37,42 @@ ForwardPass = Callable[[Tensor | None, int], Tensor]
 """(activations of the stage before, None in the first; microbatch) -> activations; in the last, the loss."""
 
 LaneGroups = Mapping[tuple[str, int], Group]
-"""``Message.lane`` -> the group that carries it."""
+"""``StageMessage.lane`` -> the group that carries it."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Boundary:
-    """What passes from one stage to the next, for every microbatch alike."""
+    """Local shape and dtype of the activations and gradients between stages, equal for all microbatches."""
 
     shape: Shape
-    """Shape of the activations on one rank."""
     dtype: torch.dtype
-    """Their type; that of their gradient as well."""
 
 
 def chunks_of_rank(
-    num_layers: int,
-    group: Group,
-    *,
-    num_chunks: int = 1,
-    embedding_cost: float = 0.0,
-    head_cost: float = 0.0,
+    num_layers: int, group: Group, *, num_chunks: int = 1, embedding_cost: float = 0.0, head_cost: float = 0.0
 ) -> list[Chunk]:
-    """The layers of this rank, chunk by chunk.
-
-    Args:
-        num_layers: layers of the whole model.
-        group: ranks of the pipeline.
-        num_chunks: chunks a rank, v.
-        embedding_cost: what the embedding costs the first stage, in layers.
-        head_cost: what the head and the loss cost the last stage, in layers.
-
-    Raises:
-        ConfigError: fewer layers than stages.
-    """
-    num_stages = group.size * num_chunks
-    ranges = split_layers(num_layers, num_stages, embedding_cost=embedding_cost, head_cost=head_cost)
-    return [
-        Chunk(
-            first_layer=ranges[stage][0],
-            end_layer=ranges[stage][1],
-            has_embedding=stage == 0,
-            has_head=stage == num_stages - 1,
-        )
-        for stage in stages_of(group.rank, group.size, num_chunks)
-    ]
+    """This pipeline rank's ``num_chunks`` chunks of layers; see ``split_layers`` for costs and errors."""
+    chunks = stage_chunks(num_layers, group.size * num_chunks, embedding_cost, head_cost)
+    return [chunks[stage] for stage in stages_of(group.rank, group.size, num_chunks)]
 
 
 def lane_groups(world: World) -> LaneGroups:
-    """A connection of its own for every lane, as NCCL needs it; all ranks must call it alike.
+    """One communicator per lane, as NCCL needs. All ranks must call it.
 
-    NCCL does what one connection is asked to do one after the other: a receive that is posted ahead would
-    hold up a send for which others wait. Gloo needs no such groups, its messages have tags.
+    NCCL runs the operations of a communicator in order, so a receive posted ahead would block a send that
+    other ranks wait for. Gloo needs no such groups, because its messages have tags.
     """
     pipelines = world.mesh.groups(("pp",))
     return {lane: world.pick(pipelines, is_new=True) for lane in LANES}
 
 
 class Pipeline:
-    """A rank's place in a pipeline.
+    """One rank of a pipeline.
 
     Args:
         group: ranks of the pipeline.
-        boundary: what passes between stages.
-        groups: what carries which messages; default: ``group`` carries all, which NCCL cannot.
+        boundary: shape and dtype of the tensors between stages.
+        groups: the group of each lane; by default ``group`` carries all, which does not work with NCCL.
 
     Raises:
         GangError: a neighbour does not answer.
@@ -114,12 +87,12 @@ class Pipeline:
 
     def run(
         self,
-        schedule: Schedule,
+        schedule: PipelineSchedule,
         passes: Sequence[ForwardPass],
         *,
         before_last_backward: Callable[[int], None] = lambda chunk: None,
     ) -> Tensor | None:
-        """Do this rank's steps of a schedule; gradients are added to the parameters' own.
+        """Run this rank's steps of a schedule, accumulating gradients in the parameters.
 
         Args:
             schedule: a valid one; without backward passes nothing is kept for gradients.
@@ -130,42 +103,42 @@ class Pipeline:
             The sum of the losses of all microbatches in the rank with the last stage, None in the others.
 
         Raises:
-            GangError: a neighbour is gone.
-            TrainingError: a forward pass returns something else than it should.
+            GangError: a neighbour is lost.
+            TrainingError: a forward pass returns the wrong shape or dtype.
         """
         assert schedule.num_ranks == self.group.size
         assert schedule.num_chunks == len(passes)
         run = _Run(self, schedule, passes, before_last_backward)
         for step in schedule.plans[self.group.rank]:
-            with _located(run.place(step)):
+            with _error_context(run.location(step)):
                 run.do(step)
         return run.finish()
 
-    def send(self, tensor: Tensor, message: Message, tag: int) -> Pending:
-        """Begin to send a message."""
-        return start_send(tensor, self._carrier(message), to=message.receiver, tag=tag)
+    def send(self, tensor: Tensor, message: StageMessage, tag: int) -> PendingCollective:
+        """Start to send a message."""
+        return start_send(tensor, self._lane_group(message), to=message.receiver, tag=tag)
 
-    def post(self, message: Message, tag: int) -> tuple[Tensor, Pending]:
-        """Begin to receive a message."""
+    def post(self, message: StageMessage, tag: int) -> tuple[Tensor, PendingCollective]:
+        """Start to receive a message."""
         boundary = self.boundary
         buffer = torch.empty(boundary.shape, dtype=boundary.dtype, device=self.group.device)
-        return buffer, start_receive(buffer, self._carrier(message), source=message.sender, tag=tag)
+        return buffer, start_receive(buffer, self._lane_group(message), source=message.sender, tag=tag)
 
-    def _carrier(self, message: Message) -> Group:
+    def _lane_group(self, message: StageMessage) -> Group:
         return self._groups.get(message.lane, self.group)
 
     def _connect(self) -> None:
-        """Send a word over every channel, in one order: NCCL connects, and blocks, at the first message."""
+        """Send one value over every channel in a fixed order: NCCL blocks to connect on first use."""
         size, rank = self.group.size, self.group.rank
-        word = torch.zeros(1, device=self.group.device)
+        probe = torch.zeros(1, device=self.group.device)
         for kind in (FORWARD, BACKWARD):
             for sender in range(size if size > 1 else 0):
                 receiver = (sender + (1 if kind == FORWARD else -1)) % size
-                message = Message(kind, 0, 0, sender, receiver)
+                message = StageMessage(kind, 0, 0, sender, receiver)
                 if rank == sender:
-                    start_send(word, self._carrier(message), to=receiver).wait()
+                    start_send(probe, self._lane_group(message), to=receiver).wait()
                 elif rank == receiver:
-                    start_receive(word, self._carrier(message), source=sender).wait()
+                    start_receive(probe, self._lane_group(message), source=sender).wait()
 
 
 class _Run:
@@ -174,7 +147,7 @@ class _Run:
     def __init__(
         self,
         pipeline: Pipeline,
-        schedule: Schedule,
+        schedule: PipelineSchedule,
         passes: Sequence[ForwardPass],
         before_last_backward: Callable[[int], None],
     ) -> None:
@@ -185,10 +158,10 @@ class _Run:
         self._inputs: dict[Step, Tensor] = {}
         self._results: dict[Step, Tensor | GradientEdge] = {}
         self._loss: Tensor | None = None
-        self._handed_over: dict[Message, Tensor] = {}
-        self._sent: dict[Message, tuple[Tensor, Pending]] = {}
-        self._posted: dict[Message, tuple[Tensor, Pending]] = {}
-        self._expected: dict[tuple[str, int, int], deque[Message]] = defaultdict(deque)
+        self._local_messages: dict[StageMessage, Tensor] = {}
+        self._sent: dict[StageMessage, tuple[Tensor, PendingCollective]] = {}
+        self._posted: dict[StageMessage, tuple[Tensor, PendingCollective]] = {}
+        self._expected: dict[tuple[str, int, int], deque[StageMessage]] = defaultdict(deque)
         for step in schedule.plans[self._rank]:
             message = schedule.incoming(self._rank, step)
             if message is not None and message.sender != self._rank:
@@ -197,23 +170,22 @@ class _Run:
             self._post_next(channel)
 
     def do(self, step: Step) -> None:
-        """One step."""
-        needed = self._schedule.incoming(self._rank, step)
-        received = None if needed is None else self._take(needed)
+        incoming = self._schedule.incoming(self._rank, step)
+        received = None if incoming is None else self._receive(incoming)
         result = self._forward(step, received) if step.kind == FORWARD else self._backward(step, received)
-        given = self._schedule.outgoing(self._rank, step)
-        if given is not None:
-            self._give(given, result)
-        self._forget_sent()
+        outgoing = self._schedule.outgoing(self._rank, step)
+        if outgoing is not None:
+            self._send(outgoing, result)
+        self._release_sent()
 
     def finish(self) -> Tensor | None:
-        """The loss, when all messages have gone."""
+        """Wait for all sends and return the loss."""
         for message, (_, pending) in self._sent.items():
             rest = f"sending to stage {message.stage}, microbatch {message.microbatch}"
-            with _located(f"{self._place()}, {rest}"):
+            with _error_context(f"{self._rank_location()}, {rest}"):
                 pending.wait()
         assert not self._posted
-        assert not self._handed_over
+        assert not self._local_messages
         return self._loss
 
     def _forward(self, step: Step, received: Tensor | None) -> Tensor:
@@ -227,7 +199,7 @@ class _Run:
             loss = output.detach()
             self._loss = loss if self._loss is None else self._loss + loss
         if self._is_training and output.requires_grad:
-            # The graph, not the activations: these are free once they have been sent.
+            # Keep only the graph, so that the activations are freed once they are sent.
             self._results[step] = output if is_last else get_gradient_edge(output)
         return output.detach()
 
@@ -237,7 +209,7 @@ class _Run:
         if step.microbatch == self._schedule.num_microbatches - 1:
             self._before_last_backward(step.chunk)
         result = self._results.pop(forward, None)
-        if result is not None:  # None: nothing that is learned in this chunk or before it
+        if result is not None:  # None: no trainable parameter in this chunk or before it
             torch.autograd.backward(result, gradient)
         received = self._inputs.pop(forward, None)
         if received is None:
@@ -246,9 +218,9 @@ class _Run:
             raise TrainingError("the output of a chunk of layers does not depend on its input")
         return received.grad
 
-    def _take(self, message: Message) -> Tensor:
-        if message in self._handed_over:
-            return self._handed_over.pop(message)
+    def _receive(self, message: StageMessage) -> Tensor:
+        if message in self._local_messages:
+            return self._local_messages.pop(message)
         buffer, pending = self._posted.pop(message)
         pending.wait()
         self._post_next(message.channel)
@@ -259,20 +231,20 @@ class _Run:
             message = self._expected[channel].popleft()
             self._posted[message] = self._pipeline.post(message, self._schedule.tag(message))
 
-    def _give(self, message: Message, tensor: Tensor | None) -> None:
+    def _send(self, message: StageMessage, tensor: Tensor | None) -> None:
         assert tensor is not None
         if message.receiver == self._rank:
-            self._handed_over[message] = tensor
+            self._local_messages[message] = tensor
             return
         tensor = tensor.contiguous()
         self._sent[message] = tensor, self._pipeline.send(tensor, message, self._schedule.tag(message))
 
-    def _finish_send(self, message: Message | None) -> None:
-        """Let go of activations whose gradient has come, so they must have arrived."""
+    def _finish_send(self, message: StageMessage | None) -> None:
+        """Release activations whose gradient is back, which proves that they arrived."""
         if message in self._sent:
             self._sent.pop(message)[1].wait()
 
-    def _forget_sent(self) -> None:
+    def _release_sent(self) -> None:
         for message in [key for key, (_, pending) in self._sent.items() if pending.is_done]:
             self._sent.pop(message)[1].wait()
 
@@ -281,31 +253,31 @@ class _Run:
         shape, dtype = ((), output.dtype) if is_last else (boundary.shape, boundary.dtype)
         if output.shape != shape or output.dtype != dtype:
             raise TrainingError(
-                "a chunk of layers returns something else than it should",
+                "a chunk of layers returns the wrong shape or dtype",
                 expected=f"{'loss' if is_last else 'activations'} {tuple(shape)} of {dtype}",
                 got=f"{tuple(output.shape)} of {output.dtype}",
             )
 
-    def place(self, step: Step) -> str:
-        """Where a step is done, for messages."""
+    def location(self, step: Step) -> str:
+        """Rank, stage and microbatch of a step, for error messages."""
         stage = self._schedule.stage(self._rank, step.chunk)
         kind = "forward" if step.kind == FORWARD else "backward"
-        return f"{self._place()}, stage {stage}, {kind} pass of microbatch {step.microbatch}"
+        return f"{self._rank_location()}, stage {stage}, {kind} pass of microbatch {step.microbatch}"
 
-    def _place(self) -> str:
+    def _rank_location(self) -> str:
         group = self._pipeline.group
         return f"rank {group.ranks[group.rank]}, place {group.rank} of {group.size} in the pipeline"
 
 
 @contextlib.contextmanager
-def _located(where: str) -> Iterator[None]:
-    """Say in every error where it came about."""
+def _error_context(where: str) -> Iterator[None]:
+    """Add the location to every error."""
     try:
         yield
     except (GangError, TrainingError) as error:
-        place = f"{where}; {error.where}" if error.where else where
+        location = f"{where}; {error.where}" if error.where else where
         raise type(error)(
-            error.what, where=place, expected=error.expected, got=error.got, fix=error.fix
+            error.what, where=location, expected=error.expected, got=error.got, fix=error.fix
         ) from error
     except Exception as error:
         error.add_note(where)

@@ -1,19 +1,21 @@
-"""Pipeline schedules as data: who computes which microbatch of which layers, in what order.
+"""Pipeline schedules as data: which rank computes which microbatch of which layers, in what order.
 
     generator (ranks, microbatches, chunks) ──► Schedule ◄──► text
                                                    │
             validate: complete, in order, no deadlock, pairs of ranks agree on the order of what they send
-            simulate: how long it takes, how much of it is idle, how many activations lie in memory
+            simulate: duration, idle fraction, peak activations
 
 A rank holds v chunks of layers. Chunk c of rank r is stage c · p + r of the whole model, so a microbatch goes
 round the ranks v times. A step is the forward (F) or backward (B) pass of one microbatch through one chunk.
 Backward passes of a chunk go through the microbatches in ascending order in every schedule: gradients are
-added up in the same order, so they are equal bit by bit.
+added up in the same order, so they are bit-identical.
 
 Papers: AFAB is GPipe's schedule (arXiv:1811.06965); 1F1B is PipeDream-Flush (arXiv:2006.09503, section 3.2);
 interleaved (arXiv:2104.04473, section 2.2); breadth-first (arXiv:2211.05953, section 4).
 """
 
+import functools
+import itertools
 import re
 from collections import defaultdict
 from collections.abc import Sequence
@@ -21,10 +23,11 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from tokenmill.errors import ConfigError, FormatError
+from tokenmill.parallel.parts import Chunk
 
 FORWARD, BACKWARD = "F", "B"
 LANES = tuple((kind, lane) for kind in (FORWARD, BACKWARD) for lane in range(3))
-"""All that ``Message.lane`` can be."""
+"""All values of ``StageMessage.lane``."""
 
 
 class Step(NamedTuple):
@@ -33,55 +36,51 @@ class Step(NamedTuple):
     kind: str
     """``F`` or ``B``."""
     chunk: int
-    """Which of the rank's chunks."""
+    """Index among the rank's chunks."""
     microbatch: int
-    """Which microbatch of the optimizer step."""
 
     def __str__(self) -> str:
         return f"{self.kind}{self.chunk}.{self.microbatch}"
 
 
-class Message(NamedTuple):
-    """What one stage gives another: activations (F) to the next or their gradient (B) to the one before."""
+class StageMessage(NamedTuple):
+    """Activations (F) sent to the next stage, or their gradient (B) sent to the previous one."""
 
     kind: str
-    """``F`` or ``B``, as the step that makes it and the step that takes it."""
+    """``F`` or ``B``, like the steps that send and receive it."""
     stage: int
-    """The stage that takes it."""
+    """The receiving stage."""
     microbatch: int
-    """Which microbatch."""
     sender: int
-    """Rank that makes it."""
     receiver: int
-    """Rank that takes it; the sender itself in a pipeline of one rank."""
+    """Receiving rank; equal to the sender in a pipeline of one rank."""
 
     @property
     def channel(self) -> tuple[str, int, int]:
-        """Messages of one channel are sent and received in one order."""
+        """Messages of one channel are sent and received in the same order."""
         return self.kind, self.sender, self.receiver
 
     @property
     def lane(self) -> tuple[str, int]:
         """Messages that may share a connection: on one lane a rank only sends or only receives.
 
-        Lanes 0 and 1 take turns along the pipeline, lane 2 joins its ends.
+        Lanes 0 and 1 alternate along the pipeline, lane 2 joins its ends.
         """
         is_ahead = self.receiver > self.sender
         return self.kind, self.sender % 2 if is_ahead == (self.kind == FORWARD) else 2
 
 
 @dataclass(frozen=True, kw_only=True)
-class Schedule:
-    """What every rank of a pipeline does in one optimizer step."""
+class PipelineSchedule:
+    """The steps of every pipeline rank in one optimizer step."""
 
     name: str
-    """How it was made."""
     num_ranks: int
     """Ranks of the pipeline, p."""
     num_microbatches: int
     """Microbatches of an optimizer step, m."""
     num_chunks: int
-    """Chunks of layers a rank, v."""
+    """Chunks of layers per rank, v."""
     plans: tuple[tuple[Step, ...], ...]
     """Steps of every rank."""
 
@@ -91,27 +90,27 @@ class Schedule:
         return self.num_ranks * self.num_chunks
 
     def stage(self, rank: int, chunk: int) -> int:
-        """Number of a chunk in the whole model."""
+        """Index of a chunk in the whole model."""
         return chunk * self.num_ranks + rank
 
-    def incoming(self, rank: int, step: Step) -> Message | None:
-        """What a step needs from another stage; None: the data, or the loss."""
+    def incoming(self, rank: int, step: Step) -> StageMessage | None:
+        """The message that a step receives; None if it starts from the data or from the loss."""
         stage = self.stage(rank, step.chunk)
         source = stage - 1 if step.kind == FORWARD else stage + 1
         if not 0 <= source < self.num_stages:
             return None
-        return Message(step.kind, stage, step.microbatch, source % self.num_ranks, rank)
+        return StageMessage(step.kind, stage, step.microbatch, source % self.num_ranks, rank)
 
-    def outgoing(self, rank: int, step: Step) -> Message | None:
-        """What a step gives to another stage; None: the loss, or nothing."""
+    def outgoing(self, rank: int, step: Step) -> StageMessage | None:
+        """The message that a step sends; None at the ends of the pipeline."""
         stage = self.stage(rank, step.chunk)
         target = stage + 1 if step.kind == FORWARD else stage - 1
         if not 0 <= target < self.num_stages:
             return None
-        return Message(step.kind, target, step.microbatch, rank, target % self.num_ranks)
+        return StageMessage(step.kind, target, step.microbatch, rank, target % self.num_ranks)
 
-    def tag(self, message: Message) -> int:
-        """A number that no other message of the optimizer step has."""
+    def tag(self, message: StageMessage) -> int:
+        """A tag that is unique within the optimizer step."""
         row = self.num_stages * (message.kind == BACKWARD) + message.stage
         return row * self.num_microbatches + message.microbatch
 
@@ -128,40 +127,30 @@ class Schedule:
         return "\n".join([head, *rows])
 
 
-def parse(text: str) -> Schedule:
-    """The schedule that ``Schedule.text`` wrote; ``validate`` judges it.
-
-    Raises:
-        FormatError: it is not the text of a schedule.
-    """
+def parse(text: str) -> PipelineSchedule:
+    """Parse ``PipelineSchedule.text`` without validating it; raises FormatError if it is malformed."""
     head, *rows = text.strip().splitlines() or [""]
     sizes = re.fullmatch(r"(\S+) p=(\d+) m=(\d+) v=(\d+)", head.strip())
     if sizes is None:
         raise FormatError("not a schedule", where="line 1", expected="NAME p=2 m=4 v=1", got=repr(head))
     plans = tuple(_parse_plan(rank, row) for rank, row in enumerate(rows))
-    return Schedule(
-        name=sizes[1],
-        num_ranks=int(sizes[2]),
-        num_microbatches=int(sizes[3]),
-        num_chunks=int(sizes[4]),
-        plans=plans,
-    )
+    return _schedule(sizes[1], (int(sizes[2]), int(sizes[3]), int(sizes[4])), plans)
 
 
 def _parse_plan(rank: int, row: str) -> tuple[Step, ...]:
     label, _, words = row.partition(":")
     steps = []
     for word in words.split():
-        found = re.fullmatch(r"([FB])(\d+)\.(\d+)", word)
-        if found is None:
+        match = re.fullmatch(r"([FB])(\d+)\.(\d+)", word)
+        if match is None:
             raise FormatError("not a step", where=f"rank {rank}", expected="F0.3 or B0.3", got=word)
-        steps.append(Step(found[1], int(found[2]), int(found[3])))
+        steps.append(Step(match[1], int(match[2]), int(match[3])))
     if label.strip() != str(rank):
         raise FormatError("not the plan of a rank", where=f"line {rank + 2}", expected=f"{rank}:", got=label)
     return tuple(steps)
 
 
-def all_forward_all_backward(num_ranks: int, num_microbatches: int, num_chunks: int = 1) -> Schedule:
+def all_forward_all_backward(num_ranks: int, num_microbatches: int, num_chunks: int = 1) -> PipelineSchedule:
     """All forward passes, then all backward passes: simplest, every activation is kept.
 
     Raises:
@@ -172,22 +161,20 @@ def all_forward_all_backward(num_ranks: int, num_microbatches: int, num_chunks: 
     return _schedule("afab", (num_ranks, num_microbatches, 1), schedule.plans)
 
 
-def one_forward_one_backward(num_ranks: int, num_microbatches: int, num_chunks: int = 1) -> Schedule:
-    """As many forward passes as there are ranks ahead, then forward and backward passes by turns.
+def one_forward_one_backward(num_ranks: int, num_microbatches: int, num_chunks: int = 1) -> PipelineSchedule:
+    """One warm-up forward pass per later rank, then alternating forward and backward passes.
 
     Raises:
         ConfigError: more than one chunk.
     """
     _require_one_chunk("1f1b", num_chunks)
-    plans = [
-        _by_turns(_rounds(FORWARD, num_ranks, num_microbatches, 1), num_ranks - rank - 1)
-        for rank in range(num_ranks)
-    ]
+    order = _forward_order(num_ranks, num_microbatches, 1)
+    plans = [_alternate(order, num_ranks - rank - 1) for rank in range(num_ranks)]
     return _schedule("1f1b", (num_ranks, num_microbatches, 1), plans)
 
 
-def interleaved(num_ranks: int, num_microbatches: int, num_chunks: int) -> Schedule:
-    """1F1B over several chunks a rank: groups of p microbatches pass through all chunks.
+def interleaved(num_ranks: int, num_microbatches: int, num_chunks: int) -> PipelineSchedule:
+    """1F1B over several chunks per rank: groups of p microbatches pass through all chunks.
 
     Raises:
         ConfigError: the ranks do not divide the microbatches.
@@ -198,31 +185,26 @@ def interleaved(num_ranks: int, num_microbatches: int, num_chunks: int) -> Sched
             where="num_microbatches",
             expected=f"a multiple of pp = {num_ranks}",
             got=str(num_microbatches),
-            fix="change the global batch or the microbatch, or take the schedule breadth-first",
+            fix="change the global batch or the microbatch, or use the schedule breadth-first",
         )
     plans = []
     for rank in range(num_ranks):
         ahead = num_ranks - rank - 1
         # Round the ring and back: with several chunks a gradient needs twice as long as with one.
         warm_up = ahead if num_chunks == 1 else 2 * ahead + (num_chunks - 1) * num_ranks
-        order = _rounds(FORWARD, num_ranks, num_microbatches, num_chunks)
-        plans.append(_by_turns(order, warm_up, num_chunks))
+        order = _forward_order(num_ranks, num_microbatches, num_chunks)
+        plans.append(_alternate(order, warm_up, num_chunks))
     return _schedule("interleaved", (num_ranks, num_microbatches, num_chunks), plans)
 
 
-def breadth_first(num_ranks: int, num_microbatches: int, num_chunks: int = 1) -> Schedule:
+def breadth_first(num_ranks: int, num_microbatches: int, num_chunks: int = 1) -> PipelineSchedule:
     """All microbatches through one chunk, then through the next: gradients of a chunk are complete early.
 
-    While the backward passes of the other chunks go on, they are summed over the data parallel ranks.
+    Their data parallel reduction then overlaps with the backward passes of the other chunks.
     """
-    plan = [
-        *(Step(FORWARD, chunk, index) for chunk in range(num_chunks) for index in range(num_microbatches)),
-        *(
-            Step(BACKWARD, chunk, index)
-            for chunk in reversed(range(num_chunks))
-            for index in range(num_microbatches)
-        ),
-    ]
+    chunks, microbatches = range(num_chunks), range(num_microbatches)
+    plan = [Step(FORWARD, chunk, index) for chunk in chunks for index in microbatches]
+    plan += [Step(BACKWARD, chunk, index) for chunk in reversed(chunks) for index in microbatches]
     return _schedule("breadth-first", (num_ranks, num_microbatches, num_chunks), [plan] * num_ranks)
 
 
@@ -235,17 +217,11 @@ GENERATORS = {
 """Name of a schedule -> function of ranks, microbatches and chunks."""
 
 
-def make(name: str, *, num_ranks: int, num_microbatches: int, num_chunks: int = 1) -> Schedule:
-    """The schedule of a name, validated.
-
-    Args:
-        name: afab, 1f1b, interleaved or breadth-first.
-        num_ranks: ranks of the pipeline, p.
-        num_microbatches: microbatches of an optimizer step, m.
-        num_chunks: chunks of layers a rank, v.
+def make(name: str, *, num_ranks: int, num_microbatches: int, num_chunks: int = 1) -> PipelineSchedule:
+    """Build and validate one of the schedules in ``GENERATORS``.
 
     Raises:
-        ConfigError: there is none of that name, or it cannot be made for these sizes.
+        ConfigError: the name is unknown, or the schedule does not support these sizes.
     """
     if name not in GENERATORS:
         raise ConfigError(
@@ -257,16 +233,16 @@ def make(name: str, *, num_ranks: int, num_microbatches: int, num_chunks: int = 
     return schedule
 
 
-def forward_only(schedule: Schedule) -> Schedule:
+def forward_only(schedule: PipelineSchedule) -> PipelineSchedule:
     """The forward passes of a schedule, for an evaluation; chunk by chunk, so that it fits every schedule."""
     sizes = schedule.num_ranks, schedule.num_microbatches, schedule.num_chunks
     plans = [[step for step in plan if step.kind == FORWARD] for plan in breadth_first(*sizes).plans]
     return _schedule("forward", sizes, plans)
 
 
-def _schedule(name: str, sizes: tuple[int, int, int], plans: Sequence[Sequence[Step]]) -> Schedule:
+def _schedule(name: str, sizes: tuple[int, int, int], plans: Sequence[Sequence[Step]]) -> PipelineSchedule:
     num_ranks, num_microbatches, num_chunks = sizes
-    return Schedule(
+    return PipelineSchedule(
         name=name,
         num_ranks=num_ranks,
         num_microbatches=num_microbatches,
@@ -284,26 +260,26 @@ def _require_positive(**sizes: int) -> None:
 def _require_one_chunk(name: str, num_chunks: int) -> None:
     if num_chunks != 1:
         raise ConfigError(
-            f"the schedule {name} has one chunk a rank",
+            f"the schedule {name} has one chunk per rank",
             where="num_chunks",
             expected="1",
             got=str(num_chunks),
-            fix="take the schedule interleaved or breadth-first",
+            fix="use the schedule interleaved or breadth-first",
         )
 
 
-def _rounds(kind: str, num_ranks: int, num_microbatches: int, num_chunks: int) -> list[Step]:
-    """Groups of p microbatches through all chunks, one group after the other."""
+def _forward_order(num_ranks: int, num_microbatches: int, num_chunks: int) -> list[Step]:
+    """Forward steps: groups of p microbatches through all chunks, one group after the other."""
     return [
-        Step(kind, chunk, index)
+        Step(FORWARD, chunk, index)
         for first in range(0, num_microbatches, num_ranks)
-        for chunk in (range(num_chunks) if kind == FORWARD else reversed(range(num_chunks)))
+        for chunk in range(num_chunks)
         for index in range(first, min(first + num_ranks, num_microbatches))
     ]
 
 
-def _by_turns(forward: list[Step], warm_up: int, num_chunks: int = 1) -> list[Step]:
-    """Some forward steps, then forward and backward steps by turns, then the other backward steps."""
+def _alternate(forward: list[Step], warm_up: int, num_chunks: int = 1) -> list[Step]:
+    """``warm_up`` forward steps, then alternating steps, then the remaining backward steps."""
     # The backward pass meets the chunks in the opposite order, the microbatches in the same.
     backward = [Step(BACKWARD, num_chunks - 1 - step.chunk, step.microbatch) for step in forward]
     warm_up = min(warm_up, len(forward))
@@ -315,15 +291,15 @@ def _by_turns(forward: list[Step], warm_up: int, num_chunks: int = 1) -> list[St
     ]
 
 
-def validate(schedule: Schedule) -> "Timeline":
-    """Refuse a schedule that does not compute the gradient of every microbatch, or would not end.
+def validate(schedule: PipelineSchedule) -> "Timeline":
+    """Reject a schedule that misses the gradient of a microbatch or would deadlock.
 
     Checked: every pass is there once; a forward pass comes before its backward pass, backward passes of a
     chunk ascend; no deadlock; both ranks of every channel see its messages in one order, because NCCL, unlike
     gloo, has no tags and matches by order.
 
     Returns:
-        What ``simulate`` finds for equal stages.
+        The simulated timeline for equal stages.
 
     Raises:
         ConfigError: names the rank and the step.
@@ -334,7 +310,7 @@ def validate(schedule: Schedule) -> "Timeline":
         num_chunks=schedule.num_chunks,
     )
     if len(schedule.plans) != schedule.num_ranks:
-        raise _refusal(schedule, "it has not one plan a rank", f"{len(schedule.plans)} plans")
+        raise _invalid(schedule, "it needs one plan per rank", f"{len(schedule.plans)} plans")
     for rank, plan in enumerate(schedule.plans):
         _validate_plan(schedule, rank, plan)
     timeline = simulate(schedule)
@@ -342,8 +318,8 @@ def validate(schedule: Schedule) -> "Timeline":
     return timeline
 
 
-def _validate_plan(schedule: Schedule, rank: int, plan: Sequence[Step]) -> None:
-    wanted = {
+def _validate_plan(schedule: PipelineSchedule, rank: int, plan: Sequence[Step]) -> None:
+    remaining = {
         Step(kind, chunk, index)
         for kind in (FORWARD, BACKWARD)
         for chunk in range(schedule.num_chunks)
@@ -352,27 +328,27 @@ def _validate_plan(schedule: Schedule, rank: int, plan: Sequence[Step]) -> None:
     done: set[Step] = set()
     last: dict[int, int] = defaultdict(lambda: -1)
     for step in plan:
-        if step not in wanted:
-            raise _refusal(schedule, "a step comes twice or does not belong to it", f"rank {rank}, {step}")
+        if step not in remaining:
+            raise _invalid(schedule, "a step comes twice or does not belong to it", f"rank {rank}, {step}")
         if step.kind == BACKWARD and step._replace(kind=FORWARD) not in done:
-            raise _refusal(schedule, "a backward pass comes before its forward pass", f"rank {rank}, {step}")
+            raise _invalid(schedule, "a backward pass comes before its forward pass", f"rank {rank}, {step}")
         if step.kind == BACKWARD and step.microbatch < last[step.chunk]:
-            raise _refusal(schedule, "backward passes of a chunk do not ascend", f"rank {rank}, {step}")
+            raise _invalid(schedule, "backward passes of a chunk do not ascend", f"rank {rank}, {step}")
         if step.kind == BACKWARD:
             last[step.chunk] = step.microbatch
-        wanted.remove(step)
+        remaining.remove(step)
         done.add(step)
-    if wanted:
-        raise _refusal(schedule, "steps are missing", f"rank {rank}, {min(wanted)}")
+    if remaining:
+        raise _invalid(schedule, "steps are missing", f"rank {rank}, {min(remaining)}")
 
 
-def _validate_channels(schedule: Schedule) -> None:
+def _validate_channels(schedule: PipelineSchedule) -> None:
     sent, received = channels(schedule)
     for channel, messages in sent.items():
         for one, other in zip(messages, received[channel], strict=True):
             if one != other:
                 kind, sender, receiver = channel
-                raise _refusal(
+                raise _invalid(
                     schedule,
                     "two ranks do not agree on the order of their messages",
                     f"rank {sender} sends {kind} of microbatch {one.microbatch} to stage {one.stage}, while "
@@ -380,41 +356,39 @@ def _validate_channels(schedule: Schedule) -> None:
                 )
 
 
-Channels = dict[tuple[str, int, int], list[Message]]
+Channels = dict[tuple[str, int, int], list[StageMessage]]
 
 
-def channels(schedule: Schedule) -> tuple[Channels, Channels]:
+def channels(schedule: PipelineSchedule) -> tuple[Channels, Channels]:
     """Messages of every channel in the order in which they are sent, and in which they are received."""
     sent: Channels = defaultdict(list)
     received: Channels = defaultdict(list)
     for rank, plan in enumerate(schedule.plans):
         for step in plan:
-            message = schedule.outgoing(rank, step)
-            if message is not None:
+            if message := schedule.outgoing(rank, step):
                 sent[message.channel].append(message)
-            message = schedule.incoming(rank, step)
-            if message is not None:
+            if message := schedule.incoming(rank, step):
                 received[message.channel].append(message)
     return sent, received
 
 
-def _refusal(schedule: Schedule, what: str, where: str) -> ConfigError:
+def _invalid(schedule: PipelineSchedule, what: str, where: str) -> ConfigError:
     return ConfigError(f"the schedule {schedule.name} is wrong: {what}", where=where)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Timeline:
-    """What a schedule comes to, in the unit of time of ``simulate``'s arguments."""
+    """Result of ``simulate``, in the time unit of its arguments."""
 
     ends: tuple[tuple[float, ...], ...]
-    """When every step of every rank ends."""
+    """End time of every step of every rank."""
     busy: tuple[float, ...]
-    """How long every rank computes."""
+    """Compute time of every rank."""
     peak_activations: tuple[float, ...]
-    """Most activations that lie in memory of every rank, in microbatches times the layers of the rank."""
+    """Peak stored activations of every rank, in microbatches times the layers of the rank."""
     backward_left: tuple[float, ...]
-    """Share of every rank's backward passes that are left when gradients of a first chunk are complete: room
-    to sum these over the data parallel ranks meanwhile."""
+    """Fraction of each rank's backward passes that remain once its first chunk's gradients are complete, and
+    can overlap with their data parallel reduction."""
 
     @property
     def duration(self) -> float:
@@ -429,81 +403,62 @@ class Timeline:
 
 
 def simulate(
-    schedule: Schedule,
+    schedule: PipelineSchedule,
     *,
     forward: Sequence[float] = (),
     backward_ratio: float = 2,
     transfer: float = 0,
 ) -> Timeline:
-    """Play a schedule: a step begins when its rank is free and what it needs is there. Sends do not wait.
+    """Simulate a schedule. A step starts once its rank is free and its input is there; sends never block.
 
     Args:
-        schedule: what to play.
+        schedule: the schedule.
         forward: time of a forward pass through every stage; default: 1 each.
         backward_ratio: time of a backward pass, in forward passes.
         transfer: time between the end of a step and the arrival of its result at another rank.
 
     Raises:
-        ConfigError: deadlock; it names a rank and the step that waits for ever.
+        ConfigError: deadlock; the message names a blocked rank and step.
     """
-    play = _Play(schedule, forward or [1] * schedule.num_stages, backward_ratio, transfer)
-    while sum(play.advance(rank) for rank in range(schedule.num_ranks)):
+    seconds = forward or [1] * schedule.num_stages
+    assert len(seconds) == schedule.num_stages
+    arrivals: dict[StageMessage, float] = {}
+    ends: list[list[float]] = [[] for _ in schedule.plans]
+
+    def duration(rank: int, step: Step) -> float:
+        return seconds[schedule.stage(rank, step.chunk)] * (backward_ratio if step.kind == BACKWARD else 1)
+
+    def advance(rank: int) -> int:
+        """Run a rank until it blocks; return the number of steps it ran."""
+        times, before = ends[rank], len(ends[rank])
+        for step in schedule.plans[rank][before:]:
+            incoming = schedule.incoming(rank, step)
+            if incoming and incoming not in arrivals:
+                break
+            start = max(times[-1] if times else 0, arrivals[incoming] if incoming else 0)
+            times.append(start + duration(rank, step))
+            if outgoing := schedule.outgoing(rank, step):
+                arrivals[outgoing] = times[-1] + transfer * (outgoing.receiver != rank)
+        return len(times) - before
+
+    while sum(advance(rank) for rank in range(schedule.num_ranks)):
         pass
     for rank, plan in enumerate(schedule.plans):
-        if len(play.ends[rank]) < len(plan):
-            step = plan[len(play.ends[rank])]
-            raise _refusal(schedule, "deadlock", f"rank {rank} waits for ever before {step}")
+        if len(ends[rank]) < len(plan):
+            raise _invalid(schedule, "deadlock", f"rank {rank} waits for ever before {plan[len(ends[rank])]}")
     return Timeline(
-        ends=tuple(map(tuple, play.ends)),
-        busy=tuple(
-            sum(play.duration(rank, step) for step in plan) for rank, plan in enumerate(schedule.plans)
-        ),
+        ends=tuple(map(tuple, ends)),
+        busy=tuple(sum(duration(rank, step) for step in plan) for rank, plan in enumerate(schedule.plans)),
         peak_activations=tuple(_peak(plan) / schedule.num_chunks for plan in schedule.plans),
         backward_left=tuple(_backward_left(schedule, plan) for plan in schedule.plans),
     )
 
 
-class _Play:
-    """How far a schedule that is being played has come."""
-
-    def __init__(
-        self, schedule: Schedule, seconds: Sequence[float], backward_ratio: float, transfer: float
-    ) -> None:
-        assert len(seconds) == schedule.num_stages
-        self._schedule, self._seconds = schedule, seconds
-        self._backward_ratio, self._transfer = backward_ratio, transfer
-        self._arrivals: dict[Message, float] = {}
-        self.ends: list[list[float]] = [[] for _ in schedule.plans]
-
-    def duration(self, rank: int, step: Step) -> float:
-        ratio = self._backward_ratio if step.kind == BACKWARD else 1
-        return self._seconds[self._schedule.stage(rank, step.chunk)] * ratio
-
-    def advance(self, rank: int) -> int:
-        """Let a rank do what it can; returns the number of steps."""
-        ends = self.ends[rank]
-        before = len(ends)
-        for step in self._schedule.plans[rank][before:]:
-            needed = self._schedule.incoming(rank, step)
-            if needed is not None and needed not in self._arrivals:
-                break
-            start = max(ends[-1] if ends else 0, self._arrivals[needed] if needed else 0)
-            ends.append(start + self.duration(rank, step))
-            given = self._schedule.outgoing(rank, step)
-            if given is not None:
-                self._arrivals[given] = ends[-1] + self._transfer * (given.receiver != rank)
-        return len(ends) - before
-
-
 def _peak(plan: Sequence[Step]) -> int:
-    held = peak = 0
-    for step in plan:
-        held += 1 if step.kind == FORWARD else -1
-        peak = max(peak, held)
-    return peak
+    return max(itertools.accumulate((1 if step.kind == FORWARD else -1 for step in plan), initial=0))
 
 
-def _backward_left(schedule: Schedule, plan: Sequence[Step]) -> float:
+def _backward_left(schedule: PipelineSchedule, plan: Sequence[Step]) -> float:
     backward = [step for step in plan if step.kind == BACKWARD]
     last = schedule.num_microbatches - 1
     first = next((index for index, step in enumerate(backward) if step.microbatch == last), None)
@@ -519,18 +474,18 @@ def ideal_bubble(num_ranks: int, num_microbatches: int, num_chunks: int = 1) -> 
 def split_layers(
     num_layers: int, num_stages: int, *, embedding_cost: float = 0.0, head_cost: float = 0.0
 ) -> list[tuple[int, int]]:
-    """Divide layers among stages so that the dearest stage is as cheap as can be.
+    """Split layers over stages so as to minimise the cost of the most expensive stage.
 
-    Layers that cannot be divided go to the middle stages: first and last have the embedding and the head.
+    Leftover layers go to the middle stages, because the first and last have the embedding and the head.
 
     Args:
         num_layers: layers of the whole model.
         num_stages: p · v.
-        embedding_cost: what the embedding costs the first stage, in layers.
-        head_cost: what the head and the loss cost the last stage, in layers.
+        embedding_cost: cost of the embedding in the first stage, in layers.
+        head_cost: cost of the head and the loss in the last stage, in layers.
 
     Returns:
-        First layer and layer after the last of every stage.
+        The half-open layer range of every stage.
 
     Raises:
         ConfigError: fewer layers than stages.
@@ -546,7 +501,7 @@ def split_layers(
             where="num_layers",
             expected=f"at least pp · chunks = {num_stages}",
             got=str(num_layers),
-            fix="take fewer pipeline ranks or fewer chunks a rank",
+            fix="use fewer pipeline ranks or fewer chunks per rank",
         )
     sizes = [1] * num_stages
     costs = [1.0] * num_stages
@@ -558,8 +513,19 @@ def split_layers(
         )
         sizes[chosen] += 1
         costs[chosen] += 1.0
-    ends = [sum(sizes[: stage + 1]) for stage in range(num_stages)]
-    return [(end - size, end) for size, end in zip(sizes, ends, strict=True)]
+    return list(itertools.pairwise(itertools.accumulate(sizes, initial=0)))
+
+
+@functools.lru_cache(maxsize=1024)
+def stage_chunks(
+    num_layers: int, num_stages: int, embedding_cost: float, head_cost: float
+) -> tuple[Chunk, ...]:
+    """``split_layers`` as chunks; cached for the layout search."""
+    ranges = split_layers(num_layers, num_stages, embedding_cost=embedding_cost, head_cost=head_cost)
+    return tuple(
+        Chunk(first_layer=first, end_layer=end, has_embedding=first == 0, has_head=end == num_layers)
+        for first, end in ranges
+    )
 
 
 def stages_of(rank: int, num_ranks: int, num_chunks: int) -> list[int]:

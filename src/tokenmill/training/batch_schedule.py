@@ -2,9 +2,9 @@
 
     "0:256 10B:512 40B:1024"    256 sequences a step, from 10 billion tokens on 512, from 40 billion on 1024
 
-A step has the size of the stage in which it begins. Which samples it takes follows from that alone, whatever
-the ranks. A run that goes on from the state of another one, whose batches may have had other sizes, begins
-with the first sample that the other one has not read.
+A step has the batch size of the stage in which it begins, and its samples do not depend on the number of
+ranks. A run that branches from another one, possibly with other batch sizes, starts at the first sample that
+the parent run has not read.
 """
 
 import itertools
@@ -18,10 +18,10 @@ from tokenmill.errors import ConfigError
 _UNITS = {"K": 10**3, "M": 10**6, "B": 10**9, "T": 10**12}
 
 
-def tokens_of(text: str) -> int:
-    """A number of tokens that may end with K, M, B or T.
+def parse_tokens(text: str) -> int:
+    """Parse a token count with an optional suffix K, M, B or T.
 
-    >>> tokens_of("1.5K")
+    >>> parse_tokens("1.5K")
     1500
     """
     return int(Fraction(text.rstrip("KMBT")) * _UNITS.get(text[-1], 1))
@@ -29,7 +29,7 @@ def tokens_of(text: str) -> int:
 
 @dataclass(frozen=True, kw_only=True)
 class BatchStage:
-    """A part of a run."""
+    """Part of a run with a constant batch size."""
 
     first_token: int
     """Consumed tokens at which it begins."""
@@ -38,15 +38,14 @@ class BatchStage:
 
 
 @dataclass(frozen=True, kw_only=True)
-class StepPlace:
-    """What a step takes."""
+class StepSamples:
+    """The samples of one step."""
 
     first_sample: int
     """Global index of its first sample."""
     batch_size: int
     """Sequences over all ranks."""
     seq_len: int
-    """Tokens per sequence."""
 
     @property
     def consumed_tokens(self) -> int:
@@ -56,7 +55,7 @@ class StepPlace:
 
 @dataclass(frozen=True, kw_only=True)
 class BatchSchedule:
-    """Sizes of all steps of a run.
+    """Batch sizes of all steps of a run.
 
     Raises:
         ConfigError: the stages do not begin at 0, are not in order, or a size is not positive.
@@ -65,11 +64,10 @@ class BatchSchedule:
     stages: tuple[BatchStage, ...]
     """In order; the last has no end."""
     seq_len: int
-    """Tokens per sequence."""
     done_steps: int = 0
-    """Steps that another run did before this one."""
+    """Steps done by the parent run."""
     done_tokens: int = 0
-    """Tokens that it consumed."""
+    """Tokens consumed by the parent run."""
 
     def __post_init__(self) -> None:
         starts = [stage.first_token for stage in self.stages]
@@ -86,27 +84,27 @@ class BatchSchedule:
 
     @classmethod
     def parse(cls, text: str | int, *, seq_len: int) -> "BatchSchedule":
-        """Read the text form, or one size for the whole run.
+        """Parse the text form, or one size for the whole run.
 
         >>> schedule = BatchSchedule.parse("0:4 1K:8", seq_len=100)
         >>> [schedule.step(number).batch_size for number in (1, 3, 4)]
         [4, 4, 8]
 
         Raises:
-            ConfigError: the text is no such form.
+            ConfigError: the text is malformed.
         """
         words = f"0:{text}".split() if ":" not in str(text) else str(text).split()
         stages = []
         for word in words:
-            found = re.fullmatch(r"(\d+(?:\.\d+)?[KMBT]?):(\d+)", word)
-            if found is None:
+            match = re.fullmatch(r"(\d+(?:\.\d+)?[KMBT]?):(\d+)", word)
+            if match is None:
                 raise ConfigError(
-                    "no such form of batch sizes",
+                    "invalid batch size schedule",
                     where=word,
                     expected="tokens:sequences, as in 0:256 10B:512, with K, M, B or T after tokens",
                     got=str(text),
                 )
-            stages.append(BatchStage(first_token=tokens_of(found[1]), batch_size=int(found[2])))
+            stages.append(BatchStage(first_token=parse_tokens(match[1]), batch_size=int(match[2])))
         return cls(stages=tuple(stages), seq_len=seq_len)
 
     def text(self) -> str:
@@ -118,11 +116,7 @@ class BatchSchedule:
         return " ".join(f"{stage.first_token}:{stage.batch_size}" for stage in self.stages)
 
     def check_division(self, *, microbatch_size: int, dp: int) -> None:
-        """Make sure that every step consists of whole microbatches, as many on every rank.
-
-        Args:
-            microbatch_size: sequences per forward pass of a rank.
-            dp: data parallel ranks.
+        """Check that every batch splits into whole microbatches, equally many on each of ``dp`` ranks.
 
         Raises:
             ConfigError: a size does not divide.
@@ -145,23 +139,19 @@ class BatchSchedule:
         return {"step": self.done_steps, "consumed_tokens": self.done_tokens}
 
     def after(self, *, step: int = 0, consumed_tokens: int = 0) -> "BatchSchedule":
-        """The sizes of a run that goes on where another one stands.
+        """The schedule of a run that branches from a parent run after ``step`` steps.
 
         >>> consumed_tokens = BatchSchedule.parse(8, seq_len=100).consumed_tokens(20)
         >>> branch = BatchSchedule.parse(4, seq_len=100).after(step=20, consumed_tokens=consumed_tokens)
         >>> branch.step(21).first_sample, branch.consumed_tokens(21)
         (160, 16400)
-
-        Args:
-            step: steps that the other run has done.
-            consumed_tokens: tokens that it has consumed.
         """
         return replace(self, done_steps=step, done_tokens=consumed_tokens)
 
     def consumed_tokens(self, step: int) -> int:
         """Tokens read over all ranks when a step is done.
 
-        Of the run before only the sum is known; its steps share it as those of this schedule would.
+        Only the parent run's total is known; it is spread over its steps in proportion to this schedule.
         """
         if step > self.done_steps:
             return self.step(step).consumed_tokens
@@ -172,22 +162,24 @@ class BatchSchedule:
 
     @property
     def _first_sample(self) -> int:
-        """First sample that the run before has not read; with another seq_len, the first whole one."""
+        """First sample that the parent run has not read, rounded up if seq_len has changed."""
         return -(-self.done_tokens // self.seq_len)
 
-    def step(self, number: int) -> StepPlace:
-        """Samples, size and tokens of a step; steps are numbered from 1, those of a run before included."""
+    def step(self, number: int) -> StepSamples:
+        """The samples of a step. Steps count from 1 and include those of the parent run."""
         assert number > self.done_steps
         first_sample, left = self._first_sample, number - self.done_steps - 1
         for stage, num_steps in self._lengths():
             if num_steps is None or left < num_steps:
                 first_sample += left * stage.batch_size
-                return StepPlace(first_sample=first_sample, batch_size=stage.batch_size, seq_len=self.seq_len)
+                return StepSamples(
+                    first_sample=first_sample, batch_size=stage.batch_size, seq_len=self.seq_len
+                )
             first_sample, left = first_sample + num_steps * stage.batch_size, left - num_steps
         raise AssertionError("the last stage has no end")
 
     def num_steps(self, total_tokens: int) -> int:
-        """Steps until so many tokens are consumed, the last one whole.
+        """Steps needed to consume ``total_tokens``, rounded up.
 
         >>> BatchSchedule.parse(4, seq_len=100).num_steps(1000)
         3
@@ -202,7 +194,7 @@ class BatchSchedule:
         raise AssertionError("the last stage has no end")
 
     def _lengths(self) -> Sequence[tuple[BatchStage, int | None]]:
-        """Stages with their numbers of steps; one that the stage before passes over has none."""
+        """Stages with their step counts: 0 if the previous stage overshoots it, None for the last."""
         result: list[tuple[BatchStage, int | None]] = []
         tokens = self._first_sample * self.seq_len
         for stage, after in itertools.pairwise(self.stages):

@@ -1,8 +1,9 @@
-"""How the ranks of a gang find each other: rank 0 opens a store on a free port and tells where.
+"""Rendezvous of a gang: rank 0 opens a store on a free port and publishes its address.
 
-All ranks are known to be there when this begins (executors/roll_call.py); here they connect, and add up 1.
+The executor's roll call has already seen all ranks. Here they connect and run a test all-reduce.
 """
 
+import functools
 import time
 from typing import Any
 
@@ -46,28 +47,26 @@ def connect(task: Task, mesh: Mesh, device: torch.device, *, timeout_seconds: fl
     """Connect this rank to the others of its gang.
 
     Args:
-        task: says who this rank is, and carries the address.
+        task: provides the rank and passes on the address.
         mesh: the grid of ranks.
-        device: where this rank's tensors lie.
+        device: this rank's device.
         timeout_seconds: how long to wait for the others, here and in every collective.
 
     Raises:
-        GangError: a rank did not come, and the message names it; or sums over the ranks are wrong.
-        TaskStopped: the end was announced before all were there.
+        GangError: a rank did not join (the message names it), or the test all-reduce is wrong.
+        TaskStopped: a stop was requested before all ranks had joined.
     """
-    store = None
-    if mesh.world_size > 1:
-        store = _open_store(task, timeout_seconds)
+    store = _open_store(task, timeout_seconds) if mesh.world_size > 1 else None
     world = World(rank=task.rank, mesh=mesh, device=device, store=store, timeout_seconds=timeout_seconds)
     check_sum(world)
     return world
 
 
 def check_sum(world: World) -> None:
-    """Add up 1 over all ranks, on the device that will compute: a broken network shows here, not in a loss.
+    """All-reduce a 1 on the compute device, so that a broken network fails here and not in the loss.
 
     Raises:
-        GangError: the sum is not the number of ranks, or a rank is gone.
+        GangError: the sum is not the number of ranks, or a rank is lost.
     """
     total = int(all_reduce(torch.ones(1, device=world.device), world.everyone).item())
     if total != world.mesh.world_size:
@@ -76,29 +75,18 @@ def check_sum(world: World) -> None:
             where=f"rank {world.rank} of {world.mesh.world_size}, {world.device}",
             expected=f"{world.mesh.world_size} as the sum of 1 over the ranks",
             got=str(total),
-            fix="test the nodes' network and GPUs; exclude the node that is wrong",
+            fix="test the nodes' network and GPUs; exclude the faulty node",
         )
 
 
 def _open_store(task: Task, timeout_seconds: float) -> Store:
+    open_store = functools.partial(Store, world_size=task.world_size, timeout_seconds=timeout_seconds)
     if task.rank == 0:
-        store = Store(
-            host="0.0.0.0",  # noqa: S104 - ranks on other nodes must reach it
-            port=0,
-            world_size=task.world_size,
-            is_server=True,
-            timeout_seconds=timeout_seconds,
-        )
+        store = open_store(host="0.0.0.0", port=0, is_server=True)  # noqa: S104 - other nodes must reach it
         task.publish(RENDEZVOUS, {"host": own_host(), "port": store.port})
         return store
     address = _wait_for_address(task, timeout_seconds)
-    return Store(
-        host=str(address["host"]),
-        port=int(address["port"]),
-        world_size=task.world_size,
-        is_server=False,
-        timeout_seconds=timeout_seconds,
-    )
+    return open_store(host=str(address["host"]), port=int(address["port"]), is_server=False)
 
 
 def _wait_for_address(task: Task, timeout_seconds: float) -> dict[str, Any]:
@@ -111,8 +99,8 @@ def _wait_for_address(task: Task, timeout_seconds: float) -> dict[str, Any]:
                 "rank 0 did not publish where it listens",
                 where=f"rank {task.rank} of {task.world_size}, attempt {task.attempt}",
                 expected=f"an address within {timeout_seconds:g} s",
-                fix="look at the log of rank 0",
+                fix="check the log of rank 0",
             )
         time.sleep(pause)
-        pause = min(1.0, pause * 1.5)  # a shared file system does not like to be asked often
+        pause = min(1.0, pause * 1.5)  # back off to spare the shared file system
     return address

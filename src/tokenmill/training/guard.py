@@ -1,10 +1,9 @@
-"""What to do with a step whose loss or gradient is not what it should be.
+"""Guard against non-finite steps and loss spikes.
 
     not finite ──► the step is skipped on all ranks; too many in a row ──► TrainingError
-    a loss far above those before it (a spike) ──► back to the last checkpoint, past the data of the spike
-                                                   (PaLM, arXiv:2204.02311, section 5.1)
+    loss spike ──► roll back to the last checkpoint, skip the data since (PaLM, arXiv:2204.02311, section 5.1)
 
-Every rank judges the same numbers, so all come to the same answer without asking.
+All ranks see the same loss and norm, so they agree without communicating.
 """
 
 import math
@@ -21,20 +20,20 @@ Verdict = Literal["take", "skip", "roll_back"]
 
 @dataclass(frozen=True, kw_only=True)
 class GuardConfig:
-    """How much a run bears.
+    """Tolerance for non-finite steps and loss spikes.
 
     Raises:
-        ConfigError: a number is out of its range.
+        ConfigError: a value is out of range.
     """
 
     max_skipped_steps: int = 5
-    """Steps in a row that may be skipped because loss or gradient is not finite; one more ends the run."""
+    """Consecutive steps that may be skipped for a non-finite loss or gradient; one more fails the run."""
     spike_factor: float = 0.0
-    """A loss above the median of the last ones times this is a spike; 0: no loss is."""
+    """A loss above this multiple of the recent median is a spike; 0 disables spike detection."""
     spike_window_steps: int = 64
-    """Steps of which the median is taken; no spike is seen before there are as many."""
+    """Steps in the median's window; no spike is detected until it is full."""
     max_roll_backs: int = 3
-    """Spikes after which the run goes back to its last checkpoint; one more ends the run."""
+    """Spikes after which the run rolls back to its last checkpoint; one more fails the run."""
 
     def __post_init__(self) -> None:
         checks = {
@@ -43,22 +42,17 @@ class GuardConfig:
             "spike_window_steps": self.spike_window_steps > 0,
             "max_roll_backs": self.max_roll_backs >= 0,
         }
-        for name, holds in checks.items():
-            if not holds:
-                raise ConfigError(
-                    "a number of the guard is out of range", where=name, got=str(getattr(self, name))
-                )
+        for name, is_valid in checks.items():
+            if not is_valid:
+                raise ConfigError("a guard option is out of range", where=name, got=str(getattr(self, name)))
 
 
 class Guard:
-    """Judges one step after the other.
-
-    Args:
-        config: how much the run bears.
+    """Decides for each step whether to take it, skip it or roll back.
 
     Attributes:
         num_skipped: steps skipped so far, over the whole run.
-        num_roll_backs: spikes so far, of this attempt.
+        num_roll_backs: spikes in this attempt.
     """
 
     def __init__(self, config: GuardConfig) -> None:
@@ -67,13 +61,13 @@ class Guard:
         self._losses: deque[float] = deque(maxlen=config.spike_window_steps)
 
     def judge(self, *, step: int, loss: float, norm: float, ranks: Sequence[int] = ()) -> Verdict:
-        """What to do with a step whose gradients are there and whose update is not.
+        """Decide on a step, after its backward pass and before its update.
 
         Args:
             step: its number, from 1.
             loss: mean loss of the global batch.
             norm: norm of the gradient over all ranks.
-            ranks: those whose part of the loss is not finite.
+            ranks: ranks whose local loss is not finite.
 
         Raises:
             TrainingError: too many bad steps.
@@ -87,7 +81,7 @@ class Guard:
         return "take"
 
     def counters(self) -> dict[str, Any]:
-        """Plain values for a checkpoint, so that a run that goes on judges as one that never stopped."""
+        """State for a checkpoint, so that a resumed run decides exactly like an uninterrupted one."""
         return {
             "num_skipped": self.num_skipped,
             "in_a_row": self._in_a_row,
@@ -95,7 +89,7 @@ class Guard:
         }
 
     def restore(self, counters: Mapping[str, Any]) -> None:
-        """Go on from ``counters``."""
+        """Load the state that ``counters`` returned."""
         self.num_skipped, self._in_a_row = int(counters["num_skipped"]), int(counters["in_a_row"])
         self._losses.clear()
         self._losses.extend(counters["losses"])
@@ -113,7 +107,7 @@ class Guard:
             expected="a finite number",
             got=f"{self._in_a_row} such steps in a row",
             fix="lower the learning rate: --set jobs.JOB.config.schedule.peak_learning_rate=RATE; "
-            "lengthen the warm-up, or look at the data of this step",
+            "lengthen the warm-up, or inspect the data of this step",
         )
 
     def _is_spike(self, loss: float) -> bool:
@@ -127,10 +121,10 @@ class Guard:
         if self.num_roll_backs <= self._config.max_roll_backs:
             return "roll_back"
         raise TrainingError(
-            "the loss jumps again and again",
+            "the loss keeps spiking",
             where=f"step {step}, all ranks",
             expected=f"at most {self._config.spike_factor:g} times {statistics.median(self._losses):.4f}",
-            got=f"{loss:.4f}, after {self._config.max_roll_backs} times back to a checkpoint",
+            got=f"{loss:.4f}, after {self._config.max_roll_backs} rollbacks",
             fix="lower the learning rate: --set jobs.JOB.config.schedule.peak_learning_rate=RATE; "
-            "or look at the data of these steps",
+            "or inspect the data of these steps",
         )

@@ -1,8 +1,8 @@
-"""Who may look at a model while it is trained, an evaluation for example.
+"""Hooks that inspect the model during training, for example to evaluate it.
 
-    step done ──▶ checkpoint, if it is time for one ──▶ hook, if it is time for it ──▶ next step
+    step done ──▶ checkpoint, if due ──▶ hook, if due ──▶ next step
 
-An attempt that is stopped before the hook is through saves the step, and the next one begins with the hook.
+An attempt that is stopped during a hook saves the step, and the next attempt starts with the hook.
 """
 
 from collections.abc import Mapping
@@ -12,53 +12,42 @@ import torch
 
 from tokenmill.executors.job import Task
 from tokenmill.telemetry import Number, Tracker
-from tokenmill.training.divided import DividedModel
+from tokenmill.training.parallel_model import ParallelModel
 
 
 class Hook(Protocol):
-    """Is shown the model, by all ranks together."""
+    """Callback that all ranks call together."""
 
     @property
     def every_steps(self) -> int:
-        """Steps from one call to the next; the last step always has one."""
+        """Steps between calls; it is always called after the last step."""
 
-    def __call__(self, step: int, model: DividedModel) -> Mapping[str, Number]:
-        """Look at the model and leave it as it is: weights, gradients, modes.
+    def __call__(self, step: int, model: ParallelModel) -> Mapping[str, Number]:
+        """Inspect this rank's shard of the model without changing weights, gradients or modes.
 
-        A step may be shown again by the next attempt, or after a spike of the loss with other weights.
-
-        Args:
-            step: steps done.
-            model: what this rank holds.
+        It may be called again for the same step: by the next attempt, or with other weights after a rollback.
 
         Returns:
-            Numbers for the tracker; those of rank 0 count.
+            Metrics for the tracker; only those of rank 0 are logged.
 
         Raises:
-            TaskStopped: the end was announced; on all ranks, or on none.
+            TaskStopped: a stop was requested; raise it on all ranks or on none.
         """
 
 
-class Visits:
-    """Calls a hook when it is time.
-
-    Args:
-        hook: the hook; None: nobody looks.
-        task: one rank of the gang.
-        tracker: is told what the hook found.
-        num_steps: steps of the run.
-    """
+class HookRunner:
+    """Calls a hook, if there is one, when it is due, and logs its metrics to the tracker."""
 
     def __init__(self, hook: Hook | None, task: Task, tracker: Tracker, num_steps: int) -> None:
         self._hook, self._task, self._tracker, self._num_steps = hook, task, tracker, num_steps
 
-    def after(self, step: int, model: DividedModel) -> None:
-        """Show the model after a step, if it is time; raises what the hook raises."""
+    def after(self, step: int, model: ParallelModel) -> None:
+        """Call the hook if it is due after this step; its exceptions propagate."""
         hook = self._hook
         if hook is None or not step or (step % hook.every_steps and step != self._num_steps):
             return
         gpus = [model.device] if model.device.type == "cuda" else []
         with self._task.doing("hook", f"the hook after step {step}"), torch.random.fork_rng(gpus):
-            found = hook(step, model)
-        if found and self._task.rank == 0:
-            self._tracker.log(found, step=step)
+            metrics = hook(step, model)
+        if metrics and self._task.rank == 0:
+            self._tracker.log(metrics, step=step)

@@ -2,7 +2,7 @@
 
 count valid labels over all ranks ──► N
 for each microbatch, in the pipeline's order: forward, Σ nll / N, backward ──► gradients into buckets
-sum over data parallel ranks ──► norm over all ranks, clip ──► AdamW ──► rows of the others
+sum over data parallel ranks ──► norm over all ranks, clip ──► AdamW ──► all-gather parameters
 """
 
 import math
@@ -14,111 +14,111 @@ import torch
 from torch import Tensor
 
 from tokenmill.kernels.cross_entropy import IGNORED
-from tokenmill.parallel.collectives import all_reduce
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.collectives import World, all_reduce
 from tokenmill.parallel.data_parallel import finish_step
 from tokenmill.training.batch_schedule import BatchSchedule
 from tokenmill.training.clipping import all_names, clip_scale, gradient_norm
-from tokenmill.training.divided import DividedModel
 from tokenmill.training.guard import Guard, GuardConfig, Verdict
 from tokenmill.training.loader import Batch, Loader, Stream, stack
-from tokenmill.training.lr_schedule import Schedule, learning_rate
+from tokenmill.training.lr_schedule import LearningRateSchedule, learning_rate
 from tokenmill.training.metrics import StepClock
+from tokenmill.training.mup import optimizer_for
 from tokenmill.training.optimizer import AdamW
 from tokenmill.training.optimizer_config import OptimizerConfig
-from tokenmill.training.saving import Held, held_buffers, held_tensors
+from tokenmill.training.parallel_model import ParallelModel
+from tokenmill.training.saving import LocalTensor, local_buffers, local_tensors
+from tokenmill.training.trainer_config import TrainerConfig
 
 
 @dataclass(frozen=True, kw_only=True)
 class StepResult:
-    """What a step tells."""
+    """Result of one step."""
 
     loss: float
     """Mean negative log-likelihood per valid label of the global batch, in nats."""
     gradient_norm: float
     """Norm of the gradient before clipping."""
     learning_rate: float
-    """Rate used."""
     num_valid: int
     """Valid labels of the global batch."""
     stop: bool
     """Some rank was asked to stop."""
     verdict: Verdict = "take"
-    """What became of the step; the parameters are untouched if it was not taken."""
+    """The guard's decision; the parameters change only if the step is taken."""
     expert_loads: tuple[Mapping[str, float], ...] = ()
-    """Of each mixture of experts on this rank: least and most load, in even shares, and entropy in nats."""
+    """Per local expert layer: minimum and maximum load relative to an even split, and entropy in nats."""
     seconds: Mapping[str, float] = field(default_factory=dict)
-    """Where the time went: data, passes (forward and backward), wait (for other ranks), optimizer."""
+    """Time per phase: data, passes (forward and backward), wait (for other ranks), optimizer."""
 
 
 class Learner:
-    """A model with its optimizer, data and peers.
+    """A model with its optimizer and data.
 
     Args:
-        model: what this rank holds of it.
-        loader: gives batches.
-        batches: sizes of the steps; whole microbatches for every data parallel rank.
+        model: this rank's shard.
+        loader: source of batches.
+        batches: batch sizes, each a whole number of microbatches per data parallel rank.
         microbatch_size: sequences per forward pass.
-        optimizer: constants of the optimizer.
+        optimizer: AdamW's hyperparameters.
         schedule: the learning rate.
-        guard: what to do with a loss that is not what it should be.
+        guard: handling of non-finite steps and loss spikes.
 
     Raises:
         ConfigError: a batch does not divide into microbatches.
-
-    Attributes:
-        model: what this rank holds of the model.
-        optimizer: the optimizer.
     """
 
     def __init__(
         self,
-        model: DividedModel,
+        model: ParallelModel,
         loader: Loader,
         *,
         batches: BatchSchedule,
         microbatch_size: int,
         optimizer: OptimizerConfig,
-        schedule: Schedule,
+        schedule: LearningRateSchedule,
         guard: GuardConfig | None = None,
     ) -> None:
         batches.check_division(microbatch_size=microbatch_size, dp=model.layout.dp.size)
         self.model, self._loader = model, loader
-        self._sizes, self._microbatch_size = batches, microbatch_size
+        self._batch_schedule, self._microbatch_size = batches, microbatch_size
         self._config, self._schedule = optimizer, schedule
-        rows = {name: found for buckets in model.buckets for name, found in buckets.rows.items()}
+        rows = {name: shard for buckets in model.buckets for name, shard in buckets.rows.items()}
         self.optimizer = AdamW(
-            {name: found.values for name, found in rows.items()},
+            {name: shard.values for name, shard in rows.items()},
             optimizer,
-            rule_names={name: found.stored_name for name, found in rows.items()},
+            rule_names={name: shard.stored_name for name, shard in rows.items()},
         )
         self._names = all_names(rows, model.layout.everyone)
         self._guard, self._skipped_samples = Guard(guard or GuardConfig()), 0
 
     def learn(self, step: int, *, stop: bool = False) -> StepResult:
-        """Do one step.
+        """Run one optimizer step.
 
         Args:
             step: number of the step, from 1.
-            stop: this rank was asked to stop; told to the others.
+            stop: this rank was asked to stop; passed on to all ranks.
 
         Raises:
-            TrainingError: too many steps are bad, one after the other.
-            GangError: a rank is gone.
+            TrainingError: too many bad steps in a row.
+            GangError: a rank is lost.
         """
         clock = StepClock()
-        batches = self._batches(step)
+        batches = self._load_microbatches(step)
         clock.mark("data")
-        num_valid = self._count(batches)
+        num_valid = self._count_valid(batches)
         clock.mark("wait")
         losses = self.model.backward(batches, num_valid, z_loss=self._config.z_loss)
         clock.mark("passes")
         finish_step(self.model.buckets)
-        loss, stops, bad = self._agree(losses, num_valid, stop=stop)
+        loss, any_stop, bad_ranks = self._reduce_loss(losses, num_valid, stop=stop)
         clock.mark("wait")
-        counted = {name: value for buckets in self.model.buckets for name, value in buckets.counted().items()}
-        norm = gradient_norm(counted, self.model.layout.everyone, self._names)
-        verdict = self._guard.judge(step=step, loss=loss, norm=norm, ranks=bad)
-        consumed_tokens = self._sizes.step(step).consumed_tokens
+        gradients = {
+            name: value for buckets in self.model.buckets for name, value in buckets.counted().items()
+        }
+        norm = gradient_norm(gradients, self.model.layout.everyone, self._names)
+        verdict = self._guard.judge(step=step, loss=loss, norm=norm, ranks=bad_ranks)
+        consumed_tokens = self._batch_schedule.step(step).consumed_tokens
         rate = learning_rate(self._schedule, consumed_tokens)
         if verdict == "take":
             decay = self._config.weight_decay_after(consumed_tokens, self._schedule.total_tokens)
@@ -130,11 +130,38 @@ class Learner:
             gradient_norm=norm,
             learning_rate=rate,
             num_valid=num_valid,
-            stop=stops,
+            stop=any_stop,
             verdict=verdict,
             expert_loads=tuple(loads),
             seconds=clock.seconds,
         )
+
+    def _load_microbatches(self, step: int) -> list[Batch]:
+        """This rank's microbatches of a step; starts prefetching those of the next."""
+        batches = [self.model.local(self._loader.batch(indices)) for indices in self._sample_indices(step)]
+        self._loader.expect(self._sample_indices(step + 1))
+        return batches
+
+    def _sample_indices(self, step: int) -> list[range]:
+        """Global sample indices of each of this rank's microbatches."""
+        samples, dp, size = self._batch_schedule.step(step), self.model.layout.dp, self._microbatch_size
+        per_rank = samples.batch_size // dp.size
+        first = self._skipped_samples + samples.first_sample + dp.rank * per_rank
+        return [range(first + start, first + start + size) for start in range(0, per_rank, size)]
+
+    def _count_valid(self, batches: list[Batch]) -> int:
+        local_count = torch.tensor([sum(batch.num_valid for batch in batches)], device=self.model.device)
+        return max(1, int(all_reduce(local_count, self.model.layout.data).item()))
+
+    def _reduce_loss(self, losses: Tensor, num_valid: int, *, stop: bool) -> tuple[float, bool, list[int]]:
+        """Global loss, whether any rank must stop, and ranks with a non-finite loss: one all-reduce."""
+        everyone = self.model.layout.everyone
+        message = torch.zeros(2 + everyone.size, dtype=torch.float64, device=losses.device)
+        message[0], message[1] = losses, float(stop)
+        message[2 + everyone.rank] = float(not torch.isfinite(losses))
+        loss, stops, *bad = all_reduce(message, everyone).tolist()
+        ranks = [everyone.ranks[index] for index, flag in enumerate(bad) if flag]
+        return loss / num_valid, stops > 0, ranks
 
     def _update(self, rate: float, decay: float, scale: float) -> None:
         gradients = {
@@ -144,29 +171,29 @@ class Learner:
         for buckets in self.model.buckets:
             buckets.gather()
 
-    def held(self) -> list[Held]:
-        """What a checkpoint holds of this rank."""
-        buffers = held_buffers(self.model.chunks, self.model.layout)
-        return held_tensors(self.model.buckets, self.optimizer) + buffers
+    def held(self) -> list[LocalTensor]:
+        """This rank's tensors for a checkpoint."""
+        buffers = local_buffers(self.model.chunks, self.model.layout)
+        return local_tensors(self.model.buckets, self.optimizer) + buffers
 
     def counters(self) -> dict[str, Any]:
-        """Plain values that a checkpoint holds beside tensors."""
+        """Non-tensor state for a checkpoint."""
         return {
             "num_updates": self.optimizer.num_updates,
             "skipped_samples": self._skipped_samples,
             "guard": self._guard.counters(),
         }
 
-    def follow(self, batches: BatchSchedule, schedule: Schedule) -> None:
-        """Use other sizes and learning rates from here on: those of a run that goes on with another one."""
-        self._sizes, self._schedule = batches, schedule
+    def follow(self, batches: BatchSchedule, schedule: LearningRateSchedule) -> None:
+        """Switch to the schedules of a resumed or branched run."""
+        self._batch_schedule, self._schedule = batches, schedule
 
     def restore(self, counters: Mapping[str, Any], *, skip_samples: int = 0) -> None:
-        """Go on from the ``counters`` of a checkpoint whose tensors are loaded.
+        """Load the non-tensor state of a checkpoint.
 
         Args:
-            counters: of the checkpoint.
-            skip_samples: pass over so many samples that the checkpoint has not seen; what led to a spike.
+            counters: as returned by ``counters``.
+            skip_samples: samples to skip after the checkpoint, such as those that led to a spike.
         """
         self.optimizer.num_updates = int(counters["num_updates"])
         self._skipped_samples = int(counters["skipped_samples"]) + skip_samples
@@ -174,59 +201,53 @@ class Learner:
 
     @torch.no_grad()
     def evaluate(self, stream: Stream, num_windows: int) -> float | None:
-        """Mean loss over evenly spaced windows of a stream, in nats per label; None without any.
+        """Mean loss over evenly spaced windows of a stream, in nats per label; None if there are none.
 
         Raises:
-            GangError: a rank is gone.
+            GangError: a rank is lost.
         """
-        wanted, dp, size = min(num_windows, len(stream)), self.model.layout.dp, self._microbatch_size
-        if not wanted:
+        num_used, dp, size = min(num_windows, len(stream)), self.model.layout.dp, self._microbatch_size
+        if not num_used:
             return None
-        mine = [index * len(stream) // wanted for index in range(dp.rank, wanted, dp.size)]
-        # All ranks do as many forward passes, of one shape: pipelines and experts know no others.
-        count = self.model.num_evaluated(math.ceil(math.ceil(wanted / dp.size) / size))
+        local_indices = [index * len(stream) // num_used for index in range(dp.rank, num_used, dp.size)]
+        # Pipelines and experts need the same number and shape of forward passes on all ranks.
+        count = self.model.num_evaluated(math.ceil(math.ceil(num_used / dp.size) / size))
         batches = []
         for start in range(0, count * size, size):
-            places = mine[start : start + size]
-            batch = stack([stream.window(place) for place in (places or mine[:1] or [0])])
-            batches.append(self.model.local(_filled(batch, size, num_counted=len(places))))
+            indices = local_indices[start : start + size]
+            batch = stack([stream.window(i) for i in (indices or local_indices[:1] or [0])])
+            batches.append(self.model.local(_pad(batch, size, num_counted=len(indices))))
         total = self.model.evaluate(batches)
         num_valid = torch.tensor(sum(batch.num_valid for batch in batches), device=self.model.device)
         loss = all_reduce(total, self.model.layout.everyone).item()
         valid = all_reduce(num_valid, self.model.layout.data).item()
         return float(loss / valid) if valid else None
 
-    def _batches(self, step: int) -> list[Batch]:
-        """What this rank has of its microbatches of a step; those of the next are made meanwhile."""
-        batches = [self.model.local(self._loader.batch(indices)) for indices in self._indices(step)]
-        self._loader.expect(self._indices(step + 1))
-        return batches
 
-    def _indices(self, step: int) -> list[range]:
-        """Samples of this rank's microbatches of a step."""
-        place, dp, size = self._sizes.step(step), self.model.layout.dp, self._microbatch_size
-        per_rank = place.batch_size // dp.size
-        first = self._skipped_samples + place.first_sample + dp.rank * per_rank
-        return [range(first + start, first + start + size) for start in range(0, per_rank, size)]
-
-    def _count(self, batches: list[Batch]) -> int:
-        mine = torch.tensor([sum(batch.num_valid for batch in batches)], device=self.model.device)
-        return max(1, int(all_reduce(mine, self.model.layout.data).item()))
-
-    def _agree(self, losses: Tensor, num_valid: int, *, stop: bool) -> tuple[float, bool, list[int]]:
-        """Loss over all ranks, whether any was asked to stop, and whose loss is not finite: one message."""
-        everyone = self.model.layout.everyone
-        message = torch.zeros(2 + everyone.size, dtype=torch.float64, device=losses.device)
-        message[0], message[1] = losses, float(stop)
-        message[2 + everyone.rank] = float(not torch.isfinite(losses))
-        loss, stops, *bad = all_reduce(message, everyone).tolist()
-        ranks = [everyone.ranks[index] for index, flag in enumerate(bad) if flag]
-        return loss / num_valid, stops > 0, ranks
-
-
-def _filled(batch: Batch, size: int, *, num_counted: int) -> Batch:
-    """A batch of a size, its last sequence repeated; only so many first ones count."""
+def _pad(batch: Batch, size: int, *, num_counted: int) -> Batch:
+    """Pad a batch by repeating its last sequence; only the first ``num_counted`` keep their labels."""
     rows = torch.arange(size).clamp(max=len(batch.inputs) - 1)
     labels = batch.labels[rows].clone()
     labels[num_counted:] = IGNORED
     return Batch(inputs=batch.inputs[rows], labels=labels)
+
+
+def build_learner(config: TrainerConfig, model: TransformerConfig, world: World, loader: Loader) -> Learner:
+    """This rank's learner for a training config, with a freshly initialised model."""
+    return Learner(
+        ParallelModel(
+            model,
+            world,
+            config.parallel,
+            microbatch_size=config.microbatch_size,
+            seq_len=config.seq_len,
+            dtype=getattr(torch, config.dtype),
+            seed=config.seed,
+        ),
+        loader,
+        batches=config.batches,
+        microbatch_size=config.microbatch_size,
+        optimizer=optimizer_for(config.optimizer, model),
+        schedule=config.learning_rates(),
+        guard=config.guard,
+    )

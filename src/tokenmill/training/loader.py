@@ -4,10 +4,10 @@
                        └─ PackedStream: documents, by best fit ────┘
     a held-out text shorter than a window ──► ShortStream
 
-Windows overlap by one id, so that every id but the first is a label exactly once an epoch.
+Windows overlap by one id, so every id but the first is a label exactly once per epoch.
 
-A shard is anything that gives ids by place: a file of them, or documents that are encoded when they are read
-(``on_the_fly.py``). Workers, which are threads, make batches ahead; no batch depends on them.
+A shard is any random-access source of ids: a token file, or documents tokenized on read (``on_the_fly.py``).
+Worker threads prefetch batches without affecting their content.
 """
 
 from collections.abc import Mapping, Sequence
@@ -30,16 +30,16 @@ from tokenmill.training.mixture_schedule import Share, mixture_stages
 
 @dataclass(frozen=True, kw_only=True)
 class Batch:
-    """Sequences to learn from."""
+    """Input sequences and their labels."""
 
     inputs: Tensor
     """[B, S] int64 ids."""
     labels: Tensor
-    """[B, S] int64: the next ids, ``IGNORED`` where they do not count."""
+    """[B, S] int64: the next ids, ``IGNORED`` where masked."""
 
     @property
     def num_valid(self) -> int:
-        """Labels that count."""
+        """Number of unmasked labels."""
         return int((self.labels != IGNORED).sum())
 
 
@@ -48,7 +48,7 @@ Window = tuple[NDArray[Any], NDArray[Any]]
 
 
 class Stream(Protocol):
-    """Windows by number."""
+    """Random access to windows of tokens."""
 
     @property
     def num_tokens(self) -> int:
@@ -62,13 +62,12 @@ class Stream(Protocol):
 
 
 class TokenStream:
-    """Shards end to end, cut into windows.
+    """Concatenated shards, cut into windows.
 
     Args:
         shards: the shards, in order.
         seq_len: inputs per window.
-        mask_document_starts: do not count the first id of a document as a label: nothing before it hints at
-            it.
+        mask_document_starts: mask the label of each document's first id, which its context cannot predict.
     """
 
     def __init__(
@@ -83,22 +82,23 @@ class TokenStream:
         return int(self._starts[-1])
 
     def __len__(self) -> int:
-        """Number of windows."""
         return max(0, self.num_tokens - 1) // self._seq_len
 
     def window(self, index: int) -> Window:
         """Inputs and labels, each [S] int64, of one window."""
         assert 0 <= index < len(self)
         first = index * self._seq_len
-        ids = self._read(first, first + self._seq_len + 1)
+        end = first + self._seq_len + 1
+        ids = np.concatenate([shard.read(low, high) for shard, low, high in self._parts(first, end)])
+        ids = ids.astype(np.int64)
         labels = ids[1:].copy()
-        labels[~self._counted(first + 1, first + self._seq_len + 1)] = IGNORED
+        labels[~np.concatenate([label_mask(*part) for part in self._parts(first + 1, end)])] = IGNORED
         if self._mask:
-            labels[self._document_starts(first + 1, first + self._seq_len + 1) - first - 1] = IGNORED
+            labels[self._document_starts(first + 1, end) - first - 1] = IGNORED
         return ids[:-1], labels
 
     def _parts(self, start: int, end: int) -> list[tuple[TokenSource, int, int]]:
-        """Shards that hold the ids [start, end), with the range within each and its first position."""
+        """Shards that hold the ids [start, end), each with the range within it."""
         parts = []
         shard_index = int(np.searchsorted(self._starts, start, side="right")) - 1
         while start < end:
@@ -109,41 +109,29 @@ class TokenStream:
             start, shard_index = max(start, stop), shard_index + 1
         return parts
 
-    def _read(self, start: int, end: int) -> NDArray[Any]:
-        parts = [shard.read(low, high) for shard, low, high in self._parts(start, end)]
-        return np.concatenate(parts).astype(np.int64)
-
-    def _counted(self, start: int, end: int) -> NDArray[np.bool_]:
-        """Whether each id in [start, end) counts as a label."""
-        return np.concatenate([counted(shard, low, high) for shard, low, high in self._parts(start, end)])
-
     def _document_starts(self, start: int, end: int) -> NDArray[Any]:
         """Positions in [start, end) at which a document begins."""
-        found, position = [], start
+        result, position = [], start
         for shard, low, high in self._parts(start, end):
             base = position - low
             inner = shard.ends[np.searchsorted(shard.ends, low) : np.searchsorted(shard.ends, high)]
             starts = inner.astype(np.int64) if low else np.concatenate([[0], inner]).astype(np.int64)
-            found.append(starts + base)
+            result.append(starts + base)
             position += high - low
-        return np.concatenate(found)
+        return np.concatenate(result)
 
 
-def counted(shard: TokenSource, start: int, end: int) -> NDArray[np.bool_]:
+def label_mask(shard: TokenSource, start: int, end: int) -> NDArray[np.bool_]:
     """Whether each id of a shard in [start, end) counts as a label."""
-    found = shard.counted(start, end)
-    return np.ones(end - start, bool) if found is None else found
+    mask = shard.counted(start, end)
+    return np.ones(end - start, bool) if mask is None else mask
 
 
 class PackedStream:
-    """Whole documents in windows by best fit; see ``tokens/packing.py``. Each shard is packed by itself.
+    """Whole documents packed into windows by best fit, shard by shard; see ``tokens/packing.py``.
 
-    The first id of a document, and of what is left of one after a cut, is no label: nothing before it in the
-    window belongs to it. Attention still sees the whole window.
-
-    Args:
-        shards: the shards, in order.
-        seq_len: inputs per window.
+    The first id of each document or document fragment is masked as a label, because its context is unrelated.
+    Attention still sees the whole window.
     """
 
     def __init__(self, shards: Sequence[TokenSource], *, seq_len: int) -> None:
@@ -158,41 +146,35 @@ class PackedStream:
 
     @property
     def padding_share(self) -> float:
-        """Share of all places that hold no id."""
+        """Fraction of all positions that are padding."""
         used = sum(int(packing.lengths.sum()) for packing in self._packings)
         return 1 - used / max(1, len(self) * (self._seq_len + 1))
 
     def __len__(self) -> int:
-        """Number of windows."""
         return int(self._starts[-1])
 
     def window(self, index: int) -> Window:
-        """Inputs and labels, each [S] int64, of one window; its end repeats the last id if there is room."""
+        """Inputs and labels, each [S] int64, of one window, padded by repeating the last id."""
         assert 0 <= index < len(self)
-        number = int(np.searchsorted(self._starts, index, side="right")) - 1
-        shard = self._shards[number]
+        shard_index = int(np.searchsorted(self._starts, index, side="right")) - 1
+        shard = self._shards[shard_index]
         ids = np.empty(self._seq_len + 1, np.int64)
         labels = np.full(self._seq_len + 1, IGNORED)
-        place = 0
-        for start, end in self._packings[number].pieces(index - int(self._starts[number])):
-            stop = place + end - start
-            ids[place:stop] = shard.read(start, end)
-            inner = slice(place + 1, stop)
-            labels[inner] = np.where(counted(shard, start + 1, end), ids[inner], IGNORED)
-            place = stop
-        ids[place:] = ids[place - 1]
+        position = 0
+        for start, end in self._packings[shard_index].pieces(index - int(self._starts[shard_index])):
+            stop = position + end - start
+            ids[position:stop] = shard.read(start, end)
+            inner = slice(position + 1, stop)
+            labels[inner] = np.where(label_mask(shard, start + 1, end), ids[inner], IGNORED)
+            position = stop
+        ids[position:] = ids[position - 1]
         return ids[:-1], labels[1:]
 
 
 class ShortStream:
-    """A text that is shorter than a sequence, as one window.
+    """A text of 2 to ``seq_len`` ids as a single window; arguments as in ``TokenStream``.
 
-    What fills the window up comes after the text and is no label, so that it changes no loss.
-
-    Args:
-        shards: the shards, in order; two ids or more.
-        seq_len: inputs per window.
-        mask_document_starts: as of ``TokenStream``.
+    The padding follows the text and is masked, so it does not affect the loss.
     """
 
     def __init__(
@@ -200,20 +182,19 @@ class ShortStream:
     ) -> None:
         self.num_tokens = sum(shard.num_tokens for shard in shards)
         assert 2 <= self.num_tokens <= seq_len
-        self._room = seq_len + 1 - self.num_tokens
+        self._padding = seq_len + 1 - self.num_tokens
         self._text = TokenStream(
             shards, seq_len=self.num_tokens - 1, mask_document_starts=mask_document_starts
         )
 
     def __len__(self) -> int:
-        """One window."""
         return 1
 
     def window(self, index: int) -> Window:
         """Inputs and labels, each [S] int64."""
         inputs, labels = self._text.window(index)
-        room = (0, self._room)
-        return np.pad(inputs, room, mode="edge"), np.pad(labels, room, constant_values=IGNORED)
+        padding = (0, self._padding)
+        return np.pad(inputs, padding, mode="edge"), np.pad(labels, padding, constant_values=IGNORED)
 
 
 class Loader:
@@ -221,10 +202,10 @@ class Loader:
 
     Args:
         streams: name -> stream, all of one seq_len.
-        weights: name -> share of the samples, or how it changes (``mixture_schedule.py``).
+        weights: name -> share of the samples, or its schedule (``mixture_schedule.py``).
         seed: seed of the run.
-        num_workers: threads that make expected batches ahead; 0: none.
-        seq_len: tokens of a sample, where shares change.
+        num_workers: prefetching threads; 0 disables prefetching.
+        seq_len: tokens per sample, needed for scheduled weights.
 
     Raises:
         ConfigError: the weights do not fit the streams.
@@ -254,33 +235,33 @@ class Loader:
         stages = mixture_stages(weights, seq_len=seq_len)
         self._mixture = StagedMixture(sizes=sizes, stages=stages, seed=seed)
         self._workers = ThreadPoolExecutor(num_workers, "loader") if num_workers else None
-        self._ahead: dict[tuple[int, ...], Future[Batch]] = {}
+        self._prefetched: dict[tuple[int, ...], Future[Batch]] = {}
 
     def expect(self, requests: Sequence[Sequence[int]]) -> None:
-        """Make batches ahead, if there are workers; what was expected before and not asked for is dropped."""
+        """Prefetch batches if there are workers, and cancel other outstanding prefetches."""
         if self._workers is None:
             return
         wanted = [tuple(indices) for indices in requests]
-        for missed in set(self._ahead) - set(wanted):
-            self._ahead.pop(missed).cancel()
+        for stale in set(self._prefetched) - set(wanted):
+            self._prefetched.pop(stale).cancel()
         for indices in wanted:
-            if indices not in self._ahead:
-                self._ahead[indices] = self._workers.submit(self._make, indices)
+            if indices not in self._prefetched:
+                self._prefetched[indices] = self._workers.submit(self._load, indices)
 
     def batch(self, indices: Sequence[int]) -> Batch:
-        """The samples with some global indices, in that order."""
-        ahead = self._ahead.pop(tuple(indices), None) if self._ahead else None
-        return self._make(indices) if ahead is None else ahead.result()
+        """The samples with these global indices, in order."""
+        future = self._prefetched.pop(tuple(indices), None) if self._prefetched else None
+        return self._load(indices) if future is None else future.result()
 
     def close(self) -> None:
-        """End the workers."""
-        self._ahead.clear()
+        """Stop the workers."""
+        self._prefetched.clear()
         if self._workers is not None:
             self._workers.shutdown(cancel_futures=True)
 
-    def _make(self, indices: Sequence[int]) -> Batch:
-        places = [self._mixture.locate(index) for index in indices]
-        return stack([self._streams[place.source].window(place.position) for place in places])
+    def _load(self, indices: Sequence[int]) -> Batch:
+        samples = [self._mixture.locate(index) for index in indices]
+        return stack([self._streams[sample.source].window(sample.position) for sample in samples])
 
 
 def stack(windows: Sequence[Window]) -> Batch:

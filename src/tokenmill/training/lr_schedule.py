@@ -1,9 +1,9 @@
-"""Learning rates, and other numbers that change over a run: pure functions of consumed tokens.
+"""Learning rate and weight decay schedules: pure functions of consumed tokens.
 
     warm-up: 0 → peak  │  cosine or linear: peak → floor                         (one piece)
                        │  wsd: peak … peak, then linear or 1-√ decay → floor     (two pieces)
 
-A function of tokens, not steps: another batch size or another number of ranks does not move it.
+Counting tokens instead of steps makes a schedule independent of batch size and world size.
 """
 
 import math
@@ -16,11 +16,11 @@ Shape = Literal["cosine", "linear", "wsd", "constant"]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Schedule:
+class LearningRateSchedule:
     """A learning rate over a run.
 
     Raises:
-        ConfigError: the parts do not fit into the run.
+        ConfigError: a value is out of range for the run.
     """
 
     shape: Shape
@@ -32,11 +32,11 @@ class Schedule:
     total_tokens: int
     """Tokens of the whole run."""
     min_ratio: float = 0.1
-    """Rate at the end, as a share of the peak; a constant schedule has no end."""
+    """Final rate as a fraction of the peak; ignored by a constant schedule."""
     decay_fraction: float = 0.2
-    """Last part of the run in which wsd decays."""
+    """Final fraction of the run in which wsd decays."""
     decay_shape: Literal["linear", "sqrt"] = "sqrt"
-    """How wsd decays: linear, or 1-√ (arXiv:2405.18392, section 3)."""
+    """Shape of the wsd decay: linear, or 1-√ (arXiv:2405.18392, section 3)."""
 
     def __post_init__(self) -> None:
         checks = {
@@ -45,8 +45,8 @@ class Schedule:
             "min_ratio": 0 <= self.min_ratio <= 1,
             "decay_fraction": 0 < self.decay_fraction <= 1,
         }
-        for name, holds in checks.items():
-            if not holds:
+        for name, is_valid in checks.items():
+            if not is_valid:
                 raise ConfigError(
                     "a learning rate schedule does not fit its run",
                     where=name,
@@ -61,10 +61,10 @@ class Schedule:
             return self.warmup_tokens
         return max(self.warmup_tokens, self.total_tokens - round(self.decay_fraction * self.total_tokens))
 
-    def cool_down(self, start_tokens: int, decay_tokens: int) -> "Schedule":
-        """The schedule of a branch that decays from a checkpoint of the stable part on.
+    def cool_down(self, start_tokens: int, decay_tokens: int) -> "LearningRateSchedule":
+        """The schedule of a branch that starts to decay at a checkpoint of the stable phase.
 
-        >>> trunk = Schedule(shape="wsd", peak=1.0, warmup_tokens=10, total_tokens=1000)
+        >>> trunk = LearningRateSchedule(shape="wsd", peak=1.0, warmup_tokens=10, total_tokens=1000)
         >>> branch = trunk.cool_down(400, 100)
         >>> branch.decay_start, branch.total_tokens
         (400, 500)
@@ -74,7 +74,7 @@ class Schedule:
             decay_tokens: tokens of the branch.
 
         Raises:
-            ConfigError: the schedule has no stable part, or the checkpoint does not lie in it.
+            ConfigError: the schedule has no stable phase, or the checkpoint is outside it.
         """
         if self.shape != "wsd" or not self.warmup_tokens <= start_tokens <= self.decay_start:
             raise ConfigError(
@@ -92,7 +92,7 @@ class Schedule:
 
 @dataclass(frozen=True, kw_only=True)
 class ScheduleConfig:
-    """Learning rate over a run, in steps of the run's batch."""
+    """Learning rate schedule, in steps."""
 
     shape: Shape = "cosine"
     """cosine, linear, wsd or constant."""
@@ -101,45 +101,34 @@ class ScheduleConfig:
     warmup_steps: int = 10
     """Steps of linear warm-up."""
     min_ratio: float = 0.1
-    """Rate at the end, as a share of the peak."""
+    """Final rate as a fraction of the peak."""
     decay_fraction: float = 0.2
-    """Last part of the run in which wsd decays."""
+    """Final fraction of the run in which wsd decays."""
     decay_steps: int = 0
-    """Last steps of the run in which wsd decays, in place of a part; 0: the part counts. A cool-down is a
-    branch (``start: state``) whose run ends so many steps after its checkpoint."""
+    """Final steps in which wsd decays; 0 uses ``decay_fraction``. A cool-down is a branch (``start: state``)
+    that ends this many steps after its checkpoint."""
     decay_shape: Literal["linear", "sqrt"] = "sqrt"
-    """How wsd decays."""
+    """Shape of the wsd decay."""
 
 
-def between(start: float, end: float, total_tokens: int, consumed_tokens: int) -> float:
-    """A number that goes straight from one value to another over a run, as a weight decay may.
+def interpolate(start: float, end: float, total_tokens: int, consumed_tokens: int) -> float:
+    """Interpolate linearly from ``start`` to ``end`` over a run, then stay at ``end``.
 
-    >>> between(0.1, 0.3, 100, 50)
+    >>> interpolate(0.1, 0.3, 100, 50)
     0.2
-
-    Args:
-        start: its first value.
-        end: its last value, which it keeps.
-        total_tokens: tokens of the run.
-        consumed_tokens: tokens read so far.
     """
     done = min(1.0, consumed_tokens / total_tokens)
     return (1 - done) * start + done * end
 
 
-def learning_rate(schedule: Schedule, consumed_tokens: int) -> float:
-    """Learning rate of the step that ends when so many tokens are consumed.
-
-    Args:
-        schedule: the schedule.
-        consumed_tokens: tokens read so far, those of this step included.
-    """
+def learning_rate(schedule: LearningRateSchedule, consumed_tokens: int) -> float:
+    """Learning rate of the step that ends at ``consumed_tokens``."""
     if consumed_tokens < schedule.warmup_tokens:
         return schedule.peak * consumed_tokens / schedule.warmup_tokens
     return schedule.peak * _ratio(schedule, min(consumed_tokens, schedule.total_tokens))
 
 
-def _ratio(schedule: Schedule, tokens: int) -> float:
+def _ratio(schedule: LearningRateSchedule, tokens: int) -> float:
     if schedule.shape == "constant":
         return 1.0
     start = schedule.decay_start

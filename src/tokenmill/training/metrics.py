@@ -1,4 +1,4 @@
-"""Speed, memory and the share of a device's peak that is used; what is unknown stays unknown."""
+"""Throughput, memory and MFU of a training. Unknown values are reported as unknown, never guessed."""
 
 import math
 import resource
@@ -26,18 +26,18 @@ PEAK_FLOPS: Mapping[tuple[str, torch.dtype], float] = MappingProxyType(
 """(device name, dtype) -> floating point operations per second."""
 _WINDOW_SECONDS = 60.0
 _MIN_POINTS = 4
-"""Ends of steps before their pace says something."""
+"""Steps needed before the remaining time is estimated."""
 
 
 def peak_flops(device: torch.device, dtype: torch.dtype) -> float | None:
-    """Peak of a device, None if unknown: of every CPU, and of a GPU that is not in the table."""
+    """Peak FLOP/s of a device; None for CPUs and for GPUs that are not in the table."""
     if device.type != "cuda":
         return None
     return PEAK_FLOPS.get((torch.cuda.get_device_name(device), dtype))
 
 
 def model_flops_utilization(flops_per_second: float, peak: float | None) -> float | str:
-    """Share of the peak that the model's own operations take (arXiv:2204.02311, appendix B).
+    """Model FLOP/s as a fraction of the peak (arXiv:2204.02311, appendix B).
 
     >>> model_flops_utilization(1.0, None)
     'unknown'
@@ -46,7 +46,7 @@ def model_flops_utilization(flops_per_second: float, peak: float | None) -> floa
 
 
 def peak_memory_bytes(device: torch.device) -> int:
-    """Largest memory held so far: of the GPU, or of this process."""
+    """Peak memory so far: allocated on the GPU, or resident in this process."""
     if device.type == "cuda":
         return int(torch.cuda.max_memory_allocated(device))
     unit = 1 if sys.platform == "darwin" else 1024  # ru_maxrss is bytes there, KiB elsewhere
@@ -54,30 +54,23 @@ def peak_memory_bytes(device: torch.device) -> int:
 
 
 class StepClock:
-    """Where the time of a step goes, as the process sees it: a GPU may still compute what it was given.
-
-    Attributes:
-        seconds: part of the step -> seconds.
-    """
+    """Host-side ``seconds`` per phase of a step; the GPU is not synchronised."""
 
     def __init__(self) -> None:
         self.seconds: dict[str, float] = {}
         self._last = time.monotonic()
 
     def mark(self, part: str) -> None:
-        """The time since the last mark went to this part."""
+        """Attribute the time since the last mark to this phase."""
         now = time.monotonic()
         self.seconds[part] = self.seconds.get(part, 0.0) + now - self._last
         self._last = now
 
 
 class TimeLeft:
-    """Time left of a training, at its pace of the last minute or so.
+    """Remaining time of a training, from about the last minute of a monotonic ``clock``.
 
-    The first step of an attempt compiles and warms up, so it does not count.
-
-    Args:
-        clock: seconds that never go back.
+    The first step of an attempt is excluded, because it compiles and warms up.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -85,14 +78,9 @@ class TimeLeft:
         self._points: deque[tuple[float, int]] = deque()
 
     def after_step(self, consumed_tokens: int, all_tokens: int) -> float | None:
-        """Seconds until the last token is read; None while too few steps are done.
-
-        Args:
-            consumed_tokens: tokens read up to this step.
-            all_tokens: tokens that the training reads in all.
-        """
+        """Seconds until ``all_tokens`` are consumed; None while there are too few steps to estimate it."""
         now = self._clock()
-        if self._points and consumed_tokens <= self._points[-1][1]:  # it went back to a checkpoint
+        if self._points and consumed_tokens <= self._points[-1][1]:  # rolled back
             self._points.clear()
         self._points.append((now, consumed_tokens))
         while len(self._points) > _MIN_POINTS and now - self._points[0][0] > _WINDOW_SECONDS:
@@ -103,22 +91,21 @@ class TimeLeft:
         return (all_tokens - consumed_tokens) * (now - then) / (consumed_tokens - before)
 
 
-def line_for_people(record: Mapping[str, Any], num_steps: int) -> str:
-    """One line of a log from a record of the metrics file."""
+def format_log_line(record: Mapping[str, Any], num_steps: int) -> str:
+    """Format a metrics record as a log line."""
     return (
         f"step {record['step']}/{num_steps}"
-        f"  loss {_known(record['loss'], '.4f')}"
+        f"  loss {_format(record['loss'], '.4f')}"
         f"  learning rate {record['learning_rate']:.3g}"
-        f"  gradient norm {_known(record['gradient_norm'], '.3f')}"
+        f"  gradient norm {_format(record['gradient_norm'], '.3f')}"
         f"  tokens/s {record['tokens_per_second']:.0f}"
         f"  per rank {record['tokens_per_second_per_rank']:.0f}"
-        f"  MFU {_known(record['mfu'], '.1%')}"
+        f"  MFU {_format(record['mfu'], '.1%')}"
         f"  memory {record['peak_memory_bytes'] / 1e9:.2f} GB"
     )
 
 
-def _known(value: float | str | None, form: str) -> str:
-    """A number in some form; a word as it is; ``unknown`` for what is no number."""
+def _format(value: float | str | None, form: str) -> str:
     if value is None:
         return "unknown"
     return value if isinstance(value, str) else format(value, form)
@@ -134,7 +121,7 @@ def finite(value: float) -> float | None:
 
 
 def add_to_report(report: Report, records: Sequence[Mapping[str, Any]]) -> None:
-    """Draw loss, held-out loss, learning rate and speed over steps."""
+    """Plot loss, held-out loss, learning rate, gradient norm and throughput over steps."""
 
     def points(key: str) -> list[list[float]]:
         return [[record["step"], record[key]] for record in records if record.get(key) is not None]

@@ -1,14 +1,14 @@
-"""Maximal update parametrisation, muP: what is best for a narrow model is best for a wide one.
+"""Maximal update parametrisation (muP): hyperparameters tuned on a narrow model transfer to a wide one.
 
-    k = hidden_size / mup_base_hidden_size        deviation     rate of Adam     forward pass
-    embedding, norms, biases                      as it is      η
+    k = hidden_size / mup_base_hidden_size        init std      Adam's rate      forward pass
+    embedding, norms, biases                      unchanged     η
     hidden matrices, experts                      / √k          η / k
-    output layer, router                          as it is      η                scores / k
+    output layer, router                          unchanged     η                logits / k
     attention                                                                    scores / D, times √(base D)
 
-Tensor Programs V (arXiv:2203.03466), table 8 and definition 4.1. The deviations are in
-``models/parameters.py``, the factors in the model; here are the rates. Weight decay is the same share of all
-matrices, whatever their rate. Gradients of hidden matrices shrink like 1 / k, and so does their eps.
+Tensor Programs V (arXiv:2203.03466), table 8 and definition 4.1. This module sets the learning rates; the
+initialisation is in ``models/parameters.py`` and the multipliers are in the model. Weight decay does not
+depend on a matrix's rate. Gradients of hidden matrices shrink like 1 / k, so their eps does too.
 """
 
 from dataclasses import replace
@@ -19,7 +19,7 @@ from tokenmill.training.optimizer_config import VECTORS_DO_NOT_DECAY, OptimizerC
 
 
 def mup_rules(config: TransformerConfig) -> tuple[ParameterRule, ...]:
-    """Rules of the optimizer for a model: those of muP if it has a base width, else the usual ones.
+    """Optimizer rules for a model: muP's if it has a base width, else the defaults.
 
     >>> from tokenmill.models.presets import preset
     >>> mup_rules(preset("test", 512)) == VECTORS_DO_NOT_DECAY
@@ -36,5 +36,5 @@ def mup_rules(config: TransformerConfig) -> tuple[ParameterRule, ...]:
 
 
 def optimizer_for(config: OptimizerConfig, model: TransformerConfig) -> OptimizerConfig:
-    """The optimizer with the rules of its model, where it has the usual ones; rules that were given stay."""
+    """The optimizer config with the model's rules in place of the defaults; custom rules are kept."""
     return replace(config, rules=mup_rules(model)) if config.rules == VECTORS_DO_NOT_DECAY else config

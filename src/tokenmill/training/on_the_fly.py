@@ -1,11 +1,11 @@
-"""Trains on documents that are encoded when they are read, in the loader's workers.
+"""Trains on documents that are tokenized on read, in the loader's workers.
 
 inputs   the indices that ``tokenmill.data.text_index.run_index`` makes, under the names of the mixture;
-         the held-out one; the documents they were made of; the tokenizer
+         the held-out index; the indexed documents; the tokenizer
 outputs  those of the trainer
 
-The samples are those of a training on token shards, bit for bit. This module alone of its room needs more
-than torch, numpy and safetensors; the trainer does without it.
+The samples are bit-identical to those of a training on token shards. This module needs more than torch, numpy
+and safetensors, so the trainer does not import it.
 """
 
 from collections.abc import Mapping, Sequence
@@ -18,7 +18,7 @@ from tokenmill.executors.estimate import outlook
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.tokens.tokenizer import END_TOKEN
-from tokenmill.training.outlook import outlook_of_training
+from tokenmill.training.planning.estimate import estimate_training
 from tokenmill.training.trainer import ports_of_training
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_loop import train
@@ -29,11 +29,11 @@ class OnTheFlyConfig:
     """A training run on documents."""
 
     trainer: TrainerConfig = field(default_factory=lambda: TrainerConfig(num_workers=2))
-    """The run; its mixture names inputs with indices."""
+    """Training options; the mixture names the inputs with indices."""
     documents: Mapping[str, str] = field(
         default_factory=lambda: {"tokens": "documents", "heldout": "documents"}
     )
-    """Name of an input with indices -> name of the input with the documents that they were made of."""
+    """Name of an input with indices -> name of the input with the indexed documents."""
     tokenizer_input: str = "tokenizer"
     """Name of the input with a tokenizer.json."""
     end_token: str = END_TOKEN
@@ -41,23 +41,23 @@ class OnTheFlyConfig:
 
 
 def _ports(config: OnTheFlyConfig) -> Ports:
-    found = ports_of_training(config.trainer)
-    documents = [config.documents[name] for name in found.needs if name in config.documents]
+    base = ports_of_training(config.trainer)
+    documents = [config.documents[name] for name in base.needs if name in config.documents]
     return replace(
-        found,
-        needs=(*found.needs, *documents, config.tokenizer_input),
-        takes=(*found.takes, *config.documents.values()),
+        base,
+        needs=(*base.needs, *documents, config.tokenizer_input),
+        takes=(*base.takes, *config.documents.values()),
     )
 
 
-@outlook(lambda config, request: outlook_of_training(config.trainer, request))
+@outlook(lambda config, request: estimate_training(config.trainer, request))
 @ports(_ports)
 def run(config: OnTheFlyConfig, task: Task) -> None:
     """Entry: train on documents; raises what the trainer raises.
 
     Raises:
         InputError: documents or the tokenizer are missing.
-        FormatError: the documents are not those that an index was made of.
+        FormatError: the documents do not match their index.
     """
     tokenizer = load_tokenizer(task, config.tokenizer_input, config.end_token)
 
@@ -67,7 +67,7 @@ def run(config: OnTheFlyConfig, task: Task) -> None:
                 "the documents of an input are not named",
                 where=f"documents.{name}",
                 got=", ".join(config.documents),
-                fix="say which input holds the documents that the indices were made of",
+                fix="name the input that holds the indexed documents",
             )
         files = {piece.name: piece for piece in task.inputs(config.documents.get(name, ""))}
         return [TextShard(piece.url, files, tokenizer) for piece in pieces]

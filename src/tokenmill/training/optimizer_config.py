@@ -1,30 +1,30 @@
-"""Constants and rules of the optimizer. It needs no torch."""
+"""Optimizer hyperparameters and per-parameter rules. Does not import torch."""
 
 import re
 from dataclasses import dataclass
 
 from tokenmill.errors import ConfigError
-from tokenmill.training.lr_schedule import between
+from tokenmill.training.lr_schedule import interpolate
 
 
 @dataclass(frozen=True, kw_only=True)
 class ParameterRule:
-    """Learning rate, weight decay and eps of some parameters.
+    """Learning rate, weight decay and eps of a group of parameters.
 
     Raises:
-        ConfigError: a factor is negative, or the names are no regular expression.
+        ConfigError: a factor is negative, or ``names`` is not a regular expression.
     """
 
     names: str = ""
     """Regular expression that is searched in a parameter's name."""
     min_dims: int = 1
-    """Least number of dims; two leaves out biases and the weights of norms."""
+    """Minimum number of dims; 2 excludes biases and norm weights."""
     learning_rate_factor: float = 1.0
-    """Times the schedule's rate."""
+    """Multiplier of the scheduled learning rate."""
     weight_decay_factor: float = 1.0
-    """Times the optimizer's weight decay; the learning rate's factor does not change the decay."""
+    """Multiplier of the weight decay, which ``learning_rate_factor`` does not affect."""
     eps_factor: float = 1.0
-    """Times the optimizer's eps."""
+    """Multiplier of eps."""
 
     def __post_init__(self) -> None:
         for name in ("learning_rate_factor", "weight_decay_factor", "eps_factor"):
@@ -39,48 +39,48 @@ class ParameterRule:
             re.compile(self.names)
         except re.error as error:
             raise ConfigError(
-                "the names of a parameter rule are no regular expression", where=self.names, got=str(error)
+                "the names of a parameter rule are not a regular expression", where=self.names, got=str(error)
             ) from error
 
     def fits(self, name: str, num_dims: int) -> bool:
-        """Whether a parameter is meant."""
+        """Whether the rule matches a parameter."""
         return num_dims >= self.min_dims and re.search(self.names, name) is not None
 
 
 VECTORS_DO_NOT_DECAY = (ParameterRule(min_dims=2), ParameterRule(weight_decay_factor=0.0))
-"""The usual rules: weight decay for what has two dims or more."""
+"""The default rules: weight decay only for parameters with two or more dims."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class OptimizerConfig:
-    """Constants of AdamW, what is learned beside the labels, and how too large gradients are met.
+    """Hyperparameters of AdamW, the z-loss and gradient clipping.
 
     Raises:
-        ConfigError: a constant is out of its range.
+        ConfigError: a value is out of range.
     """
 
     beta1: float = 0.9
-    """Memory of the mean of gradients."""
+    """Decay rate of the first moment."""
     beta2: float = 0.95
-    """Memory of the mean of squared gradients."""
+    """Decay rate of the second moment."""
     eps: float = 1e-8
-    """Added to the root of the mean square."""
+    """Added to the square root of the second moment."""
     weight_decay: float = 0.1
-    """Share of a matrix taken away per step, times the learning rate."""
+    """Decoupled weight decay per step, multiplied by the learning rate."""
     last_weight_decay: float | None = None
-    """Weight decay at the end of the run, to which it goes straight in consumed tokens; null: it stays."""
+    """Weight decay at the end of the run, reached linearly in consumed tokens; null keeps it constant."""
     z_loss: float = 0.0
-    """Weight of the squared log-sum-exp of each position's scores, which keeps it near zero; the training's
-    loss contains it, the held-out one does not."""
+    """Weight of the squared log-sum-exp of the logits, which keeps it near zero. Included in the training
+    loss, but not in the held-out loss."""
     max_gradient_norm: float = 1.0
-    """Gradients of a larger norm are scaled down to it."""
+    """Gradients are clipped to this global norm."""
     rules: tuple[ParameterRule, ...] = VECTORS_DO_NOT_DECAY
-    """Of every parameter the first that fits."""
+    """Parameter groups; each parameter takes the first rule that matches."""
 
     def weight_decay_after(self, consumed_tokens: int, total_tokens: int) -> float:
-        """Weight decay of the step that ends when so many tokens of the run's are consumed."""
+        """Weight decay of the step that ends at ``consumed_tokens``."""
         last = self.weight_decay if self.last_weight_decay is None else self.last_weight_decay
-        return between(self.weight_decay, last, total_tokens, consumed_tokens)
+        return interpolate(self.weight_decay, last, total_tokens, consumed_tokens)
 
     def __post_init__(self) -> None:
         checks = {
@@ -92,8 +92,8 @@ class OptimizerConfig:
             "z_loss": self.z_loss >= 0,
             "max_gradient_norm": self.max_gradient_norm > 0,
         }
-        for name, holds in checks.items():
-            if not holds:
+        for name, is_valid in checks.items():
+            if not is_valid:
                 raise ConfigError(
                     "an optimizer constant is out of range", where=name, got=str(getattr(self, name))
                 )

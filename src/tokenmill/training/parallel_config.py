@@ -1,4 +1,4 @@
-"""Division of a training among its ranks, and what cannot be divided. It needs no torch."""
+"""Parallelism options and their divisibility checks. Does not import torch."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -8,48 +8,48 @@ from tokenmill.errors import ConfigError
 from tokenmill.models.transformer_config import TransformerConfig, check_tensor_parallel
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import local_ranges
-from tokenmill.parallel.schedule import Schedule, make, split_layers
+from tokenmill.parallel.schedule import PipelineSchedule, make, split_layers
 
 Recompute = Literal["none", "selective", "full"]
 
 
 @dataclass(frozen=True, kw_only=True)
 class ParallelConfig:
-    """Division of a training; data parallelism takes the ranks that the other axes leave."""
+    """Parallelism options; data parallelism takes the ranks that the other axes leave."""
 
     tp: int = 1
-    """Tensor parallel ranks, neighbours: they share heads, channels and vocabulary."""
+    """Tensor parallel size: adjacent ranks split heads, channels and the vocabulary."""
     pp: int = 1
-    """Pipeline parallel ranks: they share the layers."""
+    """Pipeline parallel size: ranks split the layers."""
     cp: int = 1
-    """Context parallel ranks: they share sequences."""
+    """Context parallel size: ranks split each sequence."""
     ep: int = 1
-    """Expert parallel ranks, out of data and context parallel ones: they share experts."""
+    """Expert parallel size: this many of the data and context parallel ranks split the experts."""
     sequence_parallel: bool = False
-    """Norms and residuals are divided among tensor parallel ranks as well."""
+    """Also shard norms and residuals over the tensor parallel ranks."""
     context_order: Literal["zigzag", "contiguous"] = "zigzag"
-    """Division of sequences; zigzag gives all ranks the same work."""
+    """Split of sequences over context parallel ranks; zigzag balances the work."""
     pipeline: Literal["1f1b", "afab", "interleaved", "breadth-first"] = "1f1b"
     """Schedule of the pipeline."""
     chunks_per_rank: int = 1
-    """Chunks of layers of a pipeline parallel rank; more than one with interleaved and breadth-first."""
+    """Chunks of layers per pipeline rank; more than one needs interleaved or breadth-first."""
     embedding_cost: float = 0.0
     """Cost of the embedding for the first stage, in layers."""
     head_cost: float = 0.0
     """Cost of the output layer and the loss for the last stage, in layers."""
     shard_optimizer: bool = True
-    """Every data parallel rank keeps the optimizer's state of some rows only (ZeRO-1)."""
+    """Shard the optimizer state over the data parallel ranks (ZeRO-1)."""
     recompute: Recompute = "none"
-    """Activations computed again in the backward pass, block by block: all (full), or all but those of matrix
-    products and attention (selective)."""
+    """Activations that each block recomputes in the backward pass: all (full), or all but the outputs of
+    matmuls and attention (selective)."""
     compile: bool = False
-    """Compile every block, in place of this project's kernels; for a CPU this needs a compiler of C++."""
+    """Use torch.compile on every block instead of tokenmill's kernels; on a CPU this needs a C++ compiler."""
 
     def mesh(self, world_size: int) -> Mesh:
         """The grid of ranks; raises ConfigError if the ranks do not fill it."""
         return Mesh.of_world(world_size, pp=self.pp, cp=self.cp, tp=self.tp, ep=self.ep)
 
-    def schedule(self, num_microbatches: int) -> Schedule:
+    def schedule(self, num_microbatches: int) -> PipelineSchedule:
         """Schedule of the pipeline for one step; raises ConfigError if there is none of this size."""
         return make(
             self.pipeline,
@@ -62,13 +62,9 @@ class ParallelConfig:
 def check(
     parallel: ParallelConfig, model: TransformerConfig, *, seq_len: int, num_microbatches: Sequence[int]
 ) -> None:
-    """Refuse what cannot be divided, before anything starts.
+    """Check, before anything starts, that the model and the sequences can be sharded this way.
 
-    Args:
-        parallel: the division.
-        model: sizes of the model.
-        seq_len: tokens per sequence.
-        num_microbatches: microbatches of a rank in a step, for every stage of the batch size.
+    ``num_microbatches`` has the microbatches per rank and step for each stage of the batch size schedule.
 
     Raises:
         ConfigError: names what does not divide.
@@ -85,7 +81,7 @@ def check(
         parallel.schedule(count)
     if parallel.compile and parallel.recompute == "selective":
         raise ConfigError(
-            "what a compiled block keeps cannot be selected",
+            "compiled blocks do not support selective recomputation",
             where="recompute",
             expected="none or full with compile",
             got="selective",

@@ -1,11 +1,11 @@
-"""External models as checkpoints, and checkpoints as folders and files that other programs read.
+"""Import of external models as checkpoints, and export of checkpoints for other programs.
 
-    folder of Hugging Face or GGUF file ──► run_import ──► checkpoint, tokenizer
-    checkpoint, tokenizer ──► run_export ──► folder of Hugging Face or GGUF file
+    Hugging Face folder or GGUF file ──► run_import ──► checkpoint, tokenizer
+    checkpoint, tokenizer ──► run_export ──► Hugging Face folder or GGUF file
 
 The tokenizer comes with the files that name its special tokens and its chat template, see ``tokens.special``.
 
-What a job of training, evaluation or inference takes as its input ``checkpoint`` may come from here.
+An imported model can be the ``checkpoint`` input of any training, evaluation or inference job.
 """
 
 import itertools
@@ -44,26 +44,26 @@ Dtype = Literal["float32", "bfloat16"]
 
 
 @dataclass(frozen=True, kw_only=True)
-class ImportConfig:
+class ModelImportConfig:
     """Config of ``run_import``."""
 
     dtype: Dtype = "float32"
-    """Of the checkpoint's weights; those that need more stay in float32."""
+    """Dtype of the checkpoint's weights; those that need more precision stay in float32."""
     shard_bytes: int = 2_000_000_000
-    """Bytes of weights in a file of the checkpoint; so many are held in memory."""
+    """Bytes of weights per checkpoint file; this much is held in memory."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class ExportConfig:
+class ModelExportConfig:
     """Config of ``run_export``."""
 
     dtype: Literal["float32", "bfloat16", "q8_0", "q5_0", "q4_1", "q4_0", "nf4", "gptq"] = "bfloat16"
-    """Of the weights. GGUF files have q8_0 to q4_0, of so many bits. Folders have nf4, of bitsandbytes, and
-    gptq, if the entry ``inference.gptq.run`` made the checkpoint."""
+    """Dtype of the weights. q8_0 to q4_0 (8 to 4 bits) are for GGUF files. nf4 (bitsandbytes) and gptq are
+    for folders; gptq needs a checkpoint from the entry ``inference.gptq.run``."""
     file_bytes: int = 5_000_000_000
-    """Most bytes of weights in a file of a folder."""
+    """Maximum bytes of weights per file of a folder."""
     format: Literal["folder", "gguf"] = added("folder")
-    """A folder of Hugging Face, or one GGUF file for llama.cpp and what is built on it."""
+    """A Hugging Face folder, or one GGUF file for llama.cpp and tools built on it."""
 
 
 class _Model(Protocol):
@@ -75,30 +75,32 @@ class _Model(Protocol):
 
 
 @ports(lambda _: Ports(needs=("model",), gives=("checkpoint", "tokenizer")))
-def run_import(config: ImportConfig, task: Task) -> None:
-    """Entry: make a checkpoint of a model. Input ``model``: the files of a folder, or one ``*.gguf`` file.
+def run_import(config: ModelImportConfig, task: Task) -> None:
+    """Entry: import a model. Input ``model``: the files of a folder, or one ``*.gguf`` file.
 
     Outputs ``checkpoint/`` and, where the model has one, ``tokenizer/``.
 
     Raises:
-        InputError: the input is no model, or a file is missing.
-        FormatError: the model is of a family that is not known, or damaged.
+        InputError: the input is not a model, or a file is missing.
+        FormatError: the model is damaged or of an unknown family.
     """
     model, tokenizer = _open(task)
     folder = storage.join(task.progress_url, "imported")
     storage.remove(storage.join(folder, checkpoint.INDEX_NAME))
     shards = [
         checkpoint.write_shard(folder, number, boxes)
-        for number, boxes in enumerate(_grouped(model, getattr(torch, config.dtype), config.shard_bytes))
+        for number, boxes in enumerate(
+            _split_into_shards(model, getattr(torch, config.dtype), config.shard_bytes)
+        )
     ]
     extra: dict[str, Any] = {"config": {"seq_len": model.seq_len, "dtype": config.dtype}}
     if tokenizer is not None:
         extra["tokenizer_sha256"] = tokenizer.sha256
     state = State(step=0, consumed_tokens=0, model=asdict(model.config), extra=extra)
     checkpoint.write_index(folder, state, shards)
-    known = {shard["file"]: shard["sha256"] for shard in shards}
+    checksums = {shard["file"]: shard["sha256"] for shard in shards}
     for name, url in checkpoint.open_folder(folder).files.items():
-        task.adopt(url, f"checkpoint/{name}", sha256=known.get(name, ""))
+        task.adopt(url, f"checkpoint/{name}", sha256=checksums.get(name, ""))
     for name, data in _files_of(tokenizer).items():
         with task.output(f"tokenizer/{name}") as file:
             file.write(data)
@@ -113,51 +115,51 @@ def _files_of(tokenizer: Tokenizer | None) -> dict[str, bytes]:
 def _open(task: Task) -> tuple[_Model, Tokenizer | None]:
     """The model of the input, and its tokenizer."""
     urls = {piece.url.rpartition("/")[2]: piece.url for piece in task.inputs("model")}
-    packed = [url for name, url in urls.items() if name.endswith(".gguf")]
+    gguf_urls = [url for name, url in urls.items() if name.endswith(".gguf")]
     has_weights = any(name.endswith((".safetensors", ".bin")) for name in urls)
-    is_folder = CONFIG_NAME in urls and (has_weights or not packed)
+    is_folder = CONFIG_NAME in urls and (has_weights or not gguf_urls)
     has_tokenizer = TOKENIZER_NAME in urls or (is_folder and PIECES_NAME in urls)
     tokenizer = load_tokenizer(task.inputs("model")) if has_tokenizer else None
     if is_folder:
         return HfModel(urls[CONFIG_NAME].rpartition("/")[0]), tokenizer
-    if len({parts_of(url)[0] for url in packed}) != 1:
+    if len({parts_of(url)[0] for url in gguf_urls}) != 1:
         raise InputError(
             "no model in the input",
             where="model",
             expected=f"a folder with {CONFIG_NAME}, or one model *.gguf",
             got=", ".join(sorted(urls)) or "no files",
         )
-    model = GgufModel(packed[0])
+    model = GgufModel(gguf_urls[0])
     if tokenizer is None:
-        files = tokenizer_files(model.metadata, where=packed[0])
-        tokenizer = Tokenizer(files[TOKENIZER_NAME], where=packed[0], files=files)
+        files = tokenizer_files(model.metadata, where=gguf_urls[0])
+        tokenizer = Tokenizer(files[TOKENIZER_NAME], where=gguf_urls[0], files=files)
     return model, tokenizer
 
 
-def _grouped(model: _Model, dtype: torch.dtype, limit: int) -> Iterator[dict[str, Box]]:
-    """Weights as boxes, so many at a time that they stay below a size."""
-    held: dict[str, Box] = {}
+def _split_into_shards(model: _Model, dtype: torch.dtype, limit: int) -> Iterator[dict[str, Box]]:
+    """The weights as boxes, in groups of at most ``limit`` bytes."""
+    boxes: dict[str, Box] = {}
     num_bytes = 0
-    exact = exact_names_of(model.config)
+    float32_names = exact_names_of(model.config)
     for name, value in model.tensors():
-        weight = value.to(torch.float32 if name in exact else dtype)
-        if held and num_bytes + weight.nbytes > limit:
-            yield held
-            held, num_bytes = {}, 0
-        held[f"model.{name}"] = Box.whole(weight)
+        weight = value.to(torch.float32 if name in float32_names else dtype)
+        if boxes and num_bytes + weight.nbytes > limit:
+            yield boxes
+            boxes, num_bytes = {}, 0
+        boxes[f"model.{name}"] = Box.whole(weight)
         num_bytes += weight.nbytes
-    yield held
+    yield boxes
 
 
 @ports(lambda _: Ports(needs=("checkpoint",), takes=("tokenizer",), gives=("model",)))
-def run_export(config: ExportConfig, task: Task) -> None:
-    """Entry: make a folder of Hugging Face or a GGUF file. Inputs ``checkpoint`` and mostly ``tokenizer``.
+def run_export(config: ModelExportConfig, task: Task) -> None:
+    """Entry: export a Hugging Face folder or a GGUF file. Inputs ``checkpoint`` and usually ``tokenizer``.
 
     Output ``model/``: weights, configs, tokenizer with its chat template and a model card, or ``model.gguf``.
 
     Raises:
         InputError: there is no checkpoint.
-        FormatError: it is damaged, or no family of models has its options.
+        FormatError: it is damaged, or no model family supports its options.
     """
     opened = checkpoint.open_pieces(task.inputs("checkpoint"))
     sizes = TransformerConfig(**opened.state.model)
@@ -176,19 +178,19 @@ def run_export(config: ExportConfig, task: Task) -> None:
     dtype = torch.bfloat16 if packing else getattr(torch, config.dtype)
     files = hf_files(sizes, read, seq_len=seq_len, dtype=dtype, file_bytes=config.file_bytes, packing=packing)
     card = {"README.md": _card(sizes, seq_len, tokenizer)}
-    folder = storage.join(task.progress_url, "model")  # others look for files by just these names
+    folder = storage.join(task.progress_url, "model")  # other programs expect these exact file names
     for name, data in itertools.chain(_files_of(tokenizer).items(), card.items(), files):
         url = storage.join(folder, name)
         storage.write_atomic(url, _with_ids(data, tokenizer) if name == CONFIG_NAME else data)
         task.adopt(url, f"model/{name}")
-    task.log.info("model of Hugging Face in %s", folder)
+    task.log.info("Hugging Face model in %s", folder)
 
 
 def _packing(dtype: str, opened: Checkpoint, sizes: TransformerConfig) -> Packing | None:
-    """Packing of a folder's matrices, if they are.
+    """Packing of a folder's quantized matrices; None if they are not quantized.
 
     Raises:
-        InputError: the weights were not rounded by GPTQ.
+        InputError: the weights were not quantized by GPTQ.
     """
     if dtype != "gptq":
         return Nf4("bfloat16") if dtype == "nf4" else None
@@ -204,12 +206,12 @@ def _packing(dtype: str, opened: Checkpoint, sizes: TransformerConfig) -> Packin
     return Gptq(**opened.state.extra["gptq"], scales=lambda name: joined(table[name], read))
 
 
-def _check_format(config: ExportConfig, task: Task) -> None:
-    """Refuse a dtype that the files do not have."""
+def _check_format(config: ModelExportConfig, task: Task) -> None:
+    """Reject a dtype that the format does not support."""
     is_gguf = config.format == "gguf"
     if config.dtype in (("nf4", "gptq") if is_gguf else PACKED):
         raise ConfigError(
-            f"a format of {'folders' if is_gguf else 'GGUF files'} alone",
+            f"a dtype that only {'folders' if is_gguf else 'GGUF files'} support",
             where="dtype",
             expected=", ".join(PACKED) if is_gguf else "float32, bfloat16, nf4 or gptq",
             got=config.dtype,
@@ -229,11 +231,11 @@ def _export_gguf(
         raise InputError(
             "a GGUF file needs the tokenizer", where="inputs.tokenizer", expected="tokenizer.json"
         )
-    words = vocabulary(tokenizer, config.vocab_size, where="inputs.tokenizer")
+    vocab = vocabulary(tokenizer, config.vocab_size, where="inputs.tokenizer")
     with tempfile.TemporaryDirectory(prefix="tokenmill-gguf-") as folder:
         path = Path(folder) / "model.gguf"
-        write_gguf(path, config, read, seq_len=seq_len, dtype=dtype, vocabulary=words)
-        url = storage.join(task.progress_url, "model", path.name)  # people look for just this name
+        write_gguf(path, config, read, seq_len=seq_len, dtype=dtype, vocabulary=vocab)
+        url = storage.join(task.progress_url, "model", path.name)  # users expect this exact name
         storage.remove(url)
         with path.open("rb") as source, storage.create(url) as target:
             shutil.copyfileobj(source, target, 1 << 24)
@@ -241,7 +243,7 @@ def _export_gguf(
 
 
 def _with_ids(config: bytes, tokenizer: Tokenizer | None) -> bytes:
-    """A ``config.json`` that says which ids begin and end a text: families have defaults of their own."""
+    """``config.json`` with explicit BOS and EOS ids, because each model family has its own defaults."""
     ids = {"bos_token_id": None, "eos_token_id": None} if tokenizer is None else token_ids(tokenizer.special)
     return (json.dumps({**json.loads(config), **ids}, indent=2) + "\n").encode()
 

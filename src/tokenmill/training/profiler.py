@@ -1,4 +1,4 @@
-"""Traces of some steps, to be looked at in Chrome or Perfetto."""
+"""Profiler traces of selected steps, for Chrome or Perfetto."""
 
 import contextlib
 import tempfile
@@ -9,24 +9,18 @@ import torch
 from torch.profiler import ProfilerActivity, profile
 
 from tokenmill import storage
-from tokenmill.training.trainer_config import first_and_last
+from tokenmill.training.trainer_config import parse_step_range
 
 
 class StepProfiler:
-    """Writes ``trace-STEP-rank-RANK.json`` for each step that is to be profiled.
-
-    Args:
-        steps: first and last, as ``first_and_last`` reads them.
-        folder: where traces go.
-        rank: of this process.
-    """
+    """Writes ``trace-STEP-rank-RANK.json`` to ``folder`` for each of ``steps``, given as ``FIRST:LAST``."""
 
     def __init__(self, steps: str, folder: str, *, rank: int) -> None:
-        self._steps, self._folder, self._rank = first_and_last(steps), folder, rank
+        self._steps, self._folder, self._rank = parse_step_range(steps), folder, rank
 
     @contextlib.contextmanager
     def step(self, step: int) -> Iterator[None]:
-        """Surrounds a step."""
+        """Profile the enclosed step if it is selected."""
         if self._steps is None or not self._steps[0] <= step <= self._steps[1]:
             yield
             return

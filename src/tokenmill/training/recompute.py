@@ -1,6 +1,6 @@
-"""Activations that are computed again in the backward pass, block by block, to save memory.
+"""Activation recomputation (checkpointing), block by block.
 
-Papers: arXiv:1604.06174, all of a block; arXiv:2205.05198, section 4, what is cheap alone.
+Papers: arXiv:1604.06174 (full); arXiv:2205.05198, section 4 (selective).
 """
 
 import contextlib
@@ -19,29 +19,29 @@ from tokenmill.training.parallel_config import Recompute
 
 _Context = contextlib.AbstractContextManager[Any]
 
-# The flash and efficient kernels of scaled_dot_product_attention; the written out one is made of products.
+# The fused kernels of scaled_dot_product_attention; its math fallback consists of matmuls.
 _ATTENTION = (
     "_scaled_dot_product_flash_attention",
     "_scaled_dot_product_flash_attention_for_cpu",
     "_scaled_dot_product_efficient_attention",
     "_scaled_dot_product_cudnn_attention",
 )
-_PRODUCTS = ("mm", "bmm", "addmm", "baddbmm", "_grouped_mm")
+_MATMULS = ("mm", "bmm", "addmm", "baddbmm", "_grouped_mm")
 
 
-def through(kind: Recompute) -> Through | None:
-    """How to pass through blocks; None: as usual, and all activations stay.
+def block_runner(kind: Recompute) -> Through | None:
+    """Function that runs a block with recomputation; None for ``none``.
 
-    Gradients are the same bit by bit: the same operations run again, on the same values.
+    Gradients are bit-identical, because the same operations run again on the same values.
 
     Args:
-        kind: ``full`` keeps the input of a block alone; ``selective`` also what matrix products and torch's
-            fused attention give, so that little is computed twice. A Triton kernel always runs again.
+        kind: ``full`` saves only a block's input; ``selective`` also the outputs of matmuls and of torch's
+            fused attention, so that little is recomputed. Triton kernels always run again.
     """
-    return None if kind == "none" else functools.partial(_recomputed, is_selective=kind == "selective")
+    return None if kind == "none" else functools.partial(_run_checkpointed, is_selective=kind == "selective")
 
 
-def _recomputed(block: nn.Module, x_bph: Tensor, call: Call, *, is_selective: bool) -> Tensor:
+def _run_checkpointed(block: nn.Module, x_bph: Tensor, call: Call, *, is_selective: bool) -> Tensor:
     if not torch.is_grad_enabled():
         direct: Tensor = block(x_bph, call)
         return direct
@@ -54,18 +54,18 @@ def _recomputed(block: nn.Module, x_bph: Tensor, call: Call, *, is_selective: bo
 
 
 def _contexts(block: nn.Module, *, is_selective: bool) -> tuple[_Context, _Context]:
-    """What surrounds the first pass, and the second."""
+    """Context managers for the forward pass and for the recomputation."""
     if not is_selective:
         return contextlib.nullcontext(), _second_pass(block, contextlib.nullcontext())
     first, second = recomputation.create_selective_checkpoint_contexts(  # type: ignore[no-untyped-call]  # torch's
-        _kept()
+        _saved_ops()
     )
     return first, _second_pass(block, second)
 
 
 @contextlib.contextmanager
 def _second_pass(block: nn.Module, inner: _Context) -> Iterator[None]:
-    """The tokens of experts were counted in the first pass."""
+    """Restore the experts' token counts afterwards: the first pass has already counted."""
     counts = [module.counts for module in block.modules() if isinstance(module, Experts)]
     before = [count.clone() for count in counts]
     try:
@@ -77,7 +77,6 @@ def _second_pass(block: nn.Module, inner: _Context) -> Iterator[None]:
 
 
 @functools.cache
-def _kept() -> list[Any]:
-    """Operations of torch whose results stay."""
-    packets = [getattr(torch.ops.aten, name) for name in (*_PRODUCTS, *_ATTENTION)]
-    return [packet.default for packet in packets]
+def _saved_ops() -> list[Any]:
+    """Operations whose outputs selective recomputation saves."""
+    return [getattr(torch.ops.aten, name).default for name in (*_MATMULS, *_ATTENTION)]

@@ -1,7 +1,6 @@
-"""What a checkpoint holds of one rank, who writes which part of it, and writing beside the training.
+"""Building blocks of the checkpointer: a rank's tensors, their assignment to writers, background writing.
 
-chunks, optimizer ──► held: name, values, box, ranks with the same values
-of every replica one rank writes ──► copied to the CPU ──► a thread writes, the training goes on
+chunks, optimizer ──► local tensors ──► one writer per replica group ──► copy to host ──► background thread
 """
 
 import contextlib
@@ -25,30 +24,25 @@ from tokenmill.training.optimizer import AdamW
 
 
 @dataclass(frozen=True, kw_only=True)
-class Held:
-    """A tensor of a checkpoint, as far as one rank holds it."""
+class LocalTensor:
+    """One rank's part of a checkpoint tensor."""
 
     name: str
     """Name in the checkpoint; two tensors of a rank may have one name, if they are copies."""
     values: Tensor
     """This rank's box; restoring overwrites it."""
     placement: Placement
-    """Where the box lies."""
+    """Position of the box in the global tensor."""
     replicas: Group
     """Ranks with the same box, this one included, of which one writes it."""
 
 
-def held_tensors(chunks: Iterable[GradientBuckets], optimizer: AdamW) -> list[Held]:
-    """Parameters and optimizer state of one rank, under ``model.…`` and ``optimizer.<kind>.…``.
-
-    Args:
-        chunks: parameters of every chunk that the rank holds.
-        optimizer: updates the rows of all of them.
-    """
+def local_tensors(chunks: Iterable[GradientBuckets], optimizer: AdamW) -> list[LocalTensor]:
+    """Parameters and optimizer state of one rank, named ``model.…`` and ``optimizer.<kind>.…``."""
     result, state = [], optimizer.state()
     for chunk in chunks:
         for name, rows in chunk.rows.items():
-            whole = Held(
+            whole = LocalTensor(
                 name=f"model.{rows.stored_name}",
                 values=chunk.parameters[name].detach(),
                 placement=chunk.placements[name],
@@ -56,7 +50,7 @@ def held_tensors(chunks: Iterable[GradientBuckets], optimizer: AdamW) -> list[He
             )
             result.append(whole)
             for kind, values in state[name].items():
-                part = Held(
+                part = LocalTensor(
                     name=f"optimizer.{kind}.{rows.stored_name}",
                     values=values.movedim(0, rows.dim),
                     placement=rows.placement,
@@ -66,15 +60,10 @@ def held_tensors(chunks: Iterable[GradientBuckets], optimizer: AdamW) -> list[He
     return result
 
 
-def held_buffers(chunks: Iterable[nn.Module], layout: Layout) -> list[Held]:
-    """Buffers of a rank's layers that belong to the model, under ``model.…``: equal on all who hold them.
-
-    Args:
-        chunks: this rank's layers.
-        layout: its groups.
-    """
+def local_buffers(chunks: Iterable[nn.Module], layout: Layout) -> list[LocalTensor]:
+    """Router biases of one rank's layers, named ``model.…``; identical on all ranks that hold them."""
     return [
-        Held(
+        LocalTensor(
             name=f"model.{name}.bias",
             values=module.bias,
             placement=replace(Placement.whole(*module.bias.shape), is_owner=layout.tp.rank == 0),
@@ -86,13 +75,13 @@ def held_buffers(chunks: Iterable[nn.Module], layout: Layout) -> list[Held]:
     ]
 
 
-def written_here(held: Sequence[Held]) -> list[Held]:
-    """What this rank writes: of each group of replicas the ranks get about as many bytes.
+def tensors_to_write(held: Sequence[LocalTensor]) -> list[LocalTensor]:
+    """The tensors that this rank writes, balancing bytes within each replica group.
 
-    All ranks of a group hold the same names, so each finds the same answer without asking.
+    All ranks of a group hold the same names, so they agree without communicating.
     """
-    mine: list[Held] = []
-    by_group: dict[tuple[int, ...], list[Held]] = defaultdict(list)
+    assigned: list[LocalTensor] = []
+    by_group: dict[tuple[int, ...], list[LocalTensor]] = defaultdict(list)
     for item in held:
         if item.placement.is_owner and item.values.numel():
             by_group[item.replicas.ranks].append(item)
@@ -102,12 +91,12 @@ def written_here(held: Sequence[Held]) -> list[Held]:
             writer = loads.index(min(loads))
             loads[writer] += item.values.nbytes
             if writer == item.replicas.rank:
-                mine.append(item)
-    return mine
+                assigned.append(item)
+    return assigned
 
 
-def boxes_of(held: Iterable[Held], *, copy: bool) -> dict[str, Box]:
-    """Boxes by name, on the CPU; ``copy``: in memory of their own, so that training may go on."""
+def boxes_of(held: Iterable[LocalTensor], *, copy: bool) -> dict[str, Box]:
+    """Boxes by name, on the CPU. With ``copy`` they own their memory, so that training can continue."""
     return {
         item.name: Box(
             values=item.values.detach().to("cpu", copy=copy).contiguous(),
@@ -118,22 +107,22 @@ def boxes_of(held: Iterable[Held], *, copy: bool) -> dict[str, Box]:
     }
 
 
-class Background:
-    """Does one piece of work at a time beside the training; its error is raised at the next occasion."""
+class BackgroundWriter:
+    """Runs one function at a time in a thread; ``check`` or ``wait`` re-raises its error."""
 
     def __init__(self) -> None:
         self._thread: threading.Thread | None = None
         self._error: BaseException | None = None
 
     def start(self, work: Callable[[], None]) -> None:
-        """Begin a piece of work; the one before must have been waited for."""
+        """Start a function; the previous one must have been waited for."""
         assert self._thread is None
-        # a daemon: a process that ends after an error must not wait for ranks that are gone
+        # a daemon, so that a failing process does not wait for dead ranks
         self._thread = threading.Thread(target=self._run, args=(work,), name="checkpoint", daemon=True)
         self._thread.start()
 
     def check(self) -> None:
-        """Raise the error of work that is over, if there is one; never waits."""
+        """Raise the error of finished work, if any, without blocking."""
         if self._thread is not None and not self._thread.is_alive():
             self.wait()
 
@@ -147,25 +136,25 @@ class Background:
             raise error
 
     def settle(self, *, timeout_seconds: float) -> None:
-        """Give work under way a last chance to end; its error, if there is one, is not raised."""
+        """Wait a bounded time for running work, without raising its error."""
         if self._thread is not None:
             self._thread.join(timeout_seconds)
 
     def _run(self, work: Callable[[], None]) -> None:
         try:
             work()
-        except BaseException as error:  # handed to the training, which raises it
+        except BaseException as error:  # re-raised in the training thread
             self._error = error
 
 
-class Marks:
-    """How the threads of all ranks tell rank 0 what they have written: through the checkpoint's folder.
+class ShardMarkers:
+    """Marker files through which each rank's writer thread reports its shard to rank 0.
 
-    Collectives belong to the training, which goes on meanwhile.
+    The threads cannot use collectives, because the training is using them.
 
     Args:
         folder_url: the checkpoint's folder.
-        token: number of this save, so that marks of an earlier attempt do not count.
+        token: identifies this save, so that markers of earlier attempts are ignored.
         world_size: number of ranks.
     """
 
@@ -173,17 +162,14 @@ class Marks:
         self._folder, self._prefix, self._world_size = folder_url, f"written-{token:016x}-", world_size
 
     def put(self, rank: int, entry: Mapping[str, Any]) -> None:
-        """Say that a rank's shard is written; raises StorageError if that cannot be said."""
+        """Mark a rank's shard as written; raises StorageError on failure."""
         storage.write_atomic(self._url(rank), storage.dump_json(entry), durable=False)
 
     def collect(self, *, timeout_seconds: float) -> list[dict[str, Any]]:
-        """Wait for the marks of all ranks, and take them away.
-
-        Returns:
-            What every rank has written, in order of rank.
+        """Wait for the markers of all ranks, remove them, and return their entries in rank order.
 
         Raises:
-            StorageError: some are not there in time; it names them.
+            StorageError: timeout; the message names the missing ranks.
         """
         deadline, pause = time.monotonic() + timeout_seconds, 0.005
         while missing := self._missing():
@@ -191,9 +177,9 @@ class Marks:
                 raise StorageError(
                     "not all ranks have written their part of a checkpoint",
                     where=self._folder,
-                    expected=f"marks of {self._world_size} ranks within {timeout_seconds:g} s",
+                    expected=f"markers of {self._world_size} ranks within {timeout_seconds:g} s",
                     got=f"missing: rank {', '.join(map(str, missing))}",
-                    fix="look at the missing ranks' logs; the checkpoint before this one is whole",
+                    fix="check the missing ranks' logs; the previous checkpoint is intact",
                 )
             time.sleep(pause)
             pause = min(1.0, 1.5 * pause)
@@ -204,8 +190,8 @@ class Marks:
         return entries
 
     def _missing(self) -> list[int]:
-        there = set(storage.list_names(self._folder))
-        return [rank for rank in range(self._world_size) if self._name(rank) not in there]
+        present = set(storage.list_names(self._folder))
+        return [rank for rank in range(self._world_size) if self._name(rank) not in present]
 
     def _name(self, rank: int) -> str:
         return f"{self._prefix}{rank:05d}.json"
@@ -215,12 +201,9 @@ class Marks:
 
 
 def prune(root_url: str, *, keep: int, keep_every_steps: int) -> None:
-    """Remove old checkpoints, and what saves that never ended left before them.
+    """Remove old checkpoints and the leftovers of interrupted saves.
 
-    Args:
-        root_url: folder of all checkpoints.
-        keep: newest ones to keep.
-        keep_every_steps: those of every so many steps are kept for ever; 0: none.
+    Keeps the newest ``keep``, and multiples of ``keep_every_steps`` unless that is 0.
     """
     complete = checkpoint.list_steps(root_url)
     kept = set(complete[-keep:])

@@ -12,17 +12,17 @@ class SizingConfig:
     """Config of ``run``."""
 
     minutes: float = 10.0
-    """Longest time that the training should take on this machine."""
+    """Time budget of the training on this machine."""
     tokens_per_parameter: float = 20.0
-    """Tokens to read for each parameter, at least."""
+    """Minimum training tokens per parameter."""
     max_epochs: float = 10.0
-    """Times that the training may read the data."""
+    """Maximum passes over the data."""
     min_tokens: int = 5000
-    """Fewest tokens to train on."""
+    """Minimum size of the data, in tokens."""
     preset: str = ""
-    """Name of a model's sizes, to choose only the rest."""
+    """Model preset; if set, only the other options are chosen."""
     device: Literal["auto", "cpu", "cuda"] = "auto"
-    """Where to train."""
+    """Device to train on."""
 
     def __post_init__(self) -> None:
         for name in ("minutes", "tokens_per_parameter", "max_epochs", "min_tokens"):

@@ -1,6 +1,6 @@
-"""Losses of many trainings over their learning rates: where the best rate of each kind of model lies.
+"""Learning rate sweep: plots the loss of many trainings and finds each model's best rate.
 
-inputs   metrics of trainings, one input each; the config says which belong together
+inputs   metrics of trainings, one input each; the config groups them into lines
 outputs  sweep/sweep.json
 """
 
@@ -17,20 +17,20 @@ from tokenmill.executors.ports import Ports, ports
 
 @dataclass(frozen=True, kw_only=True)
 class SweepConfig:
-    """What is compared."""
+    """The trainings to compare."""
 
     lines: Mapping[str, tuple[str, ...]]
     """Name of a line -> inputs with the metrics of its trainings, one for each rate."""
 
 
 def ports_of_sweep(config: SweepConfig) -> Ports:
-    """What a comparison of learning rates reads and writes."""
+    """Inputs and outputs of a sweep."""
     return Ports(needs=tuple(name for names in config.lines.values() for name in names), gives=("sweep",))
 
 
 @ports(ports_of_sweep)
 def run(config: SweepConfig, task: Task) -> None:
-    """Entry: draw the last held-out loss over the highest learning rate.
+    """Entry: plot the final held-out loss against the peak learning rate.
 
     Raises:
         InputError: an input that a line names has no metrics.
@@ -58,7 +58,7 @@ def run(config: SweepConfig, task: Task) -> None:
 
 
 def point(records: Sequence[Mapping[str, Any]]) -> list[float]:
-    """Highest learning rate of a training, and its last held-out loss, or else its last loss.
+    """Peak learning rate of a training, and its last held-out loss, or else its last loss.
 
     >>> point([{"learning_rate": 0.1, "loss": 5.0},
     ...        {"learning_rate": 0.01, "loss": 4.0, "heldout_loss": 4.1}])

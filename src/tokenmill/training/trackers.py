@@ -1,4 +1,4 @@
-"""Trackers of other projects, where they are installed: TensorBoard, Weights & Biases, trackio."""
+"""Optional external trackers: TensorBoard, Weights & Biases, trackio."""
 
 import importlib
 import textwrap
@@ -14,7 +14,7 @@ Rows = Sequence[Mapping[str, str | Number]]
 
 
 class Trackers:
-    """Tells several trackers."""
+    """Forwards to several trackers."""
 
     def __init__(self, trackers: Sequence[Tracker]) -> None:
         self._trackers = trackers
@@ -25,22 +25,19 @@ class Trackers:
             tracker.log(metrics, step=step)
 
     def log_table(self, name: str, rows: Rows, *, step: int) -> None:
-        """Record rows of texts and numbers, in the trackers that show such."""
+        """Record a table in the trackers that support tables."""
         for tracker in self._trackers:
-            if isinstance(tracker, TensorBoard | Online):
+            if isinstance(tracker, TensorBoard | OnlineTracker):
                 tracker.log_table(name, rows, step=step)
 
     def close(self) -> None:
-        """Flush and end."""
+        """Flush and close."""
         for tracker in self._trackers:
             tracker.close()
 
 
 class TensorBoard:
-    """Event files in a folder.
-
-    Args:
-        folder: a local path or URL.
+    """Writes TensorBoard event files to a local folder.
 
     Raises:
         ConfigError: the folder is not on this machine.
@@ -55,7 +52,7 @@ class TensorBoard:
                 got=folder,
                 fix="use wandb or trackio, or read metrics.jsonl",
             )
-        module = _imported("torch.utils.tensorboard", "tensorboard")
+        module = _import_tracker("torch.utils.tensorboard", "tensorboard")
         self._writer: Any = module.SummaryWriter(str(storage.local_path(folder)))
 
     def log(self, metrics: Mapping[str, Number], *, step: int) -> None:
@@ -64,28 +61,20 @@ class TensorBoard:
             self._writer.add_scalar(name, value, step)
 
     def log_table(self, name: str, rows: Rows, *, step: int) -> None:
-        """Record rows as a block of code, in which TensorBoard reads no Markdown."""
+        """Record rows as a code block, so that TensorBoard does not render them as Markdown."""
         text = "\n\n".join("\n".join(f"{key}: {value}" for key, value in row.items()) for row in rows)
         self._writer.add_text(name, textwrap.indent(text, "    "), step)
 
     def close(self) -> None:
-        """Flush and end."""
+        """Flush and close."""
         self._writer.close()
 
 
-class Online:
-    """wandb or trackio, which have one interface.
-
-    Args:
-        package: its name.
-        project: under which the run is shown.
-
-    Raises:
-        MissingExtraError: the package is missing.
-    """
+class OnlineTracker:
+    """Logs to wandb or trackio, which share an API; raises MissingExtraError if ``package`` is missing."""
 
     def __init__(self, package: str, project: str) -> None:
-        self._module = _imported(package, package)
+        self._module = _import_tracker(package, package)
         self._module.init(project=project)
 
     def log(self, metrics: Mapping[str, Number], *, step: int) -> None:
@@ -98,17 +87,12 @@ class Online:
         self._module.log({name: table}, step=step)
 
     def close(self) -> None:
-        """Flush and end."""
+        """Flush and close."""
         self._module.finish()
 
 
 def open_trackers(kinds: Sequence[TrackerKind], folder: str, *, project: str) -> Trackers:
-    """Trackers by name.
-
-    Args:
-        kinds: their names.
-        folder: of the run; TensorBoard writes below it.
-        project: name of the project for those that are online.
+    """Open trackers by name. TensorBoard writes below ``folder``; the others log to ``project``.
 
     Raises:
         ConfigError: TensorBoard cannot write to the folder.
@@ -118,13 +102,13 @@ def open_trackers(kinds: Sequence[TrackerKind], folder: str, *, project: str) ->
         [
             TensorBoard(storage.join(folder, "tensorboard"))
             if kind == "tensorboard"
-            else Online(kind, project)
+            else OnlineTracker(kind, project)
             for kind in kinds
         ]
     )
 
 
-def _imported(module: str, package: str) -> Any:
+def _import_tracker(module: str, package: str) -> Any:
     try:
         return importlib.import_module(module)
     except ImportError as error:

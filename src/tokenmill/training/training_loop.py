@@ -1,4 +1,4 @@
-"""The steps of a training: data, model, held-out losses, checkpoints and metrics of one rank."""
+"""The training loop of one rank: steps, held-out loss, checkpoints and metrics."""
 
 import contextlib
 import time
@@ -18,35 +18,33 @@ from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.telemetry import NoTracker, Tracker
 from tokenmill.tokens.shards import TokenShard, TokenSource, check_tokenizer, open_shards
 from tokenmill.training.batch_schedule import BatchSchedule
-from tokenmill.training.divided import DividedModel
-from tokenmill.training.earlier import earlier_training
+from tokenmill.training.checkpointer import Checkpointer, RunIdentity, SavePolicy, load_weights, read_metrics
+from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.gang import choose_device, connect
-from tokenmill.training.hook import Hook, Visits
-from tokenmill.training.learner import Learner, StepResult
+from tokenmill.training.hook import Hook, HookRunner
+from tokenmill.training.learner import StepResult, build_learner
 from tokenmill.training.loader import Loader, PackedStream, ShortStream, Stream, TokenStream
 from tokenmill.training.lr_schedule import learning_rate
 from tokenmill.training.metrics import (
     TimeLeft,
     add_to_report,
     finite,
-    line_for_people,
+    format_log_line,
     model_flops_utilization,
     peak_flops,
     peak_memory_bytes,
 )
-from tokenmill.training.mup import optimizer_for
 from tokenmill.training.parallel_config import check
-from tokenmill.training.processor import processor
+from tokenmill.training.previous_run import find_previous_run
 from tokenmill.training.profiler import StepProfiler
-from tokenmill.training.progress import Progress, RunIdentity, SavePolicy, load_weights, read_metrics
-from tokenmill.training.saving import Held
+from tokenmill.training.saving import LocalTensor
 from tokenmill.training.trackers import open_trackers
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.values import plain
 
 Opener = Callable[[str, Sequence[Piece]], Sequence[TokenSource]]
 """Name of an input and its files -> sources of ids, in order."""
-_TELL_SECONDS = 5.0
+_STATUS_SECONDS = 5.0
 
 
 def train(
@@ -56,14 +54,14 @@ def train(
     opener: Opener | None = None,
     hook: Hook | None = None,
 ) -> None:
-    """Train, or go on with a training that was stopped; raises what the entry ``trainer.run`` raises.
+    """Train, or resume a stopped training; raises the errors listed at ``trainer.run``.
 
     Args:
         config: the run.
         task: one rank of the gang.
         tracker: gets the metrics of each logged step.
-        opener: opens the files of an input; as token shards if it is None.
-        hook: is shown the model every so many steps; the training goes on as if it were not.
+        opener: opens the files of an input; by default as token shards.
+        hook: called periodically with the model; it does not affect the training.
     """
     mesh = config.parallel.mesh(task.world_size)
     config.batches.check_division(microbatch_size=config.microbatch_size, dp=mesh.dp)
@@ -72,13 +70,13 @@ def train(
     check(config.parallel, data.model, seq_len=config.seq_len, num_microbatches=sorted(counts))
     device = choose_device(config.device, task.local_rank)
     with (
-        processor(device, num_threads=config.num_threads, products=config.products),
+        compute_settings(device, num_threads=config.num_threads, products=config.products),
         contextlib.closing(data.loader),
         connect(task, mesh, device, timeout_seconds=config.gang_timeout_seconds) as world,
     ):
         if tracker is None and config.trackers and task.rank == 0:
             tracker = open_trackers(config.trackers, task.progress_url, project=task.job.name)
-        _Run(config, task, world, data, tracker or NoTracker(), hook).go()
+        _TrainingLoop(config, task, world, data, tracker or NoTracker(), hook).run()
 
 
 def open_pieces(name: str, pieces: Sequence[Piece]) -> list[TokenShard]:
@@ -95,23 +93,23 @@ class _Data:
 
     @classmethod
     def open(cls, config: TrainerConfig, task: Task, opener: Opener) -> "_Data":
-        """Open all shards; they must be of one tokenizer, the model's."""
+        """Open all shards and check that they share the model's tokenizer."""
         pieces = {name: task.inputs(name) for name in config.mixture}
         present = sorted(name for name, pieces in task.shard.inputs.items() if pieces)
-        for name, found in pieces.items():
-            if not found:
+        for name, files in pieces.items():
+            if not files:
                 raise InputError(
                     "an input of the mixture has no files",
                     where=name,
                     got=f"inputs with files: {', '.join(present) or 'none'}",
                     fix='name an input that has files: --set "jobs.JOB.config.mixture={NAME: 1}"',
                 )
-        wanted_size = config.model.vocab_size if config.model else config.vocab_size
-        sources = {name: opener(name, found) for name, found in pieces.items()}
+        vocab_size = config.model.vocab_size if config.model else config.vocab_size
+        sources = {name: opener(name, files) for name, files in pieces.items()}
         heldout = opener(config.heldout_input, task.inputs(config.heldout_input))
-        shards = [shard for found in (*sources.values(), heldout) for shard in found]
-        check_tokenizer(shards, vocab_size=wanted_size)
-        streams = {name: _stream(config, found) for name, found in sources.items()}
+        shards = [shard for files in (*sources.values(), heldout) for shard in files]
+        check_tokenizer(shards, vocab_size=vocab_size)
+        streams = {name: _stream(config, files) for name, files in sources.items()}
         return cls(
             loader=Loader(
                 streams,
@@ -133,14 +131,14 @@ def _stream(config: TrainerConfig, shards: Sequence[TokenSource]) -> Stream:
 
 
 def _heldout_stream(config: TrainerConfig, shards: Sequence[TokenSource]) -> Stream:
-    """All of a text that is shorter than a sequence, else the whole sequences of it."""
-    found = _stream(config, shards)
-    if len(found) or found.num_tokens < 2:
-        return found
+    """The held-out text in whole sequences, or padded if it is shorter than one."""
+    stream = _stream(config, shards)
+    if len(stream) or stream.num_tokens < 2:
+        return stream
     return ShortStream(shards, seq_len=config.seq_len, mask_document_starts=config.mask_document_starts)
 
 
-class _Run:
+class _TrainingLoop:
     """One rank's part in a training run."""
 
     def __init__(
@@ -154,26 +152,9 @@ class _Run:
     ) -> None:
         self._config, self._task, self._world, self._data = config, task, world, data
         self._batches = config.batches
-        self._tracker, self._visits = tracker, Visits(hook, task, tracker, config.num_steps)
-        dtype = getattr(torch, config.dtype)
-        self._peak = peak_flops(world.device, dtype)
-        self._learner = Learner(
-            DividedModel(
-                data.model,
-                world,
-                config.parallel,
-                microbatch_size=config.microbatch_size,
-                seq_len=config.seq_len,
-                dtype=dtype,
-                seed=config.seed,
-            ),
-            data.loader,
-            batches=config.batches,
-            microbatch_size=config.microbatch_size,
-            optimizer=optimizer_for(config.optimizer, data.model),
-            schedule=config.learning_rates(),
-            guard=config.guard,
-        )
+        self._tracker, self._hook = tracker, HookRunner(hook, task, tracker, config.num_steps)
+        self._peak = peak_flops(world.device, getattr(torch, config.dtype))
+        self._learner = build_learner(config, data.model, world, data.loader)
         policy = SavePolicy(
             keep=config.keep_checkpoints,
             keep_every_steps=config.keep_checkpoints_every_steps,
@@ -183,111 +164,35 @@ class _Run:
         self._identity = RunIdentity(
             model=plain(data.model), config=config.learned(), tokenizer_sha256=data.tokenizer_sha256
         )
-        self._progress = Progress(task.progress_url, self._identity, world.everyone, task.log, policy)
+        self._checkpointer = Checkpointer(task.progress_url, self._identity, world.everyone, task.log, policy)
         self._profiler = StepProfiler(config.profile_steps, task.progress_url, rank=task.rank)
         self._tokens_since, self._seconds_since = 0, 0.0
-        self._time_left, self._tell_again = TimeLeft(), 0.0
+        self._time_left, self._next_status = TimeLeft(), 0.0
         task.pace.expect(factor=config.slow_step_factor, least_seconds=config.slow_step_seconds)
 
-    def go(self) -> None:
-        """Train up to the last step and hand over the outputs."""
-        self._announce()
+    def run(self) -> None:
+        """Train up to the last step and publish the outputs."""
+        self._log_start()
         try:
             step = self._saved_step = self._restore()
-            left, tokens = (
-                self._config.num_steps - step,
-                self._batches.consumed_tokens(self._config.num_steps),
-            )
-            self._task.log.info("%d steps to do, up to %d tokens", left, tokens)
-            self._show(step)
+            tokens = self._batches.consumed_tokens(self._config.num_steps)
+            self._task.log.info("%d steps to do, up to %d tokens", self._config.num_steps - step, tokens)
+            self._run_hook(step)
             while step < self._config.num_steps:
                 step = self._step(step + 1)
         finally:
-            self._progress.close()
+            self._checkpointer.close()
         if self._task.rank == 0:
-            self._hand_over()
+            self._publish_outputs()
         self._tracker.close()
 
-    def _restore(self, *, last_step: int = 0) -> int:
-        """Go on from the newest checkpoint; past the data of the steps between it and ``last_step``."""
-        state = self._progress.restore(self._learner.held())
-        if state is None:
-            return 0 if last_step else self._begin()
-        return self._go_on(state, last_step=last_step)
-
-    def _go_on(self, state: State, *, last_step: int = 0) -> int:
-        """Take all but the tensors out of the state of a checkpoint; gives the number of steps done."""
-        counters = state.extra["counters"]
-        self._follow(self._config.batches.after(**counters.get("begun_after", {})))
-        passed = self._batches.consumed_tokens(max(last_step, state.step)) - state.consumed_tokens
-        self._learner.restore(counters, skip_samples=passed // self._config.seq_len)
-        return state.step
-
-    def _follow(self, batches: BatchSchedule) -> None:
-        self._batches = batches
-        self._learner.follow(batches, self._config.learning_rates(batches))
-
-    def _begin(self) -> int:
-        """Begin after an earlier training or the input ``checkpoint``; gives the number of steps done."""
-        if (step := self._continue()) or not (pieces := self._task.inputs("checkpoint")):
-            return step
-        opened, held = checkpoint.open_pieces(pieces), self._learner.held()
-        if self._config.start == "state":
-            return self._branch(opened, held)
-        load_weights(opened, held)
-        self._learner.optimizer.refresh()
-        self._task.log.info("begins with the weights of %s", opened.url)
-        return 0
-
-    def _branch(self, opened: Checkpoint, held: Sequence[Held]) -> int:
-        """Take the whole state of another run, and the samples that it has not read."""
-        done = opened.state.step
-        if done >= self._config.num_steps:
-            raise ConfigError(
-                "no steps are left: num_steps counts those of the checkpoint as well",
-                where=f"num_steps of job {self._task.job.name}",
-                expected=f"more than {done}, the steps of {opened.url}",
-                got=str(self._config.num_steps),
-                fix="for as many steps after it: "
-                f"--set jobs.JOB.config.num_steps={done + self._config.num_steps}",
-            )
-        state = self._progress.branch(opened, held)
-        self._follow(self._config.batches.after(step=done, consumed_tokens=state.consumed_tokens))
-        if self._config.schedule.shape == "wsd":  # refuses a checkpoint in which the decay has begun
-            self._config.learning_rates(self._batches).cool_down(state.consumed_tokens, 1)
-        self._learner.restore(state.extra["counters"])
-        return state.step
-
-    def _continue(self) -> int:
-        """Go on with a shorter training of this run folder, if there is one; gives its number of steps."""
-        log, everyone = self._task.log, self._world.everyone
-        mine = earlier_training(self._task, self._identity) if everyone.rank == 0 else None
-        found = gather_objects(mine, everyone)[0]
-        if found is None:
-            return 0
-        if found.obstacle:
-            if not self._task.inputs("checkpoint"):
-                log.warning("begins from nothing: %s", found.advice(self._task.job))
-            return 0
-        state = self._progress.branch(checkpoint.open_folder(found.url), self._learner.held())
-        if everyone.rank == 0:
-            self._progress.metrics = read_metrics(found.url.rpartition("/")[0])
-        step, before = self._go_on(state), state.extra["config"]["num_steps"]
-        rates = [
-            learning_rate(config.learning_rates(self._batches), state.consumed_tokens)
-            for config in (replace(self._config, num_steps=before), self._config)
-        ]
-        what = "num_steps has grown from %d to %d; the learning rate, last %.3g, goes on from %.3g"
-        log.info(what, before, self._config.num_steps, *rates)
-        return step
-
     def _step(self, step: int) -> int:
-        """Do a step; gives the number of the last step that is done then."""
+        """Run a step; return the last completed step, which is an earlier one after a rollback."""
         config, is_last = self._config, step == self._config.num_steps
         started = time.monotonic()
         with self._profiler.step(step), self._task.doing("step", f"step {step}"):
             result = self._learner.learn(step, stop=self._task.stop_requested())
-        self._progress.check()
+        self._checkpointer.check()
         if result.verdict == "roll_back":
             return self._roll_back(step, result)
         if result.verdict == "skip" and self._task.rank == 0:
@@ -303,51 +208,13 @@ class _Run:
         if is_last or result.stop or step % config.checkpoint_every_steps == 0:
             self._save(step)
         if is_last or result.stop:
-            self._progress.finish()
+            self._checkpointer.finish()
         if result.stop and not is_last:
             self._task.log.info("stopped after step %d as asked; the checkpoint is saved", step)
             raise TaskStopped
-        self._tell(step, result.loss)
-        self._show(step)
+        self._report_status(step, result.loss)
+        self._run_hook(step)
         return step
-
-    def _tell(self, step: int, loss: float) -> None:
-        """Say every few seconds how far the training is, and how long it still takes."""
-        num_steps, consumed = self._config.num_steps, self._batches.consumed_tokens
-        left_seconds = self._time_left.after_step(consumed(step), consumed(num_steps))
-        if self._task.rank == 0 and time.monotonic() >= self._tell_again:
-            self._task.tell(f"step {step} of {num_steps}, loss {loss:.3f}", left_seconds=left_seconds)
-            self._tell_again = time.monotonic() + _TELL_SECONDS
-
-    def _show(self, step: int) -> None:
-        """Let the hook look at the model; if the end is announced meanwhile, it looks in the next attempt."""
-        try:
-            self._learner.model.consumed_tokens = self._batches.consumed_tokens(step)
-            self._visits.after(step, self._learner.model)
-        except TaskStopped:
-            if step != self._saved_step:
-                self._save(step)
-            self._progress.finish()
-            raise
-
-    def _roll_back(self, step: int, result: StepResult) -> int:
-        """Back to the last checkpoint, past the data of the steps since."""
-        self._progress.finish()
-        done = self._restore(last_step=step)
-        if self._task.rank == 0:
-            what = f"back to step {done}" if done else "skipped, as there is no checkpoint yet"
-            self._task.log.warning("step %d: loss %.4f is a spike: %s", step, result.loss, what)
-        return done or step
-
-    def _save(self, step: int) -> None:
-        self._saved_step = step
-        with self._task.doing("save", f"the save after step {step}"):
-            self._progress.save(
-                self._learner.held(),
-                step=step,
-                consumed_tokens=self._batches.consumed_tokens(step),
-                counters=self._learner.counters() | {"begun_after": self._batches.begun_after},
-            )
 
     def _record(self, step: int, result: StepResult, heldout: float | None) -> None:
         config, model = self._config, self._data.model
@@ -375,51 +242,162 @@ class _Run:
             record["expert_load_most"] = max(load["most"] for load in loads)
         self._tokens_since, self._seconds_since = 0, 0.0
         if self._task.rank == 0:
-            self._progress.metrics.append(record)
-            self._task.log.info(line_for_people(record, self._config.num_steps))
+            self._checkpointer.metrics.append(record)
+            self._task.log.info(format_log_line(record, self._config.num_steps))
             if heldout is not None:
                 self._task.log.info("step %d: held-out loss %.4f", step, heldout)
-            numbers = {key: value for key, value in record.items() if isinstance(value, (int, float))}
-            self._tracker.log(numbers, step=step)
+            scalars = {key: value for key, value in record.items() if isinstance(value, (int, float))}
+            self._tracker.log(scalars, step=step)
 
-    def _announce(self) -> None:
+    def _save(self, step: int) -> None:
+        self._saved_step = step
+        with self._task.doing("save", f"the save after step {step}"):
+            self._checkpointer.save(
+                self._learner.held(),
+                step=step,
+                consumed_tokens=self._batches.consumed_tokens(step),
+                counters=self._learner.counters() | {"begun_after": self._batches.begun_after},
+            )
+
+    def _report_status(self, step: int, loss: float) -> None:
+        """Report progress and remaining time every few seconds."""
+        num_steps, consumed = self._config.num_steps, self._batches.consumed_tokens
+        left_seconds = self._time_left.after_step(consumed(step), consumed(num_steps))
+        if self._task.rank == 0 and time.monotonic() >= self._next_status:
+            self._task.tell(f"step {step} of {num_steps}, loss {loss:.3f}", left_seconds=left_seconds)
+            self._next_status = time.monotonic() + _STATUS_SECONDS
+
+    def _run_hook(self, step: int) -> None:
+        """Run the hook if it is due. If it is stopped, save, so that the next attempt runs it again."""
+        try:
+            self._learner.model.consumed_tokens = self._batches.consumed_tokens(step)
+            self._hook.after(step, self._learner.model)
+        except TaskStopped:
+            if step != self._saved_step:
+                self._save(step)
+            self._checkpointer.finish()
+            raise
+
+    def _roll_back(self, step: int, result: StepResult) -> int:
+        """Roll back to the last checkpoint and skip the data read since."""
+        self._checkpointer.finish()
+        done = self._restore(last_step=step)
+        if self._task.rank == 0:
+            what = f"back to step {done}" if done else "skipped, as there is no checkpoint yet"
+            self._task.log.warning("step %d: loss %.4f is a spike: %s", step, result.loss, what)
+        return done or step
+
+    def _restore(self, *, last_step: int = 0) -> int:
+        """Resume from the newest checkpoint and return its step; skip the data from it to ``last_step``."""
+        state = self._checkpointer.restore(self._learner.held())
+        if state is None:
+            return 0 if last_step else self._initialise()
+        return self._resume(state, last_step=last_step)
+
+    def _resume(self, state: State, *, last_step: int = 0) -> int:
+        """Restore the non-tensor state of a checkpoint; return its step."""
+        counters = state.extra["counters"]
+        self._set_schedules(self._config.batches.after(**counters.get("begun_after", {})))
+        skipped_tokens = self._batches.consumed_tokens(max(last_step, state.step)) - state.consumed_tokens
+        self._learner.restore(counters, skip_samples=skipped_tokens // self._config.seq_len)
+        return state.step
+
+    def _set_schedules(self, batches: BatchSchedule) -> None:
+        self._batches = batches
+        self._learner.follow(batches, self._config.learning_rates(batches))
+
+    def _initialise(self) -> int:
+        """Start from a previous run, the input ``checkpoint`` or scratch; return the steps already done."""
+        if (step := self._extend_previous()) or not (pieces := self._task.inputs("checkpoint")):
+            return step
+        opened, held = checkpoint.open_pieces(pieces), self._learner.held()
+        if self._config.start == "state":
+            return self._branch(opened, held)
+        load_weights(opened, held)
+        self._learner.optimizer.refresh()
+        self._task.log.info("starting from the weights of %s", opened.url)
+        return 0
+
+    def _branch(self, opened: Checkpoint, held: Sequence[LocalTensor]) -> int:
+        """Load the full state of another run and continue with the samples that it has not read."""
+        done = opened.state.step
+        if done >= self._config.num_steps:
+            raise ConfigError(
+                "no steps are left: num_steps counts those of the checkpoint as well",
+                where=f"num_steps of job {self._task.job.name}",
+                expected=f"more than {done}, the steps of {opened.url}",
+                got=str(self._config.num_steps),
+                fix="for as many steps after it: "
+                f"--set jobs.JOB.config.num_steps={done + self._config.num_steps}",
+            )
+        state = self._checkpointer.branch(opened, held)
+        self._set_schedules(self._config.batches.after(step=done, consumed_tokens=state.consumed_tokens))
+        if self._config.schedule.shape == "wsd":  # rejects a checkpoint in the decay phase
+            self._config.learning_rates(self._batches).cool_down(state.consumed_tokens, 1)
+        self._learner.restore(state.extra["counters"])
+        return state.step
+
+    def _extend_previous(self) -> int:
+        """Continue a shorter training in this run folder; return its last step, or 0 if there is none."""
+        log, everyone = self._task.log, self._world.everyone
+        local = find_previous_run(self._task, self._identity) if everyone.rank == 0 else None
+        previous = gather_objects(local, everyone)[0]
+        if previous is None:
+            return 0
+        if previous.obstacle:
+            if not self._task.inputs("checkpoint"):
+                log.warning("starting from scratch: %s", previous.advice(self._task.job))
+            return 0
+        state = self._checkpointer.branch(checkpoint.open_folder(previous.url), self._learner.held())
+        if everyone.rank == 0:
+            self._checkpointer.metrics = read_metrics(previous.url.rpartition("/")[0])
+        step, before = self._resume(state), state.extra["config"]["num_steps"]
+        rates = [
+            learning_rate(config.learning_rates(self._batches), state.consumed_tokens)
+            for config in (replace(self._config, num_steps=before), self._config)
+        ]
+        message = "num_steps has grown from %d to %d; the learning rate, last %.3g, continues from %.3g"
+        log.info(message, before, self._config.num_steps, *rates)
+        return step
+
+    def _log_start(self) -> None:
         mesh, num_steps = self._world.mesh, self._config.num_steps
-        place = f"pp {mesh.pp}, dp {mesh.dp}, cp {mesh.cp}, tp {mesh.tp}"
-        who = f"rank {self._task.rank} of {mesh.world_size} ({place}) on {self._world.device}"
-        what = f"{self._data.model.num_parameters / 1e6:.2f} million parameters, {num_steps} steps"
-        self._task.log.info("%s: %s", who, what)
+        axes = f"pp {mesh.pp}, dp {mesh.dp}, cp {mesh.cp}, tp {mesh.tp}"
+        rank = f"rank {self._task.rank} of {mesh.world_size} ({axes}) on {self._world.device}"
+        size = f"{self._data.model.num_parameters / 1e6:.2f} million parameters, {num_steps} steps"
+        self._task.log.info("%s: %s", rank, size)
         if note := self._heldout_note():
             self._task.log.info("%s", note)
 
     def _heldout_note(self) -> str:
-        """A warning about a held-out text that is shorter than it should be."""
+        """A warning if the held-out text is missing or too short, else empty."""
         num_tokens, seq_len = self._data.heldout.num_tokens, self._config.seq_len
         if not self._task.inputs(self._config.heldout_input):
             return "no held-out tokens: the held-out loss stays unknown"
-        more = "to hold out more, raise heldout_share in the config of the job that makes the token shards"
+        fix = "to hold out more, raise heldout_share in the config of the job that makes the token shards"
         if not len(self._data.heldout):
-            return f"the held-out text has {num_tokens} tokens, and its loss stays unknown; {more}"
+            return f"the held-out text has {num_tokens} tokens, and its loss stays unknown; {fix}"
         if num_tokens <= seq_len:
-            return f"the held-out text has {num_tokens} tokens, less than a sequence of {seq_len}; {more}"
+            return f"the held-out text has {num_tokens} tokens, less than a sequence of {seq_len}; {fix}"
         return ""
 
-    def _hand_over(self) -> None:
-        """Make the last checkpoint, those that stay for ever and the metrics the job's outputs."""
+    def _publish_outputs(self) -> None:
+        """Make the last checkpoint, the permanent ones and the metrics the job's outputs."""
         self._adopt(self._config.num_steps, "checkpoint")
         if every := self._config.keep_checkpoints_every_steps:
             for step in checkpoint.list_steps(self._task.progress_url):
                 if step % every == 0 or step == self._config.num_steps:
                     self._adopt(step, checkpoint.step_folder("checkpoints", step))
         with self._task.output("metrics/metrics.jsonl") as file:
-            for record in self._progress.metrics:
+            for record in self._checkpointer.metrics:
                 file.write(storage.dump_json(record))
-        add_to_report(self._task.report, self._progress.metrics)
+        add_to_report(self._task.report, self._checkpointer.metrics)
         if note := self._heldout_note():
             self._task.report.table("Held-out text", columns=["note"], rows=[[note]])
         self._task.counters.add("train_steps", self._config.num_steps)
         self._task.counters.add("train_tokens", self._batches.consumed_tokens(self._config.num_steps))
 
     def _adopt(self, step: int, port: str) -> None:
-        opened = checkpoint.open_folder(self._progress.folder(step))
+        opened = checkpoint.open_folder(self._checkpointer.folder(step))
         for name, url in opened.files.items():
             self._task.adopt(url, f"{port}/{name}", sha256=opened.sha256_of(name))

@@ -1,4 +1,4 @@
-"""A training as its config has it: what an outlook begins with."""
+"""The input of an estimate: a training config with its model resolved."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -13,33 +13,26 @@ from tokenmill.training.mixture_schedule import Share
 from tokenmill.training.parallel_config import ParallelConfig
 
 MEASURED = "this"
-"""Name of the hardware that is measured where the plan is made."""
+"""Hardware name that means: measure the machine on which the plan is made."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Planned:
-    """A training as its config has it."""
+class TrainingSpec:
+    """A training with its model resolved; the fields are as in ``TrainingConfig``."""
 
     model: TransformerConfig
-    """Sizes of the model."""
     parallel: ParallelConfig
-    """The layout."""
     batches: BatchSchedule
-    """Sizes of all steps."""
     num_steps: int
-    """Optimizer steps."""
     microbatch_size: int
-    """Sequences per forward pass of a rank."""
     dtype: str
-    """Of parameters and activations."""
     num_threads: int = 1
-    """CPU threads per rank."""
     notes: tuple[str, ...] = ()
-    """What was assumed."""
+    """Assumptions made."""
 
 
 class TrainingConfig(Protocol):
-    """What of a trainer's config counts here; its fields say what they are."""
+    """The fields of a trainer's config that an estimate needs."""
 
     @property
     def model(self) -> TransformerConfig | None:
@@ -51,7 +44,7 @@ class TrainingConfig(Protocol):
 
     @property
     def vocab_size(self) -> int:
-        """Token ids of a preset; 0: of the shards."""
+        """Vocabulary size for a preset; 0 reads it from the shards."""
 
     @property
     def mixture(self) -> Mapping[str, Share]:
@@ -59,11 +52,11 @@ class TrainingConfig(Protocol):
 
     @property
     def parallel(self) -> ParallelConfig:
-        """The layout."""
+        """Parallelism options."""
 
     @property
     def batches(self) -> BatchSchedule:
-        """Sizes of all steps."""
+        """Batch size schedule."""
 
     @property
     def num_steps(self) -> int:
@@ -82,29 +75,29 @@ class TrainingConfig(Protocol):
         """CPU threads per rank."""
 
 
-def planned_of(config: TrainingConfig, request: Request) -> Planned:
-    """The training of a config; a vocabulary that nobody knows yet is taken to be the preset's.
+def resolve_spec(config: TrainingConfig, request: Request) -> TrainingSpec:
+    """Resolve a config's model. If the vocabulary size is not known yet, the preset's is assumed.
 
     Raises:
         ConfigError: no such preset.
-        FormatError: an input's file is no token shard.
+        FormatError: an input file is not a token shard.
     """
-    sizes, known = config.model, config.vocab_size or request.vocab_size
-    if sizes is None:
-        found = [url for name in config.mixture for url in request.inputs.get(name, ())]
-        shards = open_shards(found[:1]) if found and not known else []
-        known = shards[0].vocab_size if shards else known
-        sizes = preset(config.preset, known or 1)
-        if not known:
-            sizes = PRESETS[config.preset]
-    is_known = known or config.model is not None
-    return Planned(
-        model=sizes,
+    model, vocab_size = config.model, config.vocab_size or request.vocab_size
+    if model is None:
+        urls = [url for name in config.mixture for url in request.inputs.get(name, ())]
+        shards = open_shards(urls[:1]) if urls and not vocab_size else []
+        vocab_size = shards[0].vocab_size if shards else vocab_size
+        model = preset(config.preset, vocab_size or 1)
+        if not vocab_size:
+            model = PRESETS[config.preset]
+    is_known = vocab_size or config.model is not None
+    return TrainingSpec(
+        model=model,
         parallel=config.parallel,
         batches=config.batches,
         num_steps=config.num_steps,
         microbatch_size=config.microbatch_size,
         dtype=config.dtype,
         num_threads=config.num_threads,
-        notes=() if is_known else (f"{sizes.vocab_size:,} token ids",),
+        notes=() if is_known else (f"{model.vocab_size:,} token ids",),
     )

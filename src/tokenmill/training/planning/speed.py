@@ -1,12 +1,12 @@
-"""How long a step takes, from a description of the hardware: a model of what takes time, not a measurement.
+"""Analytical model of the step time, from a description of the hardware.
 
-    block      products and attention at shares of the peak, the rest at the speed of memory, and no faster
-               than its kernels are launched; messages of tensor and expert parallelism wait for nobody
+    block      matmuls and attention at fractions of peak FLOP/s, the rest at memory bandwidth, bounded by
+               kernel launch time; tensor and expert parallel communication is not overlapped
     stage      its blocks, embedding, output layer
-    passes     the pipeline's schedule, simulated with the time of each stage
-    step       passes, what the last backward pass does not hide of the gradients' sum, update, gathering
+    passes     the pipeline schedule, simulated with the time of each stage
+    step       passes, gradient reduction not hidden by the last backward pass, update, parameter all-gather
 
-A message of n bytes among g ranks: a ring sends n (g - 1) / g to gather or scatter, twice that to sum.
+For n bytes over g ranks, a ring sends n (g - 1) / g to gather or scatter, and twice that to all-reduce.
 """
 
 from collections.abc import Mapping
@@ -16,18 +16,18 @@ from tokenmill.executors.estimate import Hardware
 from tokenmill.models.dtypes import dtype_name
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import ideal_bubble, simulate
-from tokenmill.training.memory import Division
-from tokenmill.training.rank_shapes import chunk_states
+from tokenmill.training.planning.memory import TrainingLayout
+from tokenmill.training.planning.model_states import chunk_states
 
 _LAUNCHES = 24  # kernels of a block's forward pass, fused; twice as many in the backward pass
-_BACKWARD = 2.0
+_BACKWARD_RATIO = 2.0
 _BUCKET_BYTES = 200_000_000
-_RING = 1.5  # times that attention takes in parts, by Triton's kernels in place of the vendor's
+_RING_SLOWDOWN = 1.5  # ring attention runs Triton kernels on tiles instead of the vendor's
 
 
 @dataclass(frozen=True, kw_only=True)
 class Speed:
-    """What a layout comes to; times are None where the hardware is not known."""
+    """Estimated speed of a layout; times are None if the hardware is unknown."""
 
     bubble: float
     """Idle share of the pipeline's ranks, simulated with the cost of each stage."""
@@ -36,22 +36,21 @@ class Speed:
     sent_bytes: Mapping[str, float]
     """Axis -> bytes that a rank sends per step."""
     step_seconds: float | None
-    """Time of a step."""
     tokens_per_second: float | None
     """Over all ranks."""
     parts: Mapping[str, float]
-    """Where the time of a step goes, of the rank that works longest: seconds."""
+    """Seconds of a step by category, on the slowest rank."""
 
 
-def can_tell(hardware: Hardware, dtype: str) -> bool:
-    """Whether the description says enough for a time."""
+def can_estimate(hardware: Hardware, dtype: str) -> bool:
+    """Whether the hardware description suffices to estimate times."""
     return bool(hardware.peak_flops.get(dtype) and hardware.memory_bandwidth)
 
 
 def link_bandwidth(hardware: Hardware, size: int, stride: int) -> float:
-    """Bytes per second that a rank of a group sends, the group's ranks being some ranks apart.
+    """Bytes per second that one rank can send in a group whose ranks are ``stride`` apart.
 
-    Within a node the fast links; between nodes all devices of the group in one node share their network.
+    Within a node this is the fast interconnect; across nodes, a node's group members pool their links.
     """
     if size * stride <= hardware.devices_per_node:
         return hardware.node_bandwidth
@@ -59,8 +58,8 @@ def link_bandwidth(hardware: Hardware, size: int, stride: int) -> float:
     return min(hardware.node_bandwidth or hardware.network_bandwidth, hardware.network_bandwidth * together)
 
 
-def strides(division: Division) -> dict[str, tuple[int, int]]:
-    """Axis -> number of ranks and how far they are apart."""
+def strides(division: TrainingLayout) -> dict[str, tuple[int, int]]:
+    """Axis -> group size and stride between its ranks."""
     mesh = division.mesh
     return {
         "tp": (mesh.tp, 1),
@@ -71,16 +70,8 @@ def strides(division: Division) -> dict[str, tuple[int, int]]:
     }
 
 
-@dataclass(frozen=True, kw_only=True)
-class _Traffic:
-    """Bytes that a rank sends for one microbatch through one block, forward and backward."""
-
-    tp: float
-    cp: float
-    ep: float
-
-
-def _traffic(division: Division, layer: int) -> _Traffic:
+def _traffic(division: TrainingLayout, layer: int) -> dict[str, float]:
+    """Axis -> bytes that a rank sends for one microbatch through one block, forward and backward."""
     model, load, mesh = division.model, division.load, division.mesh
     hidden = load.tokens * model.hidden_size * load.short
     regions = 1 + model.has_mlp(layer)
@@ -91,51 +82,37 @@ def _traffic(division: Division, layer: int) -> _Traffic:
         cp = (mesh.cp - 1) * keys * 2.0 * load.short + mesh.cp * keys * load.exact
     if mesh.ep > 1 and model.experts is not None and model.has_experts(layer):
         ep = 4.0 * hidden * model.experts.num_active * (mesh.ep - 1) / mesh.ep
-    return _Traffic(tp=tp, cp=cp, ep=ep)
+    return {"tp": tp, "cp": cp, "ep": ep}
 
 
-@dataclass(frozen=True, kw_only=True)
-class _Work:
-    """What a block computes for one microbatch in its forward pass."""
-
-    products: float
-    """Operations of products with weights."""
-    attention: float
-    """Operations of scores and values, the half that a causal mask leaves."""
-    moved: float
-    """Bytes that other operations read and write."""
-
-
-def _work(division: Division, layer: int) -> _Work:
+def _work(division: TrainingLayout, layer: int) -> tuple[float, float, float]:
+    """Matmul FLOPs, causal attention FLOPs and other memory traffic in bytes of a block's forward pass."""
     model, load, tp = division.model, division.load, division.mesh.tp
     tokens, short = load.tokens, load.short
     attention, moved = 0.0, 9.0 * load.stream * model.hidden_size
     if model.attends(layer):
         keys = min(division.seq_len, model.window(layer) or division.seq_len)
-        uneven = _RING if division.mesh.cp > 1 else 1.0
+        uneven = _RING_SLOWDOWN if division.mesh.cp > 1 else 1.0
         if division.parallel.context_order == "contiguous":
             uneven *= 2 - 1 / division.mesh.cp
         attention = 2.0 * tokens * keys * model.num_heads * model.head_dim / tp * uneven
         moved += 2.0 * tokens * (model.num_heads + model.num_kv_heads) * model.head_dim / tp
     elif model.mamba is not None:
-        # the scan moves its products of 64 x 64 of every head, in float32, and 20 times its inner width
+        # the scan moves a 64 x 64 float32 product per head, and 20 times its inner width
         moved += tokens * (20.0 * model.mamba.inner_size + 4 * 64 * model.mamba.num_heads) / tp
     width = model.intermediate_size
     if model.experts is not None and model.has_experts(layer):
         width = model.experts.num_active * model.experts.intermediate_size
         moved += 6.0 * tokens * model.experts.num_active * model.hidden_size
     moved += 3.0 * tokens * width / tp
-    return _Work(
-        products=2.0 * model.active_matrices(layer) / tp * tokens,
-        attention=attention,
-        moved=moved * short * (1 if load.is_fused else 2),
-    )
+    matmuls = 2.0 * model.active_matrices(layer) / tp * tokens
+    return matmuls, attention, moved * short * (1 if load.is_fused else 2)
 
 
-class _Clock:
-    """Times of one layout."""
+class _CostModel:
+    """Converts the FLOPs and bytes of one layout to seconds."""
 
-    def __init__(self, division: Division, hardware: Hardware) -> None:
+    def __init__(self, division: TrainingLayout, hardware: Hardware) -> None:
         self.division, self.hardware = division, hardware
         self._dtype = dtype_name(division.dtype)
         self._strides = strides(division)
@@ -153,34 +130,32 @@ class _Clock:
         return num_bytes / bandwidth + messages * self.hardware.latency_seconds if bandwidth else 0.0
 
     def block(self, layer: int) -> dict[str, float]:
-        """Seconds of forward and backward pass of one microbatch, by what they are spent on."""
-        work, traffic = _work(self.division, layer), _traffic(self.division, layer)
-        products, attention = self.compute(work.products), self.compute(work.attention, attention=True)
-        moved = work.moved / self.hardware.memory_bandwidth
-        again = {"none": 0.0, "selective": moved, "full": products + attention + moved}
-        # the backward pass of attention makes the scores again: five products in place of two
-        passes = 3 * (products + moved) + 3.5 * attention + again[self.division.parallel.recompute]
+        """Forward and backward seconds of one microbatch through a block, by category."""
+        matmul_flops, attention_flops, moved_bytes = _work(self.division, layer)
+        traffic = _traffic(self.division, layer)
+        matmuls, attention = self.compute(matmul_flops), self.compute(attention_flops, attention=True)
+        moved = moved_bytes / self.hardware.memory_bandwidth
+        recomputed = {"none": 0.0, "selective": moved, "full": matmuls + attention + moved}
+        # attention's backward pass recomputes the scores: five matmuls instead of two
+        passes = 3 * (matmuls + moved) + 3.5 * attention + recomputed[self.division.parallel.recompute]
         launched = 3 * _LAUNCHES * self.hardware.launch_seconds
-        is_twice = self.division.parallel.recompute == "full"
+        is_full = self.division.parallel.recompute == "full"
         regions = 1 + self.division.model.has_mlp(layer)
-        tp = self.send("tp", traffic.tp * (1.25 if is_twice else 1), 4 * regions)
-        hidden = self.send("cp", traffic.cp, 2 * self.division.mesh.cp)
+        tp = self.send("tp", traffic["tp"] * (1.25 if is_full else 1), 4 * regions)
+        ring = self.send("cp", traffic["cp"], 2 * self.division.mesh.cp)
         return {
             "products, attention": max(passes, launched),
             "tp": tp,
-            "ep": self.send("ep", traffic.ep * (1.5 if is_twice else 1), 4),
-            "cp": max(0.0, hidden - 3.5 * attention),
+            "ep": self.send("ep", traffic["ep"] * (1.5 if is_full else 1), 4),
+            "cp": max(0.0, ring - 3.5 * attention),
         }
 
     def chunk(self, chunk: Chunk) -> dict[str, float]:
-        """Seconds of forward and backward pass of one microbatch through a chunk."""
+        """Forward and backward seconds of one microbatch through a chunk, by category."""
         model, load = self.division.model, self.division.load
         total = {"products, attention": 0.0, "tp": 0.0, "ep": 0.0, "cp": 0.0}
-        kinds: dict[tuple[bool, bool, int], dict[str, float]] = {}
         for layer in range(chunk.first_layer, chunk.end_layer):
-            kind = model.attends(layer), model.has_experts(layer), model.window(layer)
-            kinds.setdefault(kind, self.block(layer))
-            for name, seconds in kinds[kind].items():
+            for name, seconds in self.block(layer).items():
                 total[name] += seconds
         if chunk.has_head:
             scores = load.tokens * model.vocab_size / self.division.mesh.tp
@@ -188,21 +163,23 @@ class _Clock:
             total["output layer"] = head + 4 * scores * load.short / self.hardware.memory_bandwidth
         return total
 
+    def stages(self) -> list[dict[str, float]]:
+        """``chunk`` for every pipeline stage, in model order."""
+        by_rank = [self.division.chunks(rank) for rank in range(self.division.parallel.pp)]
+        return [self.chunk(chunk) for chunks in zip(*by_rank, strict=True) for chunk in chunks]
 
-def speed_of(division: Division, hardware: Hardware, *, simulated: bool = True) -> Speed:
-    """How fast a layout is.
 
-    Args:
-        division: a layout that can be.
-        hardware: what it runs on.
-        simulated: play the pipeline's schedule and count messages; else take the formula for equal stages
-            as slow as the slowest, which is quick.
+def speed_of(division: TrainingLayout, hardware: Hardware, *, simulated: bool = True) -> Speed:
+    """Estimate the speed of a valid layout.
+
+    With ``simulated``, simulate the pipeline schedule and count the bytes sent. Otherwise use the much faster
+    formula for equal stages, each as slow as the slowest.
     """
     dtype = dtype_name(division.dtype)
     parallel, count = division.parallel, division.num_microbatches
     formula = ideal_bubble(parallel.pp, count, parallel.chunks_per_rank)
     sent = sent_bytes(division) if simulated else {}
-    if not can_tell(hardware, dtype):
+    if not can_estimate(hardware, dtype):
         return Speed(
             bubble=_bubble(division) if simulated else formula,
             ideal_bubble=formula,
@@ -211,28 +188,26 @@ def speed_of(division: Division, hardware: Hardware, *, simulated: bool = True) 
             tokens_per_second=None,
             parts={},
         )
-    clock = _Clock(division, hardware)
-    costs = {
-        (rank, number): clock.chunk(chunk)
-        for rank in range(parallel.pp)
-        for number, chunk in enumerate(division.chunks(rank))
-    }
-    seconds = [sum(costs[stage % parallel.pp, stage // parallel.pp].values()) for stage in range(len(costs))]
+    cost = _CostModel(division, hardware)
+    stages = cost.stages()
+    seconds = [sum(stage.values()) for stage in stages]
     load = division.load
-    transfer = clock.send("pp", load.stream * division.model.hidden_size * load.short)
+    transfer = cost.send("pp", load.stream * division.model.hidden_size * load.short)
     if simulated:
-        forward = [each / (1 + _BACKWARD) for each in seconds]
-        timeline = simulate(division.schedule, forward=forward, backward_ratio=_BACKWARD, transfer=transfer)
+        forward = [each / (1 + _BACKWARD_RATIO) for each in seconds]
+        timeline = simulate(
+            division.schedule, forward=forward, backward_ratio=_BACKWARD_RATIO, transfer=transfer
+        )
         passes, bubble = timeline.duration, timeline.bubble
     else:
         slowest = max(sum(seconds[rank :: parallel.pp]) for rank in range(parallel.pp))
         passes, bubble = count * slowest / (1 - formula), formula
-    after = _after_passes(clock, min(seconds))
+    after = _after_passes(cost, min(seconds))
     step = passes + sum(after.values())
     slow = max(range(parallel.pp), key=lambda rank: sum(seconds[rank :: parallel.pp]))
     parts: dict[str, float] = {}
-    for number in range(parallel.chunks_per_rank):
-        for name, value in costs[slow, number].items():
+    for stage in stages[slow :: parallel.pp]:
+        for name, value in stage.items():
             parts[name] = parts.get(name, 0.0) + count * value
     parts["waiting in the pipeline"] = max(0.0, passes - sum(parts.values()))
     tokens = division.batch_size * division.seq_len
@@ -246,32 +221,26 @@ def speed_of(division: Division, hardware: Hardware, *, simulated: bool = True) 
     )
 
 
-def _bubble(division: Division) -> float:
-    """Idle share with stages as long as their operations."""
+def _bubble(division: TrainingLayout) -> float:
+    """Idle fraction if each stage's time is proportional to its FLOPs."""
     unit = Hardware(name="", peak_flops={dtype_name(division.dtype): 1.0}, memory_bandwidth=1e30)
-    clock = _Clock(division, unit)
-    parallel = division.parallel
-    chunks = [division.chunks(rank) for rank in range(parallel.pp)]
-    stages = range(parallel.pp * parallel.chunks_per_rank)
-    forward = [
-        sum(clock.chunk(chunks[each % parallel.pp][each // parallel.pp]).values()) / 3 for each in stages
-    ]
+    forward = [sum(stage.values()) / 3 for stage in _CostModel(division, unit).stages()]
     return simulate(division.schedule, forward=forward).bubble
 
 
-def _after_passes(clock: _Clock, shortest: float) -> dict[str, float]:
-    """What the gradients' sum adds to the passes, the update, and the gathering of parameters."""
-    division, hardware = clock.division, clock.hardware
-    gradients, rows, numbers = max(_numbers(division, rank) for rank in range(division.parallel.pp))
+def _after_passes(cost: _CostModel, shortest: float) -> dict[str, float]:
+    """Seconds of exposed gradient reduction, parameter all-gather and optimizer update."""
+    division, hardware = cost.division, cost.hardware
+    gradients, updated, numel = max(_state_sizes(division, rank) for rank in range(division.parallel.pp))
     exact = division.load.exact
-    size, _ = clock._strides["dp"]
+    size = division.mesh.dp * division.mesh.cp
     is_sharded = division.parallel.shard_optimizer
     sum_bytes = (1 if is_sharded else 2) * gradients * (size - 1) / size
-    summed = clock.send("dp", sum_bytes, max(1, gradients / _BUCKET_BYTES))
-    last = clock.send("dp", min(sum_bytes, _BUCKET_BYTES))
-    gathered = clock.send("dp", numbers * division.load.short * (size - 1) / size) if is_sharded else 0.0
-    # reads gradient, mean, square and master, writes all but the gradient and the short parameter
-    moved = rows * (7 * exact + division.load.short) + 2 * gradients
+    summed = cost.send("dp", sum_bytes, max(1, gradients / _BUCKET_BYTES))
+    last = cost.send("dp", min(sum_bytes, _BUCKET_BYTES))
+    gathered = cost.send("dp", numel * division.load.short * (size - 1) / size) if is_sharded else 0.0
+    # reads the gradient, both moments and the master weight; writes the last three and the parameter
+    moved = updated * (7 * exact + division.load.short) + 2 * gradients
     return {
         "sum of gradients": max(summed - 2 / 3 * shortest, min(last, summed)),
         "gathering of parameters": gathered,
@@ -279,8 +248,8 @@ def _after_passes(clock: _Clock, shortest: float) -> dict[str, float]:
     }
 
 
-def _numbers(division: Division, rank: int) -> tuple[float, float, float]:
-    """Of a rank: bytes of summed gradients, rows it updates, parameters it holds."""
+def _state_sizes(division: TrainingLayout, rank: int) -> tuple[float, float, float]:
+    """A rank's gradient bytes, number of parameters it updates, and number it holds."""
     exact = division.load.exact
     size = division.mesh.dp * division.mesh.cp
     whole = [
@@ -288,34 +257,29 @@ def _numbers(division: Division, rank: int) -> tuple[float, float, float]:
         for chunk in division.chunks(rank)
     ]
     gradients = float(sum(part.gradients for part in whole))
-    numbers = gradients / exact
-    return gradients, numbers / (size if division.parallel.shard_optimizer else 1), numbers
+    numel = gradients / exact
+    return gradients, numel / (size if division.parallel.shard_optimizer else 1), numel
 
 
-def sent_bytes(division: Division) -> dict[str, float]:
-    """Bytes that a rank sends per step, by axis: of the rank that sends most."""
+def sent_bytes(division: TrainingLayout) -> dict[str, float]:
+    """Axis -> bytes sent per step by the rank that sends the most."""
     model, mesh, load = division.model, division.mesh, division.load
     count = division.num_microbatches
-    per_rank: list[dict[str, float]] = []
+    result = dict.fromkeys(("tp", "cp", "ep"), 0.0)
     for rank in range(mesh.pp):
         layers = [
             layer for chunk in division.chunks(rank) for layer in range(chunk.first_layer, chunk.end_layer)
         ]
         traffic = [_traffic(division, layer) for layer in layers]
-        per_rank.append(
-            {
-                "tp": count * sum(each.tp for each in traffic),
-                "cp": count * sum(each.cp for each in traffic),
-                "ep": count * sum(each.ep for each in traffic),
-            }
-        )
-    result = {axis: max(found[axis] for found in per_rank) for axis in ("tp", "cp", "ep")}
+        result = {
+            axis: max(sent, count * sum(each[axis] for each in traffic)) for axis, sent in result.items()
+        }
     boundary = load.stream * model.hidden_size * load.short
     result["pp"] = 2.0 * count * boundary * division.parallel.chunks_per_rank * (mesh.pp > 1)
     size = mesh.dp * mesh.cp
-    gradients, _, numbers = max(_numbers(division, rank) for rank in range(mesh.pp))
+    gradients, _, numel = max(_state_sizes(division, rank) for rank in range(mesh.pp))
     if division.parallel.shard_optimizer:
-        result["dp"] = (gradients + numbers * load.short) * (size - 1) / size
+        result["dp"] = (gradients + numel * load.short) * (size - 1) / size
     else:
         result["dp"] = 2 * gradients * (size - 1) / size
     return result

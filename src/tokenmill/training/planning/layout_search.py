@@ -1,8 +1,7 @@
-"""Which layouts a training can have on some ranks: those that divide, fit into memory, and are fast.
+"""Search for parallel layouts that are valid, fit into memory and are fast.
 
-all divisions of the world ──► refused by the rules of divisibility ──► sorted by a quick guess of speed
-                                                                                   │
-the best few ◄── sorted by the simulated speed ◄── the first that fit into memory ◄┘
+all layouts ──► divisibility rules ──► sort by a rough speed estimate ──► take the first that fit into memory
+            ──► sort by simulated speed ──► the best few
 """
 
 import itertools
@@ -13,15 +12,14 @@ from typing import Literal
 
 from tokenmill.errors import ConfigError
 from tokenmill.executors.estimate import Hardware
-from tokenmill.training.memory import Division, StageMemory, memory_of, worst
 from tokenmill.training.parallel_config import ParallelConfig, Recompute, check
-from tokenmill.training.rank_shapes import chunk_states
-from tokenmill.training.speed import Speed, speed_of
+from tokenmill.training.planning.memory import StageMemory, TrainingLayout, memory_of, worst
+from tokenmill.training.planning.speed import Speed, speed_of
 
 Pipeline = Literal["1f1b", "afab", "interleaved", "breadth-first"]
 
-_MOST_MICROBATCHES = 512
-_LEAST_LOCAL_POSITIONS = 8192
+_MAX_MICROBATCHES = 512
+_MIN_LOCAL_POSITIONS = 8192
 _MICROBATCH_SIZES = (1, 2, 4, 8, 16, 32)
 _RECOMPUTES: tuple[Recompute, ...] = ("none", "selective", "full")
 _PIPELINES: tuple[tuple[Pipeline, int], ...] = (
@@ -30,28 +28,26 @@ _PIPELINES: tuple[tuple[Pipeline, int], ...] = (
     ("interleaved", 4),
     ("breadth-first", 2),
 )
-_TRIED = 24
+_MAX_SIMULATED = 24
 
 
 @dataclass(frozen=True, kw_only=True)
-class Judged:
-    """A layout, what it takes and how fast it is."""
+class LayoutEstimate:
+    """A layout with its estimated memory and speed."""
 
-    division: Division
-    """The layout."""
+    division: TrainingLayout
     stages: tuple[StageMemory, ...]
-    """Memory of the ranks of the pipeline."""
+    """Memory of each pipeline rank."""
     speed: Speed
-    """Its speed."""
 
     @property
     def total_bytes(self) -> int:
-        """Memory of the rank that takes most."""
+        """Highest peak memory of any rank."""
         return worst(self.stages).memory.total
 
 
-def refusal(division: Division) -> ConfigError | None:
-    """Why a layout cannot be, by the rules of divisibility; None if it can."""
+def layout_error(division: TrainingLayout) -> ConfigError | None:
+    """The divisibility rule that a layout violates; None if it is valid."""
     try:
         _check_mesh(division)
         unit = division.microbatch_size * division.mesh.dp
@@ -70,111 +66,99 @@ def refusal(division: Division) -> ConfigError | None:
     return None
 
 
-def _check_mesh(division: Division) -> int:
-    """Refuse what does not depend on microbatches; gives the bytes of the first rank between steps."""
-    parallel, mesh = division.parallel, division.mesh
-    check(parallel, division.model, seq_len=division.seq_len, num_microbatches=[])
-    shard = parallel.shard_optimizer and mesh.dp * mesh.cp > 1
-    return sum(
-        chunk_states(division.model, chunk, mesh, division.dtype, shard=shard).total
-        for chunk in division.chunks(0)
-    )
+def _check_mesh(division: TrainingLayout) -> int:
+    """Check the rules that do not depend on microbatches; return the first rank's model state bytes."""
+    check(division.parallel, division.model, seq_len=division.seq_len, num_microbatches=[])
+    return division.states(0).total
 
 
-def judge(division: Division, hardware: Hardware) -> Judged:
-    """Memory and speed of a layout that can be.
-
-    Raises:
-        ConfigError: it cannot.
-    """
-    return Judged(division=division, stages=memory_of(division), speed=speed_of(division, hardware))
+def estimate_layout(division: TrainingLayout, hardware: Hardware) -> LayoutEstimate:
+    """Estimate the memory and speed of a layout; raises ConfigError if it is invalid."""
+    return LayoutEstimate(division=division, stages=memory_of(division), speed=speed_of(division, hardware))
 
 
-def propose(asked: Division, hardware: Hardware, most_bytes: float, *, number: int = 5) -> list[Judged]:
-    """The fastest layouts that fit into memory, of all on as many ranks.
+def propose(
+    asked: TrainingLayout, hardware: Hardware, most_bytes: float, *, number: int = 5
+) -> list[LayoutEstimate]:
+    """The fastest layouts of the same world size that fit into memory.
 
-    Sequence parallelism goes with tensor parallelism, which stays within a node; context parallelism is for
-    long sequences, or as asked. ``context_order`` and ZeRO-1 are as asked. Where no speed is known, the
-    pipelines that wait least come first, and of these the simplest.
+    Tensor parallelism stays within a node and implies sequence parallelism. Context parallelism is tried for
+    long sequences, or as requested. ``context_order`` and ZeRO-1 stay as requested. If the hardware's speed
+    is unknown, the smallest bubble comes first, then the simplest layout.
 
     Args:
-        asked: the layout that is asked for; the others have its model, ranks and batch.
-        hardware: what it runs on.
-        most_bytes: memory that a rank may take.
-        number: how many to give.
+        asked: the requested layout; the proposals share its model, world size and batch size.
+        hardware: the target hardware.
+        most_bytes: memory limit per rank.
+        number: maximum number of proposals.
     """
     guesses = []
     for division in candidates(asked, hardware, most_bytes):
         speed = speed_of(division, hardware, simulated=False)
         guesses.append((_slowness(speed), _complexity(division), division))
     guesses.sort(key=lambda guess: guess[:2])
-    found: list[Judged] = []
+    fitting: list[LayoutEstimate] = []
     for *_, division in guesses:
         if worst(memory_of(division)).memory.total <= most_bytes:
-            found.append(judge(division, hardware))
-        if len(found) >= _TRIED:
+            fitting.append(estimate_layout(division, hardware))
+        if len(fitting) >= _MAX_SIMULATED:
             break
-    found.sort(key=lambda each: (_slowness(each.speed), _complexity(each.division)))
-    return _different(found)[:number]
+    fitting.sort(key=lambda each: (_slowness(each.speed), _complexity(each.division)))
+    return _best_per_mesh(fitting)[:number]
 
 
 def _slowness(speed: Speed) -> float:
     return speed.bubble if speed.tokens_per_second is None else -speed.tokens_per_second
 
 
-def _complexity(division: Division) -> tuple[float, ...]:
-    """Of equally fast layouts the simplest comes first."""
+def _complexity(division: TrainingLayout) -> tuple[float, ...]:
+    """Tie-breaker between equally fast layouts."""
     parallel = division.parallel
     axes = math.log2(parallel.pp) + math.log2(parallel.tp) + math.log2(parallel.cp) + math.log2(parallel.ep)
     return axes, parallel.chunks_per_rank, _RECOMPUTES.index(parallel.recompute), -division.microbatch_size
 
 
-def _different(found: Sequence[Judged]) -> list[Judged]:
-    """One of each mesh: the fastest of those that differ in schedule, microbatch or recomputation alone."""
-    best: dict[tuple[int, ...], Judged] = {}
-    for each in found:
+def _best_per_mesh(estimates: Sequence[LayoutEstimate]) -> list[LayoutEstimate]:
+    """The first layout of each mesh, dropping variants in schedule, microbatch size or recomputation."""
+    best: dict[tuple[int, ...], LayoutEstimate] = {}
+    for each in estimates:
         parallel = each.division.parallel
         best.setdefault((parallel.tp, parallel.pp, parallel.cp, parallel.ep), each)
     return list(best.values())
 
 
-def candidates(asked: Division, hardware: Hardware, most_bytes: float) -> Iterator[Division]:
-    """Divisions of the world that can be, and whose parameters and states alone fit into memory.
-
-    Args:
-        asked: gives model, ranks and batch.
-        hardware: gives the size of a node.
-        most_bytes: memory that a rank may take.
-    """
+def candidates(asked: TrainingLayout, hardware: Hardware, most_bytes: float) -> Iterator[TrainingLayout]:
+    """Valid layouts whose model states alone fit into memory; arguments as in ``propose``."""
+    sizes = sorted({*(size for size in _MICROBATCH_SIZES if size <= asked.batch_size), asked.microbatch_size})
     for parallel in _meshes(asked, hardware):
         for pipeline, chunks in _PIPELINES if parallel.pp > 1 else _PIPELINES[:1]:
-            divided = replace(parallel, pipeline=pipeline, chunks_per_rank=chunks)
-            first = replace(asked, parallel=divided, microbatch_size=1)
+            pipelined = replace(parallel, pipeline=pipeline, chunks_per_rank=chunks)
+            first = replace(asked, parallel=pipelined, microbatch_size=1)
             try:
                 fits = _check_mesh(first) <= most_bytes
             except ConfigError:
                 continue
             if fits:
-                yield from _variants(first, _microbatch_sizes(asked))
+                yield from _variants(first, sizes)
 
 
-def _variants(division: Division, sizes: Iterable[int]) -> Iterator[Division]:
-    """The same with other microbatches, and all kinds of recomputation."""
+def _variants(division: TrainingLayout, sizes: Iterable[int]) -> Iterator[TrainingLayout]:
+    """The layout with every valid microbatch size and recomputation mode."""
     parallel = division.parallel
     recomputes = ("none", "full") if parallel.compile else _RECOMPUTES
     for size in sizes:
         count, rest = divmod(division.batch_size, size * division.mesh.dp)
         is_uneven = parallel.pipeline == "interleaved" and count % parallel.pp
-        if rest or not count or count > _MOST_MICROBATCHES or is_uneven:
+        if rest or not count or count > _MAX_MICROBATCHES or is_uneven:
             continue
         for recompute in recomputes:
             yield replace(division, microbatch_size=size, parallel=replace(parallel, recompute=recompute))
 
 
-def _meshes(asked: Division, hardware: Hardware) -> Iterator[ParallelConfig]:
+def _meshes(asked: TrainingLayout, hardware: Hardware) -> Iterator[ParallelConfig]:
     world, model = asked.world_size, asked.model
     in_node = min(world, max(hardware.devices_per_node, asked.parallel.tp))
-    contexts = [1, *(size for size in _divisors(world) if asked.seq_len // size >= _LEAST_LOCAL_POSITIONS)]
+    contexts = [1, *(size for size in _divisors(world) if asked.seq_len // size >= _MIN_LOCAL_POSITIONS)]
     experts = _divisors(model.experts.num_experts) if model.experts else [1]
     for tp, pp, cp, ep in itertools.product(
         [size for size in _divisors(world) if size <= in_node],
@@ -188,28 +172,24 @@ def _meshes(asked: Division, hardware: Hardware) -> Iterator[ParallelConfig]:
         yield replace(asked.parallel, tp=tp, pp=pp, cp=cp, ep=ep, sequence_parallel=tp > 1)
 
 
-def _microbatch_sizes(asked: Division) -> Iterable[int]:
-    return sorted({*(size for size in _MICROBATCH_SIZES if size <= asked.batch_size), asked.microbatch_size})
-
-
 def _divisors(number: int) -> list[int]:
     return [size for size in range(1, number + 1) if number % size == 0]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Change:
-    """One thing to change in a layout that does not fit."""
+class LayoutChange:
+    """A single change to a layout that does not fit into memory."""
 
     text: str
-    """What, as values of the config."""
-    judged: Judged
-    """What comes of it."""
+    """The change as config overrides."""
+    judged: LayoutEstimate
+    """The resulting layout."""
 
 
-def remedies(asked: Division, hardware: Hardware, most_bytes: float) -> list[Change]:
-    """Single changes, after which a layout fits into memory; the fastest first."""
+def remedies(asked: TrainingLayout, hardware: Hardware, most_bytes: float) -> list[LayoutChange]:
+    """Single changes that make a layout fit into memory, fastest first."""
     parallel, size = asked.parallel, asked.microbatch_size
-    tried: dict[str, Division] = {}
+    tried: dict[str, TrainingLayout] = {}
 
     def change(text: str, *, microbatch_size: int = size, **values: object) -> None:
         changed = replace(parallel, **values)  # type: ignore[arg-type]  # each value is of its field's type
@@ -229,11 +209,11 @@ def remedies(asked: Division, hardware: Hardware, most_bytes: float) -> list[Cha
     change(f"parallel.tp={2 * parallel.tp}", tp=2 * parallel.tp, sequence_parallel=True)
     change(f"parallel.pp={2 * parallel.pp}", pp=2 * parallel.pp)
     change(f"parallel.cp={2 * parallel.cp}", cp=2 * parallel.cp)
-    found = []
+    changes = []
     for text, division in tried.items():
-        if division == asked or refusal(division) is not None:
+        if division == asked or layout_error(division) is not None:
             continue
-        judged = judge(division, hardware)
-        if judged.total_bytes <= most_bytes:
-            found.append(Change(text=text, judged=judged))
-    return sorted(found, key=lambda each: _slowness(each.judged.speed))
+        estimate = estimate_layout(division, hardware)
+        if estimate.total_bytes <= most_bytes:
+            changes.append(LayoutChange(text=text, judged=estimate))
+    return sorted(changes, key=lambda each: _slowness(each.judged.speed))

@@ -1,4 +1,4 @@
-"""What a training would take, for ``tokenmill plan``: memory, messages, speed, and layouts that fit."""
+"""Estimate of a training for ``tokenmill plan``: memory, communication, speed, and layouts that fit."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
@@ -6,11 +6,18 @@ from typing import Any
 
 from tokenmill.errors import ConfigError
 from tokenmill.executors.estimate import Hardware, Outlook, Request, Table
-from tokenmill.training.layout_plan import Change, Judged, judge, propose, refusal, remedies
-from tokenmill.training.memory import Division, StageMemory, worst
 from tokenmill.training.parallel_config import ParallelConfig
-from tokenmill.training.planned import MEASURED, Planned, TrainingConfig, planned_of
-from tokenmill.training.speed import link_bandwidth, speed_of, strides
+from tokenmill.training.planning.layout_search import (
+    LayoutChange,
+    LayoutEstimate,
+    estimate_layout,
+    layout_error,
+    propose,
+    remedies,
+)
+from tokenmill.training.planning.memory import StageMemory, TrainingLayout, worst
+from tokenmill.training.planning.spec import MEASURED, TrainingConfig, TrainingSpec, resolve_spec
+from tokenmill.training.planning.speed import link_bandwidth, speed_of, strides
 
 _PARTS = {
     "parameters": "parameters",
@@ -19,60 +26,53 @@ _PARTS = {
     "activations": "activations at the peak",
     "loss": "output layer and loss",
     "recomputed": "recomputed in a block",
-    "working": "gradients under way",
-    "messages": "buffers of messages",
+    "working": "temporary gradients",
+    "messages": "communication buffers",
 }
 
 
-def outlook_of_training(config: TrainingConfig, request: Request) -> Outlook:
-    """What a training of a config would take on some ranks."""
-    return tell(planned_of(config, request), request)
+def estimate_training(config: TrainingConfig, request: Request) -> Outlook:
+    """Estimate a training from its config."""
+    return estimate_spec(resolve_spec(config, request), request)
 
 
-def tell(planned: Planned, request: Request) -> Outlook:
-    """The outlook of a training.
-
-    Args:
-        planned: the training.
-        request: ranks and what they run on.
-    """
+def estimate_spec(planned: TrainingSpec, request: Request) -> Outlook:
+    """Estimate a training on the requested ranks and hardware."""
     hardware = request.hardware
     if hardware.name == MEASURED:
-        from tokenmill.training.measured import measured  # it needs torch
+        from tokenmill.training.planning.calibration import measure_hardware  # imports torch
 
-        hardware = measured(hardware, planned.dtype, planned.num_threads, is_gpu=request.gpus > 0)
+        hardware = measure_hardware(hardware, planned.dtype, planned.num_threads, is_gpu=request.gpus > 0)
     limit = (hardware.memory_bytes or request.memory_bytes) - hardware.reserved_bytes
-    view = _View(planned, hardware, request.num_tasks, limit, is_gpu=request.gpus > 0)
-    return view.outlook()
+    return _Estimator(planned, hardware, request.num_tasks, limit, is_gpu=request.gpus > 0).build()
 
 
-class _View:
-    """One training on some ranks."""
+class _Estimator:
+    """Builds the tables and JSON values of an estimate."""
 
     def __init__(
-        self, planned: Planned, hardware: Hardware, world_size: int, limit: float, *, is_gpu: bool
+        self, spec: TrainingSpec, hardware: Hardware, world_size: int, limit: float, *, is_gpu: bool
     ) -> None:
-        self._planned, self._hardware, self._limit = planned, hardware, limit
-        self._asked = Division(
-            model=planned.model,
-            parallel=planned.parallel,
+        self._spec, self._hardware, self._limit = spec, hardware, limit
+        self._requested = TrainingLayout(
+            model=spec.model,
+            parallel=spec.parallel,
             world_size=world_size,
-            seq_len=planned.batches.seq_len,
-            batch_size=planned.batches.stages[-1].batch_size,
-            microbatch_size=planned.microbatch_size,
-            dtype=planned.dtype,
+            seq_len=spec.batches.seq_len,
+            batch_size=spec.batches.stages[-1].batch_size,
+            microbatch_size=spec.microbatch_size,
+            dtype=spec.dtype,
             is_gpu=is_gpu,
         )
-        self._peak = hardware.peak_flops.get(planned.dtype, 0.0)
+        self._peak = hardware.peak_flops.get(spec.dtype, 0.0)
 
-    def outlook(self) -> Outlook:
-        """Tables, plain values, and what is wrong."""
-        error = next(filter(None, map(refusal, self._every_batch())), None)
-        asked = judge(self._asked, self._hardware) if error is None else None
-        others = propose(self._asked, self._hardware, self._limit)
-        changes: list[Change] = []
+    def build(self) -> Outlook:
+        error = next(filter(None, map(layout_error, self._batch_stages())), None)
+        asked = estimate_layout(self._requested, self._hardware) if error is None else None
+        proposals = propose(self._requested, self._hardware, self._limit)
+        changes: list[LayoutChange] = []
         if asked is not None and asked.total_bytes > self._limit:
-            changes = remedies(self._asked, self._hardware, self._limit)
+            changes = remedies(self._requested, self._hardware, self._limit)
         tables = [self._model_table()]
         values: dict[str, Any] = {"model": self._model_values(), "hardware": asdict(self._hardware)}
         if asked is not None:
@@ -80,54 +80,59 @@ class _View:
             tables += [self._memory_table(asked.stages), self._speed_table(asked, run)]
             tables += self._message_tables(asked)
             values |= {"asked": self._values(asked), "run": run}
-        tables.append(self._layout_table(asked, others))
-        values["proposed"] = [self._values(each) for each in others]
+        tables.append(self._layout_table(asked, proposals))
+        values["proposed"] = [self._values(each) for each in proposals]
         values["changes"] = [{"change": each.text, **self._values(each.judged)} for each in changes]
         return Outlook(
             tables=tuple(tables),
             values=values,
-            problem=_refused(error) if error else self._misfit(asked, changes, others),
+            problem=_one_line(error) if error else self._memory_problem(asked, changes, proposals),
             is_certain=error is not None,
         )
 
-    def _every_batch(self) -> list[Division]:
-        return [replace(self._asked, batch_size=stage.batch_size) for stage in self._planned.batches.stages]
+    def _batch_stages(self) -> list[TrainingLayout]:
+        return [replace(self._requested, batch_size=stage.batch_size) for stage in self._spec.batches.stages]
 
-    def _misfit(self, asked: Judged | None, changes: Sequence[Change], others: Sequence[Judged]) -> str:
-        """What to say of a layout that takes too much; empty if it fits."""
+    def _memory_problem(
+        self,
+        asked: LayoutEstimate | None,
+        changes: Sequence[LayoutChange],
+        proposals: Sequence[LayoutEstimate],
+    ) -> str:
+        """Message for a layout that exceeds the memory limit; empty if it fits."""
         if asked is None or asked.total_bytes <= self._limit:
             return ""
-        text = f"takes {_gib(asked.total_bytes)} GiB on a rank, of {_gib(self._limit)} that may be taken"
+        text = f"takes {_gib(asked.total_bytes)} GiB on a rank, of {_gib(self._limit)} available"
         if changes:
-            told = (f"{each.text} ({_gib(each.judged.total_bytes)} GiB)" for each in changes[:3])
-            return f"{text}; it fits with {', or '.join(told)}"
-        if others:
+            options = (f"{each.text} ({_gib(each.judged.total_bytes)} GiB)" for each in changes[:3])
+            return f"{text}; it fits with {', or '.join(options)}"
+        if proposals:
             return f"{text}; no single change makes it fit, the layouts above do"
-        return f"{text}; no layout fits on so many ranks: take more of them, or a smaller model"
+        return f"{text}; no layout fits on this many ranks: use more, or a smaller model"
 
     def _model_values(self) -> dict[str, Any]:
-        model, seq_len = self._planned.model, self._asked.seq_len
+        model, seq_len = self._spec.model, self._requested.seq_len
         return {
             "num_parameters": model.num_parameters,
             "num_active_parameters": model.num_active_parameters,
             "flops_per_token": model.flops_per_token(seq_len),
             "flops_per_token_causal": model.flops_per_token(seq_len, is_causal=True),
-            "notes": list(self._planned.notes),
+            "notes": list(self._spec.notes),
         }
 
     def _model_table(self) -> Table:
         values = self._model_values()
         rows = [
             ("parameters", _count(values["num_parameters"])),
-            ("that multiply a token", _count(values["num_active_parameters"])),
-            ("operations per token, whole attention", _count(values["flops_per_token"])),
-            ("operations per token, causal half", _count(values["flops_per_token_causal"])),
-            *(("assumed", note) for note in self._planned.notes),
+            ("active per token", _count(values["num_active_parameters"])),
+            ("FLOPs per token, whole attention", _count(values["flops_per_token"])),
+            ("FLOPs per token, causal half", _count(values["flops_per_token_causal"])),
+            *(("assumed", note) for note in self._spec.notes),
         ]
         return Table(title="model", columns=("what", "number"), rows=tuple(rows))
 
     def _memory_table(self, stages: Sequence[StageMemory]) -> Table:
-        """Parts of memory as rows, ranks of the pipeline as columns; of many the ends and the worst."""
+        """One column per pipeline rank; of a long pipeline only the first, the fullest and the last."""
         shown = list(stages)
         if len(stages) > 6:
             shown = sorted({stages[0], worst(stages), stages[-1]}, key=lambda stage: stage.rank)
@@ -138,36 +143,36 @@ class _View:
             if any(getattr(stage.memory, part) for stage in shown)
         ]
         rows.append(("total", *(_gib(stage.memory.total) for stage in shown)))
-        rows.append(("may be taken", *(_gib(self._limit) for _ in shown)))
+        rows.append(("available", *(_gib(self._limit) for _ in shown)))
         rows.append(("layers", *(stage.layers for stage in shown)))
-        rows.append(("microbatches under way", *(f"{stage.peak_microbatches:g}" for stage in shown)))
+        rows.append(("microbatches in flight", *(f"{stage.peak_microbatches:g}" for stage in shown)))
         return Table(title="memory of a rank, GiB", columns=("part", *names), rows=tuple(rows))
 
-    def _run_values(self, asked: Judged) -> dict[str, Any]:
-        """Over all steps, whose batches may grow."""
-        planned, batches = self._planned, self._planned.batches
-        tokens = batches.step(planned.num_steps).consumed_tokens
+    def _run_values(self, asked: LayoutEstimate) -> dict[str, Any]:
+        """Totals over the whole run, whose batch size may grow."""
+        spec, batches = self._spec, self._spec.batches
+        tokens = batches.step(spec.num_steps).consumed_tokens
         seconds: float | None = 0.0
-        starts = [batches.num_steps(stage.first_token) for stage in batches.stages] + [planned.num_steps]
-        for index, division in enumerate(self._every_batch()):
-            count = max(0, min(starts[index + 1], planned.num_steps) - starts[index])
+        starts = [batches.num_steps(stage.first_token) for stage in batches.stages] + [spec.num_steps]
+        for index, division in enumerate(self._batch_stages()):
+            count = max(0, min(starts[index + 1], spec.num_steps) - starts[index])
             speed = speed_of(division, self._hardware)
             if speed.step_seconds is None or seconds is None:
                 seconds = None
             else:
                 seconds += count * speed.step_seconds
         hours = None if seconds is None else seconds * asked.division.world_size / 3600
-        return {"num_steps": planned.num_steps, "tokens": tokens, "seconds": seconds, "rank_hours": hours}
+        return {"num_steps": spec.num_steps, "tokens": tokens, "seconds": seconds, "rank_hours": hours}
 
-    def _mfu(self, judged: Judged, *, is_causal: bool) -> float | None:
-        speed = judged.speed.tokens_per_second
+    def _mfu(self, layout: LayoutEstimate, *, is_causal: bool) -> float | None:
+        speed = layout.speed.tokens_per_second
         if speed is None or not self._peak:
             return None
-        division = judged.division
+        division = layout.division
         flops = division.model.flops_per_token(division.seq_len, is_causal=is_causal)
         return speed / division.world_size * flops / self._peak
 
-    def _speed_table(self, asked: Judged, run: Mapping[str, Any]) -> Table:
+    def _speed_table(self, asked: LayoutEstimate, run: Mapping[str, Any]) -> Table:
         speed, world = asked.speed, asked.division.world_size
         per_second = speed.tokens_per_second
         rows = [
@@ -187,38 +192,38 @@ class _View:
         title = f"speed on {self._hardware.name}, estimated"
         return Table(title=title, columns=("what", "number"), rows=tuple(rows))
 
-    def _message_tables(self, asked: Judged) -> list[Table]:
+    def _message_tables(self, asked: LayoutEstimate) -> list[Table]:
         rows = []
         for axis, (size, stride) in strides(asked.division).items():
             sent = asked.speed.sent_bytes.get(axis, 0.0)
             if size == 1:
                 continue
-            is_near = size * stride <= self._hardware.devices_per_node
+            is_in_node = size * stride <= self._hardware.devices_per_node
             bandwidth = link_bandwidth(self._hardware, size, stride)
             name = "dp x cp" if axis == "dp" and asked.division.mesh.cp > 1 else axis
-            through = "node" if is_near else "network"
+            link = "node" if is_in_node else "network"
             rate = f"{bandwidth / 1e9:.4g}" if bandwidth else "unknown"
-            rows.append((name, str(size), _gib(sent), through, rate))
+            rows.append((name, str(size), _gib(sent), link, rate))
         columns = ("axis", "ranks", "sent, GiB", "through", "GB/s")
         title = "messages of a rank in a step"
         return [Table(title=title, columns=columns, rows=tuple(rows))] if rows else []
 
-    def _layout_table(self, asked: Judged | None, others: Sequence[Judged]) -> Table:
+    def _layout_table(self, asked: LayoutEstimate | None, proposals: Sequence[LayoutEstimate]) -> Table:
         columns = ("", "dp", "tp", "pp", "cp", "ep", "schedule", "microbatch", "recompute", "GiB", "bubble")
         rows = [] if asked is None else [self._layout_row("asked", asked)]
-        rows += [self._layout_row(str(number), each) for number, each in enumerate(others, 1)]
-        title = f"layouts of {self._asked.world_size} ranks that fit, the fastest first"
-        if not others:
-            title = f"no layout of {self._asked.world_size} ranks fits"
+        rows += [self._layout_row(str(number), each) for number, each in enumerate(proposals, 1)]
+        title = f"layouts of {self._requested.world_size} ranks that fit, the fastest first"
+        if not proposals:
+            title = f"no layout of {self._requested.world_size} ranks fits"
         return Table(title=title, columns=(*columns, "tokens/s of a rank", "MFU"), rows=tuple(rows))
 
-    def _layout_row(self, label: str, judged: Judged) -> tuple[str, ...]:
-        division, parallel, mesh = judged.division, judged.division.parallel, judged.division.mesh
+    def _layout_row(self, label: str, layout: LayoutEstimate) -> tuple[str, ...]:
+        division, parallel, mesh = layout.division, layout.division.parallel, layout.division.mesh
         schedule = "-" if parallel.pp == 1 else str(parallel.pipeline)
         if parallel.chunks_per_rank > 1:
             schedule += f" x{parallel.chunks_per_rank}"
-        speed = judged.speed.tokens_per_second
-        fits = "" if judged.total_bytes <= self._limit else " too much"
+        speed = layout.speed.tokens_per_second
+        fits = "" if layout.total_bytes <= self._limit else " too much"
         return (
             label,
             str(mesh.dp),
@@ -227,22 +232,22 @@ class _View:
             schedule,
             str(division.microbatch_size),
             parallel.recompute,
-            _gib(judged.total_bytes) + fits,
-            _percent(judged.speed.bubble),
+            _gib(layout.total_bytes) + fits,
+            _percent(layout.speed.bubble),
             _number(None if speed is None else speed / division.world_size),
-            _percent(self._mfu(judged, is_causal=False)),
+            _percent(self._mfu(layout, is_causal=False)),
         )
 
-    def _values(self, judged: Judged) -> dict[str, Any]:
-        """Plain values of a layout; ``config`` is what makes it."""
-        division, speed = judged.division, judged.speed
+    def _values(self, layout: LayoutEstimate) -> dict[str, Any]:
+        """JSON values of a layout; ``config`` holds the options that select it."""
+        division, speed = layout.division, layout.speed
         default, parallel = asdict(ParallelConfig()), asdict(division.parallel)
         changed = {name: value for name, value in parallel.items() if value != default[name]}
         return {
             "config": {"microbatch_size": division.microbatch_size, "parallel": changed},
             "dp": division.mesh.dp,
-            "fits": judged.total_bytes <= self._limit,
-            "total_bytes": judged.total_bytes,
+            "fits": layout.total_bytes <= self._limit,
+            "total_bytes": layout.total_bytes,
             "limit_bytes": self._limit,
             "memory": [
                 {
@@ -251,18 +256,18 @@ class _View:
                     "peak_microbatches": stage.peak_microbatches,
                     **asdict(stage.memory),
                 }
-                for stage in judged.stages
+                for stage in layout.stages
             ],
             **asdict(speed),
-            "mfu": self._mfu(judged, is_causal=False),
-            "mfu_causal": self._mfu(judged, is_causal=True),
+            "mfu": self._mfu(layout, is_causal=False),
+            "mfu_causal": self._mfu(layout, is_causal=True),
         }
 
 
-def _refused(error: ConfigError) -> str:
-    told = [error.what, error.where and f"at {error.where}", error.expected and f"expected {error.expected}"]
-    told += [error.got and f"got {error.got}", error.fix]
-    return "; ".join(filter(None, told))
+def _one_line(error: ConfigError) -> str:
+    parts = [error.what, error.where and f"at {error.where}", error.expected and f"expected {error.expected}"]
+    parts += [error.got and f"got {error.got}", error.fix]
+    return "; ".join(filter(None, parts))
 
 
 def _gib(num_bytes: float) -> str:

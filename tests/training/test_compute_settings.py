@@ -9,18 +9,18 @@ from ranks import pool, succeeded
 
 from tokenmill.errors import ConfigError
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.training.compute_settings import check_compiler, compute_settings
 from tokenmill.training.parallel_config import ParallelConfig
-from tokenmill.training.processor import check_compiler, processor
 
 CPU = torch.device("cpu")
 
 
 def test_threads_and_products_hold_within_alone() -> None:
     before = torch.get_num_threads(), torch.get_float32_matmul_precision()
-    with processor(torch.device("meta"), num_threads=before[0] + 1, products="bfloat16"):
+    with compute_settings(torch.device("meta"), num_threads=before[0] + 1, products="bfloat16"):
         assert torch.get_num_threads() == before[0] + 1
         assert torch.get_float32_matmul_precision() == "medium"
-        with processor(torch.device("meta"), num_threads=1, products="exact"):
+        with compute_settings(torch.device("meta"), num_threads=1, products="exact"):
             assert torch.get_float32_matmul_precision() == "highest"
     assert (torch.get_num_threads(), torch.get_float32_matmul_precision()) == before
 

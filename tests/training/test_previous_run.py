@@ -172,10 +172,10 @@ def test_a_training_that_begins_from_nothing_says_so(
 ) -> None:
     runs = Runs(tmp_path, inputs)
     first = runs.train(num_steps=4)
-    assert "begins from nothing" not in log_of(first)
+    assert "starting from scratch" not in log_of(first)
     second = runs.train(**values)
     assert steps_of(second)[0] == 1
-    assert f"begins from nothing: an earlier training has done 4 steps, but {reason}. To" in log_of(second)
+    assert f"starting from scratch: an earlier training has done 4 steps, but {reason}. To" in log_of(second)
     assert f"add earlier: {first}/progress/step-000004 to the inputs" in log_of(second)
 
 
@@ -183,4 +183,4 @@ def test_other_inputs_are_no_reason_to_go_on(tmp_path: Path, inputs: Inputs) -> 
     Runs(tmp_path, inputs).train(num_steps=2)
     second = Runs(tmp_path, inputs | {"tokens": inputs["tokens"][:1]}).train(num_steps=3)
     assert steps_of(second) == [1, 2, 3]
-    assert "its inputs are others" in log_of(second)
+    assert "its inputs differ" in log_of(second)

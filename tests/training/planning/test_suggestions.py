@@ -3,7 +3,7 @@
 import pytest
 
 from tokenmill.errors import ConfigError
-from tokenmill.training.suggestions import rescale, suggest
+from tokenmill.training.planning.suggestions import rescale, suggest
 
 
 @pytest.mark.parametrize(

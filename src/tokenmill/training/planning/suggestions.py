@@ -1,4 +1,4 @@
-"""Learning rates and batch sizes that others found best, as functions of size and data."""
+"""Learning rate and batch size from published scaling laws."""
 
 import math
 from dataclasses import dataclass
@@ -8,10 +8,10 @@ from tokenmill.errors import ConfigError
 
 @dataclass(frozen=True, kw_only=True)
 class Suggestion:
-    """Where to begin a search."""
+    """Starting point for a hyperparameter search."""
 
     source: str
-    """Whose fit it is."""
+    """The paper that published the fit."""
     learning_rate: float
     """Peak rate of AdamW."""
     batch_tokens: int
@@ -22,32 +22,28 @@ def suggest(*, num_parameters: int, flops_per_token: float, num_tokens: int) -> 
     """Learning rate and batch of a dense decoder by two published fits.
 
     DeepSeek LLM (arXiv:2401.02954, section 3.1): η = 0.3118 C^-0.1250 and B = 0.2920 C^0.3271 tokens, where
-    C is the compute without the embedding, in operations. Step Law (arXiv:2503.04715, section 1):
+    C is the compute without the embedding, in FLOPs. Step Law (arXiv:2503.04715, section 1):
     η = 1.79 N^-0.713 D^0.307 and B = 0.58 D^0.571 tokens, N parameters without embeddings, D tokens.
 
     The first was fitted with a multi-step schedule, the second with cosine to a fixed small rate; both on
     data of their own. Neither replaces a sweep on a small model.
 
-    >>> [f"{found.learning_rate:.2g}" for found in suggest(
+    >>> [f"{fit.learning_rate:.2g}" for fit in suggest(
     ...     num_parameters=6_500_000_000, flops_per_token=4.3e10, num_tokens=2 * 10**12)]
     ['0.00042', '0.0011']
 
     Args:
         num_parameters: parameters without embeddings.
-        flops_per_token: operations per trained token, forward and backward, without embeddings.
+        flops_per_token: FLOPs per trained token, forward and backward, without embeddings.
         num_tokens: tokens of the run.
 
     Raises:
         ConfigError: a number is not positive.
     """
-    given = {
-        "num_parameters": num_parameters,
-        "flops_per_token": flops_per_token,
-        "num_tokens": num_tokens,
-    }
-    for name, value in given.items():
+    sizes = {"num_parameters": num_parameters, "flops_per_token": flops_per_token, "num_tokens": num_tokens}
+    for name, value in sizes.items():
         if not (0 < value < math.inf):
-            raise ConfigError("a size that suggests nothing", where=name, expected="above 0", got=str(value))
+            raise ConfigError("a size is not positive", where=name, expected="above 0", got=str(value))
     compute = flops_per_token * num_tokens
     return (
         Suggestion(
@@ -64,7 +60,7 @@ def suggest(*, num_parameters: int, flops_per_token: float, num_tokens: int) -> 
 
 
 def rescale(learning_rate: float, *, batch_tokens: int, new_batch_tokens: int) -> float:
-    """Learning rate for another batch: it grows with the root (arXiv:2205.10287, section 4).
+    """Learning rate for another batch size, by square-root scaling (arXiv:2205.10287, section 4).
 
     >>> rescale(1e-3, batch_tokens=1024, new_batch_tokens=4096)
     0.002

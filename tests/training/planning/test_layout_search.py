@@ -15,16 +15,22 @@ from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import make, simulate
-from tokenmill.training.activations import Load, block_bytes
-from tokenmill.training.layout_plan import Pipeline, judge, propose, refusal, remedies
-from tokenmill.training.memory import Division, memory_of, worst
 from tokenmill.training.metrics import PEAK_FLOPS
 from tokenmill.training.parallel_config import ParallelConfig, Recompute
-from tokenmill.training.rank_shapes import chunk_states
-from tokenmill.training.speed import speed_of
+from tokenmill.training.planning.activations import LocalMicrobatch, block_bytes
+from tokenmill.training.planning.layout_search import (
+    Pipeline,
+    estimate_layout,
+    layout_error,
+    propose,
+    remedies,
+)
+from tokenmill.training.planning.memory import TrainingLayout, memory_of, worst
+from tokenmill.training.planning.model_states import chunk_states
+from tokenmill.training.planning.speed import speed_of
 
 LLAMA_8B = preset("llama-8b", 128_256)
-ASKED = Division(
+ASKED = TrainingLayout(
     model=LLAMA_8B,
     parallel=ParallelConfig(),
     world_size=8,
@@ -56,7 +62,7 @@ def test_a_block_of_gpt_takes_what_the_paper_says() -> None:
         head_dim=64,
         intermediate_size=8 * width // 3,
     )
-    load = Load(mesh=Mesh(), batch=batch, seq_len=seq_len, dtype=torch.bfloat16)
+    load = LocalMicrobatch(mesh=Mesh(), batch=batch, seq_len=seq_len, dtype=torch.bfloat16)
     rows = seq_len * batch
     assert block_bytes(model, 0, load, "none").kept == 32 * rows * width + 4 * rows * (2 + 12)
     assert block_bytes(model, 0, load, "full").kept == 2 * rows * width
@@ -126,7 +132,7 @@ def test_microbatches_under_way_are_those_of_the_simulator(pipeline: Pipeline, c
 
 def test_llama_8b_on_eight_gpus_needs_recomputation_or_tensor_parallelism() -> None:
     hardware = load_hardware("h100")
-    judged = judge(ASKED, hardware)
+    judged = estimate_layout(ASKED, hardware)
     assert judged.total_bytes > CARD
     changes = {change.text for change in remedies(ASKED, hardware, CARD)}
     assert {"parallel.recompute=full", "parallel.tp=2"} <= changes
@@ -135,7 +141,7 @@ def test_llama_8b_on_eight_gpus_needs_recomputation_or_tensor_parallelism() -> N
     assert all(each.total_bytes <= CARD for each in best)
     speeds = [each.speed.tokens_per_second or 0.0 for each in best]
     assert speeds == sorted(speeds, reverse=True)
-    assert all(refusal(each.division) is None for each in best)
+    assert all(layout_error(each.division) is None for each in best)
 
 
 @pytest.mark.parametrize(
@@ -151,9 +157,9 @@ def test_llama_8b_on_eight_gpus_needs_recomputation_or_tensor_parallelism() -> N
         ),
     ],
 )
-def test_what_does_not_divide_is_refused(wrong: Division) -> None:
-    assert refusal(ASKED) is None
-    assert refusal(wrong) is not None
+def test_what_does_not_divide_is_refused(wrong: TrainingLayout) -> None:
+    assert layout_error(ASKED) is None
+    assert layout_error(wrong) is not None
 
 
 def test_speed_is_work_over_peak_where_nothing_else_takes_time() -> None:

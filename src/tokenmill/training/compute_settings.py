@@ -1,4 +1,4 @@
-"""How a training uses the processor that it computes on: threads, freed memory, rounding within products."""
+"""Process-wide compute settings: threads, allocator and matmul precision."""
 
 import contextlib
 import shutil
@@ -9,9 +9,9 @@ import torch
 
 from tokenmill.errors import ConfigError
 from tokenmill.kernels.memory import keep_freed_memory
-from tokenmill.training.trainer_config import Products
+from tokenmill.training.trainer_config import MatmulPrecision
 
-_PRECISIONS: Mapping[Products, str] = MappingProxyType(
+_PRECISIONS: Mapping[MatmulPrecision, str] = MappingProxyType(
     {"exact": "highest", "tf32": "high", "bfloat16": "medium"}
 )
 
@@ -19,13 +19,13 @@ _COMPILERS = ("g++", "clang++", "c++")
 
 
 @contextlib.contextmanager
-def processor(device: torch.device, *, num_threads: int, products: Products) -> Iterator[None]:
-    """Compute in a way, then as before; on a CPU memory that is freed stays with the process for good.
+def compute_settings(device: torch.device, *, num_threads: int, products: MatmulPrecision) -> Iterator[None]:
+    """Apply the settings and restore them on exit. On a CPU, the process keeps freed memory from now on.
 
     Args:
-        device: where.
-        num_threads: CPU threads; the number decides in which order sums are taken.
-        products: how float32 numbers are rounded before they are multiplied.
+        device: the compute device.
+        num_threads: CPU threads; their number determines the order of summation.
+        products: precision of float32 matmuls.
     """
     threads, precision = torch.get_num_threads(), torch.get_float32_matmul_precision()
     if device.type == "cpu":
@@ -40,14 +40,10 @@ def processor(device: torch.device, *, num_threads: int, products: Products) -> 
 
 
 def check_compiler(device: torch.device) -> None:
-    """Refuse to compile blocks for a CPU where there is no compiler of C++.
-
-    Raises:
-        ConfigError: there is none.
-    """
+    """Raise ConfigError if the device is a CPU and there is no C++ compiler for torch.compile."""
     if device.type == "cpu" and not any(map(shutil.which, _COMPILERS)):
         raise ConfigError(
-            "blocks cannot be compiled for a CPU without a compiler of C++",
+            "blocks cannot be compiled for a CPU without a compiler for C++",
             where="compile",
             expected=f"one of {', '.join(_COMPILERS)} on PATH",
             got="none",

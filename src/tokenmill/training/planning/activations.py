@@ -1,0 +1,281 @@
+"""Activation memory of one microbatch on one rank.
+
+Sums what each operation saves for the backward pass, for our GPU kernels (``is_fused``) or for the unfused
+versions, which save more. In the notation of arXiv:2205.05198, section 4, a 16-bit GPT block that stores no
+attention scores takes 32 s b h bytes; the paper's 34 include dropout masks.
+
+A region is the computation between two tensor parallel collectives, in which a rank sees all tokens of its
+sequences. Its input is gathered once and saved in full. Sequence parallelism shards only the residual stream.
+"""
+
+from dataclasses import dataclass
+
+from tokenmill.kernels import SSD_CHUNK as CHUNK
+from tokenmill.models.dtypes import Dtype, bytes_of, exact_bytes
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.mesh import Mesh
+from tokenmill.parallel.parts import RankOf, group_part
+from tokenmill.training.parallel_config import Recompute
+
+
+@dataclass(frozen=True, kw_only=True)
+class LocalMicrobatch:
+    """A microbatch as one rank sees it, assuming balanced expert routing."""
+
+    mesh: Mesh
+    batch: int
+    seq_len: int
+    """Tokens per sequence, before context parallel sharding."""
+    dtype: Dtype
+    sequence_parallel: bool = False
+    """Whether the residual stream is sharded over tensor parallel ranks."""
+    context_order: str = "zigzag"
+    """Split of sequences over context parallel ranks."""
+    is_fused: bool = True
+    """Whether the fused GPU kernels run."""
+
+    @property
+    def short(self) -> int:
+        """Bytes per element of ``dtype``."""
+        return bytes_of(self.dtype)
+
+    @property
+    def exact(self) -> int:
+        """Bytes per element held in at least float32."""
+        return exact_bytes(self.dtype)
+
+    @property
+    def is_by_hand(self) -> bool:
+        """Whether the CPU kernels with hand-written backward passes run."""
+        return not self.is_fused and self.short == self.exact
+
+    @property
+    def length(self) -> int:
+        """Local sequence length."""
+        return self.seq_len // self.mesh.cp
+
+    @property
+    def tokens(self) -> int:
+        """Tokens in a tensor parallel region."""
+        return self.batch * self.length
+
+    @property
+    def stream(self) -> int:
+        """Local tokens of the residual stream."""
+        return self.tokens // (self.mesh.tp if self.sequence_parallel else 1)
+
+
+@dataclass(frozen=True, kw_only=True)
+class SavedBytes:
+    """Activation bytes of one part of a model."""
+
+    whole: int = 0
+    """Saved without recomputation."""
+    products: int = 0
+    """Saved under selective recomputation: outputs of matmuls and of torch's attention."""
+
+    def __add__(self, other: "SavedBytes") -> "SavedBytes":
+        return SavedBytes(whole=self.whole + other.whole, products=self.products + other.products)
+
+
+@dataclass(frozen=True, kw_only=True)
+class BlockBytes:
+    """Activation bytes of one block."""
+
+    kept: int
+    """Saved for the backward pass."""
+    again: int
+    """Recomputed while the backward pass is in this block."""
+
+
+def block_bytes(
+    config: TransformerConfig, layer: int, load: LocalMicrobatch, recompute: Recompute
+) -> BlockBytes:
+    """Saved and recomputed bytes of a block."""
+    mixer = _attention(config, load) if config.attends(layer) else _mamba(config, load)
+    norms = _norm(config.hidden_size, load.stream, load)
+    norms += norms if config.norms == "both" else SavedBytes()
+    parts = mixer + norms
+    if config.has_mlp(layer):
+        parts += norms
+        parts += _experts(config, load) if config.has_experts(layer) else _mlp(config, load)
+    input_bytes = load.stream * config.hidden_size * load.short
+    if recompute == "none":
+        return BlockBytes(kept=parts.whole, again=0)
+    kept = input_bytes + (parts.products if recompute == "selective" else 0)
+    return BlockBytes(kept=kept, again=max(0, parts.whole - input_bytes))
+
+
+def table_bytes(config: TransformerConfig, load: LocalMicrobatch) -> int:
+    """Bytes of the RoPE tables that the blocks of a chunk share."""
+    num_tables = 4 if config.window_rope_theta else 2
+    positions = load.tokens if load.mesh.cp > 1 else load.length  # ring attention has tables per sequence
+    return num_tables * positions * config.head_dim * load.short
+
+
+@dataclass(frozen=True, kw_only=True)
+class HeadBytes:
+    """Bytes of the last norm, the output layer and the loss."""
+
+    kept: int
+    """Saved for the backward pass."""
+    forward: int
+    """Temporaries of the forward pass."""
+    backward: int
+    """Temporaries of the backward pass."""
+
+
+_MAX_SHORT_KEYS = 128  # up to this many keys, the CPU kernel saves all attention weights
+_GPU_CHUNK_BYTES = 1 << 30
+_MAX_CPU_LOGITS = 1 << 22
+
+
+def head_bytes(config: TransformerConfig, load: LocalMicrobatch) -> HeadBytes:
+    """Memory of the loss, which computes the hidden-state and output-layer gradients in its forward pass.
+
+    On a CPU, small logits are saved instead. The fused loss computes logits in chunks of 1 GiB on a GPU, or
+    16 MiB of float32 on a CPU.
+    """
+    hidden, short, exact = load.tokens * config.hidden_size, load.short, load.exact
+    logits = load.tokens * config.vocab_size
+    norm = _norm(config.hidden_size, load.stream, load).whole
+    norm += hidden * short * (config.output_factor != 1) * load.is_fused
+    if load.mesh.tp == 1 and not load.is_fused and logits <= _MAX_CPU_LOGITS:
+        return HeadBytes(
+            kept=norm + hidden * short + logits * exact,
+            forward=logits * (short + exact),
+            backward=2 * logits * exact,
+        )
+    local_weights = -(-config.vocab_size // load.mesh.tp) * config.hidden_size
+    max_logits = _GPU_CHUNK_BYTES // 2 if load.is_fused else _MAX_CPU_LOGITS
+    chunk = min(load.tokens, max(1, max_logits // config.vocab_size)) * -(-config.vocab_size // load.mesh.tp)
+    chunk_bytes = chunk * (short if load.is_fused else short + 3 * exact)
+    return HeadBytes(
+        kept=norm + hidden * short + local_weights * exact,
+        forward=chunk_bytes + local_weights * short,
+        backward=local_weights * (exact + short) + hidden * short,
+    )
+
+
+def working_bytes(config: TransformerConfig, layer: int, load: LocalMicrobatch) -> int:
+    """Temporary gradients in a block's backward pass: of its widest activations and its largest matrix."""
+    tp, hidden = load.mesh.tp, config.hidden_size
+    widths = [config.num_heads * config.head_dim // tp]
+    if config.mamba is not None:
+        widths.append(config.mamba.inner_size // tp)
+    matrix = hidden * max(*widths, 0 if config.has_experts(layer) else config.intermediate_size // tp)
+    rows = load.tokens
+    if config.experts is not None and config.has_experts(layer):
+        rows *= config.experts.num_active
+        widths.append(config.experts.intermediate_size // tp)
+        matrix = max(matrix, hidden * widths[-1] * config.experts.num_experts // load.mesh.ep)
+    elif config.intermediate_size:
+        widths.append(config.intermediate_size // tp)
+    return load.short * (3 * rows * max(widths) + 2 * load.tokens * hidden + matrix)
+
+
+def _norm(width: int, rows: int, load: LocalMicrobatch) -> SavedBytes:
+    """A norm saves its input and one value per row; under autograd, an upcast and a normalised input."""
+    numel = rows * width
+    if load.is_fused or load.is_by_hand:
+        return SavedBytes(whole=numel * load.short + rows * load.exact)
+    return SavedBytes(whole=numel * (load.exact + load.short) + rows * load.exact)
+
+
+def _attention(config: TransformerConfig, load: LocalMicrobatch) -> SavedBytes:
+    """Projection input, queries, keys, values, attention output and log-sum-exp."""
+    tp, short, exact = load.mesh.tp, load.short, load.exact
+    heads, key_heads = config.num_heads // tp, max(1, config.num_kv_heads // tp)
+    query, key = heads * config.head_dim, key_heads * config.head_dim
+    is_ring = load.mesh.cp > 1
+    # on a CPU each key head is repeated for its query heads, except in ring attention
+    saved_key = key if load.is_fused or is_ring else query
+    inputs = load.tokens * (config.hidden_size + query + 2 * saved_key) * short
+    products = load.tokens * (query + 2 * key + config.hidden_size) * short
+    result, weights = load.tokens * query * short, load.tokens * heads * exact
+    if load.is_by_hand and not is_ring and load.length <= _MAX_SHORT_KEYS:
+        weights *= load.length
+    whole = inputs + result + weights
+    if load.is_by_hand:
+        whole += _expanded_tables(config, load, query, key)
+    if not is_ring:
+        products += result + weights
+    elif not load.is_fused:  # unfused ring attention consists of matmuls
+        products += load.batch * heads * int(_ring_steps(load) * load.length**2) * exact
+        products += int(_ring_steps(load) * load.tokens) * query * exact
+    kept = SavedBytes(whole=whole, products=products)
+    if config.qk_norm == "none":
+        return kept
+    return kept + _norm(config.head_dim, load.tokens * (heads + key_heads), load)
+
+
+def _expanded_tables(config: TransformerConfig, load: LocalMicrobatch, query: int, key: int) -> int:
+    """A block's copies of the RoPE tables: one per head, or only the sines in ring attention."""
+    if load.mesh.cp > 1:
+        return load.tokens * config.head_dim * load.short
+    return 2 * load.length * load.short * (query if query == key else query + key)
+
+
+def _ring_steps(load: LocalMicrobatch) -> float:
+    """Ring steps in which the busiest rank attends, counted in full sets of its queries."""
+    cp = load.mesh.cp
+    return cp if load.context_order == "contiguous" else 1 + (cp - 1) * 0.5
+
+
+def _gated(width: int, rows: int, load: LocalMicrobatch) -> SavedBytes:
+    """Gate, up projection and their product; if unfused, also the gate's SiLU."""
+    whole = rows * width * load.short * (3 if load.is_fused else 4)
+    return SavedBytes(whole=whole, products=rows * width * load.short * 2)
+
+
+def _mlp(config: TransformerConfig, load: LocalMicrobatch) -> SavedBytes:
+    hidden = load.tokens * config.hidden_size * load.short
+    width = config.intermediate_size // load.mesh.tp
+    # only SiLU is fused; any other activation saves its output on a GPU as well
+    activated = load.tokens * width * load.short if load.is_fused and config.activation != "silu" else 0
+    return _gated(width, load.tokens, load) + SavedBytes(whole=hidden + activated, products=hidden)
+
+
+def _experts(config: TransformerConfig, load: LocalMicrobatch) -> SavedBytes:
+    """Inputs sorted by expert, intermediate activations, outputs in expert and token order, and gates."""
+    experts, tp, short, exact = config.experts, load.mesh.tp, load.short, load.exact
+    assert experts is not None
+    assigned = load.tokens * experts.num_active
+    hidden = load.tokens * config.hidden_size
+    rows = assigned * config.hidden_size * short
+    copies = 4 if load.mesh.ep > 1 else 3
+    scores = load.tokens * experts.num_experts * exact
+    small = scores * (1 + bool(experts.balance_loss)) + assigned * (16 + 2 * exact + short)
+    whole = copies * rows + small + hidden * exact
+    products = rows + scores
+    result = _gated(experts.intermediate_size // tp, assigned, load) + SavedBytes(
+        whole=whole, products=products
+    )
+    if experts.shared_intermediate_size:
+        extra = hidden * short if short < exact else 0
+        shared = _gated(experts.shared_intermediate_size // tp, load.tokens, load)
+        result += shared + SavedBytes(whole=extra, products=hidden * short)
+    return result
+
+
+def _mamba(config: TransformerConfig, load: LocalMicrobatch) -> SavedBytes:
+    """Input, projections, convolutions, gate, norms and scan inputs; if unfused, the scan's intermediates."""
+    mamba, tp, short, exact = config.mamba, load.mesh.tp, load.short, load.exact
+    assert mamba is not None
+    inner, heads = mamba.inner_size // tp, mamba.num_heads // tp
+    groups = group_part(mamba.num_groups, 1, RankOf(tp)).length
+    shared = groups * mamba.state_size
+    tokens, hidden = load.tokens, config.hidden_size
+    products = tokens * (2 * inner + 2 * shared + heads + hidden) * short
+    outer = tokens * (hidden + 8 * inner + 4 * shared) * short + tokens * heads * exact
+    state = load.batch * heads * mamba.head_dim * mamba.state_size * exact
+    if load.is_fused:
+        inside = tokens * (inner + 2 * shared) * short + tokens * heads * exact + state
+        return SavedBytes(whole=outer + inside, products=products)
+    parts = 2 if load.mesh.cp > 1 and load.context_order == "zigzag" else 1
+    chunks = parts * -(-load.length // parts // CHUNK)
+    padded = load.batch * chunks * CHUNK
+    scores = padded * CHUNK * (3 * heads + groups)
+    inside = (scores + padded * (4 * inner + 4 * shared + 4 * heads)) * exact + 2 * chunks * state
+    results = (padded * (CHUNK * groups + 2 * inner) + chunks * state // exact) * exact
+    return SavedBytes(whole=outer + inside + tokens * inner * exact, products=products + results)

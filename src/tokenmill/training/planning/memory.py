@@ -1,0 +1,254 @@
+"""Peak memory of a rank during a step, by category.
+
+    between steps      model states: parameters, gradients, optimizer (``model_states``)
+    during the passes  plus, at the peak of the pipeline schedule: activations of in-flight microbatches,
+                       loss, recomputed activations, temporary gradients, communication buffers
+    after the passes   plus the temporaries and buffers of the parameter update
+
+The pipeline rank with the highest peak decides whether a layout fits.
+"""
+
+import functools
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, fields
+
+from tokenmill.models.dtypes import Dtype, bytes_of
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.mesh import Mesh
+from tokenmill.parallel.parts import Chunk
+from tokenmill.parallel.schedule import FORWARD, PipelineSchedule, make, stage_chunks, stages_of
+from tokenmill.training.parallel_config import ParallelConfig
+from tokenmill.training.planning.activations import (
+    HeadBytes,
+    LocalMicrobatch,
+    block_bytes,
+    head_bytes,
+    table_bytes,
+    working_bytes,
+)
+from tokenmill.training.planning.model_states import ModelStates, chunk_states
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingLayout:
+    """A model and a batch, laid out over ranks."""
+
+    model: TransformerConfig
+    parallel: ParallelConfig
+    world_size: int
+    seq_len: int
+    batch_size: int
+    """Sequences per step, over all ranks."""
+    microbatch_size: int
+    """Sequences per forward pass of a rank."""
+    dtype: Dtype = "bfloat16"
+    """Of parameters and activations."""
+    is_gpu: bool = True
+    """Whether each rank has a GPU."""
+
+    @functools.cached_property
+    def mesh(self) -> Mesh:
+        """The grid of ranks; raises ConfigError if the ranks do not fill it."""
+        return self.parallel.mesh(self.world_size)
+
+    @property
+    def num_microbatches(self) -> int:
+        """Microbatches per rank and step."""
+        return self.batch_size // (self.microbatch_size * self.mesh.dp)
+
+    @functools.cached_property
+    def load(self) -> LocalMicrobatch:
+        """A microbatch as one rank sees it."""
+        return LocalMicrobatch(
+            mesh=self.mesh,
+            batch=self.microbatch_size,
+            seq_len=self.seq_len,
+            dtype=self.dtype,
+            sequence_parallel=self.parallel.sequence_parallel,
+            context_order=self.parallel.context_order,
+            is_fused=self.is_gpu,
+        )
+
+    @property
+    def schedule(self) -> PipelineSchedule:
+        """The pipeline schedule; raises ConfigError if none exists for these sizes."""
+        parallel = self.parallel
+        return cached_schedule(
+            parallel.pipeline, parallel.pp, self.num_microbatches, parallel.chunks_per_rank
+        )
+
+    def chunks(self, rank: int) -> tuple[Chunk, ...]:
+        """Layers of a pipeline rank."""
+        stages = stages_of(rank, self.parallel.pp, self.parallel.chunks_per_rank)
+        return tuple(self._all_chunks[stage] for stage in stages)
+
+    def states(self, rank: int) -> ModelStates:
+        """Model state bytes of a pipeline rank."""
+        mesh = self.mesh
+        shard = self.parallel.shard_optimizer and mesh.dp * mesh.cp > 1
+        parts = (
+            chunk_states(self.model, chunk, mesh, self.dtype, shard=shard) for chunk in self.chunks(rank)
+        )
+        return sum(parts, ModelStates(parameters=0, gradients=0, optimizer=0))
+
+    @functools.cached_property
+    def _all_chunks(self) -> tuple[Chunk, ...]:
+        parallel = self.parallel
+        num_stages = parallel.pp * parallel.chunks_per_rank
+        return stage_chunks(self.model.num_layers, num_stages, parallel.embedding_cost, parallel.head_cost)
+
+
+@functools.lru_cache(maxsize=1024)
+def cached_schedule(name: str, num_ranks: int, num_microbatches: int, num_chunks: int) -> PipelineSchedule:
+    """``schedule.make``, cached because many layouts share a schedule."""
+    return make(name, num_ranks=num_ranks, num_microbatches=num_microbatches, num_chunks=num_chunks)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Memory:
+    """Bytes of a rank at its peak, by category."""
+
+    parameters: int
+    gradients: int
+    """Accumulated over microbatches, in at least float32."""
+    optimizer: int
+    """Adam's moments and the master weights."""
+    activations: int
+    """Saved for backward passes."""
+    loss: int
+    """Logits, and the output layer's gradients before accumulation."""
+    recomputed: int
+    """Recomputed activations of one block."""
+    working: int
+    """Temporary gradients in a block, or temporaries of the parameter update."""
+    messages: int
+    """Communication buffers."""
+
+    @property
+    def total(self) -> int:
+        """Sum of all categories."""
+        return sum(asdict(self).values())
+
+
+@dataclass(frozen=True, kw_only=True)
+class StageMemory:
+    """Peak memory of one pipeline rank."""
+
+    rank: int
+    layers: str
+    """Its layer ranges, for display."""
+    peak_microbatches: float
+    """Maximum number of in-flight microbatches, averaged over its chunks."""
+    memory: Memory
+
+
+def memory_of(division: TrainingLayout) -> tuple[StageMemory, ...]:
+    """Peak memory of each pipeline rank, for the fullest rank of its stage.
+
+    Raises:
+        ConfigError: the model cannot be sharded this way.
+    """
+    return tuple(_stage(division, rank) for rank in range(division.parallel.pp))
+
+
+def chunk_activations(division: TrainingLayout, chunk: Chunk) -> int:
+    """Bytes that one microbatch saves in a chunk for its backward pass."""
+    sizes = _chunk_bytes(division, chunk)
+    return sizes.kept + sizes.head.kept
+
+
+def worst(stages: Sequence[StageMemory]) -> StageMemory:
+    """The rank with the highest peak."""
+    return max(stages, key=lambda stage: stage.memory.total)
+
+
+@dataclass(frozen=True, kw_only=True)
+class _ChunkBytes:
+    """Bytes of one microbatch in a chunk; ``head`` is zero except in the last chunk."""
+
+    kept: int
+    recomputed: int
+    working: int
+    head: HeadBytes
+
+
+def _stage(division: TrainingLayout, rank: int) -> StageMemory:
+    chunks = division.chunks(rank)
+    sizes = [_chunk_bytes(division, chunk) for chunk in chunks]
+    states = vars(division.states(rank))
+    candidates = [
+        _transient_bytes(division, sizes, held, kind, chunk)
+        for held, kind, chunk in _schedule_states(division.schedule, rank)
+    ]
+    gathered = states["parameters"] // (division.mesh.dp * division.mesh.cp)
+    update = 0 if division.is_gpu else states["optimizer"] // (2 + (bytes_of(division.dtype) < 4))
+    candidates.append(dict.fromkeys(_TRANSIENT, 0) | {"messages": gathered, "working": update})
+    peak = max(candidates, key=lambda values: sum(values.values()))
+    in_flight = max(sum(held) for held, _, _ in _schedule_states(division.schedule, rank)) / len(chunks)
+    return StageMemory(
+        rank=rank,
+        layers=", ".join(f"{chunk.first_layer}-{chunk.end_layer - 1}" for chunk in chunks),
+        peak_microbatches=in_flight,
+        memory=Memory(**states, **peak),
+    )
+
+
+_TRANSIENT = tuple(field.name for field in fields(Memory))[3:]
+
+
+def _transient_bytes(
+    division: TrainingLayout, sizes: Sequence[_ChunkBytes], held: Sequence[int], kind: str, chunk: int
+) -> dict[str, int]:
+    """Bytes on top of the model states during one step of the schedule."""
+    now = sizes[chunk]
+    is_forward = kind == FORWARD
+    loss = sum(count * each.head.kept for count, each in zip(held, sizes, strict=True))
+    return {
+        "activations": sum(count * each.kept for count, each in zip(held, sizes, strict=True)),
+        "loss": loss + (now.head.forward if is_forward else now.head.backward),
+        "recomputed": 0 if is_forward else now.recomputed,
+        "working": now.working,
+        "messages": _message_bytes(division),
+    }
+
+
+@functools.lru_cache(maxsize=4096)
+def _schedule_states(schedule: PipelineSchedule, rank: int) -> tuple[tuple[tuple[int, ...], str, int], ...]:
+    """Distinct triples of (in-flight microbatches per chunk, step kind, the step's chunk)."""
+    held = [0] * schedule.num_chunks
+    states: dict[tuple[tuple[int, ...], str, int], None] = {}
+    for step in schedule.plans[rank]:
+        held[step.chunk] += step.kind == FORWARD
+        states[tuple(held), step.kind, step.chunk] = None
+        held[step.chunk] -= step.kind != FORWARD
+    return tuple(states)
+
+
+def _chunk_bytes(division: TrainingLayout, chunk: Chunk) -> _ChunkBytes:
+    model, load = division.model, division.load
+    layers = range(chunk.first_layer, chunk.end_layer)
+    kinds = {(model.attends(layer), model.has_experts(layer)): layer for layer in layers}
+    blocks = {
+        kind: block_bytes(model, layer, load, division.parallel.recompute) for kind, layer in kinds.items()
+    }
+    kept = sum(blocks[model.attends(layer), model.has_experts(layer)].kept for layer in layers)
+    return _ChunkBytes(
+        kept=kept + table_bytes(model, load),
+        recomputed=max((block.again for block in blocks.values()), default=0),
+        working=max((working_bytes(model, layer, load) for layer in kinds.values()), default=0),
+        head=head_bytes(model, load) if chunk.has_head else HeadBytes(kept=0, forward=0, backward=0),
+    )
+
+
+def _message_bytes(division: TrainingLayout) -> int:
+    """Communication buffers of pipeline, tensor, context and expert parallelism."""
+    load, model, mesh = division.load, division.model, division.mesh
+    stream = load.stream * model.hidden_size * load.short
+    total = 4 * stream * (mesh.pp > 1) * (1 if division.parallel.chunks_per_rank == 1 else 2)
+    total += 2 * load.tokens * model.hidden_size * load.short * (mesh.tp > 1)
+    if mesh.cp > 1:
+        keys = 2 * load.tokens * max(1, model.num_kv_heads // mesh.tp) * model.head_dim
+        total += 2 * keys * (load.short + load.exact)
+    if mesh.ep > 1 and model.experts is not None:
+        total += 2 * load.tokens * model.experts.num_active * model.hidden_size * load.short
+    return total
