@@ -180,7 +180,7 @@ def test_a_gguf_file_goes_out_and_comes_in(tmp_path: Path) -> None:
             ModelExportConfig(format="gguf"),
             task_for(str(tmp_path / "x"), {"checkpoint": ports["checkpoint"]}),
         )
-    with pytest.raises(ConfigError, match=r"of GGUF files alone[^$]*config\.format=gguf"):
+    with pytest.raises(ConfigError, match=r"only GGUF files support[^$]*config\.format=gguf"):
         run_export(ModelExportConfig(dtype="q4_0"), task_for(str(tmp_path / "y"), ports))
 
 

@@ -104,7 +104,7 @@ class Learner:
             GangError: a rank is lost.
         """
         clock = StepClock()
-        batches = self._load_microbatches(step)
+        batches = self._batches(step)
         clock.mark("data")
         num_valid = self._count_valid(batches)
         clock.mark("wait")
@@ -136,7 +136,7 @@ class Learner:
             seconds=clock.seconds,
         )
 
-    def _load_microbatches(self, step: int) -> list[Batch]:
+    def _batches(self, step: int) -> list[Batch]:
         """This rank's microbatches of a step; starts prefetching those of the next."""
         batches = [self.model.local(self._loader.batch(indices)) for indices in self._sample_indices(step)]
         self._loader.expect(self._sample_indices(step + 1))
