@@ -160,7 +160,7 @@ def s3_base(s3_endpoint: str, monkeypatch: pytest.MonkeyPatch) -> str:
 @pytest.fixture(scope="session")
 def s3_servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str], Any]]:
     """Starts seaweed or rclone the first time that it is asked for; skips where its program is missing."""
-    servers = importlib.import_module("s3_servers")
+    servers = importlib.import_module("lib.s3_servers")
     with contextlib.ExitStack() as stack:
 
         @functools.cache
@@ -180,8 +180,8 @@ def s3_proxy(
 ) -> Iterator[Any]:
     """A proxy before each of the real servers, which this process then finds through the environment."""
     server = s3_servers(request.param)
-    with importlib.import_module("s3_proxy").Proxy(server.host, server.port) as proxy:
-        for key, value in importlib.import_module("s3_servers").environment(proxy.endpoint).items():
+    with importlib.import_module("lib.s3_proxy").Proxy(server.host, server.port) as proxy:
+        for key, value in importlib.import_module("lib.s3_servers").environment(proxy.endpoint).items():
             monkeypatch.setenv(key, value)
         storage.s3_of.cache_clear()
         yield proxy

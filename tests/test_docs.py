@@ -22,7 +22,7 @@ from typer.testing import CliRunner
 
 from tokenmill import recipes
 from tokenmill.cli import app
-from tokenmill.cli.rehearsing import load_scenario
+from tokenmill.cli.simulation import load_scenario
 
 ROOT = Path(__file__).parents[1]
 PAGES = {path.relative_to(ROOT).as_posix(): path.read_text("utf-8") for path in ROOT.glob("docs/*.md")}
@@ -125,7 +125,7 @@ def examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         (tmp_path / name).write_text(text)
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(str(tmp_path))
-    monkeypatch.setattr("tokenmill.data.language_model.obtain", lambda **_: False)  # no network
+    monkeypatch.setattr("tokenmill.data.trained.language_id.obtain", lambda **_: False)  # no network
     yield
     own = {path.stem for path in tmp_path.iterdir()}
     for name in [name for name in sys.modules if name.partition(".")[0] in own]:

@@ -37,7 +37,7 @@ jobs:
         - {kind: language, model_path: "${inputs.language_model}", languages: [en], threshold: 0.5}
     sharding: {target_bytes: 1_200_000}
   train:
-    entry: tokenmill.data.train_kenlm.run
+    entry: tokenmill.data.trained.train_kenlm.run
     inputs: {documents: examples.documents}
     config: {order: 5, programs: ""}  # a folder with lmplz and build_binary, or "" for those on PATH
     sharding: {mode: whole}

@@ -37,7 +37,7 @@ jobs:
         - {kind: language, model_path: "${inputs.language_model}", languages: [en], threshold: 0.65}
     sharding: {target_bytes: 1_200_000}
   train:
-    entry: tokenmill.data.train_classifier.run
+    entry: tokenmill.data.trained.train_classifier.run
     inputs: {good: examples.documents, bad: pages.documents}
     config: {labels: [good, bad], heldout_share: 0.1, epochs: 100}  # for some hundreds of examples; 5 for 100,000
     sharding: {mode: whole}

@@ -60,7 +60,7 @@ jobs:
         - {kind: language, model_path: "${inputs.language_model}", languages: [en, zh], threshold: 0.65}
     sharding: {target_bytes: 1_200_000}
   quality_model:
-    entry: tokenmill.data.train_classifier.run
+    entry: tokenmill.data.trained.train_classifier.run
     inputs: {good: examples.documents, bad: heuristics.documents}
     config: {epochs: 20}  # for some hundreds of examples; 5 for 100,000
     sharding: {mode: whole}

@@ -239,6 +239,10 @@ class Checkpoint:
         """Name -> URL of every file, the index first."""
         return {INDEX_NAME: self.url, **self._urls}
 
+    def close(self) -> None:
+        """Unmap its files; a later read maps them again."""
+        self._opened.clear()
+
     def sha256_of(self, name: str) -> str:
         """Checksum of one of its files as the index has it; empty for the index itself."""
         return self._sha256.get(name, "")

@@ -14,6 +14,7 @@ do not see old names, which keeps them out of our own code.
 'tokenmill.html.units'
 """
 
+import functools
 import importlib
 import os
 import sys
@@ -22,11 +23,8 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 from typing import Any
 
-_ROWS = []
-for _name in sorted(os.listdir(os.path.dirname(__file__))):
-    if _name.startswith("moved") and _name.endswith(".txt"):
-        with open(os.path.join(os.path.dirname(__file__), _name), encoding="utf-8") as _table:
-            _ROWS += [[f"tokenmill.{name}" for name in line.split()] for line in _table if line[0].isalpha()]
+with open(os.path.join(os.path.dirname(__file__), "moved.txt"), encoding="utf-8") as _table:
+    _ROWS = [[f"tokenmill.{name}" for name in line.split()] for line in _table if line[0].isalpha()]
 
 MODULES: Mapping[str, str] = {old: new for old, new in _ROWS if ":" not in old}
 """Old module -> new module."""
@@ -51,6 +49,7 @@ MOVED = {module: {name: new[0] for name, new in names.items()} for module, names
 """Module -> old name -> new module."""
 
 
+@functools.cache
 def first_name(entry: str) -> str:
     """Dotted name under which an entry was first released; a move must not change a job's identity."""
     module, _, function = entry.rpartition(".")

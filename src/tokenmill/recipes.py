@@ -26,7 +26,7 @@ from tokenmill.config import Place
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Job, Recipe, Result
 from tokenmill.executors.latest import pinned
-from tokenmill.executors.other_runs import Spell, find_result, refuse_mixed, result_named
+from tokenmill.executors.other_runs import FormatOption, find_result, refuse_mixed, result_named
 from tokenmill.executors.ports import Ports, check_port, ports_of
 from tokenmill.executors.site import Site
 from tokenmill.external_models import with_imports
@@ -353,7 +353,7 @@ class _InputFinder:
             return self._url("", text, "", str)
         return _absolute(text)
 
-    def _url(self, name: str, text: str, where: str, spell: Spell) -> str:
+    def _url(self, name: str, text: str, where: str, spell: FormatOption) -> str:
         url = pinned(_absolute(text))
         files = storage.list_files(url)
         exists = bool(files) or storage.exists(url)

@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 import pytest
-from alignment_jobs import small_recipe
+from lib.alignment_jobs import small_recipe
 
 from tokenmill.errors import ConfigError
 from tokenmill.recipes import load_recipe

@@ -5,9 +5,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from alignment_jobs import METHODS, metrics_of, task_of, write_model
 from alignment_ranks import gradients
-from ranks import pool, succeeded
+from lib.alignment_jobs import METHODS, metrics_of, task_of, write_model
+from lib.ranks import pool, succeeded
 
 from tokenmill.alignment.configs import ModelOptions
 from tokenmill.alignment.examples import Answer, Example

@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 import torch
-from alignment_jobs import (
+from lib.alignment_jobs import (
     METHODS,
     ROWS,
     VOWELS,
@@ -64,6 +64,13 @@ def test_the_reward_rises(method, small, tmp_path):
     assert max(each["log_ratio"] for each in records) < 1e-5  # sampling and learning agree
 
 
+@pytest.mark.parametrize("method", ["rloo", "ppo"])
+def test_offloading_and_recomputing_change_no_bit(method, small, tmp_path):
+    lean = trained(method, small, tmp_path / "lean", offload=True, parallel={"recompute": "full"})
+    torch.testing.assert_close(weights(lean), weights(trained(method, small, tmp_path / "a")), rtol=0, atol=0)
+    assert metrics_of(lean)[-1]["kl"] != 0
+
+
 def test_bfloat16_has_no_mismatch_either(small, tmp_path):
     assert {each["log_ratio"] for each in metrics_of(trained("ppo", small, tmp_path, dtype="bfloat16"))} == {
         0
@@ -84,7 +91,7 @@ def test_a_stop_saves_and_the_next_attempt_ends_alike(small, tmp_path):
 
 
 def test_kills_at_every_stage():
-    command = [sys.executable, ROOT / "tools/alignment_faults", "--methods", "qlora", "dpo", "ppo"]
+    command = [sys.executable, ROOT / "tools/faults/alignment", "--methods", "qlora", "dpo", "ppo"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
@@ -166,10 +173,10 @@ def test_models_that_do_not_belong(small, tmp_path):
 
 
 def test_prompts_without_a_reward_are_left_out_and_counted(small, tmp_path, monkeypatch):
-    monkeypatch.setattr("alignment_jobs.vowels", lambda prompts, **_: [None, *range(1, len(prompts))])
+    monkeypatch.setattr("lib.alignment_jobs.vowels", lambda prompts, **_: [None, *range(1, len(prompts))])
     last = metrics_of(trained("rloo", small, tmp_path / "a", rewards=[VOWELS]))[-1]
     assert (last["unscored_prompts"], last["reward"]) == (1, 4.5)
-    monkeypatch.setattr("alignment_jobs.vowels", lambda prompts, **_: [None] * len(prompts))
+    monkeypatch.setattr("lib.alignment_jobs.vowels", lambda prompts, **_: [None] * len(prompts))
     with pytest.raises(TrainingError, match="have no rewards"):
         trained("rloo", small, tmp_path / "b", rewards=[VOWELS])
 

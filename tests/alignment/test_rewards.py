@@ -20,8 +20,8 @@ def sample(text, **columns):
 @pytest.fixture
 def reward_of(monkeypatch):
     def make(function):
-        monkeypatch.setattr("alignment_jobs.vowels", function)
-        return FunctionReward(function="alignment_jobs.vowels")
+        monkeypatch.setattr("lib.alignment_jobs.vowels", function)
+        return FunctionReward(function="lib.alignment_jobs.vowels")
 
     return make
 

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ranks import pool, succeeded
+from lib.ranks import pool, succeeded
 from team_programs import CHUNK, Ended, attempt, evaluate
 from trained import TrainedModel, pieces_of
 

@@ -20,7 +20,7 @@ from tokenmill.evaluation.generation import local_generator, score_problems
 from tokenmill.evaluation.sandbox import SandboxConfig
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.decoding import Generated, Limits, Prompt
+from tokenmill.inference.decoding import Generated, Prompt, StoppingCriteria
 from tokenmill.inference.engine import Engine, load_engine
 from tokenmill.inference.sampling import SamplingConfig
 from tokenmill.tokens.files import load_tokenizer
@@ -228,7 +228,7 @@ class Dictated:
     def __init__(self, ids: Sequence[int]) -> None:
         self._ids = ids
 
-    def texts(self, prompts: Sequence[Prompt], *, limits: Limits, **_: Any) -> Iterator[Any]:
+    def texts(self, prompts: Sequence[Prompt], *, limits: StoppingCriteria, **_: Any) -> Iterator[Any]:
         assert limits.is_over is not None
         ends = [end for end in range(1, len(self._ids)) if limits.is_over(self._ids[:end])]
         ids = tuple(self._ids[: min(ends, default=len(self._ids))])

@@ -18,6 +18,7 @@ from tokenmill.evaluation.scoring import (
     score_texts,
     windows,
 )
+from tokenmill.evaluation.tables import table_of
 from tokenmill.evaluation.tasks.items import Item
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, load_engine
@@ -221,3 +222,5 @@ def test_a_choice_may_be_an_answer_in_a_conversation(
         for as_chat in (False, True)
     )
     assert plain["logprobs"] != asked["logprobs"]
+    [row] = table_of({"model": {"name": "m"}, "config": {"as_chat": True}}, [asked], chat).to_pylist()
+    assert chat.end_id in row["prompt_ids"][1:]

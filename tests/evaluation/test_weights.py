@@ -9,12 +9,12 @@ from trained import TrainedModel, pieces_of
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.weights import WeightsConfig, WeightsVariant, run
 from tokenmill.executors.job import Piece
-from tokenmill.training.pretrained import ExportConfig, run_export
+from tokenmill.training.pretrained import ModelExportConfig, run_export
 
 
 def test_fewer_bits_are_smaller_and_nearly_as_good(trained_model: TrainedModel, tmp_path: Path) -> None:
     export = trained_model.task(tmp_path / "export")
-    run_export(ExportConfig(dtype="q8_0", format="gguf"), export)
+    run_export(ModelExportConfig(dtype="q8_0", format="gguf"), export)
     [found] = export.outputs
     packed = Piece(
         url=f"{export.job_url}/{found['path']}",

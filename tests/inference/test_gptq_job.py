@@ -13,7 +13,7 @@ from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.inference.gptq import GptqConfig, run
 from tokenmill.kernels.gptq import nearest
 from tokenmill.models.convert import HfModel
-from tokenmill.training.pretrained import ExportConfig, run_export
+from tokenmill.training.pretrained import ModelExportConfig, run_export
 
 CONFIG = GptqConfig(bits=4, group_size=32, num_sequences=6, seq_len=12)
 
@@ -44,7 +44,7 @@ def test_a_model_is_rounded_and_packed(trained_model: TrainedModel, tmp_path: Pa
     assert all(torch.equal(again.read(each), found.read(each)) for each in found.names)
 
     export = trained_model.task(tmp_path / "export", checkpoint=outputs(task))
-    run_export(ExportConfig(dtype="gptq"), export)
+    run_export(ModelExportConfig(dtype="gptq"), export)
     folder = Path(export.job_url) / "progress" / "model"
     for name, value in HfModel(str(folder)).tensors():
         wanted = found.read(f"model.{name}")
@@ -70,4 +70,4 @@ def test_what_is_refused(trained_model: TrainedModel, tmp_path: Path) -> None:
     with pytest.raises(InputError, match="smaller seq_len"):
         run(GptqConfig(group_size=32, seq_len=5000), task)
     with pytest.raises(InputError, match="not rounded by GPTQ"):
-        run_export(ExportConfig(dtype="gptq"), task)
+        run_export(ModelExportConfig(dtype="gptq"), task)

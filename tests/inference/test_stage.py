@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from ranks import pool, succeeded
+from lib.ranks import pool, succeeded
 from stage_programs import answers, by_gang
 
 from tokenmill.checkpoint import Box, State, write_index, write_shard

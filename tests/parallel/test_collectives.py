@@ -5,8 +5,8 @@ import threading
 import pytest
 import torch
 from collective_programs import messages, moves, ring
+from lib.ranks import pool, succeeded
 from parallel_programs import axis_sums, lost_peer, reduces
-from ranks import pool, succeeded
 
 from tokenmill.errors import GangError
 from tokenmill.parallel.collectives import (

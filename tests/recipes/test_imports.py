@@ -7,10 +7,10 @@ import pytest
 
 PLAN = """
 import sys
-from tokenmill.cli.foreseeing import outlooks
+from tokenmill.cli.estimates import estimate_jobs
 from tokenmill.recipes import load_recipe
 
-assert outlooks(load_recipe(sys.argv[1], need_inputs=False))["train"].values["asked"]
+assert estimate_jobs(load_recipe(sys.argv[1], need_inputs=False))["train"].values["asked"]
 print([name for name in ("torch", "numba", "submitit") if name in sys.modules])
 """
 

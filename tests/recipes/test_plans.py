@@ -8,8 +8,8 @@ from typer.testing import CliRunner
 
 from tokenmill import recipes
 from tokenmill.cli import app
-from tokenmill.cli.foreseeing import outlooks
-from tokenmill.executors.estimate import outlook_of
+from tokenmill.cli.estimates import estimate_jobs
+from tokenmill.executors.estimate import estimator_of
 from tokenmill.training.trainer import run
 
 ROOT = Path(__file__).parents[2]
@@ -22,7 +22,7 @@ TRAININGS = sorted(
 
 @pytest.mark.parametrize("name", TRAININGS)
 def test_fits(name: str) -> None:
-    found = outlooks(recipes.load_recipe(name, need_inputs=False))
+    found = estimate_jobs(recipes.load_recipe(name, need_inputs=False))
     assert found
     for told in found.values():
         assert told.problem == ""
@@ -65,5 +65,5 @@ def test_plain_values() -> None:
 
 
 def test_only_entries_that_tell_are_asked() -> None:
-    assert outlook_of(run) is not None
-    assert outlooks(recipes.load_recipe("tokens", need_inputs=False)) == {}
+    assert estimator_of(run) is not None
+    assert estimate_jobs(recipes.load_recipe("tokens", need_inputs=False)) == {}

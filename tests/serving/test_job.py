@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from tokenmill import storage
-from tokenmill.cli.generate import ModelOptions
-from tokenmill.cli.serve_job import words_of
+from tokenmill.cli.generate import ModelLoadOptions
+from tokenmill.cli.serve_job import arguments_of
 from tokenmill.errors import EndpointError
 from tokenmill.executors.job import Job, Shard, Task, TaskStopped
 from tokenmill.serving import job
@@ -62,5 +62,10 @@ def test_a_server_that_ends_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 def test_options_become_words_again() -> None:
-    assert words_of(ModelOptions()) == []
-    assert words_of(ModelOptions(dtype="bfloat16", threads=2)) == ["--dtype", "bfloat16", "--threads", "2"]
+    assert arguments_of(ModelLoadOptions()) == []
+    assert arguments_of(ModelLoadOptions(dtype="bfloat16", threads=2)) == [
+        "--dtype",
+        "bfloat16",
+        "--threads",
+        "2",
+    ]

@@ -15,7 +15,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.loading import LoadedModel
-from tokenmill.inference.requests import Request
+from tokenmill.inference.requests import ScoreRequest
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.serving.app import check_address, make_app
@@ -96,7 +96,7 @@ def test_log_probabilities_of_a_prompt(client: TestClient) -> None:
     asked = {"prompt": prompts, "echo": True, "logprobs": 1, "temperature": 0}
     engine = client.app.state.service.model.engine  # type: ignore[attr-defined]
     wanted = engine.loglikelihood(
-        [Request(context=(ids[0],), continuations=(tuple(ids[1:]),)) for ids in prompts]
+        [ScoreRequest(context=(ids[0],), continuations=(tuple(ids[1:]),)) for ids in prompts]
     )
     found = post(client, "/v1/completions", max_tokens=1, **asked)["choices"]
     for choice, ids, (score,) in zip(found, prompts, wanted, strict=True):

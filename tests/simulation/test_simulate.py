@@ -12,7 +12,7 @@ from entries import make_recipe
 
 from tokenmill import config
 from tokenmill.cli import app
-from tokenmill.cli.rehearsing import load_scenario
+from tokenmill.cli.simulation import load_scenario
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.driver import Driver, run_recipe
 from tokenmill.executors.job import Job, Recipe, Resources

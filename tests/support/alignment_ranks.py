@@ -4,7 +4,7 @@ import contextlib
 from dataclasses import replace
 from unittest import mock
 
-from alignment_jobs import run_task, task_of
+from lib.alignment_jobs import run_task, task_of
 
 from tokenmill.alignment import session
 from tokenmill.alignment.updater import Updater

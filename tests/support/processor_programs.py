@@ -2,7 +2,7 @@
 
 import warnings
 
-import parity_runs
+from lib import parity_runs
 
 from tokenmill.parallel.collectives import World
 from tokenmill.training.parallel_config import ParallelConfig

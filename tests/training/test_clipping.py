@@ -46,3 +46,9 @@ def test_a_rank_that_counts_nothing() -> None:
 def test_one_bad_number_shows(bad: float) -> None:
     values = {"a": torch.ones(3), "b": torch.tensor([1.0, bad])}
     assert not torch.isfinite(torch.tensor(gradient_norm(values, ONE)))
+
+
+def test_a_large_gradient_is_summed_in_slices():
+    gradient = torch.randn(1500, 1500)
+    norm = gradient_norm({"weight": gradient}, alone(gradient.device))
+    assert norm == pytest.approx(float(gradient.double().norm()), rel=1e-12)

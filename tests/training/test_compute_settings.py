@@ -4,8 +4,8 @@ import shutil
 
 import pytest
 import torch
+from lib.ranks import pool, succeeded
 from processor_programs import losses_of
-from ranks import pool, succeeded
 
 from tokenmill.errors import ConfigError
 from tokenmill.parallel.mesh import Mesh

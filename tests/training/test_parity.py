@@ -4,12 +4,12 @@ import functools
 import itertools
 from dataclasses import replace
 
-import parity_runs
 import pytest
 import transformers
-from compare_families import FAMILIES, options_of
-from parity_runs import EIGHT_RANKS, FOUR_RANKS, MODELS, TWO_RANKS, Case, Trace
-from ranks import pool, succeeded
+from compare.families import FAMILIES, options_of
+from lib import parity_runs
+from lib.parity_runs import EIGHT_RANKS, FOUR_RANKS, MODELS, TWO_RANKS, Case, Trace
+from lib.ranks import pool, succeeded
 
 from tokenmill.models.families import read_config
 from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig

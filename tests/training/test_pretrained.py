@@ -232,7 +232,7 @@ def test_inputs_that_are_no_model(tmp_path: Path, names: list[str]) -> None:
 def test_a_damaged_gguf_file_is_named(tmp_path: Path) -> None:
     (tmp_path / "a.gguf").write_text("x" * 100)
     task = task_for(str(tmp_path / "import"), {"model": [str(tmp_path / "a.gguf")]})
-    with pytest.raises(FormatError, match=r"no GGUF file(.|\n)*a\.gguf"):
+    with pytest.raises(FormatError, match=r"not a GGUF file(.|\n)*a\.gguf"):
         run_import(ModelImportConfig(), task)
 
 

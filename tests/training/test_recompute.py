@@ -3,11 +3,11 @@
 import functools
 from dataclasses import replace
 
-import parity_runs
 import pytest
 import torch
-from parity_runs import FOUR_RANKS, MODELS, TWO_RANKS, Case, Trace
-from ranks import pool, succeeded
+from lib import parity_runs
+from lib.parity_runs import FOUR_RANKS, MODELS, TWO_RANKS, Case, Trace
+from lib.ranks import pool, succeeded
 
 from tokenmill.errors import ConfigError
 from tokenmill.models.experts import Experts

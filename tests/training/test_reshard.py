@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from parity_runs import FOUR_RANKS, MODELS, TWO_RANKS, Case
-from ranks import pool, succeeded
+from lib.parity_runs import FOUR_RANKS, MODELS, TWO_RANKS, Case
+from lib.ranks import pool, succeeded
 from reshard_programs import take_over, take_over_alone
 from torch import Tensor
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 import torch
-from ranks import pool, succeeded
+from lib.ranks import pool, succeeded
 from saving_programs import IDENTITY, WHOLE, Part, Small, Way, alone, dies_while_saving, go_on, limited
 from torch import Tensor
 

@@ -30,7 +30,7 @@ def timed(function: Callable[..., Any], seconds: list[float]) -> Callable[..., A
 
 
 def measure(job: Mapping[str, Any]) -> dict[str, float]:
-    """Train with the defaults; a step of DPO includes the reference's pass, which another job makes."""
+    """Train; a step of DPO includes the reference's pass, which another job makes."""
     folder, (module, kind) = Path(job["folder"]), JOBS[job["method"]]
     plain = [{name: value[0]["content"] for name, value in row.items()} for row in job["rows"]]
     inputs = run_job(
@@ -39,11 +39,12 @@ def measure(job: Mapping[str, Any]) -> dict[str, float]:
     rows = write_rows(folder / "rows.jsonl", plain)
     inputs |= run_job("prepare", {"kind": kind, "heldout_share": 0}, folder / "examples", rows=rows, **inputs)
     config, steps, before = {"num_steps": job["steps"], "batch_size": job["batch_size"]}, list[float](), [0.0]
+    config["parallel"] = {"recompute": "full" if job["recompute"] else "none"}
     if module == "dpo":
         with mock.patch.object(reference, "with_reference", timed(reference.with_reference, before)):
             inputs |= run_job("reference", {}, folder / "reference", **inputs)
     if module == "on_policy":
-        config |= {"rewards": [VOWELS], "max_new_tokens": job["new_tokens"]}
+        config |= {"rewards": [VOWELS], "max_new_tokens": job["new_tokens"], "offload": job["recompute"]}
     with mock.patch.object(loop, "_step", timed(loop._step, steps)):
         records = metrics_of(run_job(module, config, folder / "train", **inputs))
     return {

@@ -15,13 +15,13 @@ from lib.corpus import documents
 from lib.program import Row, new_row
 from lib.tasks import new_task, piece_of, port
 
-from tokenmill.data.decontaminate_jobs import DecontaminateJobConfig, IndexConfig, run_index
+from tokenmill.data.decontaminate_jobs import DecontaminateJobConfig, NgramIndexConfig, run_index
 from tokenmill.data.decontaminate_jobs import run_filter as run_decontaminate
 from tokenmill.data.dedup.bloom import BloomConfig, BloomFilterConfig
 from tokenmill.data.dedup.bloom import run_filter as run_bloom
 from tokenmill.data.dedup.sentences import (
-    RepeatsConfig,
     SentenceFilterConfig,
+    SpanRepeatsConfig,
     SpansConfig,
     run_repeats,
     run_spans,
@@ -115,7 +115,7 @@ def sentence_chain(folder: Path, path: Path, config: SpansConfig) -> Task:
     first = new_task(folder / "spans", documents=[path])
     run_spans(config, first)
     second = new_task(folder / "repeats", spans=port(first, "spans"))
-    run_repeats(RepeatsConfig(), second)
+    run_repeats(SpanRepeatsConfig(), second)
     last = new_task(folder / "filter", documents=[path], repeats=port(second, "repeats"))
     run_sentences(SentenceFilterConfig(), last)
     return last
@@ -145,7 +145,7 @@ def bloom(path: str, num_bytes: int, folder: str) -> dict[str, float]:
 def index_of(folder: Path, items: Path) -> list[Path]:
     """An n-gram index of some items."""
     done = new_task(folder / "index", items=[items])
-    run_index(IndexConfig(), done)
+    run_index(NgramIndexConfig(), done)
     return port(done, "index")
 
 

@@ -23,8 +23,8 @@ from tokenmill.data.document import DocumentWriter
 from tokenmill.data.formats.reading import Account, ReaderConfig
 from tokenmill.data.pipeline import BLOCKS, BlockConfig, PipelineConfig, run
 from tokenmill.data.readers import read_documents
-from tokenmill.data.word_table import new_table
-from tokenmill.data.words import MOST_CHUNKS
+from tokenmill.data.words import MAX_CHUNKS
+from tokenmill.data.words.table import new_table
 from tokenmill.errors import TokenmillError
 
 PIECE_CHARACTERS = 1000
@@ -143,7 +143,7 @@ def memory_of_blocks(bench: Bench) -> Row:
         figures = bench.measure(Work("data_io", "pipeline", {"path": str(path), "kinds": [kind]}))
         peaks[kind] = figures["peak_rss_bytes"]
     names = sorted(peaks, key=lambda kind: -peaks[kind])
-    declared = sum(column.nbytes for column in new_table(MOST_CHUNKS))
+    declared = sum(column.nbytes for column in new_table(MAX_CHUNKS))
     largest = max(peaks[kind] - (declared if kind in CHAIN else 0) for kind in names)
     shown = ", ".join(f"{kind} {peaks[kind] / 1e6:.0f}" for kind in names[:6])
     print(f"peak memory of a job with one block, of {len(names)} kinds, MB: {shown}", flush=True)

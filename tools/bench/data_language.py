@@ -14,7 +14,7 @@ from bench.data_frame import Bench, Stopwatch, Work
 from lib.corpus import documents
 from lib.program import Row, new_row, shared_data
 
-from tokenmill.data.fasttext_model import _Wrapped, load_text_model
+from tokenmill.data.trained.fasttext_model import _Wrapped, load_text_model
 
 NUM_DOCUMENTS = 8000
 """Enough for the chunk cache to take effect, as in any shard of a real job."""

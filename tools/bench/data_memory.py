@@ -25,13 +25,13 @@ from lib.corpus import documents
 from lib.program import Row, new_row
 from lib.tasks import piece_of
 
-from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig, Item, write_index
+from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig, IndexedItem, write_index
 from tokenmill.data.document import DocumentWriter
-from tokenmill.data.fasttext_training import ModelShape, Weights
 from tokenmill.data.filters.base import Block
 from tokenmill.data.filters.classifier import Classifier, ClassifierConfig, LabelScore
 from tokenmill.data.filters.url import Url, UrlConfig
 from tokenmill.data.readers import read_documents
+from tokenmill.data.trained.fasttext_training import FastTextWeights, ModelShape
 from tokenmill.data.url_lists import write_list
 
 NUM_PROCESSES, NUM_WITHOUT_KERNELS = 24, 4
@@ -115,10 +115,10 @@ def write_tables(folder: Path) -> None:
         write_list(file, {"domains": hashes(NUM_DOMAINS), "urls": hashes(NUM_DOMAINS // 100)}, {})
     ngrams = hashes(NUM_NGRAMS)
     with (folder / "tests.ngrams").open("wb") as file:
-        items = [Item(task="made up", id="1", text="nothing")]
+        items = [IndexedItem(task="made up", id="1", text="nothing")]
         write_index(file, ngrams, np.zeros(len(ngrams), np.uint32), items, ngram_words=12)
     words = [(f"word{number}".encode(), 10) for number in range(20_000)]
-    weights = Weights(
+    weights = FastTextWeights(
         shape=ModelShape(dim=DIM, num_buckets=NUM_BUCKETS),
         words=[(b"</s>", 10), *words],
         labels=[("good", 2), ("bad", 1)],

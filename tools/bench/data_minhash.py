@@ -16,17 +16,17 @@ from lib.program import Row, new_row
 from lib.tasks import new_task, port
 from numpy.typing import NDArray
 
+from tokenmill.data.dedup.drop import DuplicateFilterConfig
 from tokenmill.data.dedup.minhash import (
     BucketsConfig,
     ClustersConfig,
-    FilterConfig,
     SignaturesConfig,
     run_buckets,
     run_clusters,
     run_filter,
     run_signatures,
 )
-from tokenmill.data.dedup.signed import Band, Signed, write_signed
+from tokenmill.data.dedup.signatures import Band, Signatures, write_signatures
 from tokenmill.data.dedup.tables import write_blocks
 from tokenmill.executors.job import Task
 
@@ -93,7 +93,7 @@ def chain(folder: Path, path: Path) -> Task:
     run_signatures(SignaturesConfig(), first)
     third = stages_of(folder, port(first, "signatures"))
     last = new_task(folder / "4", documents=[path], clusters=port(third, "clusters"))
-    run_filter(FilterConfig(), last)
+    run_filter(DuplicateFilterConfig(), last)
     return last
 
 
@@ -123,7 +123,7 @@ def stage_4(path: str, num_bytes: int, folder: str) -> dict[str, float]:
     third = stages_of(Path(folder), port(first, "signatures"))
     last = new_task(Path(folder) / "4", documents=[Path(path)], clusters=port(third, "clusters"))
     with Stopwatch() as watch:
-        run_filter(FilterConfig(), last)
+        run_filter(DuplicateFilterConfig(), last)
     return watch.figures(num_bytes=num_bytes, leaving=third.counters.values["clusters/leaving"])
 
 
@@ -159,16 +159,16 @@ def write_ours(path: Path, hashes: NDArray[np.uint64], index: int) -> None:
         for band, order in zip(hashes, orders, strict=True)
     ]
     with path.open("wb") as file:
-        write_signed(file, signed(bands, hashes.shape[1], index))
+        write_signatures(file, signed(bands, hashes.shape[1], index))
 
 
-def signed(bands: list[Band], count: int, index: int) -> Signed:
+def signed(bands: list[Band], count: int, index: int) -> Signatures:
     """Signatures with made-up facts about their documents."""
     keys = np.arange(count, dtype=np.uint64) + np.uint64(index << 40)
     mixed = keys * np.uint64(0xBF58476D1CE4E5B9)
     facts = np.stack([keys, np.zeros_like(keys), mixed ^ (mixed >> np.uint64(29)), mixed], axis=1)
     runs = np.array([[keys[0], keys[-1], count]], np.uint64)
-    return Signed(settings=1, bands=bands, documents=facts, runs=runs)
+    return Signatures(settings=1, bands=bands, documents=facts, runs=runs)
 
 
 def write_peers(path: Path, hashes: NDArray[np.uint64]) -> None:
@@ -202,7 +202,7 @@ def prepare_nodes(folder: str, num_nodes: int) -> dict[str, float]:
     empty = np.empty(0, np.uint64)
     band = Band(hashes=empty, checks=empty, numbers=empty.astype(np.uint32))
     with (Path(folder) / "signatures.table").open("wb") as file:
-        write_signed(file, signed([band], num_nodes, 0))
+        write_signatures(file, signed([band], num_nodes, 0))
     clusters = rng.integers(0, num_nodes // 3, num_nodes)
     order = np.argsort(clusters, kind="stable")
     same = np.flatnonzero(clusters[order][1:] == clusters[order][:-1])

@@ -19,7 +19,7 @@ from lib.tasks import new_task, port
 
 from tokenmill.data.tokenize import TokenizeConfig, run
 from tokenmill.executors.job import Task
-from tokenmill.tokens.merge import MergeConfig
+from tokenmill.tokens.merge import ShardMergeConfig
 from tokenmill.tokens.merge import run as run_merge
 from tokenmill.tokens.shards import ShardOutput, TokenDataset, TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer, train
@@ -170,7 +170,7 @@ def merge(folder: str) -> dict[str, float]:
     target.mkdir(exist_ok=True)
     task = task_for(str(target), tokens=paths)
     with Stopwatch() as watch:
-        run_merge(MergeConfig(chunk_tokens=CHUNK_TOKENS), task)
+        run_merge(ShardMergeConfig(chunk_tokens=CHUNK_TOKENS), task)
     merged = TokenDataset([TokenShard(f"{target}/{output['path']}") for output in task.outputs])
     before = TokenDataset([TokenShard(path) for path in paths])
     assert len(merged) == len(before)

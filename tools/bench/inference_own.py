@@ -10,7 +10,7 @@ from tokenmill.inference.batching import Batcher, TextRequest
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.loading import load_model
 from tokenmill.inference.quantised import kept_bytes
-from tokenmill.training.measured import measured
+from tokenmill.training.planning.calibration import measure_hardware
 
 NUM_PROMPT, NUM_NEW, NUM_TEXTS = 512, 64, 16
 
@@ -40,7 +40,7 @@ def speeds(model: str, weights: str, threads: int) -> dict[str, float]:
             batcher.step()
     metrics["prompt"] = NUM_PROMPT / watch.wall_seconds
     metrics["first_token_seconds"] = watch.wall_seconds
-    bandwidth = measured(Hardware(name="this"), "float32", threads, is_gpu=False).memory_bandwidth
+    bandwidth = measure_hardware(Hardware(name="this"), "float32", threads, is_gpu=False).memory_bandwidth
     decoder = loaded.engine.model
     # a pass reads the embedding only where it is the output layer too
     is_tied = not weights and decoder.config.tied_embeddings

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from tokenmill.kernels.adamw import Constants, Tensors, update_triton
+from tokenmill.kernels.adamw import AdamWConstants, Tensors, update_triton
 from tokenmill.kernels.attention import attention_triton, document_spans
 from tokenmill.kernels.cross_entropy import cross_entropy_fused
 from tokenmill.kernels.grouped_mm import grouped_mm_torch, grouped_mm_triton
@@ -228,7 +228,7 @@ def adamw(quick: bool) -> list[Row]:
     groups = [[draw(*shape, dtype=torch.float32) for shape in shapes] for _ in range(2)]
     zeros = [[torch.zeros_like(value) for value in groups[0]] for _ in range(2)]
     tensors = Tensors(masters=groups[0], gradients=groups[1], means=zeros[0], squares=zeros[1])
-    constants = Constants(
+    constants = AdamWConstants(
         beta1=0.9, beta2=0.95, eps=1e-8, decay=1e-4, learning_rate=1e-4, scale=1.0, mean_bias=0.1,
         square_bias=0.05,
     )  # fmt: skip

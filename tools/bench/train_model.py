@@ -23,17 +23,17 @@ from torch import Tensor
 
 from tokenmill.kernels.memory import keep_freed_memory
 from tokenmill.models.presets import preset
-from tokenmill.models.rotation import all_tables
+from tokenmill.models.rope import all_tables
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.data_parallel import GradientBuckets
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.training.clipping import clip_scale, gradient_norm
+from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.metrics import peak_flops, peak_memory_bytes
 from tokenmill.training.optimizer import AdamW
 from tokenmill.training.optimizer_config import OptimizerConfig
-from tokenmill.training.processor import processor
-from tokenmill.training.trainer_config import Products
+from tokenmill.training.trainer_config import MatmulPrecision
 
 MIN_TOKENS_PER_SECOND = 50_000.0
 STRETCH_TOKENS_PER_SECOND = 55_000.0
@@ -53,7 +53,7 @@ class Setting:
     """Of parameters and activations; gradients and the optimizer's state are float32."""
     compiled: bool = False
     """By torch.compile, on a GPU every block by itself; otherwise by this project's kernels."""
-    products: Products = "exact"
+    products: MatmulPrecision = "exact"
     """Precision of float32 matrix multiplications."""
 
     @property
@@ -215,9 +215,9 @@ def against_gpt2(variant_name: str, setting: Setting, at_least: float | None, *,
     spans: list[list[float]] = [[], []]
     losses = []
     for _ in range(num_rounds):
-        with processor(setting.device, num_threads=1, products=setting.products):
+        with compute_settings(setting.device, num_threads=1, products=setting.products):
             spans[0] += seconds_of(lambda: losses.append(step.run(tokens)), 10)
-        with processor(setting.device, num_threads=1, products="exact"):
+        with compute_settings(setting.device, num_threads=1, products="exact"):
             spans[1] += seconds_of(lambda: peer.run(tokens[0]), 10)
     ours, theirs = (
         [setting.tokens_per_step / span for span in sorted(side[10:])]  # after a warm-up

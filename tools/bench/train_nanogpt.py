@@ -18,7 +18,7 @@ from bench.train_model import CHARACTERS, MIN_RATIO_ON_CPU, VARIANTS, Setting, S
 from bench.train_peer import BATCH_SIZE, HIDDEN_SIZE, NUM_HEADS, NUM_LAYERS, SEQ_LEN
 from lib.program import Row
 
-from tokenmill.training.processor import processor
+from tokenmill.training.compute_settings import compute_settings
 
 _STEP = re.compile(r"^iter (\d+): loss [\d.]+, time ([\d.]+)ms", re.MULTILINE)
 _WARMUP = 10
@@ -73,7 +73,7 @@ def own_seconds(setting: Setting, num_steps: int) -> list[float]:
     """Seconds of this project's steps."""
     step, times = Step(setting), []
     tokens = torch.randint(0, setting.model.vocab_size, (1, setting.microbatch_size, setting.seq_len + 1))
-    with processor(setting.device, num_threads=1, products=setting.products):
+    with compute_settings(setting.device, num_threads=1, products=setting.products):
         for _ in range(num_steps + _WARMUP):
             began = time.perf_counter()
             step.run(tokens)

@@ -14,16 +14,16 @@ from torch._subclasses.fake_tensor import FakeTensor
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
-from tokenmill.training.divided import DividedModel
 from tokenmill.training.loader import Batch
-from tokenmill.training.memory import Division, chunk_activations
 from tokenmill.training.optimizer import AdamW
 from tokenmill.training.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
-from tokenmill.training.rank_shapes import States, chunk_states
+from tokenmill.training.parallel_model import ParallelModel
+from tokenmill.training.planning.memory import TrainingLayout, chunk_activations
+from tokenmill.training.planning.model_states import ModelStates, chunk_states
 
 
-def held_states(model: DividedModel) -> States:
+def held_states(model: ParallelModel) -> ModelStates:
     """Bytes of a rank's parameters, gradients and optimizer, each piece of memory once."""
     parameters = (value for chunk in model.chunks for value in chunk.parameters())
     gradients = (
@@ -35,10 +35,10 @@ def held_states(model: DividedModel) -> States:
     rows = {name: each for buckets in model.buckets for name, each in buckets.rows.items()}
     optimizer = AdamW({name: each.values for name, each in rows.items()}, OptimizerConfig())
     state = (tensor for kinds in optimizer.state().values() for tensor in kinds.values())
-    return States(parameters=_bytes(parameters), gradients=_bytes(gradients), optimizer=_bytes(state))
+    return ModelStates(parameters=_bytes(parameters), gradients=_bytes(gradients), optimizer=_bytes(state))
 
 
-def kept_activations(model: DividedModel, batch: Batch) -> list[int]:
+def kept_activations(model: ParallelModel, batch: Batch) -> list[int]:
     """Bytes that the forward pass of a microbatch through each chunk of a rank keeps for its backward pass.
 
     Tensors that operations save are seen by a hook; those that selective recomputation caches are found
@@ -47,7 +47,7 @@ def kept_activations(model: DividedModel, batch: Batch) -> list[int]:
     return [_kept(model, chunk, batch) for chunk in model.chunks]
 
 
-def _kept(model: DividedModel, chunk: Transformer, batch: Batch) -> int:
+def _kept(model: ParallelModel, chunk: Transformer, batch: Batch) -> int:
     excluded = {value.untyped_storage().data_ptr() for value in (*chunk.parameters(), *chunk.buffers())}
     excluded |= {value.untyped_storage().data_ptr() for value in (batch.inputs, batch.labels)}
     before = _python_tensors()  # held, so that their memory is not given to others meanwhile
@@ -74,7 +74,7 @@ def _kept(model: DividedModel, chunk: Transformer, batch: Batch) -> int:
     return sum(sizes.values())
 
 
-def _result(model: DividedModel, chunk: Transformer, batch: Batch) -> Tensor:
+def _result(model: ParallelModel, chunk: Transformer, batch: Batch) -> Tensor:
     boundary = model._pipeline.boundary
     inputs = batch.inputs
     if not chunk.chunk.has_embedding:
@@ -98,8 +98,8 @@ class Setting:
 class Compared:
     """Bytes of one rank, measured and estimated."""
 
-    measured: States
-    estimated: States
+    measured: ModelStates
+    estimated: ModelStates
     activations: tuple[tuple[int, int], ...]
     """Of each chunk: measured, estimated."""
 
@@ -110,7 +110,7 @@ def compare(world: World, setting: Setting) -> Compared | None:
     A program for a pool of ranks.
     """
     parallel, dtype = setting.parallel, getattr(torch, setting.dtype)
-    model = DividedModel(
+    model = ParallelModel(
         setting.model,
         world,
         parallel,
@@ -122,7 +122,7 @@ def compare(world: World, setting: Setting) -> Compared | None:
     kept = kept_activations(model, model.local(Batch(inputs=ids, labels=ids.clone())))
     if world.mesh.coordinate(world.rank)["tp"]:
         return None
-    division = Division(
+    division = TrainingLayout(
         model=setting.model,
         parallel=parallel,
         world_size=world.mesh.world_size,

@@ -16,7 +16,7 @@ from tokenmill.executors.job import Task
 from tokenmill.inference import batch
 from tokenmill.inference.batch_answers import Answers
 from tokenmill.inference.batch_config import BatchConfig
-from tokenmill.inference.batching import Batcher, GrowingText, TextRequest
+from tokenmill.inference.batching import Batcher, SequenceState, TextRequest
 
 MAX_SECONDS = 900.0
 """Timeout of the pause."""
@@ -37,7 +37,7 @@ def run(config: Config, task: Task) -> None:
     log.parent.mkdir(exist_ok=True)
     add, begin, num_answers = Answers.add, Batcher.add, 0
 
-    def log_and_add(batcher: Batcher, request: TextRequest) -> GrowingText:
+    def log_and_add(batcher: Batcher, request: TextRequest) -> SequenceState:
         with log.open("a") as file:
             file.write(f"{request.name}\n")
         return begin(batcher, request)

@@ -5,7 +5,7 @@ import sys
 import time
 from pathlib import Path
 
-from tokenmill.executors.attempt import Place, run_attempt
+from tokenmill.executors.attempt import TaskPosition, run_attempt
 from tokenmill.executors.launch import Launch, new_token, record_intent
 from tokenmill.executors.ledger import JobFolder
 
@@ -27,7 +27,7 @@ def main(url: str, meeting: str, number: int) -> None:
     folder = JobFolder(url)
     launch = Launch(token=new_token(), folder=folder, num_tasks=1)
     record_intent(launch, "twice")
-    place = Place(launch=launch.token, index=number)
+    place = TaskPosition(launch=launch.token, index=number)
     shards = folder.plan()
     done = folder.done()
     barrier(Path(meeting), number, "start")

@@ -14,8 +14,8 @@ from torch import Tensor
 
 from tokenmill import storage
 from tokenmill.executors.job import Task
-from tokenmill.training.divided import DividedModel
 from tokenmill.training.learner import Learner
+from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_loop import train
 
@@ -71,7 +71,7 @@ ACTS: dict[str, Callable[[], Any]] = {
 
 def run(config: Config, task: Task) -> None:
     """Entry: train, and meet the fault."""
-    fault, learn, backward = config.fault, Learner.learn, DividedModel.backward
+    fault, learn, backward = config.fault, Learner.learn, ParallelModel.backward
 
     def is_due(step: int) -> bool:
         if step != fault.step or task.rank != fault.rank or not Path(fault.flag).exists():
@@ -80,14 +80,14 @@ def run(config: Config, task: Task) -> None:
         return True
 
     def learn_with_fault(self: Learner, step: int, **values: Any) -> Any:
-        DividedModel.backward = backward  # type: ignore[method-assign]  # this process is this attempt's
+        ParallelModel.backward = backward  # type: ignore[method-assign]  # this process is this attempt's
         if fault.kind == "nan" and step >= fault.step and is_due(fault.step):
-            DividedModel.backward = backward_with_nan  # type: ignore[method-assign]
+            ParallelModel.backward = backward_with_nan  # type: ignore[method-assign]
         elif fault.kind in ACTS and is_due(step):
             ACTS[fault.kind]()
         return learn(self, step, **values)
 
-    def backward_with_nan(self: DividedModel, *values: Any, **options: Any) -> Tensor:
+    def backward_with_nan(self: ParallelModel, *values: Any, **options: Any) -> Tensor:
         return backward(self, *values, **options) * float("nan")
 
     Learner.learn = learn_with_fault  # type: ignore[method-assign]

@@ -18,9 +18,9 @@ from lib.tasks import piece_of
 
 from tokenmill import storage
 from tokenmill.checkpoint import Box, State, write_index, write_shard
-from tokenmill.evaluation.tasks.asker import Asker
 from tokenmill.evaluation.tasks.items import Item, Problem, read_lines
-from tokenmill.evaluation.tasks.suites import Ask
+from tokenmill.evaluation.tasks.manager import TaskManager
+from tokenmill.evaluation.tasks.suites import PromptingConfig
 from tokenmill.models.convert import hf_files
 from tokenmill.models.gguf import GgufModel
 from tokenmill.tokens.gguf_tokenizer import tokenizer_files
@@ -62,11 +62,11 @@ def lines_of(path: Path) -> list[bytes]:
 
 
 def read_items(
-    name: str, path: Path, ask: Ask, number: int, shots: Sequence[Path] = ()
+    name: str, path: Path, ask: PromptingConfig, number: int, shots: Sequence[Path] = ()
 ) -> list[Item | Problem]:
     """The first items of a file of a benchmark's rows; ``shots`` are files of rows for examples."""
     formats = {each.name: name for each in (path, *shots)}
-    asker = Asker("", formats, {"*": ask}, (), [piece_of(shot) for shot in shots])
+    asker = TaskManager("", formats, {"*": ask}, (), [piece_of(shot) for shot in shots])
     return list(islice(asker.read(piece_of(path)), number))
 
 

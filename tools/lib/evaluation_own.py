@@ -26,11 +26,11 @@ from lib.program import peak_bytes
 
 from tokenmill.checkpoint import open_folder
 from tokenmill.evaluation import metrics
-from tokenmill.evaluation.evaluate_config import WritingConfig
+from tokenmill.evaluation.evaluate_config import GenerativeConfig
+from tokenmill.evaluation.generation import local_generator, score_problems
 from tokenmill.evaluation.metrics import Record, choice_scores
 from tokenmill.evaluation.scoring import encode_choices, num_shared, score_items
-from tokenmill.evaluation.solving import solve, writer
-from tokenmill.evaluation.tasks.items import Item, Problem, prepared
+from tokenmill.evaluation.tasks.items import Item, Problem, parse_prepared
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, threads
 from tokenmill.models.transformer_config import TransformerConfig
@@ -40,7 +40,7 @@ from tokenmill.tokens.tokenizer import Tokenizer
 
 def read(path: Path) -> list[Item | Problem]:
     """The items of a file."""
-    return [prepared(json.loads(line)) for line in path.read_bytes().splitlines()]
+    return [parse_prepared(json.loads(line)) for line in path.read_bytes().splitlines()]
 
 
 def answer(record: Record) -> dict[str, Any]:
@@ -149,7 +149,7 @@ def measure(job: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     beside = {path.name: str(path) for path in Path(job["tokenizer"]).parent.iterdir() if as_chat}
     data = Path(job["tokenizer"]).read_bytes()
     tokenizer = Tokenizer(data, end_token=job["end_token"], files=read_companions(beside))
-    config = WritingConfig(as_chat=as_chat)
+    config = GenerativeConfig(as_chat=as_chat)
     first = [one for one in read(folder / job["tasks"][0]["file"]) if isinstance(one, Item)][:1]
     next(score_items(engine, tokenizer, first, as_chat=as_chat), None)
     start = time.process_time() - loaded
@@ -162,7 +162,7 @@ def measure(job: Mapping[str, Any], folder: Path) -> dict[str, Any]:
         if job.get("measure_products") and items:
             work = minimal_work(engine, tokenizer, items)
             limit = functools.partial(product_seconds, engine.model.config, work)
-        written = solve(problems, writer(engine, tokenizer, config), config)
+        written = score_problems(problems, local_generator(engine, tokenizer, config), config)
         asked = itertools.chain(score_items(engine, tokenizer, items, as_chat=as_chat), written)
         records, seconds, products = timed(asked, limit)
         answers = {record["id"]: answer(record) for record in records}

@@ -18,12 +18,12 @@ from tokenmill.parallel.collectives import World
 from tokenmill.parallel.layout import Placement
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.training.batch_schedule import BatchSchedule
-from tokenmill.training.divided import DividedModel
 from tokenmill.training.learner import Learner
 from tokenmill.training.loader import Loader, Window
-from tokenmill.training.lr_schedule import Schedule
+from tokenmill.training.lr_schedule import LearningRateSchedule
 from tokenmill.training.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
+from tokenmill.training.parallel_model import ParallelModel
 
 SEQ_LEN, MICROBATCH_SIZE = 16, 2
 BATCHES = BatchSchedule.parse("0:8 512:16", seq_len=SEQ_LEN)  # grows after four steps
@@ -166,7 +166,7 @@ def make_learner(
     world: World, model: TransformerConfig, parallel: ParallelConfig, dtype: torch.dtype = torch.float64
 ) -> Learner:
     """A learner of one rank, with clipping, a decay that falls, z-loss and a warm-up."""
-    parts = DividedModel(
+    parts = ParallelModel(
         model, world, parallel, microbatch_size=MICROBATCH_SIZE, seq_len=SEQ_LEN, dtype=dtype, seed=1
     )
     return Learner(
@@ -177,7 +177,7 @@ def make_learner(
         optimizer=OptimizerConfig(
             max_gradient_norm=0.5, weight_decay=0.3, last_weight_decay=0.1, z_loss=0.01
         ),
-        schedule=Schedule(shape="cosine", peak=1e-2, warmup_tokens=384, total_tokens=1 << 14),
+        schedule=LearningRateSchedule(shape="cosine", peak=1e-2, warmup_tokens=384, total_tokens=1 << 14),
     )
 
 

@@ -3,7 +3,7 @@
     adapter_config.json, adapter_model.safetensors: base_model.model.MODULE.lora_A.weight, ….lora_B.weight
 
 Where one of their modules holds several of our layers (``qkv_proj``), our adapters become one of a higher
-rank. tools/compare_alignment holds both directions against PEFT.
+rank. tools/compare/alignment holds both directions against PEFT.
 """
 
 import math
@@ -26,13 +26,13 @@ from tokenmill.errors import FormatError, InputError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.kernels.packed_products import pack, unpacked
-from tokenmill.models.convert import assembled, joined, shapes_of, without_factors
+from tokenmill.models.convert import assemble_parameters, fold_mup_factors, join_parameters, shapes_of
 from tokenmill.models.families import tensor_table
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import alone
 from tokenmill.tokens.files import load_tokenizer
-from tokenmill.tokens.special import parsed
+from tokenmill.tokens.special import parse_companion
 from tokenmill.values import unknown
 
 CONFIG_NAME, WEIGHTS_NAME = "adapter_config.json", "adapter_model.safetensors"
@@ -103,7 +103,7 @@ def _their_factors(
             }
             diagonal = torch.block_diag(*own.values())  # type: ignore[no-untyped-call]  # torch's
             wide = dict(zip(own, torch.split(diagonal, [len(each) for each in own.values()]), strict=True))
-            factor_b = joined(parts, without_factors(config, wide.__getitem__))
+            factor_b = join_parameters(parts, fold_mup_factors(config, wide.__getitem__))
             yield theirs.removesuffix(".weight"), factor_b, torch.cat(adapted)
 
 
@@ -116,7 +116,7 @@ def read_adapter(pieces: Sequence[Piece], config: TransformerConfig) -> Factors:
     """
     options, tensors, where = _open(pieces)
     shapes, found = shapes_of(config), {}
-    mup_factor = without_factors(config, lambda _: torch.ones((), dtype=torch.float64))
+    mup_factor = fold_mup_factors(config, lambda _: torch.ones((), dtype=torch.float64))
     for theirs, parts in tensor_table(config).items():
         module = theirs.removesuffix(".weight")
         keys = [f"{_PREFIX}{module}.lora_{side}.weight" for side in "AB"]
@@ -125,7 +125,7 @@ def read_adapter(pieces: Sequence[Piece], config: TransformerConfig) -> Factors:
         factor_a, factor_b = (tensors.pop(key).double() for key in keys)
         narrow = {part.name: (shapes[part.name][0], len(factor_a)) for part in parts}
         scaled = {theirs: factor_b * _scale(options, module, len(factor_a))}
-        for name, own in assembled({theirs: parts}, narrow, scaled.__getitem__, where=where):
+        for name, own in assemble_parameters({theirs: parts}, narrow, scaled.__getitem__, where=where):
             found[name] = own / mup_factor(name), factor_a
     if tensors or not found:
         raise FormatError(
@@ -149,7 +149,7 @@ def _open(pieces: Sequence[Piece]) -> tuple[dict[str, Any], dict[str, Tensor], s
             expected=f"{CONFIG_NAME} and {WEIGHTS_NAME}",
             got=", ".join(sorted(urls)[:8]) or "no files",
         )
-    options = parsed(CONFIG_NAME, storage.read_bytes(urls[CONFIG_NAME]), urls[CONFIG_NAME])
+    options = parse_companion(CONFIG_NAME, storage.read_bytes(urls[CONFIG_NAME]), urls[CONFIG_NAME])
     odd = [name for name in _VARIANTS if options.get(name)]
     odd += ["peft_type"] * (options.get("peft_type") != "LORA")
     odd += ["init_lora_weights"] * str(options.get("init_lora_weights")).startswith(_OTHER_BASES)

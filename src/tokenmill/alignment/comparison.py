@@ -26,7 +26,7 @@ from tokenmill.alignment.sampling import SampleRequest, sample, with_answers
 from tokenmill.alignment.session import Session, open_session
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import InputError
-from tokenmill.evaluation.uncertainty import students_reach
+from tokenmill.evaluation.uncertainty import t_critical_value
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import ports
 
@@ -143,7 +143,7 @@ def summary(seeds: Sequence[Records], start: Records, num_samples: int) -> dict[
 
 def _interval(values_p: Tensor) -> dict[str, float]:
     stderr = float(values_p.std()) / math.sqrt(len(values_p))
-    return {"mean": float(values_p.mean()), "margin": students_reach(0.95, len(values_p) - 1) * stderr}
+    return {"mean": float(values_p.mean()), "margin": t_critical_value(0.95, len(values_p) - 1) * stderr}
 
 
 def _check_count(num_prompts: int) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
-from tokenmill.inference.batch_rows import said
+from tokenmill.inference.batch_rows import answer_text
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.endpoint import Endpoint
 
@@ -42,7 +42,7 @@ def ratings(config: EndpointConfig, rubric: str, pairs: Sequence[tuple[str, str]
             "max_tokens": 32,
             "response_format": {"type": "json_schema", "json_schema": {"name": "rating", "schema": _SCHEMA}},
         }
-        reply, _ = said({"response": endpoint.answer("the judge's rating", body)})
+        reply, _ = answer_text({"response": endpoint.answer("the judge's rating", body)})
         found = _SCORE.search(reply)
         return _SCORES.index(int(found[1])) / (len(_SCORES) - 1) if found else math.nan
 

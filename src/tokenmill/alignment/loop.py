@@ -27,7 +27,7 @@ from tokenmill.alignment.weights import (
     write_weights,
 )
 from tokenmill.executors.job import TaskStopped
-from tokenmill.training.progress import Progress, RunIdentity, SavePolicy
+from tokenmill.training.checkpointer import Checkpointer, RunIdentity, SavePolicy
 from tokenmill.values import plain
 
 Objective = Callable[[ExampleModel, Sequence[Example]], tuple[Sequence[Example], Loss]]
@@ -137,7 +137,7 @@ class _Saver:
         identity = RunIdentity(model=sizes, config=plain(config), tokenizer_sha256=session.tokenizer.sha256)
         # a save in the background would double the memory of a CPU
         policy = SavePolicy(in_background=False, timeout_seconds=config.gang_timeout_seconds)
-        self.progress = Progress(
+        self.progress = Checkpointer(
             self._task.progress_url, identity, session.world.everyone, self._task.log, policy
         )
 

@@ -27,7 +27,7 @@ from tokenmill.kernels.attention import Spans
 from tokenmill.kernels.cross_entropy import IGNORED
 from tokenmill.kernels.log_probabilities import log_probabilities
 from tokenmill.kernels.memory import release_freed_memory
-from tokenmill.models.rotation import all_tables
+from tokenmill.models.rope import all_tables
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.autograd_collectives import sum_out
@@ -37,8 +37,8 @@ from tokenmill.parallel.data_parallel import finish_step
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import forward_only
 from tokenmill.parallel.tensor_parallel import enter
-from tokenmill.training.divided import DividedModel
 from tokenmill.training.parallel_config import check
+from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.values import plain
 
 Terms = Mapping[str, Tensor]
@@ -48,7 +48,7 @@ Loss = Callable[[int, Sequence[Tensor]], Terms]
 _MICROBATCH_TOKENS = {"cpu": 256, "cuda": 8192}
 
 
-class ExampleModel(DividedModel):
+class ExampleModel(ParallelModel):
     """One rank's part of a model that begins with a checkpoint's weights.
 
     Args:
@@ -68,8 +68,7 @@ class ExampleModel(DividedModel):
     def __init__(self, source: Checkpoint, world: World, options: ModelOptions, role: Role) -> None:
         config, parallel = _sizes(source, role), options.parallel
         self.role, self.state = role, replace(source.state, model=plain(config))
-        self._load = functools.partial(load_chunk, options=options, role=role)
-        self._open = functools.partial(Checkpoint, source.url, source.files)  # an open one maps its files
+        self._load = functools.partial(load_chunk, source=source, options=options, role=role)
         self._capacity = options.microbatch_tokens or _MICROBATCH_TOKENS[world.device.type]
         self._unit = (2 * parallel.cp if parallel.cp > 1 else 1) * parallel.tp
         self._packing: Packing = "packed" if parallel.cp > 1 or config.switch_len else "shared"
@@ -90,7 +89,7 @@ class ExampleModel(DividedModel):
         if model.tied and chunk.has_embedding and dtype != torch.bfloat16 and not is_sharded:
             # one gradient for both, added to in place: each temporary would be as large as the embedding
             model.head, model.embed.sparse = None, True
-        return self._load(model, source=self._open())
+        return self._load(model)
 
     @contextlib.contextmanager
     def loaded(self) -> Iterator[None]:

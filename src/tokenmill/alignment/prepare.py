@@ -11,8 +11,7 @@ from dataclasses import dataclass, field, replace
 from tokenmill.alignment.configs import check_ranges
 from tokenmill.alignment.examples import Answer, Example, Kind, open_output
 from tokenmill.alignment.rows import COLUMNS, RowEncoder, RowError, first_question
-from tokenmill.data.readers import ReaderConfig, read_documents
-from tokenmill.data.reading_report import account_of, report_reading
+from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports

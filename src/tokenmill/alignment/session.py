@@ -15,8 +15,8 @@ from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.gang import choose_device, connect
-from tokenmill.training.processor import processor
 
 T = TypeVar("T")
 
@@ -99,7 +99,7 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
     mesh, device = options.parallel.mesh(task.world_size), choose_device(options.device, task.local_rank)
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
     with (
-        processor(device, num_threads=options.num_threads, products="exact"),
+        compute_settings(device, num_threads=options.num_threads, products="exact"),
         connect(task, mesh, device, timeout_seconds=options.gang_timeout_seconds) as world,
     ):
         yield Session(options, task, world, tokenizer)

@@ -9,9 +9,9 @@ from tokenmill.alignment.model import ExampleModel
 from tokenmill.errors import TrainingError
 from tokenmill.training.clipping import all_names, clip_scale, gradient_norm
 from tokenmill.training.guard import Guard, GuardConfig
-from tokenmill.training.lr_schedule import Schedule, learning_rate
+from tokenmill.training.lr_schedule import LearningRateSchedule, learning_rate
 from tokenmill.training.optimizer import AdamW
-from tokenmill.training.saving import Held, held_tensors
+from tokenmill.training.saving import LocalTensor, local_tensors
 
 
 class Updater:
@@ -36,7 +36,7 @@ class Updater:
         )
         self._names = all_names(rows, model.layout.everyone)
         self._guard = Guard(GuardConfig(max_skipped_steps=min(num_steps - 1, GuardConfig.max_skipped_steps)))
-        self._schedule = Schedule(  # in steps: examples differ in length
+        self._schedule = LearningRateSchedule(  # in steps: examples differ in length
             shape=config.schedule,
             peak=config.learning_rate,
             warmup_tokens=max(1, round(config.warmup_share * num_steps)),
@@ -69,10 +69,10 @@ class Updater:
         skipped = {} if verdict == "take" else {"skipped": 1.0}
         return {**metrics, "gradient_norm": norm, "learning_rate": rate, **skipped}
 
-    def held(self) -> list[Held]:
+    def held(self) -> list[LocalTensor]:
         """Tensors of a checkpoint: what learns, with its moments; of a value model under ``value.``."""
         prefix = "value." if self.model.role.head == "value" else ""
-        held = held_tensors(self.model.buckets, self._optimizer)
+        held = local_tensors(self.model.buckets, self._optimizer)
         return [replace(item, name=prefix + item.name) for item in held]
 
     def counters(self) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.collectives import Group, barrier, gather_objects
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import divide
-from tokenmill.training.saving import held_buffers
+from tokenmill.training.saving import local_buffers
 
 SCORE = "model.score.weight"
 """Name of the output layer of a reward model in its checkpoint."""
@@ -78,6 +78,7 @@ def load_chunk(model: Transformer, source: Checkpoint, options: ModelOptions, ro
             device, torch.promote_types(dtype, torch.float32)
         )
         model.score = ScoreHead(weight, model.layout).requires_grad_(role.learns)
+    source.close()
     return model
 
 
@@ -88,7 +89,7 @@ def _read_parameters(model: Transformer, source: Checkpoint) -> None:
         if name in places:
             found = source.read(key, offset=places[name].offset, shape=tuple(like.shape))
             values[name] = found.to(model.layout.everyone.device, like.dtype)
-            source._opened.clear()  # or the mapped pages would double the resident memory
+            source.close()  # or the mapped pages would double the resident memory
         elif key in source.names:
             like.copy_(source.read(key))
     model.load_state_dict(values, assign=True)
@@ -114,7 +115,7 @@ def merged_weights(model: Transformer) -> Iterator[tuple[str, Tensor, Placement]
     for name, layer in model.named_modules():
         if isinstance(layer, FrozenLinear):
             yield f"{name}.weight", layer.merged(), layer.place
-    for held in held_buffers([model], model.layout):
+    for held in local_buffers([model], model.layout):
         yield held.name.removeprefix("model."), held.values, held.placement
 
 

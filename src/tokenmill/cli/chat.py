@@ -9,7 +9,7 @@ import typer
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument, ModelLoadOptions, TextOptions, stream_text
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.inference.batching import Batcher, GrowingText
+from tokenmill.inference.batching import Batcher, SequenceState
 from tokenmill.inference.loading import LoadedModel
 
 _HELP = "/reset starts over, /exit or Ctrl-D ends, Ctrl-C stops an answer"
@@ -54,7 +54,7 @@ def chat(
         )
 
 
-def _answer(batcher: Batcher, text: GrowingText, model: LoadedModel, stops: Sequence[str]) -> str:
+def _answer(batcher: Batcher, text: SequenceState, model: LoadedModel, stops: Sequence[str]) -> str:
     """Stream an answer to stdout and return it; Ctrl-C stops it."""
     answer = ""
     try:

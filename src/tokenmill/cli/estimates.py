@@ -10,7 +10,7 @@ from tokenmill import config, recipes, storage
 from tokenmill.cli.command import Output
 from tokenmill.cli.placement import site_of
 from tokenmill.errors import ConfigError
-from tokenmill.executors.estimate import Hardware, Outlook, Request, outlook_of
+from tokenmill.executors.estimate import EstimateRequest, Hardware, JobEstimate, estimator_of
 from tokenmill.executors.graph import source_of
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.launch import Executor
@@ -54,7 +54,7 @@ def load_hardware(name: str) -> Hardware:
     return config.build(Hardware, values.mapping, values.place)
 
 
-def estimate_jobs(recipe: Recipe, hardware: str = "") -> dict[str, Outlook]:
+def estimate_jobs(recipe: Recipe, hardware: str = "") -> dict[str, JobEstimate]:
     """Job name -> estimate, for jobs whose entries provide one.
 
     Args:
@@ -67,14 +67,14 @@ def estimate_jobs(recipe: Recipe, hardware: str = "") -> dict[str, Outlook]:
     by_job = {}
     for job in recipe.jobs:
         function, cls = config.load_entry(job.entry)
-        if (estimator := outlook_of(function)) is not None:
+        if (estimator := estimator_of(function)) is not None:
             by_job[job.name] = estimator(
                 config.build(cls, job.config, job.name), _request(recipe, job, hardware)
             )
     return by_job
 
 
-def _request(recipe: Recipe, job: Job, hardware: str) -> Request:
+def _request(recipe: Recipe, job: Job, hardware: str) -> EstimateRequest:
     resources = job.resources
     default = "h100" if resources.mean_gpus else "cpu"
     spec = load_hardware(hardware if hardware not in ("", _MEASURED) else default)
@@ -85,7 +85,7 @@ def _request(recipe: Recipe, job: Job, hardware: str) -> Request:
         for name, reference in job.inputs.items()
         if reference in recipe.inputs
     }
-    return Request(
+    return EstimateRequest(
         num_tasks=max(1, resources.tasks),
         gpus=resources.mean_gpus,
         memory_bytes=float(resources.memory_bytes),
@@ -119,12 +119,12 @@ def _vocab_size(recipe: Recipe, job: Job) -> int:
     return 0
 
 
-def plain_estimates(found: Mapping[str, Outlook]) -> dict[str, Any]:
+def plain_estimates(found: Mapping[str, JobEstimate]) -> dict[str, Any]:
     """Plain values, for JSON."""
     return {name: {**predicted.values, "problem": predicted.problem} for name, predicted in found.items()}
 
 
-def print_estimates(found: Mapping[str, Outlook]) -> None:
+def print_estimates(found: Mapping[str, JobEstimate]) -> None:
     """Print all tables; those of jobs with equal tables once."""
     groups: dict[tuple[Any, ...], list[str]] = {}
     for name, predicted in found.items():
@@ -137,7 +137,7 @@ def print_estimates(found: Mapping[str, Outlook]) -> None:
             print(f"\n{', '.join(names)}: {problem}")
 
 
-def check_estimates(found: Mapping[str, Outlook]) -> None:
+def check_estimates(found: Mapping[str, JobEstimate]) -> None:
     """Raise the first problem that is certain.
 
     Raises:
@@ -150,7 +150,7 @@ def check_estimates(found: Mapping[str, Outlook]) -> None:
             )
 
 
-def quiet_estimates(found: Mapping[str, Outlook]) -> str:
+def quiet_estimates(found: Mapping[str, JobEstimate]) -> str:
     """One line per job: its name, and its problem or ``fits``."""
     return "\n".join(f"{name} {predicted.problem or 'fits'}" for name, predicted in found.items())
 

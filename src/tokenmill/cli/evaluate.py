@@ -21,17 +21,17 @@ from tokenmill.evaluation import leaderboard as boards
 from tokenmill.evaluation import pairs
 from tokenmill.evaluation.signal import (
     SignalConfig,
+    assess_benchmarks,
     best_of,
     draw,
-    judged,
     table_of,
     training_of,
     trainings_of,
 )
-from tokenmill.evaluation.tasks.asker import OTHERS, Asker
 from tokenmill.evaluation.tasks.formulations import version_of
 from tokenmill.evaluation.tasks.items import Item, Problem
-from tokenmill.evaluation.tasks.suites import SUITES, Ask
+from tokenmill.evaluation.tasks.manager import OTHERS, TaskManager
+from tokenmill.evaluation.tasks.suites import SUITES, PromptingConfig
 from tokenmill.html.page import figure_grid, page_section, whole_page
 from tokenmill.operations.tables import print_table
 from tokenmill.telemetry import Report
@@ -71,7 +71,7 @@ def signal(
     """Show which benchmarks are reliable at this scale, across training steps, seeds and data sets."""
     config = _config(SignalConfig, changes)
     trainings = trainings_of((*_training(model), model.result) for model in results_of(paths))
-    rows = judged(trainings, config)
+    rows = assess_benchmarks(trainings, config)
     shown = rows if every else best_of(rows)
     trusted = sorted({row["task"] for row in rows if not row["problems"]})
     if page:
@@ -110,8 +110,10 @@ def compare(
     """Compare two models item by item: how much better the second is, and with what confidence."""
     config = _config(pairs.PairsConfig, changes)
     paired, num_alone = pairs.pair(details_of(first), details_of(second), any_prompt=config.any_prompt)
-    rows = [row for name, items in paired.items() for row in pairs.compared(name, items, config.confidence)]
-    changed = [one for items in paired.values() for one in pairs.changed(items, config.normalisation)]
+    rows = [
+        row for name, items in paired.items() for row in pairs.compare_pairs(name, items, config.confidence)
+    ]
+    changed = [one for items in paired.values() for one in pairs.changed_items(items, config.normalisation)]
     gained = sum(one["right"] == "second" for one in changed)
 
     def text() -> None:
@@ -190,16 +192,16 @@ class TaskPromptOptions:
     ] = None
     changes: SetOption = None
 
-    def asker(self, name: str) -> Asker:
+    def asker(self, name: str) -> TaskManager:
         """Prompt builder for the named benchmark, or for all if ``name`` is empty.
 
         Raises:
             ConfigError: there is no such benchmark or suite, or a definition is wrong.
         """
-        asks = {name or OTHERS: _config(Ask, self.changes)} if self.changes else {}
+        asks = {name or OTHERS: _config(PromptingConfig, self.changes)} if self.changes else {}
         definitions = [piece_of(path) for path in self.definitions or ()]
         shots = [piece_of(self.shots)] if self.shots else []
-        return Asker(self.suite, {"*": name} if name else {}, asks, definitions, shots)
+        return TaskManager(self.suite, {"*": name} if name else {}, asks, definitions, shots)
 
 
 @subcommand
@@ -236,9 +238,9 @@ def tasks(
     output.show(rows, text, quiet="\n".join(one["name"] for one in rows))
 
 
-def _describe(asker: Asker, name: str) -> dict[str, Any]:
+def _describe(asker: TaskManager, name: str) -> dict[str, Any]:
     """Table row of a benchmark and its settings in the suite."""
-    benchmark, ask = asker.benchmarks[name], asker.ask_of(name)
+    benchmark, ask = asker.benchmarks[name], asker.options_of(name)
     return {
         "name": name,
         "asked as": ask.formulation,

@@ -17,13 +17,12 @@ import typer
 from tokenmill.cli.command import Output, command
 from tokenmill.data.formats.text_encoding import form_of
 from tokenmill.errors import InputError
-from tokenmill.inference.batching import Batcher, Draft, GrowingText, TextRequest
+from tokenmill.inference.batching import Batcher, Draft, SequenceState, TextRequest
 from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.detokenise import TextStream, stop_condition
 from tokenmill.inference.drafts import load_draft
 from tokenmill.inference.loading import LoadedModel, load_model
 from tokenmill.inference.sampling import SamplingConfig
-from tokenmill.inference.stops import holds_one
-from tokenmill.inference.text_stream import TextStream
 from tokenmill.tokens.prompts import Conversation, prompt_ids
 
 ModelArgument = Annotated[
@@ -127,7 +126,7 @@ class TextOptions:
             max_new_tokens=self.max_new_tokens,
             sampling=sampling,
             stop_ids=model.tokenizer.special.stop_ids,
-            is_over=holds_one(model.tokenizer, self.stop or ()),
+            is_over=stop_condition(model.tokenizer, self.stop or ()),
         )
 
 
@@ -192,7 +191,7 @@ def generate(
 
 
 def stream_text(
-    batcher: Batcher, text: GrowingText, model: LoadedModel, stops: Sequence[str]
+    batcher: Batcher, text: SequenceState, model: LoadedModel, stops: Sequence[str]
 ) -> Iterator[str]:
     """Step the batcher and yield pieces of the text as they are generated."""
     stream = TextStream(model.tokenizer, stops)
@@ -205,7 +204,7 @@ def stream_text(
     yield stream.finish()
 
 
-def _decode(model: LoadedModel, text: GrowingText, stops: Sequence[str]) -> str:
+def _decode(model: LoadedModel, text: SequenceState, stops: Sequence[str]) -> str:
     stream = TextStream(model.tokenizer, stops)
     for token in text.ids:
         stream.add(token)

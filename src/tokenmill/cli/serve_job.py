@@ -21,7 +21,7 @@ from tokenmill.cli.run import with_secrets
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.run_state import JobStatus, read_run, recipe_status
-from tokenmill.serving.job import ADDRESS_NAME, answers
+from tokenmill.serving.job import ADDRESS_NAME, is_healthy
 
 _POLL_SECONDS = 2.0
 
@@ -128,7 +128,7 @@ def _wait(run_dir: str, shown: str) -> str:
                 got=status.message or status.state,
                 fix=f"tokenmill logs {shown} --failed; then tokenmill resume {shown} --detach",
             )
-        if (url := _address(status)) and answers(url):
+        if (url := _address(status)) and is_healthy(url):
             return url
         if status.state != last_state:
             print(f"{status.state}; Ctrl-C ends the wait, not the job", file=sys.stderr)

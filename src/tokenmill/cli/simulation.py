@@ -9,12 +9,12 @@ import typer
 
 from tokenmill import config, recipes, storage
 from tokenmill.cli.command import Output
-from tokenmill.simulation.compare import rehearse
+from tokenmill.simulation.compare import simulate_variants
 from tokenmill.simulation.measured import with_measured
-from tokenmill.simulation.page import rehearsal_page
+from tokenmill.simulation.page import simulation_page
 from tokenmill.simulation.scenario import Scenario
-from tokenmill.simulation.simulate import narrowed, plan_bytes
-from tokenmill.simulation.tables import print_rehearsal
+from tokenmill.simulation.simulate import plan_bytes, select_jobs
+from tokenmill.simulation.tables import print_simulation
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,7 +62,7 @@ def show_simulation(
         if name not in (known := [job.name for job in loaded.jobs]):
             raise config.unknown("job", name, known, f"scenario {rehearsal.simulate}: jobs")
     if scenario.only_named:
-        loaded = narrowed(loaded, scenario.jobs)
+        loaded = select_jobs(loaded, scenario.jobs)
     if rehearsal.from_run:
         scenario = with_measured(scenario, rehearsal.from_run)
 
@@ -70,9 +70,9 @@ def show_simulation(
         if not (output.quiet or output.json):
             print(f"simulating: {line}", file=sys.stderr, flush=True)
 
-    variants = rehearse(loaded, scenario, plan_bytes(loaded, storage.absolute(run_dir)), on_progress)
+    variants = simulate_variants(loaded, scenario, plan_bytes(loaded, storage.absolute(run_dir)), on_progress)
     if rehearsal.page:
-        page = rehearsal_page(loaded.name, scenario, variants)
+        page = simulation_page(loaded.name, scenario, variants)
         storage.write_atomic(storage.absolute(rehearsal.page), page.encode())
     value = {
         "recipe": loaded.name,
@@ -81,4 +81,4 @@ def show_simulation(
         "page": rehearsal.page,
     }
     seconds = variants[0].outcome.makespan_seconds
-    output.show(value, lambda: print_rehearsal(scenario, variants, rehearsal.page), quiet=f"{seconds:.0f}")
+    output.show(value, lambda: print_simulation(scenario, variants, rehearsal.page), quiet=f"{seconds:.0f}")

@@ -32,17 +32,17 @@ import numpy.typing as npt
 import orjson
 
 from tokenmill import storage
-from tokenmill.data.chunks import Places, chunk_layout, letters_of, ngram_hashes
 from tokenmill.data.document import ByteSink, Document
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.mapped import Format, map_format
+from tokenmill.data.mapped import BinaryFormat, map_format
 from tokenmill.data.words import Hashes, words_of
+from tokenmill.data.words.chunks import Offsets, chunk_layout, letters_of, ngram_hashes
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.native import compiled
 
 VERSION = 1
 _HEADER = struct.Struct("<8sIIQQQQ32s48x")
-_FORMAT = Format(name="an n-gram index", magic=b"TMNGRAMS", version=VERSION, header=_HEADER)
+_FORMAT = BinaryFormat(name="an n-gram index", magic=b"TMNGRAMS", version=VERSION, header=_HEADER)
 _SIEVE_BITS_PER_NGRAM = 16
 _MAX_SHOWN, _SHOWN_CHARACTERS = 8, 300
 
@@ -123,7 +123,7 @@ class NgramIndex:
         ]
         assert len(self.items) == num_items
 
-    def find(self, words: Hashes) -> tuple[Places, Places]:
+    def find(self, words: Hashes) -> tuple[Offsets, Offsets]:
         """First word of each n-gram of normalised ``words`` that is in the index, and its row there."""
         hashes = ngram_hashes(words, self.ngram_words)
         return find_hashes(hashes, self.ngrams, self._sieve, self._shift)
@@ -132,7 +132,7 @@ class NgramIndex:
 @compiled
 def find_hashes(
     hashes: Hashes, known: Hashes, sieve: npt.NDArray[np.uint8], shift: int
-) -> tuple[Places, Places]:
+) -> tuple[Offsets, Offsets]:
     """Indices of the hashes that are known, and their indices in ``known``.
 
     Args:
@@ -217,7 +217,7 @@ class Decontaminate(Filter):
         document.text = _mask(document.text, spans, self._config.replacement)
         return None if document.text.strip() else "contaminated"
 
-    def _spans(self, document: Document, starts: Places) -> list[tuple[int, int]]:
+    def _spans(self, document: Document, starts: Offsets) -> list[tuple[int, int]]:
         """Character ranges of n-grams, joined where they touch."""
         words = words_of(document)
         spans, _ = chunk_layout(letters_of(document.text), words.lengths, words.chunk_words)

@@ -22,13 +22,13 @@ import orjson
 import zstandard
 
 from tokenmill import storage
-from tokenmill.data.chunks import ngram_hashes
 from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig, IndexedItem, write_index
 from tokenmill.data.document import Document
-from tokenmill.data.languages import check_code
 from tokenmill.data.pipeline import pieces_of, run_blocks
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.words import Hashes, words_of
+from tokenmill.data.words.chunks import ngram_hashes
+from tokenmill.data.words.languages import check_code
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.executors.job import Piece, Task

@@ -22,7 +22,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill import storage
-from tokenmill.data.document import Sink
+from tokenmill.data.document import ByteSink
 from tokenmill.data.formats.lines import text_lines
 from tokenmill.data.mapped import BinaryFormat, map_format
 from tokenmill.errors import FormatError, InputError
@@ -76,7 +76,7 @@ def plain_url(url: str) -> str:
     return url.split("://", 1)[-1].removeprefix("www.").rstrip("/")
 
 
-def write_list(sink: Sink, hashes: dict[str, Hashes], words: dict[str, set[str]]) -> None:
+def write_list(sink: ByteSink, hashes: dict[str, Hashes], words: dict[str, set[str]]) -> None:
     """Write a compiled list; ``hashes`` (sorted) and ``words`` are keyed as in ``UrlList``."""
     meta = {kind: len(hashes[kind]) for kind in HASHED} | {
         kind: sorted(words.get(kind, ())) for kind in WORDS

@@ -14,9 +14,9 @@ from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.sandbox import Sandbox
 from tokenmill.evaluation.scoring import num_shared, question_ids
 from tokenmill.evaluation.tasks.items import Problem
-from tokenmill.inference.decoding import Limits, Prompt
+from tokenmill.inference.decoding import Prompt, StoppingCriteria
+from tokenmill.inference.detokenise import cut_at, new_text, stop_condition
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.stops import cut_at, holds_one, new_text
 from tokenmill.tokens.tokenizer import Tokenizer
 
 
@@ -80,10 +80,10 @@ def local_generator(engine: Engine, tokenizer: Tokenizer, config: GenerativeConf
         for (max_new_tokens, stops), indices in group_by_limits(problems).items():
             max_len = max(engine.seq_len - max_new_tokens, engine.seq_len // 2)  # prompts get at least half
             encoded = [_prompt(tokenizer, problems[index], as_chat=config.as_chat) for index in indices]
-            limits = Limits(
+            limits = StoppingCriteria(
                 max_new_tokens=max_new_tokens,
                 stop_ids=tokenizer.special.stop_ids,
-                is_over=holds_one(tokenizer, stops),
+                is_over=stop_condition(tokenizer, stops),
             )
             for position, samples in engine.texts(
                 [_truncate(prompt, max_len) for prompt in encoded],

@@ -23,7 +23,7 @@ from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.evaluator import check_questions, make_header, make_task_manager, read_items
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.step_results import StepResults, scores_of
-from tokenmill.executors.estimate import outlook
+from tokenmill.executors.estimate import estimator
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.inference.engine import Engine, check_engine
@@ -33,8 +33,8 @@ from tokenmill.parallel.collectives import alone, gather_objects
 from tokenmill.telemetry import Number
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import open_shards
-from tokenmill.training.divided import DividedModel
-from tokenmill.training.outlook import outlook_of_training
+from tokenmill.training.parallel_model import ParallelModel
+from tokenmill.training.planning.estimate import estimate_training
 from tokenmill.training.trainer import ports_of_training
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_loop import train
@@ -91,7 +91,7 @@ def ports_of_evaluated_training(config: InTrainingConfig) -> Ports:
     )
 
 
-@outlook(lambda config, request: outlook_of_training(config.trainer, request))
+@estimator(lambda config, request: estimate_training(config.trainer, request))
 @ports(ports_of_evaluated_training)
 def run(config: InTrainingConfig, task: Task) -> None:
     """Entry: train and evaluate; raises the errors of the trainer and of ``EvaluationHook``."""
@@ -132,7 +132,7 @@ class EvaluationHook:
         self._results = StepResults(task)
         self._done_steps: set[int] | None = None
 
-    def __call__(self, step: int, model: DividedModel) -> Mapping[str, Number]:
+    def __call__(self, step: int, model: ParallelModel) -> Mapping[str, Number]:
         """Evaluate all questions; see ``training.hook``."""
         if self._done_steps is None:  # rank 0 decides: ranks may see a shared file system differently
             self._done_steps = set(gather_objects(self._results.steps(), model.layout.everyone)[0])
@@ -146,7 +146,7 @@ class EvaluationHook:
         results = self._results.keep(step, make_header(self._config, backend, self._manager), records)
         return {f"evaluation/{name}": value for name, value in scores_of(results).items()}
 
-    def _make_backend(self, step: int, model: DividedModel) -> ModelBackend:
+    def _make_backend(self, step: int, model: ParallelModel) -> ModelBackend:
         state = State(
             step=step,
             consumed_tokens=model.consumed_tokens,
@@ -177,7 +177,7 @@ class EvaluationHook:
         return backend.team.gather(records)
 
 
-def share_weights(model: DividedModel) -> Transformer:
+def share_weights(model: ParallelModel) -> Transformer:
     """This rank's layers as a separate module that shares the training's weight tensors.
 
     Changes to the module, such as eval mode, do not affect the training. Context parallel ranks hold the same

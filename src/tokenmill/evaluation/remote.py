@@ -9,7 +9,7 @@ from tokenmill.evaluation.generation import GenerateFn, ModelResponse, group_by_
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.scoring import choice_record
 from tokenmill.evaluation.tasks.items import Item, Problem
-from tokenmill.inference.endpoint import Endpoint, TextPrompt, TextRequest
+from tokenmill.inference.endpoint import Endpoint, TextPrompt, TextScoreRequest
 from tokenmill.inference.engine import Score
 
 T = TypeVar("T")
@@ -58,10 +58,10 @@ def _records(endpoint: Endpoint, items: Sequence[Item]) -> Iterator[Record]:
         yield record
 
 
-def _request(item: Item, query: str, openings: Sequence[str] = ()) -> TextRequest:
+def _request(item: Item, query: str, openings: Sequence[str] = ()) -> TextScoreRequest:
     stripped = query.rstrip()
     spaces = query[len(stripped) :]
-    return TextRequest(
+    return TextScoreRequest(
         name=f"{item.task}, item {item.id}",
         context=stripped,
         continuations=tuple(spaces + text for text in (*item.choices, *openings)),

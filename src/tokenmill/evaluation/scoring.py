@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.tasks.items import Item
 from tokenmill.inference.engine import Engine, Score
-from tokenmill.inference.requests import Request
+from tokenmill.inference.requests import ScoreRequest
 from tokenmill.tokens.prompts import prompt_ids, templated_ids, templated_message, text_ids
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -128,7 +128,7 @@ class _ItemRequests:
                     parts.setdefault((index, before), []).append((choice, part))
         self._owners = [(index, [choice for choice, _ in shared]) for (index, _), shared in parts.items()]
         self.requests = [
-            Request(
+            ScoreRequest(
                 context=before,
                 continuations=tuple(part for _, part in shared),
                 num_shared=num_shared(tokenizer, items[index].prefix, before, as_chat=as_chat),
@@ -186,7 +186,7 @@ def _bare_logprobs(
     }
     unique = dict.fromkeys(pair for encoded in pairs.values() for pair in encoded)
     requests = [
-        Request(context=context, continuations=(part,)).fit(engine.seq_len)
+        ScoreRequest(context=context, continuations=(part,)).fit(engine.seq_len)
         for context, continuation in unique
         for context, part in windows(context, continuation, engine.seq_len)
     ]
@@ -241,7 +241,7 @@ def score_texts(engine: Engine, tokenizer: Tokenizer, texts: Sequence[HeldoutTex
     text longer than the model's limit is scored in ``windows``.
     """
     parts = [list(windows(tokenizer.special.prefix, text.ids, engine.seq_len)) for text in texts]
-    requests = [Request(context=before, continuations=(part,)) for cut in parts for before, part in cut]
+    requests = [ScoreRequest(context=before, continuations=(part,)) for cut in parts for before, part in cut]
     owners = [index for index, cut in enumerate(parts) for _ in cut]
     logprobs: dict[int, list[float]] = {}
     for number, (score,) in engine.scores(requests):

@@ -25,7 +25,7 @@ from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, threads
 from tokenmill.inference.loading import load_model
 from tokenmill.inference.quantised import kept_bytes
-from tokenmill.inference.requests import Ids, Request
+from tokenmill.inference.requests import Ids, ScoreRequest
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import open_shards
 from tokenmill.values import added
@@ -170,7 +170,7 @@ def _measure(
 ) -> WeightsResult:
     engine = _engine(pieces, replace(config.engine, weights=spec.weights))
     texts = [ids[: engine.seq_len] for ids in texts]
-    requests = [Request(context=ids[:1], continuations=(ids[1:],)) for ids in texts]
+    requests = [ScoreRequest(context=ids[:1], continuations=(ids[1:],)) for ids in texts]
     logprobs = [score.logprob for (score,) in engine.loglikelihood(requests)]
     files = {piece.url: piece.num_bytes for piece in pieces}
     is_checkpoint = any(piece.name.endswith(INDEX_NAME) for piece in pieces)  # which may hold an optimizer

@@ -8,8 +8,7 @@ from dataclasses import dataclass, field, replace
 
 from tokenmill.data.document import Document
 from tokenmill.data.pipeline import Samples
-from tokenmill.data.readers import Account
-from tokenmill.data.reading_report import account_of, report_reading
+from tokenmill.data.readers import Account, account_of, report_reading
 from tokenmill.data.writers import PortWriter
 from tokenmill.errors import InputError
 from tokenmill.executors.job import Task

@@ -19,7 +19,7 @@ from tokenmill.executors.ports import Ports, ports
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, load_engine, threads
 from tokenmill.inference.medusa import PREFIX, MedusaHeads
-from tokenmill.kernels.adamw import Constants, Tensors, update_together
+from tokenmill.kernels.adamw import AdamWConstants, Tensors, update_together
 from tokenmill.tokens.shards import TokenShard, open_shards
 
 _LOSS_DECAY = 0.8
@@ -212,9 +212,9 @@ class _Training:
         return steps[-1]
 
 
-def _constants(step: int, config: MedusaConfig) -> Constants:
+def _constants(step: int, config: MedusaConfig) -> AdamWConstants:
     """Adam hyperparameters of a step."""
-    return Constants(
+    return AdamWConstants(
         beta1=_BETA1,
         beta2=_BETA2,
         eps=1e-8,

@@ -18,7 +18,7 @@ from torch import Tensor
 from tokenmill.inference.kv_cache import StaticCache, merge_attention
 from tokenmill.inference.requests import ROW_MULTIPLE, SHORT_ROW, ScoreRow
 from tokenmill.kernels.attention import ScoreOptions, attention, attention_with_lse
-from tokenmill.kernels.one_thread import machine_code, rows_of
+from tokenmill.kernels.one_thread import numba_kernels, rows_of
 
 _MAX_QUERIES = 48
 """Queries of a row per attention block: smaller blocks skip more keys, but make small matrix products."""
@@ -191,7 +191,7 @@ class _BlockAttention:
                 shares.append(weights[..., 0].reshape(-1, group).clone())
                 weights[..., 0] = 0.0
             torch.bmm(weights, values_seen, out=mixed[start:end].view(queries.shape))
-        if prefix is not None and (kernels := machine_code(prefix[0].transpose(1, 2))):
+        if prefix is not None and (kernels := numba_kernels(prefix[0].transpose(1, 2))):
             output = rows_of(prefix[0].transpose(1, 2), group, head_dim)
             parts = torch.cat(shares).numpy(), rows_of(mixed, group, head_dim)
             kernels.add_shares(output, *parts, self.results.numpy())

@@ -24,7 +24,7 @@ from tokenmill.models.rope import all_tables
 from tokenmill.models.transformer import Transformer, with_shared_parts
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import (
-    Pending,
+    PendingCollective,
     World,
     all_gather,
     all_reduce,
@@ -59,7 +59,7 @@ class Stage:
         self.dtype = next(model.parameters()).dtype
         self._last = [*model.layers.values()][-1]
         self._pp, self._tp = model.layout.pp, model.layout.tp
-        self._sent: list[tuple[Tensor, Pending]] = []
+        self._sent: list[tuple[Tensor, PendingCollective]] = []
         size = model.config.vocab_size
         self._first_id = vocabulary_part(size, self._tp).start
         ranks = [replace(self._tp, rank=rank) for rank in range(self._tp.size)]

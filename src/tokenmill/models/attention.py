@@ -18,7 +18,7 @@ from tokenmill.models.parameters import Initialiser, constant
 from tokenmill.models.rope import RopeTables
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.layout import Layout, Placement
-from tokenmill.parallel.parts import Part, divide, equal_part, key_part
+from tokenmill.parallel.parts import DimSlice, divide, equal_part, key_part
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, columns, enter
 
 Attend = Callable[..., Tensor]
@@ -97,14 +97,14 @@ class Attention(nn.Module):
         return x_bsf.view(*x_bsf.shape[:2], -1, self.head_dim).transpose(1, 2)
 
 
-def _head_parts(config: TransformerConfig, layout: Layout, unit: int) -> tuple[Part, Part]:
+def _head_parts(config: TransformerConfig, layout: Layout, unit: int) -> tuple[DimSlice, DimSlice]:
     """This rank's query heads and KV heads, with ``unit`` indices per head."""
     num_kv_heads, tp = config.num_kv_heads, layout.tp
     if not layout.uneven_heads or num_kv_heads < tp.size or config.qk_norm == "all":
         return equal_part(config.num_heads, tp, unit=unit, what="num_heads"), key_part(num_kv_heads, unit, tp)
     start, end = divide(num_kv_heads, tp.size, tp.rank)
     units = unit * config.num_heads // num_kv_heads, unit
-    queries, keys = (Part(size=num_kv_heads * each, start=start * each, end=end * each) for each in units)
+    queries, keys = (DimSlice(size=num_kv_heads * each, start=start * each, end=end * each) for each in units)
     return queries, keys
 
 

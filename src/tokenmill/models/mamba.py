@@ -36,7 +36,7 @@ from tokenmill.models.parameters import Initialiser, constant
 from tokenmill.parallel.autograd_collectives import gather_seq
 from tokenmill.parallel.context_parallel import join_parts
 from tokenmill.parallel.layout import Layout, Placement
-from tokenmill.parallel.parts import Part, Shape, equal_part, group_part
+from tokenmill.parallel.parts import DimSlice, Shape, equal_part, group_part
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, enter
 
 MambaState = dict[str, Tensor]
@@ -54,7 +54,7 @@ class StateCache(Protocol):
 class _Convolution(nn.Module):
     """Causal depthwise convolution."""
 
-    def __init__(self, part: Part, size: int) -> None:
+    def __init__(self, part: DimSlice, size: int) -> None:
         super().__init__()
         self.weight = nn.Parameter(torch.empty(part.length, 1, size))
         self.bias = nn.Parameter(torch.empty(part.length))

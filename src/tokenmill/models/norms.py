@@ -15,7 +15,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.autograd_collectives import copy_in, sum_out
 from tokenmill.parallel.collectives import Group
 from tokenmill.parallel.layout import Layout, Placement
-from tokenmill.parallel.parts import Part
+from tokenmill.parallel.parts import DimSlice
 from tokenmill.parallel.tensor_parallel import replicated
 
 
@@ -60,7 +60,7 @@ class HeadNorm(RMSNorm):
 class AllHeadsNorm(nn.Module):
     """Norm over the heads of all tensor parallel ranks; ``part`` is this rank's channels."""
 
-    def __init__(self, part: Part, eps: float, layout: Layout) -> None:
+    def __init__(self, part: DimSlice, eps: float, layout: Layout) -> None:
         super().__init__()
         self.weight = nn.Parameter(torch.empty(part.length))
         self._eps, self._group = eps, layout.tp
@@ -86,7 +86,7 @@ def norm_over_ranks(inputs: Tensor, eps: float, group: Group) -> Tensor:
     return (exact * torch.rsqrt(whole / (group.size * inputs.shape[-1]) + eps)).to(inputs.dtype)
 
 
-def head_norm(config: TransformerConfig, part: Part, layout: Layout) -> HeadNorm | AllHeadsNorm:
+def head_norm(config: TransformerConfig, part: DimSlice, layout: Layout) -> HeadNorm | AllHeadsNorm:
     """Norm of queries or keys, of which this rank has a part."""
     if config.qk_norm == "all":
         return AllHeadsNorm(part, config.norm_eps, layout)

@@ -22,7 +22,7 @@ from torch.nn import functional
 
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.kernels.attention import ScoreOptions, attention, causal_mask, soft_capped
-from tokenmill.kernels.cross_entropy import Rows, cross_entropy
+from tokenmill.kernels.cross_entropy import VocabularyRows, cross_entropy
 from tokenmill.kernels.swiglu import swiglu
 from tokenmill.models.attention import Attend, Attention, ForwardContext, KVCache, times
 from tokenmill.models.experts import Experts
@@ -200,12 +200,12 @@ class Transformer(nn.Module):
         return self.embed.weight if self.head is None else self.head.weight
 
     @property
-    def head_rows(self) -> Rows | None:
+    def head_rows(self) -> VocabularyRows | None:
         """This rank's rows of the output layer; None if it has all."""
         if self.layout.tp.size == 1:
             return None
         reduce = functools.partial(_reduce, self.layout.tp)
-        return Rows(first=self._rows.start, vocab_size=self.config.vocab_size, reduce=reduce)
+        return VocabularyRows(first=self._rows.start, vocab_size=self.config.vocab_size, reduce=reduce)
 
     def forward(
         self,

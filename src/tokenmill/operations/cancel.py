@@ -17,7 +17,7 @@ from tokenmill.config import unknown
 from tokenmill.errors import IdentityError, SubmissionError
 from tokenmill.executors.controller import cancel_controllers, controller_names
 from tokenmill.executors.launch import Executor, launches_of
-from tokenmill.executors.leases import BEATS_PER_LEASE
+from tokenmill.executors.leases import HEARTBEATS_PER_LEASE
 from tokenmill.executors.run_state import driver_of, find_shard, folders_of
 
 _DRIVER_SECONDS = 30.0
@@ -36,7 +36,7 @@ def cancel_shard(run_url: str, target: str) -> str:
     if shard is None or shard in folder.done():
         return f"{target}: it is done already"
     folder.quarantine(shard, "cancelled by hand")
-    seconds = folder.job.resources.lease_seconds / BEATS_PER_LEASE
+    seconds = folder.job.resources.lease_seconds / HEARTBEATS_PER_LEASE
     return (
         f"{target}: set aside; a task that works on it stops within {seconds:.0f} s. Resuming tries it again"
     )

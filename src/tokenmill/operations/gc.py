@@ -21,7 +21,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.postmortem import is_judged
+from tokenmill.executors.postmortem import is_classified
 from tokenmill.executors.run_state import driver_of, folders_of
 from tokenmill.operations.idle import live_launches
 
@@ -130,7 +130,7 @@ def find_orphans(
         "data": lambda parts: _is_dead(_attempt_of(parts[-1]), ledger, live),
         "exchange": lambda parts: _launch_of(parts[1]) not in live,
         "heartbeats": lambda parts: (
-            parts[1] not in live and (ledger.is_complete or is_judged(folder, parts[1]))
+            parts[1] not in live and (ledger.is_complete or is_classified(folder, parts[1]))
         ),
         "leases": lambda parts: parts[1] not in live,
         "progress": lambda parts: ledger.is_complete and "/".join(parts).startswith(_PROGRESS),

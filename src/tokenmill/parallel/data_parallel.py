@@ -23,7 +23,7 @@ from torch import Tensor, nn
 
 from tokenmill.parallel.collectives import (
     Group,
-    Pending,
+    PendingCollective,
     all_reduce,
     alone,
     start_all_gather,
@@ -100,7 +100,7 @@ class _Bucket:
     """[numbers per part]: this rank's part once it is summed; with one part the bucket itself."""
     slots: dict[str, _Slot] = field(default_factory=dict)
     arrived: set[str] = field(default_factory=set)
-    pending: Pending | None = None
+    pending: PendingCollective | None = None
 
     def launch(self) -> None:
         if len(self.flat) == 1:
@@ -108,7 +108,7 @@ class _Bucket:
         else:
             self.pending = start_reduce_scatter(self.flat.view(-1), self.own, self.group)
 
-    def start_gather(self) -> Pending:
+    def start_gather(self) -> PendingCollective:
         """Begin to collect every rank's rows of the parameters in ``buffer``."""
         buffer = self.buffer()
         mine = torch.empty_like(buffer[0])
@@ -116,7 +116,7 @@ class _Bucket:
             slot.own(mine).copy_(slot.rows()[slot.start : slot.end])
         return start_all_gather(mine, buffer.view(-1), self.group)
 
-    def finish_gather(self, pending: Pending) -> None:
+    def finish_gather(self, pending: PendingCollective) -> None:
         pending.wait()
         buffer = self.buffer()
         for slot in self.slots.values():

@@ -21,7 +21,7 @@ from torch.nn import functional
 from tokenmill.parallel.autograd_collectives import copy_in, gather_seq, scatter_seq, sum_out
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.layout import Layout, Placement
-from tokenmill.parallel.parts import Part, Shape, vocabulary_part
+from tokenmill.parallel.parts import DimSlice, Shape, vocabulary_part
 
 
 def with_key_group(layout: Layout, world: World, num_kv_heads: int) -> Layout:
@@ -80,7 +80,7 @@ class ColumnLinear(nn.Module):
         placements: parameter name -> its placement.
     """
 
-    def __init__(self, in_features: int, part: Part, *, bias: bool = False) -> None:
+    def __init__(self, in_features: int, part: DimSlice, *, bias: bool = False) -> None:
         super().__init__()
         self.weight = nn.Parameter(torch.empty(part.length, in_features))
         self.bias = nn.Parameter(torch.empty(part.length)) if bias else None
@@ -153,7 +153,7 @@ class RowLinear(nn.Module):
         placements: parameter name -> its placement.
     """
 
-    def __init__(self, part: Part, out_features: int, layout: Layout, *, bias: bool = False) -> None:
+    def __init__(self, part: DimSlice, out_features: int, layout: Layout, *, bias: bool = False) -> None:
         super().__init__()
         self._layout = layout
         self.weight = nn.Parameter(torch.empty(out_features, part.length))

@@ -15,10 +15,10 @@ from fastapi.responses import JSONResponse, Response, StreamingResponse
 
 from tokenmill.errors import EndpointError, InputError
 from tokenmill.inference.batching import TextRequest, TokenScore
-from tokenmill.inference.decoding import IsOver
+from tokenmill.inference.decoding import StopCondition
+from tokenmill.inference.detokenise import stop_condition
 from tokenmill.inference.loading import LoadedModel
 from tokenmill.inference.sampling import SamplingConfig
-from tokenmill.inference.stops import holds_one
 from tokenmill.serving.openai_requests import ChatRequest, CompletionRequest, Options
 from tokenmill.serving.protocol import cancel_on_disconnect
 from tokenmill.serving.scores import CompletionScores, chat_scores
@@ -61,7 +61,7 @@ class _Completions:
         )
         available = max(self._service.max_tokens - len(ids), 1)
         self._generates = max_new_tokens != 0
-        stop_ids, is_over = tokenizer.special.stop_ids, holds_one(tokenizer, options.stops)
+        stop_ids, is_over = tokenizer.special.stop_ids, stop_condition(tokenizer, options.stops)
         if echo and num_top is not None:  # the EOS token needs a log-probability too
             stop_ids, is_over = (), _stop_on(stop_ids, is_over)
         for sample in range(options.n):
@@ -175,7 +175,7 @@ class _Completions:
         return self._scores[index].add(ids, scores)
 
 
-def _stop_on(ids: Sequence[int], is_over: IsOver) -> IsOver:
+def _stop_on(ids: Sequence[int], is_over: StopCondition) -> StopCondition:
     """Stop condition: one of ``ids``, or ``is_over``."""
     return lambda text: text[-1] in ids or is_over(text)
 

@@ -8,9 +8,8 @@ import torch
 from torch import Tensor
 
 from tokenmill.inference.batching import TokenScore
+from tokenmill.inference.detokenise import TextStream, new_text
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.stops import new_text
-from tokenmill.inference.text_stream import TextStream
 from tokenmill.tokens.tokenizer import Tokenizer
 
 _LOGIT_VALUES = 1 << 22

@@ -14,9 +14,9 @@ from concurrent.futures import Future
 from dataclasses import dataclass, replace
 
 from tokenmill.errors import EndpointError, TokenmillError
-from tokenmill.inference.batching import Batcher, Draft, GrowingText, TextRequest, TokenScore
+from tokenmill.inference.batching import Batcher, Draft, SequenceState, TextRequest, TokenScore
+from tokenmill.inference.detokenise import TextStream
 from tokenmill.inference.loading import LoadedModel
-from tokenmill.inference.text_stream import TextStream
 from tokenmill.serving.grammars import ConstraintMatcher, Grammars, OutputConstraint
 from tokenmill.serving.scores import score_prompt
 
@@ -46,7 +46,7 @@ class TextDelta:
 class _Client:
     """A request and the callback of its handler."""
 
-    text: GrowingText
+    text: SequenceState
     notify: Callable[[], None]
 
 
@@ -77,7 +77,7 @@ class Service:
         self.num_tokens = self.num_requests = 0
         self._batcher = Batcher(model.engine, draft=draft)
         self._grammars = Grammars(model.tokenizer, model.engine.vocab_size)
-        self._inbox: queue.SimpleQueue[_Client | _Scoring | GrowingText | None] = queue.SimpleQueue()
+        self._inbox: queue.SimpleQueue[_Client | _Scoring | SequenceState | None] = queue.SimpleQueue()
         self._clients: list[_Client] = []
         self._scorings: deque[_Scoring] = deque()
         self._num_open, self._ticked, self._error = 0, time.monotonic(), ""
@@ -162,7 +162,7 @@ class Service:
             with contextlib.suppress(RuntimeError):  # the loop is closed: no handler waits
                 loop.call_soon_threadsafe(changed.set)
 
-        text = GrowingText(request)
+        text = SequenceState(request)
         stream, num_sent = TextStream(self.model.tokenizer, stops), 0
         stop_ids = self.model.tokenizer.special.stop_ids
         self._enter()
@@ -241,7 +241,7 @@ class Service:
                     client.notify()
             self._clients = [client for client in self._clients if not client.text.finish_reason]
 
-    def _step(self) -> list[GrowingText]:
+    def _step(self) -> list[SequenceState]:
         """Run the model once; after an error every request ends with it."""
         if not self._error:
             try:
@@ -269,7 +269,7 @@ class Service:
                 wait = False
                 if new is None:
                     return False
-                if isinstance(new, GrowingText):
+                if isinstance(new, SequenceState):
                     self._batcher.cancel(new)
                 elif isinstance(new, _Scoring):
                     self._scorings.append(new)

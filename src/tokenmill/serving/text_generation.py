@@ -12,8 +12,8 @@ from pydantic import BaseModel, ConfigDict, Field
 import tokenmill
 from tokenmill.errors import EndpointError
 from tokenmill.inference.batching import TextRequest
+from tokenmill.inference.detokenise import stop_condition
 from tokenmill.inference.sampling import SamplingConfig
-from tokenmill.inference.stops import holds_one
 from tokenmill.serving.grammars import OutputConstraint
 from tokenmill.serving.protocol import RequestBody, cancel_on_disconnect
 from tokenmill.serving.service import Service, TextDelta
@@ -88,7 +88,7 @@ class _Generation:
             max_new_tokens=options.max_new_tokens,
             sampling=options.sampling(seed),
             stop_ids=self._tokenizer.special.stop_ids,
-            is_over=holds_one(self._tokenizer, options.stop),
+            is_over=stop_condition(self._tokenizer, options.stop),
             num_top=0,
         )
         service.check([self._request])

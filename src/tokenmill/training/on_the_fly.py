@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from tokenmill.data.text_index import TextShard
 from tokenmill.data.tokenize import load_tokenizer
 from tokenmill.errors import InputError, TokenmillError
-from tokenmill.executors.estimate import outlook
+from tokenmill.executors.estimate import estimator
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.tokens.tokenizer import END_TOKEN
@@ -50,7 +50,7 @@ def _ports(config: OnTheFlyConfig) -> Ports:
     )
 
 
-@outlook(lambda config, request: estimate_training(config.trainer, request))
+@estimator(lambda config, request: estimate_training(config.trainer, request))
 @ports(_ports)
 def run(config: OnTheFlyConfig, task: Task) -> None:
     """Entry: train on documents; raises what the trainer raises.

@@ -16,7 +16,7 @@ from tokenmill.kernels.attention import (
 )
 from tokenmill.models.experts import Experts
 from tokenmill.models.parameters import initialise, placements, set_dtype
-from tokenmill.models.rotation import all_tables
+from tokenmill.models.rope import all_tables
 from tokenmill.models.transformer import Transformer, with_shared_parts
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World

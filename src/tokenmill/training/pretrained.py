@@ -25,11 +25,18 @@ from tokenmill.checkpoint import Box, Checkpoint, State
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.models.convert import CONFIG_NAME, HfModel, exact_names_of, hf_files, joined, without_factors
+from tokenmill.models.convert import (
+    CONFIG_NAME,
+    HfModel,
+    exact_names_of,
+    fold_mup_factors,
+    hf_files,
+    join_parameters,
+)
 from tokenmill.models.families import tensor_table
 from tokenmill.models.gguf import GgufModel, parts_of
 from tokenmill.models.gguf_writer import PACKED, write_gguf
-from tokenmill.models.packing import Gptq, Nf4, Packing
+from tokenmill.models.quantise import Gptq, Nf4, QuantisedFormat
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.gguf_tokenizer import tokenizer_files
@@ -186,7 +193,7 @@ def run_export(config: ModelExportConfig, task: Task) -> None:
     task.log.info("Hugging Face model in %s", folder)
 
 
-def _packing(dtype: str, opened: Checkpoint, sizes: TransformerConfig) -> Packing | None:
+def _packing(dtype: str, opened: Checkpoint, sizes: TransformerConfig) -> QuantisedFormat | None:
     """Packing of a folder's quantized matrices; None if they are not quantized.
 
     Raises:
@@ -202,8 +209,8 @@ def _packing(dtype: str, opened: Checkpoint, sizes: TransformerConfig) -> Packin
             fix="tokenmill run quantize, or choose dtype nf4, which needs no calibration",
         )
     table = tensor_table(sizes)
-    read = without_factors(sizes, lambda name: opened.read(f"gptq.{name}"))
-    return Gptq(**opened.state.extra["gptq"], scales=lambda name: joined(table[name], read))
+    read = fold_mup_factors(sizes, lambda name: opened.read(f"gptq.{name}"))
+    return Gptq(**opened.state.extra["gptq"], scales=lambda name: join_parameters(table[name], read))
 
 
 def _check_format(config: ModelExportConfig, task: Task) -> None:

@@ -10,11 +10,13 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.graph import saved_tensors_hooks
 from torch.utils import checkpoint as recomputation
 
-from tokenmill.models.attention import Call
+from tokenmill.kernels.memory import release_freed_memory
+from tokenmill.models.attention import ForwardContext
 from tokenmill.models.experts import Experts
-from tokenmill.models.transformer import Through
+from tokenmill.models.transformer import BlockWrapper
 from tokenmill.training.parallel_config import Recompute
 
 _Context = contextlib.AbstractContextManager[Any]
@@ -29,7 +31,7 @@ _ATTENTION = (
 _MATMULS = ("mm", "bmm", "addmm", "baddbmm", "_grouped_mm")
 
 
-def block_runner(kind: Recompute) -> Through | None:
+def block_runner(kind: Recompute) -> BlockWrapper | None:
     """Function that runs a block with recomputation; None for ``none``.
 
     Gradients are bit-identical, because the same operations run again on the same values.
@@ -41,16 +43,60 @@ def block_runner(kind: Recompute) -> Through | None:
     return None if kind == "none" else functools.partial(_run_checkpointed, is_selective=kind == "selective")
 
 
-def _run_checkpointed(block: nn.Module, x_bph: Tensor, call: Call, *, is_selective: bool) -> Tensor:
+def _run_checkpointed(block: nn.Module, x_bph: Tensor, call: ForwardContext, *, is_selective: bool) -> Tensor:
     if not torch.is_grad_enabled():
         direct: Tensor = block(x_bph, call)
         return direct
+    if x_bph.is_cpu:
+        # Graph nodes fragment the freed activations, so without this the heap would grow all the same.
+        release_freed_memory()
+        if not is_selective:
+            return _FullRecompute(block, x_bph, call).forward()
     contexts = functools.partial(_contexts, block, is_selective=is_selective)
     # A block draws no random numbers, so their state need not be kept.
     result: Tensor = recomputation.checkpoint(
         block, x_bph, call, use_reentrant=False, preserve_rng_state=False, context_fn=contexts
     )
     return result
+
+
+class _CompleteError(Exception):
+    """Ends a recomputation once it has every saved tensor."""
+
+
+class _FullRecompute:
+    """Full recomputation of a block on a CPU.
+
+    torch.utils.checkpoint does the same but imports torch's compiler, which costs every process seconds and
+    as much memory as the activations of a small model.
+    """
+
+    def __init__(self, block: nn.Module, x_bph: Tensor, call: ForwardContext) -> None:
+        self._block, self._x_bph, self._call = block, x_bph, call
+        self._num_saved, self._saved = 0, list[Tensor]()
+
+    def forward(self) -> Tensor:
+        """Run the block; autograd saves an index in place of each tensor."""
+        with saved_tensors_hooks(self._index, self._tensor):
+            result: Tensor = self._block(self._x_bph, self._call)
+        return result
+
+    def _index(self, _: Tensor) -> int:
+        self._num_saved += 1
+        return self._num_saved - 1
+
+    def _tensor(self, index: int) -> Tensor:
+        if not self._saved:
+            release_freed_memory()
+            hooks = saved_tensors_hooks(self._save, lambda nothing: nothing)
+            with torch.enable_grad(), _second_pass(self._block, hooks), contextlib.suppress(_CompleteError):
+                self._block(self._x_bph, self._call)
+        return self._saved[index]
+
+    def _save(self, tensor: Tensor) -> None:
+        self._saved.append(tensor.detach())
+        if len(self._saved) == self._num_saved:
+            raise _CompleteError
 
 
 def _contexts(block: nn.Module, *, is_selective: bool) -> tuple[_Context, _Context]:

@@ -7,7 +7,7 @@ outputs  checkpoint/…  the files of the last checkpoint
          metrics/metrics.jsonl  a line per logged step
 """
 
-from tokenmill.executors.estimate import outlook
+from tokenmill.executors.estimate import estimator
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.training.planning.estimate import estimate_training
@@ -24,7 +24,7 @@ def ports_of_training(config: TrainerConfig) -> Ports:
     return Ports(needs=needs, takes=takes, gives=gives, packages=("torch",))
 
 
-@outlook(estimate_training)
+@estimator(estimate_training)
 @ports(ports_of_training)
 def run(config: TrainerConfig, task: Task) -> None:
     """Entry: train, or resume a stopped training. Runs on every rank of the gang.

@@ -10,7 +10,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tokenmill.data.chunks import letters_of
 from tokenmill.data.dedup.bloom import (
     Bloom,
     BloomConfig,
@@ -24,6 +23,7 @@ from tokenmill.data.dedup.bloom import (
 from tokenmill.data.document import Document
 from tokenmill.data.readers import read_documents
 from tokenmill.data.words import normalise
+from tokenmill.data.words.chunks import letters_of
 from tokenmill.errors import ConfigError, FormatError, VersionError
 from tokenmill.executors.job import Piece, Task
 

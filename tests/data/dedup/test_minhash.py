@@ -23,8 +23,8 @@ from tokenmill.data.dedup.minhash import (
 from tokenmill.data.dedup.signatures import SignatureFile
 from tokenmill.data.dedup.tables import read_table
 from tokenmill.data.readers import read_documents
-from tokenmill.data.word_hashes import codes_of, hash_codes
 from tokenmill.data.words import Lexicon
+from tokenmill.data.words.hashes import codes_of, hash_codes
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.job import Piece
 

@@ -11,7 +11,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tokenmill.data import languages
 from tokenmill.data.dedup.sentence_ends import Sentences
 from tokenmill.data.dedup.sentences import (
     SentenceFilterConfig,
@@ -24,8 +23,8 @@ from tokenmill.data.dedup.sentences import (
 from tokenmill.data.document import Document
 from tokenmill.data.plain import plain
 from tokenmill.data.readers import read_documents
-from tokenmill.data.word_rules import SENTENCE_ENDS
-from tokenmill.data.words import lexicon, normalise, split_words, words_of
+from tokenmill.data.words import languages, lexicon, normalise, split_words, words_of
+from tokenmill.data.words.rules import SENTENCE_ENDS
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Piece, Task
 

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tokenmill.data.decontaminate import Item, write_index
+from tokenmill.data.decontaminate import IndexedItem, write_index
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block
 from tokenmill.data.pipeline import BLOCKS, BlockConfig
@@ -103,7 +103,7 @@ def _index(folder: Path) -> str:
     words = lexicon().words("in spring it floods the lower fields").normal_hashes
     ngrams = np.sort(ngram_hashes(words, 4))
     with path.open("wb") as file:
-        items = [Item(task="rivers", id="1", text="in spring")]
+        items = [IndexedItem(task="rivers", id="1", text="in spring")]
         write_index(file, ngrams, np.zeros(len(ngrams), np.uint32), items, ngram_words=4)
     return str(path)
 

@@ -129,7 +129,7 @@ def test_what_the_planner_cuts_a_reader_can_enter(tmp_path: Path, whole: Whole, 
     path.write_bytes(FILES[name]())
     size = path.stat().st_size
     parts = plan.cut([plan.InputFile(url=str(path), name=name, num_bytes=size)], size // 3, split_files=True)
-    assert (len(parts) > 1) == name.endswith(plan.ENTERABLE)
+    assert (len(parts) > 1) == name.endswith(plan.SPLITTABLE)
     found = [document.id for part in parts for document in read_documents(part)]
     assert found == [row["id"] for row in ROWS]
 

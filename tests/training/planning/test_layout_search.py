@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 import torch
-from parity_runs import MODELS, TWO_RANKS
-from plan_check_measure import Setting, compare
-from ranks import pool, succeeded
+from compare.plan_measure import Setting, compare
+from lib.parity_runs import MODELS, TWO_RANKS
+from lib.ranks import pool, succeeded
 
-from tokenmill.cli.foreseeing import load_hardware
+from tokenmill.cli.estimates import load_hardware
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World

@@ -37,15 +37,15 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill import values
-from tokenmill.data.chunks import letters_of, ngram_hashes
 from tokenmill.data.dedup.compared import compared_words
 from tokenmill.data.document import ByteSink, Document
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.mapped import Format, map_file, map_format
+from tokenmill.data.mapped import BinaryFormat, map_file, map_format
 from tokenmill.data.pipeline import pieces_of, run_blocks
 from tokenmill.data.plain import join_lines, lines_of, plain_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
-from tokenmill.data.word_hashes import Hashes
+from tokenmill.data.words.chunks import letters_of, ngram_hashes
+from tokenmill.data.words.hashes import Hashes
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.job import Task
@@ -55,7 +55,7 @@ from tokenmill.native import compiled
 Bits = npt.NDArray[np.uint64]
 VERSION = 1
 _HEADER = struct.Struct("<8sIIQQQQ32s48x")
-_FORMAT = Format(name="a Bloom filter", magic=b"TMBLOOM\0", version=VERSION, header=_HEADER)
+_FORMAT = BinaryFormat(name="a Bloom filter", magic=b"TMBLOOM\0", version=VERSION, header=_HEADER)
 _NO_KEY = (1 << 64) - 1
 _MAX_SHOWN, _SHOWN_CHARACTERS = 20, 300
 

@@ -14,8 +14,8 @@ from tokenmill.data.dedup.order import content_hash
 from tokenmill.data.dedup.sentence_ends import Places, Sentences
 from tokenmill.data.document import Document
 from tokenmill.data.plain import plain_of
-from tokenmill.data.word_hashes import Bytes, Hashes
 from tokenmill.data.words import lexicon, lexicon_of, normalise, words_of
+from tokenmill.data.words.hashes import Bytes, Hashes
 from tokenmill.native import compiled_lean
 
 PLAIN, NUMBERS = 1, 2

@@ -21,7 +21,7 @@ from tokenmill.data.dedup.survivors import choose
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.plan import ENTERABLE
+from tokenmill.executors.plan import SPLITTABLE
 from tokenmill.executors.world import World
 
 INDEX = "index"
@@ -69,7 +69,7 @@ def share_of(pieces: Sequence[Piece], rank: int, world_size: int) -> list[Piece]
     for piece in pieces:
         size = piece.end - piece.start
         start, end = max(low - offset, 0), min(high - offset, size)
-        if size == 0 or not piece.name.endswith(ENTERABLE):
+        if size == 0 or not piece.name.endswith(SPLITTABLE):
             is_last = offset == total and rank == world_size - 1
             start, end = 0, size if low <= offset < high or is_last else -1
         if start < end or start == end == size == 0:

@@ -30,7 +30,7 @@ from tokenmill.data.dedup.signing import sign_pieces
 from tokenmill.data.document import Document
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig
-from tokenmill.data.word_hashes import Hashes
+from tokenmill.data.words.hashes import Hashes
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports

@@ -17,7 +17,7 @@ import numpy as np
 
 from tokenmill.data.dedup.signatures import Rows
 from tokenmill.data.document import Document
-from tokenmill.data.word_hashes import Bytes
+from tokenmill.data.words.hashes import Bytes
 
 _LAST = (1 << 64) - 1
 _SIGN = 1 << 63

@@ -12,13 +12,12 @@ from itertools import pairwise
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.data import languages
-from tokenmill.data.chunks import chunk_layout, letters_of
-from tokenmill.data.word_characters import known_characters
-from tokenmill.data.word_hashes import ONE, Bytes, Hashes, Ints, Whole, blank_width
-from tokenmill.data.word_rules import LONGEST_CHUNK
-from tokenmill.data.word_table import normals_of
-from tokenmill.data.words import PUNCTUATION, SENTENCE_END, Words, lexicon
+from tokenmill.data.words import PUNCTUATION, SENTENCE_END, Words, languages, lexicon
+from tokenmill.data.words.characters import character_tables
+from tokenmill.data.words.chunks import chunk_layout, letters_of
+from tokenmill.data.words.hashes import ONE, Bytes, Hashes, Integer, Ints, blank_width
+from tokenmill.data.words.rules import MAX_CHUNK_BYTES
+from tokenmill.data.words.table import normals_of
 from tokenmill.native import compiled, compiled_lean
 
 Places = npt.NDArray[np.int64]
@@ -83,7 +82,7 @@ class Sentences:
 
 def _begins_near_ends(data: Bytes) -> Places | None:
     """Byte offsets of English sentences, then the text's length; None if a chunk is too long."""
-    near, is_broken, spans, is_complete = near_ends(data, known_characters().bytes)
+    near, is_broken, spans, is_complete = near_ends(data, character_tables().bytes)
     if not is_complete:
         return None
     words = lexicon(languages.ENGLISH).words(near.tobytes().decode("utf-8", "surrogatepass"))
@@ -103,7 +102,7 @@ _ROLES[[*range(0x09, 0x0E), *range(0x1C, 0x21)]] = _BLANK
 
 
 @compiled_lean
-def _role_of(data: Bytes, offset: Whole) -> int:
+def _role_of(data: Bytes, offset: Integer) -> int:
     """Whether a character is white space, may end a sentence, or neither (quotes, dashes)."""
     byte = data[offset]
     if blank_width(data, offset) > 0:
@@ -119,7 +118,7 @@ def near_ends(data: Bytes, kinds: Bytes) -> tuple[Bytes, npt.NDArray[np.bool_], 
 
     Args:
         data: UTF-8.
-        kinds: see ``word_hashes.chunk_end``.
+        kinds: see ``words.hashes.chunk_end``.
 
     Returns:
         The first chunk and the selected ones, joined by spaces; [K] whether the white space before each is
@@ -145,7 +144,7 @@ def near_ends(data: Bytes, kinds: Bytes) -> tuple[Bytes, npt.NDArray[np.bool_], 
             has_mark |= role == _MARK
             has_letter |= role == _LETTER
             offset += ONE
-        if offset - start > LONGEST_CHUNK:
+        if offset - start > MAX_CHUNK_BYTES:
             return near[:0], is_broken[:0], spans[:0], False
         if is_pending or has_mark:
             spans[count, 0], spans[count, 1], spans[count, 2] = start, offset, before
@@ -182,7 +181,7 @@ def begins_of(data: Bytes, spans: Places, chunks: Places, letters: Places) -> Pl
 
 
 @compiled_lean
-def _skip_characters(data: Bytes, offset: Whole, letters: Whole) -> Whole:
+def _skip_characters(data: Bytes, offset: Integer, letters: Integer) -> Integer:
     """Byte offset some characters after ``offset``."""
     for _ in range(letters):
         offset += 1
@@ -199,7 +198,7 @@ def normals_between(data: Bytes, begins: Places, folded: Ints, kinds: Bytes) -> 
         data: UTF-8.
         begins: S + 1: where sentences begin, and the end.
         folded: normalised form of each character.
-        kinds: see ``word_hashes.chunk_end``.
+        kinds: see ``words.hashes.chunk_end``.
     """
     hashes, firsts = np.empty(len(data) // 2 + 2, np.uint64), np.zeros(len(begins), np.int64)
     for index in range(len(begins) - 1):

@@ -24,7 +24,7 @@ from tokenmill.data.dedup.tables import Rows, comparison_flags, rows_of_files, r
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.pipeline import excerpt, pieces_of, run_blocks
-from tokenmill.data.plain import own_pieces, plain_of
+from tokenmill.data.plain import plain_of, source_pieces
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.words import Hashes
 from tokenmill.data.writers import WriterConfig
@@ -232,7 +232,7 @@ class RemoveSpans(Filter):
         """Text without the sentences of some spans."""
         pieces = sentences_of(document, self._made).pieces()
         if self._made & PLAIN:
-            pieces = own_pieces(plain_of(document), pieces)
+            pieces = source_pieces(plain_of(document), pieces)
         marks = np.zeros(len(pieces) + 1, np.int64)
         firsts, counts = spans & ((1 << 32) - 1), spans >> 32
         np.add.at(marks, firsts, 1)

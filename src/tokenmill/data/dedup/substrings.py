@@ -39,7 +39,7 @@ from tokenmill.data.dedup.tables import Rows, comparison_flags, rows_of_files, w
 from tokenmill.data.document import Document, batched
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.pipeline import excerpt, pieces_of, run_blocks
-from tokenmill.data.plain import own_pieces, plain_of
+from tokenmill.data.plain import plain_of, source_pieces
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError
@@ -386,7 +386,7 @@ class RemoveSubstrings(Filter):
         ranges = self._ranges[first:last] if places is None else places[self._ranges[first:last]]
         pieces = [piece.decode() for piece in cut_up(text.encode(), ranges.tolist())]
         if self.is_plain:
-            pieces = own_pieces(form, pieces)
+            pieces = source_pieces(form, pieces)
         kept, removals = "".join(pieces[::2]), pieces[1::2]
         if not removals:
             return None

@@ -31,7 +31,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.data.document import ByteSink
-from tokenmill.data.mapped import Format, map_format
+from tokenmill.data.mapped import BinaryFormat, map_format
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.native import compiled, optional
 
@@ -41,7 +41,7 @@ Digits = npt.NDArray[np.uint64]
 
 VERSION = 1
 _HEADER = struct.Struct("<8sIIQQQQ32sI44x")
-_FORMAT = Format(name="a suffix file", magic=b"TMSUFFIX", version=VERSION, header=_HEADER)
+_FORMAT = BinaryFormat(name="a suffix file", magic=b"TMSUFFIX", version=VERSION, header=_HEADER)
 _MAX_BYTES = (1 << 31) - 1
 
 

@@ -13,8 +13,7 @@ import orjson
 from tokenmill import storage
 from tokenmill.data.document import Document
 from tokenmill.data.pipeline import pieces_of
-from tokenmill.data.readers import ReaderConfig, read_documents
-from tokenmill.data.reading_report import account_of, report_reading
+from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.stats.groups import Kind, domain_of, group_of, suffix_of
 from tokenmill.data.stats.measures import MEASURES, measure
 from tokenmill.data.stats.tally import MeasureTally, Tallies

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.data.document import Sink
+from tokenmill.data.document import ByteSink
 from tokenmill.data.trained import fasttext_kernel as kernel
 from tokenmill.data.trained.fasttext_model import LABEL_PREFIX
 from tokenmill.native import compiled
@@ -72,7 +72,7 @@ class FastTextWeights:
     outputs: kernel.Floats
     """[labels, dim]: vectors of the labels."""
 
-    def write(self, sink: Sink, loss: str = "softmax") -> None:
+    def write(self, sink: ByteSink, loss: str = "softmax") -> None:
         """Write the model in fastText's format; ``loss`` is a key of LOSSES."""
         shape = self.shape
         sink.write(struct.pack("<ii", _MAGIC, _VERSION))

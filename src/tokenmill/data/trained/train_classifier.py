@@ -17,8 +17,7 @@ import numpy.typing as npt
 
 from tokenmill.data.document import Document
 from tokenmill.data.filters.sample import draw
-from tokenmill.data.readers import ReaderConfig, read_documents
-from tokenmill.data.reading_report import account_of, report_reading
+from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.trained import fasttext_training as training
 from tokenmill.data.trained.fasttext_model import FastTextModel
 from tokenmill.errors import ConfigError, InputError

@@ -17,8 +17,7 @@ from typing import Literal
 from tokenmill.data.document import Document
 from tokenmill.data.filters.perplexity import normalise_line
 from tokenmill.data.pipeline import pieces_of
-from tokenmill.data.readers import ReaderConfig, read_documents
-from tokenmill.data.reading_report import account_of, report_reading
+from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports

@@ -4,8 +4,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from tokenmill.data.pipeline import pieces_of
-from tokenmill.data.readers import ReaderConfig, read_documents
-from tokenmill.data.reading_report import account_of, report_reading
+from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.words import split_words
 from tokenmill.errors import InputError
 from tokenmill.executors.job import Task

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from tokenmill import storage
 from tokenmill.data.formats.jsonl import records_of
 from tokenmill.data.formats.lines import read_lines_of
-from tokenmill.data.formats.reading import Account, ReaderConfig, Source
+from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.tasks.early_signal import EARLY_SIGNAL
 from tokenmill.evaluation.tasks.questions import NOT_A_ROW, Benchmark, GenerativeQuestion, Question, Row
@@ -196,7 +196,7 @@ def read_records(piece: Piece) -> Iterator[tuple[int, Any]]:
         InputError: the file cannot be decompressed, is not JSON, or is in an encoding other than Unicode.
     """
     account = Account(on_broken=_raise_broken)
-    source = Source(piece=piece, config=ReaderConfig(), account=account)
+    source = ReadContext(piece=piece, config=ReaderConfig(), account=account)
     with storage.open_input(piece.url) as file:
         for position, value in records_of(file, source):
             if account.noted:
@@ -339,7 +339,7 @@ def _check_problem(problem: Problem, where: str) -> None:
 
 def read_lines(piece: Piece) -> Iterator[tuple[int, bytes]]:
     """Lines that begin in a piece, with their byte offsets in the raw text; blank lines are left out."""
-    source = Source(piece=piece, config=ReaderConfig(), account=Account(on_broken=_raise_broken))
+    source = ReadContext(piece=piece, config=ReaderConfig(), account=Account(on_broken=_raise_broken))
     with storage.open_input(piece.url) as file:
         found = ((position, bytes(line)) for position, line in read_lines_of(file, source))
         yield from ((position, line) for position, line in found if line.strip())

@@ -5,7 +5,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors.estimate import Hardware, Outlook, Request, Table
+from tokenmill.executors.estimate import EstimateRequest, EstimateTable, Hardware, JobEstimate
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.planning.layout_search import (
     LayoutChange,
@@ -31,12 +31,12 @@ _PARTS = {
 }
 
 
-def estimate_training(config: TrainingConfig, request: Request) -> Outlook:
+def estimate_training(config: TrainingConfig, request: EstimateRequest) -> JobEstimate:
     """Estimate a training from its config."""
     return estimate_spec(resolve_spec(config, request), request)
 
 
-def estimate_spec(planned: TrainingSpec, request: Request) -> Outlook:
+def estimate_spec(planned: TrainingSpec, request: EstimateRequest) -> JobEstimate:
     """Estimate a training on the requested ranks and hardware."""
     hardware = request.hardware
     if hardware.name == MEASURED:
@@ -66,7 +66,7 @@ class _Estimator:
         )
         self._peak = hardware.peak_flops.get(spec.dtype, 0.0)
 
-    def build(self) -> Outlook:
+    def build(self) -> JobEstimate:
         error = next(filter(None, map(layout_error, self._batch_stages())), None)
         asked = estimate_layout(self._requested, self._hardware) if error is None else None
         proposals = propose(self._requested, self._hardware, self._limit)
@@ -83,7 +83,7 @@ class _Estimator:
         tables.append(self._layout_table(asked, proposals))
         values["proposed"] = [self._values(each) for each in proposals]
         values["changes"] = [{"change": each.text, **self._values(each.judged)} for each in changes]
-        return Outlook(
+        return JobEstimate(
             tables=tuple(tables),
             values=values,
             problem=_one_line(error) if error else self._memory_problem(asked, changes, proposals),
@@ -120,7 +120,7 @@ class _Estimator:
             "notes": list(self._spec.notes),
         }
 
-    def _model_table(self) -> Table:
+    def _model_table(self) -> EstimateTable:
         values = self._model_values()
         rows = [
             ("parameters", _count(values["num_parameters"])),
@@ -129,9 +129,9 @@ class _Estimator:
             ("FLOPs per token, causal half", _count(values["flops_per_token_causal"])),
             *(("assumed", note) for note in self._spec.notes),
         ]
-        return Table(title="model", columns=("what", "number"), rows=tuple(rows))
+        return EstimateTable(title="model", columns=("what", "number"), rows=tuple(rows))
 
-    def _memory_table(self, stages: Sequence[StageMemory]) -> Table:
+    def _memory_table(self, stages: Sequence[StageMemory]) -> EstimateTable:
         """One column per pipeline rank; of a long pipeline only the first, the fullest and the last."""
         shown = list(stages)
         if len(stages) > 6:
@@ -146,7 +146,7 @@ class _Estimator:
         rows.append(("available", *(_gib(self._limit) for _ in shown)))
         rows.append(("layers", *(stage.layers for stage in shown)))
         rows.append(("microbatches in flight", *(f"{stage.peak_microbatches:g}" for stage in shown)))
-        return Table(title="memory of a rank, GiB", columns=("part", *names), rows=tuple(rows))
+        return EstimateTable(title="memory of a rank, GiB", columns=("part", *names), rows=tuple(rows))
 
     def _run_values(self, asked: LayoutEstimate) -> dict[str, Any]:
         """Totals over the whole run, whose batch size may grow."""
@@ -172,7 +172,7 @@ class _Estimator:
         flops = division.model.flops_per_token(division.seq_len, is_causal=is_causal)
         return speed / division.world_size * flops / self._peak
 
-    def _speed_table(self, asked: LayoutEstimate, run: Mapping[str, Any]) -> Table:
+    def _speed_table(self, asked: LayoutEstimate, run: Mapping[str, Any]) -> EstimateTable:
         speed, world = asked.speed, asked.division.world_size
         per_second = speed.tokens_per_second
         rows = [
@@ -190,9 +190,9 @@ class _Estimator:
             ("GPU-hours" if asked.division.is_gpu else "rank-hours", _number(run["rank_hours"])),
         ]
         title = f"speed on {self._hardware.name}, estimated"
-        return Table(title=title, columns=("what", "number"), rows=tuple(rows))
+        return EstimateTable(title=title, columns=("what", "number"), rows=tuple(rows))
 
-    def _message_tables(self, asked: LayoutEstimate) -> list[Table]:
+    def _message_tables(self, asked: LayoutEstimate) -> list[EstimateTable]:
         rows = []
         for axis, (size, stride) in strides(asked.division).items():
             sent = asked.speed.sent_bytes.get(axis, 0.0)
@@ -206,16 +206,18 @@ class _Estimator:
             rows.append((name, str(size), _gib(sent), link, rate))
         columns = ("axis", "ranks", "sent, GiB", "through", "GB/s")
         title = "messages of a rank in a step"
-        return [Table(title=title, columns=columns, rows=tuple(rows))] if rows else []
+        return [EstimateTable(title=title, columns=columns, rows=tuple(rows))] if rows else []
 
-    def _layout_table(self, asked: LayoutEstimate | None, proposals: Sequence[LayoutEstimate]) -> Table:
+    def _layout_table(
+        self, asked: LayoutEstimate | None, proposals: Sequence[LayoutEstimate]
+    ) -> EstimateTable:
         columns = ("", "dp", "tp", "pp", "cp", "ep", "schedule", "microbatch", "recompute", "GiB", "bubble")
         rows = [] if asked is None else [self._layout_row("asked", asked)]
         rows += [self._layout_row(str(number), each) for number, each in enumerate(proposals, 1)]
         title = f"layouts of {self._requested.world_size} ranks that fit, the fastest first"
         if not proposals:
             title = f"no layout of {self._requested.world_size} ranks fits"
-        return Table(title=title, columns=(*columns, "tokens/s of a rank", "MFU"), rows=tuple(rows))
+        return EstimateTable(title=title, columns=(*columns, "tokens/s of a rank", "MFU"), rows=tuple(rows))
 
     def _layout_row(self, label: str, layout: LayoutEstimate) -> tuple[str, ...]:
         division, parallel, mesh = layout.division, layout.division.parallel, layout.division.mesh

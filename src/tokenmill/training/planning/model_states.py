@@ -12,7 +12,7 @@ from collections import Counter
 from dataclasses import dataclass
 
 from tokenmill.models.dtypes import Dtype, bytes_of, exact_bytes
-from tokenmill.models.parameter_shapes import Piece, block_pieces, end_pieces
+from tokenmill.models.parameter_shapes import ParameterShard, block_pieces, end_pieces
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import Chunk, Shape, divide
@@ -63,7 +63,9 @@ def chunk_states(
 
 
 @functools.lru_cache(maxsize=4096)
-def _block_pieces(config: TransformerConfig, mesh: Mesh, kind: tuple[bool, bool]) -> tuple[Piece, ...]:
+def _block_pieces(
+    config: TransformerConfig, mesh: Mesh, kind: tuple[bool, bool]
+) -> tuple[ParameterShard, ...]:
     """Parameters of a block of one kind (has attention, has experts); all such blocks are identical."""
     first = next(
         layer
@@ -74,7 +76,9 @@ def _block_pieces(config: TransformerConfig, mesh: Mesh, kind: tuple[bool, bool]
 
 
 @functools.lru_cache(maxsize=4096)
-def _states(pieces: tuple[Piece, ...], mesh: Mesh, dtype: Dtype, shard: bool, data_rank: int) -> ModelStates:
+def _states(
+    pieces: tuple[ParameterShard, ...], mesh: Mesh, dtype: Dtype, shard: bool, data_rank: int
+) -> ModelStates:
     """Model states of these parameters; an output layer tied to a local embedding shares its memory."""
     short, exact = bytes_of(dtype), exact_bytes(dtype)
     has_embedding = any(piece.name == "embed.weight" for piece in pieces)

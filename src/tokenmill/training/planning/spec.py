@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
-from tokenmill.executors.estimate import Request
+from tokenmill.executors.estimate import EstimateRequest
 from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.shards import open_shards
@@ -75,7 +75,7 @@ class TrainingConfig(Protocol):
         """CPU threads per rank."""
 
 
-def resolve_spec(config: TrainingConfig, request: Request) -> TrainingSpec:
+def resolve_spec(config: TrainingConfig, request: EstimateRequest) -> TrainingSpec:
     """Resolve a config's model. If the vocabulary size is not known yet, the preset's is assumed.
 
     Raises:

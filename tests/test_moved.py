@@ -1,0 +1,53 @@
+"""Every released name still works, and gives the same object as its new name."""
+
+import importlib
+import pkgutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tokenmill import moved
+from tokenmill.executors.job import Job, identity_of
+
+ROWS = [line.split() for line in Path(moved.__file__).with_suffix(".txt").read_text().splitlines()[1:]]
+
+
+def test_old_names_give_the_new_objects():
+    assert len(dict(ROWS)) == len(ROWS)
+    for row in ROWS:
+        old, new = (pkgutil.resolve_name(f"tokenmill.{name}") for name in row)
+        assert old is new, row
+
+
+def test_an_old_module_name_is_not_used_again():
+    paths = [Path(moved.__file__).parents[1].joinpath(*name.split(".")) for name in moved.MODULES]
+    assert [p for p in paths if p.with_suffix(".py").exists() or (p / "__init__.py").exists()] == []
+
+
+def test_every_form_of_import_in_a_new_process():
+    program = """
+import pickle
+import tokenmill.executors.simulation.picture
+from tokenmill.executors.reign import *
+from tokenmill.cli.keeping import verify
+from tokenmill.executors import units
+assert Reign.__name__ == "DriverLock"
+assert pickle.loads(b"ctokenmill.executors.reign\\nReign\\n.") is Reign
+assert tokenmill.executors.simulation.picture.__name__ == "tokenmill.simulation.page"
+assert (verify.__module__, units.__spec__.name) == ("tokenmill.cli.verify", "tokenmill.html.units")
+"""
+    subprocess.run([sys.executable, "-W", "error", "-c", program], check=True)
+
+
+def test_unknown_names_still_fail():
+    assert not hasattr(importlib.import_module("tokenmill.executors.reign"), "Nothing")
+    with pytest.raises(ModuleNotFoundError):
+        importlib.import_module("tokenmill.executors.simulation.nothing")
+
+
+@pytest.mark.parametrize("module", ["data.train_classifier", "data.trained.train_classifier"])
+def test_a_moved_entry_keeps_its_identity(module):
+    released = "c5f12ae14288d71657e1705509ebe427873dd257658c77965e851a4d8b00966a"
+    assert identity_of(Job(name="a", entry=f"tokenmill.{module}.run"), {}) == released
