@@ -19,7 +19,7 @@ from tokenmill.executors.mpi import MpiExecutor
 from tokenmill.executors.mpi_world import MpiWorld
 from tokenmill.executors.processes import ProcessesExecutor
 from tokenmill.executors.slurm import SlurmExecutor
-from tokenmill.executors.world import FileWorld, World
+from tokenmill.executors.world import FileWorld, TaskWorld
 
 
 def recipe_of(folder: Path, entry: str, tasks: int = 3, **resources: Any) -> Recipe:
@@ -157,7 +157,7 @@ def test_an_error_of_mpi_says_that_a_rank_is_gone() -> None:
 
 
 def test_the_world_of_one_needs_nobody() -> None:
-    world = World(rank=0, world_size=1)
+    world = TaskWorld(rank=0, world_size=1)
     world.barrier()
     assert world.broadcast(b"a") == b"a"
     assert world.all_gather(b"a") == [b"a"]

@@ -41,7 +41,7 @@ def running(folder, shard, task):
 
 def beat(folder, task, **values):
     values = {"task": task, "number": 1, "state": "working", "machine": "another", "shard": -1} | values
-    folder.write_beat("aaaaaaaa", {"pid": 1, "process_started": "", "uptime_seconds": 1.0, **values})
+    folder.write_heartbeat("aaaaaaaa", {"pid": 1, "process_started": "", "uptime_seconds": 1.0, **values})
 
 
 def test_before_anything_is_done(watcher, folder):

@@ -104,7 +104,7 @@ def _full_disk(world: World, what: str) -> Result:
 def _errors(case: Case) -> str:
     """Errors of attempts, and what tasks printed."""
     errors = [str(record.get("error", "")) for record in case.attempts()]
-    printed = [case.job().last_words(launch) for launch in case.job().launch_order()]
+    printed = [case.job().output_tail(launch) for launch in case.job().launch_order()]
     return " ".join([*filter(None, errors), *printed])
 
 

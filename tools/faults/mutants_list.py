@@ -33,8 +33,8 @@ MUTANTS = (
     Mutant(
         name="every rank divides by its own tokens",
         file="training/learner.py",
-        old="int(all_reduce(mine, self.model.layout.data).item())",
-        new="int(mine.item())",
+        old="int(all_reduce(local_count, self.model.layout.data).item())",
+        new="int(local_count.item())",
         tests=_parity("llama tied-dp"),
     ),
     Mutant(
@@ -71,7 +71,7 @@ MUTANTS = (
     ),
     Mutant(
         name="zigzag positions count from the rank's own start",
-        file="training/divided.py",
+        file="training/parallel_model.py",
         old="positions = local_positions(self._seq_len, layout.cp, layout.context_order)",
         new="positions = torch.arange(self._seq_len // layout.cp.size, device=self.device)",
         tests=_parity("llama tied-cp-zigzag"),
@@ -101,8 +101,8 @@ MUTANTS = (
     Mutant(
         name="the order of the data depends on the data parallel ranks",
         file="training/learner.py",
-        old="self._skipped_samples + place.first_sample + dp.rank * per_rank",
-        new="self._skipped_samples + place.first_sample * dp.size + dp.rank * per_rank",
+        old="self._skipped_samples + samples.first_sample + dp.rank * per_rank",
+        new="self._skipped_samples + samples.first_sample * dp.size + dp.rank * per_rank",
         tests=_parity("llama tied-dp"),
     ),
 )

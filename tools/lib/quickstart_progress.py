@@ -54,7 +54,7 @@ class RunProgress:
         """Print the state of the running jobs."""
         try:
             self._watcher = self._watcher or Watcher(self._run_dir)
-            views = [view for view in self._watcher.look() if view.status.state == "running"]
+            views = [view for view in self._watcher.poll() if view.status.state == "running"]
         except TokenmillError:  # the folder is not a run yet
             views = []
         for view in views:

@@ -77,6 +77,7 @@ class ExampleModel(ParallelModel):
         check(parallel, config, seq_len=self._unit, num_microbatches=())
         dtype = getattr(torch, options.dtype)
         super().__init__(config, world, parallel, microbatch_size=1, seq_len=self._unit, dtype=dtype)
+        self._parts = [model.chunk for model in self.chunks]
         if self.chunks[0].tied and self.chunks[0].head is None:
             self.buckets[0].tied = None
         for experts in self.experts():  # their balance would depend on what is packed together
@@ -97,7 +98,7 @@ class ExampleModel(ParallelModel):
         if self.chunks:
             yield
             return
-        self.chunks = [self._build(chunk, self._pipeline.boundary.dtype, 0) for chunk in self._chunks()]
+        self.chunks = [self._build(chunk, self._pipeline.boundary.dtype, 0) for chunk in self._parts]
         yield
         self.offload()
 

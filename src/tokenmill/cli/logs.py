@@ -30,7 +30,7 @@ def logs(
         if not attempts:
             print("no attempt failed" if failed else "no attempt has begun")
             for name, folder in folders_of(run_dir, target.partition("/")[0]).items():
-                words = "" if folder.attempts() else folder.last_words(*folder.launch_order()[-1:])
+                words = "" if folder.attempts() else folder.output_tail(*folder.launch_order()[-1:])
                 if words:
                     print(f"{name}: its tasks ended before an attempt; their last output: {words}")
         elif target or failed:

@@ -28,7 +28,7 @@ from tokenmill.executors.job import Job, Shard, Task, TaskStopped, cpu_seconds
 from tokenmill.executors.leases import Heartbeat, Overtaken, peak_rss_bytes
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.roll_call import call_roll, check_size, stop_check
-from tokenmill.executors.world import FileWorld, World
+from tokenmill.executors.world import FileWorld, TaskWorld
 from tokenmill.telemetry import Counters, Report
 
 _PEER_SECONDS = 600.0
@@ -58,7 +58,7 @@ class TaskPosition:
     """Index of a gang's submission in the launch's chain of submissions."""
     restart: int = 0
     """Number of times the scheduler has requeued this submission of a gang."""
-    world: World | None = None
+    world: TaskWorld | None = None
     """The executor's connection between ranks; None: they communicate through files."""
     in_driver: bool = False
     """Whether the task runs in the driver's process, which must not be killed."""
@@ -78,24 +78,7 @@ def run_attempt(
     """
     job = folder.job
     attempt = attempt_name(place, job.layout)
-    intent = folder.intent(place.launch)
-    record: dict[str, Any] = {
-        "shard": shard.index,
-        "attempt": attempt,
-        "rank": place.rank,
-        "world_size": place.world_size,
-        "launch": place.launch,
-        "host": place.host,
-        "task": place.index,
-        "scheduler_id": place.scheduler_id,
-        "memory_bytes": intent.get("memory_bytes", job.resources.memory_bytes),
-        "time_seconds": intent.get("time_seconds", job.resources.time_seconds),
-        "pid": os.getpid(),
-        "started": time.time(),
-        "outcome": "running",
-    }
-    if job.layout == "gang":  # new progress resets the count of failures
-        record["progress"] = storage.list_names(folder.at("progress"))[-_PROGRESS_NAMES:]
+    record = _new_record(folder, shard, place, attempt)
     folder.write_attempt(record)
     with _attempt_log(folder, shard.index, attempt, place.rank) as log:
         log.info(
@@ -131,6 +114,29 @@ def attempt_name(place: TaskPosition, layout: str) -> str:
     return f"{place.launch}-{unique}"
 
 
+def _new_record(folder: JobFolder, shard: Shard, place: TaskPosition, attempt: str) -> dict[str, Any]:
+    job = folder.job
+    intent = folder.intent(place.launch)
+    record: dict[str, Any] = {
+        "shard": shard.index,
+        "attempt": attempt,
+        "rank": place.rank,
+        "world_size": place.world_size,
+        "launch": place.launch,
+        "host": place.host,
+        "task": place.index,
+        "scheduler_id": place.scheduler_id,
+        "memory_bytes": intent.get("memory_bytes", job.resources.memory_bytes),
+        "time_seconds": intent.get("time_seconds", job.resources.time_seconds),
+        "pid": os.getpid(),
+        "started": time.time(),
+        "outcome": "running",
+    }
+    if job.layout == "gang":  # new progress resets the count of failures
+        record["progress"] = storage.list_names(folder.at("progress"))[-_PROGRESS_NAMES:]
+    return record
+
+
 @contextmanager
 def _attempt_log(folder: JobFolder, shard: int, attempt: str, rank: int) -> typing.Iterator[logging.Logger]:
     """Logger whose lines go to the attempt's log file."""
@@ -162,7 +168,7 @@ def _attempt_log(folder: JobFolder, shard: int, attempt: str, rank: int) -> typi
                 storage.write_atomic(url, buffer.getvalue().encode())
 
 
-def _file_world(task: Task) -> World:
+def _file_world(task: Task) -> TaskWorld:
     return FileWorld(
         rank=task.rank,
         world_size=task.world_size,

@@ -21,7 +21,7 @@ from typing import Any, Literal
 from tokenmill import storage
 from tokenmill.errors import ConfigError
 from tokenmill.executors.pace import Pace
-from tokenmill.executors.world import World
+from tokenmill.executors.world import TaskWorld
 from tokenmill.telemetry import Counters, Report
 
 Layout = Literal["array", "gang"]
@@ -357,7 +357,7 @@ class Task:
     """Hides the secrets of the run in a text."""
     cpu_start: float = field(default_factory=cpu_seconds)
     """CPU time that the process and its ended children had used when the attempt began, in seconds."""
-    world: World = field(default_factory=lambda: World(rank=0, world_size=1))
+    world: TaskWorld = field(default_factory=lambda: TaskWorld(rank=0, world_size=1))
     """The ranks of the gang, for collectives; a world of one in an array."""
     outputs: list[dict[str, Any]] = field(default_factory=list)
     """Finished outputs; filled by ``output`` and ``adopt``."""

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from tokenmill.errors import GangError, WorldError
 from tokenmill.executors.mpi_start import PMI, start_fix
-from tokenmill.executors.world import Bytes, World, timeout_error
+from tokenmill.executors.world import Bytes, TaskWorld, timeout_error
 
 _MAX_PAUSE_SECONDS = 0.002
 _BYTES_PER_SECOND = 1e7
@@ -22,7 +22,7 @@ _BYTES_PER_SECOND = 1e7
 
 
 @dataclass(kw_only=True)
-class MpiWorld(World):
+class MpiWorld(TaskWorld):
     """Ranks that are an MPI world."""
 
     comm: Any

@@ -7,7 +7,7 @@ A backend provides only two byte-level primitives. The rest is built on them, so
 identical wherever a job runs.
 
 >>> import numpy as np
->>> World(rank=0, world_size=1).all_reduce(np.array([1, 2])).tolist()
+>>> TaskWorld(rank=0, world_size=1).all_reduce(np.array([1, 2])).tolist()
 [1, 2]
 """
 
@@ -33,7 +33,7 @@ _NUMBER_BYTES = 8
 
 
 @dataclass(kw_only=True)
-class World:
+class TaskWorld:
     """Collectives over the ranks of a gang; the base class is a world of one rank.
 
     Every rank must make the same calls in the same order. All of them raise ``GangError`` on timeout.
@@ -102,7 +102,7 @@ def _bytes_of(array: "NDArray[Any]") -> memoryview:
 
 
 @dataclass(kw_only=True)
-class FileWorld(World):
+class FileWorld(TaskWorld):
     """Backend that communicates through files: slow, but needs only a shared folder.
 
     A round is one file per rank, with a part for each reader. A rank that has read a round's files removes
@@ -158,7 +158,7 @@ def _part_of(url: str, part: int) -> bytes:
         return file.read(bounds[part + 1] - bounds[part])
 
 
-def timeout_error(world: World, where: str, missing: Sequence[int] = ()) -> GangError:
+def timeout_error(world: TaskWorld, where: str, missing: Sequence[int] = ()) -> GangError:
     """Timeout error of a collective, naming the missing ranks if known."""
     return GangError(
         "ranks did not come in time",

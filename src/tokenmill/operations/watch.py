@@ -166,11 +166,11 @@ class _JobWatch:
         launch = order[-1]
         seconds = self._folder.job.resources.lease_seconds
         observer = self._observers.setdefault(launch, Observer(self._folder, launch, seconds, self._clock))
-        tasks = self._folder.beating(launch)
+        tasks = self._folder.started_tasks(launch)
         if not tasks and status.running:  # ranks of a gang have no heartbeats: count their attempts
             return sum(record["launch"] == launch for record in self._account.running), 0
         step = -(-len(tasks) // _MAX_HEARTBEATS) or 1
-        sample = {task: self._folder.beat(launch, task) for task in tasks[::step]}
+        sample = {task: self._folder.heartbeat(launch, task) for task in tasks[::step]}
         unfinished = {task: last for task, last in sample.items() if last and last["state"] != "ended"}
         silent = sum(observer.is_silent(task, last) for task, last in unfinished.items())
         return (len(unfinished) - silent) * step, silent * step

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from tokenmill.data.dedup.components import Pairs, components, forest
-from tokenmill.executors.world import FileWorld, World
+from tokenmill.executors.world import FileWorld, TaskWorld
 
 
 def roots_of(size: int, pairs: Pairs) -> list[int]:
@@ -45,7 +45,7 @@ def shapes(size: int) -> dict[str, Pairs]:
 @pytest.mark.parametrize("dtype", [np.uint32, np.uint64])
 def test_one_process(name: str, dtype: type) -> None:
     pairs: Pairs = shapes(90)[name].astype(dtype)
-    world = World(rank=0, world_size=1)
+    world = TaskWorld(rank=0, world_size=1)
     found = components(world, [0, 90], [pairs[:20], pairs[20:]], dtype)
     assert found.dtype == dtype
     assert found.tolist() == roots_of(90, pairs)

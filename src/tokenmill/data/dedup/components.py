@@ -18,7 +18,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.data.dedup.signatures import Ids
-from tokenmill.executors.world import World
+from tokenmill.executors.world import TaskWorld
 from tokenmill.native import compiled
 
 Pairs = npt.NDArray[Any]
@@ -74,7 +74,7 @@ def forest(pairs: Pairs, total: int) -> Pairs:
     return np.concatenate([edges, np.stack([selves, selves], axis=1)])
 
 
-def components(world: World, bounds: Sequence[int], blocks: Iterable[Pairs], dtype: Any) -> Parents:
+def components(world: TaskWorld, bounds: Sequence[int], blocks: Iterable[Pairs], dtype: Any) -> Parents:
     """Smallest document of the component of each of this rank's documents.
 
     Args:
@@ -103,7 +103,7 @@ def components(world: World, bounds: Sequence[int], blocks: Iterable[Pairs], dty
 
 
 def send(
-    world: World, bounds: Sequence[int], documents: Ids, rows: npt.NDArray[Any]
+    world: TaskWorld, bounds: Sequence[int], documents: Ids, rows: npt.NDArray[Any]
 ) -> tuple[list[npt.NDArray[Any]], npt.NDArray[np.int64]]:
     """Send [N, columns] rows to the owners of N documents; for ``bounds`` see ``components``.
 
@@ -120,7 +120,7 @@ def send(
 
 
 def answer(
-    world: World, replies: Sequence[npt.NDArray[Any]], order: npt.NDArray[np.int64]
+    world: TaskWorld, replies: Sequence[npt.NDArray[Any]], order: npt.NDArray[np.int64]
 ) -> npt.NDArray[Any]:
     """Reply to every row received with ``send``; returns the replies to this rank's rows."""
     width = replies[0].shape[1]
@@ -151,7 +151,7 @@ def _hook(parents: Parents, first: int, pairs: Pairs) -> Pairs:
     return np.stack([smallest[others], pairs[others, 0]], axis=1)
 
 
-def _jump(world: World, bounds: Sequence[int], parents: Parents) -> int:
+def _jump(world: TaskWorld, bounds: Sequence[int], parents: Parents) -> int:
     """Point every document at its grandparent; returns the number of changes."""
     first = bounds[world.rank]
     children = np.flatnonzero(parents != np.arange(first, first + len(parents), dtype=parents.dtype))

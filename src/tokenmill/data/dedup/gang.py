@@ -22,7 +22,7 @@ from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.plan import SPLITTABLE
-from tokenmill.executors.world import World
+from tokenmill.executors.world import TaskWorld
 
 INDEX = "index"
 """Name of the input with an index of earlier documents, if the job has one."""
@@ -78,7 +78,7 @@ def share_of(pieces: Sequence[Piece], rank: int, world_size: int) -> list[Piece]
     return shares
 
 
-def _number(world: World, signed: Signatures) -> tuple[Numbering, list[int]]:
+def _number(world: TaskWorld, signed: Signatures) -> tuple[Numbering, list[int]]:
     """Numbers of all ranks' documents, and where each rank's begin."""
     gathered = world.all_gather(signed.runs.tobytes())
     runs = [np.frombuffer(part, np.uint64).reshape(-1, 3) for part in gathered]
@@ -86,7 +86,7 @@ def _number(world: World, signed: Signatures) -> tuple[Numbering, list[int]]:
     return Numbering(runs), [sum(counts[:rank]) for rank in range(world.world_size + 1)]
 
 
-def _exchange(world: World, band: Band, numbering: Numbering, *, has_checks: bool) -> Band:
+def _exchange(world: TaskWorld, band: Band, numbering: Numbering, *, has_checks: bool) -> Band:
     """Rows of a band of all ranks' documents, with hashes of this rank's range."""
     edges = [(rank << 64) // world.world_size for rank in range(1, world.world_size)]
     splits = np.searchsorted(band.hashes, np.array(edges, np.uint64))

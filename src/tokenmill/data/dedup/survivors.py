@@ -16,7 +16,7 @@ import numpy.typing as npt
 
 from tokenmill.data.dedup.components import Parents, answer, send
 from tokenmill.data.dedup.signatures import Ids, Rows
-from tokenmill.executors.world import World
+from tokenmill.executors.world import TaskWorld
 from tokenmill.native import compiled, compiled_lean
 
 SURVIVES, EARLIER = 1 << 63, 1 << 62
@@ -55,7 +55,9 @@ class Clusters:
         return self.state[self.num_away :, 1]
 
 
-def choose(world: World, bounds: Sequence[int], parents: Parents, facts: SortKeyBlocks, old: Ids) -> Clusters:
+def choose(
+    world: TaskWorld, bounds: Sequence[int], parents: Parents, facts: SortKeyBlocks, old: Ids
+) -> Clusters:
     """Choose the survivor of every cluster.
 
     Args:
@@ -170,7 +172,7 @@ def _state_rows(clusters: Clusters, indices: npt.NDArray[np.int64]) -> Rows:
 
 
 def _merge_across_ranks(
-    world: World,
+    world: TaskWorld,
     bounds: Sequence[int],
     clusters: Clusters,
     away: Ids,
