@@ -17,7 +17,7 @@ def test_the_files_it_names_are_there() -> None:
     missing = [name for name in named if not (ROOT / name).exists() and "NAME" not in name]
     assert missing == []
     modules = set(
-        re.findall(r"`((?:data|tokens|training|inference|evaluation|executors)/[\w/]+\.py)`", MANUAL)
+        re.findall(r"`((?:data|tokens|training|inference|evaluation|executors|operations|cli|models|kernels|alignment)/[\w/]+\.py)`", MANUAL)
     )
     assert len(modules) > 8
     assert [name for name in modules if not (ROOT / "src/tokenmill" / name).exists()] == []
@@ -25,7 +25,7 @@ def test_the_files_it_names_are_there() -> None:
 
 def test_every_folder_of_the_package_is_in_the_tree() -> None:
     packages = {path.name for path in (ROOT / "src/tokenmill").iterdir() if (path / "__init__.py").exists()}
-    tree = (ROOT / "docs/extending.md").read_text(encoding="utf-8")
+    tree = (ROOT / "docs/contributing.md").read_text(encoding="utf-8")
     assert [name for name in sorted(packages) if f"{name}/" not in tree] == []
 
 
