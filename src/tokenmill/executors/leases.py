@@ -100,7 +100,7 @@ class Heartbeat:
     def __enter__(self) -> "Heartbeat":
         if threading.current_thread() is threading.main_thread():
             self._old_handler = signal.signal(signal.SIGUSR2, self._interrupt)
-        self.heartbeat()
+        self.beat()
         threading.Thread(target=self._run, name="heartbeat", daemon=True).start()
         return self
 
@@ -108,7 +108,7 @@ class Heartbeat:
         self._stopped.set()
         self._state = "ended"
         with contextlib.suppress(TokenmillError, OSError):  # e.g. a full disk; the lease then expires
-            self.heartbeat()
+            self.beat()
         if self._old_handler is not None:
             signal.signal(signal.SIGUSR2, self._old_handler)
 
@@ -133,12 +133,12 @@ class Heartbeat:
     def idle(self) -> None:
         """Report that this task stands by."""
         self._state = "idle"
-        self.heartbeat()
+        self.beat()
 
     def busy(self) -> None:
         """Report that this task works again; called before it takes a lease."""
         self._state = "working"
-        self.heartbeat()
+        self.beat()
 
     @contextlib.contextmanager
     def working_on(self, shard: int) -> Iterator[None]:
@@ -161,7 +161,7 @@ class Heartbeat:
     def _run(self) -> None:
         while not self._stopped.wait(self._seconds):
             with contextlib.suppress(TokenmillError, OSError):
-                self.heartbeat()
+                self.beat()
                 self._check_shard()
 
     def _check_shard(self) -> None:
