@@ -206,7 +206,7 @@ def test_plan_without_a_cluster_says_what_it_assumes(world, tmp_path, monkeypatc
     words = (str(RECIPES / "words.yaml"), "--run-dir", "run ü", "--set", "inputs.lines=lines ü.jsonl")
     words = (*words, "--executor", "slurm", "--site", "kleiner")
     assumed = (
-        "at most 1,001 tasks in an array: assumed, MaxArraySize of SLURM as it comes (scontrol is not on"
+        "at most 1,001 tasks in an array: assumed, SLURM's default MaxArraySize (scontrol is not on"
     )
     plan = invoke("plan", *words)
     assert assumed in plan.stdout
