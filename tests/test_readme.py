@@ -17,7 +17,10 @@ def test_the_files_it_names_are_there() -> None:
     missing = [name for name in named if not (ROOT / name).exists() and "NAME" not in name]
     assert missing == []
     modules = set(
-        re.findall(r"`((?:data|tokens|training|inference|evaluation|executors|operations|cli|models|kernels|alignment)/[\w/]+\.py)`", MANUAL)
+        re.findall(
+            r"`((?:data|tokens|training|inference|evaluation|executors|operations|cli|models|kernels|alignment)/[\w/]+\.py)`",
+            MANUAL,
+        )
     )
     assert len(modules) > 8
     assert [name for name in modules if not (ROOT / "src/tokenmill" / name).exists()] == []

@@ -8,6 +8,7 @@ from tokenmill.inference.engine import threads
 from tokenmill.kernels import paged_attention
 from tokenmill.kernels.packed_products import KINDS, pack, unpacked
 from tokenmill.kernels.pass_program import Program
+from tokenmill.kernels.pass_steps import _softmax
 
 
 @pytest.mark.parametrize("kind", ["float32", *KINDS])
@@ -48,14 +49,23 @@ def test_a_step_waits_for_the_steps_before():
     assert torch.equal(one, wanted)
 
 
-def test_attention_equals_the_plain_loops():
+@pytest.mark.parametrize(("num_heads", "width"), [(6, 72), (4, 64), (6, 64), (14, 128)])
+def test_attention_equals_the_plain_loops(num_heads, width):
     torch.manual_seed(0)
-    heads, memory = [torch.randn(1, n, 72) for n in (6, 2, 2)], torch.randn(2, 50, 2, 72)
-    turns, slots, last = torch.rand(1, 2, 36).numpy(), torch.randperm(50)[:43].numpy(), np.array([42])
+    heads, memory = [torch.randn(1, n, width) for n in (num_heads, 2, 2)], torch.randn(2, 50, 2, width)
+    turns, slots, last = torch.rand(1, 2, width // 2).numpy(), torch.randperm(50)[:43].numpy(), np.array([42])
     copies, kept = tuple(each.numpy().copy() for each in heads), tuple(memory.numpy().copy())
-    wanted, found, program = torch.empty(1, 6, 72), torch.empty(1, 6 * 72), Program()
+    wanted, found, program = torch.empty(1, num_heads, width), torch.empty(1, num_heads * width), Program()
     paged_attention.keep(copies, (turns[:, 0], turns[:, 1]), np.array([0]), slots[last], kept)
     paged_attention.attend(copies[0], kept, slots[None], last, 1, np.empty(43, np.float32), wanted.numpy())
     program.attend([each.flatten(1) for each in heads], memory, found)
     program.run(1, [slots], turns)
     torch.testing.assert_close(found, wanted.flatten(1))
+
+
+@pytest.mark.parametrize("shift", [-900.0, 0.0, 900.0])
+def test_softmax_finds_the_maximum_of_any_sign(shift):
+    scores = 30 * torch.randn(77) + shift
+    expected = scores.softmax(0)
+    _softmax(scores.numpy())
+    torch.testing.assert_close(scores, expected)

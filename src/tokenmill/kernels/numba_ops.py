@@ -36,7 +36,8 @@ def exp_of_negative(x: np.float32) -> Any:
     w = np.floor(x * _HALF_LOG2_E + _HALF)
     r = x * _HALF - w * _LOG_2
     series = ((((((_7 * r + _6) * r + _5) * r + _4) * r + _3) * r + _2) * r + _ONE) * r + _ONE
-    root = series * np.float32(_UNIT << (_BITS + np.int32(w))) * _OF_BITS
+    # Numba widens integers to 64 bits, which AVX2 cannot convert to floats; the mask and the cast undo that
+    root = series * np.float32(np.int32(_UNIT << ((_BITS + np.int32(w)) & 31))) * _OF_BITS
     return root * root
 
 

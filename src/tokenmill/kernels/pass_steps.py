@@ -19,13 +19,16 @@ from tokenmill.kernels.tile_code import (
     AHEAD_BYTES,
     LANES,
     TILE_DIMS,
+    TILE_HEADS,
     TILE_KEYS,
     TILE_ROWS,
     integer_row_by_eight,
     integer_row_by_four,
     integer_tile_by_one,
+    mix_heads,
     mix_values,
     prefetch,
+    score_heads,
     score_keys,
     tile_by_one,
     tile_by_two,
@@ -204,29 +207,42 @@ def attend(step: Any, token: int, key_head: int, slots: Places, scratch: Floats)
     scores = matrix_at(scratch.ctypes.data, step.group, count + TILE_KEYS, scratch)
     for place in range(scores.size):
         scratch[0, place] = _ZERO
+    num_tiled = 0 if step.width % TILE_DIMS else step.group - step.group % TILE_HEADS
     for first in range(0, count, TILE_KEYS):
         for place in range(first + TILE_KEYS, min(first + 2 * TILE_KEYS, count)):
             prefetch(keys + slots[place] * stride, head_bytes)
+        tile, last = slots.ctypes.data + 8 * first, count - first - 1
         for head in range(step.group):
-            query, found = step.inputs + offset + head * head_bytes, scores[head].ctypes.data + 4 * first
-            score_keys(
-                (keys, stride), slots.ctypes.data + 8 * first, count - first - 1, query, step.width, found
-            )
+            query = step.inputs + offset + head * head_bytes, head_bytes
+            outputs = np.int64(scores[head].ctypes.data) + 4 * first, scores.strides[0]
+            if head >= num_tiled:
+                score_keys((keys, stride), tile, last, query[0], step.width, outputs[0])
+            elif head % TILE_HEADS == 0:
+                score_heads((keys, stride), tile, last, query, step.width, outputs)
     mixed = matrix_at(step.outputs + offset, step.group, step.width, scratch)
     for head in range(step.group):
         _softmax(scores[head, :count])
         for dim in range(step.width):
             mixed[head, dim] = _ZERO
     for first in range(0, count, _MIXED_KEYS):
-        for head in range(step.group):
-            _mix(values, stride, slots[first : first + _MIXED_KEYS], scores[head, first:], mixed, head)
+        part = slots[first : first + _MIXED_KEYS]
+        for head in range(0, num_tiled, TILE_HEADS):
+            shares = np.int64(scores[head].ctypes.data) + 4 * first, scores.strides[0]
+            for start in range(0, head_bytes, 4 * TILE_DIMS):
+                result = step.outputs + offset + head * head_bytes + start, head_bytes
+                mix_heads((values + start, stride), part.ctypes.data, len(part), shares, result)
+        for head in range(num_tiled, step.group):
+            _mix(values, stride, part, scores[head, first:], mixed, head)
 
 
 @compiled_numeric
 def _softmax(scores: Floats) -> None:
-    top, total = scores[0], _ZERO
-    for place in range(len(scores)):
-        top = scores[place] if scores[place] > top else top
+    # the maximum by integers, which are vectorised: among negative floats it has the smallest bits
+    bits = scores.view(np.int32)
+    low = high = bits[0]
+    for place in range(len(bits)):
+        low, high = min(low, bits[place]), max(high, bits[place])
+    top, total = np.int32(high if high >= 0 else low).view(np.float32), _ZERO
     for place in range(len(scores)):
         scores[place] = exp_of_negative(scores[place] - top)
         total += scores[place]

@@ -23,6 +23,8 @@ _MULTIPLY_PAIRS = {8: "llvm.x86.avx2.pmadd.wd", 16: "llvm.x86.avx512.pmaddw.d.51
 TILE_ROWS = 6
 """Rows of a tile: with two inputs its sums and operands fill the 16 registers of AVX2."""
 TILE_KEYS = 8
+TILE_HEADS = 3
+"""Heads that share each load of a key or a value."""
 TILE_DIMS = 64
 """Dims of values that are mixed at once."""
 AHEAD_BYTES = 2048
@@ -266,14 +268,45 @@ def score_keys(code: _Code, keys: Any, slots: Any, last: Any, query: Any, width:
 @_instructions
 def mix_values(code: _Code, values: Any, slots: Any, count: Any, shares: Any, mixed: Any) -> None:
     """Add ``TILE_DIMS`` dims of some slots of the values (address, stride), by their shares, to a result."""
-    sums = code.sums(TILE_DIMS // LANES)
+    _mix(code, values, slots, count, [(shares, mixed)], range(TILE_DIMS // LANES))
+
+
+@_instructions
+def score_heads(code: _Code, keys: Any, slots: Any, last: Any, query: Any, width: Any, scores: Any) -> None:
+    """As ``score_keys``, for ``TILE_HEADS`` heads; query and scores are (address, stride)."""
+    for first in range(0, TILE_KEYS, 4):
+        rows = [_slot(code, keys, slots, index) for index in code.clamped(first + 4, last)[first:]]
+        sums = _dots(code, rows, _heads(code, query), width)
+        for head, outputs in enumerate(_heads(code, scores)):
+            code.add_lanes(sums[4 * head : 4 * head + 4], code.at(outputs, first, 4))
+
+
+@_instructions
+def mix_heads(code: _Code, values: Any, slots: Any, count: Any, shares: Any, mixed: Any) -> None:
+    """As ``mix_values``, for ``TILE_HEADS`` heads; shares and result are (address, stride)."""
+    heads = list(zip(_heads(code, shares), _heads(code, mixed), strict=True))
+    for first in range(0, TILE_DIMS // LANES, 4):
+        _mix(code, values, slots, count, heads, range(first, first + 4))
+
+
+def _heads(code: _Code, rows: Any) -> list[Any]:
+    return [code.at(rows[0], head, rows[1]) for head in range(TILE_HEADS)]
+
+
+def _mix(code: _Code, values: Any, slots: Any, count: Any, heads: Sequence[Any], vectors: range) -> None:
+    """Add some vectors of the values to each head's result; a head is a pair of shares and result."""
+    sums = {vector: code.sums(len(heads)) for vector in vectors}
     with cgutils.for_range(code.builder, count) as loop:
-        row, share = _slot(code, values, slots, loop.index), code.spread(code.at(shares, loop.index, 4))
-        for step, total in enumerate(sums):
-            code.add(total, share, code.load(code.at(row, step, 4 * LANES)))
-    for step, total in enumerate(sums):
-        place = code.at(mixed, step, 4 * LANES)
-        code.store(place, code.builder.fadd(code.load(place), code.builder.load(total)))
+        row = _slot(code, values, slots, loop.index)
+        shares = [code.spread(code.at(each, loop.index, 4)) for each, _ in heads]
+        for vector in vectors:
+            value = code.load(code.at(row, vector, 4 * LANES))
+            for total, share in zip(sums[vector], shares, strict=True):
+                code.add(total, share, value)
+    for vector in vectors:
+        for total, (_, mixed) in zip(sums[vector], heads, strict=True):
+            place = code.at(mixed, vector, 4 * LANES)
+            code.store(place, code.builder.fadd(code.load(place), code.builder.load(total)))
 
 
 @_instructions
