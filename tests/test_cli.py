@@ -205,9 +205,7 @@ def test_plan_without_a_cluster_says_what_it_assumes(world, tmp_path, monkeypatc
     Path("slurm/kleiner.yaml").write_text("partition: short\nmax_tasks: 2\n")
     words = (str(RECIPES / "words.yaml"), "--run-dir", "run ü", "--set", "inputs.lines=lines ü.jsonl")
     words = (*words, "--executor", "slurm", "--site", "kleiner")
-    assumed = (
-        "at most 1,001 tasks in an array: assumed, SLURM's default MaxArraySize (scontrol is not on"
-    )
+    assumed = "at most 1,001 tasks in an array: assumed, SLURM's default MaxArraySize (scontrol is not on"
     plan = invoke("plan", *words)
     assert assumed in plan.stdout
     assert "#SBATCH --array=0-1" in plan.stdout

@@ -250,7 +250,7 @@ def test_every_page_is_in_the_readme() -> None:
 def test_extras_are_those_of_the_package() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = set(project["optional-dependencies"])
-    assert [name for name in sorted(extras) if f"`{name}`" not in PAGES["docs/extending.md"]] == []
+    assert [name for name in sorted(extras) if f"`{name}`" not in PAGES["docs/contributing.md"]] == []
     named = {
         name
         for text in PAGES.values()

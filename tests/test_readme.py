@@ -18,7 +18,7 @@ def test_the_files_it_names_are_there() -> None:
     assert missing == []
     modules = set(
         re.findall(
-            r"`((?:data|tokens|training|inference|evaluation|executors|operations|cli|models|kernels|alignment)/[\w/]+\.py)`",
+            r"`((?!mine|tests|tools|src|slurm)[a-z]+/[\w/]+\.py)`",
             MANUAL,
         )
     )

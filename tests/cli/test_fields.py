@@ -31,7 +31,7 @@ def test_fields_of_a_block() -> None:
         "name": "min_matches",
         "type": "int",
         "default": "1",
-        "meaning": "Matches, without overlap, that count as found.",
+        "meaning": "Number of non-overlapping matches needed to count as found.",
     }
     said = invoke("regex").stdout
     assert "pattern: str, must be given" in said

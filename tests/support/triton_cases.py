@@ -338,7 +338,7 @@ def whole_model(compare: Comparison) -> None:
             for name in ("_CHUNK_VALUES", "_GPU_CHUNK_VALUES"):  # so small that there are several chunks
                 stack.enter_context(mock.patch.object(kernels.cross_entropy, name, 3000))
             for module in (kernels.norm, kernels.rope, kernels.swiglu, kernels.cross_entropy):
-                stack.enter_context(mock.patch.object(module, "suits", return_value=fused))
+                stack.enter_context(mock.patch.object(module, "use_triton", return_value=fused))
             hidden = model(ids[:, :-1].to(device), attend=attend)
             loss = model.loss(hidden, ids[:, 1:].to(device)) / ids.numel()
             named = dict(model.named_parameters())

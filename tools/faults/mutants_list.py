@@ -87,8 +87,8 @@ MUTANTS = (
     Mutant(
         name="gradients of keys stop one rank before their owner",
         file="parallel/context_parallel.py",
-        old="grad_key, grad_value = coming.wait()",
-        new="coming.wait()\n        grad_key, grad_value = whole",
+        old="grad_key, grad_value = incoming.wait()",
+        new="incoming.wait()\n        grad_key, grad_value = grad_kv",
         tests=_parity("llama tied-cp-contiguous", "llama tied-cp-zigzag"),
     ),
     Mutant(

@@ -90,7 +90,7 @@ DIVISION = (
          says=("seq_len", "multiple of tp=2")),
     Case(item="experts", injected="3 experts, ep 2", model=EXPERTS, trainer=parallel(ep=2),
          says=("experts", "ep=2, 3 experts")),
-    Case(item="layers", injected="2 layers, pp 2, 2 chunks a rank", trainer=INTERLEAVED,
+    Case(item="layers", injected="2 layers, pp 2, 2 chunks per rank", trainer=INTERLEAVED,
          says=("num_layers", "pp · chunks = 4")),
     Case(item="micro-batch", injected="batch 8, microbatch 3", trainer={"microbatch_size": 3},
          says=("batch_size", "3 · 2 = 6"), is_quick=True),
