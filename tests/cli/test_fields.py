@@ -35,7 +35,7 @@ def test_fields_of_a_block() -> None:
     }
     said = invoke("regex").stdout
     assert "pattern: str, must be given" in said
-    assert "drop: Literal['found', 'not_found'] = 'found'\n      Which documents to drop." in said
+    assert "drop: Literal['found', 'not_found'] = 'found'\n      Search result that drops" in said
 
 
 @pytest.mark.parametrize(
