@@ -120,7 +120,7 @@ def test_lengths_that_cannot_be_divided() -> None:
             local_ranges(seq_len, size, 0, order)
     query = torch.zeros(1, 1, 3, 2)
     kernels = Kernels(forward=attention_with_lse, backward=attention_backward)
-    with pytest.raises(ConfigError, match=r"context parallelism over 2 ranks, zigzag(.|\n)*got: 6 positions"):
+    with pytest.raises(ConfigError, match=r"context parallelism, cp=2, zigzag(.|\n)*got: 6 positions"):
         ring_attention(query, query, query, member(0, 2), kernels)
 
 

@@ -180,7 +180,7 @@ def local_ranges(seq_len: int, size: int, rank: int, order: str) -> list[tuple[i
     if rest:
         raise ConfigError(
             "a sequence has no equal chunks for every context parallel rank",
-            where=f"context parallelism over {size} ranks, {order}",
+            where=f"context parallelism, cp={size}, {order}",
             expected=f"a multiple of {size * len(chunks)}",
             got=f"{seq_len} positions",
             fix="change seq_len or cp, or use context_order contiguous",
