@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from tokenmill.parallel.collectives import Store, World
+from tokenmill.parallel.collectives import Store, World, barrier
 from tokenmill.parallel.mesh import Mesh
 
 SECONDS = 120.0
@@ -85,6 +85,8 @@ def _connected(rank: int, program: Callable[..., Any], mesh: Mesh, port: int, *a
     )
     device = torch.device("cpu")
     with World(rank=rank, mesh=mesh, device=device, store=store, timeout_seconds=SECONDS) as world:
+        # a rank that fails at once would disconnect while others still connect, which breaks the pool
+        barrier(world.everyone)
         return program(world, *arguments)
 
 
