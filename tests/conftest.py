@@ -105,7 +105,7 @@ def fake_slurm(
 
 @pytest.hookimpl(trylast=True)  # after -m and -k
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out what a fake cluster stands in for where the same test runs on a real one."""
+    """Deselect tests on a fake cluster that also run on a real one."""
     if "SLURM_CONF" not in os.environ:
         return
     real = {item.nodeid for item in items if "::TestRealSlurm::" in item.nodeid}

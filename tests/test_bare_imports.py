@@ -1,11 +1,11 @@
-"""The rooms that run on machines with GPUs import with torch, numpy and safetensors alone."""
+"""The packages that run on machines with GPUs import with torch, numpy and safetensors alone."""
 
 import subprocess
 import sys
 
 import pytest
 
-ROOMS = ("kernels", "parallel", "models", "training", "inference")
+PACKAGES = ("kernels", "parallel", "models", "training", "inference")
 BASE = (
     "submitit",
     "orjson",
@@ -19,7 +19,7 @@ BASE = (
     "triton",
     "numba",
 )
-"""What such a machine may lack."""
+"""Packages that such a machine may lack."""
 NEEDS_MORE = {"tokenmill.training.on_the_fly": "orjson"}
 NEEDS_MORE |= dict.fromkeys(
     (
@@ -57,8 +57,8 @@ print(count)
 """
 
 
-@pytest.mark.parametrize("room", ROOMS)
-def test_rooms_import_without_the_base_install(room: str) -> None:
+@pytest.mark.parametrize("room", PACKAGES)
+def test_packages_import_without_the_base_install(room: str) -> None:
     program = PROGRAM.format(base=BASE, room=room, needs_more=NEEDS_MORE)
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

@@ -81,8 +81,8 @@ def test_run_status_logs_report(world):
 
 def test_explain_verify_and_gc(world):
     run()
-    told = invoke("explain", "run ü", "split/1")
-    assert told.stdout.startswith("split/1 is done, by attempt ")
+    reported = invoke("explain", "run ü", "split/1")
+    assert reported.stdout.startswith("split/1 is done, by attempt ")
     assert invoke("explain", "run ü", "count", "--quiet").stdout == "complete\n"
     assert json.loads(invoke("explain", "run ü", "split/1", "--json").stdout)["state"] == "done"
     whole = invoke("verify", "run ü")
@@ -156,7 +156,7 @@ def test_a_failed_shard_is_named_and_resume_tries_again(world):
     assert len(json.loads(invoke("logs", "run ü", "--failed", "--json").stdout)) == 2 * failed
 
 
-def test_a_run_ends_with_its_results_and_plan_goes_on_from_there(world):
+def test_a_run_ends_with_its_results_and_plan_continues_from_there(world):
     value = json.loads(run("--json").stdout)
     assert {"run", "report", "jobs"} < set(value)
     assert value["funnel"][0]["documents"] == 60
@@ -294,7 +294,7 @@ def test_debug_shows_the_traceback_and_unexpected_errors_say_so(world, monkeypat
     assert "Traceback" not in result.stderr
 
 
-def test_interrupt_says_how_to_go_on(world, monkeypatch):
+def test_interrupt_says_how_to_continue(world, monkeypatch):
     def interrupted(*words: object, **more: object) -> None:
         raise KeyboardInterrupt
 

@@ -154,7 +154,7 @@ def test_a_control_file_that_is_not_json_is_named(base: str) -> None:
         storage.read_json(storage.join(base, "x.json"))
 
 
-def test_a_place_that_cannot_be_written_is_told(tmp_path: Path) -> None:
+def test_a_place_that_cannot_be_written_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")
     for write in (storage.publish_once, storage.write_atomic):
         with pytest.raises(StorageError, match="a folder in which you may write"):

@@ -101,7 +101,7 @@ def test_a_kind_that_cannot_be_written_down_is_refused():
         values.build(odd, {"when": 1}, "job")
 
 
-def test_an_entry_that_lacks_a_package_is_said_so(tmp_path, monkeypatch):
+def test_an_entry_that_lacks_a_package_is_reported(tmp_path, monkeypatch):
     (tmp_path / "needs_a_package.py").write_text("import surely_not_installed")
     monkeypatch.syspath_prepend(str(tmp_path))
     with pytest.raises(MissingExtraError, match="pip install surely_not_installed"):

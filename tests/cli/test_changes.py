@@ -1,4 +1,4 @@
-"""What people read before jobs get results of their own because their config has changed."""
+"""The notice that a changed config gives jobs new result folders."""
 
 from pathlib import Path
 from typing import Any
@@ -30,14 +30,14 @@ def recipe(**config: Any) -> Recipe:
         ),
     ],
 )
-def test_a_changed_config_is_told_once(tmp_path: Path, config: dict[str, Any], sentence: str) -> None:
+def test_a_changed_config_is_reported_once(tmp_path: Path, config: dict[str, Any], sentence: str) -> None:
     url = str(tmp_path)
     assert changed_jobs(recipe(), url) == [], "nothing was run here"
     write_run(recipe(), url, lay_out(recipe(), url))
     assert changed_jobs(recipe(), url) == []
-    told, advice = changed_jobs(recipe(**config), url)
+    reported, advice = changed_jobs(recipe(**config), url)
     assert "--set" in advice
-    assert told.startswith("job train: its config has changed")
-    assert sentence in told
+    assert reported.startswith("job train: its config has changed")
+    assert sentence in reported
     write_run(recipe(**config), url, lay_out(recipe(**config), url))
     assert "had these values earlier" in changed_jobs(recipe(), url)[0]

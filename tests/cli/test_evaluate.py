@@ -1,4 +1,4 @@
-"""tokenmill evaluate: what people ask of results, from files and from runs."""
+"""tokenmill evaluate: queries on results, from files and from runs."""
 
 import json
 from pathlib import Path
@@ -139,7 +139,7 @@ def test_what_holds_nothing(tmp_path: Path, words: tuple[str, ...], problem: str
     assert problem in text
 
 
-def test_models_of_one_name_are_told_apart_by_their_runs(tmp_path: Path) -> None:
+def test_models_of_one_name_are_distinguished_by_their_runs(tmp_path: Path) -> None:
     for run, num_right in (("first", 10), ("second", 35)):
         (tmp_path / run).mkdir()
         write_results(tmp_path / run / "0.json", "step-5", num_right)

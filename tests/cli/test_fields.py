@@ -1,4 +1,4 @@
-"""What can be set in a recipe: fields."""
+"""tokenmill fields: the options of a recipe."""
 
 import json
 import typing
@@ -33,9 +33,9 @@ def test_fields_of_a_block() -> None:
         "default": "1",
         "meaning": "Number of non-overlapping matches needed to count as found.",
     }
-    said = invoke("regex").stdout
-    assert "pattern: str, must be given" in said
-    assert "drop: Literal['found', 'not_found'] = 'found'\n      Search result that drops" in said
+    reported = invoke("regex").stdout
+    assert "pattern: str, must be given" in reported
+    assert "drop: Literal['found', 'not_found'] = 'found'\n      Search result that drops" in reported
 
 
 @pytest.mark.parametrize(

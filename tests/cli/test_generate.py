@@ -1,4 +1,4 @@
-"""Files of prompts for ``tokenmill generate``, as people save them."""
+"""Prompt files for ``tokenmill generate``, as users save them."""
 
 import pytest
 

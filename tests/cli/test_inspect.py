@@ -76,9 +76,9 @@ def test_search_makes_an_index_once(run_dir: str) -> None:
 
 
 def test_errors_say_what_to_do(run_dir: str) -> None:
-    code, said = say(run_dir, "--search", "x")
+    code, reported = say(run_dir, "--search", "x")
     assert code == 1
-    assert re.search(r"expected: a job: .*\bfilter\b", said)
+    assert re.search(r"expected: a job: .*\bfilter\b", reported)
     assert "no such job" in say(run_dir, "filtr")[1] or "unknown" in say(run_dir, "filtr")[1]
     assert "cannot be understood" in say(run_dir, "filter", "--search", "((")[1]
 

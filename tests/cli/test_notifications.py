@@ -1,4 +1,4 @@
-"""The command tells: numbers for Prometheus, notices, prices, and what a watcher sees."""
+"""Prometheus metrics, notifications, prices, and the output of a watcher."""
 
 import json
 import os
@@ -39,12 +39,12 @@ def run(*words: object, executor: str = "local") -> Result:
 
 @pytest.fixture
 def webhook():
-    """URL of a webhook and what it has heard."""
-    heard: list[dict] = []
+    """URL of a webhook, and the requests that it has received."""
+    received: list[dict] = []
 
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self):
-            heard.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+            received.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
             self.send_response(204)
             self.end_headers()
 
@@ -54,35 +54,35 @@ def webhook():
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
     thread.start()
-    yield f"http://127.0.0.1:{server.server_port}/hook", heard
+    yield f"http://127.0.0.1:{server.server_port}/hook", received
     server.shutdown()
     server.server_close()
     thread.join()
 
 
 def test_a_webhook_hears_of_the_end_and_resume_remembers_its_file(world, webhook):
-    url, heard = webhook
+    url, received = webhook
     (world / "hook").write_text(url)
     assert run("--notify", f"file:{world}/hook").exit_code == 0
     assert invoke("resume", "run").exit_code == 0
-    assert [value["state"] for value in heard] == ["complete", "complete"]
-    assert heard[0]["usage"]["attempts"] == {"done": 4}
+    assert [value["state"] for value in received] == ["complete", "complete"]
+    assert received[0]["usage"]["attempts"] == {"done": 4}
     assert url not in (world / "run" / "telling.json").read_text()
 
 
 def test_a_plain_url_is_not_remembered(world, webhook):
-    url, heard = webhook
+    url, received = webhook
     assert run("--notify", url).exit_code == 0
     assert invoke("resume", "run").exit_code == 0
-    assert len(heard) == 1
+    assert len(received) == 1
     assert all(url.encode() not in path.read_bytes() for path in (world / "run").rglob("*") if path.is_file())
 
 
 def test_a_failed_run_says_why(world, webhook):
-    url, heard = webhook
+    url, received = webhook
     result = run("--notify", url, "--set", "jobs.split.config.fail_on=maus")
     assert result.exit_code == 1
-    [value] = heard
+    [value] = received
     assert value["state"] == "failed"
     assert value["failures"][0].startswith("split: shards 0, 1, 2: StorageError: a forbidden word")
     assert "\n" not in value["failures"][0]
@@ -95,7 +95,7 @@ def test_a_notice_that_nobody_takes_is_no_error(world, monkeypatch):
     assert "warning: no notification: webhook of 127.0.0.1" in result.stderr
 
 
-def test_a_run_that_goes_on_is_not_stopped_by_a_target_that_is_gone(world, webhook):
+def test_a_run_that_continues_is_not_stopped_by_a_target_that_is_gone(world, webhook):
     (world / "hook").write_text(webhook[0])
     assert run("--notify", f"file:{world}/hook").exit_code == 0
     (world / "hook").unlink()
@@ -124,7 +124,7 @@ def test_numbers_for_prometheus(world):
     assert (world / "other.prom").read_text().count("# TYPE") == path.read_text().count("# TYPE")
 
 
-def test_a_file_that_cannot_be_written_is_said_once(world):
+def test_a_file_that_cannot_be_written_is_reported_once(world):
     (world / "file").write_text("")
     result = run("--prometheus", world / "file" / "run.prom")
     assert result.exit_code == 0
@@ -149,7 +149,7 @@ def test_prices_of_a_site(world, fake_slurm):
 
 
 def once_it_runs(*words):
-    """What a command says of a task that may not have begun."""
+    """Output of a command about a task that may not have begun."""
     deadline = time.monotonic() + 60
     while (shown := invoke(*words)).exit_code:
         assert "no attempt runs" in shown.stderr
@@ -200,7 +200,7 @@ def test_status_of_what_runs_shows_its_time(world):
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
         watcher = subprocess.Popen([*following, "status", "run", "--watch", "--json"], **pipes)
         assert "split: running 0/3" in watcher.stderr.readline()
-        watcher.send_signal(signal.SIGINT)  # looks away; the run goes on
+        watcher.send_signal(signal.SIGINT)  # ends the watcher; the run continues
         out, err = watcher.communicate(timeout=120)
         assert watcher.returncode == 0, err
         assert json.loads(out)["state"] == "running"

@@ -1,4 +1,4 @@
-"""What the queue holds of a run, where it can be asked and where not."""
+"""Queued jobs of a run, with and without access to SLURM."""
 
 import ledgers
 import pytest
@@ -66,7 +66,7 @@ def test_a_queue_that_does_not_answer_may_hold_something(folders, tmp_path, monk
     assert seen.pending() == {}
 
 
-def test_where_there_is_no_slurm_the_folder_tells(folders, tmp_path):
+def test_where_there_is_no_slurm_the_folder_is_read(folders, tmp_path):
     seen = Queue(str(tmp_path / "run"))  # and the site's file is not there either
     assert seen.is_active()
     for folder in folders.values():

@@ -39,11 +39,11 @@ def test_documents_as_text(files: tuple[str, str]) -> None:
     assert [one["text"] for one in value["shown"]] == [f"{text}<|endoftext|>" for text in TEXTS]
     assert (value["documents"], value["end_id"], value["has_mask"]) == (3, 0, True)
     assert [one["tokens"] - one["labels"] for one in value["shown"]] == [1, 1, 0]
-    said = invoke(shard, "--tokenizer", tokenizer).stdout
-    assert "3 documents" in said
-    assert "--- document 0:" in said
-    assert "of them labels\none two größer<|endoftext|>" in said
-    assert "… (4,413)" in said
+    reported = invoke(shard, "--tokenizer", tokenizer).stdout
+    assert "3 documents" in reported
+    assert "--- document 0:" in reported
+    assert "of them labels\none two größer<|endoftext|>" in reported
+    assert "… (4,413)" in reported
 
 
 def test_ids_without_a_tokenizer(files: tuple[str, str]) -> None:

@@ -50,7 +50,7 @@ def torn_gzip() -> bytes:
 
 @dataclass(frozen=True)
 class Bad:
-    """A file and what is to be said of it."""
+    """A file and its expected report."""
 
     name: str
     data: bytes
@@ -214,7 +214,7 @@ def command(tmp_path: Path, inputs: dict[str, str | list[str]], jobs: dict[str, 
 
 
 def read_counts(tmp_path: Path) -> dict[str, float]:
-    """What the jobs of a run have read, skipped and found broken."""
+    """Counts of read, skipped and broken records of a run."""
     found: dict[str, float] = {}
     for job in collect(str(tmp_path / "run"))["jobs"]:
         for name, count in job["counters"].items():
@@ -237,7 +237,7 @@ def reads(input_name: str, **reader: Any) -> dict[str, Any]:
     }
 
 
-def test_the_command_accounts_for_every_record_of_archives_of_others(
+def test_the_command_accounts_for_every_record_of_external_archives(
     tmp_path: Path, shared_data: Path
 ) -> None:
     """Twenty-four files, some broken on purpose; formats/test_archives.py has them one by one."""
@@ -326,7 +326,7 @@ def test_no_documents_at_all(tmp_path: Path) -> None:
     assert set(states.values()) == {"complete"}
 
 
-def test_a_job_stops_when_much_is_missing_and_goes_on_with_another_tolerance(tmp_path: Path) -> None:
+def test_a_job_stops_when_much_is_missing_and_continues_with_another_tolerance(tmp_path: Path) -> None:
     """Shards that were done stay: the tolerance is no part of the identity."""
     (tmp_path / "in").mkdir()
     for name in ("a.jsonl", "b.jsonl"):

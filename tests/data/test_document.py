@@ -91,7 +91,7 @@ def test_newer_version_is_refused() -> None:
         read_frames(io.BytesIO(bytes(data)))
 
 
-def test_damage_is_told() -> None:
+def test_damage_is_reported() -> None:
     data = stored(DOCUMENTS)
     with pytest.raises(FormatError, match="cut off"):
         read_frames(io.BytesIO(data[:-3]))
@@ -106,7 +106,7 @@ def test_damage_is_told() -> None:
         list(read_lines(file, frames[0]))
 
 
-def test_a_frame_that_asks_for_all_memory_is_told() -> None:
+def test_a_frame_that_asks_for_all_memory_is_reported() -> None:
     data = bytearray(stored(DOCUMENTS))
     [frame, *_] = read_frames(io.BytesIO(bytes(data))) or []
     data[frame.start + 4] |= 0xC0  # the frame's descriptor: its content size has eight bytes

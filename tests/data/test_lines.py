@@ -1,4 +1,4 @@
-"""Lines in machine code against Python's own."""
+"""Numba kernels for lines, against Python's own splitting."""
 
 import random
 
@@ -110,5 +110,5 @@ def test_a_set_of_hashes() -> None:
     ],
 )
 def test_sentences_of_a_line(line: str, count: int) -> None:
-    """What spaCy's rule gives, white space tokens included."""
+    """Result of spaCy's rule, white space tokens included."""
     assert lexicon().words(line).num_sentences == count

@@ -87,16 +87,16 @@ def test_keys_of_other_tools(tmp_path: Path, whole: Whole) -> None:
     assert document.metadata == {"lang": "en", "x": 1}
 
 
-def test_broken_lines_are_counted_and_told(tmp_path: Path, whole: Whole) -> None:
+def test_broken_lines_are_counted_and_reported(tmp_path: Path, whole: Whole) -> None:
     path = tmp_path / "a.jsonl"
     path.write_bytes(b'{"text": "good"}\n{"text": \n["no mapping"]\n{"text": 5}\n\xff\xfe\n{"text": "too"}\n')
-    told: list[tuple[str, str]] = []
-    account = Account(on_broken=lambda where, what: told.append((where, what)))
+    reported: list[tuple[str, str]] = []
+    account = Account(on_broken=lambda where, what: reported.append((where, what)))
     assert [document.text for document in read_documents(whole(path), None, account)] == ["good", "too"]
     assert account.broken == {"json": 1, "no_object": 1, "text_type": 1, "utf8": 1}
     assert account.documents == 2
-    assert len(told) == 4
-    assert "a.jsonl at text byte 17" in told[0][0]
+    assert len(reported) == 4
+    assert "a.jsonl at text byte 17" in reported[0][0]
 
 
 @pytest.mark.parametrize("name", ["a.jsonl.gz", "a.jsonl.zst", "own.jsonl.zst"])

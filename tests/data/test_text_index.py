@@ -238,7 +238,7 @@ def test_no_documents(tmp_path: Path, tokenizer_file: Path) -> None:
         assert (text.num_tokens, len(text.ends)) == (0, 0) == (shard.num_tokens, len(shard))
 
 
-def test_documents_may_lie_elsewhere(tmp_path: Path, tokenizer_file: Path, documents: list[Document]) -> None:
+def test_documents_may_be_remote(tmp_path: Path, tokenizer_file: Path, documents: list[Document]) -> None:
     path = write_zst(tmp_path / "a.jsonl.zst", documents)
     shard, text = both(tmp_path, tokenizer_file, [piece(path)])[0]
     moved = tmp_path / "elsewhere.zst"

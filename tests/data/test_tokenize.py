@@ -245,7 +245,7 @@ def test_spans_that_are_none(tmp_path: Path, documents: Path, spans: object) -> 
         tokenized(tmp_path / "tokens", config, tokenizer_file, path)
 
 
-def test_a_fast_encoder_that_disagrees_on_the_input_is_left_and_said(
+def test_a_fast_encoder_that_disagrees_on_the_input_is_left_and_reported(
     tmp_path: Path, documents: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     tokenizer_file = trained(tmp_path / "tokenizer", documents)

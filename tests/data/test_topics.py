@@ -57,7 +57,7 @@ def test_more_topics_than_documents() -> None:
     assert 1 <= len(topics.labels) <= 6
 
 
-def test_nothing_to_tell_documents_apart() -> None:
+def test_nothing_to_distinguish_documents() -> None:
     for documents in ([], [Document(id="a", text="one")], [Document(id=str(i), text="") for i in range(9)]):
         with pytest.raises(InputError, match="no distinguishing words"):
             find_topics(documents, SHAPE)

@@ -67,7 +67,7 @@ def test_every_reference_solution_is_right_and_its_neighbour_wrong(shared_data: 
 def test_numbers_as_another_tool_judges_them(
     written: str, accepted: str, strict: float, flexible: float
 ) -> None:
-    """What lm-evaluation-harness 0.4.13 says with the filters of its gsm8k."""
+    """Results of lm-evaluation-harness 0.4.13 with the filters of its gsm8k."""
     judged = JUDGES["number"](written, [f"Some steps.\n#### {accepted}"])
     assert judged.scores == {"exact_match_strict": strict, "exact_match_flexible": flexible}
     assert judged.right == bool(flexible)

@@ -86,7 +86,7 @@ def test_two_ranks_give_the_results_of_one(
 
 
 @pytest.mark.parametrize("axis", LAYOUTS)
-def test_a_gang_ends_together_and_another_goes_on(
+def test_a_gang_ends_together_and_another_continues(
     trained_model: TrainedModel, items: tuple[Piece, ...], tmp_path: Path, alone: Any, axis: str
 ) -> None:
     for number in range(2):

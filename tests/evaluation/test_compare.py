@@ -47,7 +47,7 @@ def test_equal_tokens_are_compared_not_equal_steps() -> None:
         compare_results({"small": small[:2], "large": large[4:]})
 
 
-def test_one_seed_tells_no_difference() -> None:
+def test_one_seed_shows_no_difference() -> None:
     rows = compare_results({"web": [result(5, 0.25)], "books": [result(5, 0.75)]})
     assert rows[0]["against_first"]["books"] == {"difference": 0.5, "interval": None, "ahead": None}
     with pytest.raises(ConfigError, match="two data sets"):

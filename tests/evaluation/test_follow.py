@@ -112,7 +112,7 @@ def test_each_is_evaluated_when_it_is_whole(
     assert (results["model"]["name"], results["model"]["step"]) == ("step-000004", 4)
 
 
-def test_it_goes_on_after_a_stop(
+def test_it_continues_after_a_stop(
     trained_model: TrainedModel,
     training: Path,
     items: tuple[Piece, ...],

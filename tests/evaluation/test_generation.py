@@ -56,7 +56,7 @@ def records(
 
 
 def greedy(engine: Engine, tokenizer: Tokenizer, text: str, num: int) -> str:
-    """What the model writes, with a whole forward pass for every token."""
+    """Reference generation, with a whole forward pass for every token."""
     ids = tokenizer.encode(text)
     before = len(ids)
     for _ in range(num):
@@ -110,8 +110,8 @@ def test_several_samples(engine: Engine, tokenizer: Tokenizer) -> None:
     right = [text == written[1] for text in written]
     assert again["scores"]["exact_match"] == pytest.approx(sum(right) / 5)
     for k in (1, 2, 4):
-        looks = [any(look) for look in itertools.combinations(right, k)]
-        assert again["scores"][f"pass_at_{k}"] == pytest.approx(sum(looks) / len(looks))
+        polls = [any(look) for look in itertools.combinations(right, k)]
+        assert again["scores"][f"pass_at_{k}"] == pytest.approx(sum(polls) / len(polls))
 
 
 @pytest.mark.parametrize(
@@ -221,7 +221,7 @@ def test_results_of_problems(trained_model: TrainedModel, tmp_path: Path) -> Non
 
 
 class Dictated:
-    """An engine that writes what it is told."""
+    """An engine with scripted output."""
 
     seq_len = 64
 

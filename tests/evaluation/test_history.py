@@ -83,7 +83,7 @@ def test_other_prompts_have_another_digest(change: dict[str, Any]) -> None:
 
 
 def test_of_a_golden_file(shared_data: Path) -> None:
-    """What lm-eval said of a real model."""
+    """Results of lm-eval for a real model."""
     path = shared_data / "eval/golden/lmeval_arc_easy_200.json.gz"
     results = json.loads(gzip.decompress(path.read_bytes()))["results"]
     [task] = convert_results({"results": results, "model_name": "SmolLM2"}, PATTERN)["tasks"].values()

@@ -57,7 +57,7 @@ def logprobs(path: Path) -> dict[str, list[float]]:
 
 
 def evaluated(model: TrainedModel, inputs: Inputs, folder: Path, step: int) -> dict[str, list[float]]:
-    """What the usual evaluation says of a step's checkpoint."""
+    """Results of a separate evaluation of a step's checkpoint."""
     files = pieces_of(*sorted((folder / f"progress/step-{step:06d}").iterdir()))
     out = folder / f"again-{step}"
     runner.run(EvaluateConfig(), model.task(out, checkpoint=files, items=inputs["items"]))
@@ -146,17 +146,17 @@ def test_a_stop_while_it_is_evaluated(trained_model: TrainedModel, inputs: Input
     assert len(third.outputs) == len(second.outputs)
 
 
-def test_the_tracker_is_told(trained_model: TrainedModel, inputs: Inputs, tmp_path: Path) -> None:
-    told: dict[int, dict[str, float]] = {}
+def test_the_tracker_receives_results(trained_model: TrainedModel, inputs: Inputs, tmp_path: Path) -> None:
+    reported: dict[int, dict[str, float]] = {}
 
     class Listener(NoTracker):
         def log(self, metrics: Mapping[str, float], *, step: int) -> None:
-            told.setdefault(step, {}).update(metrics)
+            reported.setdefault(step, {}).update(metrics)
 
     task = trained_model.task(tmp_path, **inputs)
     train(TRAINER, task, tracker=Listener(), hook=EvaluationHook(CONFIG, task))
-    assert [step for step, metrics in told.items() if "evaluation/animals" in metrics] == [4, 6]
-    assert all("loss" in metrics for metrics in told.values())
+    assert [step for step, metrics in reported.items() if "evaluation/animals" in metrics] == [4, 6]
+    assert all("loss" in metrics for metrics in reported.values())
 
 
 @pytest.mark.parametrize(
@@ -181,7 +181,7 @@ def test_what_cannot_be_evaluated_is_refused(values: dict[str, Any], where: str)
     assert caught.value.where == where
 
 
-def test_wrong_inputs_are_told_before_anything_is_learned(
+def test_wrong_inputs_are_reported_before_anything_is_learned(
     trained_model: TrainedModel, inputs: Inputs, tmp_path: Path
 ) -> None:
     (tmp_path / "empty.jsonl").write_text("\n")

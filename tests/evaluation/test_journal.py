@@ -1,4 +1,4 @@
-"""What was scored before an attempt ended is read by the next one, and only that."""
+"""An attempt reuses exactly the scores of the attempts before it."""
 
 import itertools
 import json
@@ -65,7 +65,7 @@ def test_records_are_there_as_soon_as_they_are_added(tmp_path: Path) -> None:
     assert len([*tmp_path.glob("progress/*/*/*")]) == 1
 
 
-def test_damaged_records_are_told_and_left_out(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_damaged_records_are_reported_and_left_out(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     write(attempt(tmp_path, "0-a"), RECORDS[1:3])
     write(attempt(tmp_path, "0-b"), RECORDS[:1])
     path, _ = sorted(tmp_path.glob("progress/*/*/*"))
@@ -168,13 +168,13 @@ def written(task: Task) -> dict[str, bytes]:
 
 @pytest.fixture
 def whole(trained_model: TrainedModel, questions: tuple[Piece, ...], tmp_path: Path) -> dict[str, bytes]:
-    """What an attempt writes that nothing disturbs."""
+    """Output of an undisturbed attempt."""
     task = trained_model.task(tmp_path / "whole", items=questions, heldout=trained_model.heldout)
     runner.run(CONFIG, task)
     return written(task)
 
 
-def test_stopped_attempts_go_on_where_the_last_one_ended(
+def test_stopped_attempts_continue_where_the_last_one_ended(
     trained_model: TrainedModel,
     questions: tuple[Piece, ...],
     tmp_path: Path,

@@ -22,7 +22,7 @@ def estimate(value: float, stderr: float | None = 0.01) -> Estimate:
     return Estimate(value=value, stderr=stderr)
 
 
-def test_models_that_cannot_be_told_apart_share_places() -> None:
+def test_models_that_cannot_be_distinguished_share_places() -> None:
     scores = {"low": 0.3, "best": 0.5, "next": 0.49, "third": 0.4}
     board = rank_models({name: {"arc": estimate(value)} for name, value in scores.items()}, CONFIG)
     assert [(place.name, place.first, place.last) for place in board] == [

@@ -103,7 +103,7 @@ def test_perplexity_error_by_propagation() -> None:
     assert metrics.perplexity(logprobs, tokens).stderr == pytest.approx(math.exp(nats.value) * nats.stderr)
 
 
-def test_a_perplexity_beyond_numbers_is_told() -> None:
+def test_a_perplexity_beyond_numbers_is_reported() -> None:
     with pytest.raises(InputError, match="perplexity is too large"):
         metrics.perplexity([-1e6], [2])
 

@@ -1,4 +1,4 @@
-"""Results that go elsewhere: the folder loads as a dataset, trackers are told curves."""
+"""Published results: the folder loads as a dataset, trackers receive curves."""
 
 import json
 import sys
@@ -54,24 +54,24 @@ def test_the_folder_says_what_it_holds(tmp_path: Path) -> None:
     assert len(list(target.rglob("*.json"))) == 2
 
 
-def test_trackers_are_told_every_step_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    told: list[Any] = []
+def test_trackers_receive_every_step_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    reported: list[Any] = []
 
     def init(*, project: str) -> None:
-        told.append(project)
+        reported.append(project)
 
     tracker = SimpleNamespace(
         init=init,
-        log=lambda metrics, step: told.append((step, metrics)),
-        finish=lambda: told.append("end"),
+        log=lambda metrics, step: reported.append((step, metrics)),
+        finish=lambda: reported.append("end"),
     )
     monkeypatch.setitem(sys.modules, "trackio", tracker)
     results = [result("web/0/step-20", 20, 0.5), result("web/0/step-10", 10, 0.25)]
     publish(tmp_path, {"trackers": ["trackio"], "project": "p"}, *results)
-    assert told == ["p", (10, {"animals": 0.25}), (20, {"animals": 0.5}), "end"]
+    assert reported == ["p", (10, {"animals": 0.25}), (20, {"animals": 0.5}), "end"]
 
 
-def test_trainings_are_told_apart() -> None:
+def test_trainings_are_distinguished() -> None:
     found = curves([result("web/0/step-20", 20, 0.5), result("web/1/step-20", 20, 0.25)])
     assert found == {20: {"web/0/animals": 0.5, "web/1/animals": 0.25}}
 

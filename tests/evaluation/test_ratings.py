@@ -65,7 +65,7 @@ def test_a_model_that_never_lost_stays_finite() -> None:
     assert rated["a"].stderr is not None
     assert 50 < rated["a"].stderr < 1000
     apart = [Vote(first="a", second="b", points=1.0), Vote(first="c", second="d", points=0.0)]
-    assert set(bradley_terry(apart)) == {"a", "b", "c", "d"}  # nobody joins the two pairs
+    assert set(bradley_terry(apart)) == {"a", "b", "c", "d"}  # no match joins the two pairs
     with pytest.raises(InputError, match="no votes"):
         bradley_terry([])
 

@@ -53,12 +53,12 @@ def test_checkpoints_of_two_trainings(trained_model: TrainedModel, tmp_path: Pat
     [page] = (run / "jobs").glob("leaderboard-*/data/leaderboard/*.html")
     assert "books/0/step-20" in page.read_text()
 
-    said = CliRunner().invoke(app, ["evaluate", "leaderboard", str(run), "--quiet"])
-    assert sorted(said.output.split()) == [
+    reported = CliRunner().invoke(app, ["evaluate", "leaderboard", str(run), "--quiet"])
+    assert sorted(reported.output.split()) == [
         f"{name}/0/step-{step}" for name in ("books", "web") for step in (10, 20)
     ]
     pair = [f"{run}/web/0/step-10", f"{run}/books/0/step-10"]
-    said = CliRunner().invoke(app, ["evaluate", "compare", *pair, "--quiet"])
-    assert (said.exit_code, said.output.strip()) == (0, ""), "the weights are the same"
-    said = CliRunner().invoke(app, ["evaluate", "signal", str(run), "--json"])
-    assert json.loads(said.output)["rows"][0]["task"] == "arc_easy"
+    reported = CliRunner().invoke(app, ["evaluate", "compare", *pair, "--quiet"])
+    assert (reported.exit_code, reported.output.strip()) == (0, ""), "the weights are the same"
+    reported = CliRunner().invoke(app, ["evaluate", "signal", str(run), "--json"])
+    assert json.loads(reported.output)["rows"][0]["task"] == "arc_easy"

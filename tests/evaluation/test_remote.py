@@ -139,7 +139,7 @@ def test_results_are_those_of_the_model_itself(
         if ours["kind"] == "answer":
             theirs["num_tokens"] = ours["num_tokens"]  # a server does not say it of every text
         assert {key: ours[key] for key in theirs} == close(theirs)
-    assert there.counters.values["endpoint/requests"] == len(server.heard)
+    assert there.counters.values["endpoint/requests"] == len(server.received)
 
 
 def test_the_key_is_sent_and_written_nowhere(
@@ -161,18 +161,18 @@ def test_what_was_answered_before_a_fault_is_not_asked_again(
         handler.answer(400, {"error": {"message": "no more"}})
 
     def answer(handler: Handler) -> None:
-        handler.answer(200, completion(server.heard[-1], server.dialect))
+        handler.answer(200, completion(server.received[-1], server.dialect))
 
     items = pieces_of(write(tmp_path / "lambada.jsonl", *({"text": f"the cat sat {n}"} for n in range(7))))
     whole, first, second = (remote_task(trained_model, tmp_path / name, items) for name in "abb")
     run(asked_of(server, num_connections=1), whole)
-    server.heard.clear()
+    server.received.clear()
     server.faults = [answer] * 4 + [refuse]
     first.attempt = "0-a"
     with pytest.raises(InputError, match="no more"):
         run(asked_of(server, num_connections=1), first)
     run(asked_of(server, num_connections=1), second)
-    assert len(server.heard) == 7 + 1
+    assert len(server.received) == 7 + 1
     assert outputs(second) == outputs(whole)
 
 
@@ -198,4 +198,4 @@ def test_there_is_one_model_to_ask(trained_model: TrainedModel, server: Server, 
     heldout = trained_model.heldout
     with pytest.raises(ConfigError, match="held-out tokens need a checkpoint"):
         run(asked_of(server), trained_model.task(tmp_path, checkpoint=(), heldout=heldout))
-    assert not server.heard
+    assert not server.received

@@ -143,14 +143,14 @@ def test_heldout_alone_and_its_limit(trained_model: TrainedModel, tmp_path: Path
     assert task.report.figures[0]["rows"][0][4].endswith("± unknown")
 
 
-def test_nothing_to_evaluate_is_told(trained_model: TrainedModel, tmp_path: Path) -> None:
+def test_nothing_to_evaluate_is_reported(trained_model: TrainedModel, tmp_path: Path) -> None:
     (tmp_path / "empty.jsonl").write_text("\n")
     for number, items in enumerate([(), pieces_of(tmp_path / "empty.jsonl")]):
         with pytest.raises(InputError, match="nothing to evaluate"):
             run(CONFIG, trained_model.task(tmp_path / str(number), items=items))
 
 
-def test_an_unused_format_is_told(
+def test_an_unused_format_is_reported(
     trained_model: TrainedModel, items: tuple[Piece, ...], tmp_path: Path
 ) -> None:
     with pytest.raises(ConfigError, match="unknown benchmark 'pica'"):

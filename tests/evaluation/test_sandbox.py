@@ -81,7 +81,7 @@ def marked(mark: str) -> list[int]:
         try:
             if f"MARK={mark}".encode() in (folder / "environ").read_bytes():
                 found.append(int(folder.name))
-        except OSError:  # it ended, or belongs to somebody else
+        except OSError:  # it ended, or belongs to another user
             continue
     return found
 
@@ -241,7 +241,7 @@ def test_the_network_is_out_of_reach(make: MakeSandbox, isolation: Isolation) ->
 
 
 @pytest.mark.parametrize("isolation", ["namespaces"], indirect=True)
-def test_files_and_processes_of_others_are_out_of_sight(
+def test_foreign_files_and_processes_are_out_of_sight(
     make: MakeSandbox, tmp_path: Path, isolation: Isolation
 ) -> None:
     (tmp_path / "mine").write_text("private")

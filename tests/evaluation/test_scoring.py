@@ -60,13 +60,13 @@ def test_a_choice_that_merges_into_the_query_is_scored_by_its_last_token(tokeniz
     assert other == tuple(tokenizer.encode("th"))
 
 
-def test_an_empty_query_stands_after_a_document(tokenizer: Tokenizer) -> None:
+def test_an_empty_query_comes_after_a_document(tokenizer: Tokenizer) -> None:
     [(context, continuation)] = encode_choices(tokenizer, "", [" sat"])
     assert context == (tokenizer.end_id,)
     assert tokenizer.decode(continuation) == " sat"
 
 
-def test_what_a_tokenizer_puts_before_every_text_stands_before_the_query(tokenizer: Tokenizer) -> None:
+def test_what_a_tokenizer_puts_before_every_text_comes_before_the_query(tokenizer: Tokenizer) -> None:
     """As lm-evaluation-harness has it: ``HFLM.tok_encode`` and ``TemplateLM.loglikelihood``."""
     names = {"eos_token": "<|endoftext|>", "bos_token": "Ġthe", "add_bos_token": True}
     files = {"tokenizer_config.json": json.dumps(names).encode()}

@@ -52,7 +52,7 @@ def test_clusters_of_one_change_nothing_and_copies_say_nothing_new() -> None:
     assert (alone.value, alone.stderr) == pytest.approx((plain.value, plain.stderr), rel=1e-12)
     twice = clustered_mean(SCORES * 2, [*range(len(SCORES))] * 2)
     assert twice.stderr == pytest.approx(plain.stderr, rel=1e-12)
-    assert mean(SCORES * 2).stderr < 0.75 * plain.stderr  # what would be said without clusters
+    assert mean(SCORES * 2).stderr < 0.75 * plain.stderr  # the result without clusters
     assert clustered_mean(SCORES, ["one"] * len(SCORES)).stderr is None
 
 

@@ -1,4 +1,4 @@
-"""A judge compares written answers: both orders count, silence is told, nothing is read twice."""
+"""A judge compares answers: both orders count, missing verdicts are reported, nothing is judged twice."""
 
 import json
 import re
@@ -63,12 +63,12 @@ def judging(server: Server, judge: Callable[[str, str], str], num: int) -> None:
     """Let the server compare the two answers of its next ``num`` requests."""
 
     def answer(handler: Handler) -> None:
-        asked = server.heard[-1]
+        asked = server.received[-1]
         text = asked["messages"][0]["content"] if "messages" in asked else asked["prompt"]
         shown = re.search(r"\[Answer 1\]\n(.*)\n\n\[Answer 2\]\n(.*?)(\n\nVerdict:)?$", text, re.DOTALL)
         assert shown, text
-        said = judge(shown[1], shown[2])
-        choice = {"message": {"content": said}} if "messages" in asked else {"text": said}
+        reported = judge(shown[1], shown[2])
+        choice = {"message": {"content": reported}} if "messages" in asked else {"text": reported}
         handler.answer(200, {"choices": [{**choice, "finish_reason": "stop"}]})
 
     server.faults = [answer] * num
@@ -137,7 +137,7 @@ def test_a_model_that_only_completes_texts(tmp_path: Path, server: Server) -> No
     voting.run(VotingConfig(endpoint=endpoint), task)
     [vote] = read(task, "votes")
     assert vote["winner"] == "second"
-    assert server.heard[0]["stop"] == ["\n"]
+    assert server.received[0]["stop"] == ["\n"]
 
 
 def test_silence_is_no_vote(tmp_path: Path, server: Server) -> None:
@@ -192,4 +192,4 @@ def test_what_cannot_be_compared(
     )
     with pytest.raises(error, match=message):
         voting.run(config(server), task_of(tmp_path, details=files))
-    assert server.heard == []
+    assert server.received == []

@@ -203,7 +203,7 @@ def test_a_launch_lives_while_a_task_may_yet_begin(
     assert is_alive() is alive
 
 
-def test_how_long_a_shard_is_held_is_told_by_the_stores_clock(tmp_path: Path) -> None:
+def test_how_long_a_shard_is_held_is_measured_by_the_stores_clock(tmp_path: Path) -> None:
     folder = JobFolder(str(tmp_path))
     folder.write_job(Job(name="j", entry="x.y"), "0" * 64, {})
     folder.lease("one", 3, {"task": 7})
@@ -218,7 +218,7 @@ def test_how_long_a_shard_is_held_is_told_by_the_stores_clock(tmp_path: Path) ->
     assert 40.0 <= observer.held({3})[0].seconds < 45.0
 
 
-def test_a_heart_interrupts_only_what_may_be_interrupted(tmp_path: Path) -> None:
+def test_a_heartbeat_interrupts_only_what_may_be_interrupted(tmp_path: Path) -> None:
     folder = JobFolder(str(tmp_path))
     folder.write_job(Job(name="j", entry="x.y", resources=Resources(lease_seconds=0.3)), "0" * 64, {})
     folder.commit({"shard": 4})
@@ -235,25 +235,25 @@ def test_a_heart_interrupts_only_what_may_be_interrupted(tmp_path: Path) -> None
     assert ended["number"] > beat["number"]
 
 
-def test_a_cancelled_shard_is_interrupted_and_the_others_go_on(text_folder: Path, tmp_path: Path) -> None:
+def test_a_cancelled_shard_is_interrupted_and_the_others_continue(text_folder: Path, tmp_path: Path) -> None:
     recipe = only_upper(
         make_recipe(text_folder, shards=6, slow_flag=str(tmp_path / "flag"), slow_seconds=60.0),
         lease_seconds=2.0,
     )
     (tmp_path / "flag").touch()
     run = tmp_path / "run"
-    said: list[str] = []
+    reported: list[str] = []
 
     def cancel_it() -> None:
         wait_for_workers(run, 1)
         [slow] = [record["shard"] for record in attempts(run, "upper") if record["outcome"] == "running"]
-        said.append(cancel_shard(str(run), f"upper/{slow}"))
+        reported.append(cancel_shard(str(run), f"upper/{slow}"))
 
     thread = in_thread(cancel_it)
     with pytest.raises(JobError, match=r"1 of 6 shards failed: shard \d: cancelled by hand"):
         run_recipe(recipe, str(run), ProcessesExecutor(1))
     thread.join()
-    assert "set aside" in said[0]
+    assert "set aside" in reported[0]
     run_recipe(recipe, str(run), ProcessesExecutor(1), retry_failed=True)
     assert folder_of(run).done() == set(range(6))
     assert cancel_shard(str(run), "upper/0") == "upper/0: it is done already"

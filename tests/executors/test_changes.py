@@ -1,4 +1,4 @@
-"""Inputs that change between two launches: told if something stands on the old ones, else read anew."""
+"""Inputs that change between launches: reported if results depend on the old ones, else read again."""
 
 import os
 from pathlib import Path
@@ -19,7 +19,7 @@ def upper(run: Path) -> JobFolder:
 
 
 def written(run: Path) -> str:
-    """What the first job wrote."""
+    """Output of the first job."""
     manifest = upper(run).manifest()
     assert manifest is not None
     return "".join(Path(upper(run).at(output["path"])).read_text() for output in manifest["outputs"])
@@ -36,7 +36,7 @@ def test_old_results_are_not_taken_for_new_ones(
     with (text_folder / "0.jsonl").open("a") as file:
         file.write("one more\n")
     (text_folder / "3.jsonl").write_text("a new file\n")
-    (text_folder / "1.jsonl").unlink()  # nobody needs it any more
+    (text_folder / "1.jsonl").unlink()  # no job needs it any more
     later = os.stat(upper(run).at("plan.jsonl")).st_mtime + 10
     os.utime(text_folder / "2.jsonl", (later, later))
     run_recipe(recipe, str(run), LocalExecutor())
@@ -47,7 +47,7 @@ def test_old_results_are_not_taken_for_new_ones(
     assert written(run) == before
 
 
-def test_a_mended_input_is_read_whole(text_folder: Path, tmp_path: Path) -> None:
+def test_a_repaired_input_is_read_whole(text_folder: Path, tmp_path: Path) -> None:
     recipe, run = make_recipe(text_folder, shards=1, fail_on="line 0 000"), tmp_path / "run"
     with pytest.raises(JobError):
         run_recipe(recipe, str(run), LocalExecutor())

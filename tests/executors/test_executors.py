@@ -309,7 +309,7 @@ def test_an_entry_that_is_not_there_fails_with_its_name(text_folder: Path, tmp_p
 
 
 def test_a_lost_job_ends_with_the_last_words_of_its_tasks(text_folder: Path, tmp_path: Path) -> None:
-    class Deaf(ProcessesExecutor):
+    class Unresponsive(ProcessesExecutor):
         """Starts nothing, as a scheduler whose nodes kill every task at once."""
 
         def launch(self, launch: object) -> None:
@@ -318,10 +318,10 @@ def test_a_lost_job_ends_with_the_last_words_of_its_tasks(text_folder: Path, tmp
             Path(launch.url, "task-0.out").write_text("Killed: out of memory\n")
 
     with pytest.raises(JobError, match=r"3 launches in a row ended .*Killed: out of memory"):
-        run_recipe(make_recipe(text_folder), str(tmp_path / "run"), Deaf(1))
+        run_recipe(make_recipe(text_folder), str(tmp_path / "run"), Unresponsive(1))
 
 
-def test_one_job_is_cancelled_and_the_driver_goes_on_with_the_others(
+def test_one_job_is_cancelled_and_the_driver_continues_with_the_others(
     text_folder: Path, tmp_path: Path
 ) -> None:
     run = tmp_path / "run"
@@ -372,16 +372,16 @@ def test_tasks_share_the_shards_of_a_launch(text_folder: Path, tmp_path: Path) -
     assert folder.manifest() is not None
 
 
-def test_people_hear_how_far_an_attempt_is(text_folder: Path, tmp_path: Path) -> None:
-    heard: list[str] = []
+def test_the_progress_of_an_attempt_is_reported(text_folder: Path, tmp_path: Path) -> None:
+    received: list[str] = []
     recipe = make_recipe(text_folder, shards=4, seconds=0.2)
     run_recipe(
         recipe,
         str(tmp_path / "run"),
         ProcessesExecutor(1),
-        on_change=lambda statuses: heard.extend(status.message for status in statuses),
+        on_change=lambda statuses: received.extend(status.message for status in statuses),
     )
-    assert "shard 3 of 4" in heard
+    assert "shard 3 of 4" in received
     assert all(status.message == "" for status in recipe_status(str(tmp_path / "run")))
 
 
@@ -398,7 +398,7 @@ def test_a_port_that_is_not_there_is_refused_with_those_that_are(text_folder: Pa
     )
 
 
-def test_a_lost_submission_speaks_in_the_status(text_folder: Path, tmp_path: Path) -> None:
+def test_a_lost_submission_shows_in_the_status(text_folder: Path, tmp_path: Path) -> None:
     recipe = make_recipe(text_folder)
     nodes = lay_out(recipe, str(tmp_path / "run"))
     write_run(recipe, str(tmp_path / "run"), nodes)
@@ -429,7 +429,7 @@ def test_a_driver_does_not_rest_for_the_work_of_a_launch(
     monkeypatch.setattr(LocalExecutor, "launch", _slowly(LocalExecutor.launch))
     run_recipe(make_recipe(text_folder, shards=2), str(tmp_path / "run"), LocalExecutor())
     assert rests
-    assert max(rests) < 9.0  # looks take three times as long in rest, launches nothing
+    assert max(rests) < 9.0  # the driver sleeps three times as long as a poll takes; launches add nothing
 
 
 def _slowly(launch: Any) -> Any:

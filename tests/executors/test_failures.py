@@ -74,7 +74,7 @@ def beat(**values: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("last", "told", "expected"),
+    ("last", "reported", "expected"),
     [
         (None, "", "lost"),
         (None, "node", "node"),
@@ -89,11 +89,11 @@ def beat(**values: Any) -> dict[str, Any]:
         (None, "timeout", "timeout"),
     ],
 )
-def test_deaths_without_a_word(last: dict[str, Any] | None, told: str, expected: str) -> None:
-    assert death_class({"shard": 3}, last, told, INTENT) == expected
+def test_silent_deaths(last: dict[str, Any] | None, reported: str, expected: str) -> None:
+    assert death_class({"shard": 3}, last, reported, INTENT) == expected
 
 
-def test_every_class_that_slurm_can_tell_is_known() -> None:
+def test_every_class_that_slurm_can_report_is_known() -> None:
     assert set(STATES.values()) <= set(CLASSES)
     assert set(LOST) <= set(CLASSES)
 

@@ -103,7 +103,7 @@ class Contract:
     def executor(self) -> Executor:
         raise NotImplementedError
 
-    def test_segments_go_on_from_each_other(
+    def test_segments_continue_from_each_other(
         self, executor: Executor, text_folder: Path, tmp_path: Path
     ) -> None:
         thread = disturb(tmp_path / "run", {2: notice(0), 4: notice(1)})
@@ -181,7 +181,7 @@ def test_other_executors_have_no_use_for_segments(text_folder: Path, tmp_path: P
     assert names(tmp_path / "run") == [("s0r0", "done")]
 
 
-def test_attempts_that_the_scheduler_killed_are_said_to_be_lost(tmp_path: Path) -> None:
+def test_attempts_that_the_scheduler_killed_are_reported_as_lost(tmp_path: Path) -> None:
     folder = JobFolder(str(tmp_path))
     places = [
         TaskPosition(launch="0a", restart=0),

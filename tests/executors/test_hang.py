@@ -44,7 +44,7 @@ def test_the_median_of_a_kind_says_what_is_late(monkeypatch: pytest.MonkeyPatch)
     assert pace.allowed_seconds(work) == 300
 
 
-def test_work_that_fails_counts_for_nothing_and_the_outer_goes_on() -> None:
+def test_work_that_fails_counts_for_nothing_and_the_outer_continues() -> None:
     pace = Pace()
     with pace.doing("run", "a run"):
         outer = pace.now
@@ -66,14 +66,16 @@ def test_work_that_fails_counts_for_nothing_and_the_outer_goes_on() -> None:
         ({0: WAITS, 1: WAITS, 2: WAITS}, [0, 1, 2]),
     ],
 )
-def test_who_is_at_fault(stands: dict[int, RankLocation], named: list[int]) -> None:
+def test_the_rank_at_fault(stands: dict[int, RankLocation], named: list[int]) -> None:
     assert culprits(stands, 3) == named
 
 
 def test_alike_ranks_share_a_line() -> None:
-    said = describe({0: WAITS, 2: WAITS, 3: STUCK}, [1])
-    assert said.startswith("rank 1 does not answer")
-    assert said.endswith("rank 0, 2 waits for others at collectives.py:9; rank 3 is at loader.py:7 in read")
+    reported = describe({0: WAITS, 2: WAITS, 3: STUCK}, [1])
+    assert reported.startswith("rank 1 does not answer")
+    assert reported.endswith(
+        "rank 0, 2 waits for others at collectives.py:9; rank 3 is at loader.py:7 in read"
+    )
 
 
 def test_a_rank_without_the_interpreter_leaves_its_stacks_and_is_named(tmp_path: Path) -> None:

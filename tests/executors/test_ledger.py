@@ -21,7 +21,7 @@ from tokenmill.executors.run_state import recipe_status
 
 
 class Killed(BaseException):
-    """Stands for kill -9: no ``except Exception`` sees it."""
+    """Stand-in for kill -9: no ``except Exception`` sees it."""
 
 
 @pytest.fixture
@@ -161,7 +161,7 @@ def test_a_child_does_not_read_an_incomplete_parent(small: Recipe, tmp_path: Pat
     assert not storage.exists(nodes["count"].folder.at("plan.jsonl"))
 
 
-def test_names_of_inputs_do_not_depend_on_where_they_lie(tmp_path: Path) -> None:
+def test_names_of_inputs_do_not_depend_on_where_they_are(tmp_path: Path) -> None:
     for base in ("x", "y/z"):
         for name in ("crawl/a/1.jsonl", "crawl/b/1.jsonl"):
             (tmp_path / base / name).parent.mkdir(parents=True)

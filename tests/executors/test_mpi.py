@@ -253,7 +253,7 @@ def test_cancelled_ranks_finish_the_shard_they_are_at(text_folder: Path, tmp_pat
     assert 2 <= len(folder_of(run, "upper").done()) < 12
 
 
-def test_a_world_is_told_that_its_driver_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_world_is_notified_that_its_driver_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
     given, calls = [b"x", b""], []
     monkeypatch.setattr(mpi_rank.os, "read", lambda *_: given.pop(0))
     monkeypatch.setattr(mpi_rank.faulthandler, "dump_traceback_later", lambda *_, exit: calls.append(exit))

@@ -1,4 +1,4 @@
-"""Runs whose folder and input lie on object stores that fail as object stores do."""
+"""Runs with folder and input on object stores that inject faults."""
 
 import dataclasses
 import importlib
@@ -61,7 +61,7 @@ def test_a_loser_leaves_its_data_where_the_store_cannot_decide(
 
 
 def lose(folder: JobFolder, task: Any, *_: Any) -> str:
-    """What an attempt does that comes too late."""
+    """The writes of a late attempt."""
     with task.output(f"port/{task.shard_name}.bin") as file:
         file.write(b"late")
     storage.publish_once(folder.done_url(0), storage.dump_json(done("bbbb-1")))

@@ -83,7 +83,7 @@ def test_a_result_is_what_the_run_has_now(
     assert {orphan.kind for orphan in gc(run, executor)} == {"heartbeats", "leases"}
     assert len(list(Path(run, "latest/join/lines").iterdir())) == len(list(folders_of(run)["join"].plan()))
     assert [status.state for status in recipe_status(run)] == ["complete"]
-    # what goes on with this run stays with the result that it began with
+    # a resumed run keeps the result that it began with
     run_recipe(first(text_folder, "#"), str(earlier), LocalExecutor())
     recorded = recipes.recipe_of_run(read_run(run)["recipe"], "run.json")
     assert recorded == recipe

@@ -137,7 +137,7 @@ def test_only_the_shard_that_is_asked_for_is_parsed(tmp_path: Path) -> None:
         plan[2]
 
 
-def test_a_missing_or_damaged_plan_is_said(tmp_path: Path) -> None:
+def test_a_missing_or_damaged_plan_is_reported(tmp_path: Path) -> None:
     url = str(tmp_path / "plan.jsonl")
     with pytest.raises(InputError):
         load_plan(url)
@@ -173,7 +173,7 @@ def test_one_task_of_a_launch_publishes_the_manifest(tmp_path: Path) -> None:
 
 
 def tasks_of(folder: JobFolder) -> list[int]:
-    """How many shards each task of each launch did."""
+    """Number of shards done by each task of each launch."""
     done = [(record["launch"], record["task"]) for record in folder.attempts()]
     return sorted(done.count(task) for task in set(done))
 

@@ -1,4 +1,4 @@
-"""Names of inputs and ports: what does not fit is told with what was meant."""
+"""Names of inputs and ports: a mismatch is reported with a suggestion."""
 
 import pytest
 

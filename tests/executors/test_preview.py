@@ -44,7 +44,7 @@ def test_segments_and_parts_are_shown(
         ({"model": "first"}, Sharding(mode="count", count=7), 7),
     ],
 )
-def test_shards_are_foreseen_where_they_do_not_depend_on_jobs_to_run(
+def test_shards_are_estimated_where_they_do_not_depend_on_jobs_to_run(
     inputs: dict[str, str],
     sharding: Sharding,
     shards: int | str | None,

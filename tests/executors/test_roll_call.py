@@ -22,7 +22,7 @@ def task_of(folder: Path, rank: int, world_size: int, **values: Any) -> Task:
 
 
 def call(folder: Path, clocks: list[Callable[[], float]], identities: list[str] | None = None) -> list[Any]:
-    """What every rank's roll call returned or raised."""
+    """Result or exception of every rank's roll call."""
     found: list[Any] = [None] * len(clocks)
 
     def one(rank: int) -> None:
@@ -51,7 +51,7 @@ def test_all_ranks_are_there(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("skew", [600.0, -600.0])
-def test_a_wrong_clock_is_measured_and_told(
+def test_a_wrong_clock_is_measured_and_reported(
     skew: float, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING, logger="tokenmill.task"):

@@ -60,7 +60,7 @@ def test_log_lines_and_tracebacks():
     assert "sesame-opens" not in Redactor(["sesame-opens"]).formatter("%(message)s").format(record)
 
 
-def test_names_that_tell():
+def test_revealing_names():
     environment = {
         "WANDB_API_KEY": "0123456789",
         "AWS_SECRET_ACCESS_KEY": "/abcdefghij",
@@ -183,7 +183,7 @@ def test_canaries_in_a_gang(tmp_path, recipe):
     assert done.returncode == 0, done.stderr
     assert (tmp_path / "seen").read_text() == CANARY_FILE
     assert_silent(run, done.stdout, done.stderr, tokenmill("logs", run, "blab").stdout)
-    assert list(run.glob("jobs/*/exchange/*/outputs-1.json"))  # what ranks send lies in files as well
+    assert list(run.glob("jobs/*/exchange/*/outputs-1.json"))  # messages of ranks are files too
 
 
 def test_a_secret_of_the_environment_is_hidden_too(tmp_path, recipe):

@@ -137,8 +137,8 @@ def test_an_allocation_without_a_number_of_tasks(monkeypatch):
     assert allocated_tasks() == 7
 
 
-def test_the_driver_goes_on_beside_a_full_queue_and_obstacles(fake_slurm, tmp_path, monkeypatch):
-    """Jobs are held at their first submission; that of ``never`` is said to be hopeless."""
+def test_the_driver_continues_beside_a_full_queue_and_obstacles(fake_slurm, tmp_path, monkeypatch):
+    """Jobs are held at their first submission; that of ``never`` can never start."""
     fake_slurm.fail("sbatch", "sbatch: error: AssocMaxSubmitJobLimit", times=5)
     script, first = batch_script, lambda launch: launch.folder.launch_order()[0] == launch.token
 

@@ -134,7 +134,7 @@ class TestCampus:
         assert seen["LOADED"] == "yes"
         assert seen["PATH"].startswith(os.environ["PATH"])
 
-    def test_a_job_that_can_never_start_is_told(self, run, tmp_path):
+    def test_a_job_that_can_never_start_is_reported(self, run, tmp_path):
         with pytest.raises(SubmissionError, match=r"(?s)never start.*Partition(TimeLimit|Config)"):
             run(job(time_seconds=5 * 3600), job("b"), seconds=30)
         assert list(tmp_path.glob("run/jobs/b-*/manifest.json"))

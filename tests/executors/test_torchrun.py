@@ -67,8 +67,8 @@ def test_a_training_stopped_and_started_again_equals_that_of_processes(
         assert time.monotonic() < deadline
         time.sleep(0.01)
     first.send_signal(notice)  # torchrun hands TERM on to all ranks, and dies of USR1
-    said = first.communicate(timeout=120)[0]
-    assert {str(record["outcome"]) for record in attempts(tmp_path / "run", "train")} == {"stopped"}, said
+    reported = first.communicate(timeout=120)[0]
+    assert {str(record["outcome"]) for record in attempts(tmp_path / "run", "train")} == {"stopped"}, reported
     second = start(path, tmp_path / "run")
     assert second.communicate(timeout=120)[0].count("report:") == 1, "rank 0 alone speaks"
     assert second.returncode == 0

@@ -1,4 +1,4 @@
-"""Training as a gang: stopped or killed in the middle, it goes on and ends with the same bits."""
+"""Training as a gang: after a stop or a kill it resumes and ends with the same bits."""
 
 import os
 import signal
@@ -28,7 +28,7 @@ def compared(run: Path) -> dict[str, str]:
 
 @pytest.fixture(scope="module")
 def quiet(recipe: Recipe, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """The checkpoint of a run that nobody disturbs."""
+    """The checkpoint of an undisturbed run."""
     run = tmp_path_factory.mktemp("quiet")
     run_recipe(recipe, str(run), ProcessesExecutor(2))
     found = compared(run)
@@ -86,7 +86,7 @@ def send(number: signal.Signals, most: int) -> Callable[[list[int]], None]:
 
 
 @pytest.mark.slow  # on SLURM below
-def test_a_signal_saves_and_the_next_launch_goes_on(case: Case) -> None:
+def test_a_signal_saves_and_the_next_launch_continues(case: Case) -> None:
     outcomes = case.outcomes(ProcessesExecutor(2), send(signal.SIGUSR1, 2))
     assert outcomes == ["stopped", "done"]
 
@@ -100,7 +100,7 @@ def test_a_rank_killed_in_the_middle_costs_steps_and_no_bit(case: Case) -> None:
 @pytest.mark.slurm
 @pytest.mark.usefixtures("real_slurm")
 class TestRealSlurm:
-    def test_the_notice_before_the_limit_saves_and_the_next_launch_goes_on(self, case: Case) -> None:
+    def test_the_notice_before_the_limit_saves_and_the_next_launch_continues(self, case: Case) -> None:
         def notice(pids: list[int]) -> None:
             receipt = next(case.run.glob("jobs/train-*/submissions/*/receipt0.json"))
             subprocess.run(

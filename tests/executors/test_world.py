@@ -1,4 +1,4 @@
-"""Collectives: the same results on every executor, to the last bit, and nobody waits for ever."""
+"""Collectives: bitwise equal results on every executor, and no rank hangs."""
 
 import threading
 from collections.abc import Callable
@@ -86,7 +86,7 @@ class TestRealSlurm(Contract):
 
 
 def in_threads(size: int, folder: Path, action: Callable[[FileWorld], Any]) -> list[Any]:
-    """What an action returned on every rank."""
+    """Result of an action on every rank."""
     found: list[Any] = [None] * size
 
     def one(rank: int) -> None:

@@ -157,8 +157,8 @@ def test_a_served_model_answers(task_of: MakeTask) -> None:
         batch.run(config_of(endpoint=endpoint), task)
         assert len(server.clients) <= 3
     assert (len(written(task)), len(written(task, "rejected"))) == (29, 1)
-    assert {asked["model"] for asked in server.heard} == {"m"}
-    assert len({asked["seed"] for asked in server.heard}) == 30
+    assert {asked["model"] for asked in server.received} == {"m"}
+    assert len({asked["seed"] for asked in server.received}) == 30
     assert task.counters.values["endpoint/requests"] == 30
     assert ports_of(batch.run, config_of(endpoint=endpoint)).needs == ("documents",)  # type: ignore[union-attr] # it says
 

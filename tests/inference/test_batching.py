@@ -96,7 +96,7 @@ def test_a_draft_changes_no_text(kind: str, temperature: float) -> None:
 
 
 class Oracle:
-    """Knows how texts go on, and hides it in a tree."""
+    """A draft that knows the continuations and hides them in a tree."""
 
     num_tokens = 5
 

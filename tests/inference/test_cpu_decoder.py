@@ -1,4 +1,4 @@
-"""The decoder in machine code, beside torch's modules."""
+"""The Numba decoder against torch's modules."""
 
 import pytest
 import torch

@@ -21,8 +21,8 @@ from served import (
     Handler,
     Server,
     completion,
+    continue_run,
     encode,
-    go_on,
     logprobs_after,
     serving,
     text_of,
@@ -45,7 +45,7 @@ KEY = "sk-0123456789abcdef"
 
 
 def oracle(context: str, continuation: str, *, start: bool) -> TextScore:
-    """Score of the tokens that do not lie wholly in the context."""
+    """Score of the tokens that are not wholly in the context."""
     ids, before = encode(context + continuation), len(context.encode())
     ends = [sum(len(VOCABULARY[token]) for token in ids[: place + 1]) for place in range(len(ids))]
     first = next(place for place, end in enumerate(ends) if end > before)
@@ -150,8 +150,8 @@ def test_the_context_is_sent_alone_only_where_tokens_do_not_make_up_the_text(ser
         server.dialect = DIALECTS[dialect]
         with connect(server) as endpoint:
             endpoint.loglikelihood([request])
-        assert [asked["prompt"] for asked in server.heard] == prompts
-        server.heard.clear()
+        assert [asked["prompt"] for asked in server.received] == prompts
+        server.received.clear()
 
 
 def test_greedy_continuations_are_known(server: Server) -> None:
@@ -174,7 +174,7 @@ def test_a_text_without_context_needs_a_token_before_it(server: Server) -> None:
     assert is_same(score(connect(server), request), oracle("", "the ab", start=True))
 
 
-def test_servers_that_do_not_tell_the_first_choice(server: Server) -> None:
+def test_servers_that_do_not_report_the_first_choice(server: Server) -> None:
     def without_tops(answer: dict[str, Any]) -> dict[str, Any]:
         del answer["choices"][0]["logprobs"]["top_logprobs"]
         return answer
@@ -197,19 +197,19 @@ def no_logprobs(answer: dict[str, Any]) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("change", [only_new_tokens, no_logprobs])
-def test_servers_that_only_write_are_told(server: Server, change: Any) -> None:
+def test_servers_that_only_write_are_reported(server: Server, change: Any) -> None:
     server.dialect = Dialect(change=change)
     with pytest.raises(InputError, match=r"item 7, continuation 0\n(.*\n)*.*for generative tasks only"):
         score(connect(server))
 
 
-def test_servers_that_refuse_an_echo_are_told(server: Server) -> None:
+def test_servers_that_refuse_an_echo_are_reported(server: Server) -> None:
     server.faults = [lambda handler: handler.answer(400, {"error": {"message": "Only no echo is supported"}})]
     with pytest.raises(InputError, match=r"Only no echo is supported\n.*for generative tasks only"):
         score(connect(server))
     with pytest.raises(ConfigError, match=r"a chat API .*\n(.*\n)*.*for generative tasks only"):
         score(connect(server, api="chat"))
-    assert len(server.heard) == 1
+    assert len(server.received) == 1
 
 
 @pytest.mark.parametrize("value", [None, math.nan, -math.inf])
@@ -228,7 +228,7 @@ def test_log_probabilities_that_are_none_are_refused(server: Server, value: Any)
 def test_empty_continuations_are_refused_before_anything_is_sent(server: Server) -> None:
     with pytest.raises(InputError, match="without text"):
         score(connect(server), TextScoreRequest(context="a", continuations=("b", "")))
-    assert not server.heard
+    assert not server.received
 
 
 # --- texts
@@ -240,10 +240,10 @@ def test_texts_are_those_of_the_model(server: Server, api: str) -> None:
     with connect(server, api=api, num_connections=3) as endpoint:
         found = endpoint.generate(prompts, max_new_tokens=5, sampling=SamplingConfig(), num_samples=2)
     for prompt, texts in zip(prompts, found, strict=True):
-        new, reason = go_on({"max_tokens": 5, "temperature": 0}, encode(prompt.text))
+        new, reason = continue_run({"max_tokens": 5, "temperature": 0}, encode(prompt.text))
         expected = text_of(new)
         assert [(text.text, text.finish_reason) for text in texts] == [(expected, reason)] * 2
-    assert len(server.heard) == len(prompts)
+    assert len(server.received) == len(prompts)
     assert endpoint.counters.values["endpoint/completion_tokens"] == 20
 
 
@@ -257,7 +257,7 @@ def test_samples_differ_and_are_repeatable(server: Server) -> None:
         )
     assert first == again[::-1]
     assert len({text for texts in first for text in texts}) == 6
-    assert {(asked["temperature"], asked["top_p"], asked["top_k"]) for asked in server.heard} == {
+    assert {(asked["temperature"], asked["top_p"], asked["top_k"]) for asked in server.received} == {
         (1.0, 0.9, 50)
     }
 
@@ -278,7 +278,7 @@ def test_texts_end_before_any_stop(server: Server) -> None:
         ("one", "length"),
         ("", "length"),
     ]
-    assert server.heard[0]["stop"] == stops[:4]
+    assert server.received[0]["stop"] == stops[:4]
 
 
 @pytest.mark.parametrize(
@@ -405,7 +405,7 @@ def test_patience_has_an_end(server: Server, values: Any, fault: Any, got: str) 
         score(connect(server, **values))
 
 
-def test_nobody_listens(server: Server) -> None:
+def test_a_refused_connection(server: Server) -> None:
     server.socket.close()
     with pytest.raises(EndpointError, match=r"2 tries .*ConnectionRefusedError"):
         score(connect(server, num_retries=1))
@@ -420,18 +420,18 @@ def test_nobody_listens(server: Server) -> None:
         (404, ConfigError, "base_url"),
     ],
 )
-def test_refusals_are_told_at_once_in_the_servers_words(
+def test_refusals_are_reported_at_once_in_the_servers_words(
     server: Server, status: int, kind: Any, fix: str
 ) -> None:
     server.faults = [lambda handler: handler.answer(status, {"error": {"message": "the words", "type": "x"}})]
     with pytest.raises(kind, match=rf"item 7, continuation 0\n.*{status} the words\n.*{fix}"):
         score(connect(server))
-    assert len(server.heard) == 1
+    assert len(server.received) == 1
 
 
 def test_a_refusal_ends_the_patience_of_the_others(server: Server) -> None:
     def answer(handler: Handler) -> None:
-        is_first = server.heard[-1]["prompt"] == "a"
+        is_first = server.received[-1]["prompt"] == "a"
         handler.answer(400 if is_first else 503, {})
 
     server.faults = [answer] * 3000
@@ -440,7 +440,7 @@ def test_a_refusal_ends_the_patience_of_the_others(server: Server) -> None:
     config = EndpointConfig(base_url=server.url, model="small", num_connections=2, num_retries=2000)
     with Endpoint(config, clock) as endpoint, pytest.raises(InputError):
         endpoint.generate(prompts, max_new_tokens=1, sampling=SamplingConfig())
-    assert len(server.heard) < 1000
+    assert len(server.received) < 1000
 
 
 # --- connections
@@ -462,13 +462,13 @@ def test_connections_are_kept_open(server: Server) -> None:
     with connect(server, num_connections=2) as endpoint:
         for _ in range(3):
             endpoint.loglikelihood(requests)
-    assert len(server.heard) == 60
+    assert len(server.received) == 60
     assert len(server.clients) <= 2
 
 
 def test_a_connection_that_was_closed_while_idle_is_no_fault(server: Server) -> None:
     def answer_and_close(handler: Handler) -> None:
-        handler.answer(200, completion(server.heard[-1], server.dialect))
+        handler.answer(200, completion(server.received[-1], server.dialect))
         handler.close_connection = True
 
     server.faults = [answer_and_close] * 3
@@ -489,7 +489,7 @@ def test_a_proxy_of_the_environment_is_heeded(server: Server, monkeypatch: pytes
 
 
 def certificate(folder: Path) -> str:
-    """File of a certificate for model.invalid that nobody but itself has signed, and of its key."""
+    """Files of a self-signed certificate for model.invalid and of its key."""
     x509 = pytest.importorskip("cryptography.x509")
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
@@ -527,7 +527,7 @@ def test_certificates_are_checked(server: Server, monkeypatch: pytest.MonkeyPatc
 # --- key and config
 
 
-def test_the_key_is_sent_and_never_told(
+def test_the_key_is_sent_and_never_shown(
     server: Server, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv("MODEL_KEY", KEY + "\n")

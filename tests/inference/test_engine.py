@@ -229,7 +229,7 @@ def test_requests_without_meaning_are_refused(request_: ScoreRequest, message: s
         make_engine(seq_len=8).loglikelihood([request_])
 
 
-def test_a_diverged_model_is_told() -> None:
+def test_a_diverged_model_is_reported() -> None:
     engine = make_engine()
     engine.model.norm.weight.data.fill_(float("nan"))
     with pytest.raises(InputError, match="not finite"):
@@ -276,7 +276,7 @@ def test_greedy_with_cache_equals_without(batch_tokens: int) -> None:
     assert stopped[1][0].finish_reason == "eos_token"
 
 
-def test_prompts_with_a_shared_beginning_go_on_as_alone() -> None:
+def test_prompts_with_a_shared_beginning_continue_as_alone() -> None:
     engine = make_engine(dtype="float64")
     shared = tuple(range(20, 50))
     ids = [shared + tuple(range(1, 2 + n)) for n in range(5)]

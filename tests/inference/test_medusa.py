@@ -1,4 +1,4 @@
-"""Medusa heads: a training that was stopped goes on as if it had not, and heads change no text."""
+"""Medusa heads: a stopped training resumes exactly, and heads change no text."""
 
 from pathlib import Path
 

@@ -32,7 +32,7 @@ print((resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before) // 5)
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="another C library")
 def test_a_step_fetches_no_memory_again() -> None:
-    # a fixed threshold: else whether freed blocks go back depends on what happens to lie above them
+    # a fixed threshold: else the release of freed blocks depends on the allocations above them
     env = {**os.environ, "MALLOC_MMAP_THRESHOLD_": str(1 << 17)}
     faults = {}
     for word in ("keep", "give"):

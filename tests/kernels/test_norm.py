@@ -34,7 +34,7 @@ def test_the_mean_is_taken_in_float32() -> None:
     ).float().mean().item() == pytest.approx(1.0)
 
 
-def test_eps_stands_inside_the_root() -> None:
+def test_eps_comes_inside_the_root() -> None:
     assert rms_norm(torch.zeros(1, 4), torch.ones(4), 1e-5).tolist() == [[0.0] * 4]
     assert rms_norm(torch.ones(1, 1), torch.ones(1), 3.0).item() == pytest.approx(0.5)
 

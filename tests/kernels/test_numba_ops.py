@@ -1,4 +1,4 @@
-"""Machine code of kernels: as exact as torch's operations, and taken only where it should be."""
+"""Numba kernels: as exact as torch's operations, and used only where they apply."""
 
 import sys
 from collections.abc import Callable, Iterator

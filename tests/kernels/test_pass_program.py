@@ -1,4 +1,4 @@
-"""Programs in machine code, beside torch."""
+"""Programs of Numba kernels against torch."""
 
 import numpy as np
 import pytest

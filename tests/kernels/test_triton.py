@@ -14,7 +14,7 @@ from triton_cases import CASES, run, too_large
 
 from tokenmill.kernels import jit
 
-MOST_SHARED_BYTES = 227 * 1024
+MAX_SHARED_BYTES = 227 * 1024
 """Of a program on a Hopper GPU."""
 
 PROGRAM = Path(__file__).parents[1] / "support" / "triton_cases.py"
@@ -58,7 +58,7 @@ def test_every_kernel_compiles_for_a_hopper_gpu(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
     assert {name for name, shared in found.items() if isinstance(shared, str)} == set(), found
-    assert all(shared <= MOST_SHARED_BYTES for shared in found.values()), found
+    assert all(shared <= MAX_SHARED_BYTES for shared in found.values()), found
     kernels = {
         f"{path.stem}.{name}"
         for path in Path(jit.__file__).parent.glob("*.py")

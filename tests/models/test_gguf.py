@@ -216,7 +216,7 @@ def test_factors_of_llama_3(tmp_path: Path) -> None:
         GgufModel(str(tmp_path / "m.gguf"))
 
 
-def test_heads_of_keys_that_are_not_said(tmp_path: Path) -> None:
+def test_heads_of_keys_that_are_not_stated(tmp_path: Path) -> None:
     model = Transformer(replace(preset("test", 96), num_kv_heads=4))
     write(tmp_path / "m.gguf", model, skip="head_count_kv")
     assert GgufModel(str(tmp_path / "m.gguf")).config.num_kv_heads == 4

@@ -1,4 +1,4 @@
-"""Files of weights as people have them: PyTorch's own format, many files, files elsewhere, damaged ones."""
+"""Weight files: PyTorch's own format; sharded, remote and damaged files."""
 
 import json
 import os

@@ -52,7 +52,7 @@ def test_code_is_kept_while_nothing_changes(tmp_path: Path) -> None:
     code = tmp_path / "__pycache__" / "k.1.nbc"
     code.write_bytes(b"x")
     remove_stale.cache_clear()
-    assert remove_stale(tmp_path)  # of nobody knows which sources
+    assert remove_stale(tmp_path)  # its sources are unknown
     code.write_bytes(b"x")
     remove_stale.cache_clear()
     assert not remove_stale(tmp_path)

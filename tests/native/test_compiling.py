@@ -75,7 +75,7 @@ def environment_of(folder: Path) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": path, "NUMBA_CACHE_DIR": str(folder / "code")}
 
 
-def said(folder: Path, text: str) -> str:
+def reported(folder: Path, text: str) -> str:
     done = subprocess.run(
         program(folder, text), env=environment_of(folder), capture_output=True, text=True, check=True
     )
@@ -83,9 +83,9 @@ def said(folder: Path, text: str) -> str:
 
 
 def test_a_child_compiles_what_is_missing_once(tmp_path: Path) -> None:
-    assert said(tmp_path, STORY.format(argument=1)) == "20 1 1 0"
-    assert said(tmp_path, STORY.format(argument=2)) == "30 0 1 0"
-    assert said(tmp_path, STORY.format(argument=1.5)) == "25.0 1 1 0"
+    assert reported(tmp_path, STORY.format(argument=1)) == "20 1 1 0"
+    assert reported(tmp_path, STORY.format(argument=2)) == "30 0 1 0"
+    assert reported(tmp_path, STORY.format(argument=1.5)) == "25.0 1 1 0"
 
 
 def test_processes_at_once_compile_once(tmp_path: Path) -> None:
@@ -99,13 +99,13 @@ def test_processes_at_once_compile_once(tmp_path: Path) -> None:
     assert (tmp_path / "kernels.py.log").read_text().split() == ["inner", "outer"]
 
 
-def test_an_error_is_told_by_the_process_itself(tmp_path: Path) -> None:
-    assert said(tmp_path, BROKEN) == "told 1"
+def test_an_error_is_reported_by_the_process_itself(tmp_path: Path) -> None:
+    assert reported(tmp_path, BROKEN) == "told 1"
 
 
 def test_without_a_child_the_process_compiles(tmp_path: Path) -> None:
-    assert said(tmp_path, NO_CHILD + STORY.format(argument=1)) == "20 0 0 1"
+    assert reported(tmp_path, NO_CHILD + STORY.format(argument=1)) == "20 0 0 1"
 
 
 def test_kernels_are_compiled_where_files_cannot_be_locked(tmp_path: Path) -> None:
-    assert said(tmp_path, UNLOCKED + STORY.format(argument=1)) == "20 1 1 0"
+    assert reported(tmp_path, UNLOCKED + STORY.format(argument=1)) == "20 1 1 0"

@@ -72,6 +72,6 @@ def test_a_kernel_is_compiled() -> None:
     assert double(np.arange(3)).tolist() == [0, 2, 4]
 
 
-def test_a_missing_package_is_told() -> None:
+def test_a_missing_package_is_reported() -> None:
     with pytest.raises(MissingExtraError, match="data"):
         optional("no_such_package", "a test")

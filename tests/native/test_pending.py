@@ -76,7 +76,7 @@ assert found == [22] * 8
 
 @pytest.fixture(scope="module")
 def modules(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Folder of the modules, where their machine code is kept for all tests."""
+    """Folder of the modules and of their compiled kernels, shared by all tests."""
     folder = tmp_path_factory.mktemp("modules")
     (folder / "inner.py").write_text(INNER)
     (folder / "outer.py").write_text(OUTER)

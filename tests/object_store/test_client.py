@@ -1,4 +1,4 @@
-"""Requests are tried again within a deadline, and what comes of them is told plainly."""
+"""Requests are retried within a deadline, and failures are reported clearly."""
 
 import itertools
 from pathlib import Path
@@ -23,7 +23,7 @@ def test_refusals_and_lost_answers_are_met_again(s3_proxy: Any, s3_url: str) -> 
     s3_proxy.force("refused", "dropped", "cut", "damaged", method="GET")
     assert storage.read_bytes(url) == b"abc"
     counts = storage.requests()
-    # after the reset a look finds the bytes in place; so three PUTs, and one HEAD
+    # after the reset a check finds the bytes in place; so three PUTs, and one HEAD
     assert counts == {"put": 3, "head": 1, "get": 5, "retries": 6}
     s3_proxy.force("refused", "cut", "none", "dropped", method="GET")
     assert storage.list_names(s3_url) == ["x.json"]
@@ -60,7 +60,7 @@ def test_there_is_an_end_to_patience(s3_proxy: Any, s3_url: str, monkeypatch: py
     assert store.client.counts()["get"] > 2
 
 
-def test_who_is_late_looks_once_more(s3_proxy: Any, s3_url: str) -> None:
+def test_a_late_process_checks_once_more(s3_proxy: Any, s3_url: str) -> None:
     url = f"{s3_url}/x.json"
     store = S3Store(Client(policy=Policy(deadline_seconds=0)))
     store.is_exclusive(url)
@@ -69,7 +69,7 @@ def test_who_is_late_looks_once_more(s3_proxy: Any, s3_url: str) -> None:
     assert store.read(url) == b"abc"
 
 
-def test_a_wrong_address_is_told_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_wrong_address_is_reported_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:9")
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "a")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "b")
@@ -77,7 +77,7 @@ def test_a_wrong_address_is_told_soon(monkeypatch: pytest.MonkeyPatch) -> None:
         S3Store(Client(policy=HASTY)).read("s3://bucket/x.json")
 
 
-def test_missing_and_wrong_keys_are_told(
+def test_missing_and_wrong_keys_are_reported(
     s3_proxy: Any, s3_url: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "another")

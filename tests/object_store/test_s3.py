@@ -30,7 +30,7 @@ def test_a_store_is_probed_once(s3_proxy: Any, s3_url: str) -> None:
     assert storage.publish_once(f"{s3_url}/1.json", b"a")
     assert storage.requests() == {"put": 3, "head": 1, "delete": 1}
     assert not storage.publish_once(f"{s3_url}/1.json", b"b")
-    assert storage.requests() == {"put": 4, "head": 2, "delete": 1}  # a loser looks whose it is
+    assert storage.requests() == {"put": 4, "head": 2, "delete": 1}  # the loser checks the owner
     assert storage.is_exclusive(f"{s3_url}/deep/2.json")
     assert storage.requests()["put"] == 4
     assert hidden_names(s3_url) == []
@@ -47,7 +47,7 @@ def test_a_store_that_ignores_conditions_is_found_out(s3_proxy: Any, s3_url: str
 
 @on_rclone
 @pytest.mark.parametrize("times", [2, 1000])
-def test_an_object_that_is_being_replaced_is_looked_for_again(
+def test_an_object_that_is_being_replaced_is_checked_again(
     s3_proxy: Any, s3_url: str, times: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read, missing = S3Store.read, iter(range(times))
@@ -79,7 +79,7 @@ def test_the_probe_survives_faults(
 
 
 @pytest.mark.parametrize("fault", ["reset", "refused", "dropped", "replayed", "late"])
-def test_a_winner_is_told_so_whatever_befell_the_answer(s3_proxy: Any, s3_url: str, fault: str) -> None:
+def test_a_winner_is_recognised_even_if_the_response_is_lost(s3_proxy: Any, s3_url: str, fault: str) -> None:
     s3_proxy.spoil(importlib.import_module("lib.s3_proxy").Faults(late_seconds=0.2))
     storage.is_exclusive(f"{s3_url}/1.json")
     s3_proxy.force(fault, method="PUT")
@@ -174,7 +174,7 @@ def test_listing_by_name_and_by_glob(s3_proxy: Any, s3_url: str) -> None:
     assert not storage.exists(f"{s3_url}/c")
 
 
-def test_long_listings_go_on(s3_proxy: Any, s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_listings_continue(s3_proxy: Any, s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     store = S3Store(Client())
     for number in range(5):
         store.write(f"{s3_url}/{number}.json", b"")

@@ -24,7 +24,7 @@ def tried(folder, shard, outcome, **values):
     return attempt(folder, shard, f"aaaaaaaa-{shard}", outcome, **values)
 
 
-def test_a_task_is_asked_from_its_first_sign_of_life_to_its_last(folder):
+def test_a_task_is_asked_from_its_first_heartbeat_to_its_last(folder):
     tried(folder, 0, "done", cpu_seconds=7.0, max_rss_bytes=5_000)
     tried(folder, 1, "done", started=1020.0, ended=1030.0, cpu_seconds=2.0, max_rss_bytes=3_000)
     tried(folder, 2, "done", task=1)
@@ -47,7 +47,7 @@ def test_heartbeats_know_of_idle_time(folder):
         assert (usage.task_seconds, usage.max_rss_bytes, usage.tasks) == (55.0, 9_000, 1)
 
 
-def test_very_many_tasks_are_looked_at_in_turn(folder, monkeypatch):
+def test_very_many_tasks_are_polled_in_turn(folder, monkeypatch):
     monkeypatch.setattr(cost, "_MAX_HEARTBEATS", 3)
     account = UsageTracker(folder)
     for seconds, expected in ((10.0, [80.0]), (20.0, [110.0, 140.0, 160.0])):
@@ -74,7 +74,7 @@ def test_what_runs_counts_up_to_now_and_is_read_again(folder):
     account = UsageTracker(folder)
     assert 100 <= account.poll().task_seconds < 160
     dead = account.poll(alive=False)
-    assert dead.task_seconds == 0.0  # nobody knows when it died
+    assert dead.task_seconds == 0.0  # the time of its death is unknown
     assert (dead.attempts, dead.failures) == ({"lost": 1}, {"lost": 1})
     assert account.poll(alive=False) == dead
     folder.write_attempt(record | {"outcome": "done", "seconds": 5.0})

@@ -43,17 +43,17 @@ def drive(run: Path) -> None:
     (run / "driver.json").write_bytes(storage.dump_json(value))
 
 
-def told(run: Path, target: str) -> Explanation:
+def reported(run: Path, target: str) -> Explanation:
     return explain(str(run), target, LocalExecutor())
 
 
 def text_of(run: Path, target: str) -> str:
-    return "\n".join(told(run, target).sentences)
+    return "\n".join(reported(run, target).sentences)
 
 
 def test_waiting_for_parents(run: Path, folders: dict[str, JobFolder]) -> None:
     commit(folders["upper"], 2, "aa-1")
-    found = told(run, "count")
+    found = reported(run, "count")
     assert found.state == "waiting"
     assert found.sentences[0].startswith("count is not planned yet")
     expected = f"it waits for upper: 1 of 4 shards are done; `tokenmill explain '{run}' upper` says why"
@@ -62,8 +62,8 @@ def test_waiting_for_parents(run: Path, folders: dict[str, JobFolder]) -> None:
     assert "1 of 4 shards are done, 1 set aside, so it will not complete by itself" in text_of(run, "count")
 
 
-def test_nobody_works(run: Path, folders: dict[str, JobFolder]) -> None:
-    found = told(run, "upper")
+def test_no_task_works(run: Path, folders: dict[str, JobFolder]) -> None:
+    found = reported(run, "upper")
     assert (found.state, found.sentences) == (
         "waiting",
         (
@@ -71,7 +71,7 @@ def test_nobody_works(run: Path, folders: dict[str, JobFolder]) -> None:
             f"nothing works on the run; `tokenmill resume '{run}'` continues",
         ),
     )
-    assert told(run, "upper/1").sentences[0] == "upper/1 was not taken by a task yet"
+    assert reported(run, "upper/1").sentences[0] == "upper/1 was not taken by a task yet"
     drive(run)
     assert "the driver has not launched it yet" in text_of(run, "upper/1")
     launch(folders["upper"], "aa")
@@ -83,14 +83,14 @@ def test_running_with_its_last_words(run: Path, folders: dict[str, JobFolder]) -
     launch(folders["upper"], "aa")
     attempt(folders["upper"], 1, "aa-1", "running", started=time.time() - 75, host="n7")
     storage.write_atomic(folders["upper"].at("now.json"), storage.dump_json({"shard": 1, "text": "half way"}))
-    found = told(run, "upper/1")
+    found = reported(run, "upper/1")
     assert found.state == "running"
     assert found.sentences[0] == "upper/1 is running"
     pattern = (
         r"attempt aa-1 runs since .* UTC \(1 min 1[5-9] s\) on n7; it says: half way; log: .*00001.aa-1.log"
     )
     assert re.fullmatch(pattern, found.sentences[1])
-    job = told(run, "upper")
+    job = reported(run, "upper")
     assert job.state == "running"
     assert re.fullmatch("shard 1: " + pattern, job.sentences[1])
     assert len(job.sentences) == 2
@@ -101,7 +101,7 @@ def test_lost(run: Path, folders: dict[str, JobFolder]) -> None:
     launch(folders["upper"], "aa")
     attempt(folders["upper"], 1, "aa-1", "running")
     pattern = r"attempt aa-1 was lost: it began at 2023-11-14 .* on n7, but its launch aa has ended.*"
-    found = told(run, "upper/1")
+    found = reported(run, "upper/1")
     assert found.state == "waiting"
     assert found.sentences[0] == "upper/1 is not done and no task works on it"
     assert re.fullmatch(pattern, found.sentences[1])
@@ -114,26 +114,26 @@ def test_lost(run: Path, folders: dict[str, JobFolder]) -> None:
     attempt(folders["upper"], 2, "bb-1", "running", **mine)
     assert "bb-1 was lost" in text_of(run, "upper/2")
     attempt(folders["upper"], 2, "bb-2", "running", **(mine | {"pid": os.getpid()}))
-    assert told(run, "upper/2").state == "running"
+    assert reported(run, "upper/2").state == "running"
 
 
 def test_failed_and_set_aside(run: Path, folders: dict[str, JobFolder]) -> None:
     upper = folders["upper"]
     attempt(upper, 1, "aa-1", "forgiven", error="ValueError: old")
     attempt(upper, 1, "aa-2", "error", error="ValueError: bad\nline", started=1_700_000_100.0)
-    found = told(run, "upper/1")
+    found = reported(run, "upper/1")
     assert found.sentences[0].endswith("; it failed 1 time and is set aside after 2")
     assert "aa-1 failed after 10 s on n7, which a resume has reset: ValueError: old" in found.sentences[1]
     log = upper.log_url(1, "aa-2")
     assert found.sentences[2] == f"attempt aa-2 failed after 10 s on n7: ValueError: bad line; log: {log}"
     attempt(upper, 1, "aa-3", "error", error="ValueError: worse {x}", started=1_700_000_200.0)
     upper.quarantine(1, "ValueError: worse {x}")
-    found = told(run, "upper/1")
+    found = reported(run, "upper/1")
     assert found.state == "failed"
     assert found.sentences[0] == "upper/1 is set aside after 2 failed attempts: ValueError: worse {x}"
     assert found.sentences[1] == f"`tokenmill resume '{run}'` tries it again"
     assert len(found.sentences) == 5
-    job = told(run, "upper")
+    job = reported(run, "upper")
     assert job.state == "failed"
     assert f"shard 1 is set aside: ValueError: worse {{x}}; log: {upper.log_url(1, 'aa-3')}" in job.sentences
     assert f"`tokenmill resume '{run}'` tries 1 shard again" in job.sentences
@@ -151,7 +151,7 @@ def test_done_late_and_dead_after_the_commit(run: Path, folders: dict[str, JobFo
         commit(upper, shard, f"aa-{shard}", seconds=seconds)
     attempt(upper, 2, "bb-1", "late")
     attempt(upper, 2, "bb-2", "running")
-    found = told(run, "upper/2")
+    found = reported(run, "upper/2")
     assert found.state == "done"
     assert found.sentences[0] == (
         "upper/2 is done, by attempt aa-2 on n7 at 2023-11-14 22:13:50 UTC; "
@@ -163,27 +163,27 @@ def test_done_late_and_dead_after_the_commit(run: Path, folders: dict[str, JobFo
     assert "aa-1 committed the shard and died before it could record that" in text_of(run, "upper/1")
     commit(upper, 3, "aa-3", seconds=10.0)
     upper.publish_manifest()
-    job = told(run, "upper")
+    job = reported(run, "upper")
     assert job.state == "complete"
     assert job.sentences[0].endswith(": 4 shards of 10 s in the median; the slowest, shard 2, took 30 s")
-    assert told(run, "upper/0").state == "done"
+    assert reported(run, "upper/0").state == "done"
 
 
 def test_cancelled(run: Path, folders: dict[str, JobFolder]) -> None:
     storage.write_atomic(folders["upper"].at("cancelled.json"), storage.dump_json({"cancelled": 0.5}))
-    found = told(run, "upper")
+    found = reported(run, "upper")
     assert found.state == "cancelled"
     assert found.sentences[-1].startswith(
         "the job was cancelled at 1970-01-01 00:00:00 UTC; `tokenmill resume"
     )
-    assert told(run, "upper/0").sentences[-1] == found.sentences[-1]
+    assert reported(run, "upper/0").sentences[-1] == found.sentences[-1]
 
 
 def test_withdrawn(text_folder: Path, run: Path) -> None:
     run_recipe(make_recipe(text_folder, shards=3), str(run), ProcessesExecutor(2))
-    assert told(run, "gang").sentences[0].endswith(": 1 shard")
-    assert told(run, "gang/0").state == "done"
-    assert len(told(run, "gang/0").sentences) == 1
+    assert reported(run, "gang").sentences[0].endswith(": 1 shard")
+    assert reported(run, "gang/0").state == "done"
+    assert len(reported(run, "gang/0").sentences) == 1
     [path, *_] = sorted(run.glob("jobs/upper-*/data/lines/00001.*"))
     path.unlink()
     repair(str(run), verify(str(run)).damages, LocalExecutor())
@@ -192,14 +192,14 @@ def test_withdrawn(text_folder: Path, run: Path) -> None:
     assert "it waits for upper: 2 of 3 shards are done" in text_of(run, "count")
 
 
-def test_a_failing_rank_speaks_for_its_gang(text_folder: Path, run: Path) -> None:
+def test_a_failing_rank_reports_for_its_gang(text_folder: Path, run: Path) -> None:
     folder = make_run(run, {"gang": 1}, {})["gang"]
     folder.ensure_plan()
     attempt(folder, 0, "aa", "error", error="GangError: a rank did not finish", rank=0)
     attempt(folder, 0, "aa", "error", error="ValueError: rank 1", rank=1)
     attempt(folder, 0, "bb", "stopped", rank=0, started=1_700_000_100.0)
     attempt(folder, 0, "bb", "error", error="ValueError: rank 2", rank=2, started=1_700_000_100.0)
-    sentences = told(run, "gang/0").sentences
+    sentences = reported(run, "gang/0").sentences
     assert "it failed 2 times" in sentences[0]
     assert "aa failed after 10 s on n7: GangError: a rank did not finish" in sentences[1]
     assert "bb failed after 10 s on n7: ValueError: rank 2" in sentences[2]
@@ -229,7 +229,7 @@ def test_reasons_are_translated(reason: str, words: str) -> None:
 def test_unknown_targets(run: Path, folders: dict[str, JobFolder]) -> None:
     for target, message in (("uper", "did you mean 'upper'"), ("upper/4", "below 4"), ("upper/", "nothing")):
         with pytest.raises(ConfigError, match=message):
-            told(run, target)
+            reported(run, target)
 
 
 def test_on_a_fake_cluster(text_folder: Path, run: Path, fake_slurm: Any) -> None:

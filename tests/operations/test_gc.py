@@ -1,4 +1,4 @@
-"""What no record names goes, and nothing else ever does."""
+"""Garbage collection removes unreferenced files, and nothing else."""
 
 import os
 import random
@@ -34,7 +34,7 @@ class Queue(ProcessesExecutor):
         self.known = live
 
     def live(self, launches: Any) -> set[str] | None:  # type: ignore[override]
-        """As told."""
+        """The scripted answer."""
         return self.known
 
 
@@ -43,7 +43,7 @@ def files(run: Path) -> set[str]:
 
 
 def removed(run: Path, live: set[str] | None = None) -> set[str]:
-    """What gc takes away, by its name; checks that it says so."""
+    """Names of the files that gc removes; checks that it reports them."""
     before = files(run)
     dry = gc(str(run), Queue(live or set()), dry_run=True)
     assert files(run) == before

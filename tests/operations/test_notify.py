@@ -40,7 +40,7 @@ def server():
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self):
             body = self.rfile.read(int(self.headers["Content-Length"]))
-            server.heard.append((self.path, self.headers["Content-Type"], json.loads(body)))
+            server.received.append((self.path, self.headers["Content-Type"], json.loads(body)))
             code = server.answers.pop(0) if server.answers else 200
             if code == 0:
                 self.connection.close()
@@ -53,7 +53,7 @@ def server():
             pass
 
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-    server.heard, server.answers = [], []
+    server.received, server.answers = [], []
     server.url = f"http://127.0.0.1:{server.server_port}/hooks/T0/secret-path?key=abc"
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
     thread.start()
@@ -63,7 +63,7 @@ def server():
     thread.join()
 
 
-def told(targets, mail=Mail(), redactor=Redactor(), variables=None, notice=NOTICE):  # noqa: B008 - frozen
+def reported(targets, mail=Mail(), redactor=Redactor(), variables=None, notice=NOTICE):  # noqa: B008 - frozen
     lines: list[str] = []
     found = channels(targets, mail, lambda name: (variables or {}).get(name, ""))
     return send_all(found, notice, redactor, lines.append), lines
@@ -71,9 +71,9 @@ def told(targets, mail=Mail(), redactor=Redactor(), variables=None, notice=NOTIC
 
 def test_a_webhook_gets_json(server, tmp_path):
     (tmp_path / "hook").write_text(server.url + "\n")
-    heard, lines = told([f"file:{tmp_path}/hook"])
-    assert (heard, lines) == (1, [])
-    [(path, kind, value)] = server.heard
+    received, lines = reported([f"file:{tmp_path}/hook"])
+    assert (received, lines) == (1, [])
+    [(path, kind, value)] = server.received
     assert path == "/hooks/T0/secret-path?key=abc"
     assert kind.startswith("application/json")
     assert (value["event"], value["state"], value["run"]) == ("run_ended", "failed", "/runs/é 1")
@@ -85,37 +85,37 @@ def test_a_webhook_gets_json(server, tmp_path):
 
 
 def test_a_url_in_a_variable_and_secrets_hidden(server):
-    assert told(["env:HOOK"], redactor=Redactor(["no sesame"]), variables={"HOOK": server.url})[0] == 1
-    assert "no sesame" not in json.dumps(server.heard)
-    assert "shard 1: ***" in server.heard[0][2]["text"]
+    assert reported(["env:HOOK"], redactor=Redactor(["no sesame"]), variables={"HOOK": server.url})[0] == 1
+    assert "no sesame" not in json.dumps(server.received)
+    assert "shard 1: ***" in server.received[0][2]["text"]
 
 
 def test_trouble_is_tried_again(server):
     server.answers = [503, 0, 429]
-    assert told([server.url]) == (1, [])
-    assert len(server.heard) == 4
+    assert reported([server.url]) == (1, [])
+    assert len(server.received) == 4
 
 
 def test_a_refusal_is_not_tried_again_and_the_url_stays_hidden(server):
     server.answers = [404]
-    heard, [line] = told([server.url])
-    assert heard == 0
-    assert len(server.heard) == 1
+    received, [line] = reported([server.url])
+    assert received == 0
+    assert len(server.received) == 1
     assert line == "no notification: webhook of 127.0.0.1: it answers 404 Not Found"
 
 
-def test_after_a_few_tries_it_gives_up_and_the_others_are_told(server, tmp_path):
+def test_after_a_few_tries_it_gives_up_and_the_others_are_notified(server, tmp_path):
     server.answers = [500, 500, 500, 500]
-    heard, [line] = told([server.url, server.url.replace("T0", "T1")])
-    assert heard == 1
+    received, [line] = reported([server.url, server.url.replace("T0", "T1")])
+    assert received == 1
     assert "HTTP Error 500" in line
     assert "(4 tries)" in line
     assert "secret-path" not in line
 
 
-def test_nobody_listens():
-    heard, [line] = told(["http://127.0.0.1:1/x"])
-    assert heard == 0
+def test_a_refused_connection():
+    received, [line] = reported(["http://127.0.0.1:1/x"])
+    assert received == 0
     assert "refused" in line
 
 
@@ -129,7 +129,7 @@ def sendmail(tmp_path):
 
 def test_mail_by_a_program(sendmail, tmp_path):
     mail = Mail(program=str(sendmail), sender="runs@example.org")
-    assert told(["mailto:me@example.org"], mail, Redactor(["sesame"])) == (1, [])
+    assert reported(["mailto:me@example.org"], mail, Redactor(["sesame"])) == (1, [])
     assert (tmp_path / "words").read_text() == "-t -i\n"
     text = (tmp_path / "mail").read_text()
     assert "To: me@example.org\nFrom: runs@example.org\nSubject: [tokenmill] lines failed: 1 of 2" in text
@@ -140,8 +140,8 @@ def test_mail_by_a_program(sendmail, tmp_path):
 
 def test_mail_that_does_not_leave(sendmail):
     sendmail.write_text("#!/bin/sh\necho no such user >&2\nexit 67\n")
-    heard, [line] = told(["mailto:me@example.org"], Mail(program=str(sendmail)))
-    assert heard == 0
+    received, [line] = reported(["mailto:me@example.org"], Mail(program=str(sendmail)))
+    assert received == 0
     assert "ended with 67: no such user" in line
 
 
@@ -162,7 +162,7 @@ def test_mail_by_smtp(monkeypatch):
             sent.append(message["To"])
 
     monkeypatch.setattr(notify.smtplib, "SMTP", Server)
-    assert told(["mailto:me@example.org"], Mail(smtp_host="mail.example.org", smtp_port=587)) == (1, [])
+    assert reported(["mailto:me@example.org"], Mail(smtp_host="mail.example.org", smtp_port=587)) == (1, [])
     assert sent == [("mail.example.org", 587), "me@example.org"]
 
 
@@ -177,7 +177,7 @@ def test_mail_by_smtp(monkeypatch):
         ("mailto:me@example.org", "no program for mail"),
     ],
 )
-def test_mistakes_are_said_before_a_run_starts(target, message):
+def test_mistakes_are_reported_before_a_run_starts(target, message):
     with pytest.raises(ConfigError, match=message) as error:
         channels(
             [target], Mail(program="no-such-program"), lambda name: {"SCHEME": "ftp://x/secret"}.get(name, "")

@@ -50,15 +50,15 @@ def test_lines_say_how_long_a_training_still_takes(capsys, monkeypatch):
         now = 131.0
         display.tick([training], None)
         display.tick([status("complete", 1, 1)], None)
-    said = [line.split(" ", 1)[1] for line in capsys.readouterr().err.splitlines()]
-    assert said == [
+    reported = [line.split(" ", 1)[1] for line in capsys.readouterr().err.splitlines()]
+    assert reported == [
         "split: running 0/1, 3 min 20 s left",
         "split: step 20 of 400, loss 7.100, 3 min 20 s left",
         "split: complete 1/1",
     ]
 
 
-def test_lines_of_somebody_who_watches(capsys):
+def test_lines_of_a_watcher(capsys):
     view = JobView(status=status(done=10), usage=Usage(), rate=0.5, left_seconds=180.0, alive=8, silent=1)
     with progress() as display:
         display.show([view], {"split": "3 queued (Priority)"})

@@ -221,7 +221,7 @@ def test_secrets_are_hidden(recipe, tmp_path):
     assert '"entry": "words_jobs.split"' in text  # what names things stays as it is
 
 
-def test_the_largest_bar_stands_first_if_that_is_asked(recipe):
+def test_the_largest_bar_comes_first_if_that_is_asked(recipe):
     joined = Report()
     joined.bars("Why", unit="n", rows=[("a", 2), ("b", 1)], by_value=True)
     joined.merge([{"kind": "bars", "title": "Why", "unit": "n", "rows": [["c", 9], ["b", 3]]}])

@@ -189,7 +189,7 @@ RECORDS: list[tuple[str, Callable[[Path], None], list[tuple[str, int | None, str
 
 
 @pytest.mark.parametrize(("name", "spoil", "expected"), RECORDS)
-def test_damaged_records_are_found_and_mended(
+def test_damaged_records_are_found_and_repaired(
     run: Path,
     chain: Recipe,
     name: str,
@@ -294,7 +294,7 @@ def test_on_an_object_store(
 
 
 class Killed(BaseException):
-    """Stands for kill -9."""
+    """Stand-in for kill -9."""
 
 
 def test_repair_may_die_anywhere(run: Path, chain: Recipe, monkeypatch: pytest.MonkeyPatch) -> None:

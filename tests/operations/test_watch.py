@@ -1,4 +1,4 @@
-"""Looks at a run: estimates from what is measured, and only what is new is read."""
+"""Polls of a run: estimates come from measurements, and only new records are read."""
 
 import time
 
@@ -164,9 +164,9 @@ def test_a_last_shard_says_itself_how_long_it_takes(watcher, folder, capsys):
     done(folder, *range(18))  # of ten seconds each
     for shard in (18, 19):
         running(folder, shard, shard - 18)
-    said = {"shard": 19, "text": "step 20 of 400, loss 7.100", "left_seconds": 380.0}
-    storage.write_atomic(folder.at("now.json"), storage.dump_json(said))
-    assert watcher.poll()[0].left_seconds == pytest.approx(10.0)  # 19 alone does not speak for both
+    reported = {"shard": 19, "text": "step 20 of 400, loss 7.100", "left_seconds": 380.0}
+    storage.write_atomic(folder.at("now.json"), storage.dump_json(reported))
+    assert watcher.poll()[0].left_seconds == pytest.approx(10.0)  # 19 alone does not represent both
     done(folder, 18)
     [view] = watcher.poll()
     assert (view.left_seconds, watch.plain(view)["left_seconds"]) == (380.0, 380.0)
@@ -174,7 +174,7 @@ def test_a_last_shard_says_itself_how_long_it_takes(watcher, folder, capsys):
     assert capsys.readouterr().out.endswith("upper: step 20 of 400, loss 7.100, 6 min 20 s left\n")
 
 
-def test_looks_of_a_driver_are_rare(watcher, folder):
+def test_polls_of_a_driver_are_rare(watcher, folder):
     assert watcher.is_due()
     watcher.poll()
     assert not watcher.is_due()

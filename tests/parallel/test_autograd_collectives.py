@@ -1,4 +1,4 @@
-"""Every primitive against the map it stands for, written for both ranks at once on one process."""
+"""Every primitive against its mathematical map, computed for both ranks in one process."""
 
 import pytest
 import torch

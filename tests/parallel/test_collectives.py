@@ -48,7 +48,7 @@ def test_groups_of_four_ranks_hold_the_peers_of_the_mesh() -> None:
         assert sums["ep"] == sum(mesh.peers(rank, ("dp", "cp")))
 
 
-def test_a_rank_that_leaves_is_told_to_the_others() -> None:
+def test_a_rank_that_leaves_is_reported_to_the_others() -> None:
     results = pool(2).run(lost_peer)
     assert isinstance(results[1], ValueError)
     assert isinstance(results[0], GangError)
@@ -104,7 +104,7 @@ def test_rows_go_where_they_belong() -> None:
     assert (first["uneven_all_to_all"], second["uneven_all_to_all"]) == ([0.0, 1.0], [2.0, 10.0])
 
 
-def test_messages_are_told_apart_by_tag() -> None:
+def test_messages_are_distinguished_by_tag() -> None:
     assert succeeded(pool(2).run(messages)) == [[0.0, 1.0, 2.0]] * 2
 
 

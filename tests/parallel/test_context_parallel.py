@@ -35,7 +35,7 @@ CASES = [
 
 
 def member(rank: int, size: int) -> Group:
-    """A group that talks to nobody."""
+    """A group without communication."""
     return Group(rank=rank, ranks=tuple(range(size)), device=CPU)
 
 

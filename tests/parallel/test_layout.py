@@ -21,7 +21,7 @@ def test_divided_ranges_tile_and_differ_by_one_at_most(size: int, parts: int) ->
     assert lengths == sorted(lengths, reverse=True)
 
 
-def test_rows_of_a_piece_lie_below_its_first() -> None:
+def test_rows_of_a_piece_are_below_its_first() -> None:
     piece = Placement(shape=(8, 6), offset=(4, 3), sums=("tp",))
     assert piece.rows(2) == Placement(shape=(8, 6), offset=(6, 3), sums=("tp",))
     assert Placement.whole(3).offset == (0,)

@@ -37,7 +37,7 @@ def test_tensor_parallel_ranks_are_neighbours_and_stages_are_far() -> None:
     assert mesh.peers(5, ("dp", "cp")) == (1, 3, 5, 7)
 
 
-def test_expert_groups_lie_within_data_and_context_parallel_ranks() -> None:
+def test_expert_groups_are_within_data_and_context_parallel_ranks() -> None:
     mesh = Mesh(dp=2, cp=2, tp=2, ep=2)
     assert mesh.expert_groups() == [(0, 2), (4, 6), (1, 3), (5, 7)]
     data_groups = mesh.groups(("dp", "cp"))

@@ -111,14 +111,14 @@ WHERE = "place {} of 2 in the pipeline, stage {}, forward pass of microbatch {}"
         (1, "shape", "expected: loss () of torch.float64\n  got: (1,) of torch.float64"),
     ],
 )
-def test_a_wrong_result_is_told_with_its_place(rank: int, fault: str, message: str) -> None:
+def test_a_wrong_result_is_reported_with_its_place(rank: int, fault: str, message: str) -> None:
     results = pool(2).run(in_world, Case(breaks={(rank, 2): fault}), mesh=Mesh(pp=2))
     assert isinstance(results[rank], TrainingError)
     assert f"rank {rank}, " + WHERE.format(rank, rank, 2) in str(results[rank])
     assert message in str(results[rank])
 
 
-def test_a_rank_that_fails_is_told_to_the_others_with_their_place() -> None:
+def test_a_rank_that_fails_is_reported_to_the_others_with_their_place() -> None:
     results = pool(2).run(in_world, Case(breaks={(1, 1): "raises"}), mesh=Mesh(pp=2))
     assert isinstance(results[1], ValueError)
     assert "rank 1, " + WHERE.format(1, 1, 1) in "".join(results[1].__notes__)

@@ -1,4 +1,4 @@
-"""Who holds what of a matrix: parts tile the whole, key heads follow their query heads, sums are declared."""
+"""Sharding of matrices: parts tile the whole, key heads follow their query heads, sums are declared."""
 
 from dataclasses import replace
 
@@ -23,7 +23,7 @@ CPU = torch.device("cpu")
 
 
 def groups(size: int) -> list[Group]:
-    """The group as each of its ranks sees it; nobody is connected."""
+    """The group as each of its ranks sees it, without connections."""
     return [Group(rank=rank, ranks=tuple(range(size)), device=CPU) for rank in range(size)]
 
 

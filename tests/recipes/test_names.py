@@ -112,7 +112,7 @@ def load(tmp_path):
         ("jobs.read.config.blocks.1.list_path=${input.words}", "blocks.1.list_path", "and nothing else"),
     ],
 )
-def test_a_wrong_name_is_told_with_its_place(load, change, where, message):
+def test_a_wrong_name_is_reported_with_its_place(load, change, where, message):
     with pytest.raises((ConfigError, InputError), match=message) as caught:
         load(change)
     assert where in caught.value.where
@@ -122,7 +122,7 @@ def test_without_a_mistake_it_loads(load):
     assert [job.name for job in load().jobs] == ["read", "hashes"]
 
 
-def test_a_wrong_name_in_the_file_is_told_with_its_line(tmp_path):
+def test_a_wrong_name_in_the_file_is_reported_with_its_line(tmp_path):
     path = tmp_path / "r.yaml"
     path.write_text(
         "name: r\ninputs: {crawl: null}\njobs:\n  read:\n    entry: tokenmill.data.pipeline.run\n"

@@ -1,4 +1,4 @@
-"""Every recipe of a training is planned: its memory fits, and what does not fit is said so."""
+"""Plans of all training recipes: memory fits, or the excess is reported."""
 
 import json
 from pathlib import Path
@@ -24,10 +24,10 @@ TRAININGS = sorted(
 def test_fits(name: str) -> None:
     found = estimate_jobs(recipes.load_recipe(name, need_inputs=False))
     assert found
-    for told in found.values():
-        assert told.problem == ""
-        assert told.values["asked"]["fits"]
-        assert told.values["proposed"]
+    for reported in found.values():
+        assert reported.problem == ""
+        assert reported.values["asked"]["fits"]
+        assert reported.values["proposed"]
 
 
 def planned(*options: str) -> tuple[int, str]:
@@ -36,7 +36,7 @@ def planned(*options: str) -> tuple[int, str]:
     return result.exit_code, result.output
 
 
-def test_what_does_not_fit_is_said_with_what_to_change() -> None:
+def test_what_does_not_fit_is_reported_with_what_to_change() -> None:
     code, text = planned("--set", "jobs.train.config.microbatch_size=8")
     assert code == 0
     assert "train: takes " in text
@@ -64,6 +64,6 @@ def test_plain_values() -> None:
     assert values["run"]["tokens"] == 38_000 * 512 * 8192
 
 
-def test_only_entries_that_tell_are_asked() -> None:
+def test_only_entries_with_an_estimator_are_asked() -> None:
     assert estimator_of(run) is not None
     assert estimate_jobs(recipes.load_recipe("tokens", need_inputs=False)) == {}

@@ -120,8 +120,8 @@ def test_answers_that_keep_a_rule(client: TestClient) -> None:
     }
     asked = {"messages": TALK, "max_tokens": 200, "temperature": 0.5, "n": 2, "seed": 1}
     for choice in post(client, "/v1/chat/completions", **_schema(**schema), **asked)["choices"]:
-        said = json.loads(choice["message"]["content"])
-        assert (said["cat"] in ("sat", "mat"), type(said["on"])) == (True, bool)
+        reported = json.loads(choice["message"]["content"])
+        assert (reported["cat"] in ("sat", "mat"), type(reported["on"])) == (True, bool)
         assert choice["finish_reason"] == "stop"
     body = {"prompt": "the", "max_tokens": 40, "guided_regex": "(cat|mat) [0-9]{3}"}
     assert re.fullmatch("(cat|mat) [0-9]{3}", post(client, "/v1/completions", **body)["choices"][0]["text"])

@@ -1,4 +1,4 @@
-"""The rehearsal: conservation, more tasks, speculation, seeds, faults, the product's own controller."""
+"""The simulator: conservation, more tasks, speculation, seeds, faults, the real controller."""
 
 import json
 from dataclasses import replace

@@ -67,7 +67,7 @@ def logs(job: str) -> list[str]:
 pytestmark = pytest.mark.usefixtures("slurm")
 
 
-def test_the_limit_of_arrays_is_told_and_kept() -> None:
+def test_the_limit_of_arrays_is_reported_and_kept() -> None:
     found = re.search(r"^MaxArraySize\s*= (\d+)$", call("scontrol", "show", "config"), re.MULTILINE)
     assert found is not None
     assert found[1] == "11"

@@ -185,7 +185,7 @@ def test_missing_programs_are_named_with_the_command_to_type(
     assert str(caught.value).endswith("libpmix2 mariadb-server munge slurm-wlm slurmdbd")
 
 
-def test_a_port_in_use_is_told(tmp_path: Path) -> None:
+def test_a_port_in_use_is_reported(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -206,7 +206,7 @@ def test_folders_begin_at_different_ports(monkeypatch: pytest.MonkeyPatch) -> No
     assert len(set(blocks(Path("/tmp/1")))) == len(blocks(Path("/tmp/1"))) == 50
 
 
-def test_a_cluster_of_somebody_else_is_left_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cluster_of_another_owner_is_left_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     owner = tmp_path.owner()
     monkeypatch.setattr(daemons.os, "geteuid", lambda: 54321)
     with pytest.raises(daemons.ClusterError, match=f"belongs to {owner}: do this as that user"):

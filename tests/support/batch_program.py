@@ -18,8 +18,8 @@ class Handler(BaseHTTPRequestHandler):
         if sys.argv[2:] == ["dies"] and Handler.num_answers > 3:
             print("out of luck", flush=True)
             os._exit(3)
-        said = {"role": "assistant", "content": f"to {asked['messages'][-1]['content']}"}
-        choice = {"message": said, "finish_reason": "stop"}
+        reported = {"role": "assistant", "content": f"to {asked['messages'][-1]['content']}"}
+        choice = {"message": reported, "finish_reason": "stop"}
         self.reply({"choices": [choice], "usage": {"completion_tokens": 2}})
 
     def reply(self, value: object) -> None:

@@ -25,7 +25,7 @@ class Case:
     head_dim: int = 6
     dtype: torch.dtype = torch.float64
     documents: tuple[int, ...] = ()
-    """Where documents end; the second sequence of a batch has them backwards."""
+    """Document ends; reversed in the second sequence of a batch."""
     window: int = 0
 
 

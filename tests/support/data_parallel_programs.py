@@ -38,7 +38,7 @@ def whole(model: nn.Module, **changed: Placement) -> dict[str, Placement]:
 
 @contextlib.contextmanager
 def messages() -> Iterator[list[tuple[str, tuple[int, ...]]]]:
-    """Kind and ranks of every collective that is begun meanwhile and has somebody to talk to."""
+    """Record kind and ranks of every collective of more than one rank."""
     begun: list[tuple[str, tuple[int, ...]]] = []
     original: Any = vars(collectives)["_begin"]
 
@@ -56,7 +56,7 @@ def messages() -> Iterator[list[tuple[str, tuple[int, ...]]]]:
 
 @dataclass(frozen=True, kw_only=True)
 class Sums:
-    """What a step left on one rank."""
+    """State of one rank after a step."""
 
     gradients: Mapping[str, Tensor]
     counted: list[Tensor]

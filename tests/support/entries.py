@@ -32,13 +32,13 @@ class UpperConfig:
     broken: bool = False
     """Raise an error that another node might not."""
     slow_flag: str = ""
-    """Path of a file: whoever removes it sleeps for ``slow_seconds``."""
+    """Path of a file: the attempt that removes it sleeps for ``slow_seconds``."""
     slow_seconds: float = 0.0
     """See ``slow_flag``."""
     hungry_on: str = ""
     """Run out of memory if the shard holds this line."""
     kill_flag: str = ""
-    """Path of a file: whoever removes it ends its process with a signal."""
+    """Path of a file: the attempt that removes it ends its process with a signal."""
     deadly_on: str = ""
     """End the process with a signal if the shard holds this line."""
 
@@ -108,7 +108,7 @@ class GangConfig:
 
 
 def gang(config: GangConfig, task: Task) -> None:
-    """Every rank tells rank 0 its process id, and writes a file."""
+    """Every rank sends rank 0 its process id, and writes a file."""
     if task.rank == config.fail_rank:
         raise ValueError("this rank cannot go on")
     task.publish(f"pid-{task.rank}", {"pid": os.getpid()})

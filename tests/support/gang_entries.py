@@ -15,7 +15,7 @@ class CollectivesConfig:
     """Values of ``collectives``."""
 
     rounds: int = 2
-    """How often everything is done."""
+    """Number of repetitions."""
 
 
 def collectives(config: CollectivesConfig, task: Task) -> None:
@@ -36,10 +36,10 @@ def collectives(config: CollectivesConfig, task: Task) -> None:
         assert counts.tolist() == [size, size * (size - 1) // 2]
         names = world.all_gather(b"x" * rank)
         assert [len(name) for name in names] == list(range(size))
-        told = world.broadcast(f"from {rank}".encode(), source=size - 1)
-        assert told == f"from {size - 1}".encode()
+        reported = world.broadcast(f"from {rank}".encode(), source=size - 1)
+        assert reported == f"from {size - 1}".encode()
         world.barrier()
-        digest.update(b"".join(part.tobytes() for part in got) + total.tobytes() + told)
+        digest.update(b"".join(part.tobytes() for part in got) + total.tobytes() + reported)
     with task.output(f"digests/{rank}.json") as file:
         file.write(storage.dump_json({"digest": digest.hexdigest()}))
 
@@ -78,10 +78,10 @@ class CountingConfig:
 
 
 def counting(config: CountingConfig, task: Task) -> None:
-    """Count up to a number, save at a stop, and go on from there."""
+    """Count up to a number, save at a stop, and resume from there."""
     saved = storage.join(task.progress_url, "count.json")
     start = int(storage.read_json(saved)["step"]) if storage.exists(saved) else 0
-    task.world.barrier()  # nobody saves before all have read
+    task.world.barrier()  # no rank saves before all have read
     for step in range(start, config.steps):
         if step in config.holds and task.rank == 0:
             hold(task, step)
@@ -97,8 +97,8 @@ def counting(config: CountingConfig, task: Task) -> None:
 
 def hold(task: Task, step: int) -> None:
     """Say that rank 0 is here, and wait for the end to be announced; once in the life of a job."""
-    said = storage.publish_once(storage.join(task.job_url, "holds", f"{step}.json"), b"{}")
+    reported = storage.publish_once(storage.join(task.job_url, "holds", f"{step}.json"), b"{}")
     deadline = time.monotonic() + 60
-    while said and not task.stop_requested():
+    while reported and not task.stop_requested():
         assert time.monotonic() < deadline, "nobody announced the end"
         time.sleep(0.02)

@@ -1,4 +1,4 @@
-"""A small training that is evaluated while it goes on, for tests that run it on every rank."""
+"""A small training with evaluations between steps, for tests that run it on every rank."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -45,14 +45,14 @@ def write_tokens(path: Path, tokenizer: Piece) -> tuple[Piece, ...]:
 
 @dataclass(frozen=True, kw_only=True)
 class Learned:
-    """What a rank of a training leaves."""
+    """Results of one rank of a training."""
 
     folder: Path
     """Its job's folder."""
     outputs: list[dict[str, Any]]
-    """What it hands over."""
+    """Its outputs."""
     figures: list[dict[str, Any]]
-    """What it draws."""
+    """Its plots."""
     stopped: bool
     """It was stopped."""
     random: torch.Tensor
@@ -67,12 +67,12 @@ def learn(
     config: InTrainingConfig | TrainerConfig,
     **attempt: Any,
 ) -> Learned:
-    """Train as one rank; ``stop_at`` counts looks at whether the end is announced, from 1."""
+    """Train as one rank; ``stop_at`` counts polls for a stop request, from 1."""
     torch.manual_seed(rank)
-    looks = iter(range(1, 1 << 20))
+    polls = iter(range(1, 1 << 20))
     stop_at = attempt.pop("stop_at", 0)
     task = replace(model.task(Path(folder), **inputs), rank=rank, local_rank=rank, **attempt)
-    task.stop_requested = lambda: 0 < stop_at <= next(looks)
+    task.stop_requested = lambda: 0 < stop_at <= next(polls)
     stopped = False
     try:
         if isinstance(config, TrainerConfig):

@@ -29,7 +29,7 @@ CONFIG = TransformerConfig(
 
 
 def box(placement: Placement, whole: Tensor, piece: Tensor) -> Tensor:
-    """What a rank should hold of a whole tensor."""
+    """A rank's expected part of a whole tensor."""
     slices = [slice(start, start + size) for start, size in zip(placement.offset, piece.shape, strict=True)]
     return whole[tuple(slices)]
 
@@ -117,10 +117,10 @@ def trained(world: World, config: TransformerConfig, sequence_parallel: bool, nu
     subjects.append((layout, fill(Transformer(config, layout), whole)))
     losses: list[list[float]] = [[], []]
     for _ in range(num_steps):
-        for (groups, model), told in zip(subjects, losses, strict=True):
+        for (groups, model), reported in zip(subjects, losses, strict=True):
             loss = model.loss(model(ids), labels)
             torch.autograd.backward(loss)
-            told.append(loss.item())
+            reported.append(loss.item())
             _descend(model, groups)
     reference = dict(subjects[0][1].named_parameters())
     return losses, {

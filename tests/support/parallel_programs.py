@@ -27,7 +27,7 @@ def reduces(world: World) -> dict[str, Any]:
 
 
 def axis_sums(world: World) -> dict[str, float]:
-    """Sum of global ranks over every axis: tells who is in the group."""
+    """Sum of global ranks over every axis, which identifies the group's members."""
     result = {}
     for axes in (("tp",), ("dp",), ("dp", "cp"), ("pp",), ("dp", "tp")):
         group = world.group(axes)

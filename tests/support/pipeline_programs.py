@@ -34,7 +34,7 @@ class Case:
 
 
 class Token:
-    """What a graph holds until it is freed."""
+    """Memory that a graph holds until it is freed."""
 
 
 class Traced(torch.autograd.Function):

@@ -1,4 +1,4 @@
-"""What ranks run in tests of compiled chunks."""
+"""Rank programs for tests of compiled chunks."""
 
 import warnings
 

@@ -34,7 +34,7 @@ class GrowConfig:
 
 
 def grow(config: GrowConfig, task: Task) -> None:
-    """A gang of one that trains: a checkpoint on the way, from which it goes on."""
+    """A gang of one that saves a checkpoint and resumes from it."""
     old = storage.join(task.progress_url, "step-000001", "weights.bin")
     if not storage.exists(old):
         with storage.create(old) as file:

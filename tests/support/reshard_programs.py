@@ -15,7 +15,7 @@ IDENTITY = RunIdentity(model={}, config={}, tokenizer_sha256="ab")
 def take_over(
     world: World, model: str, case: Case, source: str | None, target: str, num_steps: int
 ) -> list[float]:
-    """Go on from the checkpoints of ``source`` for some steps, and save in ``target``; gives the losses."""
+    """Resume from the checkpoints of ``source`` for some steps, and save in ``target``; gives the losses."""
     learner = make_learner(world, MODELS[model], case.parallel)
     log, policy = logging.getLogger("reshard"), SavePolicy(in_background=False)
     done = 0

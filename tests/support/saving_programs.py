@@ -99,7 +99,7 @@ class Small:
         self.progress.save(held, step=self.done, consumed_tokens=self.done * ROWS, counters=counters)
 
     def restore(self) -> bool:
-        """Go on from the newest checkpoint."""
+        """Resume from the newest checkpoint."""
         state = self.progress.restore(local_tensors([self.buckets], self.optimizer))
         if state is None:
             return False
@@ -120,7 +120,7 @@ class Small:
 
 @dataclass(frozen=True, kw_only=True)
 class Way:
-    """How a part of a run goes."""
+    """Options of one part of a run."""
 
     shard: bool = False
     dtype: str = "float64"
@@ -129,7 +129,7 @@ class Way:
     """Steps after what is there."""
 
 
-def go_on(world: World, url: str, way: Way) -> tuple[dict[str, Tensor], list[float]]:
+def continue_run(world: World, url: str, way: Way) -> tuple[dict[str, Tensor], list[float]]:
     """Restore if there is something, learn, save; gives the parameters and the norms."""
     subject = Small(
         Layout.of(world),
@@ -149,13 +149,13 @@ def go_on(world: World, url: str, way: Way) -> tuple[dict[str, Tensor], list[flo
 
 
 def alone(url: str, way: Way) -> tuple[dict[str, Tensor], list[float]]:
-    """``go_on`` in this process."""
+    """``continue_run`` in this process."""
     with World(rank=0, mesh=Mesh(), device=torch.device("cpu"), store=None, timeout_seconds=1) as world:
-        return go_on(world, url, way)
+        return continue_run(world, url, way)
 
 
 def dies_while_saving(url: str, where: str, reached: str) -> None:
-    """Save after step 2, then hang in the middle of the save after step 3, until somebody kills this."""
+    """Save after step 2, then hang in the middle of the save after step 3 until killed."""
     subject = Small(Layout.alone(), shard=False, dtype=torch.float32, url=url)
     subject.learn(2)
     subject.save()
@@ -175,7 +175,7 @@ def dies_while_saving(url: str, where: str, reached: str) -> None:
 
 
 class SeenWorld(World):
-    """What one rank sees of a world that nobody has started."""
+    """One rank's view of a world that was never started."""
 
     def __init__(self, rank: int, mesh: Mesh) -> None:
         self.rank, self.mesh, self.device = rank, mesh, torch.device("cpu")
@@ -287,13 +287,13 @@ def limited(url: str, reached: str) -> None:
     resource.setrlimit(resource.RLIMIT_FSIZE, (300, resource.RLIM_INFINITY))
     subject.learn(1)
     subject.save()
-    told = []
+    reported = []
     for _ in range(500):
         try:
             subject.progress.check()
         except Exception as error:  # what the trainer would see
-            told.append(str(error))
+            reported.append(str(error))
             break
         time.sleep(0.01)
     resource.setrlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
-    Path(reached).write_text("\n".join(told))
+    Path(reached).write_text("\n".join(reported))

@@ -1,4 +1,4 @@
-"""An entry that tells its secrets wherever it can."""
+"""An entry that leaks its secrets wherever it can."""
 
 import logging
 import os
@@ -21,7 +21,7 @@ class Config:
 
 
 def blab(config: Config, task: Task) -> None:
-    """Write the secret to the log, the streams, the figures and what people are told."""
+    """Write the secret to the log, the streams, the metrics and the progress report."""
     secret = os.environ[config.variable]
     with open(config.seen, "w", encoding="utf-8") as file:
         file.write(secret)

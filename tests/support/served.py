@@ -31,7 +31,7 @@ def encode(text: str) -> list[int]:
 
 
 def logprobs_after(ids: Sequence[int]) -> list[float]:
-    """What the model expects after some tokens; it heeds the last three."""
+    """Next-token distribution, which depends on the last three tokens."""
     return _logprobs_after(tuple(ids[-3:]))
 
 
@@ -52,7 +52,7 @@ class PlayedModel:
     encode: Callable[[str], list[int]]
     """Tokens of a text."""
     logprobs_after: Callable[[Sequence[int]], list[float]]
-    """What it expects after some tokens."""
+    """Next-token distribution after some tokens."""
 
 
 TOY = PlayedModel(VOCABULARY, encode, logprobs_after)
@@ -60,7 +60,7 @@ TOY = PlayedModel(VOCABULARY, encode, logprobs_after)
 
 @dataclass
 class Dialect:
-    """How a server differs from others."""
+    """Quirks of a server."""
 
     start: str = ""
     """Text of a token that it puts before every prompt."""
@@ -69,7 +69,7 @@ class Dialect:
     change: Callable[[dict[str, Any]], Any] = lambda answer: answer
     """Last touch to an answer."""
     model: PlayedModel = TOY
-    """What is served."""
+    """The served model."""
 
 
 class Server(ThreadingHTTPServer):
@@ -81,7 +81,7 @@ class Server(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Handler)
         self.dialect = Dialect()
         self.faults: list[Callable[[Handler], None]] = []
-        self.heard: list[dict[str, Any]] = []
+        self.received: list[dict[str, Any]] = []
         self.headers: list[dict[str, str]] = []
         self.targets: list[str] = []
         self.clients: set[Any] = set()
@@ -98,12 +98,12 @@ class Handler(BaseHTTPRequestHandler):
 
     def finish(self) -> None:
         super().finish()
-        self.connection.close()  # that of TLS, which nobody else knows
+        self.connection.close()  # the TLS socket, which the base class does not know
 
     def do_POST(self) -> None:
         asked = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         server = self.server
-        server.heard.append(asked)
+        server.received.append(asked)
         server.headers.append(dict(self.headers))
         server.targets.append(self.path)
         server.clients.add(self.client_address)
@@ -146,7 +146,7 @@ class Handler(BaseHTTPRequestHandler):
         pass
 
 
-def go_on(asked: dict[str, Any], ids: list[int], model: PlayedModel = TOY) -> tuple[list[int], str]:
+def continue_run(asked: dict[str, Any], ids: list[int], model: PlayedModel = TOY) -> tuple[list[int], str]:
     """New tokens and why there are no more."""
     draw, new = random.Random(asked.get("seed")), list[int]()
     for _ in range(asked["max_tokens"]):
@@ -165,7 +165,7 @@ def text_of(ids: Sequence[int], model: PlayedModel = TOY) -> str:
 def completion(asked: dict[str, Any], dialect: Dialect) -> dict[str, Any]:
     model = dialect.model
     ids = [START] * bool(dialect.start) + model.encode(asked["prompt"])
-    new, reason = go_on(asked, ids, model)
+    new, reason = continue_run(asked, ids, model)
     text = text_of(new, model)
     places = [text.index(stop) for stop in asked.get("stop", []) if stop in text]
     answer: dict[str, Any] = {"text": text[: min(places, default=len(text))], "finish_reason": reason}
@@ -176,7 +176,7 @@ def completion(asked: dict[str, Any], dialect: Dialect) -> dict[str, Any]:
 
 
 def echo(ids: list[int], dialect: Dialect) -> dict[str, Any]:
-    """What a server says of every token of a text."""
+    """A server's report on every token of a text."""
     model = dialect.model
     rows = [model.logprobs_after(ids[:place]) for place in range(len(ids))]
     names = [dialect.start if token == START else dialect.spell(model.vocabulary[token]) for token in ids]

@@ -53,7 +53,7 @@ def answers(
 
 
 def by_gang(world: World, folder: str, values: dict[str, Any]) -> Any:
-    """What every rank of a gang answers."""
+    """Answers of every rank of a gang."""
     torch.set_num_threads(1)
     config = EngineConfig(dtype="float64", batch_tokens=64, **values)
     return answers(Engine.from_checkpoint(open_folder(str(Path(folder))), config, world))

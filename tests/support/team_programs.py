@@ -15,19 +15,19 @@ from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.executors.job import Piece, Task, TaskStopped
 
 CHUNK = 2
-"""Questions of one model between two looks at whether the end was announced."""
+"""Questions of one model between two polls for a stop request."""
 
 
 @dataclass
 class Ended:
-    """What became of a rank."""
+    """Outcome of a rank."""
 
     is_stopped: bool = False
     """It ended early."""
     num_asked: int = 0
     """Questions that its model was asked."""
     outputs: list[dict[str, Any]] = field(default_factory=list)
-    """What it wrote."""
+    """Its output."""
 
 
 def attempt(config: EvaluateConfig, task: Task, *, is_stopped: bool) -> Ended:
@@ -56,7 +56,7 @@ def evaluate(
     name: str,
     stopped_rank: int,
 ) -> Ended:
-    """What a rank of a gang of two does.
+    """Program of a rank in a gang of two.
 
     Args:
         rank: this rank.

@@ -104,7 +104,7 @@ def one_world() -> World:
 
 @dataclass(frozen=True, kw_only=True)
 class Trace:
-    """What a few steps of one rank leave behind."""
+    """State of one rank after a few steps."""
 
     losses: list[float]
     norms: list[float]
@@ -117,7 +117,7 @@ class Trace:
 
 
 def trace(world: World, urls: Sequence[str], config: TrainerConfig, num_steps: int) -> Trace:
-    """Train without a task and tell everything."""
+    """Train without a task and return the whole state."""
     subject = learner(world, urls, config)
     losses, norms, valid_here = [], [], []
     first: dict[str, Tensor] = {}
@@ -209,7 +209,7 @@ def task_for(
 
 @dataclass(frozen=True, kw_only=True)
 class Outcome:
-    """How a run of the trainer's entry ended."""
+    """Outcome of a run of the trainer's entry."""
 
     stopped: bool
     outputs: list[dict[str, Any]]
@@ -225,7 +225,7 @@ def train(
     stop_after: Mapping[int, int],
     world_size: int,
 ) -> Outcome:
-    """Run the trainer's entry as one rank; ``stop_after``: rank -> step after which it is told to stop."""
+    """Run the trainer's entry as one rank; ``stop_after``: rank -> step of its stop request."""
     task = task_for(folder, inputs, rank=rank, world_size=world_size, attempt=attempt)
     task.stop_requested = StopAfter(stop_after.get(rank), world_size)
     try:

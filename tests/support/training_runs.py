@@ -1,4 +1,4 @@
-"""How the tests of this folder start the trainer's entry and look at what it leaves."""
+"""Helpers that start the trainer's entry and inspect its outputs."""
 
 import json
 from pathlib import Path
@@ -22,7 +22,7 @@ def one(folder: Path, inputs: Inputs, config: TrainerConfig = CONFIG, *, stop_af
 def two(
     folder: Path, inputs: Inputs, config: TrainerConfig = CONFIG, *, attempt: str = "a0", **stops: int
 ) -> list[Outcome]:
-    """Run as a gang of two processes; ``rank1=3`` tells rank 1 to stop after step 3."""
+    """Run as a gang of two processes; ``rank1=3`` asks rank 1 to stop after step 3."""
     stop_after = {int(name.removeprefix("rank")): step for name, step in stops.items()}
     results: list[Outcome] = succeeded(
         pool(2).each(train, str(folder), inputs, config, attempt, stop_after, 2)

@@ -150,7 +150,7 @@ def add_norm(compare: Comparison) -> None:
 
 
 def rope(compare: Comparison) -> None:
-    """Odd numbers of heads and half dimensions; a view whose heads lie behind the places."""
+    """Odd numbers of heads and half dimensions; a view with heads stored after positions."""
     positions = torch.tensor([[0, 1, 2, 3, 4], [7, 8, 1000, 3, 2]])
 
     def rotate(function: Function) -> Function:
@@ -211,7 +211,7 @@ def attention_documents(compare: Comparison) -> None:
 
 
 def attention_parts(compare: Comparison) -> None:
-    """What ring attention uses: log-sum-exp, gradients from merged results; all keys, and clipped spans."""
+    """Parts of ring attention: log-sum-exp, gradients from merged results; all keys, and clipped spans."""
     compare.without_bfloat16()
     first = 3 * torch.arange(40)[None].expand(2, -1) - 40  # the first queries see nothing, the last neither
     clipped = Spans(first.int(), (first + 30).int())
@@ -274,7 +274,7 @@ def cross_entropy(compare: Comparison) -> None:
 
 
 def _reduced(tensor: Tensor, operation: str) -> Tensor:
-    """Stands for another rank with half as large numbers."""
+    """Stand-in for another rank with half as large numbers."""
     if operation == "max":
         return tensor.add_(1.0)
     return tensor.mul_(1.5)

@@ -4,7 +4,7 @@
     python tests/kernels/triton_compiled.py --all    # and float32, float16, all sizes of the presets
 
 A program: it prints one JSON object, kernel -> largest shared memory of its block sizes, or an error.
-The kernels are started by the code that starts them on a GPU; what would run them is told to compile alone.
+The kernels are started by the code that starts them on a GPU; their launches only compile.
 The interpreter forgives what the compiler does not: other names, values that change their type in a loop.
 """
 
@@ -46,7 +46,7 @@ class NoGpu:
 
 
 def compile_alone(self: Any, *arguments: Any, grid: Any, warmup: bool, **options: Any) -> None:
-    """Stands for a launch."""
+    """Stand-in for a launch."""
     del warmup
     name = f"{self.__module__.rsplit('.')[-1]}.{self.__name__}"
     try:
@@ -60,14 +60,14 @@ def compile_alone(self: Any, *arguments: Any, grid: Any, warmup: bool, **options
 
 
 def compile_all(self: Any, *arguments: Any, **options: Any) -> None:
-    """Stands for a search of the fastest block sizes."""
+    """Stand-in for the autotuner."""
     named = dict(zip(self.arg_names, arguments, strict=False))
     for config in self.early_config_prune(self.configs, named, **options):
         self.fn.run(*arguments, **{**options, **config.all_kwargs()})
 
 
 class Sizes:
-    """What decides how kernels are compiled.
+    """Settings that affect the compilation of kernels.
 
     Args:
         dtype: of parameters and activations.
@@ -159,7 +159,7 @@ def compile_kernels(dtypes: tuple[torch.dtype, ...]) -> None:
 
 
 def compile_presets(dtypes: tuple[torch.dtype, ...]) -> None:
-    """What depends on the sizes of a model, for all presets."""
+    """Kernels that depend on the sizes of a model, for all presets."""
     models = [preset(name, 1000) for name in PRESETS]
     scans = {(model.mamba.head_dim, model.mamba.state_size) for model in models if model.mamba}
     for sizes in map(Sizes, dtypes):
@@ -174,7 +174,7 @@ def compile_presets(dtypes: tuple[torch.dtype, ...]) -> None:
 
 
 def main() -> None:
-    """Compile and tell."""
+    """Compile and report."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--all", action="store_true", help="all dtypes and the sizes of all presets")
     given = parser.parse_args()

@@ -58,8 +58,8 @@ def test_special_tokens_and_the_template_come_along() -> None:
     named = {f"tokenizer.ggml.{key}": value for key, value in values.items()}
     own = {**metadata("llama-bpe"), **named, "tokenizer.chat_template": "{{ messages }}"}
     for add, begin in ((None, (5,)), (True, (5,)), (False, ())):
-        said = {} if add is None else {"tokenizer.ggml.add_bos_token": add}
-        files = tokenizer_files({**own, **said}, where="m.gguf")
+        reported = {} if add is None else {"tokenizer.ggml.add_bos_token": add}
+        files = tokenizer_files({**own, **reported}, where="m.gguf")
         found = Tokenizer(files["tokenizer.json"], files=files).special
         assert (found.end_id, found.stop_ids, found.begin_id, found.begin) == (6, (6, 0), 5, begin)
         assert found.chat_template == "{{ messages }}"

@@ -1,4 +1,4 @@
-"""What tools/bench/executors makes of its measurements; the measuring itself needs a cluster and minutes."""
+"""Result rows of tools/bench/executors; the measuring itself needs a cluster and minutes."""
 
 import os
 import subprocess

@@ -149,13 +149,13 @@ class FakeDone:
         ),
     ],
 )
-def test_what_pip_says_is_told(archives, tmp_path, monkeypatch, stderr, message):
+def test_what_pip_says_is_reported(archives, tmp_path, monkeypatch, stderr, message):
     monkeypatch.setattr("subprocess.run", lambda *_, **__: FakeDone(stderr))
     with pytest.raises(InputError, match=message):
         archives.obtain([archive_of(archives, tmp_path / "thing-1.0.tar.gz")], tmp_path)
 
 
-def test_a_full_disk_is_told_before_the_download(archives, tmp_path, monkeypatch):
+def test_a_full_disk_is_reported_before_the_download(archives, tmp_path, monkeypatch):
     usage = type("Usage", (), {"free": 1_000_000})
     monkeypatch.setattr(archives.shutil, "disk_usage", lambda _: usage)
     with pytest.raises(StorageError, match="not enough free space"):

@@ -25,7 +25,7 @@ def program() -> dict[str, Any]:
         (True, True, True, "slurm or not slurm", 0),
     ],
 )
-def test_what_is_left_out_is_said(
+def test_what_is_left_out_is_reported(
     program: dict[str, Any],
     monkeypatch: pytest.MonkeyPatch,
     slow: bool,

@@ -36,7 +36,7 @@ def test_stop_and_resume_equal_a_straight_run(tmp_path: Path, inputs: Inputs, dt
     assert opened.state.extra["tokenmill"] == tokenmill.__version__
 
 
-def test_a_gang_stops_when_one_rank_is_told_and_resumes_bitwise(tmp_path: Path, inputs: Inputs) -> None:
+def test_a_gang_stops_when_one_rank_is_signalled_and_resumes_bitwise(tmp_path: Path, inputs: Inputs) -> None:
     two(tmp_path / "straight", inputs)
     stopped = two(tmp_path / "resumed", inputs, rank1=3)
     assert [outcome.stopped for outcome in stopped] == [True, True]
@@ -46,7 +46,7 @@ def test_a_gang_stops_when_one_rank_is_told_and_resumes_bitwise(tmp_path: Path, 
     assert files(tmp_path / "straight", 6) == files(tmp_path / "resumed", 6)
 
 
-def test_a_gang_of_two_goes_on_as_one(tmp_path: Path, inputs: Inputs) -> None:
+def test_a_gang_of_two_continues_as_one(tmp_path: Path, inputs: Inputs) -> None:
     one(tmp_path / "straight", inputs)
     two(tmp_path / "resumed", inputs, rank0=3)
     one(tmp_path / "resumed", inputs)

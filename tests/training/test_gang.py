@@ -1,4 +1,4 @@
-"""How ranks find each other, what is said when one does not come, and signals at any moment."""
+"""Rendezvous of ranks, the error for a missing one, and signals at any moment."""
 
 import os
 import signal
@@ -72,7 +72,7 @@ MOMENTS: dict[str, tuple[Any, str, int]] = {
     "an evaluation": (Learner, "evaluate", 1),
     "a save": (checkpoint, "write_shard", 1),
 }
-"""When the signal comes: where what is called, and at which call."""
+"""Moment of the signal: owner and name of a function, and the number of its call."""
 
 
 @pytest.mark.parametrize("in_background", [True, False])

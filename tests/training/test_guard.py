@@ -23,8 +23,8 @@ def judge(subject: Guard, step: int, loss: float, norm: float = 1.0) -> str:
 
 def test_steps_that_are_not_finite_are_skipped_up_to_a_limit() -> None:
     subject = Guard(GuardConfig(max_skipped_steps=2))
-    told = [judge(subject, 1, 1.0), judge(subject, 2, NAN), judge(subject, 3, 1.0, INF)]
-    assert told == ["take", "skip", "skip"]
+    reported = [judge(subject, 1, 1.0), judge(subject, 2, NAN), judge(subject, 3, 1.0, INF)]
+    assert reported == ["take", "skip", "skip"]
     assert [judge(subject, 4, 1.0), judge(subject, 5, NAN), judge(subject, 6, INF)] == [
         "take",
         "skip",
@@ -59,7 +59,7 @@ def test_without_a_factor_no_loss_is_a_spike() -> None:
     assert subject.counters()["losses"] == []
 
 
-def test_a_guard_that_goes_on_judges_as_before() -> None:
+def test_a_guard_that_continues_judges_as_before() -> None:
     config = GuardConfig(max_skipped_steps=2, spike_factor=2.0, spike_window_steps=3)
     first, second = Guard(config), Guard(config)
     for step, loss in enumerate((1.0, 1.1, 1.2, NAN, NAN), 1):

@@ -42,14 +42,14 @@ def piece(path: Path, index: int = 0) -> Piece:
 
 
 def task_for(folder: Path, inputs: Files, stop_after: int = 0) -> Task:
-    looks = iter(range(1, 1000))
+    polls = iter(range(1, 1000))
     return Task(
         job=Job(name="job", entry="tokenmill.training.on_the_fly.run"),
         shard=Shard(index=0, inputs=inputs),
         num_shards=1,
         attempt="a0",
         job_url=str(folder),
-        stop_requested=lambda: next(looks) == stop_after,
+        stop_requested=lambda: next(polls) == stop_after,
     )
 
 
@@ -110,7 +110,7 @@ def test_the_same_weights(tmp_path: Path, prepared: tuple[Files, Files], packing
     assert weights(tmp_path / "documents") == weights(tmp_path / "shards")
 
 
-def test_a_stopped_run_goes_on_at_its_sample(tmp_path: Path, prepared: tuple[Files, Files]) -> None:
+def test_a_stopped_run_continues_at_its_sample(tmp_path: Path, prepared: tuple[Files, Files]) -> None:
     _, documents = prepared
     run(CONFIG_OF_DOCUMENTS, task_for(tmp_path / "whole", documents))
     with pytest.raises(TaskStopped):

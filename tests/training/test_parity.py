@@ -73,7 +73,7 @@ OPTIONS = {
         num_dense_layers=1,
     ),
 }
-"""What relatives of Llama do otherwise."""
+"""Options in which relatives of Llama differ."""
 KNOWN = {**MODELS, **WINDOW, **LONGROPE, **OPTIONS}
 CELLS = [
     (model, layout)

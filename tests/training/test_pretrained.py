@@ -1,4 +1,4 @@
-"""Models of others become checkpoints and come back."""
+"""Import and export of external models."""
 
 import json
 from collections.abc import Mapping, Sequence

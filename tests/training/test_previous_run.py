@@ -1,4 +1,4 @@
-"""A run that goes on with another one: a branch with other batches, and a training that gets more steps."""
+"""A run that continues another: a branch with other batches, and a training that gets more steps."""
 
 import json
 from pathlib import Path
@@ -53,7 +53,7 @@ def read(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         ("0:8 100:2 768:4", 2, [2, 2, 2, 2]),
     ],
 )
-def test_a_branch_goes_on_with_the_next_unread_sample(
+def test_a_branch_continues_with_the_next_unread_sample(
     tmp_path: Path, branched: Inputs, read: list[int], batch_size: Any, microbatch_size: int, sizes: list[int]
 ) -> None:
     config = changed(start="state", num_steps=8, batch_size=batch_size, microbatch_size=microbatch_size)
@@ -95,7 +95,7 @@ def test_a_branch_without_steps_of_its_own(tmp_path: Path, branched: Inputs, num
         one(tmp_path, branched, changed(start="state", num_steps=num_steps))
 
 
-def test_a_branch_of_an_earlier_release_goes_on_as_it_began(
+def test_a_branch_of_an_earlier_release_continues_as_it_began(
     tmp_path: Path, branched: Inputs, read: list[int]
 ) -> None:
     config = changed(start="state", num_steps=8, batch_size=4)
@@ -142,7 +142,7 @@ def log_of(folder: Path) -> str:
     return "".join(path.read_text() for path in (folder / "logs").iterdir())
 
 
-def test_more_steps_go_on_from_the_end(tmp_path: Path, inputs: Inputs, read: list[int]) -> None:
+def test_more_steps_continue_from_the_end(tmp_path: Path, inputs: Inputs, read: list[int]) -> None:
     runs = Runs(tmp_path, inputs)
     schedule = type(CONFIG.schedule)(shape="constant", warmup_steps=2)
     first = runs.train(num_steps=4, schedule=schedule)
@@ -179,7 +179,7 @@ def test_a_training_that_begins_from_nothing_says_so(
     assert f"add earlier: {first}/progress/step-000004 to the inputs" in log_of(second)
 
 
-def test_other_inputs_are_no_reason_to_go_on(tmp_path: Path, inputs: Inputs) -> None:
+def test_other_inputs_are_no_reason_to_continue(tmp_path: Path, inputs: Inputs) -> None:
     Runs(tmp_path, inputs).train(num_steps=2)
     second = Runs(tmp_path, inputs | {"tokens": inputs["tokens"][:1]}).train(num_steps=3)
     assert steps_of(second) == [1, 2, 3]

@@ -1,4 +1,4 @@
-"""A training goes on in any other layout: every bit of its state arrives, and it stays the same training."""
+"""A training resumes in any other layout, with every bit of its state."""
 
 import itertools
 from pathlib import Path

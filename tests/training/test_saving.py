@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import torch
 from lib.ranks import pool, succeeded
-from saving_programs import IDENTITY, WHOLE, Part, Small, Way, alone, dies_while_saving, go_on, limited
+from saving_programs import IDENTITY, WHOLE, Part, Small, Way, alone, continue_run, dies_while_saving, limited
 from torch import Tensor
 
 from tokenmill import checkpoint, storage
@@ -99,10 +99,10 @@ WAYS = {"one": (1, False), "dp2": (2, False), "dp2 zero1": (2, True)}
 
 
 def run(size: int, folder: Path, way: Way) -> list[Any]:
-    """``go_on`` on one or two ranks."""
+    """``continue_run`` on one or two ranks."""
     if size == 1:
         return [alone(str(folder), way)]
-    return succeeded(pool(2).run(go_on, str(folder), way))
+    return succeeded(pool(2).run(continue_run, str(folder), way))
 
 
 def newest(folder: Path) -> dict[str, Tensor]:
@@ -133,7 +133,7 @@ def test_divided_optimizer_states_give_the_same_bits(tmp_path: Path, dtype: str)
 
 @pytest.mark.parametrize("first", WAYS)
 @pytest.mark.parametrize("second", WAYS)
-def test_a_run_goes_on_in_another_layout(tmp_path: Path, first: str, second: str) -> None:
+def test_a_run_continues_in_another_layout(tmp_path: Path, first: str, second: str) -> None:
     for name, num_steps in ((first, 4), (second, 0), (first, 0)):
         size, shard = WAYS[name]
         before = newest(tmp_path) if num_steps == 0 else None
@@ -227,13 +227,15 @@ def test_killed_while_saving(tmp_path: Path, where: str) -> None:
 
 
 def test_a_disk_that_is_full(tmp_path: Path) -> None:
-    told = tmp_path / "told"
+    reported = tmp_path / "told"
     folder = tmp_path / "progress"
-    child = multiprocessing.get_context("spawn").Process(target=limited, args=(str(folder), str(told)))
+    child = multiprocessing.get_context("spawn").Process(target=limited, args=(str(folder), str(reported)))
     child.start()
     child.join(60)
-    assert "could not write a file" in told.read_text() or "could not close a file" in told.read_text()
-    assert "shard-00000.safetensors" in told.read_text()
+    assert (
+        "could not write a file" in reported.read_text() or "could not close a file" in reported.read_text()
+    )
+    assert "shard-00000.safetensors" in reported.read_text()
     assert checkpoint.list_steps(str(folder)) == [2]
     subject = Small(Layout.alone(), shard=False, dtype=torch.float32, url=str(folder))
     assert subject.restore()

@@ -30,7 +30,7 @@ def speed(monkeypatch: pytest.MonkeyPatch) -> dict[str, float]:
 
 
 def chosen(folder: Path, tokens: list[str], **values: Any) -> dict[str, Any]:
-    """What the job writes, here also to ``size.json``."""
+    """Output of the job, also written to ``size.json``."""
     task = task_for(str(folder), {"tokens": tokens, "heldout": tokens[:1]})
     sizing.run(SizingConfig(device="cpu", **values), task)
     [output] = task.outputs

@@ -1,4 +1,4 @@
-"""Trackers and traces: what they are told, and what is missing or wrong."""
+"""Trackers and traces: logged values, and errors for missing or wrong settings."""
 
 import json
 import sys
@@ -17,42 +17,42 @@ from tokenmill.training.trainer_config import parse_step_range
 
 
 class Writer:
-    """Stands for TensorBoard's."""
+    """Stand-in for TensorBoard's writer."""
 
     def __init__(self, folder: str) -> None:
-        self.told: list[Any] = [folder]
+        self.reported: list[Any] = [folder]
 
     def add_scalar(self, name: str, value: float, step: int) -> None:
-        self.told.append((name, value, step))
+        self.reported.append((name, value, step))
 
     def close(self) -> None:
-        self.told.append("closed")
+        self.reported.append("closed")
 
 
-def test_what_trackers_are_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_values_sent_to_trackers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     writers: list[Writer] = []
 
     def new(folder: str) -> Writer:
         writers.append(Writer(folder))
         return writers[-1]
 
-    told: list[Any] = []
+    reported: list[Any] = []
 
     def init(project: str) -> None:
-        told.append(project)
+        reported.append(project)
 
     online = SimpleNamespace(
         init=init,
-        log=lambda values, step: told.append((values, step)),
-        finish=lambda: told.append("finished"),
+        log=lambda values, step: reported.append((values, step)),
+        finish=lambda: reported.append("finished"),
     )
     monkeypatch.setitem(sys.modules, "torch.utils.tensorboard", SimpleNamespace(SummaryWriter=new))
     monkeypatch.setitem(sys.modules, "wandb", online)
     tracker = open_trackers(("tensorboard", "wandb"), str(tmp_path), project="small")
     tracker.log({"loss": 2.5}, step=3)
     tracker.close()
-    assert writers[0].told == [str(tmp_path / "tensorboard"), ("loss", 2.5, 3), "closed"]
-    assert told == ["small", ({"loss": 2.5}, 3), "finished"]
+    assert writers[0].reported == [str(tmp_path / "tensorboard"), ("loss", 2.5, 3), "closed"]
+    assert reported == ["small", ({"loss": 2.5}, 3), "finished"]
 
 
 def test_a_tracker_that_is_missing(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -104,10 +104,10 @@ def test_it_says_how_far_it_is_and_how_long_it_takes(
 ) -> None:
     monkeypatch.setattr("tokenmill.training.training_loop._STATUS_SECONDS", 0.0)
     one(tmp_path, inputs)
-    said = json.loads((tmp_path / "now.json").read_text())
+    reported = json.loads((tmp_path / "now.json").read_text())
     num_steps = CONFIG.num_steps
-    assert said["text"].startswith(f"step {num_steps} of {num_steps}, loss ")
-    assert said["left_seconds"] == 0.0
+    assert reported["text"].startswith(f"step {num_steps} of {num_steps}, loss ")
+    assert reported["left_seconds"] == 0.0
 
 
 def test_the_seed_decides(tmp_path: Path, inputs: Inputs) -> None:

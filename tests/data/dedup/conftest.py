@@ -106,7 +106,7 @@ class Chain:
         return tasks
 
     def filter(self, shards: Shards, clusters: Sequence[Task]) -> tuple[list[Document], list[Document], Task]:
-        """What is kept, what is dropped, and the last task."""
+        """Kept documents, dropped documents, and the last task."""
         paths = [path for task in clusters for path in self.port_files(task, "clusters")]
         kept: list[Path] = []
         rejected: list[Path] = []

@@ -73,7 +73,7 @@ def left(
     whole: Callable[..., tuple[Piece, ...]],
     port_files: Callable[[Task, str], list[Path]],
 ) -> Left:
-    """What a deduplication leaves of some texts; empty: the document is gone."""
+    """Texts after deduplication; empty for a dropped document."""
 
     folders = count()
 

@@ -153,7 +153,7 @@ def test_signatures_must_be_of_one_kind(chain: Any, files: list[Path], whole: Wh
 
 
 def test_an_index_of_the_first_release_keeps_its_rule(chain: Any, files: list[Path], whole: Whole) -> None:
-    """A gang goes on by it; signatures that tell numbers apart are refused, with what to set."""
+    """A gang resumes by it; signatures that distinguish numbers are refused, with a fix."""
     pieces = whole(files[0])
     old = chain.signatures([pieces], SignaturesConfig(numbers_alike=True))
     [index] = chain.run(run_index, DedupIndexConfig(scope="all"), [whole(*old)], "index", "signatures")
@@ -282,7 +282,7 @@ def labelled(shared_data: Path) -> dict[str, list[dict[str, Any]]]:
 def test_pairs_and_removals_on_real_near_duplicates(
     chain: Any, labelled: dict[str, Any], shared_data: Path, whole: Whole, name: str
 ) -> None:
-    """Matches lie within the curve's binomial bounds; removals are what union-find over the matches says."""
+    """Matches are within the curve's binomial bounds; removals equal union-find over the matches."""
     pieces = whole(shared_data / "dedup" / f"{PAIRS[name]}.jsonl.gz")
     [path] = chain.signatures([pieces])
     ids = {document.key: document.id for document in read_documents(pieces)}

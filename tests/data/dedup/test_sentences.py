@@ -70,7 +70,7 @@ def plain_sentences(text: str) -> list[str]:
 
 
 def oracle(documents: list[str], config: SentenceFilterConfig, length: int = 3) -> list[str | None]:
-    """What the filter leaves of each document; None if it drops it."""
+    """Filtered text of each document; None if it is dropped."""
     seen: set[str] = set()
     left: list[str | None] = []
     for text in documents:

@@ -132,7 +132,7 @@ def test_equals_brute_force(
     assert "Removed substrings" in figures
 
 
-def test_windows_with_one_hash_are_told_apart(
+def test_windows_with_one_hash_are_distinguished(
     chain: Chain, tmp_path: Path, whole: Whole, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     texts = random_texts(5)

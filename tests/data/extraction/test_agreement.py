@@ -32,7 +32,7 @@ def test_token_f1() -> None:
 
 def test_the_text_that_others_agree_with_wins() -> None:
     assert consensus_text([OTHER, STORY, STORY + "\n" + MENU]) == STORY
-    assert consensus_text([STORY, OTHER, ""]) == ""  # nobody has any of it
+    assert consensus_text([STORY, OTHER, ""]) == ""  # the extractors share no text
 
 
 def test_lines_that_nobody_else_has_are_left_out() -> None:

@@ -139,7 +139,7 @@ def test_noise_and_signals_to_the_group_change_nothing(worker: Worker, page: str
     assert worker.num_starts == 1
 
 
-def test_text_that_is_not_unicode_is_mended(worker: Worker) -> None:
+def test_text_that_is_not_unicode_is_repaired(worker: Worker) -> None:
     assert worker.extract("surrogate").text == "a?b"
 
 

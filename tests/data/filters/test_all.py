@@ -74,7 +74,7 @@ FORMS: Mapping[str, Callable[[str], str]] = {
     "some_narrow_no_break": lambda text: text.replace("e ", "e\u202f"),
     "all": lambda text: text.replace("s ", "s\u00a0").replace("\n", "\u00a0 \r\n"),
 }
-"""How else the same text is saved."""
+"""Other ways to save the same text."""
 SAVED = {
     "paragraphs": "\n\n".join([PROSE * 2 + f"Year {year} was long, and the mills ran." for year in range(9)]),
     "wrapped": "\n\n".join(["\n".join(wrap(f"{PROSE * 3}In {year} it was so.", 70)) for year in range(9)]),
@@ -152,7 +152,7 @@ SETTINGS: Mapping[str, Callable[[Path, Path], dict[str, Any]]] = {
     "toxic_words": lambda folder, _: {"list_path": _word_list(folder)},
     "unigram": lambda folder, _: {"table_path": _frequencies(folder)},
 }
-"""What a block's config needs beside its defaults."""
+"""Required options of each block."""
 
 
 def kind_of(config: type) -> str:

@@ -71,7 +71,7 @@ def test_lists_must_be_there(tmp_path: Path) -> None:
         C4BadWords(C4BadWordsConfig(lists={"en": str(tmp_path / "empty")}))
 
 
-def test_lists_are_looked_for_when_a_recipe_is_read(lists: dict[str, str]) -> None:
+def test_lists_are_checked_when_a_recipe_is_read(lists: dict[str, str]) -> None:
     C4BadWordsConfig(lists=lists).check_files(Place("r.yaml"))
     with pytest.raises(InputError, match="bad words for de is missing") as caught:
         C4BadWordsConfig(lists={**lists, "de": "/no/list"}).check_files(Place("r.yaml"))

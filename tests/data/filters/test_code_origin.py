@@ -109,7 +109,7 @@ def test_licence_filter(licence: object, reason: str | None) -> None:
     assert kept == (None if reason == "no_licence" else reason)
 
 
-def test_a_language_in_other_letters_is_told() -> None:
+def test_a_language_in_other_letters_is_reported() -> None:
     with pytest.raises(ConfigError, match="unknown language 'python'") as caught:
         CodeLanguageConfig(languages=("C", "python"))
     assert caught.value.fix == "write 'Python'"

@@ -44,7 +44,7 @@ def test_odd_texts(model_path: str, text: str) -> None:
     assert set(document.metadata) == {"language", "language_score"}
 
 
-def test_a_missing_or_broken_model_is_told(tmp_path: Path) -> None:
+def test_a_missing_or_broken_model_is_reported(tmp_path: Path) -> None:
     with pytest.raises(InputError, match=r"missing[\s\S]*model_path"):
         Language(LanguageConfig(model_path=str(tmp_path / "lid.bin")))
     (tmp_path / "lid.bin").write_bytes(b"no model")
@@ -52,7 +52,7 @@ def test_a_missing_or_broken_model_is_told(tmp_path: Path) -> None:
         Language(LanguageConfig(model_path=str(tmp_path / "lid.bin")))
 
 
-def test_an_unknown_language_is_told(model_path: str) -> None:
+def test_an_unknown_language_is_reported(model_path: str) -> None:
     config = LanguageConfig(model_path=model_path, languages=("en", "qq"))
     with pytest.raises(ConfigError, match=r"does not know the language 'qq'\n[\s\S]*en is English"):
         Language(config)
@@ -68,7 +68,7 @@ def test_an_unknown_language_is_told(model_path: str) -> None:
         fine.check_files(place)
 
 
-def test_a_model_may_lie_on_an_object_store(model_path: str) -> None:
+def test_a_model_may_be_on_an_object_store(model_path: str) -> None:
     url = "memory://models/lid.176.ftz"
     with pytest.raises(InputError, match="missing"):
         Language(LanguageConfig(model_path=url))
@@ -90,7 +90,7 @@ def test_other_languages_of_a_text(model_path: str) -> None:
         assert low.judge(Document(id="b", text=mixed.text)) is None
 
 
-def test_a_number_that_no_text_can_reach_is_told_before_a_model_is_read() -> None:
+def test_a_number_that_no_text_can_reach_is_reported_before_a_model_is_read() -> None:
     for values in ({"threshold": 65}, {"threshold": -0.1}, {"min_annotated_score": 1.5}):
         with pytest.raises(ConfigError, match=r"not a score\n[\s\S]*0 to 1"):
             LanguageConfig(model_path="none", **values)

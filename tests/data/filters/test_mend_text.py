@@ -27,7 +27,7 @@ def mended(text: str, **settings: object) -> str:
         ("", ""),
     ],
 )
-def test_mends(text: str, wanted: str) -> None:
+def test_repairs(text: str, wanted: str) -> None:
     assert mended(text) == wanted
 
 

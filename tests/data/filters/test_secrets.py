@@ -49,7 +49,7 @@ def test_kinds(kind: str, secret: str) -> None:
         ("", False),
     ],
 )
-def test_values_under_telling_names(text: str, is_secret: bool) -> None:
+def test_values_under_revealing_names(text: str, is_secret: bool) -> None:
     assert Secrets(SecretsConfig()).judge(Document(id="a", text=text)) == (
         "assigned_secret" if is_secret else None
     )

@@ -30,7 +30,7 @@ class Row:
     fastwarc: int
     broken: str = ""
     why: str = ""
-    """Why the counts differ."""
+    """Reason for different counts."""
 
 
 ROWS = (

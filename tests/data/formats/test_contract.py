@@ -1,4 +1,4 @@
-"""What every format promises: the same documents whatever the pieces, and the same accounts."""
+"""Contract of every format: the same documents and counts, however a file is split."""
 
 import csv
 import gzip

@@ -171,7 +171,7 @@ def test_lines_without_the_key_of_a_text(
     assert next(iter(read_documents(whole(path), named))).text == "a"
 
 
-def test_only_the_first_piece_speaks_for_a_file(
+def test_only_the_first_piece_reports_for_a_file(
     tmp_path: Path, whole: Callable[..., tuple[Piece, ...]]
 ) -> None:
     path = tmp_path / "a.jsonl"

@@ -72,7 +72,7 @@ def test_domains(url: str, domain: str, suffix: str) -> None:
     assert group_of("domain", document("x", url)) == (domain or "unknown")
 
 
-def test_quantiles_lie_within_a_bin() -> None:
+def test_quantiles_are_within_a_bin() -> None:
     tally = MeasureTally()
     values = [float(value) for value in range(1, 1001)]
     for value in values:

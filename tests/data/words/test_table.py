@@ -92,7 +92,7 @@ def test_a_text_of_more_chunks_than_fit(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_the_words_are_spacys(shared_data: Path) -> None:
-    """Where spaCy is installed: its own words for every chunk of English texts."""
+    """Words equal spaCy's for every chunk of English texts; needs spaCy."""
     pytest.importorskip("spacy", reason="the rules are checked against spaCy where it is installed")
     tokenizer = importlib.import_module("spacy").blank("en").tokenizer
     chunks: set[str] = set()

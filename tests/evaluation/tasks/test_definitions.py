@@ -118,7 +118,9 @@ def test_several_right_choices_and_an_exact_border(tmp_path: Path, write: Write)
         ("name: own", "name: items", r"name of a definition is taken"),
     ],
 )
-def test_a_wrong_definition_is_told_with_its_line(tmp_path: Path, old: str, new: str, message: str) -> None:
+def test_a_wrong_definition_is_reported_with_its_line(
+    tmp_path: Path, old: str, new: str, message: str
+) -> None:
     assert old in CHOICES
     with pytest.raises(ConfigError, match=message):
         TaskManager("", {}, {}, [defined(tmp_path, CHOICES.replace(old, new, 1))], ())
@@ -134,7 +136,7 @@ def test_a_wrong_definition_is_told_with_its_line(tmp_path: Path, old: str, new:
         ("{{ text + 1 }}", "str"),
     ],
 )
-def test_a_row_that_does_not_fit_is_told_with_both_places(
+def test_a_row_that_does_not_fit_is_reported_with_both_places(
     tmp_path: Path, write: Write, template: str, message: str
 ) -> None:
     rows = write("own.jsonl", [{"text": "t", "other": "b"}])

@@ -1,4 +1,4 @@
-"""Which rows stand before a question."""
+"""Selection of few-shot examples."""
 
 import hashlib
 from collections import Counter
@@ -122,7 +122,7 @@ def test_examples_come_from_the_subtask(write: Write) -> None:
     assert "law" not in second.prefix
 
 
-def test_wrong_rows_of_examples_are_told_with_their_place(write: Write, tmp_path: Path) -> None:
+def test_wrong_rows_of_examples_are_reported_with_their_place(write: Write, tmp_path: Path) -> None:
     piece = write("items.jsonl", piqa("x"))
     with pytest.raises(InputError, match=r"examples of piqa, row 1 from 0\n.*KeyError: 'sol2'"):
         read(

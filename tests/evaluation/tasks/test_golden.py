@@ -128,7 +128,7 @@ def read(name: str, piece: Piece, ask: PromptingConfig, shots: Iterable[Piece] =
 
 
 def shown(item: Item | Problem) -> dict[str, Any]:
-    """What a person checks: the prompt line by line, and all that decides the score."""
+    """Text for review: the prompt line by line, and all that decides the score."""
     fields = dataclasses.asdict(item)
     version, prefix, query = (fields.pop(key) for key in ("prompt_version", "prefix", "query"))
     del fields["id"], fields["task"]

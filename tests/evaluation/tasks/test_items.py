@@ -89,7 +89,9 @@ def test_blank_lines_and_a_missing_last_line_end(tmp_path: Path) -> None:
         ({"also_right": 0}, "also_right is not a list"),
     ],
 )
-def test_a_wrong_item_is_told_with_its_place(tmp_path: Path, change: dict[str, Any], message: str) -> None:
+def test_a_wrong_item_is_reported_with_its_place(
+    tmp_path: Path, change: dict[str, Any], message: str
+) -> None:
     [piece] = pieces_of(write(tmp_path / "i.jsonl", GOOD, {**GOOD, **change}))
     with pytest.raises(InputError, match=message) as caught:
         list(read_items(piece, "items"))
@@ -108,7 +110,9 @@ def test_a_wrong_item_is_told_with_its_place(tmp_path: Path, change: dict[str, A
         ({"max_new_tokens": True}, "got: True"),
     ],
 )
-def test_a_wrong_problem_is_told_with_its_place(tmp_path: Path, change: dict[str, Any], message: str) -> None:
+def test_a_wrong_problem_is_reported_with_its_place(
+    tmp_path: Path, change: dict[str, Any], message: str
+) -> None:
     good = {"id": "1", "task": "t", "query": "q", "answers": ["7"], "judge": "exact"}
     [piece] = pieces_of(write(tmp_path / "p.jsonl", good, {**good, **change}))
     rows = read_rows(piece, lambda row, _: parse_prepared(row), "items")
@@ -121,7 +125,7 @@ def test_a_wrong_problem_is_told_with_its_place(tmp_path: Path, change: dict[str
 
 
 @pytest.mark.parametrize("line", [b"{", b"[1]", b"{}", b"3", b"\xff"])
-def test_a_line_that_is_no_item_is_told(tmp_path: Path, line: bytes) -> None:
+def test_a_line_that_is_no_item_is_reported(tmp_path: Path, line: bytes) -> None:
     path = tmp_path / "i.jsonl"
     path.write_bytes(line + b"\n")
     for file_format in ("items", "piqa"):
@@ -142,7 +146,7 @@ def test_an_unknown_format_is_refused(tmp_path: Path) -> None:
         list(read_items(piece, "pica"))
 
 
-def test_a_cut_archive_is_told(tmp_path: Path) -> None:
+def test_a_cut_archive_is_reported(tmp_path: Path) -> None:
     path = write(tmp_path / "i.jsonl.gz", *[{**GOOD, "id": str(n)} for n in range(99)])
     path.write_bytes(path.read_bytes()[:-20])
     with pytest.raises(InputError, match="does not unpack"):

@@ -1,4 +1,4 @@
-"""What a file holds, and how suite and config ask it."""
+"""Benchmark files, and the prompts that suite and config make of them."""
 
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
@@ -35,7 +35,7 @@ def asker(suite: str = "", formats: Mapping[str, str] | None = None, **asks: Pro
         ("piqa.jsonl", {"piqa*": "items"}, "items"),
     ],
 )
-def test_the_name_of_a_file_tells_its_benchmark(
+def test_the_name_of_a_file_shows_its_benchmark(
     write: Write, name: str, formats: dict[str, str], expected: str
 ) -> None:
     piece = write(name, [])
@@ -126,7 +126,7 @@ def test_a_formulation_must_have_sense(write: Write) -> None:
         list(asker(gsm8k=ask).read(write("gsm8k.jsonl", [gsm8k])))
 
 
-def test_unknown_names_are_told_with_near_ones(write: Write) -> None:
+def test_unknown_names_are_reported_with_near_ones(write: Write) -> None:
     with pytest.raises(ConfigError, match=r"unknown suite 'high-signals'(.|\n)*did you mean 'high-signal'"):
         asker("high-signals")
     with pytest.raises(

@@ -1,4 +1,4 @@
-"""The high-signal suite against its specification, written out once more, and against prompts of others."""
+"""The high-signal suite against a second copy of its specification, and against external prompts."""
 
 import gzip
 import json
@@ -19,7 +19,7 @@ Write = Callable[[str, Iterable[Row]], Piece]
 
 
 def without_marks(text: str) -> str:
-    """How HellaSwag's texts are cleaned: titles become sentences, other marks go, double spaces shrink."""
+    """Cleaned text of HellaSwag: titles become sentences, other marks go, double spaces shrink."""
     text = text.replace(" [title]", ". ")
     text = re.sub("\\[.*?\\]", "", text)
     return text.replace("  ", " ")

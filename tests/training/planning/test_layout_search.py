@@ -100,7 +100,7 @@ def assert_near(model: str, parallel: ParallelConfig, mesh: Mesh, dtype: str = "
 
 
 @pytest.mark.parametrize(("model", "dtype", "recompute"), ONE_RANK)
-def test_one_rank_holds_what_is_said(model: str, dtype: str, recompute: Recompute) -> None:
+def test_one_rank_holds_what_is_estimated(model: str, dtype: str, recompute: Recompute) -> None:
     assert_near(model, ParallelConfig(recompute=recompute), Mesh(), dtype)
 
 
@@ -114,7 +114,7 @@ def test_one_rank_holds_what_is_said(model: str, dtype: str, recompute: Recomput
         ("llama tied", "cp-zigzag"),
     ],
 )
-def test_two_ranks_hold_what_is_said(model: str, layout: str) -> None:
+def test_two_ranks_hold_what_is_estimated(model: str, layout: str) -> None:
     assert_near(model, TWO_RANKS[layout].parallel, TWO_RANKS[layout].mesh)
 
 
