@@ -1,6 +1,7 @@
 """Models of every kind load by their path alone."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,8 +12,10 @@ from tokenmill.errors import InputError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.drafts import ModelDraft, load_draft
 from tokenmill.inference.loading import load_model
+from tokenmill.inference.paged_model import PagedModel, SequenceInput
 from tokenmill.models.convert import hf_files
 from tokenmill.models.gguf_writer import write_gguf
+from tokenmill.models.parameters import exact_names
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.tokens.gguf_vocabulary import vocabulary
@@ -59,6 +62,21 @@ def test_folders_of_hugging_face_and_gguf_files(tmp_path: Path) -> None:
         found = load_model(str(place), CONFIG)
         assert (found.name, found.engine.seq_len, found.tokenizer.end_id) == (name, 64, made.end_id)
         assert torch.equal(found.engine.model.logits(found.engine.model(ids)), wanted)
+
+
+def test_bfloat16_keeps_the_decay_of_mamba_in_float32(tmp_path):
+    mamba = {"num_heads": 8, "head_dim": 8, "state_size": 4}
+    model = Transformer(replace(preset("test", 300), hidden_size=32, intermediate_size=0, mamba=mamba))
+    made = train(["the cat sat on the mat"] * 9, options=TrainOptions(vocab_size=290))
+    files = hf_files(model.config, model.state_dict().__getitem__, seq_len=64, dtype=torch.float32)
+    for name, data in (*files, ("tokenizer.json", made.data), *made.companions().items()):
+        (tmp_path / name).write_bytes(data)
+    engine = load_model(str(tmp_path), EngineConfig(dtype="bfloat16")).engine
+    kept = {name: value for name, value in engine.model.named_parameters() if value.dtype == torch.float32}
+    assert set(kept) == exact_names(model) != set()
+    assert all(torch.equal(value, model.get_parameter(name)) for name, value in kept.items())
+    [output] = PagedModel(engine, 1).read([SequenceInput(pages=[0], start=0, ids=[1, 2], num_scored=1)])
+    assert output.logits.isfinite().all()
 
 
 def test_places_without_a_model(tmp_path: Path) -> None:

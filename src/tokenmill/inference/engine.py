@@ -39,6 +39,7 @@ from tokenmill.inference.sampling import SamplingConfig
 from tokenmill.inference.stage import Stage, TargetScores, load_stage
 from tokenmill.kernels.memory import keep_freed_memory
 from tokenmill.kernels.packed_products import KINDS
+from tokenmill.models.parameters import set_dtype
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
@@ -88,7 +89,7 @@ class Engine:
         self.cache_tokens = config.cache_tokens or _CACHE_TOKENS.get(device, _CACHE_TOKENS["cuda"])
         self.vocab_size = model.config.vocab_size
         if not any(group.size > 1 for group in (model.layout.tp, model.layout.pp)):
-            model = model.to(device=torch.device(config.device), dtype=DTYPES[config.dtype])
+            model = set_dtype(model, DTYPES[config.dtype]).to(torch.device(config.device))
         self.model = model.eval().requires_grad_(False)
         if config.weights:
             quantise_layers(self.model, config.weights)

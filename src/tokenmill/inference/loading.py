@@ -9,6 +9,8 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
+import torch
+
 from tokenmill import storage
 from tokenmill.checkpoint import INDEX_NAME, Checkpoint, open_folder
 from tokenmill.errors import InputError
@@ -20,6 +22,7 @@ from tokenmill.inference.memory_check import check_memory
 from tokenmill.inference.quantised import quantised_model
 from tokenmill.models.convert import CONFIG_NAME, HfModel, shapes_of
 from tokenmill.models.gguf import GgufModel, parts_of
+from tokenmill.models.parameters import exact_names
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.files import load_tokenizer
@@ -102,7 +105,12 @@ def _checkpoint_engine(checkpoint: Checkpoint, config: EngineConfig, place: str)
 def _external_engine(model: HfModel | GgufModel, config: EngineConfig, place: str) -> Engine:
     """Engine of an external model; weights are cast one at a time."""
     check_memory(model.config, config, where=place)
-    tensors = ((name, value.to(config.device, DTYPES[config.dtype])) for name, value in model.tensors())
+    with torch.device("meta"):
+        exact = exact_names(Transformer(model.config))
+    tensors = (
+        (name, value.to(config.device, value.dtype if name in exact else DTYPES[config.dtype]))
+        for name, value in model.tensors()
+    )
     if config.weights:
         decoder = quantised_model(model.config, tensors, config.weights)
     else:
