@@ -384,6 +384,9 @@ class _Works:
         for work in self._works:
             work.wait()
 
+    def is_completed(self) -> bool:
+        return all(work.is_completed() for work in self._works)
+
 
 def _where(kind: str, group: Group) -> str:
     return f"{kind} over {group.size} ranks, rank {group.rank}"
