@@ -64,8 +64,9 @@ def test_same_scores(options: dict[str, object]) -> None:
         scores += model.read([tree])
         found.append(torch.cat([each.logits for each in scores]))
     assert found[0].shape == (12, 80)
-    # inputs of integer weights, as the output layer has them in any packed model, are rounded to 16 bits
-    torch.testing.assert_close(found[0], found[1], rtol=1e-5, atol=2e-4 if "weights" in options else 1e-5)
+    # inputs are rounded: for int4 to bytes, for the int8 output layer of any packed model to 16 bits
+    tolerance = {None: 1e-5, "nf4": 2e-4, "int4": 2e-2}[options.get("weights")]
+    torch.testing.assert_close(found[0], found[1], rtol=1e-5, atol=tolerance)
 
 
 @pytest.mark.parametrize(
@@ -87,6 +88,26 @@ def test_scores_do_not_depend_on_the_pass_in_any_bit(weights):
     with threads(3):
         _, whole = model.read([other, SequenceInput(pages=range(12, 6, -1), start=0, ids=ids, num_scored=90)])
     assert torch.equal(torch.cat(alone), whole.logits)
+
+
+@pytest.mark.parametrize("weights", ["", "int4"])
+def test_bfloat16_gives_the_logits_of_float32_for_the_same_weights(weights):
+    logits = []
+    for dtype in ("float32", "bfloat16"):
+        rounded = engine(hidden_size=64, qkv_bias=True, qk_norm="head").model.bfloat16()
+        model = PagedModel(Engine(rounded, EngineConfig(dtype=dtype, weights=weights)), num_pages=1)
+        outputs = model.read([SequenceInput(pages=[0], start=0, ids=range(7), num_scored=7)])
+        outputs += model.read([SequenceInput(pages=[0], start=7, ids=[79], num_scored=1)])
+        assert outputs[0].states.dtype == getattr(torch, dtype)  # as Medusa's heads expect
+        logits.append(torch.cat([each.logits for each in outputs]))
+    assert torch.equal(*logits)
+
+
+def test_passes_without_scored_tokens_fill_the_cache():
+    model, ids = PagedModel(engine(), num_pages=10), range(80)
+    [last] = model.read([SequenceInput(pages=range(5), start=0, ids=ids, num_scored=1)])
+    [every] = model.read([SequenceInput(pages=range(5, 10), start=0, ids=ids, num_scored=80)])
+    assert torch.equal(last.logits, every.logits[-1:])
 
 
 def test_tokens_given_one_by_one():

@@ -11,18 +11,28 @@ from tokenmill.kernels.pass_program import Program
 from tokenmill.kernels.pass_steps import _softmax
 
 
-@pytest.mark.parametrize("kind", ["float32", *KINDS])
+def in_bytes(integers):
+    """Reference of ``tile_code.round_to_bytes``."""
+    num_tokens, width = integers.shape
+    groups = torch.nn.functional.pad(integers, (0, -width % 64)).view(num_tokens, -1, 2, 16, 2)
+    factors = (groups.abs().amax((2, 4), keepdim=True) * (1 / 127)).floor() + 1
+    return ((groups / factors).round() * factors).flatten(1)[:, :width]
+
+
+@pytest.mark.parametrize("kind", ["float32", "bfloat16", *KINDS])
 @pytest.mark.parametrize(("num_rows", "width"), [(1, 3), (12, 64), (31, 100), (200, 1600), (13, 771)])
 def test_products_are_the_same_for_any_tokens_and_threads(kind, num_rows, width):
     torch.manual_seed(0)
     inputs, weight, bias = torch.randn(9, width), torch.randn(num_rows, width), torch.randn(num_rows)
-    kept = weight if kind == "float32" else pack(weight, kind)
+    kept = pack(weight, kind) if kind in KINDS else weight.to(getattr(torch, kind))
     inputs[3] = 0
     seen = inputs
     if kind.startswith("int"):
         scales = inputs.abs().amax(1, keepdim=True) / 32767
-        seen = (inputs / scales).round().nan_to_num().double() * scales
-    wanted = seen.double() @ (weight if kind == "float32" else unpacked(kept)).double().t() + bias
+        integers = (inputs / scales).round().nan_to_num()
+        seen = (in_bytes(integers) if kind == "int4" else integers).double() * scales
+        assert (seen - inputs).norm() < 0.004 * inputs.norm()
+    wanted = seen.double() @ (unpacked(kept) if kind in KINDS else kept).double().t() + bias
     program, outputs = Program(), torch.empty(9, num_rows)
     program.multiply(inputs, kept, outputs, bias)
     program.run(9)

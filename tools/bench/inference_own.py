@@ -1,6 +1,7 @@
 """tokenmill's side of tools/bench/inference."""
 
 import time
+from typing import Any
 
 import torch
 from bench.data_frame import Stopwatch
@@ -15,10 +16,10 @@ from tokenmill.training.planning.calibration import measure_hardware
 NUM_PROMPT, NUM_NEW, NUM_TEXTS = 512, 64, 16
 
 
-def speeds(model: str, weights: str, threads: int) -> dict[str, float]:
+def speeds(model: str, engine: dict[str, Any], threads: int) -> dict[str, float]:
     """Tokens per second of one text, of several at once and of a prompt, after warming up."""
     torch.set_num_threads(threads)
-    loaded = load_model(model, EngineConfig(weights=weights, cache_tokens=1 << 12))
+    loaded = load_model(model, EngineConfig(**engine, cache_tokens=1 << 12))
     ids = [number * 7 % loaded.engine.vocab_size for number in range(100, 100 + 2 * NUM_PROMPT)]
     metrics = {}
     for name, count in (("warm", 2), ("one text", 1), ("sixteen texts", NUM_TEXTS)):
@@ -43,6 +44,6 @@ def speeds(model: str, weights: str, threads: int) -> dict[str, float]:
     bandwidth = measure_hardware(Hardware(name="this"), "float32", threads, is_gpu=False).memory_bandwidth
     decoder = loaded.engine.model
     # a pass reads the embedding only where it is the output layer too
-    is_tied = not weights and decoder.config.tied_embeddings
+    is_tied = "weights" not in engine and decoder.config.tied_embeddings
     num_bytes = kept_bytes(decoder) - (0 if is_tied else decoder.embed.weight.nbytes)
     return watch.figures(**metrics, bandwidth_share=metrics["one text"] * num_bytes / bandwidth)

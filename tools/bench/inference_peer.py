@@ -9,13 +9,13 @@ from bench.data_frame import Stopwatch
 NUM_NEW = 64
 
 
-def speed(model: str, threads: int) -> dict[str, float]:
-    """Tokens per second of one text with 32 bits."""
+def speed(model: str, threads: int, dtype: str) -> dict[str, float]:
+    """Tokens per second of one text."""
     torch, transformers = map(import_module, ("torch", "transformers"))
     torch.set_num_threads(threads)
     path = Path(model)
     place, options = (str(path), {}) if path.is_dir() else (str(path.parent), {"gguf_file": path.name})
-    loaded = transformers.AutoModelForCausalLM.from_pretrained(place, dtype=torch.float32, **options).eval()
+    loaded = transformers.AutoModelForCausalLM.from_pretrained(place, dtype=dtype, **options).eval()
     ids = torch.arange(100, 116)[None]
     with Stopwatch() as watch:
         loaded.generate(ids, do_sample=False, max_new_tokens=2)

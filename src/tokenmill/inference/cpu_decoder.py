@@ -3,6 +3,7 @@
     norm ─▶ q k v ─▶ RoPE, cache ─▶ attend ─▶ output, add ─▶ norm ─▶ gate up ─▶ swiglu ─▶ down, add
 
 A token's logits are bitwise independent of the rest of the batch and of the chunking of the prefill.
+Activations and the KV cache are float32, also for weights of bfloat16.
 Shapes: T new tokens of any sequences, H hidden_size, V vocab_size.
 """
 
@@ -35,7 +36,7 @@ _PROGRAM = "tokenmill.kernels.pass_program"
 def cpu_decoder(model: Transformer, memory: PageMemory, num_positions: int) -> "CpuDecoder | None":
     """Decoder for sequences of up to ``num_positions``, or None if the fast path does not apply.
 
-    It needs Numba and an unsharded float32 model on a CPU, with supported options only.
+    It needs Numba and an unsharded float32 or bfloat16 model on a CPU, with supported options only.
     """
     config, weight = model.config, model.embed.weight if model.chunk.has_embedding else None
     changed = [
@@ -47,7 +48,7 @@ def cpu_decoder(model: Transformer, memory: PageMemory, num_positions: int) -> "
     if (
         not is_whole
         or weight is None
-        or not (weight.is_cpu and weight.dtype == torch.float32)
+        or not (weight.is_cpu and weight.dtype in (torch.float32, torch.bfloat16))
         or config.score_factor != 1
         or not config.intermediate_size
         or any(name not in _OPTIONS and not name.startswith("rope_") for name in changed)
@@ -65,7 +66,7 @@ class CpuDecoder:
 
     def __init__(self, model: Transformer, memory: PageMemory, num_positions: int) -> None:
         config = model.config
-        self._embedding, self._num_positions = model.embed.weight.detach().numpy(), num_positions
+        self._embedding, self._num_positions = model.embed.weight.detach(), num_positions
         self._num_slots = memory.num_slots
         positions, half = torch.arange(num_positions)[None], config.head_dim // 2
         self._switch_len = config.switch_len
@@ -99,9 +100,16 @@ class CpuDecoder:
         return torch.from_numpy(self.states(ids, parts, text_lens))
 
     def states(
-        self, ids: Sequence[int], parts: Sequence[PagedSpan], text_lens: Sequence[int]
+        self,
+        ids: Sequence[int],
+        parts: Sequence[PagedSpan],
+        text_lens: Sequence[int],
+        wanted: Sequence[int] | None = None,
     ) -> npt.NDArray[np.float32]:
-        """States [T, H] after the last norm, given new tokens and each sequence's span and length."""
+        """States [T, H] after the last norm, given new tokens and each sequence's span and length.
+
+        With ``wanted``, only the states at these indices; a pass without any skips most of the last block.
+        """
         seen = [slots for part in parts for slots in part.seen]
         if any(page * PAGE_SIZE >= self._num_slots for part in parts for page in part.pages):
             raise IndexError("a page is outside the memory")  # the kernels do not check bounds
@@ -110,14 +118,21 @@ class CpuDecoder:
             for part, length in zip(parts, text_lens, strict=True)
             for position in part.places
         ]
-        # copies are NumPy's: torch's would wake its own threads, which then compete with those of the pass
-        states_th = self._embedding[list(ids)]
+        states_th, wanted = self._embed(list(ids)), range(len(ids)) if wanted is None else wanted
+        whole_passes = {index // MAX_TOKENS for index in wanted}
         for start in range(0, len(ids), MAX_TOKENS):
             rows, count = slice(start, start + MAX_TOKENS), min(MAX_TOKENS, len(ids) - start)
             self._stream[:count] = states_th[rows]
-            self._blocks.run(count, seen[rows], self._rope[positions[rows]])
+            cache_only = start // MAX_TOKENS not in whole_passes
+            self._blocks.run(count, seen[rows], self._rope[positions[rows]], cache_only=cache_only)
             states_th[rows] = self._normed[:count]
-        return states_th
+        return states_th[list(wanted)]
+
+    def _embed(self, ids: list[int]) -> npt.NDArray[np.float32]:
+        # copies are NumPy's: torch's would wake its own threads, which then compete with those of the pass
+        if self._embedding.dtype == torch.float32:
+            return self._embedding.numpy()[ids]
+        return (self._embedding.view(torch.int16).numpy()[ids].astype(np.int32) << 16).view(np.float32)
 
     def logits(self, states_rh: Tensor) -> Tensor:
         """Logits [R, V] of hidden states."""
@@ -141,7 +156,9 @@ def _add_blocks(program: Any, model: Any, memory: PageMemory, stream: Tensor, no
         attention, mlp = block.attention, block.mlp
         program.normalise(stream, _weight(block.attention_norm), eps, normed)
         for layer, outputs in zip((attention.query, attention.key, attention.value), heads, strict=True):
-            program.multiply(normed, _weight(layer), outputs, layer.bias)
+            program.multiply(
+                normed, _weight(layer), outputs, None if layer.bias is None else layer.bias.float()
+            )
         if attention.query_norm is not None:
             for norm, outputs in ((attention.query_norm, heads[0]), (attention.key_norm, heads[1])):
                 program.normalise(outputs, _weight(norm), eps, outputs)
@@ -156,7 +173,10 @@ def _add_blocks(program: Any, model: Any, memory: PageMemory, stream: Tensor, no
 
 
 def _weight(layer: Any) -> Any:
-    return layer.packed if isinstance(layer, QuantisedLinear) else layer.weight.detach().contiguous()
+    if isinstance(layer, QuantisedLinear):
+        return layer.packed
+    weight = layer.weight.detach().contiguous()
+    return weight.float() if weight.dim() == 1 else weight
 
 
 def _buffer(width: int) -> Tensor:

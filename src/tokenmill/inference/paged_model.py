@@ -95,9 +95,9 @@ class PagedModel:
     def _forward_cpu(self, inputs: Sequence[SequenceInput], decoder: CpuDecoder) -> list[SequenceOutput]:
         """As ``read``, with Numba kernels."""
         ids = [token for sequence in inputs for token in sequence.ids]
-        states_th = decoder.states(ids, [each.part for each in inputs], [each.text_len for each in inputs])
-        states_rh = torch.from_numpy(states_th[_scored_indices(inputs)])
-        return _split_outputs(states_rh, decoder.logits(states_rh), inputs)
+        parts, lengths = [each.part for each in inputs], [each.text_len for each in inputs]
+        states_rh = torch.from_numpy(decoder.states(ids, parts, lengths, _scored_indices(inputs)))
+        return _split_outputs(states_rh.to(self.engine.stage.dtype), decoder.logits(states_rh), inputs)
 
     def _forward_eager(self, inputs: Sequence[SequenceInput]) -> list[SequenceOutput]:
         """As ``read``; sequences with one new token must come first."""

@@ -68,7 +68,9 @@ class PackedWeight:
             return None
         parts = (part.numpy() for part in (self.values, self.scales, self.lows))
         table = torch.tensor(NF4)
-        return kernels.Packed(KINDS.index(self.kind), *parts, torch.cartesian_prod(table, table).numpy())
+        return kernels.PackedArrays(
+            KINDS.index(self.kind), *parts, torch.cartesian_prod(table, table).numpy()
+        )
 
 
 def nf4_places(values: Tensor) -> Tensor:

@@ -21,7 +21,7 @@ from tokenmill.kernels import pass_steps
 from tokenmill.kernels.atomics import add, load, replace, sched_yield
 from tokenmill.kernels.numba_ops import Floats, Places
 from tokenmill.kernels.packed_products import BLOCK, KINDS, PackedWeight
-from tokenmill.kernels.tile_code import TILE_KEYS, TILE_ROWS
+from tokenmill.kernels.tile_code import LANES, TILE_KEYS, TILE_ROWS
 from tokenmill.native import compiled_lean
 
 _PRODUCT, _NORM, _GATE, _KEEP, _ATTEND, _ROUND, _INTEGER_PRODUCT = range(7)
@@ -35,7 +35,7 @@ _MAX_PARTS = 16
 
 
 class Program:
-    """Steps over buffers [max tokens, …] at fixed addresses; all tensors are contiguous float32."""
+    """Steps over buffers [max tokens, …] at fixed addresses; contiguous float32, but for weight matrices."""
 
     def __init__(self) -> None:
         self._steps = np.zeros(0, pass_steps.STEP)
@@ -56,6 +56,8 @@ class Program:
             lows = torch.from_numpy(weight.arrays.pairs) if weight.kind == "nf4" else weight.lows
             fields = {"weight": weight.values, "kind": KINDS.index(weight.kind)}
             fields |= {"scales": weight.scales, "lows": lows}
+        elif weight.dtype == torch.bfloat16:  # its kernels read whole vectors only
+            fields |= {"weight": weight.float()} if weight.shape[1] % LANES else {"kind": pass_steps.BFLOAT16}
         if added is not None:
             fields |= {"added": added, "added_stride": added[0].nbytes if added.dim() == 2 else 0}
         sizes = {"width": inputs.shape[1], "size": outputs.shape[1], "row_bytes": fields["weight"][0].nbytes}
@@ -102,13 +104,21 @@ class Program:
         assert all(each.is_contiguous() for each in fields.values() if isinstance(each, Tensor))
         self._fields.append({"operation": operation, **fields})
 
-    def run(self, num_tokens: int, seen: Sequence[Places] = (), turns: Floats | None = None) -> None:
+    def run(
+        self,
+        num_tokens: int,
+        seen: Sequence[Places] = (),
+        turns: Floats | None = None,
+        *,
+        cache_only: bool = False,
+    ) -> None:
         """Do all steps for the first rows of the buffers, in as many threads as torch uses.
 
         Args:
             num_tokens: T.
             seen: slots that each token attends to, its own last.
             turns: [T, 2, D / 2], cosines and sines of the tokens.
+            cache_only: stop when the last keys and values are stored.
         """
         num_threads = torch.get_num_threads()
         if not self._parts:
@@ -131,6 +141,8 @@ class Program:
         )
         scratch = torch.empty(num_threads, 1, size + -size % 16, dtype=torch.float32).numpy()  # it is aligned
         parts, counters = self._parts[num_tokens, num_threads], np.zeros(2, np.int64)
+        if cache_only:
+            parts = parts[parts[:, 0] <= np.flatnonzero(self._steps["operation"] == _KEEP)[-1]]
         try:
             for own in scratch[1:]:
                 _threads(num_threads - 1).submit(_work, self._steps, parts, counters, *tokens, own)

@@ -2,7 +2,7 @@
 
 A step is a record of addresses and sizes; ``pass_program`` makes and runs them. Each kernel here does the
 units ``first … end`` of a step. Activations are contiguous float32; for int8 or int4 weights they are rounded
-to 16-bit integers, which halves the instructions of a product.
+to integers, which at least halves the instructions of a product.
 
 Shapes: T tokens, K columns and N rows of a weight, D head_dim, G heads that share keys.
 """
@@ -13,7 +13,7 @@ import numpy as np
 
 from tokenmill.kernels.atomics import matrix_at
 from tokenmill.kernels.numba_ops import Floats, Places, exp_of_negative, rms_norm, swiglu
-from tokenmill.kernels.numba_packed import BLOCK, HALF, INT4
+from tokenmill.kernels.numba_packed import BLOCK, INT4, NF4
 from tokenmill.kernels.paged_attention import copy_row, rotate_row
 from tokenmill.kernels.tile_code import (
     AHEAD_BYTES,
@@ -22,16 +22,19 @@ from tokenmill.kernels.tile_code import (
     TILE_HEADS,
     TILE_KEYS,
     TILE_ROWS,
+    bfloat16_tile_by_one,
     integer_row_by_eight,
     integer_row_by_four,
     integer_tile_by_one,
     mix_heads,
     mix_values,
     prefetch,
+    round_to_bytes,
     score_heads,
     score_keys,
     tile_by_one,
     tile_by_two,
+    unpack_bfloat16,
     unpack_nf4,
 )
 from tokenmill.native import compiled_lean, compiled_numeric
@@ -40,18 +43,14 @@ _ANY = ("operation", "inputs", "outputs", "width", "size")
 _PRODUCT = ("weight", "kind", "row_bytes", "scales", "lows", "added", "added_stride", "stride")
 _ATTENTION = ("new_keys", "new_values", "keys", "values", "group")
 STEP = np.dtype([*((name, np.int64) for name in (*_ANY, *_PRODUCT, *_ATTENTION)), ("eps", np.float64)], True)
-FLOAT32 = -1
-"""Kind of a weight that is not packed."""
+FLOAT32, BFLOAT16 = -1, -2
+"""Kinds of weights that are not packed."""
 MAX_COLUMNS = 12 * BLOCK
 """Columns of a tile, which stays in the L1 cache while it is multiplied by all inputs."""
 PANEL = TILE_ROWS * MAX_COLUMNS
 _MIXED_KEYS = 32
 """Values that stay in the L1 cache while all heads mix them."""
 _MAX_INTEGER = np.float32(32767)
-_INT4_ORDER = np.concatenate([np.arange(0, HALF, 2) + start for start in (0, HALF, 1, HALF + 1)]).astype(
-    np.uint8
-)
-"""Columns of a block in the order in which shifts unpack them."""
 _ZERO, _ONE = np.float32(0), np.float32(1)
 
 
@@ -61,7 +60,7 @@ def multiply(step: Any, first: int, end: int, num_tokens: int, scratch: Floats) 
     outputs = matrix_at(step.outputs, num_tokens, step.size, scratch)
     sums = matrix_at(scratch.ctypes.data + 4 * PANEL, num_tokens + 1, TILE_ROWS, scratch)
     # few tokens wait for memory, which delivers six long runs of rows a fifth faster than one
-    gap = end - first if num_tokens <= 2 and step.kind == FLOAT32 else 1
+    gap = end - first if num_tokens <= 2 and step.kind != NF4 else 1
     for tile in range(end - first):
         row = first * TILE_ROWS + (tile if gap > 1 else tile * TILE_ROWS)
         count = min(TILE_ROWS, -((row - step.size) // gap))
@@ -78,7 +77,7 @@ def multiply(step: Any, first: int, end: int, num_tokens: int, scratch: Floats) 
 
 @compiled_lean
 def _add_tile(step: Any, row: int, gap: int, last: int, column: int, num_tokens: int, panel: Any) -> None:
-    """Add products of a tile, its rows ``gap`` apart, to the sums behind the panel, where NF4 is unpacked."""
+    """Add products of a tile, its rows ``gap`` apart, to the sums behind the panel of unpacked rows."""
     width, stride = min(MAX_COLUMNS, step.width - column), 4 * step.width
     inputs, sums = step.inputs + 4 * column, panel + 4 * PANEL
     tile = step.weight + row * stride + 4 * column, gap * stride, last
@@ -87,7 +86,15 @@ def _add_tile(step: Any, row: int, gap: int, last: int, column: int, num_tokens:
     ahead = step.weight + (row + TILE_ROWS) * step.row_bytes + column * column_bytes + AHEAD_BYTES
     if gap > 1:
         ahead = panel  # the hardware does prefetch long runs
-    if step.kind != FLOAT32:
+    if step.kind == BFLOAT16:
+        stored = step.weight + row * step.row_bytes + 2 * column, gap * step.row_bytes, last
+        if num_tokens == 1:
+            bfloat16_tile_by_one(stored, inputs, width, sums)
+            return
+        tile = panel, 4 * width, last
+        for place in range(last + 1):
+            unpack_bfloat16(stored[0] + place * stored[1], width, panel + place * tile[1])
+    elif step.kind == NF4:
         packed, row_blocks = (step.weight, step.scales, step.lows), -(-step.width // BLOCK)
         block = row * row_blocks + column // BLOCK
         num_blocks = -(-width // BLOCK)
@@ -106,7 +113,7 @@ def _add_tile(step: Any, row: int, gap: int, last: int, column: int, num_tokens:
 
 @compiled_numeric
 def round_inputs(step: Any, token: int, like: Floats) -> None:
-    """Write a token's inputs as 16-bit integers, followed by floats: the sum of each block, and the scale."""
+    """Write a token's inputs as integers, followed by floats: the sum of each block, and the scale."""
     num_blocks, start = -(-step.width // BLOCK), step.outputs + token * step.stride
     inputs = matrix_at(step.inputs + 4 * token * step.width, 1, step.width, like)
     integers = matrix_at(start, num_blocks, BLOCK, like.view(np.int16))
@@ -121,12 +128,14 @@ def round_inputs(step: Any, token: int, like: Floats) -> None:
         like[0, place] = _ZERO
     rounded = matrix_at(like.ctypes.data, num_blocks, BLOCK, like)
     for block in range(num_blocks):
+        if step.kind == INT4:
+            round_to_bytes(like.ctypes.data + 4 * BLOCK * block, start + 2 * BLOCK * block)
+        else:
+            for place in range(BLOCK):
+                integers[block, place] = np.int32(rounded[block, place])
         total = _ZERO
         for place in range(BLOCK):
-            integers[block, place] = np.int32(rounded[block, place])
             total += rounded[block, place]
-        for place in range(BLOCK if step.kind == INT4 else 0):
-            integers[block, place] = np.int32(rounded[block, _INT4_ORDER[place]])
         floats[0, block] = total
 
 

@@ -20,6 +20,7 @@ _NAMED = _CODEGEN.config.CPU_FEATURES
 _FEATURES = _CODEGEN.get_host_cpu_features() if _NAMED is None else _NAMED
 LANES = 16 if "+avx512bw" in _FEATURES else 8
 _MULTIPLY_PAIRS = {8: "llvm.x86.avx2.pmadd.wd", 16: "llvm.x86.avx512.pmaddw.d.512"}[LANES]
+_MULTIPLY_BYTES = {8: "llvm.x86.avx2.pmadd.ub.sw", 16: "llvm.x86.avx512.pmaddubs.w.512"}[LANES]
 TILE_ROWS = 6
 """Rows of a tile: with two inputs its sums and operands fill the 16 registers of AVX2."""
 TILE_KEYS = 8
@@ -79,13 +80,18 @@ class _Code:
         return self.call(f"llvm.fmuladd.v{LANES}f32", _FLOATS, one, two, added)
 
     def multiply_pairs(self, one: Any, two: Any) -> Any:
-        """Products of 16-bit integers, neighbours added up in 32 bits."""
+        """Products of 16-bit integers, or of nibbles and bytes; neighbours are added in twice the bits."""
+        name, result = (_MULTIPLY_PAIRS, _INTS) if one.type == _WORDS else (_MULTIPLY_BYTES, _WORDS)
         if "+avx2" in _FEATURES:
-            return self.call(_MULTIPLY_PAIRS, _INTS, one, two)
-        wide = self.builder.mul(
-            *(self.builder.sext(each, ir.VectorType(_INT, 2 * LANES)) for each in (one, two))
-        )
-        return self.builder.add(*(self.shuffle(wide, wide, range(odd, 2 * LANES, 2)) for odd in (0, 1)))
+            return self.call(name, result, one, two)
+        kind = ir.VectorType(result.element, one.type.count)
+        wide = self.builder.mul(self.builder.sext(one, kind), self.builder.sext(two, kind))
+        return self.builder.add(*(self.shuffle(wide, wide, range(odd, kind.count, 2)) for odd in (0, 1)))
+
+    def load_bfloat16(self, pointer: Any) -> Any:
+        """Floats, of which memory holds the upper halves."""
+        halves = self.builder.zext(self.load(pointer, ir.VectorType(_WORDS.element, LANES)), _INTS)
+        return self.builder.bitcast(self.builder.shl(halves, _INTS([16] * LANES)), _FLOATS)
 
     def sums(self, count: int) -> list[Any]:
         return [cgutils.alloca_once_value(self.builder, _FLOATS(None)) for _ in range(count)]
@@ -172,6 +178,25 @@ def tile_by_two(code: _Code, tile: Any, inputs: Any, width: Any, sums: Any, ahea
     code.add_lanes(_dots(code, _rows(code, *tile), inputs, width, (*ahead, 1)), sums)
 
 
+@_instructions
+def bfloat16_tile_by_one(code: _Code, tile: Any, inputs: Any, width: Any, sums: Any) -> None:
+    """As ``tile_by_one``, for rows of bfloat16 whose width is a multiple of ``LANES``."""
+    rows, totals = _rows(code, *tile), code.sums(TILE_ROWS)
+    with cgutils.for_range(code.builder, code.builder.udiv(width, _LONG(LANES))) as loop:
+        numbers = code.load(code.at(inputs, loop.index, 4 * LANES))
+        for total, row in zip(totals, rows, strict=True):
+            code.add(total, code.load_bfloat16(code.at(row, loop.index, 2 * LANES)), numbers)
+    code.add_lanes(totals, sums)
+
+
+@_instructions
+def unpack_bfloat16(code: _Code, values: Any, width: Any, outputs: Any) -> None:
+    """Write values of bfloat16, a multiple of ``LANES``, as floats."""
+    with cgutils.for_range(code.builder, code.builder.udiv(width, _LONG(LANES))) as loop:
+        floats = code.load_bfloat16(code.at(values, loop.index, 2 * LANES))
+        code.store(code.at(outputs, loop.index, 4 * LANES), floats)
+
+
 def _gather_pairs(code: _Code, pairs: Any, values: Any, count: int) -> Any:
     """The pairs of floats that some bytes stand for, as one vector."""
     if count == 1:
@@ -194,15 +219,45 @@ def unpack_nf4(code: _Code, packed: Any, first: Any, num_blocks: Any, outputs: A
             )
 
 
-def _words(code: _Code, kind: int, values: Any) -> list[Any]:
-    """A block's integers in 16 bits; of int4 the lowest four bits of every two bytes first, and so on."""
-    places = [range(start, start + 2 * LANES) for start in range(0, BLOCK, 2 * LANES)]
+def _integers(code: _Code, kind: int, values: Any) -> list[Any]:
+    """A block of a weight as vectors: int8 in 16 bits, int4 in bytes."""
     if kind == INT8:
-        return [code.builder.sext(code.load(code.at(values, each[0]), _BYTES), _WORDS) for each in places]
-    words = code.load(values, ir.VectorType(_WORDS.element, 16))
-    words = code.shuffle(words, words, [place % 16 for place in places[0]])
-    shifted = [code.builder.lshr(words, _WORDS([place // 16 * 4 for place in each])) for each in places]
-    return [code.builder.and_(each, _WORDS([15] * 2 * LANES)) for each in shifted]
+        starts = range(0, BLOCK, 2 * LANES)
+        return [code.builder.sext(code.load(code.at(values, start), _BYTES), _WORDS) for start in starts]
+    both = code.load(values, ir.VectorType(_BYTE, HALF))
+    low, high = (
+        code.builder.and_(both, both.type([15] * HALF)),
+        code.builder.lshr(both, both.type([4] * HALF)),
+    )
+    return [code.shuffle(low, high, range(start, start + 4 * LANES)) for start in range(0, BLOCK, 4 * LANES)]
+
+
+@_instructions
+def round_to_bytes(code: _Code, block: Any, outputs: Any) -> None:
+    """Round a block of floats in place to bytes times integer factors; write the bytes, then the factors.
+
+    Columns 2i, 2i + 1, 2i + 32 and 2i + 33 share a 16-bit factor, because their products share a lane.
+    """
+    builder, floats = code.builder, ir.VectorType(_FLOAT, BLOCK)
+    values = code.load(code.at(block, 0), floats)
+    top = code.call(f"llvm.fabs.v{BLOCK}f32", floats, values)
+    for bit in (1, HALF):
+        other = code.shuffle(top, top, [column ^ bit for column in range(BLOCK)])
+        top = builder.select(builder.fcmp_ordered(">", top, other), top, other)
+    factors = code.call(f"llvm.floor.v{BLOCK}f32", floats, builder.fmul(top, floats([1 / 127] * BLOCK)))
+    factors = builder.fadd(factors, floats([1.0] * BLOCK))
+    small = code.call(f"llvm.rint.v{BLOCK}f32", floats, builder.fdiv(values, factors))
+    code.store(code.at(block, 0), builder.fmul(small, factors))
+    code.store(code.at(outputs, 0), builder.fptosi(small, ir.VectorType(_BYTE, BLOCK)))
+    shared = code.shuffle(factors, factors, range(0, BLOCK, 2))
+    code.store(code.at(outputs, BLOCK), builder.fptosi(shared, ir.VectorType(_WORDS.element, HALF)))
+
+
+def _block_dot(code: _Code, kind: int, weights: Sequence[Any], inputs: Any) -> Any:
+    """Exact sums, lane by lane, of a block of a weight times a block of rounded inputs."""
+    numbers = [code.load(code.at(inputs, step, 4 * LANES), each.type) for step, each in enumerate(weights)]
+    sums = functools.reduce(code.builder.add, map(code.multiply_pairs, weights, numbers))
+    return sums if kind == INT8 else code.multiply_pairs(sums, code.load(code.at(inputs, BLOCK), _WORDS))
 
 
 def _integer_dots(
@@ -222,14 +277,12 @@ def _integer_dots(
         for place, first in enumerate(firsts):
             block = builder.add(first, loop.index)
             weights, scale = (
-                _words(code, kind, code.at(values, block, size)),
+                _integers(code, kind, code.at(values, block, size)),
                 code.spread(code.at(scales, block, 4)),
             )
             for total, each in zip(sums[place :: len(rows)], inputs, strict=True):
                 start = code.at(each, loop.index, 2 * BLOCK)
-                numbers = [code.load(code.at(start, step, 4 * LANES), _WORDS) for step in range(len(weights))]
-                exact = functools.reduce(builder.add, map(code.multiply_pairs, weights, numbers))
-                code.add(total, builder.sitofp(exact, _FLOATS), scale)
+                code.add(total, builder.sitofp(_block_dot(code, kind, weights, start), _FLOATS), scale)
     return sums
 
 
