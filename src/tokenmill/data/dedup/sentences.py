@@ -130,9 +130,7 @@ def _spans(documents: Iterable[Document], span_sentences: int, made: int) -> Row
     for document in documents:
         words, firsts = sentences_of(document, made).normal_words()
         hashes.append(span_hashes(words, firsts, span_sentences))
-        if (
-            len(firsts) <= span_sentences
-        ):  # a short text is compared as a whole, and only with other short texts
+        if len(firsts) <= span_sentences:  # compared as a whole, and only with other short texts
             words = compared_words(document, numbers=True)
             whole = span_hashes(words, np.array([0, len(words)]), 1)
             hashes[-1] = whole[whole != 0] ^ _SHORT
