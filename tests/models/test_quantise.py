@@ -34,6 +34,12 @@ def test_nf4_is_that_of_bitsandbytes() -> None:
     assert {name: digest[:16] for name, digest in digests.items()} == OF_BITSANDBYTES
 
 
+def test_scales_near_the_middle_of_two_codes_are_those_of_bitsandbytes():
+    weight = (torch.arange(4096) ** 2 % 4093 / 4096)[:, None].repeat(1, 64)
+    codes = Nf4("float32").pack("x.weight", weight)["x.weight.absmax"]
+    assert hashlib.sha256(codes.numpy().tobytes()).hexdigest()[:16] == "5cf1de099fab9775"  # of 0.50.2
+
+
 def test_a_folder_in_nf4(tmp_path: Path) -> None:
     model = Transformer(replace(preset("test", 96), tied_embeddings=False))
     weights = model.state_dict()

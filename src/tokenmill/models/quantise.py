@@ -20,6 +20,8 @@ from tokenmill.models.transformer_config import TransformerConfig
 
 _BLOCK, _SCALE_BLOCK = 64, 256
 _DECADES = 7
+_GRID_STEPS = 65535
+"""bitsandbytes rounds a scale to this grid from -1 to 1 before it takes the nearest code."""
 _WORD_BITS = 32
 
 
@@ -52,11 +54,7 @@ def check_packable(config: TransformerConfig) -> None:
 
 @dataclass(frozen=True)
 class Nf4:
-    """NF4 with double quantisation, byte for byte as bitsandbytes writes it.
-
-    Only scales within 0.1 % of the middle between two codes may get the other one: bitsandbytes finds the
-    nearest by a table, and misses some.
-    """
+    """NF4 with double quantisation, byte for byte as bitsandbytes writes it on a CPU."""
 
     dtype: str
     """Dtype of unquantised tensors and of computation."""
@@ -83,7 +81,9 @@ class Nf4:
         outer = _blocks(scales - offset, _SCALE_BLOCK)
         largest = outer.abs().amax(1)
         table = scale_table()
-        codes = torch.bucketize(outer * (1 / largest.clamp(min=1e-38))[:, None], (table[1:] + table[:-1]) / 2)
+        relative = outer * (1 / largest.clamp(min=1e-38))[:, None]
+        on_grid = ((relative + 1) / 2 * _GRID_STEPS + 0.5).floor() * 2 / _GRID_STEPS - 1
+        codes = torch.bucketize(on_grid, (table[1:] + table[:-1]) / 2)
         state = {
             "quant_type": "nf4",
             "blocksize": _BLOCK,
