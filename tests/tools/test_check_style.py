@@ -20,7 +20,7 @@ PROGRAM = Path(__file__).parents[2] / "tools/check_style"
     ],
 )
 def test_rules(tmp_path, source, expected):
-    for folder in ("src", "tools"):
+    for folder in ("src", "tools", "tests"):
         (tmp_path / folder).mkdir()
     (tmp_path / "src/a.py").write_text("class Row: ...\nclass _Row: ...\nnew_reign = foreign = 1")
     (tmp_path / "src/b.py").write_text(source)

@@ -187,9 +187,7 @@ def cost_by_size(bench: Bench) -> Row:
 def two_processes(bench: Bench) -> Row:
     """Wall time of a job on one worker and on two, of the processes executor."""
     path = bench.folder / "scaling.jsonl"
-    write_excerpts(
-        documents(bench.cache).path, path, 150_000
-    )  # so long that starting the workers is little of it
+    write_excerpts(documents(bench.cache).path, path, 150_000)  # long, so that start-up is little of it
     ratios = []
     for _ in range(max(2, bench.rounds)):
         one, two = (

@@ -143,7 +143,7 @@ def damaged_files(world: World, seed: int) -> Result:
 
 def secrets_seen(world: World, seed: int) -> Result:
     """Row 18: a secret in the environment, and one that an entry prints, reach no file and no database."""
-    result = Result(row=18, fault="a secret in the environment, a secret told by an entry", injected=2)
+    result = Result(row=18, fault="a secret in the environment, a secret leaked by an entry", injected=2)
     in_environment, printed = (f"canary{uuid.uuid4().hex}" for _ in range(2))
     file = world.folder / f"secret{uuid.uuid4().hex[:6]}"
     file.touch(mode=0o600)
@@ -201,7 +201,7 @@ for i in $(seq $n); do "$@" & done; wait
 
 def singletons(world: World, seed: int) -> Result:
     """Row 20: ranks of MPI do not find each other; they are refused, with what to do."""
-    result = Result(row=20, fault="srun speaks another PMI than MPI", injected=1)
+    result = Result(row=20, fault="srun uses another PMI than MPI", injected=1)
     mpi = World(executor="mpi", folder=world.folder, small=world.small)
     case = mpi.case("mpi", Shape(shards=4, tasks=3))
     if not _has_mpi():

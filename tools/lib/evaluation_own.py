@@ -104,12 +104,12 @@ def product_seconds(config: TransformerConfig, work: Work) -> float:
     rows, layers = 512, config.num_layers - 1
     of_keys = 2 * _seconds_of_product(rows, width, keys)
     others = [(width, heads), (heads, width), (width, inner), (width, inner), (inner, width)]
-    of_others = sum(_seconds_of_product(rows, *shape) for shape in others)
+    other_seconds = sum(_seconds_of_product(rows, *shape) for shape in others)
     # scores and mixed values, at the rate of the projections
     of_attention = 2 * heads * _seconds_of_product(rows, width, heads) / (width * heads)
     of_output = _seconds_of_product(rows, width, config.vocab_size)
     seconds = of_keys * work.positions * (layers + 1)
-    seconds += of_others * (work.positions * layers + work.scored)
+    seconds += other_seconds * (work.positions * layers + work.scored)
     seconds += of_attention * (work.attended * layers + work.attended_by_scored)
     return (seconds + of_output * work.scored) / rows
 

@@ -33,9 +33,7 @@ def obtain(archives: Sequence[Archive], folder: Path) -> list[Path]:
         waiting, num_bytes = set(started), 0
         while waiting:
             done = len(started) - len(waiting)
-            num_bytes = max(
-                num_bytes, _size(archives, folder)
-            )  # pip leaves its copy of an archive at the end
+            num_bytes = max(num_bytes, _size(archives, folder))  # pip leaves its copy at the end
             stage.update(f"download: {done} of {len(started)} archives, {num_bytes / 1e6:.0f} MB")
             _, waiting = wait(waiting, timeout=1, return_when=FIRST_COMPLETED)
         return [future.result() for future in started]

@@ -173,9 +173,7 @@ class _Run:
                 self.events.run_until(self.events.now + self.executor.poll_seconds)
         self.makespan = self.events.now
         lease_seconds = max(folder.job.resources.lease_seconds for folder in self.folders.values())
-        self.events.run_until(
-            self.makespan + lease_seconds
-        )  # attempts that others overtook end a little later
+        self.events.run_until(self.makespan + lease_seconds)  # overtaken attempts end a little later
         if busy:
             return "given up"
         return "complete" if all(folder.publish_manifest() for folder in self.folders.values()) else "failed"
