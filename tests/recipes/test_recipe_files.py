@@ -103,7 +103,7 @@ CRAWLED = {
     "perplexity": ["inputs.crawl={all}", "inputs.good={good}", "jobs.train.config.programs={kenlm}"],
     "incremental-dump": ["inputs.first={one}", "inputs.second={two}"],
 }
-LEAST = {
+MIN_DOCUMENTS = {
     "quality-classifier": 0,
     "perplexity": 1,
 }  # a draw leaves one page in a hundred; the model knows little
@@ -125,7 +125,7 @@ def test_runs_on_crawled_pages(name, tmp_path, shared_data):
     report = finished(name, tmp_path, *values, f"inputs.language_model={shared_data}/lid/lid.176.ftz")
     blocks = [block for row in report["funnel"] for block in row["blocks"]]
     assert blocks[0]["documents_in"] >= 300 or name == "incremental-dump"
-    assert LEAST.get(name, 20) <= blocks[-1]["documents"] < blocks[0]["documents_in"]
+    assert MIN_DOCUMENTS.get(name, 20) <= blocks[-1]["documents"] < blocks[0]["documents_in"]
     dropped = {(block["name"], reason): count for block in blocks for reason, count in block["dropped"]}
     if name == "fineweb":
         [tokens] = [job for job in report["jobs"] if job["name"] == "tokens"]
