@@ -10,6 +10,7 @@ from tokenmill import checkpoint
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.inference.batching import Batcher, TextRequest
+from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.drafts import check_vocabulary, load_draft
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.loading import LoadedModel
@@ -26,7 +27,8 @@ def folder_of(task: Task) -> str:
     return f"{task.job_url}/{index.rpartition('/')[0]}"
 
 
-def test_heads(trained_model: TrainedModel, tmp_path: Path) -> None:
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_heads(trained_model: TrainedModel, tmp_path: Path, dtype: str) -> None:
     def task_in(name: str) -> Task:
         return trained_model.task(tmp_path / name, tokens=trained_model.heldout)
 
@@ -41,7 +43,9 @@ def test_heads(trained_model: TrainedModel, tmp_path: Path) -> None:
     for name, value in expected.items():
         torch.testing.assert_close(got[name], value, rtol=0, atol=0)
 
-    engine = Engine.from_checkpoint(checkpoint.open_pieces(trained_model.checkpoint), CONFIG.engine)
+    engine = Engine.from_checkpoint(
+        checkpoint.open_pieces(trained_model.checkpoint), EngineConfig(dtype=dtype)
+    )
     model = LoadedModel(engine=engine, tokenizer=load_tokenizer(trained_model.tokenizer), name="small")
     texts = []
     for num_guesses in (0, 6):

@@ -138,7 +138,7 @@ class CpuDecoder:
         """Logits [R, V] of hidden states."""
         logits_rv = np.empty((len(states_rh), self._logits.shape[1]), np.float32)
         for start in range(0, len(logits_rv), MAX_TOKENS):
-            rows = states_rh.numpy()[start : start + MAX_TOKENS]
+            rows = states_rh[start : start + MAX_TOKENS].float().numpy()
             self._normed[: len(rows)] = rows
             self._head.run(len(rows))
             logits_rv[start : start + MAX_TOKENS] = self._logits[: len(rows)]
@@ -156,9 +156,8 @@ def _add_blocks(program: Any, model: Any, memory: PageMemory, stream: Tensor, no
         attention, mlp = block.attention, block.mlp
         program.normalise(stream, _weight(block.attention_norm), eps, normed)
         for layer, outputs in zip((attention.query, attention.key, attention.value), heads, strict=True):
-            program.multiply(
-                normed, _weight(layer), outputs, None if layer.bias is None else layer.bias.float()
-            )
+            bias = None if layer.bias is None else layer.bias.float()
+            program.multiply(normed, _weight(layer), outputs, bias)
         if attention.query_norm is not None:
             for norm, outputs in ((attention.query_norm, heads[0]), (attention.key_norm, heads[1])):
                 program.normalise(outputs, _weight(norm), eps, outputs)
