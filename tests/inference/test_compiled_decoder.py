@@ -47,6 +47,8 @@ def test_one_graph_serves_all_sizes(options, weights, monkeypatch):
         return lambda *inputs: calls.append(graph) or graph(*inputs)
 
     monkeypatch.setattr(torch, "compile", functools.partial(torch.compile, backend=backend))
+    # the reference is torch's modules: the Numba decoder rounds the inputs of int4 layers
+    monkeypatch.setattr("tokenmill.inference.paged_model.cpu_decoder", lambda *_: None)
     check(options, EngineConfig(weights=weights))
     assert len(calls) >= 12
     assert len(set(calls)) == 1
