@@ -185,3 +185,33 @@ def survey(config: SurveyConfig, task: Task) -> None:
     del held
     with task.output(f"seen/{task.shard_name}-{task.rank}.json") as file:
         file.write(json.dumps(dict(os.environ)).encode())
+
+
+@dataclass(frozen=True, kw_only=True)
+class GpuConfig:
+    """Values of ``note_gpus``."""
+
+    folder: str
+    """Shared by all jobs: a task holds a file there for each of its GPUs while it works."""
+    together: int = 1
+    """Attempts that must have begun before any ends."""
+
+
+def note_gpus(config: GpuConfig, task: Task) -> None:
+    """Write the GPUs that this task sees; raises if another task holds one of them."""
+    visible, folder = os.environ.get("CUDA_VISIBLE_DEVICES", ""), Path(config.folder)
+    task.log.warning("before the device")
+    task.log.info("device %s, dtype bfloat16", "cuda:0" if visible else "cpu")
+    is_holder = visible and task.job.resources.gpus and not task.rank
+    held = [folder / f"gpu-{gpu}" for gpu in visible.split(",")] if is_holder else []
+    for path in held:
+        path.touch(exist_ok=False)
+    (folder / f"began-{task.job.name}-{task.shard.index}").touch()
+    deadline = time.monotonic() + 60
+    while len(list(folder.glob("began-*"))) < config.together:
+        assert time.monotonic() < deadline, "the tasks do not run at the same time"
+        time.sleep(0.01)
+    with task.output(f"gpus/{task.shard_name}-{task.rank}.txt") as file:
+        file.write(visible.encode())
+    for path in held:
+        path.unlink()

@@ -16,6 +16,7 @@ The other modules, by subject::
     inputs      sources, other_runs, changes
     failures    failures, postmortem, leases, stop; in gangs roll_call, hang, pace
     SLURM       site, slurm_script, slurm_client, slurm_limits, slurm_states, controller
+    GPUs        gpus, where no scheduler hands them out
     MPI         mpi_start, mpi_rank, mpi_world
     dry run     preview
 

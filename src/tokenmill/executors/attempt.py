@@ -15,7 +15,7 @@ import traceback
 import typing
 from collections import Counter
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -34,6 +34,8 @@ from tokenmill.telemetry import Counters, Report
 _PEER_SECONDS = 600.0
 _POLL_SECONDS = 0.05
 _PROGRESS_NAMES = 4
+_DEVICE = "device "
+"""Beginning of the message in which an entry states its device and dtype."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -141,7 +143,7 @@ def _new_record(folder: JobFolder, shard: Shard, place: TaskPosition, attempt: s
 def _attempt_log(folder: JobFolder, shard: int, attempt: str, rank: int) -> typing.Iterator[logging.Logger]:
     """Logger whose lines go to the attempt's log file."""
     url = folder.log_url(shard, attempt, rank)
-    handler: logging.Handler
+    handler: logging.StreamHandler[Any]
     buffer = io.StringIO()
     if storage.is_local(url):
         path = url.removeprefix("file://")
@@ -152,6 +154,7 @@ def _attempt_log(folder: JobFolder, shard: int, attempt: str, rank: int) -> typi
             handler = logging.FileHandler(path, encoding="utf-8")
     else:  # object stores cannot append: the log is stored when the attempt ends
         handler = logging.StreamHandler(buffer)
+    handler.addFilter(_DeviceInFirstLine(folder, handler, rank))
     handler.setFormatter(folder.redactor.formatter("%(asctime)s %(levelname)s %(message)s"))
     root = logging.getLogger("tokenmill")
     level = root.level
@@ -166,6 +169,49 @@ def _attempt_log(folder: JobFolder, shard: int, attempt: str, rank: int) -> typi
             handler.close()
             if buffer.getvalue():
                 storage.write_atomic(url, buffer.getvalue().encode())
+
+
+class _DeviceInFirstLine(logging.Filter):
+    """Moves an entry's first message about its device to the end of the log's first line.
+
+    That line is written before the entry is imported, so that an attempt which dies early has a log too.
+    """
+
+    def __init__(self, folder: JobFolder, handler: "logging.StreamHandler[Any]", rank: int) -> None:
+        super().__init__()
+        self._folder, self._handler, self._rank, self._is_moved = folder, handler, rank, False
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if self._is_moved or record.name != "tokenmill.task":
+            return True
+        if not (text := record.getMessage()).startswith(_DEVICE):
+            return True
+        self._is_moved = True
+        try:
+            self._extend_first_line(f", {self._folder.redactor.text(text)}")
+        except OSError:
+            return True
+        resources = self._folder.job.resources
+        gpus = [part.gpus for part in resources.parts for _ in range(part.ranks)]
+        if text.startswith(f"{_DEVICE}cpu") and (gpus[self._rank] if gpus else resources.gpus):
+            logging.getLogger(record.name).warning(
+                "this job asks for a GPU but computes on the CPU: its config says so, no GPU is visible, "
+                "or torch is a build without CUDA"
+            )
+        return False
+
+    def _extend_first_line(self, text: str) -> None:
+        handler = self._handler
+        with ExitStack() as stack:
+            handler.acquire()
+            stack.callback(handler.release)
+            stream = handler.stream
+            if isinstance(handler, logging.FileHandler):  # its own stream can only append
+                stream = stack.enter_context(open(handler.baseFilename, "r+", encoding="utf-8", newline=""))
+            stream.seek(0)
+            first, _, rest = stream.read().partition("\n")
+            stream.seek(0)
+            stream.write(f"{first}{text}\n{rest}")
 
 
 def _file_world(task: Task) -> TaskWorld:

@@ -16,12 +16,13 @@ import random
 import shlex
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, JobError, QueueFullError, SubmissionError
 from tokenmill.executors.changes import is_outdated, renew_plan, warn_of_changes
 from tokenmill.executors.driver_lock import DriverLock, lock_run
+from tokenmill.executors.gpus import SharesGpus
 from tokenmill.executors.graph import Node, lay_out, refuse_foreign, write_run
 from tokenmill.executors.job import Recipe, Resources
 from tokenmill.executors.latest import refresh_latest, show_latest
@@ -201,6 +202,7 @@ class Driver:
         self.nodes = nodes
         self.executor = executor
         self._scheduler = executor if isinstance(executor, Scheduler) else None
+        self._gpus = executor if isinstance(executor, SharesGpus) else None
         self._lock = reign or DriverLock()
         self._progress = {
             name: _JobProgress(launches=launches_of(node.folder)) for name, node in nodes.items()
@@ -384,23 +386,13 @@ class Driver:
             progress.lost = True
             return False
         self._lock.check()
-        # a complete parent may still have surplus tasks or segments in the queue
-        awaited = [name for name in node.parents if name not in self._complete]
-        parents = [launch for name in awaited for launch in self._progress[name].launches]
-        again = bool(progress.launches)
-        launch = Launch(
-            token=new_token(),
-            folder=node.folder,
-            num_tasks=self._num_tasks(node),
-            after=tuple(parent for parent in parents if parent.token in live),
-            resources=next_resources(node.folder, self._remaining(node), self._bounded(node))
-            if again
-            else None,
-            exclude=hosts_to_avoid(node.folder) if again else (),
-            epoch=self._lock.epoch,
-        )
+        launch = self._next_launch(node, live)
         began = time.monotonic()
         try:
+            if self._gpus:
+                launch = replace(launch, num_tasks=self._gpus.room(node.job, launch.num_tasks))
+            if not launch.num_tasks:  # it waits for GPUs
+                return True
             self.executor.launch(launch)
         except QueueFullError:
             progress.not_before = self._clock() + _FULL_QUEUE_POLLS * self.executor.poll_seconds
@@ -413,6 +405,23 @@ class Driver:
         progress.launches.append(launch)
         progress.not_before = self._clock() + _backoff(idle, self.executor.poll_seconds)
         return True
+
+    def _next_launch(self, node: Node, live: set[str]) -> Launch:
+        # a complete parent may still have surplus tasks or segments in the queue
+        awaited = [name for name in node.parents if name not in self._complete]
+        parents = [launch for name in awaited for launch in self._progress[name].launches]
+        again = bool(self._progress[node.job.name].launches)
+        return Launch(
+            token=new_token(),
+            folder=node.folder,
+            num_tasks=self._num_tasks(node),
+            after=tuple(parent for parent in parents if parent.token in live),
+            resources=next_resources(node.folder, self._remaining(node), self._bounded(node))
+            if again
+            else None,
+            exclude=hosts_to_avoid(node.folder) if again else (),
+            epoch=self._lock.epoch,
+        )
 
     def _has_inputs(self, node: Node) -> bool:
         return all(parent in self._complete for parent in node.parents)

@@ -3,6 +3,8 @@
 import time
 
 from tokenmill.executors.attempt import TaskPosition
+from tokenmill.executors.gpus import GpuPool
+from tokenmill.executors.job import Job
 from tokenmill.executors.launch import BlockingExecutor, Launch, record_intent
 from tokenmill.executors.processes import end_processes, has_failed, start_tasks
 from tokenmill.executors.stop import Stop
@@ -13,6 +15,10 @@ class LocalExecutor(BlockingExecutor):
     """One task in this process; only gangs of several ranks get their own processes."""
 
     name = "local"
+
+    def room(self, job: Job, num_tasks: int) -> int:
+        """As ``SharesGpus.room``; one job runs at a time, so all GPUs are free."""
+        return GpuPool().room(job, num_tasks)
 
     def launch(self, launch: Launch) -> None:
         """Work on the job until no shard is left."""

@@ -22,6 +22,8 @@ from functools import cached_property
 
 from tokenmill import storage
 from tokenmill.errors import GangError
+from tokenmill.executors.gpus import GpuPool
+from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.executors.mpi_start import (
     REFUSED,
@@ -33,7 +35,7 @@ from tokenmill.executors.mpi_start import (
     start_command,
     start_fix,
 )
-from tokenmill.executors.worker import allocated_tasks
+from tokenmill.executors.worker import VISIBLE_GPUS, allocated_tasks, variables
 
 _GRACE_SECONDS = 10.0
 
@@ -54,6 +56,7 @@ class MpiExecutor:
     def __init__(self, workers: int = 0) -> None:
         self.workers = workers or allocated_tasks() or len(os.sched_getaffinity(0))
         self._running: dict[str, tuple[Launch, subprocess.Popen[bytes], float]] = {}
+        self._gpus = GpuPool()
 
     @cached_property
     def starter(self) -> MpiLauncher:
@@ -72,9 +75,17 @@ class MpiExecutor:
         """Workers that are not in use."""
         return self.workers - sum(launch.num_tasks for launch, _, _ in self._running.values())
 
+    def room(self, job: Job, num_tasks: int) -> int:
+        """As ``SharesGpus.room``. In an allocation srun places the ranks, so jobs with GPUs take turns."""
+        if not self.starter.pmi:
+            return self._gpus.room(job, num_tasks)
+        is_taken = any(launch.asked.mean_gpus for launch, _, _ in self._running.values())
+        return 0 if is_taken and job.resources.mean_gpus else num_tasks
+
     def launch(self, launch: Launch) -> None:
         """Start a world."""
         command = self._command(launch)
+        gpus = () if self.starter.pmi else self._gpus.choose(launch)
         record_intent(launch, self.name)
         with contextlib.ExitStack() as stack:
             output = None
@@ -86,8 +97,10 @@ class MpiExecutor:
                 stdin=subprocess.DEVNULL if self.starter.library == "Open MPI" else subprocess.PIPE,
                 stdout=output,
                 stderr=output and subprocess.STDOUT,
+                env=variables() | {VISIBLE_GPUS: ",".join(gpus)} if gpus else None,
                 start_new_session=True,  # Ctrl-C is for the driver, which decides
             )
+        self._gpus.reserve(gpus, launch, lambda: process.poll() is None)
         self._running[launch.token] = (launch, process, time.monotonic())
         # the driver stops polling once all shards are done, but the world may exit later
         threading.Thread(target=_reap, args=(process,), name="reap", daemon=True).start()

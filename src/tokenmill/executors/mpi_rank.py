@@ -25,6 +25,7 @@ import numpy as np
 from tokenmill import storage
 from tokenmill.errors import GangError, MissingExtraError, TokenmillError
 from tokenmill.executors.attempt import TaskPosition
+from tokenmill.executors.gpus import share, visible_gpus
 from tokenmill.executors.job import Shard
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.ledger import JobFolder
@@ -33,13 +34,24 @@ from tokenmill.executors.mpi_world import MpiWorld, check_world
 from tokenmill.executors.plan import remaining
 from tokenmill.executors.roll_call import stop_check
 from tokenmill.executors.stop import Stop
-from tokenmill.executors.worker import EXIT_FAILED, install_secrets, log_to_stdout, redirect_output, work
+from tokenmill.executors.worker import (
+    EXIT_DONE,
+    EXIT_FAILED,
+    install_secrets,
+    log_to_stdout,
+    redirect_output,
+    show_gpus,
+    variable,
+    work,
+)
 
 _ANSWER_SECONDS = 600.0
 _PEER_SECONDS = 600.0
 _POLL_SECONDS = 0.002
 _ABORT_SECONDS = 10.0
 _ASK, _ANSWER = 1, 2
+_LOCAL_RANKS = ("MPI_LOCALRANKID", "OMPI_COMM_WORLD_LOCAL_RANK", "SLURM_LOCALID")
+"""Variables with the rank within the node: of MPICH's mpiexec, of Open MPI's, and of srun."""
 
 
 def _die() -> NoReturn:
@@ -81,6 +93,7 @@ def run_rank(launch: Launch, *, end_with_stdin: bool) -> int:
     stop = Stop()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C may reach the whole group; the driver decides
     faulthandler.dump_traceback_later(START_SECONDS, exit=True)  # connecting has no deadline of its own
+    has_gpus = _take_gpus(launch)
     world = Connection(stop.requested)
     stop.install_handlers()  # after connecting, since MPI may install its own
     _print_to(launch, world.rank)
@@ -99,7 +112,25 @@ def run_rank(launch: Launch, *, end_with_stdin: bool) -> int:
     if world.rank == 0:
         started = {"world_size": world.world_size, "library": world.library}
         storage.write_atomic(storage.join(launch.url, STARTED), storage.dump_json(started))
+    if not has_gpus:
+        print(f"rank {world.rank} takes no shards: the GPUs of its node are taken by the ranks before it")
+        world.wait_for_all()
+        return EXIT_DONE
     return work_as_rank(launch.folder, _position(launch, world), stop, world)
+
+
+def _take_gpus(launch: Launch) -> bool:
+    """Give the rank of an array its share of the node's GPUs; False if none is left for it.
+
+    This precedes MPI_Init, in which a CUDA-aware library initialises CUDA.
+    """
+    if launch.folder.job.layout == "gang" or variable("SLURM_GPUS_PER_TASK"):  # then srun has bound them
+        return True
+    local_rank = int(next(filter(None, map(variable, _LOCAL_RANKS)), "0"))
+    ids = visible_gpus()
+    own = share(ids, gpus=launch.asked.gpus, index=local_rank)
+    show_gpus(own)
+    return bool(own or not ids or not local_rank)
 
 
 def _print_to(launch: Launch, rank: int) -> None:

@@ -17,6 +17,8 @@ from multiprocessing.process import BaseProcess
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.attempt import TaskPosition
+from tokenmill.executors.gpus import GpuIds, GpuPool
+from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.stop import Stop
@@ -27,6 +29,7 @@ from tokenmill.executors.worker import (
     install_secrets,
     log_to_stdout,
     redirect_output,
+    show_gpus,
     watch_parent,
     work,
 )
@@ -52,6 +55,7 @@ class ProcessesExecutor:
         self.workers = workers
         self._started: dict[str, list[BaseProcess]] = {}
         self._gangs: set[str] = set()
+        self._gpus = GpuPool()
         self._ends: dict[str, dict[str, str]] = {}
 
     def num_tasks(self, wanted: int) -> int:
@@ -63,12 +67,16 @@ class ProcessesExecutor:
         alive = sum(process.is_alive() for processes in self._started.values() for process in processes)
         return self.workers - alive
 
+    def room(self, job: Job, num_tasks: int) -> int:
+        """As ``SharesGpus.room``."""
+        return self._gpus.room(job, num_tasks)
+
     def launch(self, launch: Launch) -> None:
         """Start the processes."""
         record_intent(launch, self.name)
         if launch.folder.job.layout == "gang":
             self._gangs.add(launch.token)
-        self._started[launch.token] = start_tasks(launch)
+        self._started[launch.token] = start_tasks(launch, self._gpus)
 
     def live(self, launches: Sequence[Launch]) -> set[str]:
         """Launches with a process that runs; a gang that lost a rank is ended first."""
@@ -115,12 +123,13 @@ class ProcessesExecutor:
         return []
 
 
-def start_tasks(launch: Launch) -> list[BaseProcess]:
-    """Start the processes of a launch: one per task or rank."""
+def start_tasks(launch: Launch, gpus: GpuPool | None = None) -> list[BaseProcess]:
+    """Start the processes of a launch: one per task or rank, with its share of the ``gpus``."""
     context = multiprocessing.get_context("spawn")
     gang = launch.folder.job.layout == "gang"
     started: list[BaseProcess] = []
-    for index in range(launch.num_tasks):
+    gpus = gpus or GpuPool()
+    for index, ids in enumerate(gpus.of_tasks(launch)):
         if gang:
             place = TaskPosition(
                 launch=launch.token, rank=index, world_size=launch.num_tasks, local_rank=index
@@ -130,17 +139,19 @@ def start_tasks(launch: Launch) -> list[BaseProcess]:
         output = storage.join(launch.url, f"task-{index}.out") if storage.is_local(launch.url) else ""
         process = context.Process(
             target=process_main,
-            args=(launch.folder.url, place, output, os.getpid()),
+            args=(launch.folder.url, place, output, os.getpid(), ids),
             name=f"{launch.folder.job.name}-{index}",
         )
         process.start()
+        gpus.reserve(ids, launch, process.is_alive)
         started.append(process)
     return started
 
 
-def process_main(job_url: str, place: TaskPosition, output: str, parent: int) -> None:
+def process_main(job_url: str, place: TaskPosition, output: str, parent: int, gpus: GpuIds = ()) -> None:
     """Body of a worker process; its printed lines go to ``output``."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the whole group; the driver decides
+    show_gpus(gpus)
     if output:
         redirect_output(output)
     watch_parent(parent, lambda: os._exit(EXIT_FAILED))

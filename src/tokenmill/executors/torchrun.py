@@ -19,6 +19,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import GangError, WorldError
 from tokenmill.executors.attempt import TaskPosition
+from tokenmill.executors.gpus import visible_gpus, warn_of_shortage
 from tokenmill.executors.launch import BlockingExecutor, Launch, record_intent
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.roll_call import START_SECONDS
@@ -29,6 +30,7 @@ from tokenmill.executors.worker import (
     TorchrunRank,
     install_secrets,
     torchrun_rank,
+    variable,
     watch_parent,
     work,
 )
@@ -105,6 +107,9 @@ class TorchrunExecutor(BlockingExecutor):
                 got=f"{self._rank.world_size} ranks",
                 fix=f"start torchrun with {ranks} processes over all nodes, or change resources.tasks",
             )
+        if launch.asked.mean_gpus:
+            local_ranks = min(ranks, int(variable("LOCAL_WORLD_SIZE") or 1))
+            warn_of_shortage(launch.folder.job, local_ranks, visible_gpus())
         record_intent(launch, self.name)
         before = signal.getsignal(signal.SIGTERM)
         stop = _stop_on_signals()

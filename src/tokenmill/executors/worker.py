@@ -28,6 +28,7 @@ EXIT_DONE = 0
 EXIT_FAILED = 1
 EXIT_STOPPED = 85
 """Not finished, but nothing went wrong: launch the job again."""
+VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 _GANG_CODES = {"done": EXIT_DONE, "late": EXIT_DONE, "stopped": EXIT_STOPPED, "error": EXIT_FAILED}
 _PARENT_POLL_SECONDS = 0.5
 _log = logging.getLogger("tokenmill.worker")
@@ -172,6 +173,12 @@ def watch_parent(parent: int, action: Callable[[], None]) -> None:
         action()
 
     threading.Thread(target=watch, name="watch-parent", daemon=True).start()
+
+
+def show_gpus(ids: Sequence[str]) -> None:
+    """Let CUDA see only these GPUs, unless none is given; it must not have been initialised yet."""
+    if ids:
+        os.environ[VISIBLE_GPUS] = ",".join(ids)
 
 
 def redirect_output(path: str) -> None:
