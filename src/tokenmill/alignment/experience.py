@@ -64,7 +64,10 @@ def policy_loss(
     clip = math.inf if config.method == "vanilla_pg" else config.clip
 
     def loss(number: int, logprobs: Tensor) -> Terms:
-        log_ratio, advantage = logprobs - batch[number].old.to(logprobs), advantages[number].to(logprobs)
+        log_ratio, advantage = (
+            logprobs - _sent(batch[number].old, logprobs),
+            _sent(advantages[number], logprobs),
+        )
         terms = {"log_ratio": log_ratio.abs().sum() / num_tokens}
         if config.method == "raft":
             return terms | {"loss": -advantage * logprobs.sum() / num_tokens}
@@ -73,11 +76,16 @@ def policy_loss(
             return terms | {"loss": own / len(batch), "clipped": is_clipped * len(logprobs) / num_tokens}
         own, is_clipped = formulas.clipped_surrogate(log_ratio, advantage, clip)
         if config.method == "grpo":
-            reference = batch[number].reference.to(logprobs)
+            reference = _sent(batch[number].reference, logprobs)
             own = own + config.beta * formulas.kl_loss(logprobs, reference, log_ratio, config.kl_loss)
         return terms | {"loss": own.sum() / num_tokens, "clipped": is_clipped.sum() / num_tokens}
 
     return loss
+
+
+def _sent(values: Tensor, like: Tensor) -> Tensor:
+    """Values of the host beside a tensor; a blocking copy would wait for the whole forward pass."""
+    return values.to(like, non_blocking=True)
 
 
 def value_loss(config: OnPolicyConfig, batch: Sequence[Experience]) -> Callable[[int, Tensor], Terms]:
@@ -85,8 +93,8 @@ def value_loss(config: OnPolicyConfig, batch: Sequence[Experience]) -> Callable[
     num_tokens = sum(len(each.old) for each in batch)
 
     def loss(number: int, values: Tensor) -> Terms:
-        old = batch[number].values.to(values)
-        returns = old + batch[number].token_advantages(config).to(values)
+        old = _sent(batch[number].values, values)
+        returns = old + _sent(batch[number].token_advantages(config), values)
         return {"loss": formulas.value_loss(values, old, returns, config.value_clip).sum() / num_tokens}
 
     return loss

@@ -10,8 +10,9 @@ An answer begins with the last token of its prompt, so every position has at mos
 Shapes: B rows, S positions of a row, N heads, D head_dim.
 """
 
+import functools
 import heapq
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
@@ -47,19 +48,40 @@ def split_large(examples: Sequence[Example], packing: Packing, capacity: int) ->
     return found
 
 
-def balanced(sizes: Sequence[int], capacity: int, multiple: int) -> list[list[int]]:
+def padded_sizes(examples: Sequence[Example]) -> list[int]:
+    """Most positions that each example takes if every answer has a row as long as the longest of all."""
+    lengths = (len(each.prompt) - 1 + len(answer.ids) for each in examples for answer in each.answers)
+    longest = max(lengths, default=0)
+    return [longest * len(each.answers) for each in examples]
+
+
+def balanced(
+    sizes: Sequence[int], capacity: int, multiple: int, *, is_limit: bool = False
+) -> list[list[int]]:
     """Numbers of the examples of each microbatch; the longest example goes to the emptiest one.
 
     Args:
         sizes: tokens of each example.
         capacity: tokens of a microbatch on average.
         multiple: of which the number of microbatches is one; some may be empty.
+        is_limit: no microbatch exceeds the capacity, or the longest example if that is more.
 
     >>> balanced([5, 1, 4, 2], 6, 1)
     [[0, 1], [2, 3]]
+    >>> balanced([4, 4, 4], 6, 1), balanced([4, 4, 4], 6, 1, is_limit=True)
+    ([[0, 2], [1]], [[0], [1], [2]])
     """
+    limit = max([capacity, *sizes])
     count = max(1, min(len(sizes), -(-sum(sizes) // capacity)))
-    count += -count % multiple
+    while True:
+        count += -count % multiple
+        members = _spread(sizes, count)
+        if not is_limit or all(sum(sizes[number] for number in own) <= limit for own in members):
+            return members
+        count += 1 + count // 16
+
+
+def _spread(sizes: Sequence[int], count: int) -> list[list[int]]:
     loads = [(0, place) for place in range(count)]
     members: list[list[int]] = [[] for _ in loads]
     for number in sorted(range(len(sizes)), key=lambda number: -sizes[number]):
@@ -124,24 +146,39 @@ class Microbatch:
         rows: they are padded in place.
         shape: B and S, enough for the rows.
         device: where the model is.
+        local: this rank's context parallel part of a tensor [B, S].
 
     Attributes:
         ids: [B, S].
         labels: [B, S], ``IGNORED`` where nothing is scored.
         positions: [B, S], within each text.
         text_lens: [B, S], tokens of each one's text.
+        scored: the scored positions of this rank's part, flattened.
+        places: their numbers among the scored positions of all ranks.
+        num_scored: scored positions of all ranks.
     """
 
-    def __init__(self, rows: Sequence[MicrobatchRow], shape: tuple[int, int], device: torch.device) -> None:
+    def __init__(
+        self,
+        rows: Sequence[MicrobatchRow],
+        shape: tuple[int, int],
+        device: torch.device,
+        local: Callable[[Tensor], Tensor] = lambda whole: whole,
+    ) -> None:
         rows = [*rows, *(MicrobatchRow() for _ in range(shape[0] - len(rows)))]
         for row in rows:
             if missing := shape[1] - len(row.ids):
                 row.add([0] * missing, [IGNORED] * missing)
         table = [[row.ids, row.labels, row.positions, row.text_lens, row.ends] for row in rows]
-        columns = torch.tensor(table, device=device).unbind(dim=1)
-        self.ids, self.labels, self.positions, self.text_lens, self._ends = columns
+        on_host, send = torch.tensor(table), functools.partial(Tensor.to, device=device, non_blocking=True)
+        self.ids, self.labels, self.positions, self.text_lens, self._ends = send(on_host).unbind(dim=1)
         self._sizes = rows[0].sizes
-        self._keys = torch.tensor(rows[0].keys, device=device) if len(rows[0].keys) > shape[1] else None
+        self._keys = send(torch.tensor(rows[0].keys)) if len(rows[0].keys) > shape[1] else None
+        # on the host: a mask on a GPU would make the host wait for the number of its positions
+        is_scored_bs = on_host[:, 1] != IGNORED
+        scored = local(is_scored_bs).flatten().nonzero()[:, 0]
+        places = local(is_scored_bs.flatten().cumsum(0).view(shape) - 1).flatten()[scored]
+        self.scored, self.places, self.num_scored = send(scored), send(places), int(is_scored_bs.sum())
 
     def spans(self, window: int) -> Spans:
         """Keys of every query, within a sliding window unless that is 0."""

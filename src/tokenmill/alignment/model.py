@@ -20,11 +20,18 @@ from torch import Tensor
 from tokenmill.alignment.configs import ModelOptions
 from tokenmill.alignment.examples import Example
 from tokenmill.alignment.lora import FrozenLinear
-from tokenmill.alignment.microbatches import Microbatch, Packing, balanced, num_tokens, rows_of, split_large
+from tokenmill.alignment.microbatches import (
+    Microbatch,
+    Packing,
+    balanced,
+    num_tokens,
+    padded_sizes,
+    rows_of,
+    split_large,
+)
 from tokenmill.alignment.weights import Role, load_chunk
 from tokenmill.checkpoint import Checkpoint
 from tokenmill.kernels.attention import Spans
-from tokenmill.kernels.cross_entropy import IGNORED
 from tokenmill.kernels.log_probabilities import log_probabilities
 from tokenmill.kernels.memory import release_freed_memory
 from tokenmill.models.rope import all_tables
@@ -63,6 +70,7 @@ class ExampleModel(ParallelModel):
     Attributes:
         role: output layer, and what learns.
         state: that of the checkpoint, with the sizes of this model.
+        cache_tokens: limit of the KV cache when it samples; 0: the engine's default.
     """
 
     def __init__(self, source: Checkpoint, world: World, options: ModelOptions, role: Role) -> None:
@@ -70,6 +78,7 @@ class ExampleModel(ParallelModel):
         self.role, self.state = role, replace(source.state, model=plain(config))
         self._load = functools.partial(load_chunk, source=source, options=options, role=role)
         self._capacity = options.microbatch_tokens or _MICROBATCH_TOKENS[world.device.type]
+        self.cache_tokens = 0
         self._unit = (2 * parallel.cp if parallel.cp > 1 else 1) * parallel.tp
         self._packing: Packing = "packed" if parallel.cp > 1 or config.switch_len else "shared"
         if config.mamba is not None:  # its state would pass from one text to the next
@@ -120,7 +129,8 @@ class ExampleModel(ParallelModel):
 
         self._passes(examples, add, learn=learn)
         totals: dict[str, float] = defaultdict(float)
-        for name, total in self._gathered({name: torch.stack(each).sum() for name, each in found.items()}):
+        sums = {name: torch.stack(each).sum()[None] for name, each in found.items()}
+        for name, [total] in self._gathered(sums):
             totals[name] += total
         return dict(totals)
 
@@ -162,16 +172,22 @@ class ExampleModel(ParallelModel):
                 layer.scale = scale
 
     def _gathered(self, values: Mapping[Any, Tensor]) -> list[tuple[Any, Any]]:
-        """Keys and plain values of all data parallel ranks."""
-        is_first = self.layout.tp.rank == self.layout.cp.rank == 0
-        mine = [(key, value.tolist()) for key, value in values.items() if is_first]
+        """Keys and lists of numbers of all data parallel ranks; vectors leave the device in one copy."""
+        mine = []
+        if values and self.layout.tp.rank == self.layout.cp.rank == 0:
+            parts = torch.split(torch.cat([*values.values()]).cpu(), [len(each) for each in values.values()])
+            mine = [(key, part.tolist()) for key, part in zip(values, parts, strict=True)]
         return [item for items in gather_objects(mine, self.layout.everyone) for item in items]
 
     def _passes(
         self, examples: Sequence[Example], loss: Callable[[int, Sequence[Tensor]], Tensor], *, learn: bool
     ) -> None:
         dp, sizes = self.layout.dp, [num_tokens(example, self._packing) for example in examples]
-        members = balanced(sizes, self._capacity, dp.size * self.num_evaluated(1))[dp.rank :: dp.size]
+        is_limit = self.device.type == "cuda"  # its memory is planned for the capacity
+        if is_limit and self._packing == "rows":
+            sizes = padded_sizes(examples)
+        multiple = dp.size * self.num_evaluated(1)
+        members = balanced(sizes, self._capacity, multiple, is_limit=is_limit)[dp.rank :: dp.size]
         batches = self._microbatches([[examples[number] for number in numbers] for numbers in members])
 
         def forward(chunk: Transformer, received: Tensor | None, place: int) -> Tensor:
@@ -180,7 +196,7 @@ class ExampleModel(ParallelModel):
             hidden: Tensor = chunk(inputs, **self._arguments(batch))
             if not chunk.chunk.has_head:
                 return hidden
-            outputs = self._head(chunk, hidden, batch.labels)
+            outputs = self._head(chunk, hidden, batch)
             total, end = outputs[:0].sum(), 0  # other ranks wait for the backward pass of an empty batch too
             for number in members[place]:
                 counts = [answer.num_scored for answer in examples[number].answers]
@@ -209,7 +225,10 @@ class ExampleModel(ParallelModel):
             self._microbatch_size, self._seq_len = map(max, zip(*shapes, strict=True))
             self._pipeline.boundary = self._boundary(self._pipeline.boundary.dtype)
             shapes = [(self._microbatch_size, self._seq_len)] * len(shapes)
-        return [Microbatch(rows, shape, self.device) for rows, shape in zip(tables, shapes, strict=True)]
+        return [
+            Microbatch(rows, shape, self.device, self._local)
+            for rows, shape in zip(tables, shapes, strict=True)
+        ]
 
     def _local(self, whole_bs: Tensor) -> Tensor:
         return take_local(whole_bs, self.layout.cp, self.layout.context_order)
@@ -225,16 +244,14 @@ class ExampleModel(ParallelModel):
         rope = all_tables(self.config, positions, self._pipeline.boundary.dtype, self._local(batch.text_lens))
         return {"positions": positions, "rope": rope, "attend": tuple(attend), "through": self._through}
 
-    def _head(self, chunk: Transformer, hidden: Tensor, labels_bs: Tensor) -> Tensor:
+    def _head(self, chunk: Transformer, hidden: Tensor, batch: Microbatch) -> Tensor:
         """Outputs at all scored positions, equal on tensor and context parallel ranks."""
-        is_scored_bs = labels_bs != IGNORED
-        is_own = self._local(is_scored_bs)
-        hidden_th = enter(hidden, self.layout)[is_own]
+        hidden_th = enter(hidden, self.layout).flatten(0, 1).index_select(0, batch.scored)
         if self.role.head == "tokens":
             own_t = log_probabilities(
                 hidden_th,
                 chunk.head_weight,
-                self._local(labels_bs)[is_own],
+                self._local(batch.labels).flatten().index_select(0, batch.scored),
                 temperature=self.role.temperature,
                 rows=chunk.head_rows,
                 soft_cap=self.config.logit_soft_cap,
@@ -244,8 +261,7 @@ class ExampleModel(ParallelModel):
             own_t = sum_out(chunk.get_submodule("score")(hidden_th), self.layout.tp)
         if self.layout.cp.size == 1:
             return own_t
-        places_t = self._local(is_scored_bs.flatten().cumsum(0).view_as(labels_bs) - 1)[is_own]
-        return sum_out(own_t.new_zeros(int(is_scored_bs.sum())).index_put((places_t,), own_t), self.layout.cp)
+        return sum_out(own_t.new_zeros(batch.num_scored).index_copy(0, batch.places, own_t), self.layout.cp)
 
 
 def _sizes(source: Checkpoint, role: Role) -> TransformerConfig:
