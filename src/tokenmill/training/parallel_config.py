@@ -9,8 +9,11 @@ from tokenmill.models.transformer_config import TransformerConfig, check_tensor_
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import local_ranges
 from tokenmill.parallel.schedule import PipelineSchedule, make, split_layers
+from tokenmill.values import added
 
 Recompute = Literal["none", "selective", "full"]
+ShardingKind = Literal["none", "optimizer", "gradients", "parameters"]
+"""The last kind of model state that data parallel ranks shard: ZeRO's stages 0 to 3."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,16 +41,72 @@ class ParallelConfig:
     head_cost: float = 0.0
     """Cost of the output layer and the loss for the last stage, in layers."""
     shard_optimizer: bool = True
-    """Shard the optimizer state over the data parallel ranks (ZeRO-1)."""
-    recompute: Recompute = "none"
+    """False is the same as ``sharding: none``."""
+    sharding: Literal["auto", "none", "optimizer", "gradients", "parameters"] = added("auto")
+    """Model states that the data parallel ranks shard: none; the optimizer's (ZeRO-1); also the gradients
+    (ZeRO-2); also the parameters (ZeRO-3, FSDP). auto: optimizer, or more if the GPUs are too small."""
+    shard_group_size: int = added(0)
+    """Adjacent data and context parallel ranks that shard gradients or parameters; the groups are replicas of
+    each other (HSDP). 0: all of them."""
+    recompute: Literal["auto", "none", "selective", "full"] = "none"
     """Activations that each block recomputes in the backward pass: all (full), or all but the outputs of
-    matmuls and attention (selective)."""
+    matmuls and attention (selective). auto: none, or more if the GPUs are too small."""
     compile: bool = False
     """Use torch.compile on every block instead of tokenmill's kernels; on a CPU this needs a C++ compiler."""
 
+    def __post_init__(self) -> None:
+        if not self.shard_optimizer and self.sharding not in ("auto", "none"):
+            raise ConfigError(
+                "two options contradict each other",
+                where="shard_optimizer",
+                expected=f"true with sharding: {self.sharding}",
+                got="false",
+                fix="remove shard_optimizer",
+            )
+        is_grouped = self.shard_optimizer and self.sharding in ("auto", "gradients", "parameters")
+        if self.shard_group_size < 0 or (self.shard_group_size and not is_grouped):
+            raise ConfigError(
+                "invalid size of the sharding groups",
+                where="shard_group_size",
+                expected="0, or a positive size with sharding: gradients or parameters",
+                got=f"{self.shard_group_size} with sharding: {self.sharding_kind}",
+                fix="remove shard_group_size, or add sharding: parameters",
+            )
+
+    @property
+    def sharding_kind(self) -> ShardingKind:
+        """``sharding``; for auto, the least that the other options allow."""
+        if self.sharding != "auto":
+            return self.sharding
+        if self.shard_group_size:
+            return "gradients"
+        return "optimizer" if self.shard_optimizer else "none"
+
+    @property
+    def recompute_kind(self) -> Recompute:
+        """``recompute``; none for auto."""
+        return "none" if self.recompute == "auto" else self.recompute
+
+    def shard_size(self, mesh: Mesh) -> int:
+        """Ranks over which a model state is sharded; 1 without sharding."""
+        return 1 if self.sharding_kind == "none" else self.shard_group_size or mesh.dp * mesh.cp
+
+    def sharding_on(self, mesh: Mesh) -> ShardingKind:
+        """``sharding_kind`` on a grid of ranks: none if a group has one rank."""
+        return self.sharding_kind if self.shard_size(mesh) > 1 else "none"
+
     def mesh(self, world_size: int) -> Mesh:
-        """The grid of ranks; raises ConfigError if the ranks do not fill it."""
-        return Mesh.of_world(world_size, pp=self.pp, cp=self.cp, tp=self.tp, ep=self.ep)
+        """The grid of ranks; raises ConfigError if the ranks do not fill it, or the sharding groups."""
+        mesh = Mesh.of_world(world_size, pp=self.pp, cp=self.cp, tp=self.tp, ep=self.ep)
+        if mesh.dp * mesh.cp % self.shard_size(mesh):
+            raise ConfigError(
+                "the sharding groups do not divide the data and context parallel ranks",
+                where="shard_group_size",
+                expected=f"a divisor of dp × cp = {mesh.dp * mesh.cp}",
+                got=str(self.shard_group_size),
+                fix="set it to 0 for one group of all",
+            )
+        return mesh
 
     def schedule(self, num_microbatches: int) -> PipelineSchedule:
         """Schedule of the pipeline for one step; raises ConfigError if there is none of this size."""

@@ -94,7 +94,7 @@ class ParallelModel:
         lanes: LaneGroups = lane_groups(world) if world.device.type == "cuda" and parallel.pp > 1 else {}
         self._pipeline = Pipeline(self.layout.pp, self._boundary(dtype), groups=lanes)
         self._schedules: dict[int, PipelineSchedule] = {}
-        self._through = block_runner(parallel.recompute)
+        self._through = block_runner(parallel.recompute_kind)
         tied = ("embed.weight", "head.weight") if config.tied_embeddings else None
         self.buckets = [
             GradientBuckets(
@@ -124,7 +124,7 @@ class ParallelModel:
         """
         check_compiler(self.device)
         communicates = self.layout.tp.size * self.layout.cp.size > 1 or self.config.experts is not None
-        if self.device.type == "cpu" and not communicates and self._parallel.recompute == "none":
+        if self.device.type == "cpu" and not communicates and self._parallel.recompute_kind == "none":
             model.compile()
             return
         for block in model.layers.children():

@@ -233,7 +233,7 @@ class _Estimator:
             *map(str, (mesh.pp, mesh.cp, mesh.ep)),
             schedule,
             str(division.microbatch_size),
-            parallel.recompute,
+            parallel.recompute_kind,
             _gib(layout.total_bytes) + fits,
             _percent(layout.speed.bubble),
             _number(None if speed is None else speed / division.world_size),

@@ -115,7 +115,12 @@ def _complexity(division: TrainingLayout) -> tuple[float, ...]:
     """Tie-breaker between equally fast layouts."""
     parallel = division.parallel
     axes = math.log2(parallel.pp) + math.log2(parallel.tp) + math.log2(parallel.cp) + math.log2(parallel.ep)
-    return axes, parallel.chunks_per_rank, _RECOMPUTES.index(parallel.recompute), -division.microbatch_size
+    return (
+        axes,
+        parallel.chunks_per_rank,
+        _RECOMPUTES.index(parallel.recompute_kind),
+        -division.microbatch_size,
+    )
 
 
 def _best_per_mesh(estimates: Sequence[LayoutEstimate]) -> list[LayoutEstimate]:

@@ -178,13 +178,13 @@ def _stage(division: TrainingLayout, rank: int) -> StageMemory:
     states = vars(division.states(rank))
     candidates = [
         _transient_bytes(division, sizes, held, kind, chunk)
-        for held, kind, chunk in _schedule_states(division.schedule, rank)
+        for held, kind, chunk in schedule_states(division.schedule, rank)
     ]
     gathered = states["parameters"] // (division.mesh.dp * division.mesh.cp)
     update = 0 if division.is_gpu else states["optimizer"] // (2 + (bytes_of(division.dtype) < 4))
     candidates.append(dict.fromkeys(_TRANSIENT, 0) | {"messages": gathered, "working": update})
     peak = max(candidates, key=lambda values: sum(values.values()))
-    in_flight = max(sum(held) for held, _, _ in _schedule_states(division.schedule, rank)) / len(chunks)
+    in_flight = max(sum(held) for held, _, _ in schedule_states(division.schedule, rank)) / len(chunks)
     return StageMemory(
         rank=rank,
         layers=", ".join(f"{chunk.first_layer}-{chunk.end_layer - 1}" for chunk in chunks),
@@ -208,12 +208,12 @@ def _transient_bytes(
         "loss": loss + (now.head.forward if is_forward else now.head.backward),
         "recomputed": 0 if is_forward else now.recomputed,
         "working": now.working,
-        "messages": _message_bytes(division),
+        "messages": message_bytes(division),
     }
 
 
 @functools.lru_cache(maxsize=4096)
-def _schedule_states(schedule: PipelineSchedule, rank: int) -> tuple[tuple[tuple[int, ...], str, int], ...]:
+def schedule_states(schedule: PipelineSchedule, rank: int) -> tuple[tuple[tuple[int, ...], str, int], ...]:
     """Distinct triples of (in-flight microbatches per chunk, step kind, the step's chunk)."""
     held = [0] * schedule.num_chunks
     states: dict[tuple[tuple[int, ...], str, int], None] = {}
@@ -229,7 +229,8 @@ def _chunk_bytes(division: TrainingLayout, chunk: Chunk) -> _ChunkBytes:
     layers = range(chunk.first_layer, chunk.end_layer)
     kinds = {(model.attends(layer), model.has_experts(layer)): layer for layer in layers}
     blocks = {
-        kind: block_bytes(model, layer, load, division.parallel.recompute) for kind, layer in kinds.items()
+        kind: block_bytes(model, layer, load, division.parallel.recompute_kind)
+        for kind, layer in kinds.items()
     }
     kept = sum(blocks[model.attends(layer), model.has_experts(layer)].kept for layer in layers)
     return _ChunkBytes(
@@ -240,7 +241,7 @@ def _chunk_bytes(division: TrainingLayout, chunk: Chunk) -> _ChunkBytes:
     )
 
 
-def _message_bytes(division: TrainingLayout) -> int:
+def message_bytes(division: TrainingLayout) -> int:
     """Communication buffers of pipeline, tensor, context and expert parallelism."""
     load, model, mesh = division.load, division.model, division.mesh
     stream = load.stream * model.hidden_size * load.short

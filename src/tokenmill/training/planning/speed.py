@@ -137,9 +137,9 @@ class _CostModel:
         moved = moved_bytes / self.hardware.memory_bandwidth
         recomputed = {"none": 0.0, "selective": moved, "full": matmuls + attention + moved}
         # attention's backward pass recomputes the scores: five matmuls instead of two
-        passes = 3 * (matmuls + moved) + 3.5 * attention + recomputed[self.division.parallel.recompute]
+        passes = 3 * (matmuls + moved) + 3.5 * attention + recomputed[self.division.parallel.recompute_kind]
         launched = 3 * _LAUNCHES * self.hardware.launch_seconds
-        is_full = self.division.parallel.recompute == "full"
+        is_full = self.division.parallel.recompute_kind == "full"
         regions = 1 + self.division.model.has_mlp(layer)
         tp = self.send("tp", traffic["tp"] * (1.25 if is_full else 1), 4 * regions)
         ring = self.send("cp", traffic["cp"], 2 * self.division.mesh.cp)
