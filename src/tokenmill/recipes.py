@@ -242,7 +242,8 @@ def _with_config(job: Job, place: Place) -> _CheckedJob:
     """Import the job's entry, build its config and fill in the defaults."""
     function, cls = config.load_entry(job.entry, str(place.at("entry")))
     built = config.build(cls, job.config, place.at("config"))
-    full = dataclasses.replace(job, config=config.plain(built))
+    now, former = config.plain(built), config.plain(built, former_defaults=True)
+    full = dataclasses.replace(job, config=now, former_config={} if former == now else former)
     return _CheckedJob(job=full, config=built, ports=ports_of(function, built), place=place)
 
 

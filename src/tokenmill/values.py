@@ -24,7 +24,7 @@ import re
 import sys
 import types
 import typing
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar, cast
 
@@ -34,6 +34,9 @@ T = TypeVar("T")
 Path = tuple[str, ...]
 _ADDED = "tokenmill.added"
 """Marks the fields that ``plain`` leaves out while they have their default."""
+_WAS = "tokenmill.was"
+"""Key of the default that a field had in earlier releases."""
+_WAS_ADDED = "tokenmill.was_added"
 
 
 @dataclass(frozen=True)
@@ -304,20 +307,40 @@ def added(default: T) -> T:
     return field(default=default, metadata={_ADDED: True})
 
 
-def plain(value: Any) -> Any:
-    """Plain mappings, lists, text and numbers of a dataclass; the inverse of ``build``."""
+def changed(default: T, *, was: T, is_added: bool = False) -> T:
+    """Declare a field whose default was another one in an earlier release.
+
+    A job that such a release began keeps its identity and the former value; see ``executors.graph.lay_out``.
+    With ``is_added`` it was an ``added`` field, which those releases left out at that value.
+    """
+    return field(default=default, metadata={_WAS: was, _WAS_ADDED: is_added})
+
+
+def plain(value: Any, *, former_defaults: bool = False) -> Any:
+    """Plain mappings, lists, text and numbers of a dataclass; the inverse of ``build``.
+
+    With ``former_defaults``, ``changed`` fields that have their default get the former one.
+    """
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        pairs = ((item, getattr(value, item.name)) for item in dataclasses.fields(value))
-        return {
-            item.name: plain(inner)
-            for item, inner in pairs
-            if item.init and not (_ADDED in item.metadata and inner == item.default)
-        }
+        pairs = _recorded_fields(value, former_defaults)
+        return {name: plain(inner, former_defaults=former_defaults) for name, inner in pairs}
     if isinstance(value, Mapping):
-        return {key: plain(item) for key, item in value.items()}
+        return {key: plain(item, former_defaults=former_defaults) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [plain(item) for item in value]
+        return [plain(item, former_defaults=former_defaults) for item in value]
     return value
+
+
+def _recorded_fields(value: Any, former_defaults: bool) -> Iterator[tuple[str, Any]]:
+    """Name and value of the fields of a dataclass that ``plain`` keeps."""
+    for item in dataclasses.fields(value):
+        inner, marks = getattr(value, item.name), item.metadata
+        is_left_out = not item.init or (_ADDED in marks and inner == item.default)
+        if former_defaults and _WAS in marks:
+            inner = marks[_WAS] if inner == item.default else inner
+            is_left_out = marks[_WAS_ADDED] and inner == marks[_WAS]
+        if not is_left_out:
+            yield item.name, inner
 
 
 # Entries

@@ -3,7 +3,7 @@
 import hashlib
 import time
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 
 import tokenmill
 from tokenmill import moved, storage
@@ -47,12 +47,28 @@ def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
                 # an optional input that was not given has no source
                 sources |= {name: source} if (source := source_of(recipe, reference)) else {}
                 identities[name] = "\n".join(_identities(recipe, reference))
-        identity = identity_of(job, identities)
-        folder = JobFolder(storage.join(run_url, "jobs", f"{job.name}-{identity[:10]}"))
+        begun = _as_begun(job, identities, run_url)
+        identity = identity_of(begun, identities)
+        folder = _folder(run_url, job, identity)
         nodes[job.name] = Node(
-            job=job, identity=identity, folder=folder, sources=sources, parents=recipe.parents(job)
+            job=begun, identity=identity, folder=folder, sources=sources, parents=recipe.parents(job)
         )
     return nodes
+
+
+def _folder(run_url: str, job: Job, identity: str) -> JobFolder:
+    return JobFolder(storage.join(run_url, "jobs", f"{job.name}-{identity[:10]}"))
+
+
+def _as_begun(job: Job, input_identities: Mapping[str, str], run_url: str) -> Job:
+    """The job with the defaults of an earlier release, if that release began it in this run."""
+    if not job.former_config:
+        return job
+    former = replace(job, config=job.former_config)
+    folder = _folder(run_url, job, identity_of(former, input_identities))
+    # an empty former_config marks values that a user set, which must not outlast their --set
+    is_earlier = storage.exists(folder.at("job.yaml")) and folder.job.former_config != {}
+    return former if is_earlier else job
 
 
 def source_of(recipe: Recipe, name: str) -> Source | None:
@@ -155,7 +171,7 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
         "name": recipe.name,
         "tokenmill": tokenmill.__version__,
         "created": created,
-        "recipe": asdict(recipe),
+        "recipe": asdict(replace(recipe, jobs=tuple(nodes[job.name].job for job in recipe.jobs))),
         "jobs": rows,
     }
     storage.write_atomic(url, storage.dump_json(value, indent=1))

@@ -196,6 +196,9 @@ class Job:
     """Resources and retry limits of the tasks."""
     tolerance: Tolerance = Tolerance()
     """Loss of input that does not fail a shard."""
+    former_config: Mapping[str, Any] | None = None
+    """Set when a recipe is loaded: the config with the defaults of earlier releases; empty if they are the
+    same. None in what those releases recorded."""
 
     def __post_init__(self) -> None:
         for name, is_set in (("parts", self.resources.parts), ("segments", self.resources.segments > 1)):
