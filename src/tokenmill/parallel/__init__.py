@@ -5,6 +5,7 @@
     collectives     groups and their collectives; the only module that calls torch.distributed
       │ groups
     layout                one rank's groups, and the placement of its parameter shards
+    devices               device and dtype of a job
     parts                 sharding arithmetic, without torch
     autograd_collectives  differentiable collectives
     tensor_parallel       shards heads, channels and the vocabulary, and sequences between the layers

@@ -9,38 +9,16 @@ from typing import Any
 
 import torch
 
-from tokenmill.errors import ConfigError, GangError
+from tokenmill.errors import GangError
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.parallel.collectives import Store, World, all_reduce, own_host
+from tokenmill.parallel.devices import choose_device
 from tokenmill.parallel.mesh import Mesh
+
+__all__ = ["RENDEZVOUS", "check_sum", "choose_device", "connect"]
 
 RENDEZVOUS = "rendezvous"
 """Key under which rank 0 publishes its host and port."""
-
-
-def choose_device(name: str, local_rank: int) -> torch.device:
-    """Device of a rank.
-
-    Args:
-        name: ``auto``, ``cpu`` or ``cuda``.
-        local_rank: rank within the node; it picks the GPU where a task sees several.
-
-    Raises:
-        ConfigError: there is no such device.
-    """
-    num_gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
-    if name == "cpu" or (name == "auto" and not num_gpus):
-        return torch.device("cpu")
-    if name not in ("auto", "cuda") or not num_gpus:
-        raise ConfigError(
-            "no such device",
-            where="device",
-            expected="auto or cpu" if name in ("auto", "cuda") else "auto, cpu or cuda",
-            got=f"{name}, with {num_gpus} GPUs visible",
-        )
-    device = torch.device("cuda", local_rank % num_gpus)
-    torch.cuda.set_device(device)
-    return device
 
 
 def connect(task: Task, mesh: Mesh, device: torch.device, *, timeout_seconds: float) -> World:

@@ -1,0 +1,74 @@
+"""Device and dtype of a job: by default the GPU that it has, in bfloat16."""
+
+import torch
+
+from tokenmill.errors import ConfigError
+
+__all__ = ["DTYPES", "choose_device", "choose_dtype", "describe", "dtype_name"]
+
+DTYPES = {"float64": torch.float64, "float32": torch.float32, "bfloat16": torch.bfloat16}
+_AMPERE = 8
+"""First major compute capability whose tensor cores take bfloat16."""
+
+
+def choose_device(name: str, local_rank: int) -> torch.device:
+    """Device of a rank; a GPU also becomes the current one of this thread.
+
+    Args:
+        name: ``auto``, ``cpu``, ``cuda``, or one GPU, as in ``cuda:1``.
+        local_rank: rank within the node; it picks the GPU where a task sees several.
+
+    Raises:
+        ConfigError: there is no such device.
+    """
+    if name == "cpu":
+        return torch.device("cpu")
+    num_gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    if name == "auto" and not num_gpus:
+        return torch.device("cpu")
+    indices = {f"cuda:{index}": index for index in range(num_gpus)}
+    if num_gpus:
+        indices |= dict.fromkeys(("auto", "cuda"), local_rank % num_gpus)
+    if name not in indices:
+        raise ConfigError(
+            "no such device",
+            where="device",
+            expected="auto or cpu" if name == "cuda" else "auto, cpu or cuda",
+            got=f"{name}, with {num_gpus} GPUs visible",
+        )
+    device = torch.device("cuda", indices[name])
+    torch.cuda.set_device(device)
+    return device
+
+
+def choose_dtype(name: str, device: torch.device) -> torch.dtype:
+    """Dtype of a name; ``auto`` is bfloat16 on a GPU that computes in it, else float32.
+
+    Raises:
+        ConfigError: the name is unknown.
+    """
+    if name == "auto":
+        is_fast = device.type == "cuda" and torch.cuda.get_device_capability(device)[0] >= _AMPERE
+        return torch.bfloat16 if is_fast else torch.float32
+    if name not in DTYPES:
+        raise ConfigError("unknown dtype", where="dtype", expected=", ".join(["auto", *DTYPES]), got=name)
+    return DTYPES[name]
+
+
+def dtype_name(dtype: torch.dtype) -> str:
+    """Name of a dtype in configs.
+
+    >>> dtype_name(torch.bfloat16)
+    'bfloat16'
+    """
+    return str(dtype).removeprefix("torch.")
+
+
+def describe(device: torch.device, dtype: torch.dtype) -> str:
+    """Device and dtype for a log, with the model of a GPU.
+
+    >>> describe(torch.device("cpu"), torch.float32)
+    'device cpu, dtype float32'
+    """
+    model = f" ({torch.cuda.get_device_name(device)})" if device.type == "cuda" else ""
+    return f"device {device}{model}, dtype {dtype_name(dtype)}"
