@@ -82,6 +82,7 @@ class Store:
         world_size: number of ranks.
         is_server: true on rank 0.
         timeout_seconds: how long to wait for the others.
+        is_private: the server listens on ``host`` alone; torch's listens on every interface.
 
     Raises:
         GangError: the server does not respond.
@@ -91,8 +92,19 @@ class Store:
     """
 
     def __init__(
-        self, *, host: str, port: int, world_size: int, is_server: bool, timeout_seconds: float
+        self,
+        *,
+        host: str,
+        port: int,
+        world_size: int,
+        is_server: bool,
+        timeout_seconds: float,
+        is_private: bool = False,
     ) -> None:
+        descriptor = None
+        if is_server and is_private:
+            listening = socket.create_server((host, port))
+            port, descriptor = listening.getsockname()[1], listening.detach()
         with _as_gang_error(f"rendezvous at {host}:{port}"):
             self.handle: Any = distributed.TCPStore(  # type: ignore[attr-defined]  # torch exports it by *
                 host,
@@ -101,6 +113,7 @@ class Store:
                 is_server,
                 timeout=datetime.timedelta(seconds=timeout_seconds),
                 wait_for_workers=False,
+                master_listen_fd=descriptor,
             )
         self.port = int(self.handle.port)
 
@@ -155,6 +168,8 @@ class World:
     ) -> None:
         self.rank, self.mesh, self.device = rank, mesh, device
         self._connected = mesh.world_size > 1
+        self._timeout = datetime.timedelta(seconds=timeout_seconds)
+        self._handles: dict[tuple[tuple[int, ...], ...], Any] = {}
         if self._connected:
             assert store is not None
             store.meet(rank, mesh.world_size, timeout_seconds=timeout_seconds)
@@ -164,7 +179,7 @@ class World:
                     store=store.handle,
                     rank=rank,
                     world_size=mesh.world_size,
-                    timeout=datetime.timedelta(seconds=timeout_seconds),
+                    timeout=self._timeout,
                     device_id=device if device.type == "cuda" else None,
                 )
         ranks = tuple(range(mesh.world_size))
@@ -182,17 +197,47 @@ class World:
     def pick(self, groups: Sequence[tuple[int, ...]], *, is_new: bool = False) -> Group:
         """This rank's group in a partition of the world. All ranks must make the same calls in order.
 
-        With ``is_new`` it shares no connection with any other group, the world's own included.
+        Equal partitions share their communicators, each of which costs time and memory on a GPU. With
+        ``is_new`` the group shares its communicator with no other, the world's own included.
         """
         own = next(ranks for ranks in groups if self.rank in ranks)
-        handle = None
-        if len(own) > 1 and len(own) == self.mesh.world_size and not is_new:
+        # what is made must not depend on this rank: all take part, also those that stay alone
+        shared = tuple(sorted(groups))
+        if len(shared) == self.mesh.world_size:
+            handle = None
+        elif is_new:
+            handle = self._split(shared)
+        elif len(shared) == 1:
             handle = self.everyone.handle
-        elif len(own) > 1:
-            for ranks in groups:  # every rank takes part in making every group
-                created = distributed.new_group(list(ranks))
-                handle = created if ranks == own else handle
+        else:
+            if shared not in self._handles:
+                self._handles[shared] = self._split(shared)
+            handle = self._handles[shared]
+        handle = handle if len(own) > 1 else None
         return Group(rank=own.index(self.rank), ranks=own, device=self.device, handle=handle)
+
+    def _split(self, groups: Sequence[tuple[int, ...]]) -> Any:
+        """Make the process groups of a partition; returns this rank's."""
+        with _as_gang_error(f"rank {self.rank} of {self.mesh.world_size} making its groups"):
+            if distributed.get_backend() == "nccl":
+                # One ncclCommSplit of the world; new_group needs one a group. Lone ranks get a group too,
+                # since torch names later groups by the number that a rank has.
+                return distributed.split_group(split_ranks=list(map(list, groups)), timeout=self._timeout)
+            made = {
+                ranks: distributed.new_group(list(ranks), timeout=self._timeout)
+                for ranks in groups
+                if len(ranks) > 1
+            }
+        return next((handle for ranks, handle in made.items() if self.rank in ranks), None)
+
+    def abort(self) -> None:
+        """From any thread, end the collectives that wait for a lost rank; NCCL would spin until the timeout.
+
+        Gloo needs nothing: it notices a closed connection.
+        """
+        if self._connected and distributed.is_initialized() and distributed.get_backend() == "nccl":
+            self._connected = False
+            distributed.distributed_c10d._abort_process_group()
 
     def __enter__(self) -> "World":
         return self

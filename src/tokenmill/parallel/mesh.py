@@ -88,7 +88,8 @@ class Mesh:
 
     def groups(self, axes: Sequence[str]) -> list[tuple[int, ...]]:
         """All groups along ``axes``, in order of their first rank."""
-        return sorted({self.peers(rank, axes) for rank in range(self.world_size)})
+        firsts = self.peers(0, [axis for axis in AXES if axis not in axes])
+        return [self.peers(first, axes) for first in firsts]
 
     def expert_groups(self) -> list[tuple[int, ...]]:
         """Groups of ``ep`` ranks that share the experts: neighbours within dp × cp."""

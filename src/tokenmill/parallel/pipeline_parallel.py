@@ -1,16 +1,21 @@
 """Runs a pipeline schedule over the chunks of a rank: one loop for all schedules and any number of ranks.
 
     for every step of the rank's plan
-        wait for its input ◄── receives are posted ahead, one per channel
+        wait for its input ◄── receives are posted once their sends cannot depend on this rank
         forward or backward pass of one microbatch through one chunk
         send its output    ──► asynchronous; the tensor is kept until the send completes
 
 Sends never block, because two ranks blocked in a send would deadlock. A pipeline of one rank passes its
 messages in memory and computes in the same order.
+
+On a GPU a send or receive is a kernel that spins until its partner runs, and any pass may wait for all
+kernels of the device: CUDA does when it loads a kernel, Triton when it tunes one. ``receives_before`` times
+the receives so that neither ever waits in a circle.
 """
 
+import bisect
 import contextlib
-from collections import defaultdict, deque
+import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
@@ -29,6 +34,7 @@ from tokenmill.parallel.schedule import (
     PipelineSchedule,
     StageMessage,
     Step,
+    simulate,
     stage_chunks,
     stages_of,
 )
@@ -56,14 +62,46 @@ def chunks_of_rank(
     return [chunks[stage] for stage in stages_of(group.rank, group.size, num_chunks)]
 
 
-def lane_groups(world: World) -> LaneGroups:
+def lane_groups(world: World, num_chunks: int | None = None) -> LaneGroups:
     """One communicator per lane, as NCCL needs. All ranks must call it.
 
     NCCL runs the operations of a communicator in order, so a receive posted ahead would block a send that
     other ranks wait for. Gloo needs no such groups, because its messages have tags.
+
+    Args:
+        world: all ranks.
+        num_chunks: chunks per rank; with one, no message goes from one end of the pipeline to the other.
     """
     pipelines = world.mesh.groups(("pp",))
-    return {lane: world.pick(pipelines, is_new=True) for lane in LANES}
+    used = {message.lane for message in _channels(world.mesh.pp, is_ring=num_chunks != 1)}
+    return {lane: world.pick(pipelines, is_new=True) for lane in LANES if lane in used}
+
+
+def _channels(size: int, *, is_ring: bool = True) -> Iterator[StageMessage]:
+    """A message of every channel between the ranks of a pipeline, in a fixed order."""
+    for kind, direction in ((FORWARD, 1), (BACKWARD, -1)):
+        for sender in range(size if size > 1 else 0):
+            if is_ring or 0 <= sender + direction < size:
+                yield StageMessage(kind, 0, 0, sender, (sender + direction) % size)
+
+
+@functools.lru_cache(maxsize=16)
+def receives_before(schedule: PipelineSchedule, rank: int) -> tuple[tuple[StageMessage, ...], ...]:
+    """For every step of a rank, the messages from other ranks whose receives it posts first.
+
+    In a simulation of the schedule, these are the messages sent since the rank began its last step. Every
+    send or receive that is pending when a step begins is then matched as soon as its partner has run the
+    steps that end before that time, so a step may wait for all of them.
+    """
+    ends = simulate(schedule, backward_ratio=1).ends
+    starts = [end - 1 for end in ends[rank]]
+    posted: list[list[StageMessage]] = [[] for _ in starts]
+    for sender, plan in enumerate(schedule.plans):
+        for step, end in zip(plan, ends[sender], strict=True):
+            message = schedule.outgoing(sender, step)
+            if message is not None and message.receiver == rank != sender:
+                posted[bisect.bisect_left(starts, end)].append(message)
+    return tuple(map(tuple, posted))
 
 
 class Pipeline:
@@ -109,9 +147,10 @@ class Pipeline:
         assert schedule.num_ranks == self.group.size
         assert schedule.num_chunks == len(passes)
         run = _Run(self, schedule, passes, before_last_backward)
-        for step in schedule.plans[self.group.rank]:
+        rank = self.group.rank
+        for step, receives in zip(schedule.plans[rank], receives_before(schedule, rank), strict=True):
             with _error_context(run.location(step)):
-                run.do(step)
+                run.do(step, receives)
         return run.finish()
 
     def send(self, tensor: Tensor, message: StageMessage, tag: int) -> PendingCollective:
@@ -125,20 +164,18 @@ class Pipeline:
         return buffer, start_receive(buffer, self._lane_group(message), source=message.sender, tag=tag)
 
     def _lane_group(self, message: StageMessage) -> Group:
-        return self._groups.get(message.lane, self.group)
+        return self._groups[message.lane] if self._groups else self.group
 
     def _connect(self) -> None:
         """Send one value over every channel in a fixed order: NCCL blocks to connect on first use."""
-        size, rank = self.group.size, self.group.rank
         probe = torch.zeros(1, device=self.group.device)
-        for kind in (FORWARD, BACKWARD):
-            for sender in range(size if size > 1 else 0):
-                receiver = (sender + (1 if kind == FORWARD else -1)) % size
-                message = StageMessage(kind, 0, 0, sender, receiver)
-                if rank == sender:
-                    start_send(probe, self._lane_group(message), to=receiver).wait()
-                elif rank == receiver:
-                    start_receive(probe, self._lane_group(message), source=sender).wait()
+        for message in _channels(self.group.size):
+            if self._groups and message.lane not in self._groups:
+                continue
+            if self.group.rank == message.sender:
+                start_send(probe, self._lane_group(message), to=message.receiver).wait()
+            elif self.group.rank == message.receiver:
+                start_receive(probe, self._lane_group(message), source=message.sender).wait()
 
 
 class _Run:
@@ -161,15 +198,10 @@ class _Run:
         self._local_messages: dict[StageMessage, Tensor] = {}
         self._sent: dict[StageMessage, tuple[Tensor, PendingCollective]] = {}
         self._posted: dict[StageMessage, tuple[Tensor, PendingCollective]] = {}
-        self._expected: dict[tuple[str, int, int], deque[StageMessage]] = defaultdict(deque)
-        for step in schedule.plans[self._rank]:
-            message = schedule.incoming(self._rank, step)
-            if message is not None and message.sender != self._rank:
-                self._expected[message.channel].append(message)
-        for channel in sorted(self._expected):
-            self._post_next(channel)
 
-    def do(self, step: Step) -> None:
+    def do(self, step: Step, receives: Sequence[StageMessage]) -> None:
+        for message in receives:
+            self._posted[message] = self._pipeline.post(message, self._schedule.tag(message))
         incoming = self._schedule.incoming(self._rank, step)
         received = None if incoming is None else self._receive(incoming)
         result = self._forward(step, received) if step.kind == FORWARD else self._backward(step, received)
@@ -223,13 +255,7 @@ class _Run:
             return self._local_messages.pop(message)
         buffer, pending = self._posted.pop(message)
         pending.wait()
-        self._post_next(message.channel)
         return buffer
-
-    def _post_next(self, channel: tuple[str, int, int]) -> None:
-        if self._expected[channel]:
-            message = self._expected[channel].popleft()
-            self._posted[message] = self._pipeline.post(message, self._schedule.tag(message))
 
     def _send(self, message: StageMessage, tensor: Tensor | None) -> None:
         assert tensor is not None
