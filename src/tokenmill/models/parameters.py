@@ -8,11 +8,13 @@ import hashlib
 import math
 import re
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
 
+from tokenmill.kernels.random_normal import fill_normal
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import Shape
 
@@ -29,6 +31,8 @@ OUTSIDE_WIDTH = r"(^|\.)(embed|head|router|conv_[xbc])\.weight$"
 
 Initialiser = Callable[[Shape, torch.Generator], Tensor]
 """Initialiser: returns a whole parameter, float32 on the CPU."""
+MAX_DRAWN_WHOLE = 1 << 20
+"""Largest matrix, in elements, that a rank draws whole to keep a piece of it."""
 
 
 def replicated_in_region(shape: Shape, layout: Layout) -> Placement:
@@ -52,33 +56,47 @@ def placements(model: nn.Module) -> dict[str, Placement]:
 
 
 def initialise(model: nn.Module, *, seed: int) -> None:
-    """Draw every whole parameter from a generator of its own, and keep this rank's piece.
+    """Draw this rank's piece of every parameter.
 
-    The value depends on seed, name and whole shape alone, never on ranks, on the layers that a rank holds or
-    on the order of construction. Matrices: normal with deviation 0.02 cut at three deviations; those that
-    write to the residual stream divided by √(2·num_layers) (GPT-2 report, section 2.3), and with muP hidden
-    ones by √k (arXiv:2203.03466, table 8). Vectors: one; biases and buffers: zero.
+    The value depends on seed, name and whole shape alone, never on ranks, on the device, on the layers that
+    a rank holds or on the order of construction. Matrices: normal with deviation 0.02 cut at three
+    deviations; those that write to the residual stream divided by √(2·num_layers) (GPT-2 report, section
+    2.3), and with muP hidden ones by √k (arXiv:2203.03466, table 8). Vectors: one; biases and buffers: zero.
 
     Args:
         model: a model with a ``config``; its parameters are overwritten. Its ``tied`` names parameters that
             start as copies of another one.
         seed: seed of the run.
     """
-    config: Any = model.config
-    tied: Mapping[str, str] = getattr(model, "tied", {})
-    draws = _draws(model)
     for name, placement in placements(model).items():
-        source = tied.get(name, name)
-        draw = draws.get(name) or _default_draw(source, placement.shape, config)
-        whole = draw(placement.shape, _generator(source, seed))
-        parameter = model.get_parameter(name)
-        box = tuple(
-            slice(start, start + size) for start, size in zip(placement.offset, parameter.shape, strict=True)
-        )
-        with torch.no_grad():
-            parameter.copy_(whole[box])
+        draw_box(model, name, model.get_parameter(name), placement.offset, seed=seed)
     for buffer in model.buffers():
         buffer.zero_()
+
+
+@torch.no_grad()
+def draw_box(model: nn.Module, name: str, target: Tensor, offset: Shape, *, seed: int) -> None:
+    """Fill a tensor with a box of a parameter's initial values; see ``initialise``.
+
+    Args:
+        model: the model, which may be on the meta device.
+        name: the parameter.
+        target: gives the shape of the box, and takes its values; on any device, of any floating dtype.
+        offset: first index of the box in every dim of the whole parameter.
+        seed: seed of the run.
+    """
+    prefix, _, own = name.rpartition(".")
+    module = model.get_submodule(prefix)
+    placement = getattr(module, "placements", {}).get(own)
+    shape = placement.shape if placement else tuple(getattr(module, own).shape)
+    source = getattr(model, "tied", {}).get(name, name)
+    draw = getattr(module, "draws", {}).get(own) or _default_draw(source, shape, model.config)
+    generator = _generator(source, seed)
+    if isinstance(draw, _Normal) and math.prod(shape) > MAX_DRAWN_WHOLE:
+        fill_normal(target, shape, offset, deviation=draw.deviation, key=generator.initial_seed())
+        return
+    box = tuple(slice(start, start + size) for start, size in zip(offset, target.shape, strict=True))
+    target.copy_(draw(shape, generator)[box])
 
 
 def fill_buffers(model: nn.Module, device: torch.device) -> None:
@@ -117,13 +135,17 @@ def exact_names(model: nn.Module) -> set[str]:
 
 def normal(deviation: float) -> Initialiser:
     """Normal initialiser, truncated at three standard deviations."""
+    return _Normal(deviation)
 
-    def draw(shape: Shape, generator: torch.Generator) -> Tensor:
+
+@dataclass(frozen=True)
+class _Normal:
+    deviation: float
+
+    def __call__(self, shape: Shape, generator: torch.Generator) -> Tensor:
         values = torch.empty(shape, dtype=torch.float32, device="cpu")
-        bound = 3 * deviation
-        return nn.init.trunc_normal_(values, std=deviation, a=-bound, b=bound, generator=generator)
-
-    return draw
+        bound = 3 * self.deviation
+        return nn.init.trunc_normal_(values, std=self.deviation, a=-bound, b=bound, generator=generator)
 
 
 def constant(value: float) -> Initialiser:
@@ -133,14 +155,6 @@ def constant(value: float) -> Initialiser:
         return torch.full(shape, value, dtype=torch.float32, device="cpu")
 
     return draw
-
-
-def _draws(model: nn.Module) -> dict[str, Initialiser]:
-    return {
-        f"{prefix}.{name}" if prefix else name: draw
-        for prefix, module in model.named_modules()
-        for name, draw in getattr(module, "draws", {}).items()
-    }
 
 
 def _default_draw(name: str, shape: Shape, config: Any) -> Initialiser:

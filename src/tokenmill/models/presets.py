@@ -67,6 +67,8 @@ PRESETS: Mapping[str, TransformerConfig] = MappingProxyType(
         # Llama 3 8B and 70B (arXiv:2407.21783, table 3)
         "llama-8b": replace(_llama(4096, 32, (32, 8), 14_336), rope_theta=500_000.0, tied_embeddings=False),
         "llama-70b": replace(_llama(8192, 80, (64, 8), 28_672), rope_theta=500_000.0, tied_embeddings=False),
+        # the sizes of OLMo 2 32B, its config.json, with Llama's blocks
+        "llama-32b": replace(_llama(5120, 64, (40, 8), 27_648), rope_theta=500_000.0, tied_embeddings=False),
         # Mixtral 8x7B (arXiv:2401.04088, table 1), one for a GPU, one for CPUs
         "mixtral-8x7b": _mixtral(4096, 32, (32, 8), 14_336),
         "mixtral-8x": _mixtral(768, 12, (12, 4), 2048),

@@ -1,0 +1,74 @@
+"""Truncated normal values that depend on a key and on their index alone, so that any box is drawn by itself.
+
+The value at index i is a quantile of the distribution, chosen by the top bits of the i-th output of
+SplitMix64 (Steele, Lea and Flood, "Fast Splittable Pseudorandom Number Generators", 2014). Only integers are computed on the
+device, so every device gives the same bits.
+"""
+
+import functools
+import math
+
+import torch
+from torch import Tensor
+
+__all__ = ["fill_normal"]
+
+_BITS = 16
+_BOUND = 3.0
+"""Truncation, in standard deviations."""
+_GAMMA = 0x9E3779B97F4A7C15
+_ROUNDS = ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB))
+"""Shift and factor of each round; the last shift of SplitMix64 would not change the top bits."""
+_CPU_CHUNK, _GPU_CHUNK = 1 << 16, 1 << 24
+"""Values drawn at once: a CPU keeps them in its cache, a GPU needs few launches."""
+
+
+def fill_normal(
+    target: Tensor, shape: tuple[int, ...], offset: tuple[int, ...], *, deviation: float, key: int
+) -> None:
+    """Fill a tensor with a box of a larger one, which is normal and cut at three deviations.
+
+    Args:
+        target: the box, of any floating dtype; values are rounded to it from float32.
+        shape: of the whole tensor.
+        offset: first index of the box in every dim.
+        deviation: standard deviation before the cut.
+        key: selects the whole tensor.
+    """
+    table = (_quantiles() * deviation).float().to(target.device, non_blocking=True)
+    strides = [math.prod(shape[dim + 1 :]) for dim in range(len(shape))]
+    first = sum(start * stride for start, stride in zip(offset, strides, strict=True))
+    _fill(target, strides, key + (first + 1) * _GAMMA, table)
+
+
+def _fill(target: Tensor, strides: list[int], state: int, table: Tensor) -> None:
+    """Fill a box, given the generator's state at its first element."""
+    if target.numel() > (_CPU_CHUNK if target.is_cpu else _GPU_CHUNK):
+        dim = next(dim for dim, size in enumerate(target.shape) if size > 1)
+        low, high = target.chunk(2, dim)
+        _fill(low, strides, state, table)
+        _fill(high, strides, state + low.shape[dim] * strides[dim] * _GAMMA, table)
+        return
+    bits = torch.full((), _signed(state), dtype=torch.int64, device=target.device)
+    for size, stride in zip(target.shape, strides, strict=True):
+        bits = bits[..., None] + torch.arange(size, device=target.device) * _signed(stride * _GAMMA)
+    for shift, factor in _ROUNDS:
+        bits.bitwise_xor_(_shifted(bits, shift)).mul_(_signed(factor))
+    target.copy_(table.index_select(0, _shifted(bits, 64 - _BITS).flatten()).view(target.shape))
+
+
+def _shifted(bits: Tensor, shift: int) -> Tensor:
+    """Logical right shift of int64."""
+    return (bits >> shift).bitwise_and_((1 << (64 - shift)) - 1)
+
+
+def _signed(number: int) -> int:
+    """The int64 with the same low 64 bits."""
+    return (number + (1 << 63)) % (1 << 64) - (1 << 63)
+
+
+@functools.cache
+def _quantiles() -> Tensor:
+    """Equally likely values of the standard normal distribution within the bound; float64."""
+    shares = (torch.arange(1 << _BITS, dtype=torch.float64, device="cpu") + 0.5) / (1 << _BITS)
+    return ((2 * shares - 1) * math.erf(_BOUND / math.sqrt(2))).erfinv() * math.sqrt(2)
