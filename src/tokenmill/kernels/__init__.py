@@ -4,6 +4,9 @@
              plain tensors and numbers in, tensors out: no configs, no modules, no state
                   jit: Triton, where it is installed      one_thread: Numba kernels for a CPU
 
+``attention`` chooses among ``attention_cuda``, ``flash`` and ``attention_tiled``, for the masks of
+``attention_masks``; ``paged_flash`` reads a paged KV cache. ``random_normal`` draws initial weights.
+
 The reference serves CPUs, float64 and torch.compile; Triton kernels serve GPUs. Where Numba is
 installed, single-threaded CPU inference uses Numba kernels for norm, rope and swiglu.
 ``pass_program`` runs a decoder's whole forward pass with the kernels of ``pass_steps`` and ``tile_code``.

@@ -3,9 +3,15 @@
 Papers: Attention Is All You Need (arXiv:1706.03762), section 3.2.1; grouped heads: GQA (arXiv:2305.13245).
 The Triton kernels are in ``flash``: FlashAttention-2 (arXiv:2307.08691), algorithms 1 and 2.
 
-The default is torch's fused kernel. On a GPU, Triton supplies what that lacks: the log-sum-exp, and document
-boundaries without an S × K mask. On a CPU the log-sum-exp comes from torch's kernel too, unless it must be
-more precise than the inputs; at reduced matmul precision a CPU uses plain matrix products.
+No path keeps an S × K matrix of scores on a GPU. The first kernel that takes a case gets it:
+
+    attention_cuda    FlashAttention of torch: 16 bits; causal, sliding window or packed sequences
+    attention_cuda    its memory-efficient kernel: float32 too; causal, packed sequences or a bool mask
+    flash             Triton: spans, and the soft cap
+    attention_tiled   torch's operations, tile by tile: all the rest
+
+On a CPU the default is torch's fused kernel, which also gives the log-sum-exp unless that must be more
+precise than the inputs; at reduced matmul precision a CPU uses plain matmuls.
 """
 
 from collections.abc import Callable
@@ -15,71 +21,55 @@ import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 from torch.nn import functional
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from tokenmill.kernels.flash import flash_attention, flash_backward, flash_forward
+from tokenmill.kernels.attention_cuda import (
+    efficient_attention,
+    has_efficient,
+    has_flash,
+    torch_flash_backward,
+    torch_flash_forward,
+)
+from tokenmill.kernels.attention_masks import (
+    Mask,
+    PackedSequences,
+    SlidingWindow,
+    Spans,
+    as_spans,
+    causal_mask,
+    document_spans,
+    length_spans,
+    packed_sequences,
+)
+from tokenmill.kernels.attention_tiled import Triple, repeat_heads, soft_capped, tiled_backward, tiled_forward
+from tokenmill.kernels.flash import flash_attention, flash_backward, flash_forward, max_head_dim
 from tokenmill.kernels.jit import apply, use_triton
 
+__all__ = [
+    "Mask",
+    "PackedSequences",
+    "ScoreOptions",
+    "SlidingWindow",
+    "Spans",
+    "attention",
+    "attention_backward",
+    "attention_by_hand",
+    "attention_fused",
+    "attention_reference",
+    "attention_triton",
+    "attention_with_lse",
+    "attention_with_options",
+    "causal_mask",
+    "document_spans",
+    "length_spans",
+    "packed_sequences",
+    "sinks_gradient",
+    "soft_capped",
+    "soft_capped_backward",
+    "with_sinks",
+]
+
 _MAX_KEYS = 1024  # up to which all weights of attention are kept on a CPU
-
-
-class Spans(NamedTuple):
-    """The contiguous range of keys that each query attends to. Neither bound decreases along a sequence."""
-
-    first: Tensor
-    """[B, S] int32: the first key of each query."""
-    end: Tensor
-    """[B, S] int32: the key after its last one; no larger than ``first`` if it attends to none."""
-
-    def mask(self, num_keys: int) -> Tensor:
-        """The same as a mask [B, 1, S, K]."""
-        keys = torch.arange(num_keys, device=self.first.device)
-        seen = (keys >= self.first[..., None]) & (keys < self.end[..., None])
-        return seen[:, None]
-
-
-def document_spans(documents: Tensor, *, causal: bool = True) -> Spans:
-    """Every token attends to its own document alone.
-
-    Args:
-        documents: [B, S] integers, equal within a document, whose tokens are contiguous.
-        causal: no token attends to a later one.
-    """
-    changes = documents[:, 1:] != documents[:, :-1]
-    places = torch.arange(documents.shape[1], device=documents.device).expand_as(documents)
-    begins = functional.pad(changes, (1, 0), value=True)
-    first = places.where(begins, 0).cummax(dim=1).values
-    if causal:
-        return Spans(first.int(), (places + 1).int())
-    ends = functional.pad(changes, (0, 1), value=True)
-    end = (places + 1).where(ends, documents.shape[1]).flip(1).cummin(dim=1).values.flip(1)
-    return Spans(first.int(), end.int())
-
-
-def length_spans(cu_seqlens: Tensor, *, causal: bool = True) -> Spans:
-    """Spans [1, T] of sequences that are packed into a single row.
-
-    Args:
-        cu_seqlens: [N + 1] integers: 0, then the ends of all sequences, T last.
-        causal: no token attends to a later one.
-    """
-    documents = torch.arange(cu_seqlens.shape[0] - 1, device=cu_seqlens.device)
-    return document_spans(documents.repeat_interleave(cu_seqlens.diff())[None], causal=causal)
-
-
-def causal_mask(num_queries: int, num_keys: int, device: torch.device) -> Tensor:
-    """Causal mask that aligns the last query with the last key.
-
-    Args:
-        num_queries: queries S.
-        num_keys: keys K, at least S.
-        device: where the mask is made.
-
-    Returns:
-        [S, K] bool, True where a query may attend.
-    """
-    assert num_queries <= num_keys
-    last_key = torch.arange(num_keys - num_queries, num_keys, device=device)
-    return torch.arange(num_keys, device=device) <= last_key[:, None]
 
 
 class ScoreOptions(NamedTuple):
@@ -100,7 +90,7 @@ def attention_reference(
     options: ScoreOptions | None = None,
 ) -> Tensor:
     """Reference attention, softmax in at least float32; arguments as in ``attention``."""
-    key, value = _repeat_heads(query, key), _repeat_heads(query, value)
+    key, value = repeat_heads(query, key), repeat_heads(query, value)
     exact = torch.promote_types(query.dtype, torch.float32)
     scores = (query.to(exact) @ key.to(exact).transpose(-1, -2)) * query.shape[-1] ** -0.5
     if options and options.soft_cap:
@@ -114,11 +104,6 @@ def attention_reference(
     weights = scores.softmax(dim=-1)[..., : key.shape[-2]]
     mixed: Tensor = weights @ value.to(exact)
     return mixed.to(query.dtype)
-
-
-def soft_capped(scores: Tensor, cap: float) -> Tensor:
-    """Scores s within ±c: c tanh(s / c)."""
-    return (scores / cap).tanh() * cap
 
 
 def with_sinks(result: tuple[Tensor, Tensor], sinks: Tensor) -> tuple[Tensor, Tensor]:
@@ -142,7 +127,7 @@ def attention_with_lse(
     value: Tensor,
     *,
     causal: bool = False,
-    mask: Tensor | Spans | None = None,
+    mask: Mask = None,
     soft_cap: float = 0.0,
 ) -> tuple[Tensor, Tensor]:
     """Attention and the log-sum-exp of its scores, by which parts over other keys can be merged.
@@ -155,7 +140,7 @@ def attention_with_lse(
         key: [B, KVH, K, D], H a multiple of KVH.
         value: [B, KVH, K, D].
         causal: the last query is aligned with the last key, and none attends to a key after its own.
-        mask: bool, broadcast to [B, H, S, K], True where a query may attend, or spans; not together with
+        mask: as in ``attention``, but None lets every query attend to every key; not together with
             ``causal``.
         soft_cap: as in ``ScoreOptions``.
 
@@ -163,27 +148,52 @@ def attention_with_lse(
         out [B, H, S, D] in the dtype of the query and lse [B, H, S] in at least float32. A query that attends
         to no key has zeros and -∞.
     """
-    if use_triton(query, key, value) and not isinstance(mask, Tensor):
-        return flash_forward(query, key, value, mask, causal=causal, soft_cap=soft_cap)
+    inputs = query, key, value
+    if not soft_cap and has_flash(inputs, mask):
+        out, lse = torch_flash_forward(inputs, mask, causal=causal)
+        return out.detach(), lse
+    if not isinstance(mask, Tensor) and _has_triton(inputs):
+        return flash_forward(*inputs, _triton_spans(mask, inputs), causal=causal, soft_cap=soft_cap)
+    if query.is_cpu and isinstance(mask, PackedSequences):
+        own = SlidingWindow(mask.window) if mask.window else None
+        parts = [
+            attention_with_lse(*part, causal=own is None, mask=own, soft_cap=soft_cap)
+            for part in mask.split(*inputs)
+        ]
+        return torch.cat([out for out, _ in parts], dim=2), torch.cat([lse for _, lse in parts], dim=2)
     if query.is_cpu and query.dtype in (torch.float32, torch.float64) and not soft_cap:
         return _fused_with_lse(query, key, value, causal, mask)
-    scores = _scores(query, key, causal, mask, soft_cap)
-    lse = scores.logsumexp(dim=-1)
-    out = _weights(scores, lse) @ _repeat_heads(query, value).to(scores.dtype)
-    return out.to(query.dtype), lse
+    with torch.no_grad():
+        return tiled_forward(inputs, mask, causal=causal, soft_cap=soft_cap)
+
+
+def _has_triton(inputs: Triple) -> bool:
+    return use_triton(*inputs) and inputs[0].shape[-1] <= max_head_dim(inputs[0].dtype)
+
+
+def _triton_spans(mask: Spans | SlidingWindow | PackedSequences | None, inputs: Triple) -> Spans | None:
+    return None if mask is None else as_spans(mask, inputs[0], inputs[1].shape[2])
+
+
+def _as_tensor(mask: Mask, query: Tensor, num_keys: int) -> Tensor | None:
+    """A mask as bools; None stays."""
+    if mask is None or isinstance(mask, Tensor):
+        return mask
+    if isinstance(mask, Spans):
+        return mask.mask(num_keys)
+    return as_spans(mask, query[:1], num_keys).mask(num_keys)
 
 
 def _fused_with_lse(
-    query: Tensor, key: Tensor, value: Tensor, causal: bool, mask: Tensor | Spans | None
+    query: Tensor, key: Tensor, value: Tensor, causal: bool, mask: Mask
 ) -> tuple[Tensor, Tensor]:
     """The kernel of torch's own attention on a CPU, which keeps no scores and knows their log-sum-exp."""
     num_queries, num_keys = query.shape[-2], key.shape[-2]
     if causal and num_queries != num_keys:  # torch would align the first query to the first key
         causal, mask = False, causal_mask(num_queries, num_keys, query.device)
-    if isinstance(mask, Spans):
-        mask = mask.mask(num_keys)
+    mask = _as_tensor(mask, query, num_keys)
     bias = None if mask is None else query.new_zeros(mask.shape).masked_fill_(~mask, float("-inf"))
-    key, value = _repeat_heads(query, key), _repeat_heads(query, value)
+    key, value = repeat_heads(query, key), repeat_heads(query, value)
     out, lse = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu(
         query, key, value, 0.0, causal, attn_mask=bias
     )
@@ -198,7 +208,7 @@ def attention_backward(
     result: tuple[Tensor, Tensor],
     *,
     causal: bool = False,
-    mask: Tensor | Spans | None = None,
+    mask: Mask = None,
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Gradients of attention, with the weights recomputed from the log-sum-exp.
 
@@ -234,33 +244,29 @@ def soft_capped_backward(soft_cap: float) -> Callable[..., tuple[Tensor, Tensor,
         result: tuple[Tensor, Tensor],
         *,
         causal: bool = False,
-        mask: Tensor | Spans | None = None,
+        mask: Mask = None,
     ) -> tuple[Tensor, Tensor, Tensor]:
-        if use_triton(query, key, value) and not isinstance(mask, Tensor):
-            inputs, dtype = (query, key, value), torch.float32
+        inputs = query, key, value
+        if not soft_cap and has_flash(inputs, mask):
+            return torch_flash_backward(grad_out, inputs, result, mask, causal=causal)
+        if not isinstance(mask, Tensor) and _has_triton(inputs):
+            spans, dtype = _triton_spans(mask, inputs), torch.float32
             return flash_backward(
-                grad_out, inputs, result, mask, causal=causal, dtype=dtype, soft_cap=soft_cap
+                grad_out, inputs, result, spans, causal=causal, dtype=dtype, soft_cap=soft_cap
             )
-        out, lse = result
-        scores = _scores(query, key, causal, mask, soft_cap)
-        exact = scores.dtype
-        weights, grad = _weights(scores, lse.to(exact)), grad_out.to(exact)
-        delta = (grad * out.to(exact)).sum(dim=-1, keepdim=True)
-        grad_scores = weights * (grad @ _repeat_heads(query, value).to(exact).transpose(-1, -2) - delta)
-        if soft_cap:  # a masked score has no weight, and must not produce NaN
-            grad_scores = grad_scores * (1 - (scores / soft_cap).clamp(min=-1).square())
-        grad_scores = grad_scores * query.shape[-1] ** -0.5
-        grad_query = grad_scores @ _repeat_heads(query, key).to(exact)
-        grad_key = _sum_heads(grad_scores.transpose(-1, -2) @ query.to(exact), key)
-        return grad_query, grad_key, _sum_heads(weights.transpose(-1, -2) @ grad, value)
+        return tiled_backward(grad_out, inputs, result, mask, causal=causal, soft_cap=soft_cap)
 
     return backward
 
 
 def attention_fused(query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None = None) -> Tensor:
-    """Attention by torch's fused kernel of the device; arguments as in ``attention``."""
-    if not query.is_cuda:  # there the kernels read a shared head several times
-        key, value = _repeat_heads(query, key), _repeat_heads(query, value)
+    """Attention by ``scaled_dot_product_attention``; arguments as in ``attention``."""
+    # Only FlashAttention takes grouped heads, so any other case would fall back to the math kernel.
+    is_flash = query.is_cuda and query.element_size() < torch.float32.itemsize and mask is None
+    if not is_flash or query.shape[-2] != key.shape[-2]:
+        key, value = repeat_heads(query, key), repeat_heads(query, value)
+    if mask is not None and mask.shape[-1] != key.shape[-2]:  # the GPU's kernel does not broadcast over keys
+        mask = mask.expand(*mask.shape[:-1], key.shape[-2]).contiguous()
     shared = query.shape[-3] != key.shape[-3]
     num_queries, num_keys = query.shape[-2], key.shape[-2]
     if mask is None and num_queries == num_keys:
@@ -272,7 +278,7 @@ def attention_fused(query: Tensor, key: Tensor, value: Tensor, mask: Tensor | No
 
 def attention_by_hand(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
     """Causal attention of as many queries as keys, all weights kept; arguments as in ``attention``."""
-    key, value = _repeat_heads(query, key), _repeat_heads(query, value)
+    key, value = repeat_heads(query, key), repeat_heads(query, value)
     if torch.compiler.is_compiling():
         return _mixed(query, key, value)[0].view(query.shape)
     mixed: Tensor = apply(_CausalByHand, query, key, value)
@@ -285,12 +291,13 @@ def attention_triton(query: Tensor, key: Tensor, value: Tensor, spans: Spans | N
 
 
 def attention_with_options(
-    query: Tensor, key: Tensor, value: Tensor, mask: Tensor | Spans | None, options: ScoreOptions
+    query: Tensor, key: Tensor, value: Tensor, mask: Mask, options: ScoreOptions
 ) -> Tensor:
     """Attention whose gradients come from the log-sum-exp; arguments as in ``attention``."""
     if torch.compiler.is_compiling():
-        mask = mask.mask(key.shape[-2]) if isinstance(mask, Spans) else mask
-        return attention_reference(query, key, value, mask, options)
+        if query.is_cpu:
+            return attention_reference(query, key, value, _as_tensor(mask, query, key.shape[-2]), options)
+        return _outside_graph(attention_with_options)(query, key, value, mask, options)
     mixed: Tensor = apply(_WithOptions, query, key, value, options.sinks, options.soft_cap, mask)
     return mixed
 
@@ -299,7 +306,7 @@ def attention(
     query: Tensor,
     key: Tensor,
     value: Tensor,
-    mask: Tensor | Spans | None = None,
+    mask: Mask = None,
     options: ScoreOptions | None = None,
 ) -> Tensor:
     """Attention: softmax(Q Kᵀ / √D) V.
@@ -308,22 +315,53 @@ def attention(
         query: [B, H, S, D].
         key: [B, KVH, K, D], H a multiple of KVH.
         value: [B, KVH, K, D].
-        mask: bool, broadcast to [B, H, S, K], True where a query may attend, or spans of keys; None: causal,
-            the last query at the last key. A row of a mask without any True is undefined.
+        mask: None: causal, the last query at the last key; a form of ``attention_masks``; or bools, broadcast
+            to [B, H, S, K], True where a query may attend. A row of bools without any True is undefined.
         options: soft cap and sinks; None: neither.
 
     Returns:
         [B, H, S, D].
     """
+    if isinstance(mask, SlidingWindow) and mask.size >= key.shape[-2]:
+        mask = None
+    if query.is_cpu and isinstance(mask, PackedSequences):
+        own = SlidingWindow(mask.window) if mask.window else None
+        parts = [attention(*part, own, options).transpose(1, 2) for part in mask.split(query, key, value)]
+        return torch.cat(parts, dim=1).transpose(1, 2)
     if options is not None:
         return attention_with_options(query, key, value, mask, options)
-    if isinstance(mask, Spans):
-        if use_triton(query, key, value):
-            return attention_triton(query, key, value, mask)
-        mask = mask.mask(key.shape[-2])
+    if query.is_cuda:
+        is_traced = not torch.compiler.is_compiling() or (mask is None and query.shape[-2] == key.shape[-2])
+        return (_attention_on_gpu if is_traced else _outside_graph(_attention_on_gpu))(
+            (query, key, value), mask
+        )
     if mask is None and _suits_by_hand(query, key):
         return attention_by_hand(query, key, value)
-    return attention_fused(query, key, value, mask)
+    return attention_fused(query, key, value, _as_tensor(mask, query, key.shape[-2]))
+
+
+def _attention_on_gpu(inputs: Triple, mask: Mask) -> Tensor:
+    query, key, _ = inputs
+    is_square = mask is None and query.shape[-2] == key.shape[-2]
+    # training repeats its shapes, so there cuDNN's plans pay off
+    if is_square and (torch.compiler.is_compiling() or (query.requires_grad and has_flash(inputs, mask))):
+        return attention_fused(*inputs)
+    if has_flash(inputs, mask):
+        return torch_flash_forward(inputs, mask, causal=True)[0]
+    if isinstance(mask, Tensor) and has_efficient(inputs, mask):
+        with sdpa_kernel(SDPBackend.EFFICIENT_ATTENTION):
+            return attention_fused(*inputs, mask)
+    if isinstance(mask, PackedSequences | None) and has_efficient(inputs, mask):
+        return efficient_attention(inputs, mask)
+    if not isinstance(mask, Tensor) and _has_triton(inputs):
+        return attention_triton(*inputs, _triton_spans(mask, inputs))
+    return attention_with_options(*inputs, mask, ScoreOptions())
+
+
+def _outside_graph(function: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    """The function, run eagerly between two graphs of torch.compile, which would keep all scores."""
+    eager: Callable[..., Tensor] = torch.compiler.disable(function)  # type: ignore[no-untyped-call]  # torch's
+    return eager
 
 
 def _suits_by_hand(query: Tensor, key: Tensor) -> bool:
@@ -376,7 +414,7 @@ class _WithOptions(torch.autograd.Function):
         value: Tensor,
         sinks: Tensor | None,
         soft_cap: float,
-        mask: Tensor | Spans | None,
+        mask: Mask,
     ) -> Tensor:
         ctx.soft_cap, ctx.options = soft_cap, {"causal": mask is None, "mask": mask}
         result = attention_with_lse(query, key, value, **ctx.options, soft_cap=soft_cap)
@@ -393,35 +431,3 @@ class _WithOptions(torch.autograd.Function):
         grads = backward(grad_outputs[0], query, key, value, result, **ctx.options)
         of_sinks = sinks_gradient(grad_outputs[0], result, sinks[0]) if sinks else None
         return *(grad.to(query.dtype) for grad in grads), of_sinks, None, None
-
-
-def _repeat_heads(query: Tensor, shared: Tensor) -> Tensor:
-    """Keys or values [B, KVH, K, D] once for each query head."""
-    repeats = query.shape[-3] // shared.shape[-3]
-    return shared if repeats == 1 else shared.repeat_interleave(repeats, dim=-3)
-
-
-def _sum_heads(gradient: Tensor, shared: Tensor) -> Tensor:
-    """Gradients [B, H, K, D] added up over the query heads of each key head."""
-    num_kv_heads = shared.shape[-3]
-    shape = (*gradient.shape[:-3], num_kv_heads, gradient.shape[-3] // num_kv_heads, *gradient.shape[-2:])
-    return gradient.reshape(shape).sum(dim=-3)
-
-
-def _scores(query: Tensor, key: Tensor, causal: bool, mask: Tensor | Spans | None, soft_cap: float) -> Tensor:
-    """Masked scores [B, H, S, K] in at least float32."""
-    assert not (causal and mask is not None)
-    exact = torch.promote_types(query.dtype, torch.float32)
-    scores: Tensor = query.to(exact) @ _repeat_heads(query, key).to(exact).transpose(-1, -2)
-    scores = scores * query.shape[-1] ** -0.5
-    scores = soft_capped(scores, soft_cap) if soft_cap else scores
-    if causal:
-        mask = causal_mask(query.shape[-2], key.shape[-2], query.device)
-    if isinstance(mask, Spans):
-        mask = mask.mask(key.shape[-2])
-    return scores if mask is None else scores.masked_fill(~mask, float("-inf"))
-
-
-def _weights(scores: Tensor, lse: Tensor) -> Tensor:
-    """Softmax from the log-sum-exp; zeros where a query attends to nothing."""
-    return (scores - lse.masked_fill(lse.isneginf(), 0.0)[..., None]).exp()

@@ -21,6 +21,8 @@ Triple = tuple[Tensor, Tensor, Tensor]
 
 _LOG2_E = 1.4426950408889634  # the hardware has powers of two
 
+_NARROW = {"BLOCK_M": 32, "BLOCK_N": 32, "num_warps": 4, "num_stages": 2}
+"""Blocks that fit the 99 KiB of shared memory of sm_86 and sm_89 with heads of 256."""
 _CONFIGS = (
     {"BLOCK_M": 64, "BLOCK_N": 32, "num_warps": 4, "num_stages": 2},
     {"BLOCK_M": 64, "BLOCK_N": 64, "num_warps": 4, "num_stages": 3},
@@ -31,11 +33,13 @@ _KEYS_CONFIGS = (
     {"BLOCK_M": 32, "BLOCK_N": 64, "num_warps": 4, "num_stages": 2},
     {"BLOCK_M": 32, "BLOCK_N": 128, "num_warps": 8, "num_stages": 2},
     {"BLOCK_M": 64, "BLOCK_N": 128, "num_warps": 8, "num_stages": 2},
+    _NARROW,
 )
 _QUERIES_CONFIGS = (
     {"BLOCK_M": 64, "BLOCK_N": 32, "num_warps": 4, "num_stages": 2},
     {"BLOCK_M": 64, "BLOCK_N": 64, "num_warps": 4, "num_stages": 3},
     {"BLOCK_M": 128, "BLOCK_N": 64, "num_warps": 8, "num_stages": 3},
+    _NARROW,
 )
 _KEY = ("CAUSAL", "SPANS", "CAPPED", "HEAD")
 
@@ -329,6 +333,11 @@ def _queries_kernel(
                              CAPPED, True, HEAD, WIDTH, BLOCK_N)  # fmt: skip
     result *= scale * 0.6931471805599453
     _store(grad_query + base, rows, num_queries, stride, result, HEAD, WIDTH)
+
+
+def max_head_dim(dtype: torch.dtype) -> int:
+    """Largest head that the kernels take; float32 has no tensor cores, and wider tiles fit no registers."""
+    return 64 if dtype == torch.float32 else 256
 
 
 def flash_attention(query: Tensor, key: Tensor, value: Tensor, spans: Span | None = None) -> Tensor:

@@ -9,8 +9,12 @@ Kernel arguments are annotated ``Value`` or ``constexpr``: Triton resolves annot
 """
 
 import contextlib
+import functools
+import logging
+import shutil
 import sys
-from collections.abc import Callable, Mapping, Sequence
+import types
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 import torch
@@ -34,6 +38,9 @@ else:
 
             constexpr, Value = tl.constexpr, tl.tensor
 
+
+_MIN_CAPABILITY = (8, 0)
+_switch = types.SimpleNamespace(is_on=True)  # of the process, since backward passes run in another thread
 
 Grid = Sequence[int] | Callable[[Mapping[str, int]], Sequence[int]]
 """Number of programs in every direction, or how to find it from the block sizes chosen."""
@@ -99,14 +106,58 @@ def _fewer(configs: list[Any], arguments: Mapping[str, Any], **more: Any) -> lis
 
 
 def use_triton(*tensors: Tensor) -> bool:
-    """Whether to use the Triton version of a kernel.
+    """Whether to use the Triton version of a kernel; else torch's operations take over.
 
-    Not for float64, and not within torch.compile, which fuses the reference
-    with the surrounding operations.
+    Not for float64, not within torch.compile, which fuses the reference with the surrounding operations,
+    not if ``set_triton`` has turned it off, and not if ``triton_obstacle`` finds one.
     """
-    if triton is None or torch.compiler.is_compiling():
+    if triton is None or torch.compiler.is_compiling() or not _switch.is_on:
         return False
-    return all(t.is_cuda and t.dtype in (torch.float32, torch.bfloat16, torch.float16) for t in tensors)
+    suits = all(t.is_cuda and t.dtype in (torch.float32, torch.bfloat16, torch.float16) for t in tensors)
+    return suits and not triton_obstacle()
+
+
+def set_triton(*, is_on: bool) -> None:
+    """Turn Triton's kernels on or off in this process."""
+    _switch.is_on = is_on
+
+
+@contextlib.contextmanager
+def triton_kernels(*, is_on: bool) -> Iterator[None]:
+    """``set_triton`` within a block."""
+    before = _switch.is_on
+    set_triton(is_on=is_on)
+    try:
+        yield
+    finally:
+        set_triton(is_on=before)
+
+
+@functools.cache
+def triton_obstacle() -> str:
+    """Reason why Triton cannot launch kernels on the current GPU, logged once; empty if it can."""
+    if obstacle := _find_obstacle():
+        logging.getLogger("tokenmill.kernels").warning(
+            "torch's operations replace Triton's kernels, and need more time and memory: %s", obstacle
+        )
+    return obstacle
+
+
+def _find_obstacle() -> str:
+    if triton is None:
+        return "Triton is not installed"
+    if triton.knobs.runtime.interpret:
+        return ""
+    if (capability := torch.cuda.get_device_capability()) < _MIN_CAPABILITY:
+        return f"the GPU has compute capability {capability[0]}.{capability[1]}, and they need 8.0"
+    # Triton builds its launcher from C on every node (triton/runtime/build.py).
+    if not (triton.knobs.build.cc or shutil.which("gcc") or shutil.which("clang")):
+        return "there is no C compiler; put gcc on PATH, or set CC"
+    try:
+        triton.runtime.driver.active.get_current_target()
+    except Exception as error:  # whatever the compiler or the loader raises, such as for a missing Python.h
+        return f"Triton cannot build its launcher ({type(error).__name__}: {error})"
+    return ""
 
 
 def use_manual_backward(*tensors: Tensor) -> bool:

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.kernels.attention import ScoreOptions, attention, causal_mask, soft_capped
+from tokenmill.kernels.attention import ScoreOptions, SlidingWindow, attention, causal_mask, soft_capped
 from tokenmill.kernels.cross_entropy import VocabularyRows, cross_entropy
 from tokenmill.kernels.swiglu import swiglu
 from tokenmill.models.attention import Attend, Attention, ForwardContext, KVCache, times
@@ -243,10 +243,10 @@ class Transformer(nn.Module):
         x_bph = inputs
         if self.chunk.has_embedding:
             x_bph = times(self.embed(inputs), self.config.embedding_factor)
-        if positions is None:
-            positions = torch.arange(self._seq_len(inputs), device=inputs.device)[None]
         if attend is None:
             attend = self._attention_functions(positions, mask, is_cached=cache is not None)
+        if positions is None:
+            positions = torch.arange(self._seq_len(inputs), device=inputs.device)[None]
         call = ForwardContext(
             rope=rope or all_tables(self.config, positions, x_bph.dtype),
             attend=attend if isinstance(attend, tuple) else (attend, attend),
@@ -260,13 +260,15 @@ class Transformer(nn.Module):
         return times(self.norm(x_bph), self.config.output_factor)
 
     def _attention_functions(
-        self, positions: Tensor, mask: Tensor | None, *, is_cached: bool
+        self, positions: Tensor | None, mask: Tensor | None, *, is_cached: bool
     ) -> tuple[Attend, Attend]:
         """Full and sliding-window attention under a mask."""
         whole, window = functools.partial(attention, mask=mask), self.config.sliding_window
         if not window:
             return whole, whole
-        if is_cached:
+        if mask is None and (is_cached or positions is None):
+            return whole, functools.partial(attention, mask=SlidingWindow(window))
+        if is_cached or positions is None:
             return whole, functools.partial(_attend_cached, mask=mask, window=window)
         return whole, functools.partial(attention, mask=_windowed(mask, positions, window))
 
@@ -363,7 +365,7 @@ def _attend_cached(
     mask: Tensor | None,
     window: int,
 ) -> Tensor:
-    """Sliding-window attention over a cache whose keys are in position order and end at the queries."""
+    """Sliding-window attention under a mask, over keys that are in position order and end at the queries."""
     num_queries, num_keys = query.shape[2], key.shape[2]
     if num_keys > window:
         positions = torch.arange(num_keys, device=query.device)

@@ -1,0 +1,110 @@
+"""The fused attention kernels of torch on a GPU, called directly.
+
+``scaled_dot_product_attention`` offers neither their variable lengths, windows and log-sum-exp nor a causal
+mask that ends at the last key, and where no kernel fits it builds all scores without a word. On Hopper it
+also prefers cuDNN, which makes a plan for every new shape. The conventions here are those of
+torch/nn/attention/bias.py and varlen.py.
+
+Tensors are [B, H, S, D] as in ``attention``; the kernels take [B, S, H, D], or [T, H, D] when packed.
+"""
+
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.backends import cuda
+
+from tokenmill.kernels.attention_masks import Mask, PackedSequences, SlidingWindow
+from tokenmill.kernels.attention_tiled import Triple, repeat_heads
+
+__all__ = ["efficient_attention", "has_efficient", "has_flash", "torch_flash_backward", "torch_flash_forward"]
+
+_LOWER_RIGHT = 2
+"""``CausalVariant.LOWER_RIGHT``, as the memory-efficient kernel takes it."""
+_MAX_GRID = 65_535
+
+
+def has_flash(inputs: Triple, mask: Mask) -> bool:
+    """Whether FlashAttention takes these queries, keys and values under a mask."""
+    query = inputs[0]
+    if not query.is_cuda or not (mask is None or isinstance(mask, SlidingWindow | PackedSequences)):
+        return False
+    num_sequences = len(mask.query_lengths) if isinstance(mask, PackedSequences) else query.shape[0]
+    if query.shape[-1] % 8 or num_sequences > _MAX_GRID:  # torch pads such heads before the kernel
+        return False
+    return bool(cuda.can_use_flash_attention(_parameters(inputs, is_grouped=True)))
+
+
+def has_efficient(inputs: Triple, mask: Mask) -> bool:
+    """Whether the memory-efficient kernel, which also takes float32, takes them.
+
+    Not with a window: torch's backward pass of this kernel leaves it out.
+    """
+    query = inputs[0]
+    is_plain = (
+        mask is None or isinstance(mask, Tensor) or (isinstance(mask, PackedSequences) and not mask.window)
+    )
+    if not query.is_cuda or not is_plain or query.shape[0] > _MAX_GRID:
+        return False
+    one_head = inputs[0][:, :1], inputs[1][:, :1], inputs[2][:, :1]  # heads are repeated for this kernel
+    return bool(cuda.can_use_efficient_attention(_parameters(one_head, is_grouped=False)))
+
+
+def _parameters(inputs: Triple, *, is_grouped: bool) -> Any:
+    return cuda.SDPAParams(*inputs, None, 0.0, False, is_grouped)  # type: ignore[call-arg]  # torch's stub
+
+
+def torch_flash_forward(inputs: Triple, mask: Mask, *, causal: bool) -> tuple[Tensor, Tensor]:
+    """Out, which is differentiable, and log-sum-exp [B, H, S] in float32."""
+    lengths, window = _flash_arguments(inputs, mask, causal)
+    parts = (_by_token(part, mask) for part in inputs)
+    out, lse, *_ = torch.ops.aten._flash_attention_forward(*parts, *lengths, False, **window)
+    return _by_head(out), lse[None] if isinstance(mask, PackedSequences) else lse
+
+
+def torch_flash_backward(
+    grad_out: Tensor, inputs: Triple, result: tuple[Tensor, Tensor], mask: Mask, *, causal: bool
+) -> Triple:
+    """Gradients of queries, keys and values in float32, from out and log-sum-exp over all keys."""
+    lengths, window = _flash_arguments(inputs, mask, causal)
+    parts = (_by_token(part, mask).contiguous() for part in (grad_out, *inputs, result[0]))
+    lse = (result[1][0] if isinstance(mask, PackedSequences) else result[1]).float().contiguous()
+    no_dropout = grad_out.new_empty(2, dtype=torch.uint64), grad_out.new_empty((), dtype=torch.uint64)
+    grads = torch.ops.aten._flash_attention_backward(*parts, lse, *lengths, *no_dropout, **window)
+    query, key, value = (_by_head(grad).float() for grad in grads)
+    return query, key, value
+
+
+def _flash_arguments(inputs: Triple, mask: Mask, causal: bool) -> tuple[tuple[Any, ...], dict[str, int]]:
+    """Bounds and maximum lengths of queries and keys, dropout and causality; and the window."""
+    size = mask.size if isinstance(mask, SlidingWindow) else 0
+    lengths: tuple[Any, ...] = None, None, inputs[0].shape[2], inputs[1].shape[2]
+    if isinstance(mask, PackedSequences):
+        size, lengths = mask.window, _packed_lengths(mask)
+    # the kernel counts the keys left of a query's own
+    window = {"window_size_left": size - 1, "window_size_right": 0} if size else {}
+    return (*lengths, 0.0, causal or mask is not None), window
+
+
+def _packed_lengths(mask: PackedSequences) -> tuple[Tensor, Tensor, int, int]:
+    return *mask.bounds, max(mask.query_lengths), max(mask.key_lengths)
+
+
+def efficient_attention(inputs: Triple, mask: PackedSequences | None) -> Tensor:
+    """Causal attention by the memory-efficient kernel; differentiable."""
+    parts = [repeat_heads(inputs[0], part).transpose(1, 2) for part in inputs]
+    lengths = (None,) * 4 if mask is None else _packed_lengths(mask)
+    needs_lse = torch.is_grad_enabled() and any(part.requires_grad for part in inputs)
+    out, *_ = torch.ops.aten._efficient_attention_forward(
+        *parts, None, *lengths, 0.0, _LOWER_RIGHT, needs_lse
+    )
+    return _by_head(out)
+
+
+def _by_token(part: Tensor, mask: Mask) -> Tensor:
+    # squeeze, since the gradient of an index would be a copy
+    return (part.squeeze(0) if isinstance(mask, PackedSequences) else part).transpose(-3, -2)
+
+
+def _by_head(part: Tensor) -> Tensor:
+    return (part[None] if part.dim() == len("THD") else part).transpose(1, 2)
