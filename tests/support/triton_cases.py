@@ -42,7 +42,7 @@ from tokenmill.kernels.norm import (
     rms_norm_reference,
     rms_norm_triton,
 )
-from tokenmill.kernels.packed_products import KINDS, pack, product_triton, unpacked
+from tokenmill.kernels.packed_products import KINDS, pack, product_triton, unpacked_reference, unpacked_triton
 from tokenmill.kernels.rope import apply_rope_reference, apply_rope_triton, rope_tables
 from tokenmill.kernels.ssd import ssd_chunked, ssd_triton
 from tokenmill.kernels.swiglu import swiglu_reference, swiglu_triton
@@ -356,10 +356,30 @@ def packed_products(compare: Comparison) -> None:
         packed = pack(compare.draw(19, 600).to(compare.device), kind)
         compare.values(
             kind,
-            [compare.draw(1, 3, 600)],
+            [compare.draw(1, 2, 600)],
             lambda x, packed=packed: product_triton(x, packed),
-            lambda x, packed=packed: x @ unpacked(packed).to(x).t(),
+            lambda x, packed=packed: x @ unpacked_reference(packed).to(x).t(),
         )
+        compare.values(
+            f"{kind} unpacked",
+            [compare.draw(1)],
+            lambda x, packed=packed: unpacked_triton(packed, x.dtype).to(x),
+            lambda x, packed=packed: unpacked_reference(packed).to(x),
+        )
+
+
+def packed_matmuls(compare: Comparison) -> None:
+    """Every tile, with inputs, rows and blocks that do not fill the last one."""
+    compare.without_bfloat16()
+    for kind in KINDS:
+        for num_inputs, num_rows in ((3, 35), (17, 35), (50, 70), (130, 130)):
+            packed = pack(compare.draw(num_rows, 300).to(compare.device), kind)
+            compare.values(
+                f"{kind}, {num_inputs} inputs",
+                [compare.draw(1, num_inputs, 300)],
+                lambda x, packed=packed: product_triton(x, packed),
+                lambda x, packed=packed: x @ unpacked_reference(packed).to(x).t(),
+            )
 
 
 CASES: dict[str, Callable[[Comparison], None]] = {
@@ -370,6 +390,7 @@ CASES: dict[str, Callable[[Comparison], None]] = {
     "cross_entropy": cross_entropy,
     "grouped_mm": grouped_mm,
     "packed_products": packed_products,
+    "packed_matmuls": packed_matmuls,
     "ssd": ssd,
     "adamw": adamw,
     "attention_causal": attention_causal,

@@ -22,7 +22,7 @@ from triton.runtime.autotuner import Autotuner
 from triton.runtime.jit import JITFunction
 
 from tokenmill.kernels import adamw, attention, cross_entropy, flash, grouped_mm, norm, rope, ssd, swiglu
-from tokenmill.kernels.packed_products import KINDS, pack, product_triton
+from tokenmill.kernels.packed_products import KINDS, pack, product_triton, unpacked_triton
 from tokenmill.models.presets import PRESETS, preset
 
 found: dict[str, int | str] = {}
@@ -116,7 +116,10 @@ class Sizes:
     def packed(self) -> None:
         """Products with weights of few bits."""
         for kind in KINDS:
-            product_triton(self.draw(1, 2048), pack(self.draw(64, 2048), kind))
+            packed = pack(self.draw(64, 2048), kind)
+            unpacked_triton(packed, self.dtype)
+            for num_inputs in (1, 16, 32, 64, 256):
+                product_triton(self.draw(num_inputs, 2048), packed)
 
     def others(self) -> None:
         """The gate, and the output layer's loss, alone and divided among ranks."""

@@ -9,6 +9,7 @@
 
 The reference serves CPUs, float64 and torch.compile; Triton kernels serve GPUs. Where Numba is
 installed, single-threaded CPU inference uses Numba kernels for norm, rope and swiglu.
+``packed_products`` multiplies by quantised weights, on a GPU with the kernels of ``packed_triton``.
 ``pass_program`` runs a decoder's whole forward pass with the kernels of ``pass_steps`` and ``tile_code``.
 
 >>> import torch

@@ -4,8 +4,9 @@
     int4   integer · scale + least value of the block
     nf4    one of 16 values that divide a normal distribution evenly · scale (arXiv:2305.14314, section 3)
 
-Inputs keep their precision. Few inputs at a time are multiplied by Numba kernels on a CPU and by Triton on a
-GPU, which read a quarter or less of the bytes that float32 needs; for more the weight is unpacked in parts.
+Inputs keep their precision. On a GPU a matmul is one launch of Triton (``packed_triton``) for any number of
+inputs. On a CPU Numba kernels multiply a few inputs at a time. Both read a quarter or less of the bytes that
+float32 needs. In all other cases the weight is unpacked in parts.
 
 Shapes: N rows of a weight, K columns, B blocks of a row, T inputs.
 """
@@ -24,7 +25,8 @@ from torch import Tensor
 from torch.nn import functional
 
 from tokenmill.errors import MissingExtraError
-from tokenmill.kernels.jit import Value, constexpr, divide_up, jit, tl, use_triton
+from tokenmill.kernels.jit import divide_up, use_triton
+from tokenmill.kernels.packed_triton import matmul_kernel, matmul_tiles, unpack_kernel, vector_kernel
 
 KINDS = ("int8", "int4", "nf4")
 BLOCK = 64
@@ -36,11 +38,15 @@ NF4 = (
 )
 """Values of a block, over the largest of it."""
 _MAX_INPUTS = 16
-"""Limit of inputs for the packed kernels; more are faster with an unpacked weight."""
+"""Limit of inputs for Numba's kernels; more are faster with an unpacked weight."""
+_MAX_VECTORS = 2
+"""Limit of inputs that a GPU multiplies one by one, without tensor cores."""
 _GPU_ROWS, _GPU_BLOCKS = 8, 8
 """Rows of a program of Triton, and blocks of each that it reads at once."""
 _PART_VALUES = 1 << 21
-"""Values of a weight that are unpacked at once."""
+"""Values of a weight that a CPU packs or unpacks at once."""
+_GPU_PART_VALUES = 1 << 26
+"""The same on a GPU, where every part costs launches; its temporaries stay below 1 GB."""
 _THREAD_PRODUCTS = 1 << 22
 """Multiplications that are worth a thread."""
 
@@ -76,15 +82,15 @@ class PackedWeight:
 def nf4_places(values: Tensor) -> Tensor:
     """Indices into ``NF4``, uint8, of values from -1 to 1: the nearest, the lower one on a tie."""
     table = _nf4_table(values.device)
-    return torch.bucketize(values, (table[1:] + table[:-1]) / 2).to(torch.uint8)
+    return torch.bucketize(values, (table[1:] + table[:-1]) / 2, out_int32=True).to(torch.uint8)
 
 
 def pack(weight: Tensor, kind: str) -> PackedWeight:
     """Round a weight [N, K] to one of ``KINDS``."""
     assert kind in KINDS
     num_rows, num_columns = weight.shape
-    if num_rows > 1 and weight.numel() > _PART_VALUES:  # rounding needs several copies in float32
-        parts = [pack(part, kind) for part in torch.split(weight, max(_PART_VALUES // num_columns, 1))]
+    if num_rows > (step := _part_rows(weight, num_columns)):  # rounding needs several copies in float32
+        parts = [pack(part, kind) for part in torch.split(weight, step)]
         values, scales, lows = map(
             torch.cat, zip(*((p.values, p.scales, p.lows) for p in parts), strict=True)
         )
@@ -112,18 +118,50 @@ def _divisors(scales: Tensor) -> Tensor:
     return scales.where(scales > 0, 1.0)[..., None]
 
 
-def unpacked(packed: PackedWeight, first: int = 0, end: int | None = None) -> Tensor:
-    """Rows of a weight in float32, [rows, K]."""
+def _part_rows(stored: Tensor, num_columns: int) -> int:
+    """Rows of a weight that are packed or unpacked at once on the device of ``stored``."""
+    return max((_PART_VALUES if stored.is_cpu else _GPU_PART_VALUES) // num_columns, 1)
+
+
+def unpacked(
+    packed: PackedWeight, first: int = 0, end: int | None = None, *, dtype: torch.dtype = torch.float32
+) -> Tensor:
+    """Rows of a weight, [rows, K], computed in float32 and rounded to ``dtype``; one launch with Triton."""
     values, scales, lows = (part[first:end] for part in (packed.values, packed.scales, packed.lows))
-    blocks = values.view(*scales.shape, -1)
+    rows = PackedWeight(packed.kind, values, scales, lows, packed.num_columns)
+    if use_triton(rows.scales) and dtype != torch.float64:
+        return unpacked_triton(rows, dtype)
+    num_rows, step = len(rows.values), _part_rows(rows.values, rows.num_columns)
+    if num_rows <= step:
+        return unpacked_reference(rows).to(dtype)
+    weight = rows.scales.new_empty(num_rows, rows.num_columns, dtype=dtype)
+    for start in range(0, num_rows, step):
+        weight[start : start + step] = unpacked(rows, start, start + step)
+    return weight
+
+
+def unpacked_reference(packed: PackedWeight) -> Tensor:
+    """A weight [N, K] in float32, by torch's operations."""
+    blocks, scales = packed.values.view(*packed.scales.shape, -1), packed.scales[..., None]
     if packed.kind == "int8":
-        found = blocks.view(torch.int8).float() * scales[..., None]
+        found = blocks.view(torch.int8) * scales
     elif packed.kind == "int4":
-        found = torch.cat([blocks & 15, blocks >> 4], dim=-1).float() * scales[..., None] + lows[..., None]
+        found = (torch.cat([blocks & 15, blocks >> 4], dim=-1) * scales).add_(packed.lows[..., None])
     else:
-        places = torch.stack([blocks >> 4, blocks & 15], dim=-1).flatten(-2)
-        found = _nf4_table(values.device)[places.long()] * scales[..., None]
+        places = torch.stack([blocks >> 4, blocks & 15], dim=-1).flatten().int()
+        found = _nf4_table(blocks.device).index_select(0, places).view(*blocks.shape[:2], -1).mul_(scales)
     return found.flatten(1)[:, : packed.num_columns]
+
+
+def unpacked_triton(packed: PackedWeight, dtype: torch.dtype) -> Tensor:
+    """A weight [N, K], by one kernel."""
+    num_rows, num_blocks = packed.scales.shape
+    weight = packed.scales.new_empty(num_rows, packed.num_columns, dtype=dtype)
+    tensors, options = _kernel_arguments(packed)
+    unpack_kernel[divide_up(num_rows, _GPU_ROWS), divide_up(num_blocks, _GPU_BLOCKS)](
+        *tensors, weight, *weight.shape, ROWS=_GPU_ROWS, BLOCKS=_GPU_BLOCKS, **options
+    )
+    return weight
 
 
 def product(inputs: Tensor, packed: PackedWeight) -> Tensor:
@@ -132,16 +170,15 @@ def product(inputs: Tensor, packed: PackedWeight) -> Tensor:
     if torch.compiler.is_compiling():
         found: Tensor = _product_in_graph(inputs, packed.kind, packed.values, packed.scales, packed.lows)
         return found
-    is_few = inputs.numel() <= _MAX_INPUTS * packed.num_columns
-    if is_few and use_triton(inputs):
+    if use_triton(inputs):
         return product_triton(inputs, packed)
-    if is_few and packed.arrays is not None:
+    if inputs.numel() <= _MAX_INPUTS * packed.num_columns and packed.arrays is not None:
         outputs = torch.empty(*inputs.shape[:-1], num_rows)
         multiply(inputs.detach().float().contiguous(), packed, outputs)
         return outputs.to(inputs.dtype)
     rows = inputs.reshape(-1, packed.num_columns)
     outputs = rows.new_empty(rows.shape[0], num_rows)
-    step = max(_PART_VALUES // packed.num_columns, 1)
+    step = _part_rows(packed.values, packed.num_columns)
     for first in range(0, num_rows, step):
         weight = _part(packed, first, min(first + step, num_rows))
         outputs[:, first : first + step] = functional.linear(rows, weight.to(rows.dtype))
@@ -160,60 +197,30 @@ _product_in_graph.register_fake(
 
 
 def product_triton(inputs: Tensor, packed: PackedWeight) -> Tensor:
-    """``product`` by one kernel that unpacks in registers and adds up in float32, each input by itself."""
-    rows, (num_rows, num_blocks) = inputs.reshape(-1, packed.num_columns).contiguous(), packed.scales.shape
+    """``product`` by one kernel that unpacks in registers and adds up in float32."""
+    rows, num_rows = inputs.reshape(-1, packed.num_columns).contiguous(), len(packed.values)
     outputs = rows.new_empty(len(rows), num_rows)
-    lows = _nf4_table(rows.device) if packed.kind == "nf4" else packed.lows
-    _product_kernel[len(rows), divide_up(num_rows, _GPU_ROWS)](
-        *(rows, packed.values, packed.scales, lows, outputs, num_rows, packed.num_columns),
-        NUM_BLOCKS=num_blocks,
-        KIND=packed.kind,
-        ROWS=_GPU_ROWS,
-        BLOCKS=_GPU_BLOCKS,
-        HALF=BLOCK // 2,
-    )
+    tensors, options = _kernel_arguments(packed)
+    if len(rows) > _MAX_VECTORS:
+        tiles = matmul_tiles(len(rows), is_float32=rows.dtype == torch.float32)
+        matmul_kernel[divide_up(num_rows, tiles["ROWS"]), divide_up(len(rows), tiles["INPUTS"])](
+            rows, *tensors, outputs, len(rows), num_rows, packed.num_columns, **tiles, **options
+        )
+    elif len(rows):
+        vector_kernel[len(rows), divide_up(num_rows, _GPU_ROWS)](
+            *(rows, *tensors, outputs, num_rows, packed.num_columns),
+            ROWS=_GPU_ROWS,
+            BLOCKS=_GPU_BLOCKS,
+            **options,
+        )
     return outputs.view(*inputs.shape[:-1], num_rows)
 
 
-@jit
-def _product_kernel(
-    inputs: Value,
-    values: Value,
-    scales: Value,
-    lows: Value,
-    outputs: Value,
-    num_rows: Value,
-    width: Value,
-    NUM_BLOCKS: constexpr,
-    KIND: constexpr,
-    ROWS: constexpr,
-    BLOCKS: constexpr,
-    HALF: constexpr,
-) -> None:
-    token, rows = tl.program_id(0), tl.program_id(1) * ROWS + tl.arange(0, ROWS)
-    places = tl.arange(0, HALF)[None, None, :]
-    starts = tl.minimum(rows, num_rows - 1).to(tl.int64)[:, None, None] * NUM_BLOCKS
-    total = tl.zeros((ROWS, BLOCKS, HALF), tl.float32)
-    for first in range(0, NUM_BLOCKS, BLOCKS):
-        numbers = first + tl.arange(0, BLOCKS)[None, :, None]
-        blocks = starts + tl.minimum(numbers, NUM_BLOCKS - 1)  # beyond a row's end inputs are zero
-        scale = tl.load(scales + blocks)
-        for half in tl.static_range(2):
-            columns = (2 * numbers + half) * HALF + places
-            if KIND == "int8":
-                found = tl.load(values + (2 * blocks + half) * HALF + places)
-                weights = found.to(tl.int8, bitcast=True).to(tl.float32) * scale
-            elif KIND == "int4":
-                found = tl.load(values + blocks * HALF + places).to(tl.int32) >> 4 * half
-                weights = (found & 15).to(tl.float32) * scale + tl.load(lows + blocks)
-            else:
-                found = tl.load(values + blocks * HALF + places).to(tl.int32) >> 4 * (1 - half)
-                weights = tl.load(lows + (found & 15)) * scale
-                columns = 2 * (numbers * HALF + places) + half
-            given = tl.load(inputs + token * width + columns, mask=columns < width, other=0.0)
-            total += weights * given.to(tl.float32)
-    sums = tl.sum(tl.sum(total, axis=2), axis=1).to(outputs.dtype.element_ty)
-    tl.store(outputs + token * num_rows + rows, sums, mask=rows < num_rows)
+def _kernel_arguments(packed: PackedWeight) -> tuple[tuple[Tensor, ...], dict[str, Any]]:
+    """Tensors and constants by which Triton's kernels read a weight."""
+    lows = _nf4_table(packed.values.device) if packed.kind == "nf4" else packed.lows
+    options = {"NUM_BLOCKS": packed.scales.shape[1], "KIND": packed.kind, "BLOCK": BLOCK}
+    return (packed.values, packed.scales, lows), options
 
 
 @functools.cache

@@ -1,0 +1,118 @@
+"""Triton kernels for weights of four or eight bits, which ``packed_products`` defines and launches.
+
+All unpack in registers and add up in float32. Tile sizes follow from the shapes alone: nothing is tuned and
+nothing waits for the device, so CUDA graphs can capture a launch.
+
+Shapes: N rows of a weight, K columns, B blocks of a row, T inputs.
+"""
+
+from typing import Any
+
+from tokenmill.kernels.jit import Value, constexpr, jit, tl
+
+__all__ = ["matmul_kernel", "matmul_tiles", "unpack_kernel", "vector_kernel"]
+
+_TILES = (
+    # inputs, rows, blocks, warps, stages
+    (16, 32, 4, 4, 3),
+    (32, 32, 4, 4, 3),
+    (64, 64, 2, 4, 3),
+    (128, 128, 1, 8, 3),
+)
+"""Few inputs are bound by memory: narrow tiles give every multiprocessor a program, long ones keep loads in
+flight. Many are bound by the tensor cores: large tiles unpack a weight less often."""
+_FLOAT32_TILE = (32, 32, 1, 4, 2)
+"""Without tensor cores, larger tiles do not fit into the registers."""
+
+
+def matmul_tiles(num_inputs: int, *, is_float32: bool) -> dict[str, int]:
+    """Launch options of ``matmul_kernel``.
+
+    >>> [matmul_tiles(count, is_float32=False)["INPUTS"] for count in (5, 17, 256)]
+    [16, 32, 128]
+    """
+    tile = next((tile for tile in _TILES if num_inputs <= tile[0]), _TILES[-1])
+    names = ("INPUTS", "ROWS", "BLOCKS", "num_warps", "num_stages")
+    return dict(zip(names, _FLOAT32_TILE if is_float32 else tile, strict=True))
+
+
+@jit
+def _tile(
+    values: Value, scales: Value, lows: Value, rows: Value, first: Value, NUM_BLOCKS: constexpr,
+    KIND: constexpr, ROWS: constexpr, BLOCKS: constexpr, BLOCK: constexpr,
+) -> Any:  # fmt: skip
+    """Weights [ROWS, BLOCKS · BLOCK] in float32 from block ``first`` on; a row's last block repeats."""
+    numbers = tl.minimum(first + tl.arange(0, BLOCKS), NUM_BLOCKS - 1)
+    blocks = rows.to(tl.int64)[:, None, None] * NUM_BLOCKS + numbers[None, :, None]
+    scale = tl.load(scales + blocks)
+    if KIND == "int8":
+        stored = tl.load(values + blocks * BLOCK + tl.arange(0, BLOCK)[None, None, :])
+        weights = stored.to(tl.int8, bitcast=True).to(tl.float32) * scale
+    else:
+        stored = tl.load(values + blocks * (BLOCK // 2) + tl.arange(0, BLOCK // 2)[None, None, :])
+        if KIND == "int4":  # the low bits hold the first half of a block
+            halves = tl.permute(tl.join(stored & 15, stored >> 4), (0, 1, 3, 2))
+            codes = tl.reshape(halves, (ROWS, BLOCKS, BLOCK))
+            weights = codes.to(tl.float32) * scale + tl.load(lows + blocks)
+        else:  # the high bits hold the even columns; ``lows`` is the table
+            codes = tl.reshape(tl.join(stored >> 4, stored & 15), (ROWS, BLOCKS, BLOCK))
+            weights = tl.load(lows + codes.to(tl.int32)) * scale
+    return tl.reshape(weights, (ROWS, BLOCKS * BLOCK))
+
+
+@jit
+def matmul_kernel(
+    inputs: Value, values: Value, scales: Value, lows: Value, outputs: Value, num_inputs: Value,
+    num_rows: Value, width: Value, NUM_BLOCKS: constexpr, KIND: constexpr, INPUTS: constexpr,
+    ROWS: constexpr, BLOCKS: constexpr, BLOCK: constexpr,
+) -> None:  # fmt: skip
+    """A tile of outputs [T, N] on tensor cores.
+
+    It computes W xᵀ, because Hopper takes only the left operand from registers. Neighbouring programs share
+    their inputs, which are larger than the packed rows.
+    """
+    rows = tl.program_id(0) * ROWS + tl.arange(0, ROWS)
+    tokens = (tl.program_id(1) * INPUTS + tl.arange(0, INPUTS)).to(tl.int64)[None, :]
+    read = tl.minimum(rows, num_rows - 1)
+    total = tl.zeros((ROWS, INPUTS), tl.float32)
+    for first in range(0, NUM_BLOCKS, BLOCKS):
+        columns = first * BLOCK + tl.arange(0, BLOCKS * BLOCK)[:, None]
+        inside = (columns < width) & (tokens < num_inputs)
+        given = tl.load(inputs + tokens * width + columns, mask=inside, other=0.0)
+        weights = _tile(values, scales, lows, read, first, NUM_BLOCKS, KIND, ROWS, BLOCKS, BLOCK)
+        total = tl.dot(weights.to(given.dtype), given, total, input_precision="ieee")
+    stored = (rows[:, None] < num_rows) & (tokens < num_inputs)
+    tl.store(outputs + tokens * num_rows + rows[:, None], total.to(outputs.dtype.element_ty), mask=stored)
+
+
+@jit
+def vector_kernel(
+    inputs: Value, values: Value, scales: Value, lows: Value, outputs: Value, num_rows: Value, width: Value,
+    NUM_BLOCKS: constexpr, KIND: constexpr, ROWS: constexpr, BLOCKS: constexpr, BLOCK: constexpr,
+) -> None:  # fmt: skip
+    """Some outputs of one input; without tensor cores a program may have few rows, so that there are many."""
+    token, rows = tl.program_id(0), tl.program_id(1) * ROWS + tl.arange(0, ROWS)
+    read = tl.minimum(rows, num_rows - 1)
+    total = tl.zeros((ROWS, BLOCKS * BLOCK), tl.float32)
+    for first in range(0, NUM_BLOCKS, BLOCKS):
+        columns = first * BLOCK + tl.arange(0, BLOCKS * BLOCK)[None, :]
+        given = tl.load(inputs + token * width + columns, mask=columns < width, other=0.0)
+        weights = _tile(values, scales, lows, read, first, NUM_BLOCKS, KIND, ROWS, BLOCKS, BLOCK)
+        total += weights * given.to(tl.float32)
+    sums = tl.sum(total, axis=1).to(outputs.dtype.element_ty)
+    tl.store(outputs + token * num_rows + rows, sums, mask=rows < num_rows)
+
+
+@jit
+def unpack_kernel(
+    values: Value, scales: Value, lows: Value, outputs: Value, num_rows: Value, width: Value,
+    NUM_BLOCKS: constexpr, KIND: constexpr, ROWS: constexpr, BLOCKS: constexpr, BLOCK: constexpr,
+) -> None:  # fmt: skip
+    """A tile of the weight [N, K], in the dtype of ``outputs``."""
+    rows, first = tl.program_id(0) * ROWS + tl.arange(0, ROWS), tl.program_id(1) * BLOCKS
+    read = tl.minimum(rows, num_rows - 1)
+    weights = _tile(values, scales, lows, read, first, NUM_BLOCKS, KIND, ROWS, BLOCKS, BLOCK)
+    columns = first * BLOCK + tl.arange(0, BLOCKS * BLOCK)[None, :]
+    inside = (rows[:, None] < num_rows) & (columns < width)
+    spots = outputs + rows.to(tl.int64)[:, None] * width + columns
+    tl.store(spots, weights.to(outputs.dtype.element_ty), mask=inside)
