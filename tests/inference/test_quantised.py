@@ -8,7 +8,8 @@ import torch
 from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.quantised import QuantisedLinear, quantised_model
+from tokenmill.inference.quantised import QuantisedLinear
+from tokenmill.inference.stored_weights import quantised_model
 from tokenmill.kernels.packed_products import unpacked
 from tokenmill.models.layer_configs import LatentConfig
 from tokenmill.models.presets import preset

@@ -19,12 +19,13 @@ from tokenmill.executors.run_state import folders_of
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import DTYPES, Engine, check_engine
 from tokenmill.inference.memory_check import check_memory
-from tokenmill.inference.quantised import quantised_model
-from tokenmill.models.convert import CONFIG_NAME, HfModel, shapes_of
+from tokenmill.inference.stored_weights import StoredTensors, checkpoint_tensors, load_part, whole_tensors
+from tokenmill.models.convert import CONFIG_NAME, HfModel
 from tokenmill.models.gguf import GgufModel, parts_of
-from tokenmill.models.parameters import exact_names
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.collectives import World
+from tokenmill.parallel.mesh import Mesh
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.gguf_tokenizer import tokenizer_files
 from tokenmill.tokens.special import TOKENIZER_NAME
@@ -45,15 +46,21 @@ class LoadedModel:
 
 
 def load_model(
-    place: str, config: EngineConfig, *, tokenizer: str = "", known: Tokenizer | None = None
+    place: str,
+    config: EngineConfig,
+    *,
+    tokenizer: str = "",
+    known: Tokenizer | None = None,
+    world: World | None = None,
 ) -> LoadedModel:
-    """Load a model.
+    """Load a model, or a rank's part of it.
 
     Args:
         place: a checkpoint, a run folder, ``RUN:job.port``, a Hugging Face folder or a GGUF file.
         config: engine options.
         tokenizer: its file, its folder or ``RUN:job.port``; empty: the model's own.
         known: a loaded tokenizer, reused if the checkpoint was trained with it.
+        world: the ranks that divide the model, which all make this call; None: the whole model.
 
     Raises:
         ConfigError: the model does not fit into memory.
@@ -67,13 +74,13 @@ def load_model(
     explicit = _tokenizer_at(folder_of(tokenizer, "tokenizer")) if tokenizer else None
     if INDEX_NAME in names:
         checkpoint = open_folder(url)
-        engine = _checkpoint_engine(checkpoint, config, place)
+        engine = checkpoint_engine(checkpoint, config, world, where=place)
         if known is not None and known.sha256 == checkpoint.state.extra.get("tokenizer_sha256"):
             explicit = explicit or known
         loaded = explicit or _tokenizer_of_training(url, place)
         engine.check_tokenizer(loaded)
     elif CONFIG_NAME in names:
-        engine = _external_engine(HfModel(url), config, place)
+        engine = _external_engine(HfModel(url), config, world, place)
         loaded = explicit or _tokenizer_at(url)
     else:
         files = (
@@ -87,35 +94,34 @@ def load_model(
                 got=", ".join(sorted(names)[:8]) or "nothing",
             )
         model = GgufModel(files[0])
-        engine = _external_engine(model, config, place)
+        engine = _external_engine(model, config, world, place)
         loaded = explicit or _gguf_tokenizer(model, files[0])
     return LoadedModel(engine=engine, tokenizer=loaded, name=_name_of(place))
 
 
-def _checkpoint_engine(checkpoint: Checkpoint, config: EngineConfig, place: str) -> Engine:
+def checkpoint_engine(
+    checkpoint: Checkpoint, config: EngineConfig, world: World | None, *, where: str
+) -> Engine:
+    """Engine of a checkpoint under a resolved config; otherwise as ``load_model``."""
     sizes = TransformerConfig(**checkpoint.state.model)
-    check_memory(sizes, config, where=place)
-    if not config.weights:
-        return Engine.from_checkpoint(checkpoint, config)
-    dtype = DTYPES[config.dtype]
-    tensors = ((name, checkpoint.read(f"model.{name}").to(config.device, dtype)) for name in shapes_of(sizes))
-    return Engine(quantised_model(sizes, tensors, config.weights), config, checkpoint.state)
+    model = _load(sizes, checkpoint_tensors(checkpoint), config, world, where)
+    return Engine(model, config, checkpoint.state)
 
 
-def _external_engine(model: HfModel | GgufModel, config: EngineConfig, place: str) -> Engine:
-    """Engine of an external model; weights are cast one at a time."""
-    check_memory(model.config, config, where=place)
-    with torch.device("meta"):
-        exact = exact_names(Transformer(model.config))
-    tensors = (
-        (name, value.to(config.device, value.dtype if name in exact else DTYPES[config.dtype]))
-        for name, value in model.tensors()
-    )
-    if config.weights:
-        decoder = quantised_model(model.config, tensors, config.weights)
-    else:
-        decoder = Transformer.from_tensors(model.config, dict(tensors))
+def _external_engine(
+    model: HfModel | GgufModel, config: EngineConfig, world: World | None, place: str
+) -> Engine:
+    decoder = _load(model.config, whole_tensors(model.tensors()), config, world, place)
     return Engine(decoder, replace(config, seq_len=config.seq_len or model.seq_len))
+
+
+def _load(
+    sizes: TransformerConfig, tensors: StoredTensors, config: EngineConfig, world: World | None, place: str
+) -> Transformer:
+    device = torch.device(config.device)
+    world = world or World(rank=0, mesh=Mesh(), device=device, store=None, timeout_seconds=0)
+    check_memory(sizes, config, where=place, num_ranks=world.mesh.world_size)
+    return load_part(sizes, tensors, world, DTYPES[config.dtype], config.weights)
 
 
 def folder_of(place: str, port: str) -> str:

@@ -21,6 +21,9 @@ _SMALLER = (
     ("bfloat16", "int8"),
     ("bfloat16", "int4"),
 )
+_RANKS = (2, 4, 8)
+_SHARE = 0.75
+"""Largest share of a GPU for the weights of a suggested ``tp``; the KV cache needs the rest."""
 
 
 def weight_bytes(model: TransformerConfig, config: EngineConfig) -> int:
@@ -32,20 +35,30 @@ def weight_bytes(model: TransformerConfig, config: EngineConfig) -> int:
     return int((blocks * _BITS[config.weights] + table * (_BITS[config.dtype] + _BITS["int8"])) / 8)
 
 
-def check_memory(model: TransformerConfig, config: EngineConfig, *, where: str) -> None:
+def check_memory(model: TransformerConfig, config: EngineConfig, *, where: str, num_ranks: int = 1) -> None:
     """Reject a model whose weights alone need more memory than there is.
+
+    Each of ``num_ranks`` holds its share of the weights on its own GPU; on a CPU they share the memory.
 
     Raises:
         ConfigError: it does not fit; the message names options with which it would.
     """
-    needed, free = weight_bytes(model, config), free_bytes(torch.device(config.device))
+    device = torch.device(config.device)
+    num_parts = num_ranks if device.type == "cuda" else 1
+    needed, free = weight_bytes(model, config) / num_parts, free_bytes(device)
     if free is None or needed <= free:
         return
     fitting = [
         f"--dtype {dtype}{weights and ' --weights '}{weights} ({size / 1e9:.3g} GB)"
         for dtype, weights in (_SMALLER[:1] if model.experts or model.mamba else _SMALLER)
-        if (size := weight_bytes(model, replace(config, dtype=dtype, weights=weights))) <= free
+        if device.type != "cuda" or dtype == "bfloat16"
+        if (size := weight_bytes(model, replace(config, dtype=dtype, weights=weights)) / num_parts) <= free
     ]
+    if device.type == "cuda":
+        shares = [(tp, needed * num_parts / tp) for tp in _RANKS if tp > num_parts]
+        fitting[:0] = [
+            f"--tp {tp} ({size / 1e9:.3g} GB on each GPU)" for tp, size in shares if size <= _SHARE * free
+        ][:1]
     raise ConfigError(
         f"the model does not fit into the memory of {config.device}",
         where=where,
@@ -58,7 +71,8 @@ def check_memory(model: TransformerConfig, config: EngineConfig, *, where: str) 
 def free_bytes(device: torch.device, root: Path = Path("/")) -> int | None:
     """Memory available to this process on a device; None if unknown."""
     if device.type == "cuda":
-        return torch.cuda.mem_get_info(device)[0]
+        unused = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
+        return torch.cuda.mem_get_info(device)[0] + unused
     return min(_limits(root), default=None) if device.type == "cpu" else None
 
 

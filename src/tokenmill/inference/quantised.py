@@ -1,30 +1,47 @@
 """Weight-only quantisation at run time, see ``kernels.packed_products``."""
 
-from collections.abc import Iterable
-
-import torch
 from torch import Tensor, nn
+from torch.nn import functional
 
 from tokenmill.errors import ConfigError
 from tokenmill.kernels.memory import release_freed_memory
 from tokenmill.kernels.packed_products import PackedWeight, pack, product
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear
+from tokenmill.parallel.layout import Layout
+from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, leave
 
 
 class QuantisedLinear(nn.Module):
-    """Linear layer with a weight [N, K] quantised to ``kind``, one of ``packed_products.KINDS``."""
+    """Linear layer with a weight [N, K] quantised to ``kind``, one of ``packed_products.KINDS``.
 
-    def __init__(self, weight: Tensor, bias: Tensor | None, kind: str) -> None:
+    Args:
+        summed: of a row parallel layer, the layout over whose tensor parallel ranks outputs are summed.
+        margins: columns before and after this rank's own, which only complete its first and last block.
+    """
+
+    def __init__(
+        self,
+        weight: Tensor,
+        bias: Tensor | None,
+        kind: str,
+        *,
+        summed: Layout | None = None,
+        margins: tuple[int, int] = (0, 0),
+    ) -> None:
         super().__init__()
         self.packed: PackedWeight = pack(weight, kind)
-        self.bias = bias
+        self.bias, self._margins = bias, margins
+        self._summed = summed if summed is not None and summed.tp.size > 1 else None
         release_freed_memory()  # else freed temporaries add up to the size of the unquantised model
 
     def forward(self, inputs: Tensor) -> Tensor:
         """Map [..., K] to [..., N]."""
+        if any(self._margins):
+            inputs = functional.pad(inputs, self._margins)
         outputs = product(inputs, self.packed)
+        if self._summed is not None:
+            outputs = leave(outputs, self._summed)
         return outputs if self.bias is None else outputs + self.bias
 
 
@@ -54,44 +71,22 @@ def quantise_layers(model: Transformer, kind: str) -> None:
     Raises:
         ConfigError: the model cannot be quantised.
     """
-    _check_packable(model, kind)
+    check_quantisable(model.config, kind)
     if model.chunk.has_head and not isinstance(model._modules.get("head"), QuantisedLinear):
-        _replace(model, "head", QuantisedLinear(model.head_weight, None, "int8"))
+        head = QuantisedLinear(model.head_weight, None, "int8")
+        setattr(model, "head", head)  # noqa: B010 - it is declared as a ColumnLinear
     for parent, name, layer in linear_layers(model.layers):
-        setattr(parent, name, QuantisedLinear(layer.weight, layer.bias, kind))
+        summed = model.layout if isinstance(layer, RowLinear) else None
+        setattr(parent, name, QuantisedLinear(layer.weight, layer.bias, kind, summed=summed))
 
 
-def quantised_model(
-    config: TransformerConfig, tensors: Iterable[tuple[str, Tensor]], kind: str
-) -> Transformer:
-    """Model as after ``quantise_layers``, quantised while loading so that it is never held unquantised."""
-    with torch.device("meta"):
-        model = Transformer(config)
-    _check_packable(model, kind)
-    others = {}
-    for name, value in tensors:
-        path, _, leaf = name.rpartition(".")
-        layer = model.get_submodule(path)
-        if leaf == "weight" and isinstance(layer, ColumnLinear | RowLinear):
-            _replace(model, path, QuantisedLinear(value, layer.bias, "int8" if path == "head" else kind))
-        else:
-            others[name] = value
-    model.load_state_dict(others, assign=True)
-    quantise_layers(model, kind)  # a tied output layer
-    return model
-
-
-def _replace(model: nn.Module, path: str, layer: nn.Module) -> None:
-    parent, _, name = path.rpartition(".")
-    setattr(model.get_submodule(parent), name, layer)
-
-
-def _check_packable(model: Transformer, kind: str) -> None:
-    if model.layout.tp.size > 1 or model.config.experts is not None or model.config.mamba is not None:
+def check_quantisable(config: TransformerConfig, kind: str) -> None:
+    """Raise ConfigError for a model whose weights cannot be quantised to ``kind``."""
+    if config.experts is not None or config.mamba is not None:
         raise ConfigError(
-            "quantised weights of a model with experts, with Mamba-2 or on tensor parallel ranks",
+            "quantised weights of a model with experts or with Mamba-2",
             where="weights",
-            expected="a dense model on one rank, or on pipeline ranks",
+            expected="a dense model",
             got=kind,
             fix="leave out the option weights",
         )

@@ -1,0 +1,162 @@
+"""A rank's part of a stored model, built one tensor at a time.
+
+    checkpoint: only this rank's box ─┐
+    external model: a whole tensor   ─┴──▶ the rank's device ──▶ cast, or quantised
+
+The host never holds more than a tensor, and the device never holds the unquantised model.
+"""
+
+import functools
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from tokenmill.checkpoint import Checkpoint
+from tokenmill.errors import FormatError
+from tokenmill.inference.quantised import QuantisedLinear, check_quantisable, quantise_layers
+from tokenmill.kernels.packed_products import BLOCK
+from tokenmill.models.parameters import exact_names, fill_buffers, placements, set_dtype
+from tokenmill.models.transformer import Transformer, with_shared_parts
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.collectives import World
+from tokenmill.parallel.layout import Layout, Placement
+from tokenmill.parallel.parts import Chunk, Shape
+from tokenmill.parallel.pipeline_parallel import chunks_of_rank
+from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear
+
+__all__ = ["StoredTensors", "checkpoint_tensors", "load_part", "quantised_model", "whole_tensors"]
+
+BoxReader = Callable[[Shape, Shape], Tensor]
+"""Returns the box of a tensor that has an offset and a shape."""
+StoredTensors = Iterable[tuple[str, BoxReader]]
+"""Names of a whole model's tensors, each with its reader, which is valid until the next one is taken."""
+
+
+def checkpoint_tensors(checkpoint: Checkpoint) -> StoredTensors:
+    """The model of a checkpoint of any layout; only the boxes that are asked for are read."""
+
+    def read(key: str, offset: Shape, shape: Shape) -> Tensor:
+        return checkpoint.read(key, offset=offset, shape=shape)
+
+    keys = [key for key in checkpoint.names if key.startswith("model.")]
+    return [(key.removeprefix("model."), functools.partial(read, key)) for key in keys]
+
+
+def whole_tensors(tensors: Iterable[tuple[str, Tensor]]) -> Iterator[tuple[str, BoxReader]]:
+    """A model whose tensors come whole, one after another."""
+    for name, value in tensors:
+        yield name, functools.partial(_box, value)
+
+
+def _box(value: Tensor, offset: Shape, shape: Shape) -> Tensor:
+    if tuple(value.shape) == shape:
+        return value
+    box = value[tuple(slice(start, start + size) for start, size in zip(offset, shape, strict=True))]
+    return box.clone(memory_format=torch.contiguous_format)  # a view would keep the whole tensor
+
+
+def load_part(
+    config: TransformerConfig,
+    tensors: StoredTensors,
+    world: World,
+    dtype: torch.dtype,
+    weights: str = "",
+    *,
+    chunk: Chunk | None = None,
+) -> Transformer:
+    """This rank's frozen part of a model, on the world's device. A collective.
+
+    Args:
+        config: model config.
+        tensors: its stored tensors.
+        world: tensor and pipeline parallel ranks, or a world of one.
+        dtype: of the weights that are not quantised.
+        weights: quantisation of linear layers, as in ``EngineConfig``; it does not depend on the ranks.
+        chunk: the layers to load; None: those of the rank's pipeline stage.
+
+    Raises:
+        ConfigError: the model cannot be divided so, or cannot be quantised.
+        FormatError: a tensor is missing or damaged.
+    """
+    layout = with_shared_parts(replace(Layout.of(world), uneven_heads=True), world, config)
+    [chunk] = [chunk] if chunk else chunks_of_rank(config.num_layers, layout.pp)
+    with torch.device("meta"):
+        model = Transformer(config, layout, chunk)
+    _fill(model, tensors, world.device, dtype, weights)
+    return set_dtype(model, dtype).eval().requires_grad_(False)
+
+
+def quantised_model(
+    config: TransformerConfig, tensors: Iterable[tuple[str, Tensor]], kind: str
+) -> Transformer:
+    """Model as after ``quantise_layers``, from tensors that keep their device and dtype."""
+    with torch.device("meta"):
+        model = Transformer(config)
+    _fill(model, whole_tensors(tensors), None, None, kind)
+    quantise_layers(model, kind)  # a tied output layer
+    return model
+
+
+def _fill(
+    model: Transformer,
+    tensors: StoredTensors,
+    device: torch.device | None,
+    dtype: torch.dtype | None,
+    kind: str,
+) -> None:
+    """Give a model on the meta device its weights; None keeps the device or dtype of each."""
+    if kind:
+        check_quantisable(model.config, kind)
+    fill_buffers(model, device or torch.device("cpu"))
+    persistent = model.state_dict()
+    values: dict[str, Tensor] = {name: value for name, value in model.named_buffers() if name in persistent}
+    places = placements(model) | {name: Placement.whole(*value.shape) for name, value in values.items()}
+    exact, local = exact_names(model), {**dict(model.named_parameters()), **values}
+    packed: set[str] = set()
+    for stored, read in tensors:
+        copies = [name for name, source in model.tied.items() if source == stored]
+        for name in [stored, *copies] if stored in places and stored not in model.tied else copies:
+            is_cast = name not in exact and local[name].is_floating_point()
+            on_device = functools.partial(_read_to, read, device, dtype if is_cast else None)
+            if kind and _pack(model, name, on_device, kind):
+                packed.add(name)
+            elif name != stored and stored in values:
+                values[name] = values[stored]
+            else:
+                values[name] = on_device(places[name].offset, tuple(local[name].shape))
+    if missing := sorted({*places} - {*values, *packed}):
+        raise FormatError(
+            "the stored model lacks tensors", expected=", ".join(missing[:3]), got=f"{len(missing)} too few"
+        )
+    model.load_state_dict(values, assign=True)
+
+
+def _read_to(
+    read: BoxReader, device: torch.device | None, dtype: torch.dtype | None, offset: Shape, shape: Shape
+) -> Tensor:
+    return read(offset, shape).to(device=device).to(dtype=dtype)  # a GPU casts faster than the host
+
+
+def _pack(model: Transformer, name: str, read: BoxReader, kind: str) -> bool:
+    """Replace a linear layer by a quantised one, if ``name`` is the weight of one."""
+    path, _, leaf = name.rpartition(".")
+    layer = model.get_submodule(path)
+    if leaf != "weight" or not isinstance(layer, ColumnLinear | RowLinear):
+        return False
+    place, (num_rows, num_columns) = layer.placements["weight"], layer.weight.shape
+    row, first = place.offset
+    end = first + num_columns
+    # whole blocks, so that rounding does not depend on how ranks divide the columns
+    margins = first % BLOCK, min(-end % BLOCK, place.shape[1] - end)
+    weight = read((row, first - margins[0]), (num_rows, num_columns + sum(margins)))
+    quantised = QuantisedLinear(
+        weight,
+        layer.bias,
+        "int8" if path == "head" else kind,
+        summed=model.layout if isinstance(layer, RowLinear) else None,
+        margins=margins,
+    )
+    model.set_submodule(path, quantised)
+    return True
