@@ -285,3 +285,29 @@ def test_real_rows_of_the_whole_suite(trained_model: TrainedModel, shared_data: 
     assert found["value"] == pytest.approx(sum(values) / 8)
     assert found["stderr"] > 0
     assert task.counters.values["items"] == 27
+
+
+def test_the_log_and_the_results_name_device_and_dtype(
+    trained_model: TrainedModel, items: tuple[Piece, ...], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    task = trained_model.task(tmp_path, items=items)
+    with caplog.at_level("INFO", logger=task.log.name):
+        run(EvaluateConfig(engine=EngineConfig(device="cpu")), task)
+    assert caplog.messages[0] == "device cpu, dtype float32"
+    results = json.loads(read(task, "results/results.json"))
+    assert (results["device"], results["config"]["engine"]["dtype"]) == ("cpu", "float32")
+
+
+@pytest.mark.parametrize(("other", "merged"), [({"device": "cuda"}, "cpu, cuda"), ({}, "cpu")])
+def test_shards_of_other_devices_or_of_earlier_releases_are_merged(
+    trained_model: TrainedModel, tmp_path: Path, whole: Task, other: dict[str, str], merged: str
+) -> None:
+    header, *records = map(json.loads, read(whole, "details/00000.jsonl").splitlines())
+    bare = {key: value for key, value in header.items() if key != "device"}
+    paths = tmp_path / "first.jsonl", tmp_path / "second.jsonl"
+    for path, lines in zip(paths, ([header, *records[:5]], [bare | other, *records[5:]]), strict=True):
+        path.write_text("".join(json.dumps(line) + "\n" for line in lines))
+    task = trained_model.task(tmp_path / "merge", details=pieces_of(*paths))
+    run_merge(DetailsMergeConfig(), task)
+    expected = json.loads(read(whole, "results/results.json")) | {"device": merged}
+    assert json.loads(read(task, "results/results.json")) == expected

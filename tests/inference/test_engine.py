@@ -10,14 +10,17 @@ import pytest
 import torch
 from trained import TrainedModel, pieces_of
 
+from tokenmill import values as config_values
 from tokenmill.config import build
 from tokenmill.errors import ConfigError, IdentityError, InputError
+from tokenmill.inference import decoding
 from tokenmill.inference.configs import EngineConfig, GenerateConfig
 from tokenmill.inference.decoding import Prompt, StoppingCriteria
-from tokenmill.inference.engine import Engine, load_engine
+from tokenmill.inference.engine import Engine, load_engine, resolve_engine
 from tokenmill.inference.requests import ScoreRequest
 from tokenmill.inference.sampling import SamplingConfig
 from tokenmill.inference.writing import run
+from tokenmill.kernels.attention import packed_sequences
 from tokenmill.models.layer_configs import MambaConfig
 from tokenmill.models.parameters import initialise
 from tokenmill.models.presets import preset
@@ -28,8 +31,8 @@ from tokenmill.tokens.tokenizer import train
 VOCAB = 97
 
 
-def make_engine(**values: Any) -> Engine:
-    model = Transformer(preset("test", VOCAB))
+def make_engine(options: dict[str, Any] | None = None, **values: Any) -> Engine:
+    model = Transformer(replace(preset("test", VOCAB), **options or {}))
     initialise(model, seed=1)
     with torch.no_grad():
         for parameter in model.parameters():
@@ -117,6 +120,37 @@ def test_long_rows_are_scored_as_short_ones(
         found.append([score.logprob for of_request in scores for score in of_request])
     assert found[0] == pytest.approx(found[2], abs=1e-11)
     assert found[1] == pytest.approx(found[2], abs=1e-11)
+
+
+@pytest.mark.parametrize("max_keys", [1, 100, 100_000])
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"sliding_window": 7}, {"attention_soft_cap": 2.0, "attention_sinks": True}],
+    ids=["plain", "window", "cap-and-sinks"],
+)
+def test_long_rows_attend_without_a_mask_in_bounded_calls(
+    options: dict[str, Any], max_keys: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tokenmill.inference.packed_rows.SHORT_ROW", 0)
+    monkeypatch.setattr("tokenmill.inference.packed_rows._MAX_KEYS", max_keys)
+    masks = []
+
+    def record(*arguments: Any, **named: Any) -> Any:
+        masks.append(packed_sequences(*arguments, **named))
+        return masks[-1]
+
+    monkeypatch.setattr("tokenmill.inference.packed_rows.packed_sequences", record)
+    monkeypatch.delattr("tokenmill.inference.packed_rows._mask")
+    engine = make_engine(options, dtype="float64")
+    requests = [
+        replace(request, context=(*range(number % 2 * 21), *request.context), num_shared=number % 2 * 21)
+        for number, request in enumerate(make_requests(8))
+    ]
+    for request, scores in zip(requests, engine.loglikelihood(requests), strict=True):
+        expected = [oracle(engine, request.context, each)[0] for each in request.continuations]
+        assert [score.logprob for score in scores] == pytest.approx(expected, abs=1e-10)
+    assert masks
+    assert all(len(mask.key_lengths) == 1 or sum(mask.key_lengths) <= max_keys for mask in masks)
 
 
 def test_greedy_continuations_are_known() -> None:
@@ -293,6 +327,61 @@ def test_prompts_with_a_shared_beginning_continue_as_alone() -> None:
         num_samples=2,
     )
     assert together == apart
+
+
+def test_a_prompt_is_prefilled_once_for_its_samples_and_a_prefix_once_for_its_prompts() -> None:
+    engine, read = make_engine(dtype="float64"), []
+    engine.model.register_forward_pre_hook(lambda _, inputs: read.append(inputs[0].numel()))
+    prompts = [Prompt(name=str(n), ids=(*range(64), *[n] * 33), num_shared=64) for n in range(3)]
+    engine.generate(prompts, max_new_tokens=1, sampling=SamplingConfig(temperature=1.0), num_samples=4)
+    assert sum(read) == 64 + 3 * 32 + 3 * 4  # every sample computes the last, partly filled page
+
+
+def test_a_prompt_longer_than_the_cache_still_runs() -> None:
+    engine = make_engine(dtype="float64", cache_tokens=16)
+    prompts = [Prompt(name=str(length), ids=tuple(range(length))) for length in (70, 3, 48)]
+    texts = engine.generate(prompts, max_new_tokens=20, sampling=SamplingConfig())
+    assert [text.ids for (text,) in texts] == [greedy_without_cache(engine, p.ids, 20, None) for p in prompts]
+    assert engine.generate([], max_new_tokens=20, sampling=SamplingConfig()) == []
+
+
+def test_decoding_a_stage_equals_the_engine() -> None:
+    engine, sampling = make_engine(dtype="float64", seq_len=10), SamplingConfig(temperature=1.0)
+    prompts = [Prompt(name=str(length), ids=tuple(range(length))) for length in (7, 2)]
+    limits = StoppingCriteria(max_new_tokens=5, max_positions=10)
+    texts = decoding.Decoding(engine.stage, prompts, 2, limits).run(sampling, batch_tokens=16)
+    first, second = engine.generate(prompts, max_new_tokens=5, sampling=sampling, num_samples=2)
+    assert texts == [*first, *second]
+    assert [len(text.ids) for text in texts] == [3, 3, 5, 5]
+
+
+@pytest.mark.parametrize(
+    ("values", "local_rank", "expected"),
+    [
+        ({}, 3, ("cuda:3", "bfloat16")),
+        ({}, None, ("cuda:2", "bfloat16")),
+        ({"device": "cuda", "dtype": "float32"}, 5, ("cuda:1", "float32")),
+        ({"device": "cuda:0"}, 3, ("cuda:0", "bfloat16")),
+        ({"device": "cpu"}, 3, ("cpu", "float32")),
+    ],
+)
+def test_a_rank_takes_its_gpu_in_bfloat16(
+    values: dict[str, str], local_rank: int | None, expected: tuple[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answers = {"is_available": True, "device_count": 4, "current_device": 2, "get_device_capability": (8, 0)}
+    for name, answer in {**answers, "set_device": None}.items():
+        monkeypatch.setattr(torch.cuda, name, lambda *_, answer=answer: answer)
+    config = resolve_engine(EngineConfig(**values), local_rank)
+    assert (config.device, config.dtype) == expected
+    assert resolve_engine(config, 1) == config
+    with pytest.raises(ConfigError, match="where: device"):
+        resolve_engine(EngineConfig(device="cuda:4"))
+
+
+def test_earlier_jobs_keep_the_cpu_and_float32() -> None:
+    former = config_values.plain(EngineConfig(), former_defaults=True)
+    sizes = {"batch_tokens": 0, "cache_tokens": 0, "seq_len": 0, "num_threads": 1, "tp": 1, "pp": 1}
+    assert former == {"device": "cpu", "dtype": "float32", **sizes}
 
 
 def test_a_text_ends_when_the_caller_says_so() -> None:

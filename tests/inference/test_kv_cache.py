@@ -39,3 +39,13 @@ def test_a_full_cache_is_refused() -> None:
     fill(cache, torch.zeros(1, 1, 2, 4))
     with pytest.raises(InputError, match="cache is full"):
         cache.update(0, torch.zeros(1, 1, 1, 4), torch.zeros(1, 1, 1, 4))
+
+
+def test_rows_can_be_joined_and_replaced() -> None:
+    past, parts = torch.randn(3, 2, 17, 4), [StaticCache(range(2), max_len=19) for _ in range(2)]
+    fill(parts[0], past[:2])
+    fill(parts[1], past[2:])
+    whole = StaticCache.joined(parts)
+    assert torch.equal(whole.held(0)[0], past)
+    whole.replace([0], parts[1])
+    assert torch.equal(whole.held(1)[1], -2 * past[[2, 1, 2]])

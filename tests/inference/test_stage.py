@@ -1,5 +1,6 @@
 """A model divided among ranks answers as a whole one does, on every rank."""
 
+import weakref
 from dataclasses import asdict, replace
 from pathlib import Path
 
@@ -7,13 +8,16 @@ import pytest
 import torch
 from lib.ranks import pool, succeeded
 from stage_programs import answers, by_gang
+from trained import TrainedModel
 
-from tokenmill.checkpoint import Box, State, write_index, write_shard
+from tokenmill.checkpoint import Box, State, open_pieces, write_index, write_shard
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
+from tokenmill.inference.stage import load_stage
 from tokenmill.models.parameters import initialise
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
+from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
 
 
@@ -48,3 +52,23 @@ def test_two_ranks_answer_as_one(axis: str, options: dict, tmp_path: Path) -> No
         assert [score.is_greedy for score in ours] == [score.is_greedy for score in theirs]
         expected = pytest.approx([score.logprob for score in theirs], abs=1e-10)
         assert [score.logprob for score in ours] == expected
+
+
+def test_the_host_holds_one_tensor_of_a_stage_at_a_time(
+    trained_model: TrainedModel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    checkpoint, tensors, num_alive = open_pieces(trained_model.checkpoint), [], []
+    read = checkpoint.read
+
+    def record(name: str, **box: tuple[int, ...]) -> torch.Tensor:
+        num_alive.append(sum(tensor() is not None for tensor in tensors))
+        value = read(name, **box)
+        tensors.append(weakref.ref(value))
+        return value
+
+    monkeypatch.setattr(checkpoint, "read", record)
+    world = World(rank=0, mesh=Mesh(), device=torch.device("meta"), store=None, timeout_seconds=0)
+    stage = load_stage(checkpoint, world, torch.float32)
+    assert all(parameter.is_meta for parameter in stage.model.parameters())
+    assert len(num_alive) == len(checkpoint.names)
+    assert max(num_alive) <= 1

@@ -11,10 +11,10 @@ from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.weights import merged_weights
 from tokenmill.errors import ConfigError
-from tokenmill.inference.batching import Batcher, TextRequest
+from tokenmill.inference.batching import TextRequest
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.pages import PAGE_SIZE
+from tokenmill.inference.generation import sample_requests
 from tokenmill.inference.sampling import SamplingConfig
 from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.parameters import fill_buffers
@@ -71,46 +71,42 @@ def check_sampling(parallel: ParallelConfig, fix: str) -> None:
         )
 
 
-def sample_part(model: Transformer, request: SampleRequest, part: int, num_parts: int) -> list[Example]:
-    """A part of the prompts with their answers, which include the token that ended them."""
+def sample_part(
+    model: Transformer, request: SampleRequest, part: int, num_parts: int, *, cache_tokens: int = 0
+) -> list[Example]:
+    """A part of the prompts with their answers, which include the token that ended them.
+
+    ``cache_tokens`` bounds the KV cache, unless one sequence is longer; 0: the engine's default.
+    """
     numbers = range(*divide(len(request.prompts), num_parts, part))
     if not numbers:
         return []
-    batcher = Batcher(_engine(model, request, numbers))
-    common = TextRequest(
-        name="",
-        ids=(),
-        max_new_tokens=request.max_new_tokens,
-        sampling=SamplingConfig(temperature=request.temperature, seed=request.seed),
-        is_over=lambda ids: ids[-1] in request.stop_ids,
-        num_top=0,
-        score_temperature=request.temperature,
-    )
-    groups = [
-        [
-            batcher.add(
-                replace(common, name=f"{request.name}/{number}/{k}", ids=tuple(request.prompts[number]))
-            )
-            for k in range(request.num_samples)
-        ]
+    requests = [
+        TextRequest(
+            name=f"{request.name}/{number}",
+            ids=tuple(request.prompts[number]),
+            max_new_tokens=request.max_new_tokens,
+            sampling=SamplingConfig(temperature=request.temperature, seed=request.seed),
+            is_over=lambda ids: ids[-1] in request.stop_ids,
+            num_top=0,
+            score_temperature=request.temperature,
+        )
         for number in numbers
     ]
-    while batcher.num_waiting or batcher.num_growing:
-        batcher.step()
+    weight, seq_len = (
+        next(model.parameters()),
+        max(len(each.ids) for each in requests) + request.max_new_tokens,
+    )
+    config = EngineConfig(device=str(weight.device), dtype=dtype_name(weight.dtype), seq_len=seq_len)
+    groups = dict(
+        sample_requests(Engine(model, config), requests, request.num_samples, cache_tokens=cache_tokens)
+    )
     return [
-        Example(texts[0].request.ids, [Answer(t.ids, logprobs=[s.logprob for s in t.scores]) for t in texts])
-        for texts in groups
+        Example(
+            each.ids, [Answer(one.ids, logprobs=[s.logprob for s in one.scores]) for one in groups[index]]
+        )
+        for index, each in enumerate(requests)
     ]
-
-
-def _engine(model: Transformer, request: SampleRequest, numbers: range) -> Engine:
-    """An engine with room for the longest text, and for no more than all texts."""
-    lengths = [len(request.prompts[number]) + request.max_new_tokens + PAGE_SIZE for number in numbers]
-    weight = next(model.parameters())
-    config = EngineConfig(device=str(weight.device), dtype=dtype_name(weight.dtype), seq_len=max(lengths))
-    engine = Engine(model, config)
-    engine.cache_tokens = max(*lengths, min(engine.cache_tokens, request.num_samples * sum(lengths)))
-    return engine
 
 
 def sample(policy: ExampleModel, request: SampleRequest) -> list[Example]:

@@ -7,7 +7,7 @@ endpoint                       no model here
 
 import contextlib
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 import torch
@@ -24,13 +24,13 @@ from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.executors.job import Task
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.endpoint import Endpoint
-from tokenmill.inference.engine import Engine, load_engine, threads
+from tokenmill.inference.engine import Engine, load_engine, resolve_engine, threads
 from tokenmill.parallel.collectives import World, all_reduce, gather_objects
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
-from tokenmill.training.gang import choose_device, connect
+from tokenmill.training.gang import connect
 
 Question = Item | Problem | HeldoutText
 T = TypeVar("T")
@@ -132,6 +132,9 @@ def open_backend(
             yield ModelBackend(team=EvaluationRanks(), model=model, writing=writing, endpoint=served)
             task.counters.merge(served.counters)
         return
+    if task.world_size > 1 and engine.device.startswith("cuda:"):  # NCCL needs a GPU for each rank
+        engine = replace(engine, device="cuda")
+    engine = resolve_engine(engine, task.local_rank)
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
     with threads(engine.num_threads), _world(task, engine) as world:
         pieces = task.inputs("checkpoint")
@@ -173,8 +176,7 @@ def _world(task: Task, engine: EngineConfig) -> Iterator[World | None]:
         yield None
         return
     mesh = Mesh.of_world(task.world_size, pp=engine.pp, tp=engine.tp)
-    device = choose_device(torch.device(engine.device).type, task.local_rank)
-    with connect(task, mesh, device, timeout_seconds=_GANG_TIMEOUT_SECONDS) as world:
+    with connect(task, mesh, torch.device(engine.device), timeout_seconds=_GANG_TIMEOUT_SECONDS) as world:
         yield world
 
 

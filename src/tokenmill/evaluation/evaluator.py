@@ -19,18 +19,21 @@ from tokenmill.evaluation.scoring import HeldoutText
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.executors.job import Task, TaskStopped
+from tokenmill.inference.engine import task_engine
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import open_shards
 
 _CHUNK = 512
 T = TypeVar("T")
 
-_PLACEMENT = ("device", "compile", "batch_tokens", "cache_tokens", "num_threads", "tp", "pp")
+_PLACEMENT = ("device", "compile", "cuda_graphs", "batch_tokens", "cache_tokens", "num_threads", "tp", "pp")
 """Engine fields that only affect execution: results depend on them only through rounding."""
 
 
 def evaluate_shard(config: EvaluateConfig, task: Task) -> tuple[Record, list[Record]]:
     """Header and records of the details of a shard; arguments and errors as for ``run``."""
+    if config.endpoint is None:
+        config = dataclasses.replace(config, engine=task_engine(config.engine, task))
     manager = make_task_manager(config, task)
     questions = [
         *read_items(config, task, manager),
@@ -40,10 +43,17 @@ def evaluate_shard(config: EvaluateConfig, task: Task) -> tuple[Record, list[Rec
     writing = dataclasses.replace(config.writing, as_chat=config.as_chat or config.writing.as_chat)
     with open_backend(task, config.engine, writing, config.endpoint, as_chat=config.as_chat) as backend:
         header = make_header(config, backend, manager)
-        records = _evaluate_resumably(questions, backend, task, storage.dump_json(header))
+        records = _evaluate_resumably(questions, backend, task, _journal_key(header))
     if task.rank == 0:
         _update_counters(records, task)
     return header, records
+
+
+def _journal_key(header: Record) -> bytes:
+    """The header that reusable records were made under; older journals, of CPUs, name no device."""
+    return storage.dump_json(
+        {key: value for key, value in header.items() if (key, value) != ("device", "cpu")}
+    )
 
 
 def make_task_manager(config: EvaluateConfig, task: Task) -> TaskManager:
@@ -174,6 +184,10 @@ def make_header(config: EvaluateConfig, panel: ModelBackend, asker: TaskManager)
     values["engine"] = {key: value for key, value in values["engine"].items() if key not in _PLACEMENT}
     if not config.engine.weights:  # older headers lack this key
         del values["engine"]["weights"]
+    if panel.engine is not None:
+        values["engine"]["dtype"] = panel.engine.config.dtype
+    elif config.engine.dtype == "auto":  # unused with an endpoint, and as in older headers
+        values["engine"]["dtype"] = "float32"
     if config.endpoint is not None:
         values["endpoint"] = {key: values["endpoint"][key] for key in ("base_url", "model", "api")}
     return {
@@ -181,6 +195,7 @@ def make_header(config: EvaluateConfig, panel: ModelBackend, asker: TaskManager)
         "version": DETAILS_VERSION,
         "code_version": __version__,
         "config": values,
+        **({} if panel.engine is None else {"device": panel.engine.stage.device.type}),
         "model": panel.model,
         "tokenizer": panel.tokenizer_info,
         "groups": {name: list(members) for name, members in asker.suite.groups.items()},

@@ -29,7 +29,7 @@ from tokenmill.evaluation.step_results import StepResults
 from tokenmill.executors.job import Piece, Shard, Sharding, Task, TaskStopped
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.executors.run_state import folders_of
-from tokenmill.inference.engine import check_engine
+from tokenmill.inference.engine import task_engine
 
 _MAX_SLEEP_SECONDS = 1.0
 
@@ -97,7 +97,7 @@ def run(config: FollowConfig, task: Task) -> None:
             fix="evaluate the checkpoints of a large model after training: recipe evaluate",
         )
     evaluation = config.evaluation  # validated now, not when the first checkpoint appears
-    check_engine(evaluation.engine)
+    task_engine(evaluation.engine, task)
     check_questions(list(read_items(evaluation, task, make_task_manager(evaluation, task))), evaluation)
     folder, results = _folder_of(config.folder, task), StepResults(task)
     done, since = set(results.steps()), time.monotonic()

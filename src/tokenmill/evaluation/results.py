@@ -6,6 +6,7 @@ Version 1 of details, JSON lines: a header, then a record per item, text or prob
 
     format, version     tokenmill.results, 1
     code_version, config, model {name, digest, step, consumed_tokens, seq_len}, tokenizer {sha256, vocab_size}
+    device              cpu or cuda, or both if shards differ; absent for an endpoint and in older files
     tasks               name -> kind, number and digest of items, prompt version, primary metric, metrics
     groups              name -> members, metrics averaged over them, score: mean of their primary metrics
 
@@ -77,6 +78,7 @@ def summarise(header: Record, records: Sequence[Record]) -> dict[str, Any]:
         "format": "tokenmill.results",
         "version": RESULTS_VERSION,
         **{key: header[key] for key in _KEYS},
+        **({"device": header["device"]} if "device" in header else {}),
         "tasks": tasks,
         "groups": _groups(tasks, header.get("groups", {})),
     }

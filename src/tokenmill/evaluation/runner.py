@@ -88,10 +88,13 @@ def run_merge(config: DetailsMergeConfig, task: Task) -> None:
     del config
     headers: dict[str, Record] = {}
     records: dict[str, list[Record]] = {}
+    devices: dict[str, set[str]] = {}
     for piece in task.inputs("details"):
         header, shard_records = read_details(piece)
         name = piece.name.rpartition("/")[0].partition("/")[2]
         records.setdefault(name, []).extend(shard_records)
+        if "device" in header:  # in one dtype, devices differ by rounding alone
+            devices.setdefault(name, set()).add(header.pop("device"))
         if header != headers.setdefault(name, header):
             raise IdentityError(
                 "details of different evaluations",
@@ -102,7 +105,8 @@ def run_merge(config: DetailsMergeConfig, task: Task) -> None:
     if not headers:
         raise InputError("no details to merge", where="details")
     for name, header in headers.items():
-        _write_results(header, records[name], task, name)
+        device = {"device": ", ".join(sorted(devices[name]))} if name in devices else {}
+        _write_results(header | device, records[name], task, name)
 
 
 def _write_results(header: Record, records: Sequence[Record], task: Task, name: str) -> None:

@@ -22,7 +22,7 @@ from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.inference.batching import Batcher, TextRequest
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.engine import Engine, threads
+from tokenmill.inference.engine import Engine, task_engine, threads
 from tokenmill.inference.loading import load_model
 from tokenmill.inference.quantised import kept_bytes
 from tokenmill.inference.requests import Ids, ScoreRequest
@@ -95,6 +95,7 @@ def run(config: WeightsConfig, task: Task) -> None:
     """
     if not config.formats or config.num_new_tokens < 1:
         raise ConfigError("nothing to compare", where="formats", expected="a format, and a new token or more")
+    config = replace(config, engine=task_engine(config.engine, task))
     texts, benchmarks = _texts(config, task), _Benchmarks(config, task)
     rows: dict[str, WeightsResult] = {}
     with threads(config.engine.num_threads):

@@ -1,10 +1,11 @@
 """Inference: log-likelihood scoring and text generation.
 
     loading               loading (checkpoint, HF folder or GGUF ─▶ engine), memory_check, quantised, configs
-    scoring               engine.loglikelihood ─▶ requests ─▶ packed_rows ─▶ stage (one rank's layers)
-    static batching       engine.generate ─▶ decoding ─▶ stage, kv_cache
+    scoring               engine.loglikelihood ─▶ requests ─▶ packed_rows, prefix ─▶ stage (one rank's layers)
+    lists of prompts      generation ─▶ continuous batching; prompts and results: decoding
     continuous batching   batching (scheduler) ─▶ paged_model ─▶ stage, cpu_decoder or compiled_decoder;
-                          its KV cache: pages (allocator), paged_cache (tensors, attention)
+                          its KV cache: pages (allocator), paged_cache (tensors, attention),
+                          kv_cache (pages as equally long rows); uploads: copies to the device
     speculative decoding  speculation (verification), drafts, medusa; all within continuous batching
     logits to text        sampling, detokenise (stop strings, streaming)
     remote models         endpoint: scoring and generation through an OpenAI-compatible API

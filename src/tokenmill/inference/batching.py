@@ -179,6 +179,7 @@ class Batcher:
     Args:
         max_rows: maximum running sequences.
         draft: proposer for speculative decoding; None: one token per sequence and step.
+        cache_range: minimum and maximum tokens of the KV cache; the minimum wins.
 
     Raises:
         ConfigError: there is a draft for a model with Mamba-2.
@@ -190,13 +191,21 @@ class Batcher:
         num_guessed: accepted draft tokens.
     """
 
-    def __init__(self, engine: Engine, *, max_rows: int = MAX_ROWS, draft: Draft | None = None) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        *,
+        max_rows: int = MAX_ROWS,
+        draft: Draft | None = None,
+        cache_range: tuple[int, int] | None = None,
+    ) -> None:
         if draft is not None:
             check_speculation(engine)
         self._caches_prefixes = engine.model.config.mamba is None  # pages hold no Mamba state
         self.engine, self._max_rows, self._draft = engine, max_rows, draft
         self.num_preempted = self.num_steps = self.num_guessed = 0
-        num_pages = -(-engine.cache_tokens // PAGE_SIZE)
+        least, most = cache_range or (0, engine.cache_tokens)
+        num_pages = -(-max(least, min(engine.cache_tokens, most)) // PAGE_SIZE)
         self.max_tokens = min(engine.seq_len, num_pages * PAGE_SIZE)
         self._pages, self._model = Pages(num_pages), PagedModel(engine, num_pages)
         switches = {engine.model.config.switch_len}

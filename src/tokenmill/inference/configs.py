@@ -4,25 +4,27 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from tokenmill.inference.sampling import SamplingConfig
-from tokenmill.values import added
+from tokenmill.values import added, changed
 
 
 @dataclass(frozen=True, kw_only=True)
 class EngineConfig:
     """Options of an engine."""
 
-    device: str = "cpu"
-    """Device of torch, for example cpu or cuda."""
-    dtype: str = "float32"
-    """Dtype of the weights: float32, bfloat16 or float64."""
+    device: str = changed("auto", was="cpu")
+    """auto (a GPU if the task has one), cpu, cuda (the GPU of the local rank), or another device of torch."""
+    dtype: str = changed("auto", was="float32")
+    """Dtype of the weights: auto (bfloat16 on a GPU, else float32), float32, bfloat16 or float64."""
     weights: str = added("")
     """Weight quantisation of linear layers: int8, int4 or nf4; empty: none."""
     compile: bool = added(False)
-    """Decode by torch.compile, with CUDA graphs on a GPU: in generate, chat, serve and batches."""
+    """Decode by torch.compile on a CPU; on a GPU the same as ``cuda_graphs``."""
+    cuda_graphs: bool = added(True)
+    """Replay decode steps as CUDA graphs on a GPU."""
     batch_tokens: int = 0
     """Maximum positions of one forward pass; a longer row runs alone. 0: by device."""
     cache_tokens: int = 0
-    """Capacity of the KV cache in tokens. 0: by device."""
+    """Capacity of the KV cache in tokens. 0: 16,384 on a CPU, the free memory on a GPU."""
     seq_len: int = 0
     """Context length; longer contexts are truncated on the left. 0: as in training."""
     num_threads: int = 1

@@ -9,7 +9,7 @@ from tokenmill.executors.job import Task
 from tokenmill.inference.configs import GenerateConfig
 from tokenmill.inference.decoding import Prompt, StoppingCriteria
 from tokenmill.inference.detokenise import cut_at, new_text, stop_condition
-from tokenmill.inference.engine import load_engine, threads
+from tokenmill.inference.engine import load_engine, task_engine, threads
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.prompts import Conversation, prompt_ids
 
@@ -19,8 +19,9 @@ def write(config: GenerateConfig, task: Task) -> None:
     for name, value in (("prompts", len(config.prompts)), ("num_samples", config.num_samples)):
         if value < 1:
             raise ConfigError("nothing to generate", where=name, expected="1 or more", got=str(value))
+    options = task_engine(config.engine, task)
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
-    engine = load_engine(task.inputs("checkpoint"), config.engine)
+    engine = load_engine(task.inputs("checkpoint"), options)
     engine.check_tokenizer(tokenizer)
     indices = range(task.shard.index, len(config.prompts), task.num_shards)
     prompts = [Prompt(name=str(index), ids=prompt_ids(tokenizer, config.prompts[index])) for index in indices]

@@ -1,10 +1,9 @@
-"""Inference engine: log-likelihoods of continuations, and generation with static batching.
+"""Inference engine: a model on its device, and log-likelihoods of continuations.
 
-    requests ──rows──▶ stage ──▶ scores          (requests, stage)
-    prompts ──────────▶ stage ──▶ texts          (decoding, kv_cache, sampling)
+    requests ──rows──▶ stage ──▶ scores          (requests, packed_rows, prefix, stage)
 
-A prefix that requests or prompts share is prefilled once. In a gang, all ranks of a model make the same calls
-and get the same results.
+A prefix that requests share is prefilled once. In a gang, all ranks of a model make the same calls and get
+the same results. For generation see ``generation`` and ``batching``.
 """
 
 import contextlib
@@ -14,16 +13,17 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Self
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from tokenmill.checkpoint import Checkpoint, State, open_pieces
 from tokenmill.errors import ConfigError, IdentityError, InputError
-from tokenmill.executors.job import Piece
+from tokenmill.executors.job import Piece, Task
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.decoding import Decoding, Generated, Prompt, StoppingCriteria
-from tokenmill.inference.kv_cache import StaticCache
+from tokenmill.inference.decoding import Generated, Prompt, StoppingCriteria
 from tokenmill.inference.packed_rows import PackedScoreRows
+from tokenmill.inference.prefix import PagedPrefix
 from tokenmill.inference.quantised import quantise_layers
 from tokenmill.inference.requests import (
     ROW_MULTIPLE,
@@ -31,24 +31,26 @@ from tokenmill.inference.requests import (
     ScoreRequest,
     ScoreRow,
     batches,
-    by_prefix,
     plan,
     row_length,
 )
 from tokenmill.inference.sampling import SamplingConfig
 from tokenmill.inference.stage import Stage, TargetScores, load_stage
+from tokenmill.inference.uploads import upload
 from tokenmill.kernels.memory import keep_freed_memory
 from tokenmill.kernels.packed_products import KINDS
+from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.parameters import set_dtype
 from tokenmill.models.transformer import Transformer
+from tokenmill.parallel import devices
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.tokens.tokenizer import Tokenizer
 
-DTYPES = {"float64": torch.float64, "float32": torch.float32, "bfloat16": torch.bfloat16}
+DTYPES = devices.DTYPES
 _UNKNOWN_SEQ_LEN = 2048
 """Context length of a model whose training length is unknown."""
-_LOGIT_VALUES = 1 << 24
+_LOGIT_VALUES, _GPU_LOGIT_VALUES = 1 << 24, 1 << 27
 """Maximum logits in memory; larger batches pass the output layer in chunks."""
 _BATCH_TOKENS = {"cpu": 2048, "cuda": 1 << 15}
 _CACHE_TOKENS = {"cpu": 1 << 14, "cuda": 1 << 17}
@@ -68,6 +70,7 @@ class Engine:
     """A model on a device, or a rank's part of it.
 
     Attributes:
+        config: the options, with device and dtype resolved.
         state: checkpoint metadata, if the model comes from one.
         seq_len: context length.
         batch_tokens: maximum positions of one forward pass.
@@ -79,7 +82,12 @@ class Engine:
     """
 
     def __init__(self, model: Transformer, config: EngineConfig, state: State | None = None) -> None:
-        check_engine(config)
+        is_sharded = model.layout.tp.size > 1 or model.layout.pp.size > 1
+        if is_sharded:  # it stays where its groups communicate
+            check_engine(config)
+            weight = next(model.parameters())
+            config = replace(config, device=str(weight.device), dtype=dtype_name(weight.dtype))
+        config = resolve_engine(config)
         self.config, self.state = config, state
         self.seq_len = config.seq_len or _trained_seq_len(state)
         device = torch.device(config.device).type
@@ -88,7 +96,7 @@ class Engine:
         self.batch_tokens = config.batch_tokens or _BATCH_TOKENS.get(device, _BATCH_TOKENS["cuda"])
         self.cache_tokens = config.cache_tokens or _CACHE_TOKENS.get(device, _CACHE_TOKENS["cuda"])
         self.vocab_size = model.config.vocab_size
-        if not any(group.size > 1 for group in (model.layout.tp, model.layout.pp)):
+        if not is_sharded:
             model = set_dtype(model, DTYPES[config.dtype]).to(torch.device(config.device))
         self.model = model.eval().requires_grad_(False)
         if config.weights:
@@ -102,11 +110,12 @@ class Engine:
         cls, checkpoint: Checkpoint, config: EngineConfig, world: World | None = None
     ) -> Self:
         """Engine with a checkpoint's weights, or a rank's part of them; raises what reading it raises."""
-        check_engine(config)
+        config = resolve_engine(config if world is None else replace(config, device=str(world.device)))
         world = world or World(
             rank=0, mesh=Mesh(), device=torch.device(config.device), store=None, timeout_seconds=0
         )
-        return cls(load_stage(checkpoint, world, DTYPES[config.dtype]).model, config, checkpoint.state)
+        stage = load_stage(checkpoint, world, DTYPES[config.dtype], config.weights)
+        return cls(stage.model, config, checkpoint.state)
 
     def check_tokenizer(self, tokenizer: Tokenizer) -> None:
         """Reject a tokenizer that the model was not trained with.
@@ -172,7 +181,7 @@ class Engine:
                 yield indices[offset], scores
 
     def _score_packed(self, requests: Sequence[ScoreRequest]) -> Iterator[tuple[int, tuple[Score, ...]]]:
-        """As ``scores``, with one row for all continuations of a request; this needs masks."""
+        """As ``scores``, with one row for all continuations of a request."""
         waiting: list[tuple[list[int], TargetScores | None]] = []
         for prefix, planned in plan(requests, self.batch_tokens):
             cache = self._prefill_prefix(prefix)
@@ -197,15 +206,13 @@ class Engine:
             yield index, tuple(scores[each] for each in range(start, end))
             start = end
 
-    def _prefill_prefix(self, prefix: Ids) -> StaticCache | None:
+    def _prefill_prefix(self, prefix: Ids) -> PagedPrefix | None:
         """KV cache of a shared prefix."""
         if not prefix:
             return None
-        cache = self.stage.cache(len(prefix))
+        cache = PagedPrefix(self.stage, len(prefix))
         for start in range(0, len(prefix), self.batch_tokens):
-            part = self._tensor(prefix[start : start + self.batch_tokens])[None]
-            positions = torch.arange(start, start + part.shape[1], device=self.stage.device)[None]
-            self.stage.hidden(part, positions=positions, cache=cache)
+            cache.extend(prefix[start : start + self.batch_tokens], keys_only=True)
         return cache
 
     def _check_request(self, request: ScoreRequest) -> None:
@@ -231,19 +238,19 @@ class Engine:
             )
 
     def _score_batch(
-        self, requests: Sequence[ScoreRequest], prefix: StaticCache | None
+        self, requests: Sequence[ScoreRequest], prefix: PagedPrefix | None
     ) -> TargetScores | None:
         """Scores of all target tokens of a batch; None except on the last stage."""
         rows = [ScoreRow(request) for request in requests]
         hidden_rh, rows_t = (
             self._forward_padded(rows) if self._is_recurrent else self._forward_packed(rows, prefix)
         )
-        targets = self._tensor([id for row in rows for id in row.targets])
+        targets = [id for row in rows for id in row.targets]
         return None if hidden_rh is None else self._score_targets(hidden_rh, rows_t, targets)
 
     def _forward_packed(
-        self, rows: Sequence[ScoreRow], prefix: StaticCache | None
-    ) -> tuple[Tensor | None, Tensor]:
+        self, rows: Sequence[ScoreRow], prefix: PagedPrefix | None
+    ) -> tuple[Tensor | None, list[int]]:
         """Hidden states [R, H] that predict targets, and each target's index in them, from packed rows."""
         has_options = self.model.config.has_score_options
         packed = PackedScoreRows(rows, self.stage.device, prefix, has_options=has_options)
@@ -255,40 +262,42 @@ class Engine:
         if self._switch_len:
             lengths = [row.end for row in rows for _ in row.ids]
             padding = [0] * (packed.ids.shape[1] - len(lengths))
-            options["lengths"] = self._tensor([[*lengths, *padding]])
+            options["lengths"] = self._tensor([*lengths, *padding])[None]
         hidden_bsh = self.stage.hidden(packed.ids, **options)
         return None if hidden_bsh is None else hidden_bsh[0], rows_t
 
-    def _forward_padded(self, rows: Sequence[ScoreRow]) -> tuple[Tensor | None, Tensor]:
+    def _forward_padded(self, rows: Sequence[ScoreRow]) -> tuple[Tensor | None, list[int]]:
         """As ``_forward_packed``, from right-padded rows."""
         longest = -(-max(len(row.ids) for row in rows) // ROW_MULTIPLE) * ROW_MULTIPLE
-        ids = self._tensor([[*row.ids, *[0] * (longest - len(row.ids))] for row in rows])
+        ids = self._tensor([id for row in rows for id in (*row.ids, *[0] * (longest - len(row.ids)))])
         positions = torch.arange(longest, device=self.stage.device)[None]
         positions_r, rows_t = self._scored_positions(rows, range(0, len(rows) * longest, longest))
-        hidden_bsh = self.stage.hidden(ids, positions=positions)
+        hidden_bsh = self.stage.hidden(ids.view(-1, longest), positions=positions)
         return None if hidden_bsh is None else hidden_bsh.flatten(0, 1)[positions_r], rows_t
 
-    def _scored_positions(self, rows: Sequence[ScoreRow], starts: Sequence[int]) -> tuple[Tensor, Tensor]:
+    def _scored_positions(self, rows: Sequence[ScoreRow], starts: Sequence[int]) -> tuple[Tensor, list[int]]:
         """Distinct positions [R] that predict targets, padded to ``ROW_MULTIPLE``; each target's index."""
         wanted = [start + at for start, row in zip(starts, rows, strict=True) for at in row.scored_at]
         positions = sorted(set(wanted))
         row_of = {position: row for row, position in enumerate(positions)}
-        rows_t = self._tensor([row_of[position] for position in wanted])
-        return self._tensor(positions + positions[-1:] * (-len(positions) % ROW_MULTIPLE)), rows_t
+        padded = positions + positions[-1:] * (-len(positions) % ROW_MULTIPLE)
+        return self._tensor(padded), [row_of[position] for position in wanted]
 
-    def _score_targets(self, hidden_rh: Tensor, rows_t: Tensor, targets_t: Tensor) -> TargetScores:
+    def _score_targets(self, hidden_rh: Tensor, rows: Sequence[int], targets: Sequence[int]) -> TargetScores:
         """Score target tokens, given the row of the hidden state that predicts each."""
-        result = TargetScores(
-            logprob=torch.zeros(len(targets_t), dtype=torch.float64, device=self.stage.device),
-            is_first=torch.zeros(len(targets_t), dtype=torch.bool, device=self.stage.device),
+        max_logits = _LOGIT_VALUES if hidden_rh.is_cpu else _GPU_LOGIT_VALUES
+        step = max(max_logits // self.vocab_size // ROW_MULTIPLE, 1) * ROW_MULTIPLE
+        chunk_t, row_t = np.divmod(rows, step)  # sorted into chunks on the host: on a GPU that would sync
+        order, sizes = np.argsort(chunk_t, kind="stable"), np.bincount(chunk_t).tolist()
+        rows_t, targets_t, places_t = upload(
+            [row_t[order], np.asarray(targets)[order], np.argsort(order)], self.stage.device
         )
-        step = max(_LOGIT_VALUES // self.vocab_size // ROW_MULTIPLE, 1) * ROW_MULTIPLE
-        for start in range(0, len(hidden_rh), step):
-            inside = ((rows_t >= start) & (rows_t < start + step)).nonzero().squeeze(1)
-            part = hidden_rh[start : start + step]
-            scored = self.stage.scored(part, rows_t[inside] - start, targets_t[inside])
-            result.logprob[inside], result.is_first[inside] = scored.logprob, scored.is_first
-        return result
+        chunks = torch.split(hidden_rh, step), torch.split(rows_t, sizes), torch.split(targets_t, sizes)
+        parts = [self.stage.scored(*chunk) for chunk in zip(*chunks, strict=True)]
+        return TargetScores(
+            logprob=torch.cat([part.logprob for part in parts])[places_t],
+            is_first=torch.cat([part.is_first for part in parts])[places_t],
+        )
 
     def _collect(
         self, batch: tuple[list[int], TargetScores | None], requests: Sequence[ScoreRequest]
@@ -301,11 +310,12 @@ class Engine:
         logprobs, is_greedy = self.stage.broadcast(both, like).tolist()
         start = 0
         for index in indices:
-            yield index, tuple(_sum_scores(requests[index], logprobs[start:], is_greedy[start:]))
-            start += sum(map(len, requests[index].continuations))
+            end = start + sum(map(len, requests[index].continuations))
+            yield index, tuple(_sum_scores(requests[index], logprobs[start:end], is_greedy[start:end]))
+            start = end
 
-    def _tensor(self, values: Sequence[int] | Sequence[Sequence[int]]) -> Tensor:
-        return torch.tensor(values, dtype=torch.int64, device=self.stage.device)
+    def _tensor(self, values: Sequence[int]) -> Tensor:
+        return upload([values], self.stage.device)[0]
 
     def generate(
         self,
@@ -321,7 +331,6 @@ class Engine:
         outputs = dict(self.texts(prompts, limits=limits, sampling=sampling, num_samples=num_samples))
         return [outputs[index] for index in range(len(prompts))]
 
-    @torch.inference_mode()
     def texts(
         self,
         prompts: Sequence[Prompt],
@@ -330,43 +339,10 @@ class Engine:
         sampling: SamplingConfig,
         num_samples: int = 1,
     ) -> Iterator[tuple[int, tuple[Generated, ...]]]:
-        """Yield each prompt's index and its ``num_samples`` continuations as they finish.
+        """``generation.generate_texts`` with this engine."""
+        from tokenmill.inference.generation import generate_texts  # the scheduler is built on this module
 
-        A prompt is prefilled once for all its samples. A sequence that fills the context ends there.
-
-        Raises:
-            ConfigError: a value is out of range.
-            InputError: a prompt is empty, too long, or holds an id outside the vocabulary.
-        """
-        sampling.check()
-        if not 0 < limits.max_new_tokens < self.seq_len:
-            raise ConfigError(
-                "the number of new tokens is out of range",
-                where="max_new_tokens",
-                expected=f"from 1 to {self.seq_len - 1}",
-                got=str(limits.max_new_tokens),
-            )
-        for prompt in prompts:
-            self.check_prompt(prompt.name, prompt.ids)
-        limits = replace(limits, max_positions=self.seq_len)
-        prompts = [
-            prompt
-            if self._caches_prefixes and not 0 < self._switch_len < len(prompt.ids) + limits.max_new_tokens
-            else replace(prompt, num_shared=0)
-            for prompt in prompts
-        ]
-        cache_lengths = {
-            index: (len(prompt.ids) - len(prompt.prefix) + limits.max_new_tokens) * num_samples
-            for index, prompt in enumerate(prompts)
-        }
-        for prefix, indices in by_prefix([prompt.prefix for prompt in prompts]):
-            cache = self._prefill_prefix(prefix)
-            for batch in batches(indices, cache_lengths, 0 if self._is_recurrent else self.cache_tokens):
-                chosen = [prompts[index] for index in batch]
-                decoding = Decoding(self.stage, chosen, num_samples, limits, cache)
-                outputs = decoding.run(sampling, self.batch_tokens)
-                for offset, index in enumerate(batch):
-                    yield index, tuple(outputs[offset * num_samples : (offset + 1) * num_samples])
+        return generate_texts(self, prompts, limits=limits, sampling=sampling, num_samples=num_samples)
 
     def check_prompt(self, name: str, ids: Ids) -> None:
         """Raise InputError if a prompt is empty, too long, or has an id outside the vocabulary."""
@@ -390,20 +366,57 @@ def _trained_seq_len(state: State | None) -> int:
 
 def check_engine(config: EngineConfig) -> None:
     """Validate engine options; raises ConfigError."""
-    if config.dtype not in DTYPES:
-        raise ConfigError("unknown dtype", where="dtype", expected=", ".join(DTYPES), got=config.dtype)
+    devices.choose_dtype(config.dtype, torch.device("cpu"))
     if config.weights and config.weights not in KINDS:
         raise ConfigError("unknown weights", where="weights", expected=", ".join(KINDS), got=config.weights)
     for name, minimum in {"batch_tokens": 0, "cache_tokens": 0, "seq_len": 0, "tp": 1, "pp": 1}.items():
         if getattr(config, name) < minimum:
             got = str(getattr(config, name))
             raise ConfigError("a size is too small", where=name, expected=f"{minimum} or more", got=got)
-    try:
-        torch.empty(0, device=config.device)
-    except (RuntimeError, AssertionError) as error:  # torch built without the device asserts
+    if not _is_available(config.device):
         raise ConfigError(
-            "the device is not available", where="device", got=config.device, fix="use cpu"
-        ) from error
+            "the device is not available", where="device", got=config.device, fix="use auto or cpu"
+        )
+
+
+def _is_available(name: str) -> bool:
+    if name == "auto":
+        return True
+    try:
+        device = torch.device(name)
+        if device.type == "cuda":  # a tensor there would give every rank a context on the first GPU
+            return torch.cuda.is_available() and (device.index or 0) < torch.cuda.device_count()
+        torch.empty(0, device=device)
+    except (RuntimeError, AssertionError):  # torch built without the device asserts
+        return False
+    return True
+
+
+def resolve_engine(config: EngineConfig, local_rank: int | None = None) -> EngineConfig:
+    """The options with one device and one dtype in the place of ``auto``; a GPU becomes the current one.
+
+    Args:
+        config: engine options.
+        local_rank: picks the GPU, unless the options name one; None: the current GPU.
+
+    Raises:
+        ConfigError: an option is invalid.
+    """
+    check_engine(config)
+    if config.device == "auto" or config.device.startswith("cuda"):
+        if local_rank is None:
+            local_rank = torch.cuda.current_device() if torch.cuda.is_available() else 0
+        device = devices.choose_device(config.device, local_rank)
+    else:
+        device = torch.device(config.device)
+    return replace(config, device=str(device), dtype=dtype_name(devices.choose_dtype(config.dtype, device)))
+
+
+def task_engine(config: EngineConfig, task: Task) -> EngineConfig:
+    """``resolve_engine`` for a task's local rank; logs device and dtype."""
+    config = resolve_engine(config, task.local_rank)
+    task.log.info("%s", devices.describe(torch.device(config.device), DTYPES[config.dtype]))
+    return config
 
 
 def _sum_scores(

@@ -17,7 +17,7 @@ from tokenmill.errors import InputError
 from tokenmill.executors.job import Piece
 from tokenmill.executors.run_state import folders_of
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.engine import DTYPES, Engine, check_engine
+from tokenmill.inference.engine import DTYPES, Engine, resolve_engine
 from tokenmill.inference.memory_check import check_memory
 from tokenmill.inference.stored_weights import StoredTensors, checkpoint_tensors, load_part, whole_tensors
 from tokenmill.models.convert import CONFIG_NAME, HfModel
@@ -68,7 +68,7 @@ def load_model(
         FormatError: a file is damaged, or the model is of a family that is not known.
         IdentityError: the model was trained with another tokenizer.
     """
-    check_engine(config)
+    config = resolve_engine(config if world is None else replace(config, device=str(world.device)))
     url = folder_of(place, "checkpoint")
     names = set(storage.list_names(url))
     explicit = _tokenizer_at(folder_of(tokenizer, "tokenizer")) if tokenizer else None

@@ -10,6 +10,7 @@ import torch
 
 from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.engine import resolve_engine
 from tokenmill.models.transformer_config import TransformerConfig
 
 _BITS = {"float64": 64, "float32": 32, "bfloat16": 16, "int8": 8.5, "int4": 5, "nf4": 4.5}
@@ -28,6 +29,7 @@ _SHARE = 0.75
 
 def weight_bytes(model: TransformerConfig, config: EngineConfig) -> int:
     """Bytes of a model's weights in an engine."""
+    config = resolve_engine(config) if config.dtype == "auto" else config
     if not config.weights:
         return int(model.num_parameters * _BITS[config.dtype] / 8)
     table = model.vocab_size * model.hidden_size
@@ -43,6 +45,7 @@ def check_memory(model: TransformerConfig, config: EngineConfig, *, where: str, 
     Raises:
         ConfigError: it does not fit; the message names options with which it would.
     """
+    config = resolve_engine(config) if "auto" in (config.device, config.dtype) else config
     device = torch.device(config.device)
     num_parts = num_ranks if device.type == "cuda" else 1
     needed, free = weight_bytes(model, config) / num_parts, free_bytes(device)

@@ -1,27 +1,48 @@
-"""Sequence packing for scoring: rows are concatenated, so only attention sees padding.
+"""Sequence packing for scoring: rows are concatenated, so matmuls and norms see no padding.
 
-    row a   ┐                              products, norms: [1, T]
-    row b b ├─▶  a b b c c c  ─ attention ▶  a . .  ─▶  a b b c c c
-    row c c c┘                               b b .      [B, S], padded to the longest row, masked
-                                             c c c
+A row is a context and the branches that continue it. Attention needs no mask for that: each branch is a
+causal sequence whose keys begin with the context's, which a variable-length kernel takes.
+
+    row        c c c a a b        queries   c c c a a │       b
+                                  keys      c c c a a │ c c c b
+
+Short rows on a CPU are padded instead, and attend by masked matmuls, which is faster there.
 
 Shapes: T tokens of all rows, B rows, S tokens of the longest, N heads, KVH KV heads, D head_dim.
 """
 
-from collections.abc import Sequence
+import itertools
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple, Protocol
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from tokenmill.inference.kv_cache import StaticCache, merge_attention
 from tokenmill.inference.requests import ROW_MULTIPLE, SHORT_ROW, ScoreRow
-from tokenmill.kernels.attention import ScoreOptions, attention, attention_with_lse
+from tokenmill.inference.uploads import upload
+from tokenmill.kernels.attention import (
+    Mask,
+    ScoreOptions,
+    attention,
+    attention_with_lse,
+    packed_sequences,
+    with_sinks,
+)
 from tokenmill.kernels.one_thread import numba_kernels, rows_of
 
 _MAX_QUERIES = 48
 """Queries of a row per attention block: smaller blocks skip more keys, but make small matrix products."""
+_MAX_KEYS, _MAX_GPU_KEYS = 1 << 12, 1 << 17
+"""Keys gathered for one call of attention, unless one branch has more; a context counts once per branch."""
+
+
+class CachedPrefix(Protocol):
+    """KV cache of a prefix."""
+
+    def held(self, layer: int) -> tuple[Tensor, Tensor]:
+        """Keys and values [1, KVH, K, D] of a layer."""
 
 
 class PackedScoreRows:
@@ -44,42 +65,25 @@ class PackedScoreRows:
         self,
         rows: Sequence[ScoreRow],
         device: torch.device,
-        prefix: StaticCache | None = None,
+        prefix: CachedPrefix | None = None,
         window: int = 0,
         *,
         has_options: bool = False,
     ) -> None:
         assert prefix is None or not window
-        self._prefix, self._layer = prefix, 0
-        self._blocks: _BlockAttention | None = None
-        lengths = [len(row.ids) for row in rows]
-        total, longest = sum(lengths), max(lengths)
-        self._is_short = device.type == "cpu" and longest <= SHORT_ROW and not has_options
-        first = int(self._is_short and prefix is not None)  # the prefix takes slot 0, as one more key
-        longest += first
-        longest += -longest % ROW_MULTIPLE if self._is_short else 0
-        self.starts = [sum(lengths[:index]) for index in range(len(rows))]
+        self._prefix, self._layer, self._rows, self._window = prefix, 0, rows, window
+        *self.starts, total = [0, *itertools.accumulate(len(row.ids) for row in rows)]
         padding = [0] * (-total % ROW_MULTIPLE)
-        starts = range(first, len(rows) * longest, longest)
-        flat = (
-            [value for row in rows for value in row.ids],
-            [value for row in rows for value in row.positions],
-            [
-                slot
-                for start, length in zip(starts, lengths, strict=True)
-                for slot in range(start, start + length)
-            ],
+        ids = [*itertools.chain.from_iterable(row.ids for row in rows), *padding]
+        positions = [*itertools.chain.from_iterable(row.positions for row in rows), *padding]
+        self.ids, self.positions = (each[None] for each in upload([ids, positions], device))
+        self._is_short = (
+            device.type == "cpu" and all(len(row.ids) <= SHORT_ROW for row in rows) and not has_options
         )
-        ids, positions, slots = (torch.tensor([*part, *padding], device=device) for part in flat)
-        self.ids, self.positions = ids[None], positions[None]
-        self._slots_t = slots
-        self._shape = len(rows), longest
-        self._ends = [first + length for length in lengths]
-        # padding repeats the first token, and is masked
-        self._tokens = torch.zeros(len(rows) * longest, dtype=torch.int64, device=device)
-        self._tokens[slots[:total]] = torch.arange(total, device=device)
-        needs_mask = self._is_short or window or any(row.is_branched for row in rows)
-        self._mask = _mask(rows, longest, device, first, window) if needs_mask else None
+        self._blocks: _BlockAttention | None = None
+        self._groups: list[_BranchGroup] = []
+        if not self._is_short:
+            self._groups = _group_branches([*_branches(rows, len(ids), window)], window, device)
 
     @property
     def options(self) -> dict[str, Any]:
@@ -101,50 +105,113 @@ class PackedScoreRows:
         if self._is_short:
             self._blocks = self._blocks or self._plan_blocks(query.shape[1], key.shape[1], query.dtype)
             return self._blocks.attend(query, key, value, prefix)
-        rows, keys, values = map(self._padded, (query, key, value))
+        inputs = (group.inputs(query, key, value) for group in self._groups)
         if prefix is None:
-            return self._flat(attention(rows, keys, values, self._mask, options))
-        mixed, lse = attention_with_lse(
-            rows, keys, values, causal=self._mask is None, mask=self._mask, soft_cap=soft_cap
-        )
-        return merge_attention(prefix, (self._flat(mixed), self._flat(lse[..., None])[..., 0]), options)
+            return _joined([attention(*parts, mask, options) for parts, mask in inputs])
+        own = [attention_with_lse(*parts, mask=mask, soft_cap=soft_cap) for parts, mask in inputs]
+        mixed, lse = map(_joined, zip(*own, strict=True))
+        return merge_attention(prefix, (mixed, lse), options)
 
     def _plan_blocks(self, num_heads: int, num_kv_heads: int, dtype: torch.dtype) -> "_BlockAttention":
         """Precompute the gather indices and biases of blockwise attention."""
-        assert self._mask is not None
-        num_rows, longest = self._shape
-        device = self._tokens.device
+        first = int(self._prefix is not None)  # the prefix takes slot 0, as one more key
+        ends = [first + len(row.ids) for row in self._rows]
+        longest = max(ends) + -max(ends) % ROW_MULTIPLE
+        slots = [row * longest + column for row, end in enumerate(ends) for column in range(first, end)]
+        slots_t = torch.tensor([*slots, *[0] * (self.ids.shape[1] - len(slots))])
+        tokens = torch.zeros(
+            len(ends) * longest, dtype=torch.int64
+        )  # padding repeats the first, and is masked
+        tokens[slots_t[: len(slots)]] = torch.arange(len(slots))
+        heads = tokens.view(len(ends), 1, longest) * num_kv_heads + torch.arange(num_kv_heads)[:, None]
+        mask = _mask(self._rows, longest, first, self._window)
+        bias = torch.zeros(mask.shape, dtype=dtype).masked_fill_(~mask, -torch.inf)
         group = num_heads // num_kv_heads
-        kv_heads = torch.arange(num_kv_heads, device=device)[:, None]
-        heads = self._tokens.view(num_rows, 1, longest) * num_kv_heads + kv_heads
-        bias = torch.zeros(self._mask.shape, dtype=dtype, device=device).masked_fill_(~self._mask, -torch.inf)
         results, blocks, num_results = torch.zeros_like(heads), [], 0
         step = -(-longest // -(-longest // _MAX_QUERIES))
         step += -step % ROW_MULTIPLE
         for start in range(0, longest, step):
             end = min(start + step, longest)
             # rows come longest first: the others end before this block
-            reached = max(row for row, stop in enumerate(self._ends, start=1) if stop > start)
+            reached = max(row for row, stop in enumerate(ends, start=1) if stop > start)
             part = heads[:reached, :, start:end]
-            indices = torch.arange(part.numel(), device=device).view(part.shape) + num_results
-            results[:reached, :, start:end] = indices
+            results[:reached, :, start:end] = torch.arange(part.numel()).view(part.shape) + num_results
             num_results += part.numel()
             added = bias[:reached, :, start:end, None, :end].expand(-1, num_kv_heads, -1, group, -1)
             blocks.append((part.flatten(), added.flatten(0, 1).flatten(1, 2)))
-        row_t, column_t = self._slots_t // longest, self._slots_t % longest
+        row_t, column_t = slots_t // longest, slots_t % longest
         return _BlockAttention(
             keys=heads.flatten(), results=results[row_t, :, column_t].flatten(), blocks=blocks
         )
 
-    def _padded(self, values: Tensor) -> Tensor:
-        """[1, N, T, D] to [B, N, S, D]."""
-        taken = values[0].index_select(1, self._tokens)
-        return taken.view(taken.shape[0], *self._shape, taken.shape[2]).transpose(0, 1)
 
-    def _flat(self, values: Tensor) -> Tensor:
-        """[B, N, S, D] to [1, N, T, D]."""
-        rows = values.transpose(0, 1).flatten(1, 2)
-        return rows.index_select(1, self._slots_t)[None]
+class _Branch(NamedTuple):
+    """A causal sequence within the packed tokens."""
+
+    own: range
+    """Its queries, which are also its last keys."""
+    context: range = range(0)
+    """Keys before them."""
+
+    @property
+    def num_keys(self) -> int:
+        return len(self.context) + len(self.own)
+
+
+def _branches(rows: Sequence[ScoreRow], num_tokens: int, window: int) -> Iterator[_Branch]:
+    """Sequences that cover all tokens in order: a context with its first branch, its other ones, padding."""
+    start = 0
+    for row in rows:
+        runs = [len(list(run)) for _, run in itertools.groupby(row.branches)]
+        context, *ends = itertools.accumulate([start + runs[0], *runs[1:]])
+        yield _Branch(range(start, ends[0] if ends else context))
+        seen = range(max(context - window, start) if window else start, context)
+        yield from (_Branch(range(*bounds), seen) for bounds in itertools.pairwise(ends))
+        start += len(row.ids)
+    if start < num_tokens:
+        yield _Branch(range(start, num_tokens))
+
+
+class _BranchGroup:
+    """Consecutive branches that attend in one call."""
+
+    def __init__(self, branches: Sequence[_Branch], window: int, device: torch.device) -> None:
+        self._own = slice(branches[0].own.start, branches[-1].own.stop)
+        lengths = [len(each.own) for each in branches], [each.num_keys for each in branches]
+        self._mask = packed_sequences(*lengths, window=window, device=device)
+        self._keys: Tensor | None = None
+        if any(each.context for each in branches):
+            keys = [
+                np.arange(part.start, part.stop) for each in branches for part in (each.context, each.own)
+            ]
+            [self._keys] = upload([np.concatenate(keys)], device)
+
+    def inputs(self, query: Tensor, key: Tensor, value: Tensor) -> tuple[tuple[Tensor, Tensor, Tensor], Mask]:
+        """Its queries, keys and values, and their mask, from those of all tokens, [1, ·, T, D]."""
+        return (query[:, :, self._own], self._gather(key), self._gather(value)), self._mask
+
+    def _gather(self, heads: Tensor) -> Tensor:
+        if self._keys is None:
+            return heads[:, :, self._own]
+        return heads[0].transpose(0, 1).index_select(0, self._keys).transpose(0, 1)[None]
+
+
+def _group_branches(branches: Sequence[_Branch], window: int, device: torch.device) -> list[_BranchGroup]:
+    """Groups whose keys have a bounded size, however many choices a context has."""
+    max_keys = _MAX_KEYS if device.type == "cpu" else _MAX_GPU_KEYS
+    groups, num_keys = list[list[_Branch]](), 0
+    for branch in branches:
+        if not groups or num_keys + branch.num_keys > max_keys:
+            groups.append([])
+            num_keys = 0
+        groups[-1].append(branch)
+        num_keys += branch.num_keys
+    return [_BranchGroup(group, window, device) for group in groups]
+
+
+def _joined(parts: Sequence[Tensor]) -> Tensor:
+    """Parts [1, N, ·, …] along their tokens."""
+    return parts[0] if len(parts) == 1 else torch.cat(list(parts), dim=2)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -208,14 +275,25 @@ def _by_key_head(heads: Tensor, group: int) -> Tensor:
     return heads[0].transpose(0, 1).reshape(-1, group * heads.shape[-1])
 
 
-def _mask(rows: Sequence[ScoreRow], longest: int, device: torch.device, first: int, window: int) -> Tensor:
+def _mask(rows: Sequence[ScoreRow], longest: int, first: int, window: int) -> Tensor:
     """[B, 1, S, S]: a continuation sees the context and itself, padding itself alone."""
     branches = [[*[-1] * first, *row.branches, *[-1] * (longest - first - len(row.branches))] for row in rows]
-    branch_bs = torch.tensor(branches, device=device)
+    branch_bs = torch.tensor(branches)
     own_bss = branch_bs[:, :, None] == branch_bs[:, None, :]
     mask_bss = (own_bss | (branch_bs == 0)[:, None, :]).tril()
     if window:
         positions = [[*row.positions, *[0] * (longest - len(row.positions))] for row in rows]
-        position_bs = torch.tensor(positions, device=device)
+        position_bs = torch.tensor(positions)
         mask_bss &= position_bs[:, :, None] - position_bs[:, None, :] < window
     return mask_bss[:, None]
+
+
+def merge_attention(
+    first: tuple[Tensor, Tensor], second: tuple[Tensor, Tensor], options: ScoreOptions | None = None
+) -> Tensor:
+    """Merge two results of ``attention_with_lse``, [..., D] and [...], over disjoint sets of keys."""
+    if options is not None and options.sinks is not None:
+        first = with_sinks(first, options.sinks)  # sinks count once
+    (mixed, lse), (other, other_lse) = first, second
+    share = torch.sigmoid(other_lse - lse)[..., None].to(mixed.dtype)  # e^other / (e^other + e^first)
+    return torch.lerp(mixed, other, share)

@@ -1,7 +1,7 @@
 """Scoring requests, and their layout in rows and batches.
 
 Continuations of one context share a row. The context comes once, then every continuation but its last
-token; a mask lets a continuation see the context and itself, and positions restart after the context::
+token; a continuation attends to the context and itself, and positions restart after the context::
 
     context       c0 c1 c2        positions  0 1 2
     continuation  a0 a1 a2        row        c0 c1 c2 a0 a1 b0        positions  0 1 2 3 4 3

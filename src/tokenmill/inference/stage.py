@@ -5,11 +5,14 @@
 Ranks of a gang make the same calls in the same order. Sends are asynchronous, so the stages overlap.
 A single rank runs the same code and sends nothing.
 
+NCCL's calls occupy the GPU until they are matched, and anything may synchronise the device. So a receive is
+posted only when its states are needed, states flow one way, and all sends end before a broadcast begins: a
+rank never waits for one that waits for it.
+
 Shapes: B rows, S positions of a row, H hidden_size, R scored positions, V vocab_size.
 """
 
 import functools
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -18,10 +21,10 @@ from torch import Tensor, nn
 
 from tokenmill.checkpoint import Checkpoint
 from tokenmill.inference.kv_cache import StaticCache
+from tokenmill.inference.stored_weights import checkpoint_tensors, load_part
 from tokenmill.models.attention import ForwardContext
-from tokenmill.models.parameters import exact_names, fill_buffers, placements, set_dtype
 from tokenmill.models.rope import all_tables
-from tokenmill.models.transformer import Transformer, with_shared_parts
+from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import (
     PendingCollective,
@@ -32,9 +35,7 @@ from tokenmill.parallel.collectives import (
     start_receive,
     start_send,
 )
-from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.parts import vocabulary_part
-from tokenmill.parallel.pipeline_parallel import chunks_of_rank
 
 _CACHED_VALUES = 1 << 18
 """Logits that fit into the CPU cache during a reduction."""
@@ -66,7 +67,7 @@ class Stage:
         self._num_ids = [vocabulary_part(size, rank).length for rank in ranks]
 
     def cache(self, max_len: int) -> StaticCache:
-        """An empty cache for these layers."""
+        """An empty cache of equally long rows for these layers; the engine itself uses pages directly."""
         return StaticCache(map(int, self.model.layers), max_len)
 
     def hidden(
@@ -141,11 +142,13 @@ class Stage:
         is_local_t = (local_t >= 0) & (local_t < num_ids)
         logit_t = logits_rv[rows_t, local_t.clamp(0, num_ids - 1)].where(is_local_t, 0.0)
         logit_t = all_reduce(logit_t, self._tp)
-        is_best_t = logit_t == best_r[rows_t]
-        first_t = torch.full_like(ids_t, self.model.config.vocab_size)
-        rows = rows_t[is_best_t]  # argmax costs more than max, so only where needed
-        best_ids = logits_rv[rows].argmax(dim=-1) + self._first_id
-        first_t[is_best_t] = best_ids.where(top_r[rows] == best_r[rows], self.model.config.vocab_size)
+        if logits_rv.is_cpu:  # argmax costs more than max, so only where needed; on a GPU that would sync
+            first_t = torch.full_like(ids_t, self.model.config.vocab_size)
+            is_best_t = logit_t == best_r[rows_t]
+            first_t[is_best_t] = logits_rv[rows_t[is_best_t]].argmax(dim=-1) + self._first_id
+        else:
+            first_t = logits_rv.argmax(dim=-1)[rows_t] + self._first_id
+        first_t = first_t.where((top_r == best_r)[rows_t], self.model.config.vocab_size)
         first_t = all_reduce(first_t, self._tp, operation="min")
         logprob_t = (logit_t - best_r[rows_t]).double() - sum_r.double().log()[rows_t]
         return TargetScores(logprob=logprob_t, is_first=first_t == ids_t)
@@ -155,6 +158,8 @@ class Stage:
         if self._pp.size == 1:
             assert values is not None
             return values
+        while self._sent:  # NCCL may give sends a communicator of their own, which must end first
+            self._sent.pop(0)[1].wait()
         buffer = torch.empty_like(like) if values is None else values.contiguous()
         return broadcast(buffer, self._pp, source=self._pp.size - 1)
 
@@ -171,34 +176,14 @@ def _top_and_sum(logits_rv: Tensor) -> tuple[Tensor, Tensor]:
     return torch.cat(tops).squeeze(1), torch.cat(sums)
 
 
-def load_stage(checkpoint: Checkpoint, world: World, dtype: torch.dtype) -> Stage:
+def load_stage(checkpoint: Checkpoint, world: World, dtype: torch.dtype, weights: str = "") -> Stage:
     """Load this rank's shard from a checkpoint of any layout, reading only its own bytes.
+
+    Each tensor goes to the device as it is read, and is quantised there if ``weights`` names a kind.
 
     Raises:
         ConfigError: the model cannot be divided so.
         FormatError: the checkpoint is damaged.
     """
     config = TransformerConfig(**checkpoint.state.model)
-    layout = with_shared_parts(replace(Layout.of(world), uneven_heads=True), world, config)
-    [chunk] = chunks_of_rank(config.num_layers, layout.pp)
-    with torch.device("meta"):
-        model = Transformer(config, layout, chunk)
-    values = _local_tensors(checkpoint, model, dtype)
-    fill_buffers(model, torch.device("cpu"))
-    model.load_state_dict({**dict(model.named_buffers()), **values}, assign=True)
-    model = set_dtype(model, dtype).to(world.device).eval().requires_grad_(False)
-    model.share_tied()
-    return Stage(model)
-
-
-def _local_tensors(checkpoint: Checkpoint, model: Transformer, dtype: torch.dtype) -> Mapping[str, Tensor]:
-    """Parameters, each converted as it is read, and the buffers that the checkpoint has."""
-    stored = {name: f"model.{name}" for name, _ in model.named_buffers()}
-    values = {name: checkpoint.read(key) for name, key in stored.items() if key in checkpoint.names}
-    exact = exact_names(model)
-    for name, placement in placements(model).items():
-        shape = tuple(model.get_parameter(name).shape)
-        key = f"model.{model.tied.get(name, name)}"
-        value = checkpoint.read(key, offset=placement.offset, shape=shape)
-        values[name] = value if name in exact else value.to(dtype)
-    return values
+    return Stage(load_part(config, checkpoint_tensors(checkpoint), world, dtype, weights))

@@ -10,6 +10,7 @@ from torch import Tensor
 from tokenmill.inference.batching import TokenScore
 from tokenmill.inference.detokenise import TextStream, new_text
 from tokenmill.inference.engine import Engine
+from tokenmill.inference.prefix import PagedPrefix
 from tokenmill.tokens.tokenizer import Tokenizer
 
 _LOGIT_VALUES = 1 << 22
@@ -20,12 +21,10 @@ _LOGIT_VALUES = 1 << 22
 def score_prompt(engine: Engine, ids: Sequence[int], num_top: int) -> tuple[TokenScore, ...]:
     """Log-probability and ``num_top`` alternatives of each prompt token except the first."""
     ids_s = torch.tensor(ids, device=engine.stage.device)
-    cache, lengths = engine.stage.cache(len(ids)), torch.tensor([[len(ids)]], device=ids_s.device)
-    scores: list[TokenScore] = []
+    cache, scores = PagedPrefix(engine.stage, len(ids)), list[TokenScore]()
     for start in range(0, len(ids) - 1, engine.batch_tokens):
-        part = ids_s[start : start + engine.batch_tokens]
-        positions = torch.arange(start, start + len(part), device=part.device)
-        hidden_bsh = engine.stage.hidden(part[None], positions=positions[None], lengths=lengths, cache=cache)
+        part = ids[start : start + engine.batch_tokens]
+        hidden_bsh = cache.extend(part, text_len=len(ids))
         assert hidden_bsh is not None
         next_t = ids_s[start + 1 : start + 1 + len(part)]
         step = max(_LOGIT_VALUES // engine.vocab_size, 1)

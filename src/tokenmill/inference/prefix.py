@@ -1,0 +1,57 @@
+"""One sequence in consecutive pages of the KV cache: a prefix that scored requests share, or a scored prompt.
+
+Shapes: S new tokens, K tokens so far, H hidden_size, KVH KV heads, D head_dim.
+"""
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from tokenmill.inference.paged_cache import PagedPass, PagedSpan, PageMemory
+from tokenmill.inference.pages import PAGE_SIZE
+from tokenmill.inference.stage import Stage
+from tokenmill.inference.uploads import upload
+
+__all__ = ["PagedPrefix"]
+
+
+class PagedPrefix:
+    """Chunked prefill of at most ``max_len`` tokens.
+
+    Attributes:
+        length: tokens so far.
+    """
+
+    def __init__(self, stage: Stage, max_len: int) -> None:
+        self._stage, self._pages = stage, list(range(-(-max_len // PAGE_SIZE)))
+        self._memory = PageMemory(len(self._pages))
+        self.length = 0
+
+    def extend(self, ids: Sequence[int], *, text_len: int = 0, keys_only: bool = False) -> Tensor | None:
+        """Prefill the next tokens; returns their states [1, S, H], or None except on the last stage.
+
+        Args:
+            ids: token ids.
+            text_len: length of the whole sequence, for LongRoPE; 0: the tokens so far.
+            keys_only: return the last token's state alone, which saves most of the last block.
+        """
+        stage, config = self._stage, self._stage.model.config
+        span = PagedSpan(pages=self._pages, start=self.length, end=self.length + len(ids))
+        call = PagedPass(self._memory, [span], stage.device, config.sliding_window)
+        self.length = span.end
+        ids_s, positions_s, last, length = upload(
+            [ids, span.places, [len(ids) - 1], [text_len or span.end]], stage.device
+        )
+        return stage.hidden(
+            ids_s[None],
+            positions=positions_s[None],
+            wanted=last if keys_only else None,
+            lengths=length[None] if config.switch_len else None,
+            cache=call,
+            attend=(call.attend, call.attend_window),
+        )
+
+    def held(self, layer: int) -> tuple[Tensor, Tensor]:
+        """Keys and values [1, KVH, K, D] of a layer."""
+        return self._memory.read(layer, torch.arange(self.length, device=self._stage.device)[None])
