@@ -91,6 +91,9 @@ def _case(*, is_exact: bool = False, options: Mapping[str, Any] | None = None, *
 
 
 _PLAIN = {"shard_optimizer": False}
+_ZERO2: dict[str, Any] = {"sharding": "gradients"}
+_FSDP: dict[str, Any] = {"sharding": "parameters"}
+_PAIRS = {"shard_group_size": 2}
 _INTERLEAVED = {"pipeline": "interleaved", "chunks_per_rank": 2}
 TWO_RANKS: dict[str, Case] = {
     "dp": _case(dp=2, options=_PLAIN),
@@ -106,6 +109,8 @@ TWO_RANKS: dict[str, Case] = {
     "cp-contiguous": _case(cp=2, options={"context_order": "contiguous"}),
     "cp-zigzag": _case(cp=2),
     "ep": _case(dp=2, ep=2),
+    "zero2": _case(dp=2, options=_ZERO2),
+    "fsdp": _case(dp=2, options=_FSDP),
 }
 FOUR_RANKS: dict[str, Case] = {
     "tp2 pp2": _case(tp=2, pp=2),
@@ -114,10 +119,28 @@ FOUR_RANKS: dict[str, Case] = {
     "cp2 tp2": _case(cp=2, tp=2),
     "ep2 tp2": _case(dp=2, tp=2, ep=2),
     "dp2 cp2": _case(dp=2, cp=2),
+    "hsdp 2x2": _case(dp=4, options=_FSDP | _PAIRS),
+    "zero2 2x2 cp2": _case(dp=2, cp=2, options=_ZERO2 | _PAIRS),
+    "fsdp tp2 sp": _case(dp=2, tp=2, options=_FSDP | {"sequence_parallel": True}),
+    "fsdp pp2": _case(dp=2, pp=2, options=_FSDP | {"recompute": "full"}),
+    "fsdp pp2 interleaved": _case(dp=2, pp=2, options=_FSDP | _INTERLEAVED),
+    "fsdp cp2": _case(dp=2, cp=2, options=_FSDP),
+    "fsdp ep2": _case(dp=4, ep=2, options=_FSDP),
+    "hsdp 2x2 ep2": _case(dp=4, ep=2, options=_FSDP | _PAIRS),
+    "zero2 tp2": _case(dp=2, tp=2, options=_ZERO2),
+    "zero2 pp2": _case(dp=2, pp=2, options=_ZERO2 | {"pipeline": "afab"}),
+    "zero2 ep2": _case(dp=4, ep=2, options=_ZERO2),
+}
+SIX_RANKS: dict[str, Case] = {
+    "pp3 dp2": _case(pp=3, dp=2),
+    "pp3 fsdp": _case(pp=3, dp=2, options=_FSDP),
 }
 EIGHT_RANKS: dict[str, Case] = {
     "dp2 tp2 pp2": _case(dp=2, tp=2, pp=2, options={"sequence_parallel": True}),
     "cp2 tp2 pp2": _case(cp=2, tp=2, pp=2, options=_INTERLEAVED),
+    "pp4 dp2": _case(pp=4, dp=2),
+    "hsdp 2x2 pp2": _case(dp=4, pp=2, options=_FSDP | _PAIRS),
+    "fsdp tp2 pp2": _case(dp=2, tp=2, pp=2, options=_FSDP | {"sequence_parallel": True}),
 }
 
 
@@ -210,7 +233,7 @@ def train(
 
 def _gradients(learner: Learner) -> list[Piece]:
     return [
-        _piece(rows.stored_name, rows.placement, buckets.gradients[name])
+        _piece(rows.stored_name, rows.placement, buckets.gradients[name].movedim(0, rows.dim))
         for buckets in learner.model.buckets
         for name, rows in buckets.rows.items()
     ]

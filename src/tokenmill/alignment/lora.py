@@ -18,8 +18,9 @@ from tokenmill.alignment.configs import LoraConfig
 from tokenmill.checkpoint import Checkpoint
 from tokenmill.kernels.jit import apply
 from tokenmill.kernels.memory import release_freed_memory
-from tokenmill.kernels.packed_products import BLOCK, pack, unpacked
+from tokenmill.kernels.packed_products import BLOCK, PackedWeight, pack, unpacked
 from tokenmill.parallel.layout import Layout, Placement
+from tokenmill.parallel.parts import Shape
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, leave
 
 
@@ -32,31 +33,58 @@ class FrozenLinear(nn.Module):
         source: has the matrix.
         layout: this rank's groups.
         nf4: keep the matrix in four bits.
+        is_deferred: leave ``weight`` on the meta device, for a rank that keeps only some rows of it.
 
     Attributes:
+        weight: this rank's piece of W; with ``nf4`` bytes: a row's codes, then its scales.
         place: position of this rank's piece in the whole matrix.
         placements: parameter name -> its placement.
         scale: α / r; 0: there is no adapter, or it is switched off.
     """
 
     def __init__(
-        self, layer: ColumnLinear | RowLinear, name: str, source: Checkpoint, layout: Layout, *, nf4: bool
+        self,
+        layer: ColumnLinear | RowLinear,
+        name: str,
+        source: Checkpoint,
+        layout: Layout,
+        *,
+        nf4: bool,
+        is_deferred: bool = False,
     ) -> None:
         super().__init__()
         self._layout, self._is_row, self._dtype = layout, isinstance(layer, RowLinear), layer.weight.dtype
         self._name, self._shape = name, layer.weight.shape
         self.bias, self.placements, self.scale = layer.bias, dict(layer.placements), 0.0
-        self.place = self.placements.pop("weight")
+        self.place = self.placements["weight"]
         (row, first), end = self.place.offset, self.place.offset[1] + self._shape[1]
         # whole blocks, so that rounding does not depend on how ranks divide the columns
         low, high = (
             (first - first % BLOCK, min(end + -end % BLOCK, self.place.shape[1])) if nf4 else (first, end)
         )
-        values = source.read(f"model.{name}.weight", offset=(row, low), shape=(self._shape[0], high - low))
-        values = values.to(layout.everyone.device)
-        self._stored = pack(values, "nf4") if nf4 else values.to(self._dtype)
-        self._columns = slice(first - low, end - low)
+        self._nf4, self._read, self._columns = nf4, range(low, high), slice(first - low, end - low)
+        self._num_blocks = -(-(high - low) // BLOCK)
+        stored = torch.empty(self._shape, dtype=self._dtype, device="meta")
+        if nf4:
+            width = self._num_blocks * (BLOCK // 2 + torch.float32.itemsize)
+            stored = stored.new_empty(self._shape[0], width, dtype=torch.uint8)
+            self.placements["weight"] = replace(
+                self.place, shape=(self.place.shape[0], width), offset=(row, 0)
+            )
+        if not is_deferred:
+            stored = self.read_box(source, self.placements["weight"].offset, tuple(stored.shape))
+        self.weight = nn.Parameter(stored, requires_grad=False)
         release_freed_memory()
+
+    def read_box(self, source: Checkpoint, offset: Shape, shape: Shape) -> Tensor:
+        """A box of ``weight`` on this rank's device; the offset counts as in its placement."""
+        name, device = f"model.{self._name}.weight", self._layout.everyone.device
+        if not self._nf4:
+            return source.read(name, offset=offset, shape=shape).to(device, self._dtype)
+        values = source.read(name, offset=(offset[0], self._read.start), shape=(shape[0], len(self._read)))
+        packed = pack(values.to(device), "nf4")
+        rows = torch.cat([packed.values, packed.scales.view(torch.uint8)], dim=1)
+        return rows[:, offset[1] : offset[1] + shape[1]]
 
     def add_adapter(self, config: LoraConfig, seed: int) -> None:
         """Add A, uniform within ±1/√inputs as in PEFT, and B, which is zero."""
@@ -74,9 +102,15 @@ class FrozenLinear(nn.Module):
 
     def matrix(self) -> Tensor:
         """This rank's piece of W."""
-        if isinstance(self._stored, Tensor):
-            return self._stored
-        return unpacked(self._stored)[:, self._columns].to(self._dtype)
+        if not self._nf4:
+            return self.weight.detach()
+        split = self._num_blocks * BLOCK // 2
+        codes, scales = (
+            self.weight[:, :split].contiguous(),
+            self.weight[:, split:].contiguous().view(torch.float32),
+        )
+        packed = PackedWeight("nf4", codes, scales, scales[:, :0], len(self._read))
+        return unpacked(packed)[:, self._columns].to(self._dtype)
 
     @torch.no_grad()
     def merged(self) -> Tensor:

@@ -92,14 +92,14 @@ class ExampleModel(ParallelModel):
         for experts in self.experts():  # their balance would depend on what is packed together
             experts.loss_scale.value = 0.0
 
-    def _build(self, chunk: Chunk, dtype: torch.dtype, seed: int) -> Transformer:
+    def _build(self, chunk: Chunk, dtype: torch.dtype, seed: int | None) -> Transformer:
         with torch.device("meta"):
             model = Transformer(self.config, self.layout, chunk)
-        is_sharded = self._parallel.shard_optimizer and self.layout.data.size > 1
+        is_sharded = self._sharding != "none"
         if model.tied and chunk.has_embedding and dtype != torch.bfloat16 and not is_sharded:
             # one gradient for both, added to in place: each temporary would be as large as the embedding
             model.head, model.embed.sparse = None, True
-        return self._load(model)
+        return self._load(model, groups=self._groups if self._sharding == "parameters" else None)
 
     @contextlib.contextmanager
     def loaded(self) -> Iterator[None]:
@@ -207,13 +207,11 @@ class ExampleModel(ParallelModel):
         schedule = self._parallel.schedule(len(batches))
         passes = [functools.partial(forward, chunk) for chunk in self.chunks]
         if not learn:
-            self._pipeline.run(forward_only(schedule), passes)
+            self.run_schedule(forward_only(schedule), passes)
             return
         for buckets in self.buckets:
             buckets.start_step()
-        self._pipeline.run(
-            schedule, passes, before_last_backward=lambda chunk: self.buckets[chunk].start_last_microbatch()
-        )
+        self.run_schedule(schedule, passes)
         finish_step(self.buckets)
 
     def _microbatches(self, parts: Sequence[Sequence[Example]]) -> list[Microbatch]:

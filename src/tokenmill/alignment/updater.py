@@ -64,8 +64,7 @@ class Updater:
                 weight_decay=self._config.weight_decay_after(step, self._num_steps),
                 scale=clip_scale(norm, self._config.max_gradient_norm),
             )
-            for buckets in chunks:
-                buckets.gather()
+            self.model.share_update()
         skipped = {} if verdict == "take" else {"skipped": 1.0}
         return {**metrics, "gradient_norm": norm, "learning_rate": rate, **skipped}
 

@@ -1,5 +1,6 @@
 """A rank's layers with the weights of a checkpoint, and their weights as a checkpoint again."""
 
+import functools
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Literal
@@ -16,7 +17,8 @@ from tokenmill.models.parameters import fill_buffers, placements, set_dtype
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.collectives import Group, barrier, gather_objects
 from tokenmill.parallel.layout import Layout, Placement
-from tokenmill.parallel.parts import divide
+from tokenmill.parallel.parts import Shape, divide
+from tokenmill.parallel.sharded_weights import ShardGroups, gathered_in_turn, shard_parameters
 from tokenmill.training.saving import local_buffers
 
 SCORE = "model.score.weight"
@@ -57,8 +59,18 @@ class ScoreHead(nn.Module):
         return hidden_th[:, self._part].to(self.weight.dtype) @ self.weight[0]
 
 
-def load_chunk(model: Transformer, source: Checkpoint, options: ModelOptions, role: Role) -> Transformer:
-    """Give layers on the meta device their weights, adapters and output layer."""
+def load_chunk(
+    model: Transformer,
+    source: Checkpoint,
+    options: ModelOptions,
+    role: Role,
+    *,
+    groups: ShardGroups | None = None,
+) -> Transformer:
+    """Give layers on the meta device their weights, adapters and output layer.
+
+    With ``groups`` the parameters are sharded, and the rank reads only its own rows.
+    """
     device, dtype = model.layout.everyone.device, getattr(torch, options.dtype)
     if role.head != "tokens":
         model.head = None
@@ -66,10 +78,15 @@ def load_chunk(model: Transformer, source: Checkpoint, options: ModelOptions, ro
     frozen = {}
     if role.lora or options.nf4:
         for name, layer in adaptable_layers(model).items():
-            frozen[name] = FrozenLinear(layer, name, source, model.layout, nf4=options.nf4)
+            frozen[name] = FrozenLinear(
+                layer, name, source, model.layout, nf4=options.nf4, is_deferred=groups is not None
+            )
             model.set_submodule(name, frozen[name])
-    _read_parameters(model, source)
-    model.requires_grad_(role.learns and not role.lora).share_tied()
+    _read_buffers(model, source)
+    if groups is None:
+        _read_parameters(model, source)
+        model.share_tied()
+    model.requires_grad_(role.learns and not role.lora)
     for name, replaced in frozen.items():
         if role.lora and (not role.lora.layers or name.rpartition(".")[2] in role.lora.layers):
             replaced.add_adapter(role.lora, options.seed)
@@ -78,21 +95,36 @@ def load_chunk(model: Transformer, source: Checkpoint, options: ModelOptions, ro
             device, torch.promote_types(dtype, torch.float32)
         )
         model.score = ScoreHead(weight, model.layout).requires_grad_(role.learns)
+    if groups is not None:
+        shard_parameters(model, placements(model), groups, functools.partial(_read_box, model, source))
     source.close()
     return model
 
 
+def _read_buffers(model: Transformer, source: Checkpoint) -> None:
+    for name, buffer in model.named_buffers():
+        if f"model.{name}" in source.names:
+            buffer.copy_(source.read(f"model.{name}"))
+
+
 def _read_parameters(model: Transformer, source: Checkpoint) -> None:
-    values, places = model.state_dict(), placements(model)
-    for name, like in values.items():
-        key = f"model.{model.tied.get(name, name)}"
-        if name in places:
-            found = source.read(key, offset=places[name].offset, shape=tuple(like.shape))
-            values[name] = found.to(model.layout.everyone.device, like.dtype)
-            source.close()  # or the mapped pages would double the resident memory
-        elif key in source.names:
-            like.copy_(source.read(key))
+    values, device = model.state_dict(), model.layout.everyone.device
+    for name, place in placements(model).items():
+        if (like := values[name]).is_meta:
+            values[name] = _read_box(model, source, name, place.offset, tuple(like.shape)).to(
+                device, like.dtype
+            )
     model.load_state_dict(values, assign=True)
+
+
+def _read_box(model: Transformer, source: Checkpoint, name: str, offset: Shape, shape: Shape) -> Tensor:
+    owner, _, own_name = name.rpartition(".")
+    if isinstance(layer := model.get_submodule(owner), FrozenLinear) and own_name == "weight":
+        values = layer.read_box(source, offset, shape)
+    else:
+        values = source.read(f"model.{model.tied.get(name, name)}", offset=offset, shape=shape)
+    source.close()  # or the mapped pages would double the resident memory
+    return values
 
 
 def _score_weight(source: Checkpoint, role: Role, seed: int) -> Tensor:
@@ -108,22 +140,29 @@ def _score_weight(source: Checkpoint, role: Role, seed: int) -> Tensor:
 
 
 def merged_weights(model: Transformer) -> Iterator[tuple[str, Tensor, Placement]]:
-    """Name, values and place of a plain model's weights; only matrices with adapters or in NF4 are copies."""
-    for name, place in placements(model).items():
-        if ".lora_" not in name:
-            yield name, model.get_parameter(name).detach(), place
-    for name, layer in model.named_modules():
-        if isinstance(layer, FrozenLinear):
-            yield f"{name}.weight", layer.merged(), layer.place
+    """Name, values and place of a plain model's weights; only matrices with adapters or in NF4 are copies.
+
+    Sharded parameters are gathered unit by unit, so all ranks must exhaust it.
+    """
+    places = placements(model)
+    for names in gathered_in_turn(model):
+        for name in names:
+            owner, _, own_name = name.rpartition(".")
+            if isinstance(layer := model.get_submodule(owner), FrozenLinear) and own_name == "weight":
+                yield name, layer.merged(), layer.place
+            elif ".lora_" not in name:
+                yield name, model.get_parameter(name).detach(), places[name]
     for held in local_buffers([model], model.layout):
         yield held.name.removeprefix("model."), held.values, held.placement
 
 
 def adapter_weights(model: Transformer) -> Iterator[tuple[str, Tensor, Placement]]:
-    """Name, values and place of the factors of all adapters."""
-    for name, place in placements(model).items():
-        if ".lora_" in name:
-            yield name, model.get_parameter(name).detach(), place
+    """Name, values and place of the factors of all adapters; a collective, like ``merged_weights``."""
+    places = placements(model)
+    for names in gathered_in_turn(model):
+        yield from (
+            (name, model.get_parameter(name).detach(), places[name]) for name in names if ".lora_" in name
+        )
 
 
 def owned(weights: Iterable[tuple[str, Tensor, Placement]], layout: Layout) -> Iterator[tuple[str, Box]]:

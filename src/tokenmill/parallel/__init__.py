@@ -10,6 +10,9 @@
     autograd_collectives  differentiable collectives
     tensor_parallel       shards heads, channels and the vocabulary, and sequences between the layers
     data_parallel         gradients in flat buckets, reduced over dp × cp during the backward pass
+    sharded_weights       parameters sharded over dp × cp, gathered unit by unit (FSDP)
+    sharded_gradients     gradients reduce-scattered unit by unit in every microbatch (ZeRO-2)
+    unit_passes           the order in which a pass gathers, frees and reduces its units
     context_parallel      shards sequences; keys and values circulate over the cp ranks
     expert_parallel       dispatches tokens to the ranks that hold their experts, and back
     pipeline_parallel     runs a schedule over chunks of layers

@@ -31,7 +31,7 @@ from tokenmill.parallel.collectives import (
     start_reduce_scatter,
 )
 from tokenmill.parallel.layout import Layout, Placement
-from tokenmill.parallel.parts import divide
+from tokenmill.parallel.parts import RankOf, Ranks, divide
 
 BUCKET_BYTES_PER_RANK = 40_000_000
 MAX_BUCKET_BYTES = 200_000_000
@@ -54,7 +54,7 @@ class ParameterRows:
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Slot:
+class BucketSlot:
     """Position of a parameter in a bucket."""
 
     parameter: nn.Parameter
@@ -78,6 +78,11 @@ class _Slot:
         """All rows of the parameter, [R, ...]."""
         return self.parameter.detach().movedim(self.dim, 0)
 
+    def placed(self, whole: Placement) -> Placement:
+        """Placement of this rank's rows, given that of the parameter."""
+        offset = (first + self.start * (dim == self.dim) for dim, first in enumerate(whole.offset))
+        return replace(whole, offset=tuple(offset))
+
     def pairs(self, flat: Tensor, whole: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
         """Places in a bucket [parts, ...] with the rows of a whole tensor that belong there, as views."""
         rows = whole.movedim(self.dim, 0)
@@ -91,6 +96,25 @@ class _Slot:
             yield region[larger:, : self.max_rows - 1], torch.unflatten(rows[split:], 0, sizes)
 
 
+def bucket_slots(parameters: Mapping[str, nn.Parameter], parts: Ranks) -> tuple[dict[str, BucketSlot], int]:
+    """Positions of parameters in a bucket with a part for each rank, and the numbers of a part."""
+    slots, offset = {}, 0
+    for name, parameter in parameters.items():
+        dim = _divided_dim(parameter, parts)
+        start, end = divide(parameter.shape[dim], parts.size, parts.rank)
+        max_rows = -(-parameter.shape[dim] // parts.size)
+        slots[name] = BucketSlot(
+            parameter=parameter, offset=offset, dim=dim, max_rows=max_rows, start=start, end=end
+        )
+        offset += max_rows * (parameter.numel() // parameter.shape[dim])
+    return slots, offset
+
+
+def _divided_dim(parameter: Tensor, parts: Ranks) -> int:
+    """The first dim with enough rows for all ranks, which of a stack of experts may be the second."""
+    return next((dim for dim, size in enumerate(parameter.shape) if size >= parts.size), 0)
+
+
 @dataclass(kw_only=True)
 class _Bucket:
     group: Group
@@ -98,7 +122,7 @@ class _Bucket:
     """[parts, numbers per part], in the exact dtype."""
     own: Tensor
     """[numbers per part]: this rank's part once it is summed; with one part the bucket itself."""
-    slots: dict[str, _Slot] = field(default_factory=dict)
+    slots: dict[str, BucketSlot] = field(default_factory=dict)
     arrived: set[str] = field(default_factory=set)
     pending: PendingCollective | None = None
 
@@ -166,12 +190,17 @@ class GradientBuckets:
         self.layout, self.tied, self._shard, self._bytes = layout, tied, shard, bucket_bytes
         self.placements = {name: self._placement(name, placements[name]) for name in self.parameters}
         self.gradients: dict[str, Tensor] = {}
-        self.rows = {name: self._rows(name) for name in self.parameters if not self._is_alias(name)}
         self._is_last, self._next = False, 0
-        self._buckets = [self._bucket(names) for names in self._batches()]
         self._counted: dict[str, Tensor] = {}
-        self._bucket_of = {name: bucket for bucket in self._buckets for name in bucket.slots}
         self._handles: list[Any] = []
+        self._slots: dict[str, BucketSlot] = {}
+        self._allocate()
+        self.rows = {name: self._rows(name) for name in self.parameters if not self._is_alias(name)}
+
+    def _allocate(self) -> None:
+        """Make the buckets, with ``gradients`` and ``_slots``, and the hooks that fill them."""
+        self._buckets = [self._bucket(names) for names in self._batches()]
+        self._bucket_of = {name: bucket for bucket in self._buckets for name in bucket.slots}
         for name, parameter in self.parameters.items():
             register: Any = parameter.register_post_accumulate_grad_hook
             self._handles.append(register(_Hook(self, name)))
@@ -253,8 +282,13 @@ class GradientBuckets:
         for name, rows in self.rows.items():
             if rows.placement.is_owner:
                 # a whole gradient is divided as ``shard`` would, and as contiguous, for the same bits
-                value = self.gradients[name].movedim(0 if self._shard else self._dim(name), 0)
+                dim = 0 if self._shard else _divided_dim(self.parameters[name], self.group(name))
+                value = self.gradients[name].movedim(dim, 0)
                 yield name, value[slice(*divide(len(value), rows.replicas.size, rows.replicas.rank))]
+
+    def held(self, name: str) -> tuple[Tensor, Placement, Group]:
+        """This rank's box of a parameter, its placement, and the ranks that hold the same box."""
+        return self.parameters[name].detach(), self.placements[name], self.group(name)
 
     def group(self, name: str) -> Group:
         """Ranks that hold a parameter and see other data."""
@@ -276,29 +310,14 @@ class GradientBuckets:
         return self.parameters[name].data_ptr() == self.parameters[self.tied[0]].data_ptr()
 
     def _rows(self, name: str) -> ParameterRows:
-        group, (start, end) = self.group(name), self._range(name)
-        stored_name = self.tied[0] if self.tied is not None and name == self.tied[1] else name
-        dim, whole = self._dim(name) if self._shard else 0, self.placements[name]
-        offset = (first + start * (each == dim) for each, first in enumerate(whole.offset))
+        group, slot = self.group(name), self._slots[name]
         return ParameterRows(
-            stored_name=stored_name,
-            values=self.parameters[name].detach().movedim(dim, 0)[start:end],
-            dim=dim,
-            placement=replace(whole, offset=tuple(offset)),
+            stored_name=self.tied[0] if self.tied is not None and name == self.tied[1] else name,
+            values=slot.rows()[slot.start : slot.end],
+            dim=slot.dim,
+            placement=slot.placed(self.placements[name]),
             replicas=alone(group.device) if self._shard else group,
         )
-
-    def _dim(self, name: str) -> int:
-        """The first dim with enough rows for all ranks, which of a stack of experts may be the second."""
-        shape, num_parts = self.parameters[name].shape, self.group(name).size
-        return next((dim for dim, size in enumerate(shape) if size >= num_parts), 0)
-
-    def _range(self, name: str) -> tuple[int, int]:
-        """Rows of a parameter that this rank updates."""
-        if not self._shard:
-            return 0, len(self.parameters[name])
-        group, num_rows = self.group(name), self.parameters[name].shape[self._dim(name)]
-        return divide(num_rows, group.size, group.rank)
 
     def _batches(self) -> list[list[str]]:
         """Names of every bucket, in the order in which the backward pass is expected to fill them."""
@@ -325,19 +344,12 @@ class GradientBuckets:
 
     def _bucket(self, names: Sequence[str]) -> _Bucket:
         group = self.group(names[0])
-        num_parts = group.size if self._shard else 1
-        slots, offset = {}, 0
-        for name in names:
-            parameter, (start, end) = self.parameters[name], self._range(name)
-            dim = self._dim(name) if self._shard else 0
-            max_rows = -(-parameter.shape[dim] // num_parts)
-            slots[name] = _Slot(
-                parameter=parameter, offset=offset, dim=dim, max_rows=max_rows, start=start, end=end
-            )
-            offset += max_rows * (parameter.numel() // parameter.shape[dim])
+        parts: Ranks = group if self._shard else RankOf(1)
+        slots, size = bucket_slots({name: self.parameters[name] for name in names}, parts)
         first = self.parameters[names[0]]
-        flat = torch.zeros(num_parts, offset, dtype=_exact(first), device=first.device)
-        own = flat[0] if num_parts == 1 else torch.zeros_like(flat[0])
+        flat = torch.zeros(parts.size, size, dtype=_exact(first), device=first.device)
+        own = flat[0] if parts.size == 1 else torch.zeros_like(flat[0])
+        self._slots |= slots
         for name, slot in slots.items():
             self.gradients[name] = slot.own(own)
         return _Bucket(group=group, flat=flat, own=own, slots=slots)

@@ -92,12 +92,13 @@ class Learner:
         self._names = all_names(rows, model.layout.everyone)
         self._guard, self._skipped_samples = Guard(guard or GuardConfig()), 0
 
-    def learn(self, step: int, *, stop: bool = False) -> StepResult:
+    def learn(self, step: int, *, stop: bool = False, overlap: bool = False) -> StepResult:
         """Run one optimizer step.
 
         Args:
             step: number of the step, from 1.
             stop: this rank was asked to stop; passed on to all ranks.
+            overlap: as in ``ParallelModel.share_update``.
 
         Raises:
             TrainingError: too many bad steps in a row.
@@ -123,6 +124,7 @@ class Learner:
         if verdict == "take":
             decay = self._config.weight_decay_after(consumed_tokens, self._schedule.total_tokens)
             self._update(rate, decay, clip_scale(norm, self._config.max_gradient_norm))
+            self.model.share_update(overlap=overlap)
         clock.mark("optimizer")
         loads = [experts.finish_step(moves=verdict == "take") for experts in self.model.experts()]
         return StepResult(
@@ -168,11 +170,10 @@ class Learner:
             name: value for buckets in self.model.buckets for name, value in buckets.gradients.items()
         }
         self.optimizer.step(gradients, learning_rate=rate, weight_decay=decay, scale=scale)
-        for buckets in self.model.buckets:
-            buckets.gather()
 
     def held(self) -> list[LocalTensor]:
-        """This rank's tensors for a checkpoint."""
+        """This rank's tensors for a checkpoint. All ranks call it alike."""
+        self.model.finish_update()
         buffers = local_buffers(self.model.chunks, self.model.layout)
         return local_tensors(self.model.buckets, self.optimizer) + buffers
 
@@ -232,8 +233,10 @@ def _pad(batch: Batch, size: int, *, num_counted: int) -> Batch:
     return Batch(inputs=batch.inputs[rows], labels=labels)
 
 
-def build_learner(config: TrainerConfig, model: TransformerConfig, world: World, loader: Loader) -> Learner:
-    """This rank's learner for a training config, with a freshly initialised model."""
+def build_learner(
+    config: TrainerConfig, model: TransformerConfig, world: World, loader: Loader, *, initialise: bool = True
+) -> Learner:
+    """This rank's learner for a training config; without ``initialise`` its weights have no values yet."""
     return Learner(
         ParallelModel(
             model,
@@ -242,7 +245,7 @@ def build_learner(config: TrainerConfig, model: TransformerConfig, world: World,
             microbatch_size=config.microbatch_size,
             seq_len=config.seq_len,
             dtype=getattr(torch, config.dtype),
-            seed=config.seed,
+            seed=config.seed if initialise else None,
         ),
         loader,
         batches=config.batches,

@@ -1,11 +1,12 @@
 """One rank's shard of a model, and its forward and backward passes in the order of a pipeline schedule."""
 
+import contextlib
 import functools
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from tokenmill.kernels.attention import (
     ScoreOptions,
@@ -14,10 +15,11 @@ from tokenmill.kernels.attention import (
     sinks_gradient,
     soft_capped_backward,
 )
+from tokenmill.models.attention import ForwardContext
 from tokenmill.models.experts import Experts
-from tokenmill.models.parameters import initialise, placements, set_dtype
+from tokenmill.models.parameters import draw_box, fill_buffers, initialise, placements, set_dtype
 from tokenmill.models.rope import all_tables
-from tokenmill.models.transformer import Transformer, with_shared_parts
+from tokenmill.models.transformer import BlockWrapper, Transformer, with_shared_parts
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.context_parallel import Kernels, local_positions, ring_attention, take_local
@@ -26,12 +28,16 @@ from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.pipeline_parallel import (
     Boundary,
+    ForwardPass,
     LaneGroups,
     Pipeline,
     chunks_of_rank,
     lane_groups,
 )
 from tokenmill.parallel.schedule import PipelineSchedule, forward_only
+from tokenmill.parallel.sharded_gradients import ShardedGradients
+from tokenmill.parallel.sharded_weights import ShardedWeights, ShardGroups, shard_parameters, shards_of
+from tokenmill.parallel.unit_passes import UnitPasses
 from tokenmill.training.compute_settings import check_compiler
 from tokenmill.training.loader import Batch
 from tokenmill.training.parallel_config import ParallelConfig
@@ -48,7 +54,7 @@ class ParallelModel:
         microbatch_size: sequences per forward pass.
         seq_len: tokens per sequence.
         dtype: of parameters and activations.
-        seed: seed of the weights.
+        seed: seed of the weights; None leaves them without values, for a checkpoint or ``initialise``.
 
     Raises:
         ConfigError: the model cannot be sharded this way.
@@ -56,7 +62,7 @@ class ParallelModel:
     Attributes:
         config: sizes of the whole model.
         layout: this rank's groups.
-        chunks: its layers.
+        chunks: its layers. Sharded parameters have values only in a pass and in ``whole_weights``.
         buckets: its gradients, chunk by chunk.
         consumed_tokens: tokens trained on so far; the trainer sets it before it calls a hook.
     """
@@ -70,7 +76,7 @@ class ParallelModel:
         microbatch_size: int,
         seq_len: int,
         dtype: torch.dtype = torch.float32,
-        seed: int = 0,
+        seed: int | None = 0,
     ) -> None:
         self.config, self._parallel = config, parallel
         self.consumed_tokens = 0
@@ -85,6 +91,9 @@ class ParallelModel:
             embedding_cost=parallel.embedding_cost,
             head_cost=parallel.head_cost,
         )
+        self._sharding = parallel.sharding_on(world.mesh)
+        size = self.layout.data.size if self._sharding == "none" else parallel.shard_size(world.mesh)
+        self._groups = ShardGroups.of(world, self.layout, size)
         self.chunks = [self._build(chunk, dtype, seed) for chunk in chunks]
         self._microbatch_size, self._seq_len = microbatch_size, seq_len
         positions = torch.arange(seq_len, device=self.device)[None]
@@ -95,27 +104,44 @@ class ParallelModel:
         self._pipeline = Pipeline(self.layout.pp, self._boundary(dtype), groups=lanes)
         self._schedules: dict[int, PipelineSchedule] = {}
         self._through = block_runner(parallel.recompute_kind)
-        tied = ("embed.weight", "head.weight") if config.tied_embeddings else None
+        self._resident = [self._resident_weights(chunk) for chunk in self.chunks]
         self.buckets = [
-            GradientBuckets(
-                dict(chunk.named_parameters()),
-                placements(chunk),
-                self.layout,
-                shard=parallel.shard_optimizer and world.mesh.dp * world.mesh.cp > 1,
-                tied=tied,
-            )
-            for chunk in self.chunks
+            self._buckets(chunk, each) for chunk, each in zip(self.chunks, self._weights(), strict=True)
         ]
 
-    def _build(self, chunk: Chunk, dtype: torch.dtype, seed: int) -> Transformer:
+    def _build(self, chunk: Chunk, dtype: torch.dtype, seed: int | None) -> Transformer:
         with torch.device("meta"):
-            model = Transformer(self.config, self.layout, chunk)
-        model = set_dtype(model.to_empty(device=self.device), dtype)
-        initialise(model, seed=seed)
+            model = set_dtype(Transformer(self.config, self.layout, chunk), dtype)
+        if self._sharding == "parameters":
+            shard_parameters(model, placements(model), self._groups, None)
+        else:
+            model.to_empty(device=self.device).share_tied()
+        fill_buffers(model, self.device)
+        if seed is not None:
+            _initialise(model, seed)
         if self._parallel.compile:
             self._compile(model)
-        model.share_tied()
         return model
+
+    def _resident_weights(self, chunk: Transformer) -> ShardedWeights | None:
+        """The whole parameters of a chunk of which ranks update only some rows."""
+        if self._sharding not in ("optimizer", "gradients"):
+            return None
+        learning = {name: value for name, value in chunk.named_parameters() if value.requires_grad}
+        if chunk.tied and chunk.chunk.has_embedding:  # it shares the embedding's memory
+            learning.pop("head.weight", None)
+        return ShardedWeights(learning, placements(chunk), self._groups, is_resident=True)
+
+    def _weights(self) -> list[ShardedWeights | None]:
+        return [shards_of(chunk) or each for chunk, each in zip(self.chunks, self._resident, strict=True)]
+
+    def _buckets(self, chunk: Transformer, weights: ShardedWeights | None) -> GradientBuckets:
+        tied = ("embed.weight", "head.weight") if self.config.tied_embeddings else None
+        parameters, places = dict(chunk.named_parameters()), placements(chunk)
+        learns = any(value.requires_grad for value in parameters.values())
+        if weights is not None and learns and self._sharding != "optimizer":
+            return ShardedGradients(parameters, places, self.layout, self._groups, weights, tied=tied)
+        return GradientBuckets(parameters, places, self.layout, shard=weights is not None, tied=tied)
 
     def _compile(self, model: Transformer) -> None:
         """Compile block by block, or the whole chunk on a CPU, where Python's call overhead dominates.
@@ -124,6 +150,7 @@ class ParallelModel:
         """
         check_compiler(self.device)
         communicates = self.layout.tp.size * self.layout.cp.size > 1 or self.config.experts is not None
+        communicates |= self._sharding in ("gradients", "parameters")
         if self.device.type == "cpu" and not communicates and self._parallel.recompute_kind == "none":
             model.compile()
             return
@@ -140,6 +167,69 @@ class ParallelModel:
     def device(self) -> torch.device:
         """Device of this rank."""
         return self.layout.everyone.device
+
+    def initialise(self, seed: int) -> None:
+        """Draw this rank's part of the weights, which are the same in every layout."""
+        for chunk in self.chunks:
+            _initialise(chunk, seed)
+
+    def share_update(self, *, overlap: bool = False) -> None:
+        """Give every rank the rows that the others have updated, unless parameters are sharded.
+
+        With ``overlap`` the next forward pass gathers them, unit by unit; any other reader of the parameters
+        calls ``finish_update`` first.
+        """
+        for buckets, weights in zip(self.buckets, self._resident, strict=True):
+            if overlap and weights is not None:
+                weights.invalidate()
+            else:
+                buckets.gather()
+
+    def finish_update(self) -> None:
+        """Gather what ``share_update`` left to the next pass. A collective."""
+        for weights in filter(None, self._resident):
+            weights.refresh()
+
+    @contextlib.contextmanager
+    def whole_weights(self) -> Iterator[None]:
+        """Hold the current weights of ``chunks`` whole for a while. A collective."""
+        self.finish_update()
+        with contextlib.ExitStack() as stack:
+            for weights in filter(None, map(shards_of, self.chunks)):
+                stack.enter_context(weights.whole())
+            yield
+
+    def run_schedule(self, schedule: PipelineSchedule, passes: Sequence[ForwardPass]) -> None:
+        """Run this rank's steps of a schedule, gathering and reducing what is sharded.
+
+        Args:
+            schedule: with as many microbatches on all ranks.
+            passes: the forward pass of each chunk, which calls it with the ``through`` of ``options``.
+        """
+        chunks = zip(passes, self.chunks, self._weights(), self.buckets, strict=True)
+        self._pipeline.run(
+            schedule,
+            [self._by_units(*each) for each in chunks],
+            before_last_backward=lambda chunk: self.buckets[chunk].start_last_microbatch(),
+        )
+
+    def _by_units(
+        self, run: ForwardPass, chunk: Transformer, weights: ShardedWeights | None, buckets: GradientBuckets
+    ) -> ForwardPass:
+        """A forward pass that has its units gathered, and their gradients reduced."""
+        gradients = buckets if isinstance(buckets, ShardedGradients) else None
+        if weights is None or (gradients is None and weights.is_resident and not weights.is_stale):
+            return run
+        units, inner = UnitPasses(chunk, weights, gradients), self._through
+
+        def forward(received: Tensor | None, microbatch: int) -> Tensor:
+            self._through = functools.partial(_run_unit, units, inner)
+            try:
+                return units.forward(lambda: run(received, microbatch))
+            finally:
+                self._through = inner
+
+        return forward
 
     def experts(self) -> list[Experts]:
         """This rank's mixture-of-experts modules, in layer order."""
@@ -175,11 +265,7 @@ class ParallelModel:
         for buckets in self.buckets:
             buckets.start_step()
         passes = [_ChunkForward(self, chunk, batches, num_valid, z_loss=z_loss) for chunk in self.chunks]
-        self._pipeline.run(
-            self._schedules[len(batches)],
-            passes,
-            before_last_backward=lambda chunk: self.buckets[chunk].start_last_microbatch(),
-        )
+        self.run_schedule(self._schedules[len(batches)], passes)
         return self._local_loss(passes)
 
     @torch.no_grad()
@@ -187,7 +273,7 @@ class ParallelModel:
         """Summed loss as in ``backward``, without gradients. All ranks must pass equally many batches."""
         schedule = forward_only(self._parallel.schedule(len(batches)))
         passes = [_ChunkForward(self, chunk, batches, 1) for chunk in self.chunks]
-        self._pipeline.run(schedule, passes)
+        self.run_schedule(schedule, passes)
         return self._local_loss(passes)
 
     def num_evaluated(self, num_microbatches: int) -> int:
@@ -238,6 +324,24 @@ class ParallelModel:
             sinks_gradient=sinks_gradient,
         )
         return ring_attention(query, key, value, group, kernels, order=order, spans=spans)
+
+
+def _initialise(model: Transformer, seed: int) -> None:
+    if (weights := shards_of(model)) is None:
+        initialise(model, seed=seed)
+        return
+    for name, _ in model.named_parameters():
+        box, place = weights.box(name)
+        if box.numel():
+            draw_box(model, name, box, place.offset, seed=seed)
+
+
+def _run_unit(
+    units: UnitPasses, inner: BlockWrapper | None, block: nn.Module, x_bph: Tensor, call: ForwardContext
+) -> Tensor:
+    return units.block(
+        block, x_bph, lambda: block(x_bph, call) if inner is None else inner(block, x_bph, call)
+    )
 
 
 class _ChunkForward:

@@ -42,13 +42,12 @@ def local_tensors(chunks: Iterable[GradientBuckets], optimizer: AdamW) -> list[L
     result, state = [], optimizer.state()
     for chunk in chunks:
         for name, rows in chunk.rows.items():
-            whole = LocalTensor(
-                name=f"model.{rows.stored_name}",
-                values=chunk.parameters[name].detach(),
-                placement=chunk.placements[name],
-                replicas=chunk.group(name),
+            values, placement, replicas = chunk.held(name)
+            result.append(
+                LocalTensor(
+                    name=f"model.{rows.stored_name}", values=values, placement=placement, replicas=replicas
+                )
             )
-            result.append(whole)
             for kind, values in state[name].items():
                 part = LocalTensor(
                     name=f"optimizer.{kind}.{rows.stored_name}",

@@ -154,7 +154,7 @@ class _TrainingLoop:
         self._batches = config.batches
         self._tracker, self._hook = tracker, HookRunner(hook, task, tracker, config.num_steps)
         self._peak = peak_flops(world.device, getattr(torch, config.dtype))
-        self._learner = build_learner(config, data.model, world, data.loader)
+        self._learner = build_learner(config, data.model, world, data.loader, initialise=False)
         policy = SavePolicy(
             keep=config.keep_checkpoints,
             keep_every_steps=config.keep_checkpoints_every_steps,
@@ -190,8 +190,9 @@ class _TrainingLoop:
         """Run a step; return the last completed step, which is an earlier one after a rollback."""
         config, is_last = self._config, step == self._config.num_steps
         started = time.monotonic()
+        overlap = self._world.device.type == "cuda"  # on a CPU, messages take the cores that compute
         with self._profiler.step(step), self._task.doing("step", f"step {step}"):
-            result = self._learner.learn(step, stop=self._task.stop_requested())
+            result = self._learner.learn(step, stop=self._task.stop_requested(), overlap=overlap)
         self._checkpointer.check()
         if result.verdict == "roll_back":
             return self._roll_back(step, result)
@@ -308,8 +309,12 @@ class _TrainingLoop:
 
     def _initialise(self) -> int:
         """Start from a previous run, the input ``checkpoint`` or scratch; return the steps already done."""
-        if (step := self._extend_previous()) or not (pieces := self._task.inputs("checkpoint")):
+        if step := self._extend_previous():
             return step
+        if not (pieces := self._task.inputs("checkpoint")):
+            self._learner.model.initialise(self._config.seed)
+            self._learner.optimizer.refresh()
+            return 0
         opened, held = checkpoint.open_pieces(pieces), self._learner.held()
         if self._config.start == "state":
             return self._branch(opened, held)

@@ -1,0 +1,158 @@
+"""Gradients of which a rank keeps only its own rows (ZeRO-2, arXiv:1910.02054, section 5.2).
+
+    backward of a unit ──► parameter.grad ──► a float32 bucket ──reduce-scatter──► added to the own rows
+    last microbatch of a step ──► own rows summed over the replicas, if there are any (HSDP)
+
+One unit is in flight while the backward pass works on the next.
+"""
+
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import replace
+
+import torch
+from torch import Tensor, nn
+
+from tokenmill.parallel.collectives import Group, PendingCollective, start_all_reduce, start_reduce_scatter
+from tokenmill.parallel.data_parallel import GradientBuckets, ParameterRows, bucket_slots
+from tokenmill.parallel.layout import Layout, Placement
+from tokenmill.parallel.sharded_weights import ShardedWeights, ShardGroups, buckets_by_unit
+
+__all__ = ["ShardedGradients"]
+
+
+class _UnitBucket:
+    """Gradients of a unit that one collective carries."""
+
+    def __init__(self, parameters: Mapping[str, nn.Parameter], shards: Group, replicas: Group) -> None:
+        self.slots, size = bucket_slots(parameters, shards)
+        self.own = torch.zeros(size, dtype=_exact(next(iter(parameters.values()))), device=shards.device)
+        self.across_replicas: PendingCollective | None = None
+        self._shards, self._replicas = shards, replicas
+        self._flat: Tensor | None = None
+        self._arriving: tuple[Tensor, PendingCollective] | None = None
+
+    def pack(self) -> None:
+        self._flat = self.own.new_zeros(self._shards.size, len(self.own))
+        for slot in self.slots.values():
+            if slot.parameter.grad is not None:  # an expert without tokens has none
+                for region, rows in slot.pairs(self._flat, slot.parameter.grad):
+                    region.copy_(rows)
+                slot.parameter.grad = None
+
+    def send(self) -> None:
+        if self._flat is not None and self._arriving is None:
+            part = torch.empty_like(self.own)
+            self._arriving = part, start_reduce_scatter(self._flat.view(-1), part, self._shards)
+
+    def add(self) -> None:
+        self.send()
+        assert self._arriving is not None
+        part, pending = self._arriving
+        pending.wait()
+        self.own.add_(part)
+        self._flat = self._arriving = None
+
+    def sum_replicas(self) -> PendingCollective:
+        self.across_replicas = self.across_replicas or start_all_reduce(self.own, self._replicas)
+        return self.across_replicas
+
+
+class ShardedGradients(GradientBuckets):
+    """Gradient buckets that hold only this rank's rows; ``UnitPasses`` fills them in the backward pass.
+
+    Args:
+        parameters: as for ``GradientBuckets``.
+        placements: as for ``GradientBuckets``.
+        layout: this rank's groups.
+        groups: ranks that shard, and their replicas.
+        weights: the same parameters, resident or sharded.
+        tied: as for ``GradientBuckets``. Sharded parameters share no memory, so both are updated.
+    """
+
+    def __init__(
+        self,
+        parameters: Mapping[str, nn.Parameter],
+        placements: Mapping[str, Placement],
+        layout: Layout,
+        groups: ShardGroups,
+        weights: ShardedWeights,
+        *,
+        tied: tuple[str, str] | None = None,
+    ) -> None:
+        self._groups, self._weights = groups, weights
+        self._units: dict[str, list[_UnitBucket]] = defaultdict(list)
+        self._all: list[_UnitBucket] = []
+        self._in_flight: list[_UnitBucket] = []
+        super().__init__(parameters, placements, layout, shard=True, tied=tied)
+
+    def _allocate(self) -> None:
+        for unit, is_expert, members in buckets_by_unit(self.parameters, self.placements, _exact):
+            bucket = _UnitBucket(members, self._groups.shards[is_expert], self._groups.replicas[is_expert])
+            self._units[unit].append(bucket)
+            self._all.append(bucket)
+            self._slots |= bucket.slots
+            self.gradients |= {name: slot.own(bucket.own) for name, slot in bucket.slots.items()}
+
+    def start_step(self) -> None:
+        """Set all gradients to zero."""
+        self._is_last = False
+        for bucket in self._all:
+            if not (memory := bucket.own.untyped_storage()).nbytes():
+                memory.resize_(bucket.own.nbytes)
+            bucket.own.zero_()
+            bucket.across_replicas = None
+
+    def release(self) -> None:
+        """Free the rows' memory; ``gradients`` must not be read before the next ``start_step``."""
+        for bucket in self._all:
+            bucket.own.untyped_storage().resize_(0)
+
+    def take(self, unit: str) -> None:
+        """Take over the gradients of a unit whose backward pass is over, once the one before has arrived."""
+        self.settle()
+        self._in_flight = self._units.get(unit, [])
+        for bucket in self._in_flight:
+            bucket.pack()
+
+    def send(self) -> None:
+        """Start to reduce-scatter the gradients that were taken last."""
+        for bucket in self._in_flight:
+            bucket.send()
+
+    def settle(self) -> None:
+        """Wait for the gradients that were taken last, and add them to this rank's rows."""
+        for bucket in self._in_flight:
+            bucket.add()
+            if self._is_last:
+                bucket.sum_replicas()
+        self._in_flight = []
+
+    def wait(self) -> None:
+        """Wait for the sums over the replicas; the first half of ``finish_step``."""
+        assert all(parameter.grad is None for parameter in self.parameters.values()), "a pass without units"
+        for pending in [bucket.sum_replicas() for bucket in self._all]:
+            pending.wait()
+
+    def gather(self) -> None:
+        """Give every rank the updated rows of resident parameters; sharded ones wait for the next pass."""
+        self._weights.invalidate()
+        self._weights.refresh()
+
+    def held(self, name: str) -> tuple[Tensor, Placement, Group]:
+        """This rank's box of a parameter, its placement, and the ranks that hold the same box."""
+        if self._weights.is_resident:
+            return super().held(name)
+        rows = self.rows[name]
+        return rows.values.movedim(0, rows.dim), rows.placement, rows.replicas
+
+    def _is_alias(self, name: str) -> bool:
+        return self._weights.is_resident and super()._is_alias(name)
+
+    def _rows(self, name: str) -> ParameterRows:
+        replicas = self._groups.replicas[self.placements[name].is_expert]
+        return replace(super()._rows(name), values=self._weights.rows(name), replicas=replicas)
+
+
+def _exact(parameter: Tensor) -> torch.dtype:
+    return torch.promote_types(parameter.dtype, torch.float32)

@@ -1,0 +1,109 @@
+"""The order in which the passes through a chunk gather, free and reduce its units.
+
+    forward    gather unit i, prefetch i + 1 ──► compute ──► free i
+    backward   gather unit i, prefetch i - 1, reduce-scatter the gradients of i + 1 ──► compute ──► free i
+
+The last block and the head stay gathered for their backward pass, which follows at once.
+
+A hook on each unit's output marks where its backward pass begins. Autograd runs the nodes of a graph in
+reverse order of their creation, so all gradients of the later units are complete by then. The collectives
+depend on the model alone, never on which gradients a rank has.
+"""
+
+import functools
+from collections.abc import Callable
+
+import torch
+from torch import Tensor, nn
+
+from tokenmill.parallel.sharded_gradients import ShardedGradients
+from tokenmill.parallel.sharded_weights import EMBEDDING, HEAD, ShardedWeights, units_of
+
+__all__ = ["UnitPasses"]
+
+
+class UnitPasses:
+    """Forward and backward passes of one chunk with sharded model states; alike on all ranks of a group.
+
+    Args:
+        model: the chunk. It runs the embedding, its ``layers`` in order, then the rest.
+        weights: its parameters.
+        gradients: its gradients, if they are sharded.
+
+    Attributes:
+        blocks: block -> its place among the units.
+    """
+
+    def __init__(self, model: nn.Module, weights: ShardedWeights, gradients: ShardedGradients | None) -> None:
+        self._weights, self._gradients = weights, gradients
+        self._units = list(units_of(name for name, _ in model.named_parameters()))
+        self.blocks = {
+            model.get_submodule(unit): place
+            for place, unit in enumerate(self._units)
+            if unit not in (EMBEDDING, HEAD)
+        }
+        assert self.blocks
+        self._has_head = self._units[-1] == HEAD
+        self._num_open: int | None = None  # units whose backward pass is not over; None outside one
+
+    def forward(self, run: Callable[[], Tensor]) -> Tensor:
+        """The result of a forward pass, which must call each block through ``block``."""
+        self._start_forward(0)
+        output = run()
+        if self._has_head:
+            self._mark(output, len(self._units) - 1)
+        if not (self._has_head and output.requires_grad):
+            for unit in self._units[-2:]:
+                self._weights.free(unit)
+        self._weights.is_stale = False
+        return output
+
+    def block(self, block: nn.Module, inputs: Tensor, run: Callable[[], Tensor]) -> Tensor:
+        """The result of ``run``, which calls a block with these inputs."""
+        place = self.blocks[block]
+        if place and self._units[place - 1] == EMBEDDING:
+            self._mark(inputs, 0)
+        self._start_forward(place)
+        output = run()
+        self._mark(output, place)
+        if self._has_head and place == len(self._units) - 2:
+            self._weights.gather(HEAD)
+        return output
+
+    def _start_forward(self, place: int) -> None:
+        if place:
+            self._weights.free(self._units[place - 1])
+        self._weights.gather(self._units[place])
+        if place + 1 < len(self._units):
+            self._weights.prefetch(self._units[place + 1])
+
+    def _mark(self, output: Tensor, place: int) -> None:
+        if output.requires_grad:
+            output.register_hook(functools.partial(self._start_backward, place))  # type: ignore[no-untyped-call]  # torch's
+
+    def _start_backward(self, place: int, _: Tensor) -> None:
+        if self._num_open is None:
+            self._num_open = len(self._units)
+            torch.autograd.Variable._execution_engine.queue_callback(self._finish_backward)
+        self._close(place + 1)
+        # the embedding's backward pass reads no weights
+        if self._units[place] != EMBEDDING:
+            self._weights.gather(self._units[place])
+        if place and self._units[place - 1] != EMBEDDING:
+            self._weights.prefetch(self._units[place - 1])
+        if self._gradients is not None:  # behind the prefetch, which is needed sooner
+            self._gradients.send()
+
+    def _finish_backward(self) -> None:
+        self._close(0)
+        self._num_open = None
+        if self._gradients is not None:
+            self._gradients.settle()
+
+    def _close(self, first: int) -> None:
+        """End the backward pass of the units from ``first`` on."""
+        for unit in reversed(self._units[first : self._num_open]):
+            self._weights.free(unit)
+            if self._gradients is not None:
+                self._gradients.take(unit)
+        self._num_open = first
