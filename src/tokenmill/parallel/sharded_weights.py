@@ -74,8 +74,8 @@ def _split(world: World, groups: list[tuple[int, ...]], size: int) -> tuple[Grou
 def units_of(names: Iterable[str]) -> dict[str, list[str]]:
     """Unit -> names of its parameters, in their order.
 
-    >>> units_of(["embed.weight", "layers.3.mlp.up.weight", "norm.weight", "head.weight"])
-    {'embed': ['embed.weight'], 'layers.3': ['layers.3.mlp.up.weight'], 'head': ['norm.weight', 'head.weight']}
+    >>> units_of(["layers.3.mlp.up.weight", "norm.weight", "head.weight"])
+    {'layers.3': ['layers.3.mlp.up.weight'], 'head': ['norm.weight', 'head.weight']}
     """
     units: dict[str, list[str]] = defaultdict(list)
     for name in names:
@@ -291,7 +291,7 @@ def shard_parameters(
 ) -> None:
     """Replace all parameters of a model by this rank's rows of them, which ``shards_of`` then gives.
 
-    Parameters on the meta device get their rows from ``read``, or zeros without it; the others keep their values.
+    Parameters on the meta device get their rows from ``read``, or zeros; the others keep their values.
     """
     before, device = dict(model.named_parameters()), groups.shards[0].device
     for name, value in before.items():

@@ -25,7 +25,9 @@ class Hook(Protocol):
     def __call__(self, step: int, model: ParallelModel) -> Mapping[str, Number]:
         """Inspect this rank's shard of the model without changing weights, gradients or modes.
 
-        Sharded parameters are gathered for the time of the call. It may be called again for the same step: by the next attempt, or with other weights after a rollback.
+        Sharded parameters are gathered for the time of the call.
+
+        It may be called again for the same step: by the next attempt, or with other weights after a rollback.
 
         Returns:
             Metrics for the tracker; only those of rank 0 are logged.
@@ -47,8 +49,11 @@ class HookRunner:
         if hook is None or not step or (step % hook.every_steps and step != self._num_steps):
             return
         gpus = [model.device] if model.device.type == "cuda" else []
-        with self._task.doing("hook", f"the hook after step {step}"), torch.random.fork_rng(gpus):
-            with model.whole_weights():
-                metrics = hook(step, model)
+        with (
+            self._task.doing("hook", f"the hook after step {step}"),
+            torch.random.fork_rng(gpus),
+            model.whole_weights(),
+        ):
+            metrics = hook(step, model)
         if metrics and self._task.rank == 0:
             self._tracker.log(metrics, step=step)

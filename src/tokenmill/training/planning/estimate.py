@@ -7,6 +7,7 @@ from typing import Any
 from tokenmill.errors import ConfigError
 from tokenmill.executors.estimate import EstimateRequest, EstimateTable, Hardware, JobEstimate
 from tokenmill.training.parallel_config import ParallelConfig
+from tokenmill.training.planning.fitting import fitted
 from tokenmill.training.planning.layout_search import (
     LayoutChange,
     LayoutEstimate,
@@ -28,6 +29,7 @@ _PARTS = {
     "recomputed": "recomputed in a block",
     "working": "temporary gradients",
     "messages": "communication buffers",
+    "units": "whole units of sharded states",
 }
 
 
@@ -64,6 +66,8 @@ class _Estimator:
             dtype=spec.dtype,
             is_gpu=is_gpu,
         )
+        if layout_error(self._requested) is None:
+            self._requested = fitted(self._requested, limit)
         self._peak = hardware.peak_flops.get(spec.dtype, 0.0)
 
     def build(self) -> JobEstimate:
@@ -211,7 +215,20 @@ class _Estimator:
     def _layout_table(
         self, asked: LayoutEstimate | None, proposals: Sequence[LayoutEstimate]
     ) -> EstimateTable:
-        columns = ("", "dp", "tp", "pp", "cp", "ep", "schedule", "microbatch", "recompute", "GiB", "bubble")
+        columns = (
+            "",
+            "dp",
+            "tp",
+            "pp",
+            "cp",
+            "ep",
+            "schedule",
+            "microbatch",
+            "sharding",
+            "recompute",
+            "GiB",
+            "bubble",
+        )
         rows = [] if asked is None else [self._layout_row("asked", asked)]
         rows += [self._layout_row(str(number), each) for number, each in enumerate(proposals, 1)]
         title = f"layouts of {self._requested.world_size} ranks that fit, the fastest first"
@@ -233,6 +250,7 @@ class _Estimator:
             *map(str, (mesh.pp, mesh.cp, mesh.ep)),
             schedule,
             str(division.microbatch_size),
+            division.sharding + (f" in {parallel.shard_group_size}" if parallel.shard_group_size else ""),
             parallel.recompute_kind,
             _gib(layout.total_bytes) + fits,
             _percent(layout.speed.bubble),

@@ -12,7 +12,7 @@ from typing import Literal
 
 from tokenmill.errors import ConfigError
 from tokenmill.executors.estimate import Hardware
-from tokenmill.training.parallel_config import ParallelConfig, Recompute, check
+from tokenmill.training.parallel_config import ParallelConfig, Recompute, ShardingKind, check
 from tokenmill.training.planning.memory import StageMemory, TrainingLayout, memory_of, worst
 from tokenmill.training.planning.speed import Speed, speed_of
 
@@ -22,6 +22,7 @@ _MAX_MICROBATCHES = 512
 _MIN_LOCAL_POSITIONS = 8192
 _MICROBATCH_SIZES = (1, 2, 4, 8, 16, 32)
 _RECOMPUTES: tuple[Recompute, ...] = ("none", "selective", "full")
+_SHARDINGS: tuple[ShardingKind, ...] = ("none", "optimizer", "gradients", "parameters")
 _PIPELINES: tuple[tuple[Pipeline, int], ...] = (
     ("1f1b", 1),
     ("interleaved", 2),
@@ -83,8 +84,9 @@ def propose(
     """The fastest layouts of the same world size that fit into memory.
 
     Tensor parallelism stays within a node and implies sequence parallelism. Context parallelism is tried for
-    long sequences, or as requested. ``context_order`` and ZeRO-1 stay as requested. If the hardware's speed
-    is unknown, the smallest bubble comes first, then the simplest layout.
+    long sequences, or as requested. Sharded gradients and parameters are tried without a pipeline, over
+    all data parallel ranks and within a node. If the hardware's speed is unknown, the smallest bubble comes
+    first, then the simplest layout.
 
     Args:
         asked: the requested layout; the proposals share its model, world size and batch size.
@@ -118,13 +120,14 @@ def _complexity(division: TrainingLayout) -> tuple[float, ...]:
     return (
         axes,
         parallel.chunks_per_rank,
+        _SHARDINGS.index(division.sharding),
         _RECOMPUTES.index(parallel.recompute_kind),
         -division.microbatch_size,
     )
 
 
 def _best_per_mesh(estimates: Sequence[LayoutEstimate]) -> list[LayoutEstimate]:
-    """The first layout of each mesh, dropping variants in schedule, microbatch size or recomputation."""
+    """The first layout of each mesh, of its schedules, microbatch sizes, shardings and recomputations."""
     best: dict[tuple[int, ...], LayoutEstimate] = {}
     for each in estimates:
         parallel = each.division.parallel
@@ -174,7 +177,19 @@ def _meshes(asked: TrainingLayout, hardware: Hardware) -> Iterator[ParallelConfi
         data, rest = divmod(world, tp * pp)
         if rest or data % cp or data % ep:
             continue
-        yield replace(asked.parallel, tp=tp, pp=pp, cp=cp, ep=ep, sequence_parallel=tp > 1)
+        parallel = replace(asked.parallel, tp=tp, pp=pp, cp=cp, ep=ep, sequence_parallel=tp > 1)
+        yield from dict.fromkeys([parallel, *_shardings(parallel, data, max(1, in_node // tp))])
+
+
+def _shardings(parallel: ParallelConfig, data: int, in_node: int) -> Iterator[ParallelConfig]:
+    """Other shardings over ``data`` ranks, of which ``in_node`` share a node."""
+    if parallel.sharding_kind in ("gradients", "parameters"):
+        yield replace(parallel, sharding="optimizer", shard_group_size=0)
+    if parallel.sharding_kind == "none" or parallel.pp > 1 or data == 1:
+        return
+    for size in (0, in_node) if 1 < in_node < data else (0,):
+        for kind in _SHARDINGS[2:]:
+            yield replace(parallel, sharding=kind, shard_group_size=size)
 
 
 def _divisors(number: int) -> list[int]:
@@ -210,7 +225,12 @@ def remedies(asked: TrainingLayout, hardware: Hardware, most_bytes: float) -> li
                 microbatch_size=smaller,
                 recompute="full",
             )
-    change("parallel.shard_optimizer=true", shard_optimizer=True)
+    if parallel.shard_optimizer:
+        for sharding in _SHARDINGS[_SHARDINGS.index(parallel.sharding_kind) + 1 :]:
+            change(f"parallel.sharding={sharding}", sharding=sharding)
+    else:
+        change("parallel.shard_optimizer=true", shard_optimizer=True)
+    change("parallel.shard_group_size=0", shard_group_size=0)
     change(f"parallel.tp={2 * parallel.tp}", tp=2 * parallel.tp, sequence_parallel=True)
     change(f"parallel.pp={2 * parallel.pp}", pp=2 * parallel.pp)
     change(f"parallel.cp={2 * parallel.cp}", cp=2 * parallel.cp)

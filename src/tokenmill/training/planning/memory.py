@@ -2,7 +2,7 @@
 
     between steps      model states: parameters, gradients, optimizer (``model_states``)
     during the passes  plus, at the peak of the pipeline schedule: activations of in-flight microbatches,
-                       loss, recomputed activations, temporary gradients, communication buffers
+                       loss, recomputed activations, temporary gradients, communication buffers, whole units
     after the passes   plus the temporaries and buffers of the parameter update
 
 The pipeline rank with the highest peak decides whether a layout fits.
@@ -17,7 +17,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import FORWARD, PipelineSchedule, make, stage_chunks, stages_of
-from tokenmill.training.parallel_config import ParallelConfig
+from tokenmill.training.parallel_config import ParallelConfig, ShardingKind
 from tokenmill.training.planning.activations import (
     HeadBytes,
     LocalMicrobatch,
@@ -26,7 +26,7 @@ from tokenmill.training.planning.activations import (
     table_bytes,
     working_bytes,
 )
-from tokenmill.training.planning.model_states import ModelStates, chunk_states
+from tokenmill.training.planning.model_states import ModelStates, UnitBytes, sharded_states, unit_bytes
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,12 +82,21 @@ class TrainingLayout:
         stages = stages_of(rank, self.parallel.pp, self.parallel.chunks_per_rank)
         return tuple(self._all_chunks[stage] for stage in stages)
 
+    @property
+    def sharding(self) -> ShardingKind:
+        """The sharding in effect."""
+        return self.parallel.sharding_on(self.mesh)
+
+    def units(self, chunk: Chunk, *, learns: bool = True) -> UnitBytes:
+        """Bytes that sharding adds to the passes through a chunk; without ``learns`` its weights are frozen."""
+        return unit_bytes(self.model, chunk, self.mesh, self.dtype, sharding=self.sharding, learns=learns)
+
     def states(self, rank: int) -> ModelStates:
         """Model state bytes of a pipeline rank."""
-        mesh = self.mesh
-        shard = self.parallel.shard_optimizer and mesh.dp * mesh.cp > 1
+        size = self.parallel.shard_group_size
         parts = (
-            chunk_states(self.model, chunk, mesh, self.dtype, shard=shard) for chunk in self.chunks(rank)
+            sharded_states(self.model, chunk, self.mesh, self.dtype, sharding=self.sharding, group_size=size)
+            for chunk in self.chunks(rank)
         )
         return sum(parts, ModelStates(parameters=0, gradients=0, optimizer=0))
 
@@ -123,6 +132,8 @@ class Memory:
     """Temporary gradients in a block, or temporaries of the parameter update."""
     messages: int
     """Communication buffers."""
+    units: int = 0
+    """Gathered parameters, and whole gradients before they are reduced."""
 
     @property
     def total(self) -> int:
@@ -170,6 +181,7 @@ class _ChunkBytes:
     recomputed: int
     working: int
     head: HeadBytes
+    units: UnitBytes
 
 
 def _stage(division: TrainingLayout, rank: int) -> StageMemory:
@@ -177,8 +189,9 @@ def _stage(division: TrainingLayout, rank: int) -> StageMemory:
     sizes = [_chunk_bytes(division, chunk) for chunk in chunks]
     states = vars(division.states(rank))
     candidates = [
-        _transient_bytes(division, sizes, held, kind, chunk)
+        phase
         for held, kind, chunk in schedule_states(division.schedule, rank)
+        for phase in _transient_bytes(division, sizes, held, kind, chunk)
     ]
     gathered = states["parameters"] // (division.mesh.dp * division.mesh.cp)
     update = 0 if division.is_gpu else states["optimizer"] // (2 + (bytes_of(division.dtype) < 4))
@@ -198,18 +211,31 @@ _TRANSIENT = tuple(field.name for field in fields(Memory))[3:]
 
 def _transient_bytes(
     division: TrainingLayout, sizes: Sequence[_ChunkBytes], held: Sequence[int], kind: str, chunk: int
-) -> dict[str, int]:
-    """Bytes on top of the model states during one step of the schedule."""
+) -> list[dict[str, int]]:
+    """Bytes on top of the model states during one step of the schedule, for each phase that may peak."""
     now = sizes[chunk]
     is_forward = kind == FORWARD
     loss = sum(count * each.head.kept for count, each in zip(held, sizes, strict=True))
-    return {
+    step = {
         "activations": sum(count * each.kept for count, each in zip(held, sizes, strict=True)),
         "loss": loss + (now.head.forward if is_forward else now.head.backward),
         "recomputed": 0 if is_forward else now.recomputed,
         "working": now.working,
         "messages": message_bytes(division),
     }
+    if now.units == UnitBytes():
+        return [step]
+    # the last units stay gathered while a microbatch waits for its backward pass through them
+    waiting = sizes[-1].units.loss * bool(sizes[-1].head.kept and held[-1] > (chunk == len(sizes) - 1))
+    in_loss = step | {"recomputed": 0, "working": 0, "units": max(now.units.loss, waiting)}
+    in_blocks = step | {"loss": loss - now.head.kept}
+    if is_forward:
+        return [in_loss, in_blocks | {"units": now.units.forward + waiting}]
+    waiting *= chunk != len(sizes) - 1
+    in_ends = in_blocks | {"recomputed": 0, "working": 0, "units": now.units.ends + waiting}
+    if not now.head.kept:  # the embedding's turn comes when the activations are gone
+        in_ends["activations"] -= now.kept
+    return [in_loss, in_blocks | {"units": now.units.blocks + waiting}, in_ends]
 
 
 @functools.lru_cache(maxsize=4096)
@@ -238,6 +264,7 @@ def _chunk_bytes(division: TrainingLayout, chunk: Chunk) -> _ChunkBytes:
         recomputed=max((block.again for block in blocks.values()), default=0),
         working=max((working_bytes(model, layer, load) for layer in kinds.values()), default=0),
         head=head_bytes(model, load) if chunk.has_head else HeadBytes(kept=0, forward=0, backward=0),
+        units=division.units(chunk),
     )
 
 

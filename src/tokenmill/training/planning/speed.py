@@ -2,7 +2,8 @@
 
     block      matmuls and attention at fractions of peak FLOP/s, the rest at memory bandwidth, bounded by
                kernel launch time; tensor and expert parallel communication is not overlapped
-    stage      its blocks, embedding, output layer
+    stage      its blocks, embedding, output layer; gathering and reducing sharded units, where a block's
+               computing does not hide it
     passes     the pipeline schedule, simulated with the time of each stage
     step       passes, gradient reduction not hidden by the last backward pass, update, parameter all-gather
 
@@ -10,14 +11,14 @@ For n bytes over g ranks, a ring sends n (g - 1) / g to gather or scatter, and t
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from tokenmill.executors.estimate import Hardware
 from tokenmill.models.dtypes import dtype_name
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import ideal_bubble, simulate
 from tokenmill.training.planning.memory import TrainingLayout
-from tokenmill.training.planning.model_states import chunk_states
+from tokenmill.training.planning.model_states import chunk_states, sharded_states
 
 _LAUNCHES = 24  # kernels of a block's forward pass, fused; twice as many in the backward pass
 _BACKWARD_RATIO = 2.0
@@ -59,13 +60,16 @@ def link_bandwidth(hardware: Hardware, size: int, stride: int) -> float:
 
 
 def strides(division: TrainingLayout) -> dict[str, tuple[int, int]]:
-    """Axis -> group size and stride between its ranks."""
+    """Axis -> group size and stride between its ranks; with sharding groups, ``dp`` is one of those."""
     mesh = division.mesh
+    data = mesh.dp * mesh.cp
+    size = division.parallel.shard_group_size or data
     return {
         "tp": (mesh.tp, 1),
         "cp": (mesh.cp, mesh.tp),
         "ep": (mesh.ep, mesh.tp),
-        "dp": (mesh.dp * mesh.cp, mesh.tp),
+        "dp": (size, mesh.tp),
+        **({"replicas": (data // size, mesh.tp * size)} if size < data else {}),
         "pp": (mesh.pp, mesh.tp * mesh.cp * mesh.dp),
     }
 
@@ -83,6 +87,18 @@ def _traffic(division: TrainingLayout, layer: int) -> dict[str, float]:
     if mesh.ep > 1 and model.experts is not None and model.has_experts(layer):
         ep = 4.0 * hidden * model.experts.num_active * (mesh.ep - 1) / mesh.ep
     return {"tp": tp, "cp": cp, "ep": ep}
+
+
+def _unit_traffic(division: TrainingLayout, chunk: Chunk) -> tuple[float, float]:
+    """Bytes that a rank sends to gather a chunk's sharded parameters once, and to reduce its gradients."""
+    if division.sharding in ("none", "optimizer"):
+        return 0.0, 0.0
+    size = division.parallel.shard_group_size
+    whole, own = (
+        sharded_states(division.model, chunk, division.mesh, division.dtype, sharding=kind, group_size=size)
+        for kind in ("none", division.sharding)
+    )
+    return max(0.0, whole.parameters - own.parameters), max(0.0, whole.gradients - own.gradients)
 
 
 def _work(division: TrainingLayout, layer: int) -> tuple[float, float, float]:
@@ -161,7 +177,20 @@ class _CostModel:
             scores = load.tokens * model.vocab_size / self.division.mesh.tp
             head = self.compute(6.0 * scores * model.hidden_size)
             total["output layer"] = head + 4 * scores * load.short / self.hardware.memory_bandwidth
+        if self.division.sharding in ("gradients", "parameters"):
+            total["gathering and reducing units"] = self._exposed(chunk, total["products, attention"])
         return total
+
+    def _exposed(self, chunk: Chunk, computing: float) -> float:
+        """Seconds that a microbatch waits for sharded units; nothing hides those of the embedding."""
+        num_blocks = chunk.end_layer - chunk.first_layer
+        gathered, reduced = _unit_traffic(self.division, replace(chunk, has_embedding=False))
+        forward = self.send("dp", gathered, num_blocks)
+        backward = forward + self.send("dp", reduced, num_blocks)
+        first = replace(chunk, end_layer=chunk.first_layer, has_head=False)
+        share = 1 / (1 + _BACKWARD_RATIO)
+        hidden = min(forward, share * computing) + min(backward, (1 - share) * computing)
+        return forward + backward - hidden + self.send("dp", sum(_unit_traffic(self.division, first)), 2)
 
     def stages(self) -> list[dict[str, float]]:
         """``chunk`` for every pipeline stage, in model order."""
@@ -233,12 +262,14 @@ def _after_passes(cost: _CostModel, shortest: float) -> dict[str, float]:
     division, hardware = cost.division, cost.hardware
     gradients, updated, numel = max(_state_sizes(division, rank) for rank in range(division.parallel.pp))
     exact = division.load.exact
-    size = division.mesh.dp * division.mesh.cp
-    is_sharded = division.parallel.shard_optimizer
-    sum_bytes = (1 if is_sharded else 2) * gradients * (size - 1) / size
-    summed = cost.send("dp", sum_bytes, max(1, gradients / _BUCKET_BYTES))
-    last = cost.send("dp", min(sum_bytes, _BUCKET_BYTES))
-    gathered = cost.send("dp", numel * division.load.short * (size - 1) / size) if is_sharded else 0.0
+    axis, sum_bytes, gather_bytes = _step_traffic(division, gradients, numel)
+    summed = cost.send(axis, sum_bytes, max(1, gradients / _BUCKET_BYTES))
+    last = cost.send(axis, min(sum_bytes, _BUCKET_BYTES))
+    gathered = cost.send("dp", gather_bytes)
+    if division.is_gpu:  # the next forward pass hides all but the first unit
+        gathered = max(gathered - shortest / 3, min(gathered, cost.send("dp", _BUCKET_BYTES)))
+    if division.sharding in ("gradients", "parameters"):
+        gradients = updated * exact
     # reads the gradient, both moments and the master weight; writes the last three and the parameter
     moved = updated * (7 * exact + division.load.short) + 2 * gradients
     return {
@@ -248,17 +279,27 @@ def _after_passes(cost: _CostModel, shortest: float) -> dict[str, float]:
     }
 
 
+def _step_traffic(division: TrainingLayout, gradients: float, numel: float) -> tuple[str, float, float]:
+    """The axis over which gradients are summed once a step, the bytes sent for it, and those for updates."""
+    groups = strides(division)
+    (size, _), (replicas, _) = groups["dp"], groups.get("replicas", (1, 1))
+    others = (size - 1) / size
+    gathered = numel * division.load.short * others * (division.sharding in ("optimizer", "gradients"))
+    if replicas > 1:
+        return "replicas", 2 * gradients / size * (replicas - 1) / replicas, gathered
+    return "dp", {"none": 2, "optimizer": 1}.get(division.sharding, 0) * gradients * others, gathered
+
+
 def _state_sizes(division: TrainingLayout, rank: int) -> tuple[float, float, float]:
     """A rank's gradient bytes, number of parameters it updates, and number it holds."""
     exact = division.load.exact
-    size = division.mesh.dp * division.mesh.cp
     whole = [
         chunk_states(division.model, chunk, division.mesh, division.dtype, shard=False)
         for chunk in division.chunks(rank)
     ]
     gradients = float(sum(part.gradients for part in whole))
     numel = gradients / exact
-    return gradients, numel / (size if division.parallel.shard_optimizer else 1), numel
+    return gradients, numel / division.parallel.shard_size(division.mesh), numel
 
 
 def sent_bytes(division: TrainingLayout) -> dict[str, float]:
@@ -276,10 +317,9 @@ def sent_bytes(division: TrainingLayout) -> dict[str, float]:
         }
     boundary = load.stream * model.hidden_size * load.short
     result["pp"] = 2.0 * count * boundary * division.parallel.chunks_per_rank * (mesh.pp > 1)
-    size = mesh.dp * mesh.cp
     gradients, _, numel = max(_state_sizes(division, rank) for rank in range(mesh.pp))
-    if division.parallel.shard_optimizer:
-        result["dp"] = (gradients + numel * load.short) * (size - 1) / size
-    else:
-        result["dp"] = 2 * gradients * (size - 1) / size
+    axis, summed, result["dp"] = _step_traffic(division, gradients, numel)
+    result[axis] = result.get(axis, 0.0) + summed
+    units = [[_unit_traffic(division, chunk) for chunk in division.chunks(rank)] for rank in range(mesh.pp)]
+    result["dp"] += count * max(sum(2 * gathered + reduced for gathered, reduced in each) for each in units)
     return result
