@@ -97,10 +97,35 @@ def test_gradients_equal_those_of_one_process(method, small, tmp_path):
     compare(method, small[METHODS[method][1]], tmp_path, LAYOUTS, microbatches=(1, 25))
 
 
+ZERO2, FSDP = {"sharding": "gradients"}, {"sharding": "parameters"}
+
+
+@pytest.mark.parametrize(
+    ("method", "layouts"),
+    [
+        ("sft", [ZERO2, FSDP]),
+        ("dpo", [ZERO2, FSDP | {"recompute": "full"}]),
+        ("qlora", [ZERO2, FSDP]),
+        ("ppo", [FSDP]),
+        ("ppo, lora", [FSDP]),
+    ],
+)
+def test_sharded_gradients_and_parameters(method, layouts, small, tmp_path):
+    compare(method, small[METHODS[method][1]], tmp_path, layouts)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["sft", "dpo", "qlora"])
+def test_sharding_with_replicas_and_other_axes(method, small, tmp_path):
+    others = [{"shard_group_size": 2}, {"tp": 2}, {"pp": 2}, {"cp": 2}]
+    layouts = [FSDP | each for each in others] + [ZERO2 | others[0]]
+    compare(method, small[METHODS[method][1]], tmp_path, layouts, num_ranks=4)
+
+
 @pytest.mark.parametrize(
     ("model", "method", "layouts"),
     [
-        ("experts", "sft", [{"ep": 2}, {"ep": 2, "cp": 2}]),
+        ("experts", "sft", [{"ep": 2}, {"ep": 2, "cp": 2}, {"ep": 2, **FSDP}]),
         ("experts", "qlora", [{"ep": 2}]),
         ("experts", "grpo", [{"tp": 2}]),
         ("deep", "dpo", [{"pp": 2, "chunks_per_rank": 2, "pipeline": "interleaved"}]),

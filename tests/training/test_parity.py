@@ -8,7 +8,7 @@ import pytest
 import transformers
 from compare.families import FAMILIES, options_of
 from lib import parity_runs
-from lib.parity_runs import EIGHT_RANKS, FOUR_RANKS, MODELS, TWO_RANKS, Case, Trace
+from lib.parity_runs import EIGHT_RANKS, FOUR_RANKS, MODELS, SIX_RANKS, TWO_RANKS, Case, Trace
 from lib.ranks import pool, succeeded
 
 from tokenmill.models.families import read_config
@@ -154,6 +154,18 @@ def test_ten_steps(layout: str) -> None:
 @pytest.mark.parametrize("layout", FOUR_RANKS)
 def test_four_ranks(layout: str) -> None:
     check("hybrid", FOUR_RANKS[layout], num_steps=3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", ["hsdp 2x2", "fsdp tp2 sp", "fsdp pp2", "zero2 pp2"])
+def test_tied_embeddings_with_sharding(layout: str) -> None:
+    check("llama tied", FOUR_RANKS[layout], num_steps=3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", SIX_RANKS)
+def test_six_ranks(layout: str) -> None:
+    check("llama tied", SIX_RANKS[layout], num_steps=3)
 
 
 @pytest.mark.slow

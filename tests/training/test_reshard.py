@@ -14,12 +14,15 @@ from tokenmill import checkpoint
 from tokenmill.parallel.mesh import Mesh
 
 ONE = Case(mesh=Mesh(), options={})
-TWO = {name: TWO_RANKS[name] for name in ("dp+zero1", "tp+sp", "pp-interleaved", "cp-zigzag", "ep")}
+TWO = {
+    name: TWO_RANKS[name]
+    for name in ("dp+zero1", "fsdp", "zero2", "tp+sp", "pp-interleaved", "cp-zigzag", "ep")
+}
 RING = list(itertools.pairwise(["one", *TWO, "one"]))
 ALL = {
     "one": ONE,
     **{name: TWO_RANKS[name] for name in ("dp", "dp+zero1", "tp", "pp-1f1b", "cp-zigzag", "ep")},
-    **{name: FOUR_RANKS[name] for name in ("dp2 tp2 sp zero1", "tp2 pp2")},
+    **{name: FOUR_RANKS[name] for name in ("dp2 tp2 sp zero1", "tp2 pp2", "hsdp 2x2")},
 }
 STEPS = 2
 

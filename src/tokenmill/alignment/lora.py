@@ -110,7 +110,7 @@ class FrozenLinear(nn.Module):
             self.weight[:, split:].contiguous().view(torch.float32),
         )
         packed = PackedWeight("nf4", codes, scales, scales[:, :0], len(self._read))
-        return unpacked(packed)[:, self._columns].to(self._dtype)
+        return unpacked(packed, dtype=self._dtype)[:, self._columns]
 
     @torch.no_grad()
     def merged(self) -> Tensor:

@@ -9,7 +9,7 @@ from tokenmill.models.transformer_config import TransformerConfig, check_tensor_
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import local_ranges
 from tokenmill.parallel.schedule import PipelineSchedule, make, split_layers
-from tokenmill.values import added
+from tokenmill.values import added, changed
 
 Recompute = Literal["none", "selective", "full"]
 ShardingKind = Literal["none", "optimizer", "gradients", "parameters"]
@@ -48,7 +48,7 @@ class ParallelConfig:
     shard_group_size: int = added(0)
     """Adjacent data and context parallel ranks that shard gradients or parameters; the groups are replicas of
     each other (HSDP). 0: all of them."""
-    recompute: Literal["auto", "none", "selective", "full"] = "none"
+    recompute: Literal["auto", "none", "selective", "full"] = changed("auto", was="none")
     """Activations that each block recomputes in the backward pass: all (full), or all but the outputs of
     matmuls and attention (selective). auto: none, or more if the GPUs are too small."""
     compile: bool = False

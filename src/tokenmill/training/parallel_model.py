@@ -100,7 +100,11 @@ class ParallelModel:
         if self.layout.cp.size > 1:
             positions = local_positions(seq_len, self.layout.cp, self.layout.context_order).view(1, -1)
         self._rope = all_tables(config, positions, dtype, torch.full_like(positions, seq_len))
-        lanes: LaneGroups = lane_groups(world) if world.device.type == "cuda" and parallel.pp > 1 else {}
+        lanes: LaneGroups = (
+            lane_groups(world, parallel.chunks_per_rank)
+            if world.device.type == "cuda" and parallel.pp > 1
+            else {}
+        )
         self._pipeline = Pipeline(self.layout.pp, self._boundary(dtype), groups=lanes)
         self._schedules: dict[int, PipelineSchedule] = {}
         self._through = block_runner(parallel.recompute_kind)

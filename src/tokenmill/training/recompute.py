@@ -27,6 +27,8 @@ _ATTENTION = (
     "_scaled_dot_product_flash_attention_for_cpu",
     "_scaled_dot_product_efficient_attention",
     "_scaled_dot_product_cudnn_attention",
+    "_flash_attention_forward",
+    "_efficient_attention_forward",
 )
 _MATMULS = ("mm", "bmm", "addmm", "baddbmm", "_grouped_mm")
 

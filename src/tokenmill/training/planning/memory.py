@@ -88,7 +88,7 @@ class TrainingLayout:
         return self.parallel.sharding_on(self.mesh)
 
     def units(self, chunk: Chunk, *, learns: bool = True) -> UnitBytes:
-        """Bytes that sharding adds to the passes through a chunk; without ``learns`` its weights are frozen."""
+        """Bytes that sharding adds to the passes through a chunk, which ``learns`` or is frozen."""
         return unit_bytes(self.model, chunk, self.mesh, self.dtype, sharding=self.sharding, learns=learns)
 
     def states(self, rank: int) -> ModelStates:

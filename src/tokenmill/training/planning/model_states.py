@@ -5,8 +5,8 @@ gradients    at least float32, in buckets [part][row]; with ZeRO-1 also the rank
 optimizer    two moments in at least float32, and master weights for narrower dtypes; with ZeRO-1 only for
              the rank's rows
 
-With sharded gradients (ZeRO-2) a rank has only its rows of them, and with sharded parameters (ZeRO-3) of those
-too. The passes then hold a few units whole: see ``unit_bytes``.
+With sharded gradients (ZeRO-2) a rank has only its rows of them, and with sharded parameters (ZeRO-3) of
+those too. The passes then hold a few units whole: see ``unit_bytes``.
 """
 
 import functools
