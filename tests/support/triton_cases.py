@@ -10,7 +10,9 @@ that it is measured in is float16; in bfloat16 it only has to come near.
 
 import argparse
 import contextlib
+import functools
 import json
+import math
 import sys
 import traceback
 from collections.abc import Callable, Mapping, Sequence
@@ -24,8 +26,11 @@ from torch import Tensor
 from torch.nn import functional
 
 from tokenmill import kernels
+from tokenmill.inference.gpu.attention import PassIndices
+from tokenmill.inference.paged_cache import PagedSpan
 from tokenmill.kernels.adamw import AdamWConstants, Tensors, Update, update_reference, update_triton
 from tokenmill.kernels.attention import (
+    ScoreOptions,
     Spans,
     attention_reference,
     attention_triton,
@@ -43,6 +48,7 @@ from tokenmill.kernels.norm import (
     rms_norm_triton,
 )
 from tokenmill.kernels.packed_products import KINDS, pack, product_triton, unpacked_reference, unpacked_triton
+from tokenmill.kernels.paged_flash import paged_attention_reference, paged_attention_triton
 from tokenmill.kernels.rope import apply_rope_reference, apply_rope_triton, rope_tables
 from tokenmill.kernels.ssd import ssd_chunked, ssd_triton
 from tokenmill.kernels.swiglu import swiglu_reference, swiglu_triton
@@ -382,6 +388,33 @@ def packed_matmuls(compare: Comparison) -> None:
             )
 
 
+def paged(compare: Comparison) -> None:
+    """Long and short sequences, a draft tree, sizes that fill no block; unused slots hold NaNs."""
+    compare.without_bfloat16()
+    parts = [
+        PagedSpan(pages=[3], start=0, end=1),
+        PagedSpan(pages=range(40, 5, -1), start=530, end=531),
+        PagedSpan(pages=[4, 1], start=14, end=18, parents=(0, 0, 2)),
+    ]
+    indices, used = PassIndices(parts), [slot for part in parts for slot in part.slots]
+
+    def attend(function: Function, window: int, cap: float, *inputs: Tensor) -> Tensor:
+        query, key, value, sinks = inputs
+        memory = [torch.full_like(key, math.nan), torch.full_like(value, math.nan)]
+        memory[0][used], memory[1][used] = key[used], value[used]
+        _, table = indices.split(torch.from_numpy(indices.array).to(query.device))
+        return function(query, memory, table, window, ScoreOptions(cap, sinks) if cap else None)
+
+    for num_heads, num_kv_heads, head_dim, window, cap in ((6, 2, 24, 0, 0.0), (18, 1, 16, 70, 3.0)):
+        memory = [compare.draw(41 * 16, num_kv_heads, head_dim) for _ in range(2)]
+        compare.values(
+            f"window {window}",
+            [compare.draw(6, num_heads, head_dim), *memory, compare.draw(num_heads)],
+            functools.partial(attend, paged_attention_triton, window, cap),
+            functools.partial(attend, paged_attention_reference, window, cap),
+        )
+
+
 CASES: dict[str, Callable[[Comparison], None]] = {
     "norm": norm,
     "add_norm": add_norm,
@@ -396,6 +429,7 @@ CASES: dict[str, Callable[[Comparison], None]] = {
     "attention_causal": attention_causal,
     "attention_documents": attention_documents,
     "attention_parts": attention_parts,
+    "paged": paged,
     "whole_model": whole_model,
 }
 

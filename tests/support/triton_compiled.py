@@ -21,8 +21,11 @@ from triton.runtime import driver
 from triton.runtime.autotuner import Autotuner
 from triton.runtime.jit import JITFunction
 
+from tokenmill.inference.gpu.attention import PassIndices
+from tokenmill.inference.paged_cache import PagedSpan
 from tokenmill.kernels import adamw, attention, cross_entropy, flash, grouped_mm, norm, rope, ssd, swiglu
 from tokenmill.kernels.packed_products import KINDS, pack, product_triton, unpacked_triton
+from tokenmill.kernels.paged_flash import paged_attention_triton
 from tokenmill.models.presets import PRESETS, preset
 
 found: dict[str, int | str] = {}
@@ -100,6 +103,14 @@ class Sizes:
             options = {"causal": False, "dtype": torch.float32, "soft_cap": cap}
             flash.flash_backward(query, (query, key, value), result, None, **options)
 
+    def paged(self, numbers: tuple[int, int], head_dim: int) -> None:
+        """Attention to a paged KV cache: plain, and with window, soft cap and sinks."""
+        indices = PassIndices([PagedSpan(pages=[0], start=0, end=2)])
+        _, table = indices.split(torch.from_numpy(indices.array))
+        query, memory = self.draw(2, numbers[0], head_dim), self.draw(16, numbers[1], head_dim)
+        for window, options in ((0, None), (4096, attention.ScoreOptions(50.0, self.draw(numbers[0])))):
+            paged_attention_triton(query, (memory, memory), table, window, options)
+
     def experts(self, number: int, width: int, inner: int) -> None:
         """Grouped products."""
         ends = torch.linspace(10, 128, number).int()
@@ -154,6 +165,7 @@ def compile_kernels(dtypes: tuple[torch.dtype, ...]) -> None:
         sizes = Sizes(dtype)
         sizes.rows(2048)
         sizes.heads((32, 8), 64)
+        sizes.paged((32, 8), 64)
         sizes.experts(8, 1024, 2048)
         sizes.scan(64, 128)
         sizes.packed()
@@ -170,6 +182,7 @@ def compile_presets(dtypes: tuple[torch.dtype, ...]) -> None:
             sizes.rows(width)
         for head_dim in {model.head_dim for model in models}:
             sizes.heads((4, 2), head_dim)
+            sizes.paged((4, 2), head_dim)
         for number in {model.experts.num_experts for model in models if model.experts}:
             sizes.experts(number, 256, 512)
         for scan in scans:

@@ -3,7 +3,8 @@
     loading               loading (checkpoint, HF folder or GGUF ─▶ engine), memory_check, quantised, configs
     scoring               engine.loglikelihood ─▶ requests ─▶ packed_rows, prefix ─▶ stage (one rank's layers)
     lists of prompts      generation ─▶ continuous batching; prompts and results: decoding
-    continuous batching   batching (scheduler) ─▶ paged_model ─▶ stage, cpu_decoder or compiled_decoder;
+    continuous batching   batching (scheduler) ─▶ paged_model ─▶ stage, cpu_decoder, compiled_decoder or gpu/;
+                          requests: sequences; sampling of a step: next_tokens;
                           its KV cache: pages (allocator), paged_cache (tensors, attention),
                           kv_cache (pages as equally long rows); uploads: copies to the device
     speculative decoding  speculation (verification), drafts, medusa; all within continuous batching

@@ -9,112 +9,38 @@ attends to another. Draft tokens (see ``speculation``) are verified in the same 
 is recomputed when it outgrows the model's original length.
 """
 
+import contextlib
 from collections import deque
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
-from typing import Protocol
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Protocol, Self
 
-import numpy as np
-import numpy.typing as npt
 import torch
 from torch import Tensor
 
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.inference.decoding import StopCondition
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.paged_model import PagedModel, SequenceInput, SequenceOutput
-from tokenmill.inference.pages import PAGE_SIZE, Pages, next_key, page_keys
-from tokenmill.inference.sampling import Array, SamplingConfig, distribution
-from tokenmill.inference.speculation import DraftTokens, SeededSampler, greedy_tokens, new_tokens
+from tokenmill.inference.gpu.cache import fitting_tokens
+from tokenmill.inference.gpu.sizes import pass_tokens
+from tokenmill.inference.next_tokens import Verification, sample_on_device, sample_on_host
+from tokenmill.inference.paged_model import PagedModel, SequenceInput, uses_gpu
+from tokenmill.inference.pages import PAGE_SIZE, Pages
+from tokenmill.inference.sequences import SequenceState, TextRequest, TokenScore
+from tokenmill.inference.speculation import DraftTokens
+
+__all__ = [
+    "MAX_ROWS",
+    "Batcher",
+    "Draft",
+    "ScheduledSequence",
+    "SequenceState",
+    "TextRequest",
+    "TokenScore",
+    "check_speculation",
+]
 
 MAX_ROWS = 256
 """Default limit on running sequences."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class TextRequest:
-    """Generation request."""
-
-    name: str
-    """Name that seeds the sampling."""
-    ids: tuple[int, ...]
-    """Token ids, at least one."""
-    max_new_tokens: int
-    sampling: SamplingConfig = field(default_factory=SamplingConfig)
-    stop_ids: tuple[int, ...] = ()
-    """Tokens that end the sequence."""
-    is_over: StopCondition | None = None
-    """Stop condition, checked after every token."""
-    num_top: int | None = None
-    """Number of top log-probabilities to return per token, beside the chosen token's; None: none at all."""
-    allowed: Callable[[Sequence[int]], npt.NDArray[np.bool_] | None] | None = None
-    """Mask [V] of the ids that may follow the new tokens so far, one at least; None: all may."""
-    score_temperature: float = 1.0
-    """Temperature of the returned log-probabilities."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class TokenScore:
-    """Log-probabilities at one position, in nats."""
-
-    logprob: float
-    """Of the token."""
-    top: tuple[tuple[int, float], ...]
-    """Ids and log-probabilities of the most probable tokens."""
-
-
-class SequenceState:
-    """State of a ``request`` in a ``Batcher``.
-
-    Attributes:
-        ids: generated tokens, without the stop token.
-        scores: their log-probabilities, if requested.
-        finish_reason: eos_token, stop, length or cancelled; empty until then.
-        state: hidden state [H] that produced the last token.
-        pages: page table.
-        keys: prefix hashes of the full pages.
-        num_read: tokens in the KV cache.
-        num_switches: LongRoPE switch lengths that it exceeded when it was last admitted.
-    """
-
-    def __init__(self, request: TextRequest) -> None:
-        self.request = request
-        self.ids: list[int] = []
-        self.scores: list[TokenScore] = []
-        self.finish_reason = ""
-        self.state: Tensor | None = None
-        self.pages: list[int] = []
-        self.keys: list[bytes] = []
-        self.num_read = self.num_switches = 0
-        self._num_cached_pages = 0
-
-    @property
-    def num_tokens(self) -> int:
-        """Prompt tokens plus generated tokens."""
-        return len(self.request.ids) + len(self.ids)
-
-    @property
-    def num_left(self) -> int:
-        """Tokens not yet in the KV cache."""
-        return self.num_tokens - self.num_read
-
-    def begin(self, pages: list[int], *, num_known: int) -> None:
-        """Assign pages, of which the first ``num_known`` come from the prefix cache."""
-        self.pages, self.num_read, self._num_cached_pages = pages, num_known * PAGE_SIZE, num_known
-
-    def name_pages(self, pages: Pages) -> None:
-        """Add newly filled pages to the prefix cache."""
-        for index in range(self._num_cached_pages, self.num_read // PAGE_SIZE):
-            if index == len(self.keys):
-                before = self.keys[-1] if self.keys else bytes(self.num_switches)
-                self.keys.append(next_key(before, self.part(index * PAGE_SIZE, (index + 1) * PAGE_SIZE)))
-            pages.name(self.pages[index], self.keys[index])
-            self._num_cached_pages = index + 1
-
-    def part(self, start: int, end: int) -> list[int]:
-        """Slice of the prompt and generated tokens."""
-        prompt = self.request.ids
-        return [*prompt[start:end], *self.ids[max(start - len(prompt), 0) : max(end - len(prompt), 0)]]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -151,6 +77,8 @@ class Draft(Protocol):
     Attributes:
         num_tokens: maximum draft tokens per step.
         switch_len: optional; that of a draft model's ``TransformerConfig``.
+        engine: optional; a draft model, whose KV cache shares the GPU's memory.
+        close: optional; a method that frees that cache.
     """
 
     num_tokens: int
@@ -174,17 +102,21 @@ def check_speculation(engine: Engine) -> None:
 
 
 class Batcher:
-    """Continuous batching scheduler of one model.
+    """Continuous batching scheduler of one model; as a context manager it closes itself.
+
+    On a GPU, with ``cache_tokens: 0``, the KV cache takes the free memory. The ranks of a model each have a
+    batcher, and make the same calls in the same order. Weights must not change or move while it is open.
 
     Args:
         max_rows: maximum running sequences.
         draft: proposer for speculative decoding; None: one token per sequence and step.
-        cache_range: minimum and maximum tokens of the KV cache; the minimum wins.
+        cache_range: minimum and maximum tokens of the KV cache, 0 for no bound; the minimum wins.
 
     Raises:
-        ConfigError: there is a draft for a model with Mamba-2.
+        ConfigError: there is a draft for a model with Mamba-2, or the KV cache does not fit into the GPU.
 
     Attributes:
+        cache_tokens: capacity of the KV cache.
         max_tokens: maximum length of a sequence, prompt included.
         num_preempted: preemptions, each of which costs a new prefill.
         num_steps: sampling steps, summed over sequences.
@@ -204,17 +136,55 @@ class Batcher:
         self._caches_prefixes = engine.model.config.mamba is None  # pages hold no Mamba state
         self.engine, self._max_rows, self._draft = engine, max_rows, draft
         self.num_preempted = self.num_steps = self.num_guessed = 0
-        least, most = cache_range or (0, engine.cache_tokens)
-        num_pages = -(-max(least, min(engine.cache_tokens, most)) // PAGE_SIZE)
-        self.max_tokens = min(engine.seq_len, num_pages * PAGE_SIZE)
-        self._pages, self._model = Pages(num_pages), PagedModel(engine, num_pages)
-        switches = {engine.model.config.switch_len}
-        if draft is not None:
-            draft.begin(num_pages, engine.vocab_size)
-            switches.add(getattr(draft, "switch_len", 0))
-        self._switches = sorted(switches - {0})
+        self._batch_tokens, self._is_closed = engine.batch_tokens, False
+        if engine.stage.device.type == "cuda" and not engine.config.batch_tokens:
+            self._batch_tokens = pass_tokens(engine.model.config, engine.stage.dtype.itemsize)
+        with self._on_device():
+            num_pages = -(-self._cache_size(*(cache_range or (0, 0))) // PAGE_SIZE)
+            self._pages, self._model = Pages(num_pages), PagedModel(engine, num_pages)
+            if draft is not None:
+                draft.begin(num_pages, engine.vocab_size)
+        self.cache_tokens = num_pages * PAGE_SIZE
+        self.max_tokens = min(engine.seq_len, self.cache_tokens)
+        self._switches = sorted({engine.model.config.switch_len, getattr(draft, "switch_len", 0)} - {0})
         self._waiting: deque[SequenceState] = deque()
         self._running: list[SequenceState] = []
+
+    def _cache_size(self, minimum: int, maximum: int) -> int:
+        """Tokens of the KV cache."""
+        engine, draft = self.engine, self._draft
+        size = engine.cache_tokens
+        if engine.stage.device.type == "cuda" and not engine.config.cache_tokens:
+            size = fitting_tokens(
+                [each for each in (engine, getattr(draft, "engine", None)) if each is not None],
+                num_tokens=self._batch_tokens,
+                num_rows=self._max_rows,
+                num_drafts=draft.num_tokens if draft else 0,
+                minimum=minimum,
+            )
+        return max(min(size, maximum or size), minimum)
+
+    def _on_device(self) -> contextlib.AbstractContextManager[object]:
+        """Make the model's GPU the current one, which is a setting of each thread."""
+        device = self.engine.stage.device
+        return torch.cuda.device(device) if device.type == "cuda" else contextlib.nullcontext()
+
+    def close(self) -> None:
+        """Cancel all sequences, and free KV caches and CUDA graphs; on ranks, before they disconnect."""
+        for sequence in (*self._running, *self._waiting):
+            sequence.finish_reason, sequence.pages, sequence.state = "cancelled", [], None
+        self._running, self._waiting, self._is_closed = [], deque(), True
+        self._model.close()
+        if close_draft := getattr(self._draft, "close", None):
+            close_draft()
+        if self.engine.stage.device.type == "cuda":
+            torch.cuda.empty_cache()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
     @property
     def num_waiting(self) -> int:
@@ -255,6 +225,8 @@ class Batcher:
 
     def add_text(self, text: SequenceState) -> None:
         """Queue a sequence whose request was already checked."""
+        if self._is_closed:
+            raise InputError("the batcher is closed", where=text.request.name, fix="make a new Batcher")
         self._waiting.append(text)
 
     def cancel(self, text: SequenceState) -> None:
@@ -271,25 +243,37 @@ class Batcher:
         scheduled = self._schedule()
         if not scheduled:
             return []
-        guesses = [DraftTokens()] * len(scheduled)
-        if self._draft is not None:
-            scheduled = [self._reserve_draft_slots(each, self._draft.num_tokens) for each in scheduled]
-            guesses = self._draft.guess(scheduled)
-        scores = self._model.read(
-            [each.model_input(draft) for each, draft in zip(scheduled, guesses, strict=True)]
-        )
-        complete = [each.text for each in scheduled if each.is_complete]
-        for each, draft, output in zip(scheduled, guesses, scores, strict=True):
+        with self._on_device():
+            guesses = [DraftTokens()] * len(scheduled)
+            if self._draft is not None:
+                scheduled = [self._reserve_draft_slots(each, self._draft.num_tokens) for each in scheduled]
+                guesses = self._draft.guess(scheduled)
+            pairs = list(zip(scheduled, guesses, strict=True))
+            output = self._model.forward([each.model_input(draft) for each, draft in pairs])
+            complete = [(each.text, draft) for each, draft in pairs if each.is_complete]
+            self._sample(Verification.of(complete, self.max_tokens), *output)
+        for each in scheduled:
             sequence = each.text
-            sequence.num_read = each.end
-            if each.is_complete:
-                self._sample(sequence, draft, output)
-                sequence.num_read = max(each.end, sequence.num_tokens - 1)  # accepted drafts are cached
+            sequence.num_read = max(sequence.num_read, each.end)
             if self._caches_prefixes:
                 sequence.name_pages(self._pages)
             if sequence.finish_reason:
                 self._remove(sequence)
-        return complete
+        return [sequence for sequence, _ in complete]
+
+    def _sample(self, verifications: Sequence[Verification], logits_rv: Tensor, states_rh: Tensor) -> None:
+        """Sample the sequences' next tokens, verifying their draft tokens."""
+        if uses_gpu(self.engine):
+            sample_on_device(verifications, logits_rv, self.engine.model.layout.model)
+        else:
+            sample_on_host(verifications, logits_rv)
+        states = states_rh.unbind()
+        for each in verifications:
+            each.sequence.state = states[each.first_row + each.path[-1]]
+            self._model.keep(each.sequence.pages, each.end, each.path[1:])
+            each.sequence.num_read = each.sequence.num_tokens - 1  # accepted drafts are cached
+            self.num_steps += 1
+            self.num_guessed += len(each.path) - 1
 
     def _schedule(self) -> list[ScheduledSequence]:
         """Schedule all decodes, then fill the remaining token budget with prefill chunks."""
@@ -302,7 +286,7 @@ class Batcher:
             if sequence in self._running and self._reserve_page(sequence)
         ]
         num_decoded = len(scheduled) * (1 + (self._draft.num_tokens if self._draft else 0))
-        budget = max(self.engine.batch_tokens - num_decoded, PAGE_SIZE)
+        budget = max(self._batch_tokens - num_decoded, PAGE_SIZE)
         self._admit()
         for sequence in [row for row in self._running if row.num_left > 1]:
             length = min(sequence.num_left, budget)
@@ -357,70 +341,33 @@ class Batcher:
         return sum(sequence.num_tokens > switch for switch in self._switches)
 
     def _admit(self) -> None:
-        """Admit waiting sequences in order, while there are pages for their prompts."""
+        """Admit waiting sequences in order, while there are pages for their prompts.
+
+        A sequence whose prefix another one is still computing keeps its place, and a row, meanwhile.
+        """
+        if not self._waiting:
+            return
         in_flight = {key for row in self._running for key in row.keys[row.num_read // PAGE_SIZE :]}
-        while self._waiting and len(self._running) < self._max_rows:
+        skipped: list[SequenceState] = []
+        while self._waiting and len(self._running) + len(skipped) < self._max_rows:
             sequence = self._waiting[0]
             sequence.num_switches = self._num_switches(sequence)
-            salt = bytes(sequence.num_switches)  # pages are shared only under the same RoPE factors
-            if self._caches_prefixes:  # the last token is always computed, for its logits
-                sequence.keys = page_keys(sequence.part(0, sequence.num_tokens - 1), salt)
+            if self._caches_prefixes:
+                sequence.hash_pages()
             cached = self._pages.find(sequence.keys)
-            num_new = -(-sequence.num_tokens // PAGE_SIZE) - len(cached)
-            awaits_prefix = len(cached) < len(sequence.keys) and sequence.keys[len(cached)] in in_flight
-            if awaits_prefix or num_new > self._pages.num_free:
+            if len(cached) < len(sequence.keys) and sequence.keys[len(cached)] in in_flight:
                 self._pages.release(cached)
-                return
+                skipped.append(self._waiting.popleft())
+                continue
+            num_new = -(-sequence.num_tokens // PAGE_SIZE) - len(cached)
+            if num_new > self._pages.num_free:
+                self._pages.release(cached)
+                break
             taken = [self._pages.take() for _ in range(num_new)]
             sequence.begin([*cached, *(page for page in taken if page is not None)], num_known=len(cached))
             in_flight.update(sequence.keys[len(cached) :])
             self._running.append(self._waiting.popleft())
-
-    def _sample(self, sequence: SequenceState, guesses: DraftTokens, output: SequenceOutput) -> None:
-        """Sample a sequence's next tokens, verifying its draft tokens."""
-        request = sequence.request
-
-        def logits_of(node: int) -> Array:
-            row = output.logits[node].cpu()
-            # a conversion by torch would wake its other threads
-            logits_v = (row if row.dtype == torch.float32 else row.double()).numpy()
-            mask = request.allowed(sequence.ids) if request.allowed else None
-            return logits_v if mask is None else np.where(mask, logits_v, -np.inf)
-
-        path, end, sampling = list[int](), sequence.num_tokens, request.sampling
-        if sampling.temperature:
-            draws = SeededSampler(seed=sampling.seed, name=request.name)
-            tokens = new_tokens(
-                lambda at: distribution(logits_of(at), sampling), guesses, len(sequence.ids), draws
-            )
-        else:
-            tokens = greedy_tokens(logits_of, guesses)
-        for node, token in tokens:
-            path.append(node)
-            self._add_token(sequence, token, output.logits[node])
-            if sequence.finish_reason:
-                break
-        sequence.state = output.states[path[-1]]
-        self._model.keep(sequence.pages, end, path[1:])
-        self.num_steps += 1
-        self.num_guessed += len(path) - 1
-
-    def _add_token(self, sequence: SequenceState, token: int, logits_v: Tensor) -> None:
-        """Append a token, and set the finish reason if it ends the sequence."""
-        request = sequence.request
-        if token in request.stop_ids:
-            sequence.finish_reason = "eos_token"
-            return
-        if request.num_top is not None:
-            logprobs = (logits_v.double() / request.score_temperature).log_softmax(dim=-1)
-            values, ids = logprobs.topk(request.num_top)
-            top = tuple(zip(ids.tolist(), values.tolist(), strict=True))
-            sequence.scores.append(TokenScore(logprob=float(logprobs[token]), top=top))
-        sequence.ids.append(token)
-        if request.is_over is not None and request.is_over(sequence.ids):
-            sequence.finish_reason = "stop"
-        elif len(sequence.ids) >= request.max_new_tokens or sequence.num_tokens >= self.max_tokens:
-            sequence.finish_reason = "length"
+        self._waiting.extendleft(reversed(skipped))
 
     def _remove(self, sequence: SequenceState) -> None:
         """Take a sequence out of the batch and free its pages."""

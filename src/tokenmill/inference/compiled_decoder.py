@@ -1,8 +1,7 @@
-"""Decoding by one graph of ``torch.compile``, replayed as CUDA graphs on a GPU.
+"""Decoding on a CPU by one graph of ``torch.compile``; a GPU has ``gpu.graphs`` instead.
 
 A pass gives each of B sequences one token, which attends to K slots. The graph is compiled once, for any B
-and K. Both are padded to powers of two, so that a GPU meets few static shapes and records one CUDA graph for
-each. Padding repeats the last sequence, which writes the same keys to the same slot.
+and K. Padding repeats the last sequence, which writes the same keys to the same slot.
 
 Shapes: N heads, KVH KV heads, D head_dim, H hidden_size, V vocab_size.
 """
@@ -44,10 +43,8 @@ class CompiledDecoder:
         self._model, self._memory, self._device = model, memory, model.embed.weight.device
         like = model.embed.weight.new_empty(0, config.num_kv_heads, config.head_dim)
         for layer in range(config.num_layers):
-            for tensor in memory.of(layer, like, like):
-                torch._dynamo.mark_static_address(tensor)  # else CUDA graphs may not write to it
-        mode = "reduce-overhead" if self._device.type == "cuda" else "default"
-        self._graph = torch.compile(self._forward, fullgraph=True, mode=mode)
+            memory.of(layer, like, like)
+        self._graph = torch.compile(self._forward, fullgraph=True)
         try:
             self.read([0], [PagedSpan(pages=[0], start=0, end=1)], [1])
         except torch._dynamo.exc.BackendCompilerFailed as error:
@@ -77,9 +74,8 @@ class CompiledDecoder:
         ]
         torch._dynamo.mark_dynamic(inputs[0], 0)
         torch._dynamo.mark_dynamic(inputs[1], (0, 1))
-        torch.compiler.cudagraph_mark_step_begin()  # type: ignore[no-untyped-call]  # torch's
         logits_bv, states_bh = self._graph(*inputs)
-        return logits_bv[: len(ids)].clone(), states_bh[: len(ids)].clone()  # the next replay overwrites them
+        return logits_bv[: len(ids)], states_bh[: len(ids)]
 
     def _forward(self, tokens_b3: Tensor, slots_bk: Tensor) -> tuple[Tensor, Tensor]:
         model = self._model

@@ -6,19 +6,20 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-import numpy as np
 from torch import Tensor
+from torch.nn import functional
 
 from tokenmill import storage
 from tokenmill.checkpoint import INDEX_NAME, Checkpoint, open_folder
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.inference.batching import Draft, ScheduledSequence, SequenceState, check_speculation
+from tokenmill.inference.batching import Draft, ScheduledSequence, check_speculation
 from tokenmill.inference.engine import Engine
+from tokenmill.inference.gpu.sampling import LogitsRow, sample_drafts
 from tokenmill.inference.loading import LoadedModel, folder_of, load_model
 from tokenmill.inference.medusa import PREFIX, MedusaDraft, load_heads
-from tokenmill.inference.paged_model import PagedModel, SequenceInput
-from tokenmill.inference.sampling import distribution
-from tokenmill.inference.speculation import DraftSample, DraftTokens, SeededSampler
+from tokenmill.inference.paged_model import PagedModel, SequenceInput, uses_gpu
+from tokenmill.inference.sampling import distribution, draw
+from tokenmill.inference.speculation import DraftSample, DraftTokens
 from tokenmill.tokens.tokenizer import Tokenizer
 
 NGRAM = "ngram"
@@ -106,9 +107,7 @@ class NgramDraft:
     def guess(self, planned: Sequence[ScheduledSequence]) -> list[DraftTokens]:
         """Draft tokens for each sequence."""
         return [
-            DraftTokens(
-                ids=ngram_lookup(each.text.part(0, each.end), each.num_guesses) if each.num_guesses else ()
-            )
+            DraftTokens(ids=ngram_lookup(each.text.all_ids(), each.num_guesses) if each.num_guesses else ())
             for each in planned
         ]
 
@@ -144,23 +143,29 @@ class ModelDraft:
 
     def __init__(self, engine: Engine, num_tokens: int) -> None:
         check_speculation(engine)
-        self.num_tokens, self._engine, self._vocab_size = num_tokens, engine, 0
+        self.num_tokens, self.engine, self._vocab_size = num_tokens, engine, 0
         self.switch_len = engine.model.config.switch_len
 
     def begin(self, num_pages: int, vocab_size: int) -> None:
         """Allocate the KV cache."""
-        self._model, self._vocab_size = PagedModel(self._engine, num_pages), vocab_size
+        self._model, self._vocab_size = PagedModel(self.engine, num_pages), vocab_size
 
     def guess(self, planned: Sequence[ScheduledSequence]) -> list[DraftTokens]:
         """Draft tokens for each sequence; those that need fewer leave the batch early."""
         drawn: list[list[DraftSample]] = [[] for _ in planned]
         inputs = {index: each.model_input(DraftTokens()) for index, each in enumerate(planned)}
         while inputs:
-            scores = self._model.read([*inputs.values()])
-            for index, (logits_sv, _) in zip([*inputs], scores, strict=True):
+            logits_rv, _ = self._model.forward([*inputs.values()])
+            complete = [index for index in inputs if planned[index].is_complete]
+            rows = [
+                LogitsRow(index=row, request=text.request, step=len(text.ids) + len(drawn[index]))
+                for row, index in enumerate(complete)
+                for text in [planned[index].text]
+            ]
+            for index, sample in zip(complete, self._sample(rows, logits_rv), strict=True):
+                drawn[index].append(sample)
+            for index in [*inputs]:
                 each, samples = planned[index], drawn[index]
-                if each.is_complete:
-                    samples.append(self._sample(each.text, len(samples), logits_sv[0]))
                 if len(samples) > each.num_guesses or not each.is_complete:
                     del inputs[index]
                 else:
@@ -170,14 +175,22 @@ class ModelDraft:
             for samples in drawn
         ]
 
-    def _sample(self, sequence: SequenceState, offset: int, logits_v: Tensor) -> DraftSample:
-        request = sequence.request
-        logits = np.full(self._vocab_size, -np.inf)  # models pad their vocabularies, each to its own size
-        known = logits_v[: self._vocab_size].double().cpu().numpy()
-        logits[: len(known)] = known
-        probabilities = distribution(logits, request.sampling)
-        draws = SeededSampler(seed=request.sampling.seed, name=request.name)
-        return DraftSample(draws(len(sequence.ids) + offset, "draft", probabilities), probabilities)
+    def close(self) -> None:
+        """Free the KV cache."""
+        self._model.close()
+
+    def _sample(self, rows: Sequence[LogitsRow], logits_rv: Tensor) -> list[DraftSample]:
+        missing = self._vocab_size - logits_rv.shape[1]  # models pad their vocabularies, each to its own size
+        if missing:
+            logits_rv = functional.pad(logits_rv, (0, missing), value=float("-inf"))
+        if uses_gpu(self.engine):
+            return sample_drafts(logits_rv, rows)
+        found = [
+            distribution(logits_rv[row.index].cpu().double().numpy(), row.request.sampling) for row in rows
+        ]
+        return [
+            DraftSample(draw(each, row.uniform("draft")), each) for row, each in zip(rows, found, strict=True)
+        ]
 
 
 def _next_input(planned: ScheduledSequence, drawn: Sequence[DraftSample]) -> SequenceInput:

@@ -91,12 +91,11 @@ class MedusaDraft:
         logits_ntv = self._logits(states_nth.flatten(0, 1)).view(*states_nth.shape[:2], -1)
         with threads(1):
             probs_ntk, ids_ntk = logits_ntv.softmax(dim=-1).topk(min(_MAX_BRANCHES, logits_ntv.shape[-1]))
-        for index, probs, ids in zip(
-            states, probs_ntk.transpose(0, 1).tolist(), ids_ntk.transpose(0, 1).tolist(), strict=True
-        ):
+            both_t2nk = torch.stack([probs_ntk.double(), ids_ntk.double()]).permute(2, 0, 1, 3)  # one copy
+        for index, (probs, ids) in zip(states, both_t2nk.tolist(), strict=True):
             paths = likeliest_paths(probs, planned[index].num_guesses)
             drafts[index] = DraftTokens(
-                ids=tuple(ids[len(path) - 1][path[-1]] for path in paths),
+                ids=tuple(int(ids[len(path) - 1][path[-1]]) for path in paths),
                 parents=_parents(paths),
                 is_typical=self._is_typical,
             )

@@ -1,4 +1,4 @@
-"""Paged KV cache, and attention over it.
+"""Paged KV cache, and attention over it on a CPU; for a GPU see ``gpu.attention``.
 
 A forward pass concatenates the new tokens of several sequences:
 
@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from tokenmill.inference.pages import PAGE_SIZE
+from tokenmill.inference.uploads import upload_array
 from tokenmill.kernels.attention import ScoreOptions, attention, causal_mask
 from tokenmill.models.mamba import MambaState
 
@@ -51,8 +52,14 @@ class PagedSpan:
     @property
     def slots(self) -> list[int]:
         """Cache slots of all positions up to ``end``."""
-        pages = self.pages[: -(-self.end // PAGE_SIZE)]
-        return [page * PAGE_SIZE + offset for page in pages for offset in range(PAGE_SIZE)][: self.end]
+        slots: list[int] = self.slots_between(0, self.end).tolist()
+        return slots
+
+    def slots_between(self, start: int, end: int) -> npt.NDArray[np.int64]:
+        """Cache slots of the positions from ``start`` up to ``end``."""
+        pages = np.array(self.pages[start // PAGE_SIZE : -(-end // PAGE_SIZE)], np.int64)
+        slots = (pages[:, None] * PAGE_SIZE + np.arange(PAGE_SIZE)).ravel()
+        return slots[start % PAGE_SIZE :][: end - start]
 
     @property
     def seen(self) -> list[npt.NDArray[np.int64]]:
@@ -93,8 +100,22 @@ class PageMemory:
 
     def move(self, sources: Sequence[int], targets: Sequence[int]) -> None:
         """Copy slots, in all layers."""
-        for memory in itertools.chain(*self._layers.values()):
-            memory[list(targets)] = memory[list(sources)]
+        memories = [*itertools.chain(*self._layers.values())]
+        if memories:
+            sources_t, targets_t = upload_array(np.array([sources, targets], np.int64), memories[0].device)
+            for memory in memories:
+                memory.index_copy_(0, targets_t, memory.index_select(0, sources_t))
+
+    def states_of(self, parts: Sequence[PagedSpan], layer: int) -> list[tuple[int, MambaState]]:
+        """New positions of each sequence, and its state in a layer of Mamba-2."""
+        return [
+            (part.length, self.states.setdefault(part.pages[0], {}).setdefault(layer, {})) for part in parts
+        ]
+
+    def clear(self) -> None:
+        """Free all layers and states."""
+        self._layers.clear()
+        self.states.clear()
 
     def read(self, layer: int, slots_bk: Tensor) -> tuple[Tensor, Tensor]:
         """Keys and values [B, KVH, K, D] of a layer."""
@@ -143,10 +164,7 @@ class PagedPass:
 
     def states(self, layer: int, num_positions: int) -> list[tuple[int, MambaState]]:
         """New positions of each sequence, and its state in a layer of Mamba-2."""
-        kept = self._memory.states
-        return [
-            (part.length, kept.setdefault(part.pages[0], {}).setdefault(layer, {})) for part in self._parts
-        ]
+        return self._memory.states_of(self._parts, layer)
 
     def attend(
         self, query: Tensor, key: Tensor, value: Tensor, options: ScoreOptions | None = None
@@ -187,7 +205,8 @@ class PagedPass:
         if options is None:  # heads that share keys are queries of one head: nothing is repeated
             rows, heads, _, width = query_bnsd.shape
             grouped = query_bnsd.view(rows, keys.shape[1], heads // keys.shape[1], width)
-            mask = torch.ones((1, 1, 1, 1), dtype=torch.bool, device=query.device) if mask is None else mask
+            if mask is None:
+                mask = torch.ones((1, 1, 1, keys.shape[2]), dtype=torch.bool, device=query.device)
             mixed = attention(grouped, keys, values, mask).reshape(rows, heads, width)
         else:
             mixed = attention(query_bnsd, keys, values, mask, options)[:, :, 0]

@@ -10,11 +10,14 @@ from torch import Tensor
 from tokenmill.inference.compiled_decoder import CompiledDecoder
 from tokenmill.inference.cpu_decoder import CpuDecoder, cpu_decoder
 from tokenmill.inference.engine import Engine
+from tokenmill.inference.gpu.decoder import GpuDecoder
 from tokenmill.inference.paged_cache import PagedPass, PagedSpan, PageMemory
 from tokenmill.inference.pages import PAGE_SIZE
 
 MAX_TEXTS, MAX_GUESSES = 32, 8
 """Former limits of the plain decoder, kept for programs that import them."""
+GPU_TYPES = ("cuda",)
+"""Types of devices that decode by the package ``gpu``."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,25 +54,51 @@ class SequenceOutput(NamedTuple):
     """Hidden states [S, H]."""
 
 
+def uses_gpu(engine: Engine) -> bool:
+    """Whether an engine decodes and samples by the package ``gpu``."""
+    return engine.stage.device.type in GPU_TYPES
+
+
 class PagedModel:
     """Engine with its own paged KV cache."""
 
     def __init__(self, engine: Engine, num_pages: int) -> None:
-        self.engine, self._memory = engine, PageMemory(num_pages)
-        self._compiled = CompiledDecoder(engine.model, self._memory) if engine.config.compile else None
-        self._cpu = None if self._compiled else cpu_decoder(engine.model, self._memory, num_pages * PAGE_SIZE)
+        self.engine, self._memory = engine, PageMemory(num_pages + uses_gpu(engine))
+        self._gpu = GpuDecoder(engine, self._memory) if uses_gpu(engine) else None
+        self._compiled: CompiledDecoder | None = None
+        self._cpu: CpuDecoder | None = None
+        if self._gpu is None and engine.config.compile:
+            self._compiled = CompiledDecoder(engine.model, self._memory)
+        elif self._gpu is None:
+            self._cpu = cpu_decoder(engine.model, self._memory, num_pages * PAGE_SIZE)
+        self._sources: list[int] = []
+        self._targets: list[int] = []
 
     def read(self, readings: Sequence[SequenceInput]) -> list[SequenceOutput]:
         """Run a forward pass; returns each sequence's output."""
+        lengths = [each.num_scored for each in readings]
+        logits, states = (torch.split(each, lengths) for each in self.forward(readings))
+        return [SequenceOutput(*pair) for pair in zip(logits, states, strict=True)]
+
+    def forward(self, inputs: Sequence[SequenceInput]) -> SequenceOutput:
+        """As ``read``, with the outputs of all sequences concatenated."""
+        if self._sources:
+            self._memory.move(self._sources, self._targets)
+            self._sources, self._targets = [], []
+        ids = [token for sequence in inputs for token in sequence.ids]
+        parts, lengths = [each.part for each in inputs], [each.text_len for each in inputs]
+        if self._gpu is not None:
+            return self._outputs(self._gpu.states(ids, parts, lengths, _scored_indices(inputs)), inputs)
         if self._cpu is not None:
-            return self._forward_cpu(readings, self._cpu)
-        if self._compiled is not None and all(len(each.ids) == each.num_scored == 1 for each in readings):
-            ids, lengths = [each.ids[0] for each in readings], [each.text_len for each in readings]
-            logits_rv, states_rh = self._compiled.read(ids, [each.part for each in readings], lengths)
-            return _split_outputs(states_rh, logits_rv, readings)
-        order = sorted(range(len(readings)), key=lambda index: len(readings[index].ids))
-        outputs = dict(zip(order, self._forward_eager([readings[index] for index in order]), strict=True))
-        return [outputs[index] for index in range(len(readings))]
+            states_rh = torch.from_numpy(self._cpu.states(ids, parts, lengths, _scored_indices(inputs)))
+            return SequenceOutput(self._cpu.logits(states_rh), states_rh.to(self.engine.stage.dtype))
+        if self._compiled is not None and all(len(each.ids) == each.num_scored == 1 for each in inputs):
+            return SequenceOutput(*self._compiled.read(ids, parts, lengths))
+        order = sorted(range(len(inputs)), key=lambda index: len(inputs[index].ids))
+        output = self._forward_eager([inputs[index] for index in order])
+        owners = [index for index in order for _ in range(inputs[index].num_scored)]
+        rows = sorted(range(len(owners)), key=owners.__getitem__)
+        return output if owners == sorted(owners) else SequenceOutput(*(each[rows] for each in output))
 
     def forget(self, pages: Sequence[int]) -> None:
         """Free the states of Mamba-2 of a sequence that gives up its pages."""
@@ -77,30 +106,37 @@ class PagedModel:
             self._memory.states.pop(pages[0], None)
 
     def keep(self, pages: Sequence[int], start: int, kept: Sequence[int]) -> None:
-        """Compact the accepted path of a draft tree that begins at ``start``; nodes are numbered from 1."""
-        if list(kept) != list(range(1, len(kept) + 1)):
-            slots = PagedSpan(pages=pages, start=0, end=start + max(kept)).slots[start:]
-            self._memory.move([slots[number - 1] for number in kept], slots[: len(kept)])
+        """Compact the accepted path of a draft tree that begins at ``start``; nodes are numbered from 1.
 
-    def _outputs(self, states_rh: Tensor | None, inputs: Sequence[SequenceInput]) -> list[SequenceOutput]:
+        The next pass begins by moving the slots of all sequences at once.
+        """
+        if list(kept) != list(range(1, len(kept) + 1)):
+            end = start + max(kept)
+            slots = PagedSpan(pages=pages, start=start, end=end).slots_between(start, end).tolist()
+            self._sources += [slots[number - 1] for number in kept]
+            self._targets += slots[: len(kept)]
+
+    def close(self) -> None:
+        """Free the KV cache and the CUDA graphs."""
+        self._gpu = self._compiled = self._cpu = None
+        self._memory.clear()
+
+    def _outputs(self, states_rh: Tensor | None, inputs: Sequence[SequenceInput]) -> SequenceOutput:
         """Outputs on every rank, from the hidden states that only the last stage has."""
         stage = self.engine.stage
         sizes = sum(each.num_scored for each in inputs), self.engine.model.config.hidden_size
-        logits_rv = None if states_rh is None else stage.logits(states_rh)
-        states_rh = stage.broadcast(states_rh, torch.empty(sizes, dtype=stage.dtype, device=stage.device))
         logits_type = torch.promote_types(stage.dtype, torch.float32)
-        like_rv = torch.empty(sizes[0], self.engine.vocab_size, dtype=logits_type, device=stage.device)
-        return _split_outputs(states_rh, stage.broadcast(logits_rv, like_rv), inputs)
+        if states_rh is not None and sizes[0]:
+            logits_rv = stage.logits(states_rh)
+        else:
+            states_rh = torch.empty(sizes, dtype=stage.dtype, device=stage.device)
+            logits_rv = states_rh.new_empty(sizes[0], self.engine.vocab_size, dtype=logits_type)
+        if not sizes[0]:
+            return SequenceOutput(logits_rv, states_rh)
+        return SequenceOutput(stage.broadcast(logits_rv, logits_rv), stage.broadcast(states_rh, states_rh))
 
-    def _forward_cpu(self, inputs: Sequence[SequenceInput], decoder: CpuDecoder) -> list[SequenceOutput]:
-        """As ``read``, with Numba kernels."""
-        ids = [token for sequence in inputs for token in sequence.ids]
-        parts, lengths = [each.part for each in inputs], [each.text_len for each in inputs]
-        states_rh = torch.from_numpy(decoder.states(ids, parts, lengths, _scored_indices(inputs)))
-        return _split_outputs(states_rh.to(self.engine.stage.dtype), decoder.logits(states_rh), inputs)
-
-    def _forward_eager(self, inputs: Sequence[SequenceInput]) -> list[SequenceOutput]:
-        """As ``read``; sequences with one new token must come first."""
+    def _forward_eager(self, inputs: Sequence[SequenceInput]) -> SequenceOutput:
+        """As ``forward``; sequences with one new token must come first."""
         engine, device = self.engine, self.engine.stage.device
         parts, wanted = [sequence.part for sequence in inputs], _scored_indices(inputs)
         ids = [token for sequence in inputs for token in sequence.ids]
@@ -126,11 +162,3 @@ def _scored_indices(inputs: Sequence[SequenceInput]) -> list[int]:
         total += len(sequence.ids)
         wanted += range(total - sequence.num_scored, total)
     return wanted
-
-
-def _split_outputs(
-    states_rh: Tensor, logits_rv: Tensor, inputs: Sequence[SequenceInput]
-) -> list[SequenceOutput]:
-    lengths = [each.num_scored for each in inputs]
-    pairs = zip(torch.split(logits_rv, lengths), torch.split(states_rh, lengths), strict=True)
-    return [SequenceOutput(*pair) for pair in pairs]

@@ -8,7 +8,8 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from tokenmill.inference.paged_cache import PagedPass, PagedSpan, PageMemory
+from tokenmill.inference.gpu.attention import paged_pass
+from tokenmill.inference.paged_cache import PagedSpan, PageMemory
 from tokenmill.inference.pages import PAGE_SIZE
 from tokenmill.inference.stage import Stage
 from tokenmill.inference.uploads import upload
@@ -38,7 +39,7 @@ class PagedPrefix:
         """
         stage, config = self._stage, self._stage.model.config
         span = PagedSpan(pages=self._pages, start=self.length, end=self.length + len(ids))
-        call = PagedPass(self._memory, [span], stage.device, config.sliding_window)
+        call = paged_pass(self._memory, [span], stage.device, config.sliding_window)
         self.length = span.end
         ids_s, positions_s, last, length = upload(
             [ids, span.places, [len(ids) - 1], [text_len or span.end]], stage.device

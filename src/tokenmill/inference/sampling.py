@@ -1,8 +1,8 @@
 """Choosing the next token: greedy, temperature, top-k and top-p.
 
 The draw is the inverse of the cumulative distribution at a uniform number that depends on the seed, the
-request and the step alone, computed in float64 on the CPU. So a text does not change with the device's
-generator, with the batch it was generated in, or with the number of workers.
+request and the step alone, computed in float64; ``gpu.sampling`` does the same on a GPU. So a sample does
+not change with the device's generator, with the batch it was generated in, or with the number of workers.
 
 Top-p keeps the smallest set of most probable tokens whose probability reaches p (Holtzman et al. 2020,
 "The Curious Case of Neural Text Degeneration", arXiv 1904.09751, section 3.1). Order of the steps:

@@ -16,13 +16,13 @@ n-th draft token.
 import math
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from tokenmill.inference.sampling import Array, draw, uniform
 
-_EPSILON, _DELTA = 0.09, 0.3
+TYPICAL_EPSILON, TYPICAL_DELTA = 0.09, 0.3
 """Constants of typical acceptance, as in Medusa's reference code."""
 Choose = Callable[[int, str, Array], int]
 """Samples an index, given the step, the purpose of the sample and a distribution."""
@@ -32,7 +32,8 @@ class DraftSample(NamedTuple):
     """Draft token with the distribution [V] it was sampled from."""
 
     token: int
-    distribution: Array
+    distribution: Any
+    """An array, or a tensor where sampling runs on a GPU."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,8 +64,11 @@ class SeededSampler:
 
     def __call__(self, step: int, purpose: str, probabilities: Array) -> int:
         """Sample an index; an empty purpose uses the same random number as plain decoding."""
-        name = f"{self.name}\0{purpose}" if purpose else self.name
-        return draw(probabilities, uniform(self.seed, name, step))
+        return draw(probabilities, self.uniform(step, purpose))
+
+    def uniform(self, step: int, purpose: str) -> float:
+        """The uniform number of a sample."""
+        return uniform(self.seed, f"{self.name}\0{purpose}" if purpose else self.name, step)
 
 
 def new_tokens(
@@ -103,7 +107,7 @@ def _typical(target: Array, guesses: Iterable[int]) -> int | None:
     best = max(guesses, key=lambda token: target[token], default=None)
     possible = target[target > 0]
     entropy = -float((possible * np.log(possible)).sum())
-    limit = min(_EPSILON, _DELTA * math.exp(-entropy))
+    limit = min(TYPICAL_EPSILON, TYPICAL_DELTA * math.exp(-entropy))
     return best if best is not None and target[best] > limit else None
 
 

@@ -1,0 +1,190 @@
+"""KV cache and attention of one forward pass on a GPU, without masks.
+
+    a, decode           a              ─┐ each token reads its pages in place: ``kernels.paged_flash``
+    b, draft tokens     b b b          ─┘
+    c, prefill chunk    c c c c c c    ─┐ keys are gathered, a bounded number at a time, for torch's
+    d, prefill chunk    d d d d d      ─┘ kernel of variable lengths
+
+Shapes: T new tokens, N heads, KVH KV heads, D head_dim.
+"""
+
+import itertools
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from tokenmill.inference.gpu.sizes import MAX_GATHERED_KEYS
+from tokenmill.inference.paged_cache import PagedPass, PagedSpan, PageMemory
+from tokenmill.inference.pages import PAGE_SIZE
+from tokenmill.inference.uploads import upload_array
+from tokenmill.kernels.attention import ScoreOptions, attention
+from tokenmill.kernels.attention_masks import PackedSequences, packed_sequences
+from tokenmill.kernels.paged_flash import EXTRA_PARTS, PageTable, count_parts, paged_attention
+from tokenmill.models.mamba import MambaState
+
+__all__ = ["GpuPass", "PassIndices", "is_decode", "paged_pass"]
+
+Ints = npt.NDArray[np.int64]
+
+_MAX_DECODE_TOKENS = 9
+"""Longest chain that reads its pages in place, each token by itself: a token and its draft tokens."""
+
+
+def is_decode(part: PagedSpan) -> bool:
+    """Whether a span reads its pages in place."""
+    return part.length <= _MAX_DECODE_TOKENS or bool(part.parents)
+
+
+class PassIndices:
+    """Indices of a pass in one array, for one copy to the device; decodes come first among ``parts``.
+
+    Only the length of the last field of the array depends on more than the numbers of tokens.
+
+    Attributes:
+        decodes, chunks: the two kinds of spans.
+        lengths: position plus one of each token of the decodes.
+        array: slots of all new tokens, then the fields of the page table of the decodes.
+    """
+
+    def __init__(self, parts: Sequence[PagedSpan]) -> None:
+        self.decodes = list(itertools.takewhile(is_decode, parts))
+        self.chunks = list(parts[len(self.decodes) :])
+        assert not any(part.parents for part in self.chunks)
+        entries: list[int] = []
+        rows = [row for part in self.decodes for row in _table_rows(part, entries)]
+        slots, *fields, self.lengths = np.array(rows, np.int64).reshape(-1, 5).T
+        counts = count_parts(self.lengths)
+        owners = np.full(len(rows) + EXTRA_PARTS, -1)
+        owners[: counts.sum()] = np.arange(len(rows)).repeat(counts)
+        written = [part.slots_between(part.start, part.end) for part in self.chunks]
+        fields = [
+            np.concatenate([slots, *written]),
+            *fields,
+            self.lengths,
+            counts.cumsum() - counts,
+            counts,
+            owners,
+        ]
+        self._sizes = [len(each) for each in fields]
+        # fields start at multiples of 16 bytes: Triton compiles a kernel anew for each alignment
+        aligned = [piece for each in fields for piece in (each, each[: len(each) % 2])]
+        self.array: Ints = np.concatenate([*aligned, np.array(entries, np.int64)])
+
+    def split(self, array: Tensor) -> tuple[Tensor, PageTable]:
+        """Slots [T] of the new tokens and the page table, as views of a copy of ``array`` or a longer one."""
+        starts = [0, *itertools.accumulate(size + size % 2 for size in self._sizes)]
+        slots_t, pages, forks, paths, lengths, first_parts, num_parts, owners = (
+            array[start : start + size] for start, size in zip(starts, self._sizes, strict=False)
+        )
+        entries = array[starts[-1] :]
+        return slots_t, PageTable(
+            entries, pages, forks, paths, lengths, first_parts, num_parts, owners, self.lengths, PAGE_SIZE
+        )
+
+
+def _table_rows(part: PagedSpan, entries: list[int]) -> Iterator[tuple[int, int, int, int, int]]:
+    """Yield slot, pages, fork, path and length of each new token; appends to the table's ``entries``."""
+    pages, fork = len(entries), part.end - len(part.parents)
+    entries += part.pages[: -(-part.end // PAGE_SIZE)]
+    paths: list[list[int]] = [[]]
+    for index in range(part.start, part.end):
+        slot = part.pages[index // PAGE_SIZE] * PAGE_SIZE + index % PAGE_SIZE
+        if index < fork:
+            yield slot, pages, fork, 0, index + 1
+        else:
+            paths.append([*paths[part.parents[index - fork]], slot])
+            yield slot, pages, fork, len(entries), fork + len(paths[-1])
+            entries += paths[-1]
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Gathered:
+    """Prefill chunks that attend in one call."""
+
+    num_queries: int
+    slots: Tensor
+    mask: PackedSequences
+
+
+class GpuPass:
+    """The cache and the attention of one forward pass, as ``PagedPass``; ``array``: the indices' copy."""
+
+    def __init__(self, memory: PageMemory, indices: PassIndices, array: Tensor, window: int) -> None:
+        self._memory, self._indices, self._window, self._layer = memory, indices, window, 0
+        self._slots_t, self._table = indices.split(array)
+        self._gathered: dict[int, list[_Gathered]] = {}
+
+    def update(self, layer: int, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
+        """Store keys and values [1, KVH, T, D] of the layer that attends next."""
+        self._layer = layer
+        self._memory.write(layer, self._slots_t, key, value)
+        return key, value
+
+    def states(self, layer: int, num_positions: int) -> list[tuple[int, MambaState]]:
+        """New positions of each sequence, and its state in a layer of Mamba-2."""
+        return self._memory.states_of([*self._indices.decodes, *self._indices.chunks], layer)
+
+    def attend(
+        self, query: Tensor, key: Tensor, value: Tensor, options: ScoreOptions | None = None
+    ) -> Tensor:
+        """Let every new position attend to its sequence up to itself; [1, N, T, D] as the query."""
+        return self._attend(query, (key, value), options, window=0)
+
+    def attend_window(
+        self, query: Tensor, key: Tensor, value: Tensor, options: ScoreOptions | None = None
+    ) -> Tensor:
+        """As ``attend``, within the sliding window."""
+        return self._attend(query, (key, value), options, window=self._window)
+
+    def _attend(
+        self, query: Tensor, new: tuple[Tensor, Tensor], options: ScoreOptions | None, window: int
+    ) -> Tensor:
+        results, start = [], len(self._indices.lengths)
+        if start:
+            memory = self._memory.of(self._layer, *(each[0].transpose(0, 1) for each in new))
+            query_tnd = query[0, :, :start].transpose(0, 1)
+            results.append(paged_attention(query_tnd, memory, self._table, window, options))
+        if window not in self._gathered:  # all layers share them
+            self._gathered[window] = [*_gather(self._indices.chunks, window, query.device)]
+        for group in self._gathered[window]:
+            keys, values = self._memory.read(self._layer, group.slots)
+            mixed = attention(
+                query[:, :, start : start + group.num_queries], keys, values, group.mask, options
+            )
+            results.append(mixed[0].transpose(0, 1))
+            start += group.num_queries
+        return (results[0] if len(results) == 1 else torch.cat(results)).transpose(0, 1)[None]
+
+
+def _gather(chunks: Sequence[PagedSpan], window: int, device: torch.device) -> Iterator[_Gathered]:
+    """Yield consecutive chunks in groups, with the slots of the keys that any of their tokens attends to."""
+    groups: list[list[tuple[int, Ints]]] = []
+    total = MAX_GATHERED_KEYS
+    for part in chunks:
+        slots = part.slots_between(max(part.start + 1 - window, 0) if window else 0, part.end)
+        if total + len(slots) > MAX_GATHERED_KEYS:
+            groups.append([])
+            total = 0
+        groups[-1].append((part.length, slots))
+        total += len(slots)
+    for group in groups:
+        queries, keys = [length for length, _ in group], [len(slots) for _, slots in group]
+        yield _Gathered(
+            num_queries=sum(queries),
+            slots=upload_array(np.concatenate([slots for _, slots in group])[None], device),
+            mask=packed_sequences(queries, keys, window=window, device=device),
+        )
+
+
+def paged_pass(
+    memory: PageMemory, parts: Sequence[PagedSpan], device: torch.device, window: int
+) -> PagedPass | GpuPass:
+    """The kind of pass that suits a device; arguments as for ``PagedPass``."""
+    if device.type != "cuda":
+        return PagedPass(memory, parts, device, window)
+    indices = PassIndices(parts)
+    return GpuPass(memory, indices, upload_array(indices.array, device), window)

@@ -1,0 +1,108 @@
+"""Size and allocation of the KV cache on a GPU.
+
+│ weights │ KV cache, also of a draft model │ largest step │ margin │      all of the GPU's memory
+"""
+
+from collections.abc import Sequence
+
+import torch
+
+from tokenmill.errors import ConfigError
+from tokenmill.inference.engine import Engine
+from tokenmill.inference.gpu.sizes import state_bytes, step_bytes
+from tokenmill.inference.paged_cache import PageMemory
+from tokenmill.inference.pages import PAGE_SIZE
+from tokenmill.inference.quantised import QuantisedLinear
+from tokenmill.models.attention import Attention
+from tokenmill.models.latent_attention import LatentAttention
+from tokenmill.parallel.collectives import all_reduce
+
+__all__ = ["allocate_cache", "fitting_tokens", "token_bytes"]
+
+_MARGIN = 0.05
+"""Share of a GPU's memory left for fragmentation, kernels, graphs, RoPE tables and NCCL."""
+
+
+def token_bytes(engine: Engine) -> int:
+    """Bytes of one token in this rank's KV cache."""
+    return 2 * sum(_kv_heads(engine).values()) * engine.model.config.head_dim * engine.stage.dtype.itemsize
+
+
+def fitting_tokens(
+    engines: Sequence[Engine], *, num_tokens: int, num_rows: int, num_drafts: int, minimum: int = 0
+) -> int:
+    """Tokens that fit into the free memory of all ranks of a model, and that it can use. A collective.
+
+    Args:
+        engines: the model, and a draft model if there is one.
+        num_tokens: tokens of the largest pass.
+        num_rows: maximum running sequences.
+        num_drafts: maximum draft tokens of a sequence.
+        minimum: tokens that the result has even if they may not fit.
+
+    Raises:
+        ConfigError: not even a page fits.
+    """
+    engine, device = engines[0], engines[0].stage.device
+    torch.cuda.empty_cache()
+    free, total = torch.cuda.mem_get_info(device)
+    num_scored = num_rows * (1 + num_drafts)
+    sizes = {"num_tokens": max(num_tokens, num_scored), "num_rows": num_scored, "seq_len": engine.seq_len}
+    kept = max(step_bytes(each.model.config, each.stage.dtype.itemsize, **sizes) for each in engines)
+    kept += num_rows * state_bytes(engine.model.config) + int(_MARGIN * total)
+    if len(engines) > 1:  # the distributions that the draft tokens were sampled from
+        kept += 4 * num_scored * engine.vocab_size
+    usable = num_rows * -(-engine.seq_len // PAGE_SIZE)
+    size = PAGE_SIZE * sum(map(token_bytes, engines))
+    own = min((free - kept) // size, usable) if size else usable
+    num_pages = own
+    if engine.model.layout.model.size > 1:
+        num_pages = int(
+            all_reduce(torch.tensor(own, device=device), engine.model.layout.model, operation="min")
+        )
+    if num_pages < 1 and not minimum:
+        raise ConfigError(
+            "no GPU memory is left for the KV cache",
+            where=str(device) if own < 1 else "another rank",
+            expected=f"more than {kept / 1e9:.3g} GB free beside the weights, for {num_rows} sequences",
+            got=f"{free / 1e9:.3g} GB on {device}",
+            fix="give a size, such as --cache-tokens 4096, or free memory with --weights int8 or more GPUs",
+        )
+    return max(num_pages * PAGE_SIZE, minimum)
+
+
+def allocate_cache(engine: Engine, memory: PageMemory) -> None:
+    """Allocate all layers now, so that neither a request nor a capture has to.
+
+    Raises:
+        ConfigError: they do not fit.
+    """
+    stage, head_dim = engine.stage, engine.model.config.head_dim
+    try:
+        for layer, num_heads in _kv_heads(engine).items():
+            like = torch.empty(0, num_heads, head_dim, dtype=stage.dtype, device=stage.device)
+            memory.of(layer, like, like)
+    except torch.OutOfMemoryError as error:
+        memory.clear()
+        torch.cuda.empty_cache()
+        num_tokens = memory.num_slots - PAGE_SIZE
+        raise ConfigError(
+            "the KV cache does not fit into the GPU's memory",
+            where="cache_tokens",
+            expected=f"less than the {torch.cuda.mem_get_info(stage.device)[0] / 1e9:.3g} GB that are free",
+            got=f"{num_tokens * token_bytes(engine) / 1e9:.3g} GB for {num_tokens:,} tokens",
+            fix="use --cache-tokens 0 (engine.cache_tokens in a recipe), which takes what is free",
+        ) from error
+
+
+def _kv_heads(engine: Engine) -> dict[int, int]:
+    """Local layer that attends -> its KV heads on this rank."""
+    config, heads = engine.model.config, {}
+    for module in engine.model.modules():
+        if isinstance(module, LatentAttention):
+            heads[module.layer] = config.num_heads // engine.model.layout.tp.size
+        elif isinstance(module, Attention):
+            key: torch.nn.Module = module.key
+            weight = key.packed.values if isinstance(key, QuantisedLinear) else module.key.weight
+            heads[module.layer] = len(weight) // config.head_dim
+    return heads

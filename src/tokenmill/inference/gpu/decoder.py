@@ -1,0 +1,136 @@
+"""Forward passes on a GPU, which never synchronise; those without prefill chunks are CUDA graphs.
+
+Shapes: T new tokens, R scored tokens, P positions of the RoPE tables, H hidden_size, D head_dim.
+"""
+
+import functools
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from tokenmill.inference.engine import Engine
+from tokenmill.inference.gpu.attention import GpuPass, PassIndices, is_decode
+from tokenmill.inference.gpu.cache import allocate_cache
+from tokenmill.inference.gpu.graphs import MAX_GRAPH_TOKENS, Graphs, bucket
+from tokenmill.inference.paged_cache import PagedSpan, PageMemory
+from tokenmill.inference.pages import PAGE_SIZE
+from tokenmill.inference.uploads import upload_array
+from tokenmill.kernels.jit import use_triton
+from tokenmill.models.rope import RopeTables, all_tables
+
+__all__ = ["GpuDecoder"]
+
+
+class _Span(NamedTuple):
+    part: PagedSpan
+    first: int
+    """Index of its first token among those of the caller."""
+    text_len: int
+
+
+class GpuDecoder:
+    """Forward passes over new tokens. The last page of ``memory`` belongs to no sequence: padding uses it.
+
+    Raises:
+        ConfigError: the KV cache does not fit.
+    """
+
+    def __init__(self, engine: Engine, memory: PageMemory) -> None:
+        self._stage, self._config, self._memory = engine.stage, engine.model.config, memory
+        self._padding = PagedSpan(pages=[memory.num_slots // PAGE_SIZE - 1], start=0, end=1)
+        like_h = torch.empty(self._config.hidden_size, dtype=self._stage.dtype, device=self._stage.device)
+        self._graphs = Graphs(like_h) if _can_capture(engine) and use_triton(like_h) else None
+        self._make_rope(min(engine.seq_len, memory.num_slots))
+        allocate_cache(engine, memory)
+
+    def states(
+        self, ids: Sequence[int], parts: Sequence[PagedSpan], text_lens: Sequence[int], wanted: Sequence[int]
+    ) -> Tensor | None:
+        """States [R, H] after the last norm of the tokens ``wanted``; None except on the last stage.
+
+        Args:
+            ids: new tokens of all sequences.
+            parts: their positions.
+            text_lens: length of each sequence, for LongRoPE.
+            wanted: indices into ``ids``.
+        """
+        spans = _decodes_first(parts, text_lens)
+        order = np.array([at for span in spans for at in range(span.first, span.first + span.part.length)])
+        graphs = self._graphs if len(ids) <= MAX_GRAPH_TOKENS and is_decode(spans[-1].part) else None
+        size = len(ids) if graphs is None else bucket(len(ids))
+        tokens_4t = np.zeros((4, size), np.int64)
+        tokens_4t[:3, : len(ids)] = np.asarray(ids)[order], *self._positions(spans)
+        tokens_4t[3, : len(wanted)] = order.argsort()[list(wanted)]
+        indices = PassIndices([*(span.part for span in spans), *[self._padding] * (size - len(ids))])
+        inputs = np.concatenate([tokens_4t.ravel(), indices.array])
+        if graphs is not None:
+            forward = functools.partial(self._forward, indices, size, size)
+            return graphs.run(size, inputs, forward)[: len(wanted)].clone()
+        states_rh = self._forward(
+            indices, size, max(len(wanted), 1), upload_array(inputs, self._stage.device)
+        )
+        return states_rh[: len(wanted)] if self._stage.model.chunk.has_head else None
+
+    def _positions(self, spans: Sequence[_Span]) -> tuple[list[int], list[int]]:
+        """Position of each token, and its row in the RoPE tables."""
+        if (longest := max(span.part.end for span in spans)) > self._num_positions:  # of a draft model
+            self._make_rope(min(2 * longest, self._memory.num_slots))
+        positions, rows, switch_len = list[int](), list[int](), self._config.switch_len
+        for span in spans:
+            places = span.part.places
+            positions += places
+            rows += [at + self._num_positions for at in places] if span.text_len > switch_len > 0 else places
+        return positions, rows
+
+    def _make_rope(self, num_positions: int) -> None:
+        """Compute the tables once, because some kinds copy from the host; LongRoPE: short, then long."""
+        switch_len, device = self._config.switch_len, self._stage.device
+        rows = torch.arange(num_positions * (2 if switch_len else 1), device=device)[None]
+        lengths = rows // num_positions * (switch_len + 1)
+        self._rope = all_tables(self._config, rows % num_positions, self._stage.dtype, lengths)
+        self._num_positions = num_positions
+        if self._graphs is not None:
+            self._graphs.clear()
+
+    def _forward(self, indices: PassIndices, size: int, num_wanted: int, inputs: Tensor) -> Tensor:
+        """States [R, H] of a pass of ``size`` tokens; empty except on the last stage."""
+        ids_t, positions_t, rows_t, wanted_t = inputs[: 4 * size].view(4, size)
+        call = GpuPass(self._memory, indices, inputs[4 * size :], self._config.sliding_window)
+        full = _rows(self._rope[0], rows_t)
+        hidden_bsh = self._stage.hidden(
+            ids_t[None],
+            positions=positions_t[None],
+            wanted=wanted_t[:num_wanted],
+            cache=call,
+            attend=(call.attend, call.attend_window),
+            rope=(full, full if self._rope[0] is self._rope[1] else _rows(self._rope[1], rows_t)),
+        )
+        return inputs[:0] if hidden_bsh is None else hidden_bsh[0]
+
+
+def _can_capture(engine: Engine) -> bool:
+    """Experts read their loads on the host, Mamba-2 keeps tensors per sequence, and stages poll sends."""
+    config, is_asked = engine.model.config, engine.config.cuda_graphs or engine.config.compile
+    return is_asked and config.experts is None and config.mamba is None and engine.model.layout.pp.size == 1
+
+
+def _rows(tables: RopeTables, rows_t: Tensor) -> RopeTables:
+    return tables[0].index_select(2, rows_t), tables[1].index_select(2, rows_t)
+
+
+def _decodes_first(parts: Sequence[PagedSpan], text_lens: Sequence[int]) -> list[_Span]:
+    """Spans in the order of a pass; a draft tree after a prefill chunk is a span of its own."""
+    spans, first = [], 0
+    for part, text_len in zip(parts, text_lens, strict=True):
+        if part.parents:
+            fork = part.end - len(part.parents)
+            spans.append(_Span(replace(part, end=fork, parents=()), first, text_len))
+            spans.append(_Span(replace(part, start=fork), first + fork - part.start, text_len))
+        else:
+            spans.append(_Span(part, first, text_len))
+        first += part.length
+    return sorted(spans, key=lambda span: not is_decode(span.part))

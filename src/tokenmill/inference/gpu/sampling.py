@@ -1,0 +1,218 @@
+"""Sampling of many rows of logits on their device, each with its own options; one copy to the host.
+
+The rules are those of ``inference.sampling`` and ``inference.speculation``, and so are the uniform numbers,
+which the host computes. Probabilities are float64. They are added up as integers, which is exact in any
+order, so a row's token does not depend on the other rows or on the kernel that scans them.
+
+Shapes: R rows, V vocab_size, C draft tokens after a row.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from tokenmill.errors import InputError
+from tokenmill.inference.gpu.sizes import MAX_SAMPLED_LOGITS
+from tokenmill.inference.sequences import TextRequest, TokenScore
+from tokenmill.inference.speculation import TYPICAL_DELTA, TYPICAL_EPSILON, DraftSample, SeededSampler
+from tokenmill.inference.uploads import upload_array
+from tokenmill.parallel.collectives import Group, broadcast
+
+__all__ = ["LogitsRow", "sample_drafts", "sample_rows"]
+
+_UNITS = float(1 << 52)
+"""The integer that represents a probability of one."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class LogitsRow:
+    """A token to sample."""
+
+    index: int
+    """Its row of the logits."""
+    request: TextRequest
+    step: int
+    """Its index among the generated tokens."""
+    mask: npt.NDArray[np.bool_] | None = None
+    """Ids [V] that it may have; None: all."""
+    drawn: DraftSample | None = None
+    """Draft token to accept or reject."""
+    typical: tuple[int, ...] = ()
+    """Draft tokens for typical acceptance."""
+
+    def uniform(self, purpose: str) -> float:
+        """Its uniform number for a purpose."""
+        return SeededSampler(seed=self.request.sampling.seed, name=self.request.name).uniform(
+            self.step, purpose
+        )
+
+
+def sample_rows(
+    logits_rv: Tensor, rows: Sequence[LogitsRow], group: Group
+) -> list[tuple[int, TokenScore | None]]:
+    """Token of each row, and its scores if the request asks for them.
+
+    All ranks of ``group`` get those of its first. A token is -1 if the logits are not finite.
+    """
+    if not rows:
+        return []
+    num_top = max(row.request.num_top or 0 for row in rows)
+    results = logits_rv.new_zeros(len(rows), 2 + 2 * num_top, dtype=torch.float64)
+    for chunk, indices_2r in _chunks(rows, logits_rv):
+        part_rv = logits_rv.index_select(0, indices_2r[1])
+        tokens_r = _tokens(part_rv, chunk)
+        columns = [tokens_r[:, None].double()]
+        if any(row.request.num_top is not None for row in chunk):
+            columns += _scores(part_rv, chunk, tokens_r, num_top)
+        found = torch.cat(columns, dim=1)
+        results[:, : found.shape[1]].index_copy_(0, indices_2r[0], found)
+    values = broadcast(results, group).tolist()
+    return [(int(each[0]), _score(row, each[1:], num_top)) for row, each in zip(rows, values, strict=True)]
+
+
+def sample_drafts(logits_rv: Tensor, rows: Sequence[LogitsRow]) -> list[DraftSample]:
+    """Draft token of each row, with its distribution in float32 on the device; empty at temperature 0."""
+    if not rows:
+        return []
+    tokens_r, distributions = logits_rv.new_zeros(len(rows), dtype=torch.int64), dict[int, Tensor]()
+    for chunk, indices_2r in _chunks(rows, logits_rv):
+        part_rv = logits_rv.index_select(0, indices_2r[1])
+        if not chunk[0].request.sampling.temperature:
+            tokens_r.index_copy_(0, indices_2r[0], part_rv.argmax(dim=1))
+            continue
+        draft_rv = _distribution(part_rv, chunk)
+        uniform_r1 = _column([row.uniform("draft") for row in chunk], part_rv)
+        tokens_r.index_copy_(0, indices_2r[0], _draw(draft_rv, uniform_r1))
+        distributions |= zip((row.index for row in chunk), draft_rv.float().unbind(), strict=True)
+    empty = logits_rv.new_empty(0)
+    pairs = zip(rows, tokens_r.tolist(), strict=True)
+    return [DraftSample(token, distributions.get(row.index, empty)) for row, token in pairs]
+
+
+def _chunks(rows: Sequence[LogitsRow], logits_rv: Tensor) -> Iterator[tuple[list[LogitsRow], Tensor]]:
+    """Yield rows that need the same operations, with their indices [2, R] in ``rows`` and in the logits."""
+    kinds: dict[tuple[bool, ...], list[int]] = {}
+    for number, row in enumerate(rows):
+        sampling = row.request.sampling
+        steps = bool(sampling.top_k) or sampling.top_p < 1, row.drawn is not None, bool(row.typical)
+        kinds.setdefault((row.mask is not None, *(steps if sampling.temperature else ())), []).append(number)
+    size = max(MAX_SAMPLED_LOGITS // logits_rv.shape[1], 1)
+    for numbers in kinds.values():
+        for start in range(0, len(numbers), size):
+            chunk = [rows[number] for number in numbers[start : start + size]]
+            indices = np.array([numbers[start : start + size], [row.index for row in chunk]], np.int64)
+            yield chunk, upload_array(indices, logits_rv.device)
+
+
+def _column(values: Sequence[float], like: Tensor) -> Tensor:
+    """A value per row, [R, 1] float64."""
+    return upload_array(np.array(values, np.float64)[:, None], like.device)
+
+
+def _tokens(logits_rv: Tensor, rows: Sequence[LogitsRow]) -> Tensor:
+    """Tokens [R] of rows of one kind."""
+    if rows[0].mask is not None:
+        logits_rv = logits_rv.masked_fill(_forbidden(rows, logits_rv), float("-inf"))
+    top_r, tokens_r = logits_rv.max(dim=1)
+    if rows[0].request.sampling.temperature:
+        target_rv = _distribution(logits_rv, rows)
+        uniform_r1 = _column([row.uniform("") for row in rows], logits_rv)
+        is_verified = rows[0].drawn is not None
+        tokens_r = _verify(target_rv, rows, uniform_r1) if is_verified else _draw(target_rv, uniform_r1)
+        if rows[0].typical:
+            tokens_r = _typical(target_rv, rows, tokens_r)
+    return tokens_r.masked_fill(~top_r.isfinite(), -1)
+
+
+def _forbidden(rows: Sequence[LogitsRow], logits_rv: Tensor) -> Tensor:
+    """The rows' masks, inverted, [R, V]; they are copied as bits."""
+    masks, vocab_size = [row.mask for row in rows if row.mask is not None], logits_rv.shape[1]
+    for row, mask in zip(rows, masks, strict=True):
+        if mask.shape != (vocab_size,):
+            expected, got = f"{vocab_size} values", f"shape {mask.shape}"
+            raise InputError(
+                "a mask of allowed tokens does not fit", where=row.request.name, expected=expected, got=got
+            )
+    packed = upload_array(
+        np.stack([np.packbits(mask, bitorder="little") for mask in masks]), logits_rv.device
+    )
+    shifts = torch.arange(8, dtype=torch.uint8, device=logits_rv.device)
+    return (packed[..., None] >> shifts).bitwise_and_(1).flatten(1)[:, :vocab_size] == 0
+
+
+def _distribution(logits_rv: Tensor, rows: Sequence[LogitsRow]) -> Tensor:
+    """Probabilities [R, V] after temperature, top-k and top-p; ties go to the lower id."""
+    configs, vocab_size = [row.request.sampling for row in rows], logits_rv.shape[1]
+    order_rv = None
+    if configs[0].top_k or configs[0].top_p < 1:
+        logits_rv, order_rv = logits_rv.sort(dim=1, descending=True, stable=True)
+    temperature_r1 = _column([each.temperature for each in configs], logits_rv)
+    weights_rv = (logits_rv - logits_rv.amax(dim=1, keepdim=True).double()).div_(temperature_r1).exp_()
+    if order_rv is not None:
+        top_k_r1 = _column([min(each.top_k or vocab_size, vocab_size) for each in configs], logits_rv)
+        weights_rv.masked_fill_(torch.arange(vocab_size, device=logits_rv.device) >= top_k_r1, 0.0)
+        units_rv = _units(weights_rv)
+        before_rv = units_rv.cumsum(dim=1).sub_(units_rv)
+        # A token stays while the ones before it have not reached p; so the first always stays.
+        limit_r1 = _column([each.top_p for each in configs], logits_rv).mul(_UNITS).ceil_().long()
+        weights_rv.masked_fill_(before_rv >= limit_r1, 0.0)
+        weights_rv = torch.empty_like(weights_rv).scatter_(1, order_rv, weights_rv)
+    return weights_rv.div_(weights_rv.sum(dim=1, keepdim=True))
+
+
+def _units(weights_rv: Tensor) -> Tensor:
+    """Normalised weights as integers."""
+    return (weights_rv / weights_rv.sum(dim=1, keepdim=True)).mul_(_UNITS).long()
+
+
+def _draw(weights_rv: Tensor, uniform_r1: Tensor) -> Tensor:
+    """Inverse CDF of unnormalised probabilities, [R]; a valid id for any values."""
+    cumulative_rv = _units(weights_rv).cumsum(dim=1)
+    total_r1 = cumulative_rv[:, -1:]
+    point_r1 = (uniform_r1 * total_r1).long().minimum(total_r1 - 1)
+    return torch.searchsorted(cumulative_rv, point_r1, right=True)[:, 0].clamp_(max=weights_rv.shape[1] - 1)
+
+
+def _verify(target_rv: Tensor, rows: Sequence[LogitsRow], uniform_r1: Tensor) -> Tensor:
+    """Rejection sampling: tokens [R] of the target distribution, the drafts' as often as possible."""
+    samples = [row.drawn for row in rows if row.drawn is not None]
+    draft_rv = torch.stack([torch.as_tensor(each.distribution, device=target_rv.device) for each in samples])
+    tokens_r1 = _column([each.token for each in samples], target_rv).long()
+    acceptance_r1 = target_rv.gather(1, tokens_r1) / draft_rv.gather(1, tokens_r1)
+    residual_rv = (target_rv - draft_rv).clamp_(min=0.0)
+    is_kept = _column([row.uniform("keep") for row in rows], target_rv) >= 1 - acceptance_r1
+    is_kept |= residual_rv.amax(dim=1, keepdim=True) == 0
+    return tokens_r1[:, 0].where(is_kept[:, 0], _draw(residual_rv, uniform_r1))
+
+
+def _typical(target_rv: Tensor, rows: Sequence[LogitsRow], sampled_r: Tensor) -> Tensor:
+    """The likeliest draft token of each row if it is likely enough, else the sampled one."""
+    width = max(len(row.typical) for row in rows)
+    padded = [row.typical + row.typical[:1] * (width - len(row.typical)) for row in rows]
+    drafts_rc = upload_array(np.array(padded, np.int64), target_rv.device)
+    best_r1, index_r1 = target_rv.gather(1, drafts_rc).max(dim=1, keepdim=True)
+    limit_r = (TYPICAL_DELTA * target_rv.xlogy(target_rv).sum(dim=1).exp()).clamp(max=TYPICAL_EPSILON)
+    return drafts_rc.gather(1, index_r1)[:, 0].where(best_r1[:, 0] > limit_r, sampled_r)
+
+
+def _scores(logits_rv: Tensor, rows: Sequence[LogitsRow], tokens_r: Tensor, num_top: int) -> list[Tensor]:
+    """Log-probability [R, 1] of each token, then ids and log-probabilities [R, num_top] of the likeliest."""
+    temperature_r1 = _column([row.request.score_temperature for row in rows], logits_rv)
+    logprobs_rv = (logits_rv / temperature_r1).log_softmax(dim=1)
+    own_r1 = logprobs_rv.gather(1, tokens_r.clamp(min=0)[:, None])
+    if not num_top:
+        return [own_r1]
+    ids_rk = logits_rv.topk(num_top).indices
+    return [own_r1, ids_rk.double(), logprobs_rv.gather(1, ids_rk)]
+
+
+def _score(row: LogitsRow, values: Sequence[float], num_top: int) -> TokenScore | None:
+    """A row of ``_scores``, cut to the length that the request asks for."""
+    if (count := row.request.num_top) is None:
+        return None
+    ids, logprobs = values[1 : 1 + count], values[1 + num_top : 1 + num_top + count]
+    return TokenScore(logprob=values[0], top=tuple(zip(map(int, ids), logprobs, strict=True)))
