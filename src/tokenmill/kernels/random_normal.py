@@ -1,8 +1,8 @@
 """Truncated normal values that depend on a key and on their index alone, so that any box is drawn by itself.
 
 The value at index i is a quantile of the distribution, chosen by the top bits of the i-th output of
-SplitMix64 (Steele, Lea and Flood, "Fast Splittable Pseudorandom Number Generators", 2014). Only integers are computed on the
-device, so every device gives the same bits.
+SplitMix64 (Steele, Lea and Flood, "Fast Splittable Pseudorandom Number Generators", 2014). Only integers
+are computed on the device, so every device gives the same bits.
 """
 
 import functools

@@ -1,0 +1,252 @@
+"""The computing mode: every operation runs twice on the same memory, as torch's CUDA code and as the CPU's.
+
+The first run makes torch's checks, strides and allocations, the second the values. Triton's kernels run in
+its interpreter, and NCCL is gloo that refuses tensors of the CPU. While a CUDA graph is captured the second
+runs are only recorded, with their addresses; a replay makes them, so a graph that reads stale memory gives
+wrong values.
+"""
+
+import ctypes
+import functools
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from null_cuda.device import STUB, check_launch
+from null_cuda.fused_attention import FUSED
+from torch import Tensor, distributed
+from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
+from torch.utils._pytree import tree_leaves, tree_map_only
+from triton.runtime.interpreter import GridExecutor
+
+__all__ = ["install"]
+
+_NO_VALUES = {
+    *("empty", "empty_like", "empty_strided", "new_empty", "new_empty_strided", "record_stream", "is_pinned"),
+    *("_pin_memory", "set_", "resize_", "_unsafe_view", "_local_scalar_dense", "_coalesced_", "_nnz"),
+    *("_has_compatible_shallow_copy_type", "_sparse_coo_tensor_with_dims_and_tensors", "is_coalesced"),
+    *("sparse_dim", "dense_dim", "resize_storage_bytes_"),
+}
+_ON_HOST = (
+    *("linalg_", "_linalg_", "equal", "_coalesce", "embedding_dense_backward", "_grouped_mm"),
+    *("_assert_async", "log_sigmoid"),
+)
+"""Operations whose CUDA code reads values that no kernel has written, or calls a library without a stub."""
+_INDEXING = ("index", "index_put_", "index_put", "_index_put_impl_")
+_COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
+_thread = threading.local()
+"""``steps``: the record of the graph that a thread captures."""
+
+
+def _alias(tensor: Tensor) -> Tensor:
+    """The same memory as a tensor of the CPU, which does not keep that memory allocated."""
+    if not tensor.is_cuda:
+        return tensor
+    if tensor.is_sparse:
+        parts = _alias(tensor._indices()), _alias(tensor._values())
+        return torch.sparse_coo_tensor(
+            *parts, tensor.shape, is_coalesced=tensor.is_coalesced(), check_invariants=False
+        )
+    storage = tensor.untyped_storage()
+    if not storage.nbytes():
+        assert not tensor.numel(), "a tensor is used after its memory was freed"
+        return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
+    host = torch._C._construct_storage_from_data_pointer(
+        storage.data_ptr(), torch.device("cpu"), storage.nbytes()
+    )
+    empty = torch.empty(0, dtype=tensor.dtype, device="cpu")
+    return empty.set_(host, tensor.storage_offset(), tensor.shape, tensor.stride())
+
+
+def _on_host(values: Any) -> Any:
+    return tree_map_only(Tensor, _alias, values)
+
+
+def _tensors(values: Any) -> list[Tensor]:
+    return [value for value in tree_leaves(values) if isinstance(value, Tensor)]
+
+
+def _enqueue(step: Callable[[], object]) -> None:
+    """Compute now, or at every replay of the graph that is being captured."""
+    if (steps := getattr(_thread, "steps", None)) is None:
+        step()
+    else:
+        steps.append(step)
+
+
+@contextmanager
+def _plain() -> Iterator[None]:
+    with _disable_current_modes(), torch.inference_mode():  # type: ignore[no-untyped-call]
+        yield
+
+
+class _Compute(TorchDispatchMode):
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        tensors, name = _tensors((args, kwargs)), func.overloadpacket.__name__
+        target = None if kwargs.get("device") is None else torch.device(kwargs["device"]).type
+        if func.namespace == "c10d":
+            return _collective(func, args, kwargs)
+        if target == "meta" or not (target == "cuda" or any(tensor.is_cuda for tensor in tensors)):
+            return func(*args, **kwargs)
+        if torch._C._dispatch_has_kernel_for_dispatch_key(func.name(), _COMPOSITE):
+            with self:
+                return func._op_dk(_COMPOSITE, *args, **kwargs)
+        if func.is_view or name in _NO_VALUES or torch.Tag.inplace_view in func.tags:
+            return func(*args, **kwargs)
+        if name in _INDEXING:
+            reads_values = any(each.dtype == torch.bool for each in _tensors(args[1]))
+        else:
+            reads_values = torch.Tag.dynamic_output_shape in func.tags or name.startswith(_ON_HOST)
+            reads_values &= "output_size" not in kwargs or kwargs["output_size"] is None
+        run = _on_host_alone if reads_values or any(each.is_sparse for each in tensors) else _twice
+        return run(func, args, kwargs)
+
+
+def _host_call(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Any, dict[str, Any]]:
+    host_args, host_kwargs = _on_host((args, dict(kwargs)))
+    if kwargs.get("device") is not None:
+        host_kwargs["device"] = torch.device("cpu")
+    if (generator := kwargs.get("generator")) is not None and generator.device.type == "cuda":
+        seed = hash((generator.initial_seed(), generator.get_offset())) % (1 << 63)
+        host_kwargs["generator"] = torch.Generator().manual_seed(seed)
+    return host_args, host_kwargs
+
+
+def _twice(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    schema = func._schema
+    named = dict(zip((each.name for each in schema.arguments), args, strict=False))
+    changed = [each.name for each in schema.arguments if each.alias_info and each.alias_info.is_write]
+    written = _on_host(_tensors([named.get(name) for name in changed]))
+    kept = [tensor.clone() for tensor in written]
+    out = func(*args, **kwargs)  # its copies and memsets do move bytes
+    for tensor, before in zip(written, kept, strict=True):
+        tensor.copy_(before)
+    host_args, host_kwargs = _host_call(args, kwargs)
+    results = [] if schema.is_mutable else _on_host(_tensors(out))
+
+    def step() -> None:
+        if fused := FUSED.get(func.overloadpacket.__name__):
+            values = fused(dict(zip(named, host_args, strict=True)) | host_kwargs)
+        else:
+            values = _tensors(func(*host_args, **host_kwargs))
+        for result, value in zip(results, values, strict=False):
+            result.copy_(value)
+
+    _enqueue(step)
+    return out
+
+
+def _on_host_alone(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    """An operation for which the host needs values, and so waits for the device."""
+    tensors = _tensors((args, kwargs))
+    if func.overloadpacket.__name__ in _INDEXING:
+        if not args[0].is_cuda:
+            raise RuntimeError("indices should be either on cpu or on the same device as the indexed tensor")
+    elif any(not tensor.is_cuda and tensor.dim() for tensor in tensors):
+        raise RuntimeError(f"{func}: Expected all tensors to be on the same device")
+    if STUB.cudaStreamSynchronize(ctypes.c_void_p(torch.cuda.current_stream().cuda_stream)):
+        raise RuntimeError(f"{func}: operation not permitted when stream is capturing")
+    host_args, host_kwargs = _host_call(args, kwargs)
+    found = func(*host_args, **host_kwargs)
+    if func._schema.is_mutable:
+        return args[0]
+    device = next(tensor.device for tensor in tensors if tensor.is_cuda)
+    return tree_map_only(Tensor, lambda tensor: tensor.to(device), found)
+
+
+def _collective(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    tensors = _tensors(args)
+    if not _gloo_for_nccl.is_used:
+        return func(*args, **kwargs)
+    if not all(tensor.is_cuda for tensor in tensors):
+        raise RuntimeError("No backend type associated with device type cpu")
+    if not all(tensor.is_contiguous() for tensor in tensors):
+        raise ValueError("Tensors must be contiguous")
+    start = functools.partial(func, *_on_host(args), **kwargs)
+    if getattr(_thread, "steps", None) is not None:
+        _enqueue(lambda: distributed.Work.unbox(tree_leaves(start())[-1]).wait())
+    return start()  # in a capture too, for the handle that the caller waits for
+
+
+class _GlooForNccl:
+    """``init_process_group``, which remembers whether the caller wanted NCCL."""
+
+    def __init__(self) -> None:
+        self.is_used, self._real = False, distributed.init_process_group
+
+    def __call__(self, backend: str, device_id: object = None, **options: Any) -> None:
+        self.is_used = backend == "nccl"
+        self._real("gloo", **options)
+
+
+_gloo_for_nccl = _GlooForNccl()
+
+
+def _interpret_triton() -> None:
+    real = GridExecutor.__call__
+
+    def launch(self: Any, *arguments: Any, **options: Any) -> None:
+        check_launch(self.fn, self.grid, arguments, options)
+        with _plain():
+            _enqueue(functools.partial(_interpret, real, self, _on_host((arguments, options))))
+
+    GridExecutor.__call__ = launch
+
+
+def _interpret(real: Callable[..., None], executor: Any, call: Any) -> None:
+    """Run a kernel in the interpreter, which has no bfloat16, on float32 copies of such tensors."""
+    copies: dict[int, tuple[Tensor, Tensor]] = {}
+
+    def widened(tensor: Tensor) -> Tensor:
+        if tensor.dtype != torch.bfloat16 or not tensor.numel():
+            return tensor
+        flat = torch.empty(0, dtype=tensor.dtype).set_(tensor.untyped_storage())
+        _, copy = copies.setdefault(flat.data_ptr(), (flat, flat.float()))
+        return copy.as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
+
+    arguments, options = tree_map_only(Tensor, widened, call)
+    real(executor, *arguments, **options)
+    for flat, copy in copies.values():
+        flat.copy_(copy)
+
+
+def _record_graphs() -> None:
+    graph: Any = torch.cuda.CUDAGraph
+    begin, end, launch = graph.capture_begin, graph.capture_end, graph.replay
+
+    def capture_begin(self: Any, *arguments: Any, **options: Any) -> None:
+        begin(self, *arguments, **options)
+        self.steps = _thread.steps = []
+
+    def capture_end(self: Any) -> None:
+        _thread.steps = None
+        end(self)
+
+    def replay(self: Any) -> None:
+        launch(self)
+        with _plain():
+            for step in self.steps:
+                step()
+
+    graph.capture_begin, graph.capture_end, graph.replay = capture_begin, capture_end, replay
+
+
+def install() -> None:
+    """Compute from now on, in this thread and in those that start later."""
+    _interpret_triton()
+    _record_graphs()
+    distributed.init_process_group = _gloo_for_nccl  # type: ignore[assignment]
+    c10d: Any = distributed.distributed_c10d
+    c10d._get_object_coll_device = lambda group=None: "cuda" if _gloo_for_nccl.is_used else "cpu"
+    _Compute().__enter__()  # type: ignore[no-untyped-call]
+    thread: Any = threading.Thread
+    bootstrap = thread._bootstrap_inner
+
+    def bootstrap_computing(self: threading.Thread) -> None:
+        with _Compute():  # type: ignore[no-untyped-call]
+            bootstrap(self)
+
+    thread._bootstrap_inner = bootstrap_computing

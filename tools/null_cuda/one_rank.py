@@ -1,0 +1,88 @@
+"""One rank of any world in this process, on torch's real ProcessGroupNCCL; for counting cases."""
+
+import collections
+import os
+import pickle
+import time
+import types
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import distributed
+
+from tokenmill.checkpoint import State
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.collectives import World
+from tokenmill.parallel.mesh import Mesh
+from tokenmill.training.loader import Batch
+from tokenmill.values import plain
+
+__all__ = ["loader", "source", "world_of"]
+
+_ID_BYTES = 128
+_gathers: collections.Counter[int] = collections.Counter()
+
+
+class _AnyStore(distributed.Store):  # type: ignore[name-defined, misc]
+    """A store in which every other rank has already been."""
+
+    def set(self, key: str, value: object) -> None:
+        pass
+
+    def get(self, key: str) -> bytes:
+        return bytes(_ID_BYTES)
+
+    def add(self, key: str, value: int) -> int:
+        return 1 << 20
+
+    def wait(self, keys: object, timeout: object = None) -> None:
+        pass
+
+    def check(self, keys: object) -> bool:
+        return False
+
+
+def world_of(rank: int, mesh: Mesh) -> World:
+    """A rank's world. Collectives move nothing; of gathered objects it gets its own from every rank."""
+    distributed.all_gather_object = _gather_objects  # type: ignore[assignment]
+    store: Any = types.SimpleNamespace(handle=_AnyStore(), meet=lambda *_, **__: None)
+    return World(rank=rank, mesh=mesh, device=torch.device("cuda", 0), store=store, timeout_seconds=1800)
+
+
+def _gather_objects(result: list[Any], value: object, group: Any) -> None:
+    """The rank's own value; in a trace, where the other ranks run too, theirs, through files."""
+    if "NULL_GPU_TRACE" not in os.environ:
+        result[:] = [value] * len(result)
+        return
+    ranks = distributed.get_process_group_ranks(group)
+    _gathers[key := hash(tuple(ranks))] += 1
+    folder = Path(os.environ["NULL_GPU_TRACE"]).with_name(f"gather{key}-{_gathers[key]}")
+    folder.mkdir(exist_ok=True)
+    own = folder / f"{distributed.get_rank()}.new"
+    own.write_bytes(pickle.dumps(value))
+    own.rename(own.with_suffix(""))
+    while not all((folder / str(rank)).exists() for rank in ranks):
+        time.sleep(0.02)
+    result[:] = [pickle.loads((folder / str(rank)).read_bytes()) for rank in ranks]  # noqa: S301 - our own
+
+
+def loader(seq_len: int) -> Any:
+    """A trainer's loader of zeros."""
+
+    def batch(indices: Sequence[int]) -> Batch:
+        ids = torch.zeros(len(indices), seq_len, dtype=torch.int64)
+        return Batch(inputs=ids, labels=ids)
+
+    return types.SimpleNamespace(batch=batch, expect=lambda _: None)
+
+
+def source(config: TransformerConfig) -> Any:
+    """A checkpoint in bfloat16 whose tensors take no memory of the host, since they are never written."""
+
+    def read(name: str, offset: object = None, shape: Sequence[int] = ()) -> torch.Tensor:
+        return torch.empty(shape, dtype=torch.bfloat16, device="cuda")
+
+    state = State(step=0, consumed_tokens=0, model=plain(config), extra={})
+    return types.SimpleNamespace(state=state, names=(), close=lambda: None, read=read)
