@@ -60,7 +60,7 @@ jobs:
       beta: 0.1
       rewards: [{kind: model}]
       max_new_tokens: 128
-      dtype: float32
+      dtype: auto
       microbatch_tokens: 0
       heldout_examples: 0
     layout: gang
@@ -105,7 +105,7 @@ jobs:
       dtype: "${jobs.rloo4.config.dtype}"
       microbatch_tokens: "${jobs.rloo4.config.microbatch_tokens}"
     sharding: {mode: count, count: 2}
-    resources: {memory_bytes: 4_000_000_000}
+    resources: {memory_bytes: 4_000_000_000, gpus: "${jobs.rloo4.resources.gpus:-0}"}
   dpo: &dpo
     <<: *same
     entry: tokenmill.alignment.dpo.run

@@ -3,6 +3,7 @@
 #     tokenmill run dpo --run-dir runs/dpo --set inputs.preferences=ROWS \
 #         --set inputs.model=runs/sft:sft.checkpoint --set inputs.tokenizer=runs/sft:examples.tokenizer
 #
+# On GPUs: --set 'jobs.dpo.resources={tasks: 8, gpus: 1}'
 # KTO: --set jobs.dpo.config.loss=kto --set jobs.examples.config.kind=labelled
 name: dpo
 
@@ -21,12 +22,12 @@ jobs:
   reference:
     entry: tokenmill.alignment.reference.run
     inputs: {checkpoint: model, tokenizer: examples.tokenizer, examples: examples.examples}
-    config: {dtype: "${jobs.dpo.config.dtype}", nf4: "${jobs.dpo.config.nf4}"}
+    config: {dtype: "${jobs.dpo.config.dtype:-auto}", nf4: "${jobs.dpo.config.nf4:-false}"}
     sharding: {mode: count, count: 4}
-    resources: {memory_bytes: 4_000_000_000}
+    resources: {memory_bytes: 4_000_000_000, gpus: "${jobs.dpo.resources.gpus:-0}"}
   dpo:
     entry: tokenmill.alignment.dpo.run
     inputs: {checkpoint: model, tokenizer: examples.tokenizer, examples: reference.examples}
-    config: {loss: sigmoid, beta: 0.1, batch_size: 32, learning_rate: 1.0e-6, dtype: float32, nf4: false}
+    config: {loss: sigmoid, beta: 0.1, batch_size: 32, learning_rate: 1.0e-6}
     layout: gang
     resources: {tasks: 1, memory_bytes: 6_000_000_000}

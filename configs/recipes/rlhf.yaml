@@ -77,4 +77,4 @@ jobs:
       rewards: "${jobs.policy.config.rewards}"
       max_new_tokens: "${jobs.policy.config.max_new_tokens}"
     layout: gang
-    resources: {tasks: 1, memory_bytes: 6_000_000_000}
+    resources: {tasks: 1, memory_bytes: 6_000_000_000, gpus: "${jobs.policy.resources.gpus:-0}"}

@@ -4,6 +4,7 @@
 #     tokenmill chat runs/sft
 #
 # A model without a chat template: --set jobs.examples.config.chat_template=plain
+# On GPUs: --set 'jobs.sft.resources={tasks: 8, gpus: 1}'
 # LoRA: --set jobs.sft.config.lora.rank=16 --set jobs.sft.config.learning_rate=2e-4
 name: sft
 

@@ -67,7 +67,8 @@ def load_recipe(path: str, overrides: Sequence[str] = (), *, need_inputs: bool =
             job of another run. A relative path that does not exist here is searched in tokenmill's
             installation, so that recipes can refer to files in ``configs``. An input
             that is ``[]`` in the file is optional: jobs see no files of it. ``${jobs.JOB.KEY…}`` is a copy
-            of that value, after the overrides.
+            of that value, after the overrides; ``${jobs.JOB.KEY…:-VALUE}`` is VALUE if the job has no such
+            key.
         overrides: ``key.key=value``; the value is YAML.
         need_inputs: whether the recipe's inputs must exist; a simulation needs none.
 
@@ -198,8 +199,11 @@ def _resolve_job_references(
     if value in trail:
         raise ConfigError("values refer to each other", where=str(place), got=" -> ".join([*trail, value]))
     target: Any = jobs
-    for key in match[1].split("."):
+    path, has_fallback, fallback = match[1].partition(":-")
+    for depth, key in enumerate(path.split(".")):
         known = target if isinstance(target, Mapping) else {}
+        if key not in known and has_fallback and depth:
+            return config.parse_override(f"value={fallback}")[1]
         if key not in known:
             raise config.unknown("key", key, known, f"{place}, {value}")
         target = known[key]

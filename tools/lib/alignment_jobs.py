@@ -8,10 +8,12 @@ from typing import Any
 
 import torch
 from lib.tasks import piece_of
+from safetensors.torch import save_file
 
 from tokenmill import checkpoint, values
 from tokenmill.checkpoint import Box, State
 from tokenmill.executors.job import Job, Piece, Shard, Task
+from tokenmill.models.families import write_config
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
@@ -88,6 +90,13 @@ def write_model(folder: Path, sizes: TransformerConfig | None = None) -> dict[st
     checkpoint.write_index(url, state, [checkpoint.write_shard(url, 0, boxes)])
     (folder / "tokenizer.json").write_bytes(tokenizer.data)
     return {"checkpoint": files(folder / "model"), "tokenizer": files(folder / "tokenizer.json")}
+
+
+def write_sizes(folder: Path, sizes: TransformerConfig) -> None:
+    """Write a Hugging Face folder of any size with only its last norm: enough for a plan."""
+    folder.mkdir()
+    (folder / "config.json").write_text(json.dumps(write_config(sizes, seq_len=8192, dtype="bfloat16")))
+    save_file({"model.norm.weight": torch.ones(sizes.hidden_size)}, folder / "model.safetensors")
 
 
 def small_inputs(folder: Path) -> dict[str, dict[str, Files]]:

@@ -7,6 +7,7 @@
 
 Formulas are pure functions in ``preference_losses`` and ``policy_gradients``. Every method trains one kind of
 model (``model``, ``microbatches``, ``lora``) in one loop (``loop``), on the ranks of ``training``.
+``planning`` predicts a job's memory and chooses the options that fit it into its GPUs.
 
 >>> import torch
 >>> from tokenmill.alignment.policy_gradients import leave_one_out

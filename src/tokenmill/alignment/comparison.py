@@ -9,8 +9,8 @@ are over prompts, so they do not show how much trainings differ: the win rate of
 
 import functools
 import math
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
 import orjson
@@ -20,6 +20,8 @@ from torch import Tensor
 from tokenmill import storage
 from tokenmill.alignment.configs import check_ranges
 from tokenmill.alignment.pairs import ScoredSampling
+from tokenmill.alignment.planning.estimate import estimate_alignment
+from tokenmill.alignment.planning.work import HeldModel, Sampled, Work
 from tokenmill.alignment.preference_losses import agreement
 from tokenmill.alignment.rewards import Rewards, samples_of
 from tokenmill.alignment.sampling import SampleRequest, sample, with_answers
@@ -27,6 +29,7 @@ from tokenmill.alignment.session import Session, open_session
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import InputError
 from tokenmill.evaluation.uncertainty import t_critical_value
+from tokenmill.executors.estimate import estimator
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import ports
 
@@ -47,12 +50,23 @@ class ComparisonConfig(ScoredSampling):
         super().__post_init__()
         check_ranges(self, positive=("max_prompts",))
 
+    def work(self, inputs: Collection[str]) -> Work:
+        """Models and batches of a job with these inputs; trained models have the sizes of the first."""
+        work = super().work(inputs)
+        return replace(
+            work,
+            models=(HeldModel(label="trained model"), *work.models),
+            num_scored=self.max_prompts,
+            sampled=(Sampled(self.max_prompts, self.num_samples),),
+        )
+
     @property
     def inputs(self) -> list[str]:
         """Inputs of all trainings."""
         return [name for names in self.models.values() for name in names]
 
 
+@estimator(estimate_alignment, before_queue=True)
 @ports(lambda config: config.ports("comparison", *config.inputs))
 def run(config: ComparisonConfig, task: Task) -> None:
     """Entry: compare, or resume; sharding whole.

@@ -1,16 +1,18 @@
 """Options that all methods share."""
 
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
+from tokenmill.alignment.planning.work import PART_EXAMPLES, HeldModel, Work
 from tokenmill.errors import ConfigError
 from tokenmill.executors.ports import Ports
 from tokenmill.training.lr_schedule import Shape
 from tokenmill.training.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.trackers import TrackerKind
+from tokenmill.values import added, changed
 
 INPUTS = ("checkpoint", "tokenizer", "examples")
 
@@ -51,16 +53,20 @@ class LoraConfig:
 class ModelOptions:
     """Options of a job that runs a model."""
 
-    dtype: Literal["float32", "bfloat16", "float64"] = "float32"
-    """Of weights and activations; gradients and the optimizer's state are float32 or more."""
+    dtype: Literal["auto", "float32", "bfloat16", "float64"] = changed("auto", was="float32")
+    """Of weights and activations; auto: bfloat16 on a GPU, else float32. Gradients and the optimizer's state
+    are float32 or more."""
     nf4: bool = False
     """Keep the matrices of the blocks in four bits; with ``lora`` this is QLoRA."""
     microbatch_tokens: int = 0
-    """Tokens of a forward pass on average; it changes memory, not results. 0: 256 on a CPU, 8192 on a GPU."""
+    """Tokens of a forward pass, on a GPU at most and on a CPU on average, but never less than one example; it
+    changes memory, not results. 0: 256 on a CPU; on a GPU 1024 to 8192, as its memory allows."""
     parallel: ParallelConfig = field(default_factory=ParallelConfig)
     """Division of the model among the ranks."""
     device: Literal["auto", "cpu", "cuda"] = "auto"
     """Device type; auto: a GPU if there is one."""
+    triton: bool = added(True)
+    """Use Triton's kernels on a GPU; false: torch's operations, which need more time and memory."""
     num_threads: int = 1
     """CPU threads per rank; sums depend on it in their last bits."""
     seed: int = 0
@@ -77,6 +83,10 @@ class ModelOptions:
                 where="parallel.compile",
                 expected="false",
             )
+
+    def work(self, inputs: Collection[str]) -> Work:
+        """Models and batches of a job with these inputs; here of one that scores pairs of answers."""
+        return Work(models=(HeldModel(label="model"),), num_scored=PART_EXAMPLES, num_answers=2)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -146,6 +156,15 @@ class TuningConfig(ModelOptions):
     def steps_for(self, num_examples: int) -> int:
         """Number of steps."""
         return self.num_steps or math.ceil(self.num_epochs * num_examples / self.batch_size)
+
+    def work(self, inputs: Collection[str]) -> Work:
+        """Models and batches of a job with these inputs."""
+        work = Work(
+            models=(HeldModel(label="model", learns=True),),
+            num_learnt=self.batch_size,
+            num_scored=self.heldout_examples,
+        )
+        return replace(work, lora_rank=self.lora.rank, lora_layers=self.lora.layers) if self.lora else work
 
     def ports(self) -> Ports:
         """Inputs and outputs of the job."""

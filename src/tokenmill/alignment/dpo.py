@@ -7,7 +7,7 @@ The examples come from ``reference`` with the reference's log-probabilities, so 
 
 import functools
 import statistics
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -17,10 +17,13 @@ from tokenmill.alignment.configs import TuningConfig, check_ranges
 from tokenmill.alignment.examples import Answer, Example, Kind
 from tokenmill.alignment.loop import Offline, train
 from tokenmill.alignment.model import ExampleModel, Loss, Terms
+from tokenmill.alignment.planning.estimate import estimate_alignment
+from tokenmill.alignment.planning.work import Work
 from tokenmill.alignment.preference_losses import LOSSES, LossOptions, Side, agreement, kto
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.estimate import estimator
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import ports
 
@@ -58,6 +61,13 @@ class DpoConfig(TuningConfig):
                 expected="0 to less than 0.5, with the loss sigmoid, robust or simpo",
                 got=f"{self.label_smoothing} with {self.loss}",
             )
+
+    def work(self, inputs: Collection[str]) -> Work:
+        """Models and batches of a job with these inputs."""
+        work = super().work(inputs)
+        if self.loss == "kto":  # it scores the mismatched answers of a batch first
+            return replace(work, num_scored=max(work.num_scored, self.batch_size))
+        return replace(work, num_answers=2)
 
 
 def objective(
@@ -125,6 +135,7 @@ def _side(logprobs: Tensor, answer: Answer) -> Side:
     return Side(logprobs, answer.reference)
 
 
+@estimator(estimate_alignment, before_queue=True)
 @ports(DpoConfig.ports)
 def run(config: DpoConfig, task: Task) -> None:
     """Entry: learn from preferences, or resume; raises what ``loop.train`` raises."""

@@ -65,12 +65,29 @@ class Example:
         return orjson.dumps(self, option=orjson.OPT_APPEND_NEWLINE | orjson.OPT_SORT_KEYS)
 
 
-def open_output(task: Task, split: str, kind: Kind, tokenizer_sha256: str) -> TaskOutput:
-    """Begin a shard's file of examples."""
+def open_output(task: Task, split: str, kind: Kind, tokenizer_sha256: str, max_tokens: int = 0) -> TaskOutput:
+    """Begin a shard's file of examples; ``max_tokens`` limits a prompt with an answer, if it is not 0."""
     file = task.output(f"examples/{split}-{task.shard_name}.jsonl")
     header = {"format_version": FORMAT_VERSION, "kind": kind, "tokenizer_sha256": tokenizer_sha256}
-    file.write(storage.dump_json(header))
+    file.write(storage.dump_json(header | ({"max_tokens": max_tokens} if max_tokens else {})))
     return file
+
+
+def max_tokens_of(urls: Iterable[str]) -> int:
+    """Limit of a prompt with an answer in some files; a file whose header has none is read for its longest.
+
+    Raises:
+        FormatError: a file holds no examples.
+    """
+    found = 0
+    for url in urls:
+        with storage.open_input(url) as file:
+            if limit := _header(file.readline(), url).get("max_tokens"):
+                found = max(found, limit)
+                continue
+            for each in map(Example.parse, file):
+                found = max(found, len(each.prompt) + max((len(own.ids) for own in each.answers), default=0))
+    return found
 
 
 class Examples:
@@ -86,6 +103,10 @@ class Examples:
         InputError: the files hold examples of another kind, or none to train on.
         FormatError: they hold no examples.
         IdentityError: they were made with another tokenizer.
+
+    Attributes:
+        kind: of the examples.
+        max_tokens: limit of a prompt with an answer; 0 if a file does not record it.
     """
 
     def __init__(
@@ -93,12 +114,15 @@ class Examples:
     ) -> None:
         self.kind = kinds[0]
         self._urls = [piece.url for piece in pieces if piece.name.rpartition("/")[2].startswith(split)]
-        self._offsets = []
+        self._offsets, limits = [], []
         for url in self._urls:
             with storage.open_input(url) as file:
                 header = file.readline()
-                self.kind = _checked_kind(header, url, kinds, tokenizer_sha256)
+                found = _header(header, url)
+                self.kind = _checked_kind(found, url, kinds, tokenizer_sha256)
+                limits.append(found.get("max_tokens", 0))
                 self._offsets.append(array("q", itertools.accumulate(map(len, file), initial=len(header))))
+        self.max_tokens: int = max(limits, default=0) if all(limits) else 0
         self._starts = [0, *itertools.accumulate(len(offsets) - 1 for offsets in self._offsets)]
         if split == "train" and not len(self):
             raise InputError(
@@ -140,10 +164,10 @@ def _order(size: int, seed: int, epoch: int) -> npt.NDArray[np.int64]:
     return np.random.default_rng([seed, epoch]).permutation(size)
 
 
-def _checked_kind(line: bytes, url: str, kinds: Sequence[Kind], tokenizer_sha256: str) -> Kind:
+def _header(line: bytes, url: str) -> dict[str, Any]:
     try:
-        header = orjson.loads(line)
-        version, kind, sha256 = header["format_version"], header["kind"], header["tokenizer_sha256"]
+        header: dict[str, Any] = orjson.loads(line)
+        version, _, _ = header["format_version"], header["kind"], header["tokenizer_sha256"]
     except (ValueError, KeyError, TypeError) as error:
         raise FormatError(
             "not a file of examples", where=url, fix="make examples of rows: tokenmill.alignment.prepare.run"
@@ -152,6 +176,11 @@ def _checked_kind(line: bytes, url: str, kinds: Sequence[Kind], tokenizer_sha256
         raise VersionError(
             "examples of another version", where=url, expected=str(FORMAT_VERSION), got=str(version)
         )
+    return header
+
+
+def _checked_kind(header: Mapping[str, Any], url: str, kinds: Sequence[Kind], tokenizer_sha256: str) -> Kind:
+    kind, sha256 = header["kind"], header["tokenizer_sha256"]
     if kind not in kinds:
         raise InputError(
             "examples of another kind than this method learns from",

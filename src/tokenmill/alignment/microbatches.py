@@ -20,11 +20,22 @@ import torch
 from torch import Tensor
 
 from tokenmill.alignment.examples import Answer, Example
-from tokenmill.kernels.attention import ScoreOptions, Spans, attention
+from tokenmill.kernels.attention import ScoreOptions, attention
+from tokenmill.kernels.attention_masks import PackedSequences, SlidingWindow, Spans, packed_sequences
 from tokenmill.kernels.cross_entropy import IGNORED
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.training.parallel_config import ParallelConfig
 
 Packing = Literal["shared", "packed", "rows"]
 """Answers share their prompt; each has a copy of it, all in one row; each has a row of its own."""
+
+
+def packing_of(model: TransformerConfig, parallel: ParallelConfig) -> tuple[Packing, int]:
+    """Packing that a model allows, and the number of which the length of a row is a multiple."""
+    unit = (2 * parallel.cp if parallel.cp > 1 else 1) * parallel.tp
+    if model.mamba is not None:  # its state would pass from one text to the next
+        return "rows", unit * model.mamba.conv_size
+    return "packed" if parallel.cp > 1 or model.switch_len else "shared", unit
 
 
 def num_tokens(example: Example, packing: Packing) -> int:
@@ -173,6 +184,7 @@ class Microbatch:
         on_host, send = torch.tensor(table), functools.partial(Tensor.to, device=device, non_blocking=True)
         self.ids, self.labels, self.positions, self.text_lens, self._ends = send(on_host).unbind(dim=1)
         self._sizes = rows[0].sizes
+        self._masks: dict[int, PackedSequences] = {}
         self._keys = send(torch.tensor(rows[0].keys)) if len(rows[0].keys) > shape[1] else None
         # on the host: a mask on a GPU would make the host wait for the number of its positions
         is_scored_bs = on_host[:, 1] != IGNORED
@@ -191,14 +203,9 @@ class Microbatch:
         """Attention of every token to its own text: [B, N, S, D] as the query."""
         if self._keys is not None:
             key, value = key.index_select(2, self._keys), value.index_select(2, self._keys)
-        num_queries, num_keys = map(list, zip(*self._sizes, strict=True))
-        if not query.is_cpu or len(query) > 1 or 0 < window < max(num_keys):
-            return attention(query, key, value, self.spans(window), options)
-        # text by text: a CPU would compute all scores that spans leave out
-        parts = (
-            torch.split(query, num_queries, 2),
-            torch.split(key, num_keys, 2),
-            torch.split(value, num_keys, 2),
-        )
-        mixed = [attention(*text, None, options).transpose(1, 2) for text in zip(*parts, strict=True)]
-        return (torch.cat(mixed, dim=1) if mixed[1:] else mixed[0]).transpose(1, 2)
+        if len(query) > 1:  # a row has one text, and causal attention does not see the padding behind it
+            return attention(query, key, value, SlidingWindow(window) if window else None, options)
+        if window not in self._masks:
+            num_queries, num_keys = zip(*self._sizes, strict=True)
+            self._masks[window] = packed_sequences(num_queries, num_keys, window=window, device=query.device)
+        return attention(query, key, value, self._masks[window], options)

@@ -22,13 +22,14 @@ from tokenmill.alignment.examples import Example
 from tokenmill.alignment.lora import FrozenLinear
 from tokenmill.alignment.microbatches import (
     Microbatch,
-    Packing,
     balanced,
     num_tokens,
+    packing_of,
     padded_sizes,
     rows_of,
     split_large,
 )
+from tokenmill.alignment.planning.fit import CPU_MICROBATCH_TOKENS, GPU_MICROBATCH_TOKENS
 from tokenmill.alignment.weights import Role, load_chunk
 from tokenmill.checkpoint import Checkpoint
 from tokenmill.kernels.attention import Spans
@@ -41,6 +42,7 @@ from tokenmill.parallel.autograd_collectives import sum_out
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.context_parallel import take_local
 from tokenmill.parallel.data_parallel import finish_step
+from tokenmill.parallel.devices import choose_dtype, dtype_name
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import forward_only
 from tokenmill.parallel.tensor_parallel import enter
@@ -52,7 +54,6 @@ Terms = Mapping[str, Tensor]
 """Name -> a scalar that is summed over a batch; ``loss`` is minimised, the others are metrics."""
 Loss = Callable[[int, Sequence[Tensor]], Terms]
 """Number of an example, and for each of its answers the outputs at the scored tokens -> its terms."""
-_MICROBATCH_TOKENS = {"cpu": 256, "cuda": 8192}
 
 
 class ExampleModel(ParallelModel):
@@ -76,15 +77,14 @@ class ExampleModel(ParallelModel):
     def __init__(self, source: Checkpoint, world: World, options: ModelOptions, role: Role) -> None:
         config, parallel = _sizes(source, role), options.parallel
         self.role, self.state = role, replace(source.state, model=plain(config))
+        dtype = choose_dtype(options.dtype, world.device)
+        options = replace(options, dtype=dtype_name(dtype))  # type: ignore[arg-type]  # one of its names
         self._load = functools.partial(load_chunk, source=source, options=options, role=role)
-        self._capacity = options.microbatch_tokens or _MICROBATCH_TOKENS[world.device.type]
+        default = GPU_MICROBATCH_TOKENS[0] if world.device.type == "cuda" else CPU_MICROBATCH_TOKENS
+        self._capacity = options.microbatch_tokens or default
         self.cache_tokens = 0
-        self._unit = (2 * parallel.cp if parallel.cp > 1 else 1) * parallel.tp
-        self._packing: Packing = "packed" if parallel.cp > 1 or config.switch_len else "shared"
-        if config.mamba is not None:  # its state would pass from one text to the next
-            self._packing, self._unit = "rows", self._unit * config.mamba.conv_size
+        self._packing, self._unit = packing_of(config, parallel)
         check(parallel, config, seq_len=self._unit, num_microbatches=())
-        dtype = getattr(torch, options.dtype)
         super().__init__(config, world, parallel, microbatch_size=1, seq_len=self._unit, dtype=dtype)
         self._parts = [model.chunk for model in self.chunks]
         if self.chunks[0].tied and self.chunks[0].head is None:

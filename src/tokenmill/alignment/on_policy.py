@@ -20,6 +20,7 @@ from tokenmill.alignment.examples import Example
 from tokenmill.alignment.experience import Experience, advantages_of, policy_loss, value_loss
 from tokenmill.alignment.loop import train
 from tokenmill.alignment.on_policy_config import OnPolicyConfig
+from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.rewards import MODEL_INPUT, Rewards, inputs_of, samples_of
 from tokenmill.alignment.rollouts import RolloutQueue
 from tokenmill.alignment.sampling import SampleRequest, can_sample, sample, with_answers
@@ -27,6 +28,7 @@ from tokenmill.alignment.session import Session, open_session
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import TrainingError
+from tokenmill.executors.estimate import estimator
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import ports
 from tokenmill.kernels.memory import release_freed_memory
@@ -36,6 +38,7 @@ MAX_FLAT_STEPS = 20
 _NUM_SHOWN = 8
 
 
+@estimator(estimate_alignment, before_queue=True)
 @ports(OnPolicyConfig.ports)
 def run(config: OnPolicyConfig, task: Task) -> None:
     """Entry: learn from rewards, or resume.
@@ -66,12 +69,13 @@ class OnPolicy:
         )
         self.num_steps = config.steps_for(len(self._train) * config.num_samples)
         self._rewards, self._reference = Rewards(config.rewards, session), None
+        self._offloads = config.offload is True or (session.fit is not None and session.fit.setup.offload)
         role = Role(temperature=config.temperature)
         if config.beta and session.task.inputs("reference"):
             self._reference = session.model(role, "reference")
         elif config.beta and not config.lora:
             self._reference = session.model(role)
-        if self._reference and config.offload:
+        if self._reference and self._offloads:
             self._reference.offload()
         role = replace(role, learns=True, lora=config.lora)
         self._policy = session.model(role)
@@ -87,7 +91,7 @@ class OnPolicy:
     def step(self, step: int) -> dict[str, Any]:
         """Sample, score and learn."""
         config, task = self._config, self._session.task
-        if config.offload:
+        if self._offloads:
             for buckets in (each for updater in self.updaters for each in updater.model.buckets):
                 buckets.release()
             release_freed_memory()
@@ -161,7 +165,9 @@ class OnPolicy:
     def _experience(
         self, examples: Sequence[Example], rewards_pk: Tensor, *, is_stale: bool
     ) -> list[Experience]:
-        if self._config.dtype == "bfloat16" and not is_stale:  # decoding rounds otherwise than training
+        if (
+            self._session.options.dtype == "bfloat16" and not is_stale
+        ):  # decoding rounds otherwise than training
             old = self._policy.outputs(examples)
         else:
             old = [rewards_pk.new_tensor(answer.logprobs) for each in examples for answer in each.answers]

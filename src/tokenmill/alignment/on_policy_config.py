@@ -1,14 +1,16 @@
 """Options of on-policy learning."""
 
+from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from tokenmill.alignment.configs import INPUTS, SamplingOptions, TuningConfig, check_ranges
-from tokenmill.alignment.rewards import MODEL_INPUT, ModelReward, Reward, inputs_of
-from tokenmill.alignment.sampling import check_sampling
+from tokenmill.alignment.planning.work import HeldModel, Sampled, Work
+from tokenmill.alignment.rewards import MODEL_INPUT, ModelReward, Reward, inputs_of, models_of
+from tokenmill.alignment.sampling import can_sample, check_sampling
 from tokenmill.errors import ConfigError
 from tokenmill.executors.ports import Ports
-from tokenmill.values import added
+from tokenmill.values import changed
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,9 +38,9 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
     """Terms of the reward."""
     beta: float = 0.05
     """Weight of the KL to the reference; with 0 no reference is held."""
-    offload: bool = added(False)
+    offload: bool | Literal["auto"] = changed("auto", was=False, is_added=True)
     """Read the reference from its checkpoint in every step, and free gradients between steps, so that the
-    two never take memory together."""
+    two never take memory together. auto: if the GPUs are too small otherwise."""
     max_kl: float = 5.0
     """KL in nats a token above which the training ends with an error."""
     kl_loss: Literal["k3_ratio", "k2", "k3"] = "k3_ratio"
@@ -101,6 +103,30 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
     def has_values(self) -> bool:
         """True if a value model learns beside the policy."""
         return self.method in ("ppo", "vanilla_pg")
+
+    def work(self, inputs: Collection[str]) -> Work:
+        """Models and batches of a job with these inputs."""
+        models = [HeldModel(label="policy", learns=True), *models_of(self.rewards)]
+        if self.beta and ("reference" in inputs or not self.lora):
+            source = "reference" if "reference" in inputs else "checkpoint"
+            models.append(HeldModel(label="reference", input=source, can_offload=True))
+        if self.has_values:
+            source = MODEL_INPUT if inputs_of(self.rewards) else "checkpoint"
+            models.append(HeldModel(label="value model", input=source, learns=True, has_score=True))
+        num_prompts = self.batch_size // self.num_samples
+        sampled = [] if self.rollouts.num_parts else [Sampled(num_prompts, self.num_samples)]
+        if self.heldout_examples and can_sample(self.parallel):
+            sampled.append(Sampled(self.heldout_examples, 1))
+        return replace(
+            super().work(inputs),
+            models=tuple(models),
+            num_learnt=num_prompts // self.num_minibatches,
+            num_scored=max(num_prompts, self.heldout_examples if inputs_of(self.rewards) else 0),
+            num_answers=self.num_samples,
+            max_new_tokens=self.max_new_tokens,
+            sampled=tuple(sampled),
+            offloads=(False, True) if self.offload == "auto" else (self.offload,),
+        )
 
     def ports(self) -> Ports:
         """Inputs and outputs of the job."""

@@ -73,8 +73,8 @@ def run(config: PrepareConfig, task: Task) -> None:
     if config.kind == "labelled":
         examples = _with_mismatched(list(examples), config.max_tokens)
     with (
-        open_output(task, "train", config.kind, tokenizer.sha256) as train,
-        open_output(task, "heldout", config.kind, tokenizer.sha256) as heldout,
+        open_output(task, "train", config.kind, tokenizer.sha256, config.max_tokens) as train,
+        open_output(task, "heldout", config.kind, tokenizer.sha256, config.max_tokens) as heldout,
     ):
         for is_heldout, example in examples:
             (heldout if is_heldout else train).write(example.line())

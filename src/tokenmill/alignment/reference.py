@@ -13,17 +13,18 @@ from dataclasses import replace
 from tokenmill.alignment.configs import INPUTS, ModelOptions
 from tokenmill.alignment.examples import SPLITS, Example, Examples, Kind, open_output
 from tokenmill.alignment.model import ExampleModel
+from tokenmill.alignment.planning.estimate import estimate_alignment
+from tokenmill.alignment.planning.work import PART_EXAMPLES
 from tokenmill.alignment.session import Session, open_session
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import ConfigError, TrainingError
+from tokenmill.executors.estimate import estimator
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.parallel.parts import divide
 
-_PART_EXAMPLES = 256
-"""Examples whose results are saved together."""
 
-
+@estimator(estimate_alignment, before_queue=True)
 @ports(lambda _: Ports(needs=INPUTS, gives=("examples",), packages=("torch",)))
 def run(config: ModelOptions, task: Task) -> None:
     """Entry: score the answers of the shard's examples, or resume.
@@ -59,8 +60,12 @@ def rewrite(
     split: str,
     kind: Kind,
     change: Callable[[Sequence[Example], str], Sequence[Example]],
+    *,
+    added_tokens: int = 0,
 ) -> None:
     """Write what a function makes of this shard's examples, given a part of them and its name.
+
+    The function makes a prompt with an answer at most ``added_tokens`` longer.
 
     Raises:
         ConfigError: the job's shards do not get all examples to choose from.
@@ -74,14 +79,13 @@ def rewrite(
     first, end = divide(len(examples), task.num_shards, task.shard.index)
 
     def lines(start: int) -> bytes:
-        part = examples.read(range(start, min(start + _PART_EXAMPLES, end)))
+        part = examples.read(range(start, min(start + PART_EXAMPLES, end)))
         return b"".join(example.line() for example in change(part, f"{split}-{start}"))
 
-    output = (
-        contextlib.nullcontext() if task.rank else open_output(task, split, kind, session.tokenizer.sha256)
-    )
+    sha256, limit = session.tokenizer.sha256, examples.max_tokens and examples.max_tokens + added_tokens
+    output = contextlib.nullcontext() if task.rank else open_output(task, split, kind, sha256, limit)
     with output as file:
-        for start in range(first, end, _PART_EXAMPLES):
+        for start in range(first, end, PART_EXAMPLES):
             task.tell(f"{split}: {start - first} of {end - first} examples")
             data = session.once(f"{split}-{start}.jsonl", functools.partial(lines, start))
             if file is not None:

@@ -4,7 +4,7 @@ checkpoint, tokenizer, examples ──run──▶ reward_model, metrics
 """
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from torch import Tensor
@@ -13,9 +13,12 @@ from tokenmill.alignment.configs import TuningConfig, check_ranges
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.loop import Offline, train
 from tokenmill.alignment.model import ExampleModel, Loss, Terms
+from tokenmill.alignment.planning.estimate import estimate_alignment
+from tokenmill.alignment.planning.work import HeldModel, Work
 from tokenmill.alignment.preference_losses import agreement, bradley_terry
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
+from tokenmill.executors.estimate import estimator
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import ports
 from tokenmill.tokens.special import SpecialTokens
@@ -33,6 +36,11 @@ class RewardModelConfig(TuningConfig):
     def __post_init__(self) -> None:
         super().__post_init__()
         check_ranges(self, not_negative=("margin", "center_weight"))
+
+    def work(self, inputs: Collection[str]) -> Work:
+        """Models and batches of a job with these inputs."""
+        model = HeldModel(label="reward model", learns=True, has_score=True)
+        return replace(super().work(inputs), models=(model,), num_answers=2)
 
 
 def scored_at_end(example: Example, special: SpecialTokens) -> Example:
@@ -59,6 +67,7 @@ def objective(
     return [scored_at_end(example, special) for example in batch], loss
 
 
+@estimator(estimate_alignment, before_queue=True)
 @ports(lambda config: replace(config.ports(), gives=("reward_model", "metrics")))
 def run(config: RewardModelConfig, task: Task) -> None:
     """Entry: train a reward model on preferences, or resume; raises what ``loop.train`` raises."""

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from tokenmill.alignment.examples import Example
 from tokenmill.alignment.judge import RUBRIC, ratings
+from tokenmill.alignment.planning.work import HeldModel
 from tokenmill.alignment.reward_model import scored_at_end
 from tokenmill.alignment.session import Session
 from tokenmill.alignment.weights import Role
@@ -216,6 +217,11 @@ class JudgeReward:
 
 
 Reward = ModelReward | LengthReward | FunctionReward | CheckerReward | JudgeReward
+
+
+def models_of(rewards: Sequence[Reward]) -> tuple[HeldModel, ...]:
+    """Models that some rewards need."""
+    return tuple(HeldModel(label="reward model", input=name, has_score=True) for name in inputs_of(rewards))
 
 
 def inputs_of(rewards: Sequence[Reward]) -> tuple[str, ...]:

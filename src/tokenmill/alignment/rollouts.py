@@ -32,7 +32,8 @@ from tokenmill.executors.ports import Ports, ports
 from tokenmill.executors.run_state import folders_of
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, threads
-from tokenmill.training.gang import choose_device
+from tokenmill.kernels.jit import triton_kernels
+from tokenmill.parallel.devices import choose_device, choose_dtype, describe, dtype_name
 
 _FAILED_SECONDS = 120.0
 """Time that a trainer which has failed gets for its next attempt."""
@@ -161,6 +162,9 @@ def run(config: RolloutsConfig, task: Task) -> None:
         TaskStopped: the end was announced.
     """
     training = values.build(OnPolicyConfig, config.definition.get("config", {}), "definition.config")
+    device = choose_device(training.device, task.local_rank)
+    dtype = choose_dtype(training.dtype, device)
+    task.log.info("%s", describe(device, dtype))
     with task.output(f"parts/{task.shard_name}.json") as file:
         own = range(task.shard.index, training.rollouts.num_parts, task.num_shards)
         file.write(storage.dump_json({"trainer": config.trainer, "parts": list(own)}))
@@ -168,17 +172,25 @@ def run(config: RolloutsConfig, task: Task) -> None:
         task.log.info("nothing to do: %s samples its own answers", config.trainer)
         return
     trainer = folders_of(task.job_url.rstrip("/").rsplit("/", 2)[0], config.trainer)[config.trainer]
-    with threads(training.num_threads):
-        _Sampler(config, training, task, _Folder(trainer.at("progress"), training.rollouts.num_parts)).run()
+    folder = _Folder(trainer.at("progress"), training.rollouts.num_parts)
+    engine = EngineConfig(device=str(device), dtype=dtype_name(dtype))
+    with threads(training.num_threads), triton_kernels(is_on=training.triton):
+        _Sampler(config, training, task, folder, engine).run()
 
 
 class _Sampler:
     """One task of the array."""
 
-    def __init__(self, config: RolloutsConfig, training: OnPolicyConfig, task: Task, folder: _Folder) -> None:
-        self._config, self._task, self._folder = config, task, folder
+    def __init__(
+        self,
+        config: RolloutsConfig,
+        training: OnPolicyConfig,
+        task: Task,
+        folder: _Folder,
+        engine: EngineConfig,
+    ) -> None:
+        self._config, self._task, self._folder, self._options = config, task, folder, engine
         self._timeout_seconds = training.rollouts.timeout_seconds
-        self._options = EngineConfig(device=str(choose_device(training.device, 0)), dtype=training.dtype)
         self._engines: dict[int, Engine] = {}
 
     def run(self) -> None:

@@ -3,20 +3,26 @@
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import TypeVar
+from typing import Any, TypeVar
+
+import torch
 
 from tokenmill import checkpoint, storage
 from tokenmill.alignment.configs import ModelOptions
-from tokenmill.alignment.examples import Examples, Kind
+from tokenmill.alignment.examples import Examples, Kind, max_tokens_of
 from tokenmill.alignment.model import ExampleModel
+from tokenmill.alignment.planning.fit import Fit, choose, refusal, setup_of, usable_bytes
 from tokenmill.alignment.weights import SCORE, Role
 from tokenmill.errors import IdentityError, InputError
 from tokenmill.executors.job import Piece, Task, TaskStopped
+from tokenmill.kernels.jit import triton_kernels, triton_obstacle
+from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, gather_objects
+from tokenmill.parallel.devices import choose_device, choose_dtype, describe, dtype_name
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.compute_settings import compute_settings
-from tokenmill.training.gang import choose_device, connect
+from tokenmill.training.gang import connect
 
 T = TypeVar("T")
 
@@ -26,9 +32,12 @@ class Session:
     """One rank of a job."""
 
     options: ModelOptions
+    """With the dtype, and on a GPU with the choices of ``fit``."""
     task: Task
     world: World
     tokenizer: Tokenizer
+    fit: Fit | None = None
+    """The plan of a GPU's memory."""
 
     def examples(self, split: str, *kinds: Kind) -> Examples:
         """A split of the input ``examples``; raises what ``Examples`` raises."""
@@ -63,7 +72,9 @@ class Session:
             )
         # rounding would change what a reward model has learnt
         options = replace(self.options, nf4=False) if gives_rewards else self.options
-        return ExampleModel(source, self.world, options, role)
+        model = ExampleModel(source, self.world, options, role)
+        model.cache_tokens = self.fit.setup.cache_tokens if self.fit else 0
+        return model
 
     def stop_requested(self) -> bool:
         """True on all ranks if the end was announced to any."""
@@ -95,11 +106,49 @@ class Session:
 
 @contextlib.contextmanager
 def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
-    """Connect the ranks; raises what ``gang.connect`` raises."""
+    """Connect the ranks, and choose the options that are left open.
+
+    Raises:
+        ConfigError: the job does not fit into the memory of its GPUs.
+        GangError: as ``gang.connect``.
+    """
     mesh, device = options.parallel.mesh(task.world_size), choose_device(options.device, task.local_rank)
+    dtype = choose_dtype(options.dtype, device)
+    task.log.info("%s", describe(device, dtype))
+    chosen: dict[str, Any] = {"dtype": dtype_name(dtype)}
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
     with (
         compute_settings(device, num_threads=options.num_threads, products="exact"),
+        triton_kernels(is_on=options.triton),
         connect(task, mesh, device, timeout_seconds=options.gang_timeout_seconds) as world,
     ):
-        yield Session(options, task, world, tokenizer)
+        fit = _fit(replace(options, **chosen), task, world) if device.type == "cuda" else None
+        if fit is not None:
+            task.log.info("%s", fit)
+            chosen |= {"microbatch_tokens": fit.setup.microbatch_tokens, "parallel": fit.setup.parallel}
+        yield Session(replace(options, **chosen), task, world, tokenizer, fit)
+
+
+def _fit(options: ModelOptions, task: Task, world: World) -> Fit:
+    """The choice for the smallest GPU of the gang; raises ConfigError if the job does not fit it."""
+    given = [name for name, pieces in task.shard.inputs.items() if pieces]
+    sizes = {
+        held.input: TransformerConfig(**checkpoint.open_pieces(task.inputs(held.input)).state.model)
+        for held in options.work(given).models
+    }
+    # the ranks share the files, of which there may be thousands
+    urls = [piece.url for piece in task.inputs("examples")][task.rank :: task.world_size]
+    has_triton = options.triton and not triton_obstacle()
+    own = (torch.cuda.get_device_properties(world.device).total_memory, has_triton, max_tokens_of(urls))
+    memories, tritons, lengths = zip(*gather_objects(own, world.everyone), strict=True)
+    asked = setup_of(
+        replace(options, triton=all(tritons)),
+        sizes,
+        max_tokens=max(1, *lengths),
+        world_size=task.world_size,
+        is_gpu=True,
+    )
+    fit = choose(asked, usable_bytes(min(memories)))
+    if not fit.fits:
+        raise refusal(asked, fit, is_gang=task.job.layout == "gang")
+    return fit

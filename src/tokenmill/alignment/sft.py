@@ -9,8 +9,10 @@ from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.examples import Example
 from tokenmill.alignment.loop import Offline, train
 from tokenmill.alignment.model import ExampleModel, Loss
+from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
+from tokenmill.executors.estimate import estimator
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import ports
 
@@ -21,6 +23,7 @@ def objective(_: ExampleModel, batch: Sequence[Example]) -> tuple[Sequence[Examp
     return batch, lambda _, logprobs: {"loss": -logprobs[0].sum() / num_tokens}
 
 
+@estimator(estimate_alignment, before_queue=True)
 @ports(TuningConfig.ports)
 def run(config: TuningConfig, task: Task) -> None:
     """Entry: fine-tune on conversations, or resume; raises what ``loop.train`` raises."""

@@ -1,6 +1,9 @@
 """Estimated time, memory and cost of a recipe's jobs, for ``plan`` and ``run --dry-run``."""
 
-from collections.abc import Mapping, Sequence
+import contextlib
+import functools
+import sys
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Annotated, Any
 
@@ -9,10 +12,17 @@ import typer
 from tokenmill import config, recipes, storage
 from tokenmill.cli.command import Output
 from tokenmill.cli.placement import site_of
-from tokenmill.errors import ConfigError
-from tokenmill.executors.estimate import EstimateRequest, Hardware, JobEstimate, estimator_of
-from tokenmill.executors.graph import source_of
-from tokenmill.executors.job import Job, Recipe
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.estimate import (
+    EstimateRequest,
+    Hardware,
+    InputOrigin,
+    JobEstimate,
+    estimator_of,
+    is_before_queue,
+)
+from tokenmill.executors.graph import lay_out, source_of
+from tokenmill.executors.job import Job, Recipe, Resources
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.ledger import input_files
 from tokenmill.executors.preview import JobPreview, preview_recipe
@@ -20,21 +30,22 @@ from tokenmill.executors.slurm import SlurmExecutor
 from tokenmill.operations.tables import print_plan, print_table
 
 _MEASURED = "this"
+HardwareOption = Annotated[
+    str,
+    typer.Option(
+        "--hardware",
+        metavar="NAME",
+        help="Hardware for training jobs: a file, or a name in configs/hardware; `this` measures this "
+        "machine. Default: h100 for jobs with GPUs, else cpu.",
+    ),
+]
 
 
 @dataclass(frozen=True, kw_only=True)
 class EstimateOptions:
     """Options of ``plan`` for predictions."""
 
-    hardware: Annotated[
-        str,
-        typer.Option(
-            "--hardware",
-            metavar="NAME",
-            help="Hardware for training jobs: a file, or a name in configs/hardware; `this` measures this "
-            "machine. Default: h100 for jobs with GPUs, else cpu.",
-        ),
-    ] = ""
+    hardware: HardwareOption = ""
     only_layouts: Annotated[
         bool,
         typer.Option(
@@ -54,12 +65,15 @@ def load_hardware(name: str) -> Hardware:
     return config.build(Hardware, values.mapping, values.place)
 
 
-def estimate_jobs(recipe: Recipe, hardware: str = "") -> dict[str, JobEstimate]:
+def estimate_jobs(
+    recipe: Recipe, hardware: str = "", skipped: Collection[str] = ()
+) -> dict[str, JobEstimate]:
     """Job name -> estimate, for jobs whose entries provide one.
 
     Args:
         recipe: the recipe; inputs that exist are read.
         hardware: name of a hardware file, or ``this``; if empty, chosen by each job's resources.
+        skipped: names of jobs to leave out.
 
     Raises:
         ConfigError: no such hardware file.
@@ -67,11 +81,59 @@ def estimate_jobs(recipe: Recipe, hardware: str = "") -> dict[str, JobEstimate]:
     by_job = {}
     for job in recipe.jobs:
         function, cls = config.load_entry(job.entry)
-        if (estimator := estimator_of(function)) is not None:
+        if job.name not in skipped and (estimator := estimator_of(function)) is not None:
             by_job[job.name] = estimator(
                 config.build(cls, job.config, job.name), _request(recipe, job, hardware)
             )
     return by_job
+
+
+def fit_recipe(
+    recipe: Recipe, name: str, run_dir: str, hardware: str = ""
+) -> tuple[Recipe, dict[str, JobEstimate]]:
+    """The recipe with the host memory that its jobs with GPUs need, and the quick estimates of these.
+
+    A request is raised only if it was left open: it is the default, or the recipe's file has it for a job
+    without GPUs and no override changes it. Any other one is kept, with a warning if it is too small.
+
+    Args:
+        recipe: with its overrides.
+        name: its file or name.
+        run_dir: jobs that are complete there are left out.
+        hardware: as in ``estimate_jobs``.
+    """
+    wanted = {
+        job.name
+        for job in recipe.jobs
+        if job.resources.mean_gpus and is_before_queue(config.load_entry(job.entry)[0])
+    }
+    if not wanted:
+        return recipe, {}
+    nodes = lay_out(recipe, storage.absolute(run_dir))
+    complete = {key for key, node in nodes.items() if node.folder.manifest() is not None}
+    begun = replace(recipe, jobs=tuple(node.job for node in nodes.values()))
+    found = estimate_jobs(begun, hardware, skipped=complete | (nodes.keys() - wanted))
+    written: dict[str, Resources] = {}
+    with contextlib.suppress(ConfigError):  # a recipe may be incomplete without its overrides
+        written = {job.name: job.resources for job in recipes.load_recipe(name, need_inputs=False).jobs}
+    needs = {
+        key: size for each in found.values() for key, size in each.host_bytes.items() if key not in complete
+    }
+    jobs = (_with_memory(job, needs.get(job.name, 0), written.get(job.name)) for job in recipe.jobs)
+    return replace(recipe, jobs=tuple(jobs)), found
+
+
+def _with_memory(job: Job, num_bytes: int, written: Resources | None) -> Job:
+    own, needed = job.resources, -(-num_bytes // 10**9) * 10**9
+    if num_bytes <= min((part.memory_bytes for part in own.parts), default=own.memory_bytes):
+        return job
+    for_cpus = written.memory_bytes if written and not written.mean_gpus else None
+    if not own.parts and own.memory_bytes in (Resources.memory_bytes, for_cpus):
+        needed = min(needed, max(own.max_memory_bytes or needed, own.memory_bytes))
+        return replace(job, resources=replace(own, memory_bytes=needed))
+    key = f"jobs.{job.name}.resources.{'parts.0.' * bool(own.parts)}memory_bytes"
+    print(f"{job.name}: a task may need more memory of the host: --set {key}={needed:_}", file=sys.stderr)
+    return job
 
 
 def _request(recipe: Recipe, job: Job, hardware: str) -> EstimateRequest:
@@ -92,7 +154,32 @@ def _request(recipe: Recipe, job: Job, hardware: str) -> EstimateRequest:
         hardware=spec,
         inputs={name: urls for name, urls in files.items() if urls},
         vocab_size=_vocab_size(recipe, job),
+        job=job.name,
+        is_gang=job.layout == "gang",
+        origins=_origins(recipe)[job.name].inputs,
     )
+
+
+def _origins(recipe: Recipe) -> dict[str, InputOrigin]:
+    """Job or recipe input -> the origin of what is read from it; an input that is not given has none."""
+    found = {
+        name: InputOrigin(files=functools.partial(_named_files, recipe, name))
+        for name, paths in recipe.inputs.items()
+        if paths
+    }
+    for job in recipe.in_order():
+        sources = {key: each if each in found else each.partition(".")[0] for key, each in job.inputs.items()}
+        inputs = {key: found[source] for key, source in sources.items() if source in found}
+        found[job.name] = InputOrigin(job=job.name, entry=job.entry, config=job.config, inputs=inputs)
+    return found
+
+
+def _named_files(recipe: Recipe, name: str) -> dict[str, str]:
+    """Logical name -> URL of the files of a recipe input; none if it does not exist."""
+    source = source_of(recipe, name)
+    with contextlib.suppress(InputError):
+        return {file.name: file.url for file in input_files(source, name)} if source else {}
+    return {}
 
 
 def _files(recipe: Recipe, name: str) -> list[str]:
@@ -134,16 +221,19 @@ def print_estimates(found: Mapping[str, JobEstimate]) -> None:
             print(f"\n{', '.join(names)}: {table.title}\n")
             print_table(table.columns, table.rows)
         if problem:
-            print(f"\n{', '.join(names)}: {problem}")
+            print(f"\n{', '.join(names)}: {problem.replace('jobs.JOB.', f'jobs.{names[0]}.')}")
 
 
 def check_estimates(found: Mapping[str, JobEstimate]) -> None:
     """Raise the first problem that is certain.
 
     Raises:
-        ConfigError: a job cannot run with its parallel layout.
+        ConfigError: a job cannot run with its parallel layout, or does not fit its GPUs.
     """
     for name, predicted in found.items():
+        if error := predicted.error:
+            where, fix = f"job {name}: {error.where}", error.fix.replace("jobs.JOB.", f"jobs.{name}.")
+            raise ConfigError(error.what, where=where, expected=error.expected, got=error.got, fix=fix)
         if predicted.problem and predicted.is_certain:
             raise ConfigError(
                 "a job cannot run with its parallel layout", where=f"job {name}", got=predicted.problem
@@ -164,7 +254,7 @@ def show_plan(output: Output, recipe: Recipe, run_dir: str, executor: Executor, 
     previews = preview_recipe(recipe, run_dir, executor)
     skipped = {preview.name for preview in previews if preview.state == "complete"}
     skipped |= {job.name for job in recipe.jobs if "size" in job.inputs}  # another job chooses their model
-    predicted = {name: each for name, each in estimate_jobs(recipe, hardware).items() if name not in skipped}
+    predicted = estimate_jobs(recipe, hardware, skipped)
     hours = sum(preview.core_hours for preview in previews)
     site = site_of(executor)
     cost = hours * site.core_hour_cost + _gpu_hours(recipe, previews) * site.gpu_hour_cost

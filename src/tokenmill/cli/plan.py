@@ -9,6 +9,7 @@ from tokenmill.cli.estimates import (
     EstimateOptions,
     check_estimates,
     estimate_jobs,
+    fit_recipe,
     plain_estimates,
     print_estimates,
     quiet_estimates,
@@ -43,4 +44,5 @@ def plan(
         return
     for sentence in changed_jobs(loaded, run_dir):
         print(sentence, file=sys.stderr)
+    loaded, _ = fit_recipe(loaded, recipe, run_dir, foresight.hardware)
     show_plan(output, loaded, run_dir, make_executor(placement, only_look=True), foresight.hardware)

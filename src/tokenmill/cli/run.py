@@ -25,7 +25,7 @@ from tokenmill.cli.command import (
     SetOption,
     command,
 )
-from tokenmill.cli.estimates import show_plan
+from tokenmill.cli.estimates import HardwareOption, check_estimates, fit_recipe, show_plan
 from tokenmill.cli.notifications import Notifier, NotifyOptions, save_notify_options, warn_if_detached
 from tokenmill.cli.placement import PlacementOptions, make_executor, save_placement, site_of
 from tokenmill.errors import JobError
@@ -52,6 +52,7 @@ class RunMode:
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the plan and stop.")] = False
     detach: DetachOption = False
     controller: ControllerOption = "process"
+    hardware: HardwareOption = ""
 
 
 @command
@@ -73,9 +74,13 @@ def run(
     for line in changes:
         print(line, file=sys.stderr)
     executor = make_executor(placement, run_dir, only_look=manner.dry_run)
+    loaded, estimates = fit_recipe(loaded, recipe, run_dir, manner.hardware)
     if manner.dry_run:
-        show_plan(output, loaded, run_dir, executor)
+        show_plan(output, loaded, run_dir, executor, manner.hardware)
         return
+    check_estimates(estimates)
+    for name, estimate in estimates.items():
+        print(f"{name}: {estimate.problem or estimate.summary}", file=sys.stderr)
     is_here = not isinstance(executor, SlurmExecutor)
     if is_here:
         recipes.check_packages(loaded)

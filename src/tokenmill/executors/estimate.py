@@ -8,6 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
+from tokenmill.errors import TokenmillError
+
 
 @dataclass(frozen=True, kw_only=True)
 class Hardware:
@@ -42,6 +44,19 @@ class Hardware:
 
 
 @dataclass(frozen=True, kw_only=True)
+class InputOrigin:
+    """Origin of an input: a job of the recipe with its own inputs, or files that exist."""
+
+    job: str = ""
+    """Name of the job; empty for a recipe input."""
+    entry: str = ""
+    config: Mapping[str, Any] = field(default_factory=dict)
+    inputs: Mapping[str, "InputOrigin"] = field(default_factory=dict)
+    files: Callable[[], Mapping[str, str]] = dict
+    """Lists a recipe input: logical name -> URL."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class EstimateRequest:
     """Resources and inputs to estimate a job for."""
 
@@ -56,6 +71,12 @@ class EstimateRequest:
     """Input -> URLs of its files, for inputs that exist already."""
     vocab_size: int = 0
     """Vocabulary size of the recipe's tokenizer; 0: unknown."""
+    job: str = "JOB"
+    """Name of the job."""
+    is_gang: bool = True
+    """Whether the tasks are ranks of one gang."""
+    origins: Mapping[str, InputOrigin] = field(default_factory=dict)
+    """Input -> its origin, for all inputs that are given."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -79,20 +100,42 @@ class JobEstimate:
     """Reason why it would not run, with a fix; empty if none is known."""
     is_certain: bool = False
     """Whether the problem is certain: the job would be refused."""
+    error: TokenmillError | None = None
+    """The refusal, if the estimator has one."""
+    summary: str = ""
+    """One line about options that were chosen."""
+    host_bytes: Mapping[str, int] = field(default_factory=dict)
+    """Job -> host memory that a task needs, of this job and of those that prepare its inputs."""
+
+
+def problem_text(error: TokenmillError) -> str:
+    """An error in one line."""
+    parts = [error.what, error.where and f"at {error.where}", error.expected and f"expected {error.expected}"]
+    parts += [error.got and f"got {error.got}", error.fix]
+    return "; ".join(filter(None, parts))
 
 
 Estimator = Callable[[Any, EstimateRequest], JobEstimate]
 Function = TypeVar("Function", bound=Callable[..., None])
 
 
-def estimator(tell: Estimator) -> Callable[[Function], Function]:
-    """Decorator that attaches an estimator, a function of config and request, to an entry."""
+def estimator(tell: Estimator, *, before_queue: bool = False) -> Callable[[Function], Function]:
+    """Decorator that attaches an estimator, a function of config and request, to an entry.
+
+    With ``before_queue`` it is quick, and ``tokenmill run`` calls it too, for jobs with GPUs.
+    """
 
     def mark(function: Function) -> Function:
         function.__dict__["outlook"] = tell
+        function.__dict__["before_queue"] = before_queue
         return function
 
     return mark
+
+
+def is_before_queue(function: Callable[..., None]) -> bool:
+    """Whether ``tokenmill run`` calls the estimator of an entry."""
+    return bool(getattr(function, "before_queue", False))
 
 
 def estimator_of(function: Callable[..., None]) -> Estimator | None:

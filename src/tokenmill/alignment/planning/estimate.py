@@ -1,0 +1,125 @@
+"""Estimate of an alignment job for ``tokenmill plan``: the options chosen, memory by phase, and speed."""
+
+from dataclasses import replace
+from typing import Any
+
+from tokenmill.alignment.configs import ModelOptions
+from tokenmill.alignment.planning.fit import Fit, choose, gib, refusal, setup_of, usable_bytes
+from tokenmill.alignment.planning.memory import Setup, host_bytes, import_bytes, layout_of
+from tokenmill.alignment.planning.origins import importer_of, max_tokens_at, sizes_at
+from tokenmill.errors import ConfigError, FormatError, InputError
+from tokenmill.executors.estimate import EstimateRequest, EstimateTable, JobEstimate, problem_text
+from tokenmill.training.planning.calibration import measure_hardware
+from tokenmill.training.planning.spec import MEASURED
+from tokenmill.training.planning.speed import speed_of
+
+__all__ = ["estimate_alignment"]
+
+
+def estimate_alignment(config: ModelOptions, request: EstimateRequest) -> JobEstimate:
+    """Estimate a job; it has no tables if its models or the length of its rows cannot be known yet."""
+    try:
+        names = {held.input for held in config.work(request.origins.keys()).models}
+        found = {name: sizes_at(request.origins.get(name)) for name in sorted(names)}
+        max_tokens, key = max_tokens_at(request.origins.get("examples"))
+    except (InputError, FormatError) as error:  # the job that reads the input reports it in full
+        return JobEstimate(tables=(), values={}, problem=f"no estimate: {problem_text(error)}")
+    sizes = {name: each for name, each in found.items() if each is not None}
+    if len(sizes) < len(found) or not max_tokens:
+        return JobEstimate(tables=(), values={}, problem="no estimate: model or examples are not known yet")
+    hardware, is_gpu = request.hardware, request.gpus > 0 and config.device != "cpu"
+    world_size = request.num_tasks if request.is_gang else 1
+    asked = setup_of(config, sizes, max_tokens=max_tokens, world_size=world_size, is_gpu=is_gpu)
+    is_known = is_gpu and hardware.memory_bytes > 0
+    limit = (
+        usable_bytes(hardware.memory_bytes) if is_known else request.memory_bytes - hardware.reserved_bytes
+    )
+    try:
+        fit = choose(asked, limit)
+    except ConfigError as error:
+        return JobEstimate(tables=(), values={}, problem=problem_text(error), is_certain=True, error=error)
+    if hardware.name == MEASURED:
+        request = replace(
+            request, hardware=measure_hardware(hardware, asked.dtype, config.num_threads, is_gpu=is_gpu)
+        )
+    estimate = _estimate(fit, request)
+    if fit.fits:
+        return estimate
+    if not is_known:
+        problem = (
+            f"may take {gib(fit.peak.total)} GiB on a rank, of {gib(limit)}: raise resources.memory_bytes"
+        )
+        return replace(estimate, problem=problem)
+    refused = refusal(asked, fit, is_gang=request.is_gang, max_tokens_key=key)
+    refused.fill(refused.fix, f"{refused.fix}; if the GPUs are not {hardware.name}: --hardware NAME")
+    return replace(estimate, problem=problem_text(refused), is_certain=True, error=refused)
+
+
+def _estimate(fit: Fit, request: EstimateRequest) -> JobEstimate:
+    setup, seconds = fit.setup, _update_seconds(fit, request)
+    hosts = _host_bytes(setup, request) if setup.is_gpu else {}
+    rows = [
+        *((f"parameters of the {held.label}", _parameters(setup, held.input)) for held in setup.work.models),
+        ("tokens of a prompt with an answer, at most", f"{setup.text_tokens:,}"),
+        ("device, dtype", f"{'cuda' if setup.is_gpu else 'cpu'}, {setup.dtype}"),
+        *((key, str(value)) for key, value in fit.options().items()),
+        *([("tokens of the KV cache", f"{setup.cache_tokens:,}")] if setup.work.sampled else []),
+        *([("memory of the host for a rank, GiB", gib(hosts[request.job]))] if hosts else []),
+        *(
+            [(f"seconds of an update on {request.hardware.name}, at most", f"{seconds:.3g}")]
+            if seconds
+            else []
+        ),
+    ]
+    values: dict[str, Any] = {
+        "config": fit.options(),
+        "dtype": setup.dtype,
+        "cache_tokens": setup.cache_tokens,
+        "fits": fit.fits,
+        "total_bytes": fit.peak.total,
+        "limit_bytes": fit.limit_bytes,
+        "host_bytes": hosts.get(request.job),
+        "memory": {phase: {"pp_rank": peak.pp_rank, **peak.parts} for phase, peak in fit.peaks.items()},
+        "update_seconds": seconds,
+    }
+    options = EstimateTable(title="options, set or chosen", columns=("what", "value"), rows=tuple(rows))
+    return JobEstimate(
+        tables=(options, _memory_table(fit)), values=values, summary=str(fit), host_bytes=hosts
+    )
+
+
+def _parameters(setup: Setup, name: str) -> str:
+    return f"{setup.sizes[name].num_parameters / 1e6:,.1f} M"
+
+
+def _memory_table(fit: Fit) -> EstimateTable:
+    peaks = list(fit.peaks.values())
+    names = dict.fromkeys(name for peak in peaks for name in peak.parts)
+    rows = [
+        (name, *(gib(peak.parts[name]) if name in peak.parts else "" for peak in peaks)) for name in names
+    ]
+    rows.append(("total", *(gib(peak.total) for peak in peaks)))
+    rows.append(("available", *(gib(fit.limit_bytes) for _ in peaks)))
+    title = "memory of the fullest rank if all rows are of the longest, GiB"
+    return EstimateTable(title=title, columns=("part", *fit.peaks), rows=tuple(rows))
+
+
+def _update_seconds(fit: Fit, request: EstimateRequest) -> float | None:
+    """Time of the policy's passes and update as if all its weights learnt; without sampling and scoring."""
+    setup = fit.setup
+    if not setup.work.num_learnt:
+        return None
+    layout = layout_of(setup, setup.sizes["checkpoint"], setup.work.num_learnt)
+    size = max(1, layout.seq_len // setup.text_tokens)  # attention ends with each text
+    texts = replace(
+        layout, seq_len=layout.seq_len // size, microbatch_size=size, batch_size=layout.batch_size * size
+    )
+    return speed_of(texts, request.hardware).step_seconds
+
+
+def _host_bytes(setup: Setup, request: EstimateRequest) -> dict[str, int]:
+    found = {request.job: host_bytes(setup)}
+    for name, sizes in setup.sizes.items():
+        if importer := importer_of(request.origins[name]):
+            found[importer.job] = import_bytes(sizes, importer.config["shard_bytes"])
+    return found

@@ -1,0 +1,246 @@
+"""The fastest values of the options that a config leaves open with which a job fits its GPUs.
+
+Open are ``microbatch_tokens: 0`` and ``auto`` for ``parallel.recompute``, ``parallel.sharding`` and
+``offload``. They change memory and speed, and results only by rounding. All combinations are sorted by a
+rough cost that needs no description of the hardware, and the first that fits is taken.
+"""
+
+import itertools
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+
+from tokenmill.alignment.configs import ModelOptions
+from tokenmill.alignment.planning.memory import Peak, Setup, layout_of, needed_cache_tokens, peaks_of
+from tokenmill.errors import ConfigError
+from tokenmill.inference.pages import PAGE_SIZE
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.training.parallel_config import Recompute, ShardingKind
+
+__all__ = [
+    "CPU_MICROBATCH_TOKENS",
+    "GPU_MICROBATCH_TOKENS",
+    "Fit",
+    "choose",
+    "gib",
+    "refusal",
+    "setup_of",
+    "usable_bytes",
+]
+
+CPU_MICROBATCH_TOKENS = 256
+GPU_MICROBATCH_TOKENS = (8192, 4096, 2048, 1024)
+_RESERVED_BYTES = 4_000_000_000
+"""Memory of a GPU that torch's allocator does not get: CUDA's context and NCCL's buffers."""
+_FILL = 0.92
+"""Share of the usable memory that is filled if there is a choice: shapes vary, which fragments the rest."""
+_MIN_SEQUENCES = 16
+"""Sequences for which the KV cache must have room."""
+_MAX_RANKS = 4096
+_RECOMPUTE_COST = {"none": 0.0, "selective": 0.1, "full": 0.33}
+_FIXED_TOKENS = {"none": 256, "optimizer": 256, "gradients": 512, "parameters": 1024}
+"""Cost of a microbatch beside its tokens, in tokens: launches, and the messages of sharding."""
+_OFFLOAD_COST = 0.5
+
+
+@dataclass(frozen=True, kw_only=True)
+class Fit:
+    """A job with all options set, and its memory."""
+
+    setup: Setup
+    peaks: Mapping[str, Peak]
+    """Phase -> its peak."""
+    limit_bytes: float
+
+    @property
+    def peak(self) -> Peak:
+        """The highest peak."""
+        return max(self.peaks.values(), key=lambda peak: peak.total)
+
+    @property
+    def fits(self) -> bool:
+        """True if the peak is within the limit."""
+        return self.peak.total <= self.limit_bytes
+
+    def options(self) -> dict[str, int | str]:
+        """Dotted key of the config -> value, of the options that can be left open."""
+        setup = self.setup
+        found: dict[str, int | str] = {"microbatch_tokens": setup.microbatch_tokens}
+        if setup.work.num_learnt:
+            found["parallel.recompute"] = setup.parallel.recompute_kind
+        found["parallel.sharding"] = setup.parallel.sharding_kind
+        if any(held.can_offload for held in setup.work.models) or setup.offload:
+            found["offload"] = str(setup.offload).lower()
+        return found
+
+    def __str__(self) -> str:
+        options = ", ".join(f"{key}={value}" for key, value in self.options().items())
+        return f"{options}: at most {gib(self.peak.total)} of {gib(self.limit_bytes)} GiB on a rank"
+
+
+def gib(num_bytes: float) -> str:
+    """Bytes in GiB, for messages.
+
+    >>> gib(80e9), gib(5e6)
+    ('74.5', '0.005')
+    """
+    return f"{num_bytes / 2**30:,.1f}" if num_bytes >= 2**30 else f"{num_bytes / 2**30:.3f}"
+
+
+def usable_bytes(device_bytes: float) -> int:
+    """Memory of a GPU that tensors may take.
+
+    It counts whole GiB: drivers and data sheets differ by less, and must lead to the same choice.
+
+    >>> usable_bytes(85_520_000_000) == usable_bytes(84_929_347_584)
+    True
+    """
+    whole = int(device_bytes) >> 30 << 30
+    return whole - min(_RESERVED_BYTES, whole // 8)
+
+
+def setup_of(
+    config: ModelOptions,
+    sizes: Mapping[str, TransformerConfig],
+    *,
+    max_tokens: int,
+    world_size: int,
+    is_gpu: bool,
+) -> Setup:
+    """The input of ``choose``; ``sizes`` has the models that the job holds, by input."""
+    dtype = config.dtype if config.dtype != "auto" else "bfloat16" if is_gpu else "float32"
+    return Setup(
+        work=config.work(sizes.keys()),
+        sizes=sizes,
+        max_tokens=max_tokens,
+        world_size=world_size,
+        is_gpu=is_gpu,
+        is_fused=is_gpu and config.triton and dtype != "float64",
+        dtype=dtype,
+        nf4=config.nf4,
+        parallel=config.parallel,
+        microbatch_tokens=config.microbatch_tokens,
+    )
+
+
+def choose(asked: Setup, limit_bytes: float) -> Fit:
+    """Set the open options; if nothing fits, to the values that need the least memory.
+
+    Raises:
+        ConfigError: the ranks do not fill the grid, or a model cannot be divided so.
+    """
+    tried = []
+    for setup in sorted(_candidates(asked), key=_cost):
+        tried.append(Fit(setup=setup, peaks=peaks_of(setup), limit_bytes=limit_bytes))
+        if tried[-1].peak.total <= _FILL * limit_bytes:
+            return _with_cache(tried[-1])
+    return _with_cache(min(tried, key=lambda fit: fit.peak.total))
+
+
+def _candidates(asked: Setup) -> Iterator[Setup]:
+    parallel, work = asked.parallel, asked.work
+    tokens = GPU_MICROBATCH_TOKENS if asked.is_gpu else (CPU_MICROBATCH_TOKENS,)
+    recomputes: list[Recompute] = [parallel.recompute_kind]
+    shardings: list[ShardingKind] = [parallel.sharding_kind]
+    if asked.is_gpu and parallel.recompute == "auto" and work.num_learnt:
+        recomputes.append("full")
+    is_shardable = parallel.sharding_on(parallel.mesh(asked.world_size)) != "none"
+    if asked.is_gpu and parallel.sharding == "auto" and is_shardable:
+        shardings += ["gradients", "parameters"]
+    cache_tokens = min(needed_cache_tokens(asked), _MIN_SEQUENCES * (asked.text_tokens + PAGE_SIZE))
+    for size, recompute, sharding, offload in itertools.product(
+        [asked.microbatch_tokens] if asked.microbatch_tokens else tokens,
+        recomputes,
+        dict.fromkeys(shardings),
+        work.offloads if asked.is_gpu else work.offloads[:1],
+    ):
+        chosen = replace(parallel, recompute=recompute, sharding=sharding)
+        yield replace(
+            asked, microbatch_tokens=size, parallel=chosen, offload=offload, cache_tokens=cache_tokens
+        )
+
+
+def _cost(setup: Setup) -> float:
+    """Time of an update, over that of its matmuls."""
+    parallel, work = setup.parallel, setup.work
+    layout = layout_of(setup, setup.sizes[work.models[0].input], work.num_learnt or work.num_scored)
+    fixed = _FIXED_TOKENS[parallel.sharding_kind] / layout.seq_len
+    bubble = (parallel.pp - 1) / (layout.num_microbatches * parallel.chunks_per_rank)
+    passes = (1 + _RECOMPUTE_COST[parallel.recompute_kind] + fixed) * (1 + bubble)
+    return passes + _OFFLOAD_COST * setup.offload
+
+
+def _with_cache(fit: Fit) -> Fit:
+    """Let the KV cache grow into the memory that is free while answers are sampled."""
+    if "sampling" not in fit.peaks:
+        return fit
+    setup, before = fit.setup, fit.peaks["sampling"].total
+    more = needed_cache_tokens(setup) - setup.cache_tokens
+    growth = peaks_of(replace(setup, cache_tokens=setup.cache_tokens + more))["sampling"].total - before
+    room = max(0.0, _FILL * fit.limit_bytes - before)
+    setup = replace(
+        setup, cache_tokens=setup.cache_tokens + (more if growth <= room else int(more * room / growth))
+    )
+    return replace(fit, setup=setup, peaks=peaks_of(setup))
+
+
+def refusal(asked: Setup, fit: Fit, *, is_gang: bool, max_tokens_key: str = "") -> ConfigError:
+    """The error for a job that does not fit, with changes that make it fit.
+
+    Args:
+        asked: the job with its options still open.
+        fit: the result of ``choose``.
+        is_gang: whether its tasks are ranks.
+        max_tokens_key: dotted key that limits the length of its rows; empty if it is not known.
+    """
+    fixes = []
+    for group in _changes(asked, is_gang=is_gang, max_tokens_key=max_tokens_key):
+        for overrides, setup in group:
+            try:
+                found = choose(setup, fit.limit_bytes)
+            except ConfigError:
+                continue
+            if found.fits:
+                fixes.append(
+                    f"{' '.join(f'--set {each}' for each in overrides)} ({gib(found.peak.total)} GiB)"
+                )
+                break
+    parts = sorted(fit.peak.parts.items(), key=lambda item: -item[1])
+    return ConfigError(
+        "the job does not fit into the memory of its GPUs",
+        where=f"{fit.peak.phase} on {asked.world_size} GPUs, rows of up to {asked.text_tokens:,} tokens",
+        expected=f"at most {gib(fit.limit_bytes)} GiB on a rank",
+        got=f"{gib(fit.peak.total)} GiB: {', '.join(f'{name} {gib(size)}' for name, size in parts[:4])}",
+        fix=", or ".join(fixes) or "use a smaller model, or GPUs with more memory",
+    )
+
+
+_Change = tuple[list[str], Setup]
+
+
+def _changes(asked: Setup, *, is_gang: bool, max_tokens_key: str) -> Iterator[list[_Change]]:
+    """Kinds of changes, each with its variants from the smallest to the largest."""
+    own, parallel, work = "jobs.JOB.config.", asked.parallel, asked.work
+    yield [([f"{own}microbatch_tokens=0"], replace(asked, microbatch_tokens=0))]
+    yield [([f"{own}parallel.recompute=auto"], replace(asked, parallel=replace(parallel, recompute="auto")))]
+    if parallel.shard_optimizer:
+        yield [
+            ([f"{own}parallel.sharding=auto"], replace(asked, parallel=replace(parallel, sharding="auto")))
+        ]
+    yield [([f"{own}dtype=bfloat16"], replace(asked, dtype="bfloat16"))]
+    gang = [] if is_gang else ["jobs.JOB.layout=gang", "jobs.JOB.sharding.count=1"]
+    counts = [asked.world_size << n for n in range(1, 13) if asked.world_size << n <= _MAX_RANKS]
+    larger = [([*gang, f"jobs.JOB.resources.tasks={n}"], replace(asked, world_size=n)) for n in counts]
+    yield larger + [
+        ([*overrides, f"{own}parallel.tp=8"], replace(setup, parallel=replace(parallel, tp=8)))
+        for overrides, setup in [([], asked), *larger]
+    ]
+    adapted, lora = asked, []
+    if work.num_learnt and not work.lora_rank:
+        models = tuple(held for held in work.models if not held.can_offload or held.input != "checkpoint")
+        adapted, lora = (
+            replace(asked, work=replace(work, lora_rank=16, models=models)),
+            [f"{own}lora.rank=16"],
+        )
+    yield [(lora, adapted), ([*lora, f"{own}nf4=true"], replace(adapted, nf4=True))]
+    shorter = [1 << n for n in range(20, 8, -1) if 1 << n < asked.max_tokens and max_tokens_key]
+    yield [([f"{max_tokens_key}={n}"], replace(asked, max_tokens=n)) for n in shorter]

@@ -1,0 +1,343 @@
+"""Peak memory of a rank of an alignment job, if all rows are as long as they may be.
+
+    always      model states of all models: weights, and of those that learn gradients and optimizer
+    learning    plus activations of the microbatches in flight, and the output layer or a block's backward
+    pass scoring     plus one block or the output layer, without gradients
+    sampling    plus the KV cache, and a whole copy of weights that are sharded, in NF4 or have adapters
+
+Models take turns, so the highest of these phases over all models and pipeline ranks is the peak.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+
+from tokenmill.alignment.microbatches import packing_of
+from tokenmill.alignment.planning.work import HeldModel, Work
+from tokenmill.inference.batching import MAX_ROWS
+from tokenmill.inference.gpu.sizes import pass_tokens, state_bytes, step_bytes
+from tokenmill.inference.pages import PAGE_SIZE
+from tokenmill.kernels.log_probabilities import CHUNK_VALUES
+from tokenmill.kernels.packed_products import BLOCK
+from tokenmill.models.parameter_shapes import block_pieces
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.parts import Chunk
+from tokenmill.parallel.schedule import FORWARD
+from tokenmill.training.parallel_config import ParallelConfig, ShardingKind, check
+from tokenmill.training.planning.activations import HeadBytes, block_bytes, table_bytes, working_bytes
+from tokenmill.training.planning.memory import TrainingLayout, message_bytes, schedule_states
+from tokenmill.training.planning.model_states import ModelStates, UnitBytes, sharded_states
+
+__all__ = ["Peak", "Setup", "host_bytes", "import_bytes", "layout_of", "needed_cache_tokens", "peaks_of"]
+
+Parts = dict[str, int]
+_NF4_BYTES = 0.5 + 4 / BLOCK
+_PROCESS_BYTES = 6_000_000_000
+"""Host memory of Python, CUDA's libraries and NCCL; an allowance, not a measurement."""
+_FILE_BYTES = 2_000_000_000
+"""Weights that are collected on the host for one file of the result."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Setup:
+    """A job on its ranks. ``fit.choose`` sets what is 0 or auto; ``peaks_of`` needs it set."""
+
+    work: Work
+    sizes: Mapping[str, TransformerConfig]
+    """Input -> its model."""
+    max_tokens: int
+    """Longest stored prompt with an answer."""
+    world_size: int
+    is_gpu: bool
+    is_fused: bool
+    """Triton's kernels run, which save fewer activations."""
+    dtype: str
+    nf4: bool
+    parallel: ParallelConfig
+    microbatch_tokens: int
+    offload: bool = False
+    cache_tokens: int = 0
+    """Limit of the KV cache."""
+
+    @property
+    def text_tokens(self) -> int:
+        """Longest prompt with an answer, stored or sampled."""
+        return self.max_tokens + self.work.max_new_tokens
+
+
+@dataclass(frozen=True, kw_only=True)
+class Peak:
+    """Memory of the fullest rank in one phase."""
+
+    phase: str
+    pp_rank: int
+    parts: Mapping[str, int]
+    """Bytes by category."""
+
+    @property
+    def total(self) -> int:
+        """Sum of all categories."""
+        return sum(self.parts.values())
+
+
+def peaks_of(setup: Setup) -> dict[str, Peak]:
+    """Phase -> its peak; raises ConfigError if a model cannot be divided so."""
+    found: dict[str, Peak] = {}
+    for rank in range(setup.parallel.pp):
+        for phase, parts in _phases(setup, [_Stage(setup, held, rank) for held in setup.work.models]):
+            peak = Peak(phase=phase, pp_rank=rank, parts={key: size for key, size in parts.items() if size})
+            if phase not in found or peak.total > found[phase].total:
+                found[phase] = peak
+    return found
+
+
+def _phases(setup: Setup, stages: list["_Stage"]) -> Iterator[tuple[str, Parts]]:
+    def states(*, is_learning: bool, is_scoring: bool) -> Parts:
+        parts = dict.fromkeys([f"weights of the {each.held.label}" for each in stages], 0)
+        for each in stages:
+            if is_scoring or not (setup.offload and each.held.can_offload):
+                parts[f"weights of the {each.held.label}"] += each.states.parameters
+        freed = 0 if is_learning or not setup.offload else sum(each.released_bytes() for each in stages)
+        gradients = sum(each.states.gradients for each in stages) - freed
+        return parts | {"gradients": gradients, "optimizer": sum(each.states.optimizer for each in stages)}
+
+    if setup.offload and setup.work.num_learnt:  # gradients are allocated before their first release
+        yield "learning", states(is_learning=True, is_scoring=False)
+    if setup.work.sampled:
+        yield "sampling", states(is_learning=False, is_scoring=False) | stages[0].sampling()
+    for stage in stages:
+        if setup.work.num_scored:
+            yield "scoring", states(is_learning=False, is_scoring=True) | stage.scoring()
+        for parts in stage.learning() if stage.held.learns else ():
+            yield "learning", states(is_learning=True, is_scoring=False) | parts
+
+
+def layout_of(setup: Setup, sizes: TransformerConfig, num_examples: int) -> TrainingLayout:
+    """A batch as pretraining would see it: every microbatch is one sequence, as long as the fullest.
+
+    Raises:
+        ConfigError: the model cannot be divided so.
+    """
+    parallel, work, capacity = setup.parallel, setup.work, setup.microbatch_tokens
+    packing, unit = packing_of(sizes, parallel)
+    check(parallel, sizes, seq_len=unit, num_microbatches=())
+    dp, longest = parallel.mesh(setup.world_size).dp, work.num_answers * setup.text_tokens
+    if work.max_new_tokens:  # answers are learnt from one by one, so ``split_large`` divides examples
+        shared = setup.max_tokens if packing == "shared" else 0
+        answer, limit = setup.text_tokens - shared, max(capacity, 2 * setup.max_tokens)
+        num_examples *= -(-work.num_answers // max(1, (limit - shared) // answer))
+        longest = max(setup.text_tokens, min(shared + work.num_answers * answer, limit))
+    own = max(1, -(-num_examples // dp))
+    tokens = min(max(capacity, longest), own * longest)
+    count = -(-own // (tokens // longest))
+    count += -count % (parallel.pp if parallel.pipeline == "interleaved" else 1)
+    return TrainingLayout(
+        model=sizes,
+        parallel=parallel,
+        world_size=setup.world_size,
+        seq_len=tokens + -tokens % unit,
+        batch_size=count * dp,
+        microbatch_size=1,
+        dtype=setup.dtype,
+        is_gpu=setup.is_fused,
+    )
+
+
+def needed_cache_tokens(setup: Setup) -> int:
+    """Tokens of a KV cache in which a rank samples all its answers at once."""
+    return _num_sequences(setup) * (setup.text_tokens + PAGE_SIZE)
+
+
+def _num_sequences(setup: Setup) -> int:
+    mesh = setup.parallel.mesh(setup.world_size)
+    counts = (-(-each.num_prompts // (mesh.dp * mesh.cp)) * each.num_samples for each in setup.work.sampled)
+    return min(MAX_ROWS, max(counts, default=0))
+
+
+def host_bytes(setup: Setup) -> int:
+    """Host memory of a rank that has a GPU: the process, and tensors on their way from or to files."""
+    found = 0
+    for rank in range(setup.parallel.pp):
+        stages = [_Stage(setup, held, rank) for held in setup.work.models]
+        # a checkpoint copies all that the rank updates; its weights are at most half of the two moments
+        saved = sum(each.states.optimizer for each in stages) * 3 // 2
+        largest = max(_largest_bytes(each.layout.model) for each in stages) // setup.parallel.tp
+        found = max(found, saved, 2 * largest + _FILE_BYTES)
+    return _PROCESS_BYTES + found
+
+
+def import_bytes(sizes: TransformerConfig, file_bytes: int) -> int:
+    """Host memory of the import of a model: a file's tensors, and the next one as stored and converted."""
+    largest = _largest_bytes(sizes)
+    return 1_000_000_000 + min(4 * sizes.num_parameters, max(file_bytes, largest)) + 2 * largest
+
+
+def _largest_bytes(sizes: TransformerConfig) -> int:
+    """Largest tensor in float32."""
+    pieces = block_pieces(sizes, sizes.num_layers - 1, tp=1, ep=1)
+    return 4 * max(sizes.vocab_size * sizes.hidden_size, *(piece.size for piece in pieces))
+
+
+class _Stage:
+    """The layers of one model on one pipeline rank."""
+
+    def __init__(self, setup: Setup, held: HeldModel, rank: int) -> None:
+        self._setup, self.held, self._rank = setup, held, rank
+        work = setup.work
+        self.layout = layout_of(setup, setup.sizes[held.input], work.num_learnt or work.num_scored)
+        self._sizes, self._mesh, self._short = self.layout.model, self.layout.mesh, self.layout.load.short
+        self._chunks, self._sharding = self.layout.chunks(rank), setup.parallel.sharding_on(self._mesh)
+        self._is_nf4 = setup.nf4 and (held.learns or not held.has_score)
+        self._lora_rank = work.lora_rank if held.learns else 0
+        self._learns_all = held.learns and not self._lora_rank
+        self._kinds = {
+            layer: (self._sizes.attends(layer), self._sizes.has_experts(layer))
+            for chunk in self._chunks
+            for layer in range(chunk.first_layer, chunk.end_layer)
+        }
+        self._layer_of = {kind: layer for layer, kind in self._kinds.items()}
+        matrices = {kind: dict(self._matrices(layer)) for kind, layer in self._layer_of.items()}
+        self._shapes = [item for kind in self._kinds.values() for item in matrices[kind].items()]
+        self._matrix_bytes = self._short * sum(rows * columns for _, (rows, columns) in self._shapes)
+        self._largest = self._short * max((rows * columns for _, (rows, columns) in self._shapes), default=0)
+        self._whole_bytes = self._states_of(map(self._weights_of, self._chunks), "none").parameters
+        self.states = self._states()
+
+    def _matrices(self, layer: int) -> Iterator[tuple[str, tuple[int, int]]]:
+        """Short name and shape of a block's matrices that can have adapters, or be in NF4."""
+        for piece in block_pieces(self._sizes, layer, tp=self._mesh.tp, ep=self._mesh.ep):
+            if len(piece.shape) == 2 and piece.name.endswith(".weight") and "router" not in piece.name:
+                yield piece.name.removesuffix(".weight"), (piece.shape[0], piece.shape[1])
+
+    def _weights_of(self, chunk: Chunk) -> Chunk:
+        return replace(chunk, has_head=False) if self.held.has_score else chunk
+
+    def _states_of(self, chunks: Iterable[Chunk], sharding: ShardingKind) -> ModelStates:
+        dtype, size = self._setup.dtype, self._setup.parallel.shard_group_size
+        parts = (
+            sharded_states(self._sizes, chunk, self._mesh, dtype, sharding=sharding, group_size=size)
+            for chunk in chunks
+        )
+        return sum(parts, ModelStates(parameters=0, gradients=0, optimizer=0))
+
+    def _states(self) -> ModelStates:
+        """Model states; those of adapters and NF4 matrices are a share of the blocks'."""
+        full = self._states_of(map(self._weights_of, self._chunks), self._sharding)
+        if self._learns_all:
+            return full
+        middles = [replace(chunk, has_embedding=False, has_head=False) for chunk in self._chunks]
+        blocks, whole = self._states_of(middles, self._sharding), self._states_of(middles, "none").parameters
+        layers = self._setup.work.lora_layers
+        adapted = [shape for name, shape in self._shapes if not layers or name.rpartition(".")[2] in layers]
+        adapters = self._lora_rank * sum(map(sum, adapted)) * self._short / max(1, whole)
+        saved = self._is_nf4 * self._matrix_bytes * (1 - _NF4_BYTES / self._short) / max(1, whole)
+        return ModelStates(
+            parameters=full.parameters + round(blocks.parameters * (adapters - saved)),
+            gradients=round(blocks.gradients * adapters),
+            optimizer=round(blocks.optimizer * adapters),
+        )
+
+    def released_bytes(self) -> int:
+        """Gradients that ``offload`` frees between updates: all but the reduced shard of ZeRO-1."""
+        size = self._setup.parallel.shard_size(self._mesh)
+        return self.states.gradients * size // (size + (self._sharding == "optimizer"))
+
+    def _units(self, chunk: Chunk, *, learns: bool) -> UnitBytes:
+        return self.layout.units(self._weights_of(chunk), learns=learns)
+
+    def _head(self, layout: TrainingLayout) -> HeadBytes:
+        """Last norm and ``log_probabilities``, which keeps one chunk of scores, if all tokens are scored."""
+        load, sizes = layout.load, self._sizes
+        hidden = load.tokens * sizes.hidden_size * load.short
+        if self.held.has_score:
+            return HeadBytes(
+                kept=hidden * (1 + load.exact // load.short), forward=2 * hidden, backward=2 * hidden
+            )
+        rows = min(
+            load.tokens, max(1, CHUNK_VALUES["cuda" if self._setup.is_gpu else "cpu"] // sizes.vocab_size)
+        )
+        local_vocab = -(-sizes.vocab_size // self._mesh.tp)
+        short = rows * local_vocab * load.short * (load.short < load.exact)
+        exact = rows * local_vocab * load.exact * (2 if sizes.logit_soft_cap else 1)
+        return HeadBytes(
+            kept=2 * hidden + exact,
+            forward=hidden + short + exact * (load.tokens > rows),
+            backward=hidden + short + self._learns_all * local_vocab * sizes.hidden_size * load.short,
+        )
+
+    def _blocks(self, chunk: Chunk) -> tuple[int, int, int]:
+        """Bytes of a microbatch in a chunk: saved, recomputed in a block, and temporary in a block."""
+        load, sizes, recompute = self.layout.load, self._sizes, self._setup.parallel.recompute_kind
+        found = {kind: block_bytes(sizes, layer, load, recompute) for kind, layer in self._layer_of.items()}
+        kinds = [self._kinds[layer] for layer in range(chunk.first_layer, chunk.end_layer)]
+        kept = table_bytes(sizes, load) + sum(found[kind].kept for kind in kinds)
+        again = max((found[kind].again for kind in kinds), default=0)
+        if recompute == "none":
+            kept += sum(attends for attends, _ in kinds) * self._repeated_key_bytes()
+        working = max((working_bytes(sizes, self._layer_of[kind], load) for kind in set(kinds)), default=0)
+        # in place of a matrix's gradient NF4 has the unpacked matrix, and plain adapters nothing
+        return kept, again, max(0, working - self._largest * (not self._learns_all and not self._is_nf4))
+
+    def _repeated_key_bytes(self) -> int:
+        """Keys and values of prompts that attention repeats for every answer, in one block."""
+        setup, tokens = self._setup, self.layout.load.tokens
+        own = -(-setup.work.num_learnt // self._mesh.dp)
+        keys = setup.work.num_answers * min(tokens, own * setup.text_tokens)
+        return max(0, keys - tokens) * self._key_bytes() * (self._mesh.cp == 1)
+
+    def _key_bytes(self) -> int:
+        heads = max(1, self._sizes.num_kv_heads // self._mesh.tp)
+        return 2 * heads * self._sizes.head_dim * self._short
+
+    def learning(self) -> Iterator[Parts]:
+        """Bytes beyond the model states at every moment that may be the peak of an update."""
+        blocks, head = [self._blocks(chunk) for chunk in self._chunks], self._head(self.layout)
+        for held, kind, number in schedule_states(self.layout.schedule, self._rank):
+            chunk, (kept, again, working) = self._chunks[number], blocks[number]
+            units = self._units(chunk, learns=self._learns_all)
+            activations = sum(count * each[0] for count, each in zip(held, blocks, strict=True))
+            heads = held[-1] * head.kept * self._chunks[-1].has_head
+            messages = message_bytes(self.layout)
+            parts = {"activations": activations, "output layer": heads, "communication": messages}
+            if chunk.has_head:
+                own = head.forward if kind == FORWARD else head.backward
+                yield parts | {"output layer": heads + own, "communication": messages + units.loss}
+            if kind == FORWARD:
+                yield parts | {"one block": again, "communication": messages + units.forward}
+                continue
+            parts["output layer"] -= head.kept * chunk.has_head
+            yield parts | {"one block": again + working, "communication": messages + units.blocks}
+            if self._learns_all and (chunk.has_head or chunk.has_embedding):
+                gradient = -(-self._sizes.vocab_size // self._mesh.tp) * self._sizes.hidden_size * self._short
+                parts["activations"] -= kept * (not chunk.has_head or self.held.has_score)
+                yield parts | {"communication": messages + (units.ends or gradient)}
+        if self._sharding in ("optimizer", "gradients") and self._learns_all:
+            yield {"communication": self._whole_bytes // self._setup.parallel.shard_size(self._mesh)}
+
+    def scoring(self) -> Parts:
+        """Bytes beyond the model states in a pass without gradients."""
+        layout = layout_of(self._setup, self._sizes, self._setup.work.num_scored)
+        gathered = max(self._units(chunk, learns=False).forward for chunk in self._chunks)
+        head, block = self._head(layout), self._forward_bytes(layout)
+        last = (head.kept + head.forward) * self._chunks[-1].has_head
+        own = {"output layer": last} if last > block else {"one block": block}
+        return own | {"communication": message_bytes(layout) + gathered}
+
+    def _forward_bytes(self, layout: TrainingLayout) -> int:
+        """Activations of the largest block, which bound what it holds without gradients."""
+        sizes = (block_bytes(self._sizes, layer, layout.load, "none") for layer in self._layer_of.values())
+        return max((each.kept for each in sizes), default=0) + self._largest * self._is_nf4
+
+    def sampling(self) -> Parts:
+        """Bytes beyond the model states while answers are sampled."""
+        setup, rows = self._setup, _num_sequences(self._setup)
+        copied = self._matrix_bytes * (self._is_nf4 or self._lora_rank > 0)
+        num_layers = sum(attends for attends, _ in self._kinds.values())
+        tokens = min(pass_tokens(self._sizes, self._short), rows * setup.max_tokens)
+        step = step_bytes(
+            self._sizes, self._short, num_tokens=tokens, num_rows=rows, seq_len=setup.text_tokens
+        )
+        return {
+            "whole weights": self._whole_bytes if self._sharding == "parameters" else copied,
+            "KV cache": setup.cache_tokens * num_layers * self._key_bytes() + rows * state_bytes(self._sizes),
+            "one block": step,
+        }

@@ -1,0 +1,70 @@
+"""Sizes of a model and length of examples, for inputs that earlier jobs of the recipe have yet to write."""
+
+from typing import Any
+
+from tokenmill import checkpoint, moved, values
+from tokenmill.alignment.examples import max_tokens_of
+from tokenmill.executors.estimate import InputOrigin
+from tokenmill.models.convert import CONFIG_NAME, HfModel
+from tokenmill.models.gguf import GgufModel
+from tokenmill.models.presets import PRESETS, preset
+from tokenmill.models.transformer_config import TransformerConfig
+
+__all__ = ["importer_of", "max_tokens_at", "sizes_at"]
+
+_IMPORT = "tokenmill.training.pretrained.run_import"
+_PREPARE = "tokenmill.alignment.prepare.run"
+_TRAINER = "tokenmill.training.trainer.run"
+
+
+def _is(origin: InputOrigin, entry: str) -> bool:
+    return moved.first_name(origin.entry) == moved.first_name(entry)
+
+
+def sizes_at(origin: InputOrigin | None) -> TransformerConfig | None:
+    """Sizes of the model that an input has or will have; None if they cannot be known yet.
+
+    Raises:
+        InputError: a file of the model is missing.
+        FormatError: it is damaged, or of an unknown family.
+    """
+    if origin is None:
+        return None
+    if _is(origin, _TRAINER):
+        return None if "size" in origin.inputs else _trained_sizes(origin)
+    if origin.entry:
+        return sizes_at(origin.inputs.get("model" if _is(origin, _IMPORT) else "checkpoint"))
+    urls = {name.rpartition("/")[2]: url for name, url in origin.files().items()}
+    if checkpoint.INDEX_NAME in urls:
+        return TransformerConfig(**checkpoint.Checkpoint(urls[checkpoint.INDEX_NAME]).state.model)
+    packed = sorted(url for name, url in urls.items() if name.endswith(".gguf"))
+    if CONFIG_NAME in urls and (not packed or any(name.endswith((".safetensors", ".bin")) for name in urls)):
+        return HfModel(urls[CONFIG_NAME].rpartition("/")[0]).config
+    return GgufModel(packed[0]).config if packed else None
+
+
+def _trained_sizes(origin: InputOrigin) -> TransformerConfig:
+    config: Any = origin.config
+    if config.get("model"):
+        return values.build(TransformerConfig, config["model"], origin.job)
+    return preset(config["preset"], config.get("vocab_size") or PRESETS[config["preset"]].vocab_size)
+
+
+def importer_of(origin: InputOrigin | None) -> InputOrigin | None:
+    """The job that imports the model of an input, if one does."""
+    if origin is None or _is(origin, _IMPORT):
+        return origin
+    return importer_of(origin.inputs.get("checkpoint"))
+
+
+def max_tokens_at(origin: InputOrigin | None) -> tuple[int, str]:
+    """Limit of a prompt with an answer in some examples, and the dotted key that sets it; 0, "": unknown."""
+    if origin is None:
+        return 0, ""
+    if not origin.entry:
+        return max_tokens_of([url for name, url in origin.files().items() if name.endswith(".jsonl")]), ""
+    if _is(origin, _PREPARE):
+        return origin.config["max_tokens"], f"jobs.{origin.job}.config.max_tokens"
+    found, key = max_tokens_at(origin.inputs.get("examples"))
+    added = origin.config.get("max_new_tokens", 0)
+    return (found + added, "") if found and added else (found, key)

@@ -1,0 +1,223 @@
+"""Options that a job leaves open are chosen to fit, and what cannot fit is refused with fixes that work."""
+
+import json
+import random
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+from lib.alignment_jobs import task_of, write_sizes
+from typer.testing import CliRunner
+
+from tokenmill import storage, values
+from tokenmill.alignment.configs import TuningConfig
+from tokenmill.alignment.examples import max_tokens_of
+from tokenmill.alignment.microbatches import balanced
+from tokenmill.alignment.planning.fit import choose, setup_of
+from tokenmill.alignment.session import open_session
+from tokenmill.alignment.updater import Updater
+from tokenmill.alignment.weights import Role
+from tokenmill.cli import app
+from tokenmill.cli.estimates import check_estimates, estimate_jobs, fit_recipe
+from tokenmill.errors import ConfigError
+from tokenmill.executors.graph import lay_out
+from tokenmill.models.presets import preset
+from tokenmill.recipes import load_recipe
+
+ROWS = {"sft": ["conversations"], "dpo": ["preferences"], "verifiable-rewards": ["problems"]}
+ROWS |= dict.fromkeys(("rlhf", "back-to-basics"), ("conversations", "preferences"))
+QLORA = ("jobs.sft.config.lora.rank=16", "jobs.sft.config.nf4=true")
+
+
+def gpus(job, number):
+    return f"jobs.{job}.resources.tasks={number}", f"jobs.{job}.resources.gpus=1"
+
+
+@pytest.fixture(scope="module")
+def inputs(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("planning")
+    (folder / "rows.jsonl").write_text("{}\n")
+    for name in ("8b", "70b"):
+        write_sizes(folder / name, preset(f"llama-{name}", 128_256))
+    return lambda recipe, model: [
+        f"inputs.model={folder / model}",
+        *(f"inputs.{name}={folder / 'rows.jsonl'}" for name in ROWS[recipe]),
+    ]
+
+
+@pytest.fixture
+def plan(inputs, tmp_path):
+    def planned(name, model, *overrides, hardware=""):
+        loaded = load_recipe(name, [*inputs(name, model), *overrides])
+        recipe, estimates = fit_recipe(loaded, name, str(tmp_path / "run"), hardware)
+        assert [each.identity for each in lay_out(recipe, "/run").values()] == [
+            each.identity for each in lay_out(loaded, "/run").values()
+        ]
+        return {job.name: job.resources for job in recipe.jobs}, estimates
+
+    return planned
+
+
+@pytest.mark.parametrize(
+    ("recipe", "model", "overrides", "jobs"),
+    [
+        ("sft", "8b", gpus("sft", 8), ["sft"]),
+        ("sft", "70b", gpus("sft", 64), ["sft"]),
+        ("sft", "70b", (*gpus("sft", 64), "jobs.sft.config.parallel={tp: 8, pp: 2}"), ["sft"]),
+        ("sft", "70b", (*gpus("sft", 1), *QLORA), ["sft"]),
+        ("dpo", "8b", gpus("dpo", 8), ["reference", "dpo"]),
+        ("verifiable-rewards", "8b", gpus("policy", 8), ["policy", "compare"]),
+        (
+            "rlhf",
+            "8b",
+            (*gpus("sft", 8), *gpus("reward", 8), *gpus("policy", 8), "jobs.policy.config.method=ppo"),
+            ["sft", "reward", "policy", "compare"],
+        ),
+    ],
+)
+def test_model_rows_and_gpus_are_enough(plan, recipe, model, overrides, jobs):
+    _, estimates = plan(recipe, model, *overrides)
+    assert list(estimates) == jobs
+    for each in estimates.values():
+        assert not each.problem
+        assert each.values["dtype"] == "bfloat16"
+        assert 16e9 < each.values["total_bytes"] < 80e9
+
+
+def test_nothing_is_given_up_without_need(plan):
+    def chosen(model, *overrides, hardware=""):
+        return plan("sft", model, *overrides, hardware=hardware)[1]["sft"].values["config"]
+
+    roomy = chosen("8b", *gpus("sft", 8), "jobs.sft.config.lora.rank=16")
+    assert roomy == {
+        "microbatch_tokens": 8192,
+        "parallel.recompute": "none",
+        "parallel.sharding": "optimizer",
+    }
+    tight = chosen("70b", *gpus("sft", 32))
+    assert (tight["parallel.recompute"], tight["parallel.sharding"]) == ("full", "parameters")
+    assert chosen("8b", *gpus("sft", 8), hardware="h200") == roomy != chosen("8b", *gpus("sft", 8))
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        ("microbatch_tokens", 3000),
+        ("parallel.recompute", "selective"),
+        ("parallel.recompute", "full"),
+        ("parallel.sharding", "parameters"),
+        ("offload", "true"),
+    ],
+)
+def test_what_is_set_is_kept(plan, key, value):
+    _, estimates = plan("verifiable-rewards", "8b", *gpus("policy", 8), f"jobs.policy.config.{key}={value}")
+    assert estimates["policy"].values["config"][key] == value
+    assert f"{key}={value}" in estimates["policy"].summary
+
+
+@pytest.mark.parametrize(
+    ("recipe", "model", "overrides", "advice"),
+    [
+        ("sft", "8b", gpus("sft", 1), "jobs.sft.config.lora.rank=16"),
+        ("sft", "70b", gpus("sft", 1), "jobs.sft.config.nf4=true"),
+        ("sft", "70b", (*gpus("sft", 64), "jobs.sft.config.parallel.sharding=optimizer"), "sharding=auto"),
+        (
+            "sft",
+            "8b",
+            (*gpus("sft", 8), "jobs.examples.config.max_tokens=500000"),
+            "examples.config.max_tokens",
+        ),
+        ("dpo", "70b", gpus("dpo", 64), "jobs.reference.layout=gang"),
+        ("verifiable-rewards", "8b", gpus("policy", 1), "jobs.policy.resources.tasks="),
+    ],
+)
+def test_every_fix_of_a_refusal_fits(plan, recipe, model, overrides, advice):
+    with pytest.raises(ConfigError, match=r"(?s)does not fit.*at most 75\.3 GiB.*got: [\d,.]+ GiB") as raised:
+        check_estimates(plan(recipe, model, *overrides)[1])
+    assert advice in raised.value.fix
+    job = raised.value.where.removeprefix("job ").partition(":")[0]
+    for words, size in re.findall(r"(--set .*?) \(([\d.]+) GiB\)", raised.value.fix):
+        fixed = plan(recipe, model, *overrides, *shlex.split(words)[1::2])[1][job]
+        assert not fixed.problem
+        assert fixed.values["total_bytes"] / 2**30 == pytest.approx(float(size), abs=0.051)
+
+
+def test_run_refuses_before_it_writes_anything(inputs, tmp_path):
+    overrides = [f"--set={each}" for each in (*inputs("sft", "70b"), *gpus("sft", 2))]
+    result = CliRunner().invoke(app, ["run", "sft", "--run-dir", str(tmp_path / "run"), *overrides])
+    assert result.exit_code
+    assert "does not fit into the memory of its GPUs" in result.output + str(result.exception)
+    assert not (tmp_path / "run").exists()
+
+
+def test_memory_of_the_host_is_raised_unless_it_is_set(plan, capsys):
+    resources, _ = plan("sft", "8b", *gpus("sft", 8))
+    assert resources["sft"].memory_bytes > 12 * 8e9 / 8  # a checkpoint's masters and moments
+    assert resources["import-model"].memory_bytes > 2 * 4 * 128_256 * 4096
+    assert resources["examples"].memory_bytes == 2_000_000_000
+    assert not capsys.readouterr().err
+    kept, _ = plan("sft", "8b", *gpus("sft", 8), "jobs.sft.resources.memory_bytes=7_000_000_000")
+    assert kept["sft"].memory_bytes == 7_000_000_000
+    assert f"memory_bytes={resources['sft'].memory_bytes:_}" in capsys.readouterr().err
+
+
+def test_jobs_on_cpus_are_predicted_but_neither_changed_nor_refused(plan, inputs):
+    resources, estimates = plan("sft", "8b")
+    assert (resources["sft"].memory_bytes, estimates) == (6_000_000_000, {})
+    found = estimate_jobs(load_recipe("sft", inputs("sft", "8b")))
+    check_estimates(found)
+    assert "resources.memory_bytes" in found["sft"].problem
+    assert list(found["sft"].values["config"].values()) == [256, "none", "optimizer"]
+
+
+def test_a_model_that_is_not_there_gives_no_estimate():
+    found = estimate_jobs(load_recipe("sft", gpus("sft", 8), need_inputs=False))
+    check_estimates(found)
+    assert found["sft"].problem.startswith("no estimate")
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"lora": {"rank": 4}}, {"lora": {"rank": 2, "layers": ["query", "down"]}}]
+)
+def test_model_states_are_those_of_the_job(small, tmp_path, options):
+    config = values.build(TuningConfig, {"dtype": "bfloat16", **options}, "config")
+    with open_session(config, task_of(tmp_path, small["conversations"])) as session:
+        model = session.model(Role(learns=True, lora=config.lora))
+        held = Updater(model, config, 2).held()
+    asked = setup_of(config, {"checkpoint": model.config}, max_tokens=64, world_size=1, is_gpu=True)
+    parts = choose(asked, 1e9).peaks["learning"].parts
+    gradients = sum(each.nbytes for each in model.buckets[0].gradients.values())
+    state = sum(each.values.nbytes for each in held if each.values.itemsize == 4)
+    assert (parts["gradients"], parts["optimizer"]) == (gradients, state)
+
+
+def test_examples_of_earlier_releases_are_measured(small, tmp_path):
+    urls = [piece.url for piece in small["preferences"]["examples"]]
+    assert max_tokens_of(urls) == 2048  # through the job reference
+    header, *lines = Path(urls[0]).read_bytes().splitlines(keepends=True)
+    earlier = {key: value for key, value in json.loads(header).items() if key != "max_tokens"}
+    (tmp_path / "old.jsonl").write_bytes(storage.dump_json(earlier) + b"".join(lines))
+    rows = [json.loads(line) for line in lines]
+    longest = max(len(row["prompt"]) + len(answer["ids"]) for row in rows for answer in row["answers"])
+    assert max_tokens_of([str(tmp_path / "old.jsonl")]) == longest < 100
+
+
+def test_on_a_gpu_no_microbatch_exceeds_the_plan():
+    draw = random.Random(0)
+    for _ in range(300):
+        sizes = [draw.randint(1, 60) for _ in range(draw.randint(1, 50))]
+        capacity, multiple = draw.randint(1, 200), draw.randint(1, 8)
+        members = balanced(sizes, capacity, multiple, is_limit=True)
+        assert sorted(number for own in members for number in own) == list(range(len(sizes)))
+        assert len(members) % multiple == 0
+        limit = min(max(capacity, *sizes), -(-len(sizes) // multiple) * max(sizes))
+        assert max(sum(sizes[number] for number in own) for own in members) <= limit
+
+
+def test_jobs_beside_a_training_follow_its_gpus():
+    for overrides, expected in (([], 0), (["jobs.dpo.resources={tasks: 2}"], 0), (gpus("dpo", 8), 1)):
+        jobs = {job.name: job for job in load_recipe("dpo", overrides, need_inputs=False).jobs}
+        assert jobs["reference"].resources.gpus == expected
+    with pytest.raises(ConfigError, match="unknown key 'dp'"):
+        load_recipe("dpo", ["jobs.reference.resources.gpus=${jobs.dp.resources.gpus:-0}"], need_inputs=False)
