@@ -538,3 +538,15 @@ def test_the_config_is_built_from_yaml_values() -> None:
     built = build(GenerateConfig, values, "job generate, config")
     assert built.prompts == ("a", "")
     assert built.sampling == SamplingConfig(temperature=0.8, top_p=0.95)
+
+
+def test_each_job_sets_triton_for_itself(
+    trained_model: TrainedModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    switches = []
+    monkeypatch.setattr("tokenmill.inference.engine.set_triton", lambda *, is_on: switches.append(is_on))
+    for is_on in (False, True):
+        config = GenerateConfig(prompts=("a",), max_new_tokens=1, engine=EngineConfig(triton=is_on))
+        run(config, trained_model.task(tmp_path / str(is_on)))
+        assert set(switches) == {is_on}
+        switches.clear()

@@ -122,7 +122,7 @@ def sample(policy: ExampleModel, request: SampleRequest) -> list[Example]:
         view.head = None
     fill_buffers(view, policy.device)
     view.load_state_dict({name: values for name, values, _ in merged_weights(chunk)}, assign=True)
-    mine = sample_part(view, request, writers.rank, writers.size)
+    mine = sample_part(view, request, writers.rank, writers.size, cache_tokens=policy.cache_tokens)
     return [example for part in gather_objects(mine, writers) for example in part]
 
 

@@ -26,7 +26,17 @@ from tokenmill.tokens.shards import open_shards
 _CHUNK = 512
 T = TypeVar("T")
 
-_PLACEMENT = ("device", "compile", "cuda_graphs", "batch_tokens", "cache_tokens", "num_threads", "tp", "pp")
+_PLACEMENT = (
+    "device",
+    "compile",
+    "cuda_graphs",
+    "triton",
+    "batch_tokens",
+    "cache_tokens",
+    "num_threads",
+    "tp",
+    "pp",
+)
 """Engine fields that only affect execution: results depend on them only through rounding."""
 
 

@@ -54,7 +54,7 @@ class InTrainingConfig:
     trainer: TrainerConfig = field(default_factory=TrainerConfig)
     """Training options."""
     evaluation: EvaluateConfig = field(default_factory=EvaluateConfig)
-    """Evaluation options. Device, dtype, threads and layout are those of the training."""
+    """Evaluation options. Device, dtype, kernels, threads and layout are those of the training."""
     every_steps: int = 100
     """Steps between two evaluations; the last step is always evaluated."""
 
@@ -115,7 +115,7 @@ class EvaluationHook:
 
     def __init__(self, config: InTrainingConfig, task: Task) -> None:
         self.every_steps = config.every_steps
-        engine = replace(config.evaluation.engine, dtype=config.trainer.dtype)
+        engine = replace(config.evaluation.engine, dtype=config.trainer.dtype, triton=True)
         self._config = replace(config.evaluation, engine=engine)
         self._trainer, self._task = config.trainer, task
         check_engine(self._config.engine)

@@ -21,6 +21,8 @@ class EngineConfig:
     """Decode by torch.compile on a CPU; on a GPU the same as ``cuda_graphs``."""
     cuda_graphs: bool = added(True)
     """Replay decode steps as CUDA graphs on a GPU."""
+    triton: bool = added(True)
+    """Use Triton's kernels on a GPU; false: torch's operations, in the whole process."""
     batch_tokens: int = 0
     """Maximum positions of one forward pass; a longer row runs alone. 0: by device."""
     cache_tokens: int = 0

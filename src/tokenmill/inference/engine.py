@@ -37,6 +37,7 @@ from tokenmill.inference.requests import (
 from tokenmill.inference.sampling import SamplingConfig
 from tokenmill.inference.stage import Stage, TargetScores, load_stage
 from tokenmill.inference.uploads import upload
+from tokenmill.kernels.jit import set_triton
 from tokenmill.kernels.memory import keep_freed_memory
 from tokenmill.kernels.packed_products import KINDS
 from tokenmill.models.dtypes import dtype_name
@@ -395,6 +396,8 @@ def _is_available(name: str) -> bool:
 def resolve_engine(config: EngineConfig, local_rank: int | None = None) -> EngineConfig:
     """The options with one device and one dtype in the place of ``auto``; a GPU becomes the current one.
 
+    ``triton: false`` takes effect here, before any weight is loaded.
+
     Args:
         config: engine options.
         local_rank: picks the GPU, unless the options name one; None: the current GPU.
@@ -403,6 +406,8 @@ def resolve_engine(config: EngineConfig, local_rank: int | None = None) -> Engin
         ConfigError: an option is invalid.
     """
     check_engine(config)
+    if not config.triton:
+        set_triton(is_on=False)
     if config.device == "auto" or config.device.startswith("cuda"):
         if local_rank is None:
             local_rank = torch.cuda.current_device() if torch.cuda.is_available() else 0
@@ -414,6 +419,7 @@ def resolve_engine(config: EngineConfig, local_rank: int | None = None) -> Engin
 
 def task_engine(config: EngineConfig, task: Task) -> EngineConfig:
     """``resolve_engine`` for a task's local rank; logs device and dtype."""
+    set_triton(is_on=config.triton)  # an earlier job of this process may have turned it off
     config = resolve_engine(config, task.local_rank)
     task.log.info("%s", devices.describe(torch.device(config.device), DTYPES[config.dtype]))
     return config

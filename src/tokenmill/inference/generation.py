@@ -83,15 +83,24 @@ def sample_requests(
         engine.check_prompt(request.name, request.ids)
     lengths = [min(len(each.ids) + each.max_new_tokens, engine.seq_len) + PAGE_SIZE for each in requests]
     needed = num_samples * sum(lengths)
-    batcher = Batcher(engine, cache_range=(max(lengths), min(cache_tokens or needed, needed)))
-    groups = [
-        [batcher.add(replace(request, name=f"{request.name}/{sample}")) for sample in range(num_samples)]
-        for request in requests
-    ]
+    with Batcher(engine, cache_range=(max(lengths), min(cache_tokens or needed, needed))) as batcher:
+        groups = [
+            [batcher.add(replace(request, name=f"{request.name}/{sample}")) for sample in range(num_samples)]
+            for request in requests
+        ]
+        yield from _finish(batcher, groups)
+
+
+def _finish(
+    batcher: Batcher, groups: Sequence[list[SequenceState]]
+) -> Iterator[tuple[int, list[SequenceState]]]:
+    """Yield each group with its index once all its sequences have finished."""
     owners = {sequence: index for index, group in enumerate(groups) for sequence in group}
-    num_pending = [num_samples] * len(groups)
+    num_pending = [len(group) for group in groups]
     while owners:
-        for index in [owners.pop(sequence) for sequence in batcher.step() if sequence.finish_reason]:
+        for sequence in [each for each in batcher.step() if each.finish_reason]:
+            sequence.state = None  # a view that would keep the states of its whole step
+            index = owners.pop(sequence)
             num_pending[index] -= 1
             if not num_pending[index]:
                 yield index, groups[index]
