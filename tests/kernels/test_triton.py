@@ -3,7 +3,6 @@
 import importlib.util
 import json
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -11,11 +10,6 @@ from pathlib import Path
 import pytest
 import torch
 from triton_cases import CASES, run, too_large
-
-from tokenmill.kernels import jit
-
-MAX_SHARED_BYTES = 227 * 1024
-"""Of a program on a Hopper GPU."""
 
 PROGRAM = Path(__file__).parents[1] / "support" / "triton_cases.py"
 NEEDS_TRITON = pytest.mark.skipif(
@@ -46,25 +40,6 @@ def check(case: str, rows: object) -> None:
 @pytest.mark.parametrize("case", CASES)
 def test_interpreted(case: str, interpreted: dict[str, object]) -> None:
     check(case, interpreted[case])
-
-
-@pytest.mark.slow
-@NEEDS_TRITON
-def test_every_kernel_compiles_for_a_hopper_gpu(tmp_path: Path) -> None:
-    env = {name: value for name, value in os.environ.items() if name != "TRITON_INTERPRET"}
-    env["TRITON_CACHE_DIR"] = str(tmp_path)
-    command = [sys.executable, str(PROGRAM.with_name("triton_compiled.py")), "--all"]
-    done = subprocess.run(command, env=env, capture_output=True, text=True, check=False, timeout=3600)
-    assert done.returncode == 0, done.stderr
-    found = json.loads(done.stdout)
-    assert {name for name, shared in found.items() if isinstance(shared, str)} == set(), found
-    assert all(shared <= MAX_SHARED_BYTES for shared in found.values()), found
-    kernels = {
-        f"{path.stem}.{name}"
-        for path in Path(jit.__file__).parent.glob("*.py")
-        for name in re.findall(r"^def (\w+_kernel)\(", path.read_text(), re.MULTILINE)
-    }
-    assert set(found) == kernels
 
 
 @pytest.mark.gpu

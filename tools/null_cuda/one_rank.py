@@ -22,6 +22,8 @@ from tokenmill.values import plain
 __all__ = ["loader", "source", "world_of"]
 
 _ID_BYTES = 128
+_stores: list[object] = []
+"""Python's side of a store must outlive torch's, which calls it."""
 _gathers: collections.Counter[int] = collections.Counter()
 
 
@@ -43,11 +45,15 @@ class _AnyStore(distributed.Store):  # type: ignore[name-defined, misc]
     def check(self, keys: object) -> bool:
         return False
 
+    def clone(self) -> "_AnyStore":
+        return self
+
 
 def world_of(rank: int, mesh: Mesh) -> World:
     """A rank's world. Collectives move nothing; of gathered objects it gets its own from every rank."""
     distributed.all_gather_object = _gather_objects  # type: ignore[assignment]
     store: Any = types.SimpleNamespace(handle=_AnyStore(), meet=lambda *_, **__: None)
+    _stores.append(store)
     return World(rank=rank, mesh=mesh, device=torch.device("cuda", 0), store=store, timeout_seconds=1800)
 
 

@@ -1,23 +1,19 @@
-"""Compiles every Triton kernel for a Hopper GPU, on a machine without one, as the presets would start it.
+"""Triton's real compiler builds every kernel as it is launched, and it must fit the shared memory.
 
-    python tests/kernels/triton_compiled.py          # bfloat16, sizes of a model of 1e9 parameters
-    python tests/kernels/triton_compiled.py --all    # and float32, float16, all sizes of the presets
-
-A program: it prints one JSON object, kernel -> largest shared memory of its block sizes, or an error.
-The kernels are started by the code that starts them on a GPU; their launches only compile.
-The interpreter forgives what the compiler does not: other names, values that change their type in a loop.
+The interpreter accepts what the compiler does not, such as a value that changes its type in a loop.
 """
 
-import argparse
-import json
+import functools
+import os
+import re
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import torch
-import triton
+from lib.program import new_row
+from null_cuda.cases import Rows, case
 from torch import Tensor
-from triton.backends.compiler import GPUTarget
-from triton.runtime import driver
 from triton.runtime.autotuner import Autotuner
 from triton.runtime.jit import JITFunction
 
@@ -26,47 +22,40 @@ from tokenmill.inference.paged_cache import PagedSpan
 from tokenmill.kernels import adamw, attention, cross_entropy, flash, grouped_mm, norm, rope, ssd, swiglu
 from tokenmill.kernels.packed_products import KINDS, pack, product_triton, unpacked_triton
 from tokenmill.kernels.paged_flash import paged_attention_triton
-from tokenmill.models.presets import PRESETS, preset
+from tokenmill.models.presets import PRESETS
 
-found: dict[str, int | str] = {}
-run_function = JITFunction.run
+__all__: list[str] = []
 
-
-class NoGpu:
-    """Answers what Triton asks a driver before it compiles."""
-
-    def get_current_target(self) -> GPUTarget:
-        """A Hopper GPU."""
-        return GPUTarget("cuda", 90, 32)
-
-    def get_current_device(self) -> int:
-        """The first."""
-        return 0
-
-    def get_current_stream(self, _device: int = 0) -> int:
-        """The default one."""
-        return 0
+MAX_SHARED_BYTES = {"80": 166_912, "86": 101_376, "89": 101_376, "90": 232_448, "100": 232_448}
+"""Of a thread block: CUDA C++ Programming Guide, technical specifications per compute capability."""
+_compile = JITFunction.run  # before the stand-in replaces it
 
 
-def compile_alone(self: Any, *arguments: Any, grid: Any, warmup: bool, **options: Any) -> None:
-    """Stand-in for a launch."""
-    del warmup
-    name = f"{self.__module__.rsplit('.')[-1]}.{self.__name__}"
-    try:
-        kernel = run_function(self, *arguments, grid=grid, warmup=True, **options)
-    except Exception as error:
-        found[name] = f"{error!r}"[-2000:]
-        return
-    before = found.get(name, 0)
-    if isinstance(before, int):
-        found[name] = max(before, int(kernel.metadata.shared))
+def _shared_bytes(launch: Callable[[], None]) -> dict[str, int]:
+    """Kernel -> most shared memory of its launches; of a tuned one, with its first blocks that fit."""
+    found: dict[str, int] = {}
 
+    def needed(kernel: Any, arguments: Any, options: Any) -> int:
+        return int(_compile(kernel, *arguments, **{**options, "warmup": True}).metadata.shared)
 
-def compile_all(self: Any, *arguments: Any, **options: Any) -> None:
-    """Stand-in for the autotuner."""
-    named = dict(zip(self.arg_names, arguments, strict=False))
-    for config in self.early_config_prune(self.configs, named, **options):
-        self.fn.run(*arguments, **{**options, **config.all_kwargs()})
+    def record(kernel: Any, num_bytes: int) -> None:
+        name = f"{kernel.__module__.rpartition('.')[2]}.{kernel.__name__}"
+        found[name] = max(found.get(name, 0), num_bytes)
+
+    def run(self: Any, *arguments: Any, **options: Any) -> None:
+        record(self, needed(self, arguments, options))
+
+    def tune(self: Any, *arguments: Any, **options: Any) -> None:
+        named = dict(zip(self.arg_names, arguments, strict=False))
+        for config in self.early_config_prune(self.configs, named, **options):
+            num_bytes = needed(self.fn, arguments, options | config.all_kwargs())
+            if num_bytes <= MAX_SHARED_BYTES[os.environ["NULL_GPU_ARCH"]]:
+                break  # the autotuner passes over blocks that do not fit
+        record(self.fn, num_bytes)
+
+    JITFunction.run, Autotuner.run = run, tune
+    launch()
+    return found
 
 
 class Sizes:
@@ -90,18 +79,18 @@ class Sizes:
         both_ways(lambda x, r, w: norm.add_rms_norm_triton(x, r, w, 1e-5), *inputs)
 
     def heads(self, numbers: tuple[int, int], head_dim: int) -> None:
-        """Rotation and attention: causal, over documents, and parts of a ring."""
+        """Rotation, and attention over documents; with the soft cap, causal."""
         shapes = [(1, 128, number, head_dim) for number in (numbers[0], numbers[1], numbers[1])]
         query, key, value = (self.draw(*shape).transpose(1, 2) for shape in shapes)
         tables = rope.rope_tables(torch.arange(128)[None], head_dim, 1e4, self.dtype)
         both_ways(lambda x: rope.apply_rope_triton(x, *tables), query)
+        if head_dim > flash.max_head_dim(self.dtype):
+            return
         spans = attention.document_spans(torch.arange(128)[None] // 40)
-        both_ways(attention.attention_triton, query, key, value)
         both_ways(lambda q, k, v: attention.attention_triton(q, k, v, spans), query, key, value)
-        for cap in (0.0, 50.0):
-            result = flash.flash_forward(query, key, value, None, causal=False, soft_cap=cap)
-            options = {"causal": False, "dtype": torch.float32, "soft_cap": cap}
-            flash.flash_backward(query, (query, key, value), result, None, **options)
+        options: dict[str, Any] = {"causal": True, "soft_cap": 50.0}
+        result = flash.flash_forward(query, key, value, None, **options)
+        flash.flash_backward(query, (query, key, value), result, None, dtype=torch.float32, **options)
 
     def paged(self, numbers: tuple[int, int], head_dim: int) -> None:
         """Attention to a paged KV cache: plain, and with window, soft cap and sinks."""
@@ -159,50 +148,33 @@ def update() -> None:
     adamw.update_triton(tensors, adamw.AdamWConstants(**constants, mean_bias=0.1, square_bias=0.05))
 
 
-def compile_kernels(dtypes: tuple[torch.dtype, ...]) -> None:
-    """All of them, at sizes of a model of 1e9 parameters."""
-    for dtype in dtypes:
-        sizes = Sizes(dtype)
-        sizes.rows(2048)
-        sizes.heads((32, 8), 64)
-        sizes.paged((32, 8), 64)
-        sizes.experts(8, 1024, 2048)
-        sizes.scan(64, 128)
-        sizes.packed()
-        sizes.others()
+def _all_kernels(dtype: torch.dtype) -> None:
+    """Every kernel, at the largest sizes of the presets, and with heads of 256 as in Gemma."""
+    sizes, models = Sizes(dtype), PRESETS.values()
+    sizes.rows(max(model.hidden_size for model in models))
+    for head_dim in (64, 256) if dtype == torch.float32 else (128, 256):
+        sizes.heads((32, 8), head_dim)
+        sizes.paged((32, 8), head_dim)
+    sizes.experts(8, 1024, 2048)
+    sizes.scan(*max((model.mamba.head_dim, model.mamba.state_size) for model in models if model.mamba))
+    sizes.packed()
+    sizes.others()
     update()
 
 
-def compile_presets(dtypes: tuple[torch.dtype, ...]) -> None:
-    """Kernels that depend on the sizes of a model, for all presets."""
-    models = [preset(name, 1000) for name in PRESETS]
-    scans = {(model.mamba.head_dim, model.mamba.state_size) for model in models if model.mamba}
-    for sizes in map(Sizes, dtypes):
-        for width in {model.hidden_size for model in models}:
-            sizes.rows(width)
-        for head_dim in {model.head_dim for model in models}:
-            sizes.heads((4, 2), head_dim)
-            sizes.paged((4, 2), head_dim)
-        for number in {model.experts.num_experts for model in models if model.experts}:
-            sizes.experts(number, 256, 512)
-        for scan in scans:
-            sizes.scan(*scan)
+def _fit(dtype: torch.dtype) -> Rows:
+    found = _shared_bytes(functools.partial(_all_kernels, dtype))
+    kernels = {
+        f"{path.stem}.{name}"
+        for path in Path(flash.__file__).parent.glob("*.py")
+        for name in re.findall(r"^def (\w+_kernel)\(", path.read_text(), re.MULTILINE)
+    }
+    missing = sorted(kernels - found.keys())
+    yield new_row(f"of {len(kernels)} kernels, not compiled: {missing}", len(missing), "kernels", at_most=0)
+    limit, largest = MAX_SHARED_BYTES[os.environ["NULL_GPU_ARCH"]], max(found, key=found.__getitem__)
+    for name in sorted(name for name in found if name == largest or found[name] > limit):
+        yield new_row(f"shared memory of {name}", found[name], "bytes", at_most=limit)
 
 
-def main() -> None:
-    """Compile and report."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--all", action="store_true", help="all dtypes and the sizes of all presets")
-    given = parser.parse_args()
-    assert not triton.knobs.runtime.interpret
-    driver.set_active(NoGpu())
-    JITFunction.run, Autotuner.run = compile_alone, compile_all
-    compile_kernels((torch.bfloat16,))
-    if given.all:
-        compile_kernels((torch.float32, torch.float16))
-        compile_presets((torch.bfloat16, torch.float32))
-    print(json.dumps(found))
-
-
-if __name__ == "__main__":
-    main()
+for _dtype in ("bfloat16", "float32"):
+    case(_dtype, mode="count")(functools.partial(_fit, getattr(torch, _dtype)))
