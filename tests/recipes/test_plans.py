@@ -37,7 +37,9 @@ def planned(*options: str) -> tuple[int, str]:
 
 
 def test_what_does_not_fit_is_reported_with_what_to_change() -> None:
-    code, text = planned("--set", "jobs.train.config.microbatch_size=8")
+    code, text = planned(
+        "--set", "jobs.train.config.microbatch_size=8", "--set", "jobs.train.config.parallel.recompute=none"
+    )
     assert code == 0
     assert "train: takes " in text
     assert "it fits with" in text

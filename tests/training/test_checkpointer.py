@@ -3,6 +3,7 @@
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from training_programs import MODEL, changed
@@ -11,6 +12,7 @@ from training_runs import Inputs, files, metrics, one, steps, two
 import tokenmill
 from tokenmill import checkpoint
 from tokenmill.errors import IdentityError
+from tokenmill.training import checkpointer, parallel_model
 from tokenmill.training.parallel_config import ParallelConfig
 
 
@@ -34,6 +36,28 @@ def test_stop_and_resume_equal_a_straight_run(tmp_path: Path, inputs: Inputs, dt
     has_masters = any(name.startswith("optimizer.master.") for name in opened.names)
     assert has_masters == (dtype == "bfloat16")
     assert opened.state.extra["tokenmill"] == tokenmill.__version__
+
+
+def test_a_rank_with_little_memory_saves_the_same_files_without_a_copy(
+    tmp_path: Path, inputs: Inputs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with mock.patch.object(checkpointer, "boxes_of", wraps=checkpointer.boxes_of) as boxes_of:
+        one(tmp_path / "copied", inputs)
+        monkeypatch.setattr("tokenmill.training.training_loop._COPY_SHARE", 1e-6)
+        one(tmp_path / "direct", inputs)
+    assert [call.kwargs["copy"] for call in boxes_of.call_args_list] == [True] * 3 + [False] * 3
+    assert files(tmp_path / "copied", 6) == files(tmp_path / "direct", 6)
+
+
+def test_only_a_training_from_scratch_draws_weights(tmp_path: Path, inputs: Inputs) -> None:
+    with mock.patch.object(parallel_model, "initialise", wraps=parallel_model.initialise) as initialise:
+        one(tmp_path / "first", inputs, stop_after=2)
+        assert initialise.call_count == 1
+        one(tmp_path / "first", inputs)
+        given = {"checkpoint": [str(path) for path in (tmp_path / "first/progress/step-000006").iterdir()]}
+        one(tmp_path / "weights", inputs | given, changed(num_steps=3))
+        one(tmp_path / "state", inputs | given, changed(num_steps=7, start="state"))
+        assert initialise.call_count == 1
 
 
 def test_a_gang_stops_when_one_rank_is_signalled_and_resumes_bitwise(tmp_path: Path, inputs: Inputs) -> None:

@@ -20,18 +20,14 @@ from tokenmill.training.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.planning.memory import TrainingLayout, chunk_activations
-from tokenmill.training.planning.model_states import ModelStates, chunk_states
+from tokenmill.training.planning.model_states import ModelStates, sharded_states
 
 
 def held_states(model: ParallelModel) -> ModelStates:
     """Bytes of a rank's parameters, gradients and optimizer, each piece of memory once."""
-    parameters = (value for chunk in model.chunks for value in chunk.parameters())
-    gradients = (
-        tensor
-        for buckets in model.buckets
-        for bucket in buckets._buckets
-        for tensor in (bucket.flat, bucket.own)
-    )
+    parameters = [buckets.held(name)[0] for buckets in model.buckets for name in buckets.rows]
+    gradients = [value for buckets in model.buckets for value in buckets.gradients.values()]
+    gradients += [bucket.flat for buckets in model.buckets for bucket in getattr(buckets, "_buckets", ())]
     rows = {name: each for buckets in model.buckets for name, each in buckets.rows.items()}
     optimizer = AdamW({name: each.values for name, each in rows.items()}, OptimizerConfig())
     state = (tensor for kinds in optimizer.state().values() for tensor in kinds.values())
@@ -44,7 +40,8 @@ def kept_activations(model: ParallelModel, batch: Batch) -> list[int]:
     Tensors that operations save are seen by a hook; those that selective recomputation caches are found
     among the objects of Python. A chunk that begins with activations gets random ones.
     """
-    return [_kept(model, chunk, batch) for chunk in model.chunks]
+    with model.whole_weights():
+        return [_kept(model, chunk, batch) for chunk in model.chunks]
 
 
 def _kept(model: ParallelModel, chunk: Transformer, batch: Batch) -> int:
@@ -133,11 +130,13 @@ def compare(world: World, setting: Setting) -> Compared | None:
         is_gpu=False,
     )
     chunks = division.chunks(world.mesh.coordinate(world.rank)["pp"])
-    shard = parallel.shard_optimizer and world.mesh.dp * world.mesh.cp > 1
-    parts = [
-        chunk_states(setting.model, chunk, world.mesh, dtype, shard=shard, data_rank=model.layout.data.rank)
-        for chunk in chunks
-    ]
+    states = functools.partial(
+        sharded_states,
+        sharding=division.sharding,
+        group_size=parallel.shard_group_size,
+        data_rank=model.layout.data.rank,
+    )
+    parts = [states(setting.model, chunk, world.mesh, dtype) for chunk in chunks]
     estimates = (chunk_activations(division, chunk) for chunk in chunks)
     return Compared(
         measured=held_states(model),

@@ -2,7 +2,7 @@
 
     trainer            the entry; trainer_config has its options
        ▼
-    training_loop ──►  gang (rendezvous), checkpointer and saving, previous_run, hook, metrics, trackers
+    training_loop ──►  gang, auto_options, checkpointer and saving, previous_run, hook, metrics, trackers
        ▼
     learner       ──►  loader, then gradient reduction, clipping, guard, optimizer
        ▼

@@ -8,15 +8,16 @@ progress/
 import functools
 import json
 import logging
+import math
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import MISSING, dataclass, fields
 from typing import Any
 
 import torch
 
 from tokenmill import __version__, checkpoint, storage
-from tokenmill.checkpoint import Box, Checkpoint, State
+from tokenmill.checkpoint import Checkpoint, State
 from tokenmill.errors import FormatError, IdentityError
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import Group, barrier, broadcast, gather_objects
@@ -28,6 +29,9 @@ from tokenmill.training.saving import (
     prune,
     tensors_to_write,
 )
+
+MAX_MAPPED_BYTES = 1_000_000_000
+"""Bytes read before a checkpoint's files are unmapped: their pages count as memory of the rank."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,6 +67,8 @@ class SavePolicy:
     """Write in a background thread, from a copy in host memory."""
     timeout_seconds: float = 600.0
     """Time that rank 0 waits for the other ranks' files."""
+    max_copy_bytes: float = math.inf
+    """Limit of that copy: a rank with more writes its file before it continues, tensor by tensor."""
 
 
 class Checkpointer:
@@ -122,9 +128,14 @@ class Checkpointer:
         }
         state = State(step=step, consumed_tokens=consumed_tokens, model=self._identity.model, extra=extra)
         token = self._begin_save(self.folder(step))
-        boxes = boxes_of(tensors_to_write(held), copy=self._policy.in_background)
+        own = tensors_to_write(held)
+        num_bytes = sum(item.values.nbytes for item in own)
+        is_copied = self._policy.in_background and num_bytes <= self._policy.max_copy_bytes
+        folder, rank = self.folder(step), self._everyone.rank
+        shard = functools.partial(checkpoint.write_shard, folder, rank, boxes_of(own, copy=is_copied))
+        entry = None if is_copied else shard()
         lines = list(self.metrics)  # before later steps add theirs
-        work = functools.partial(self._write, state, boxes, lines, token)
+        work = functools.partial(self._write, state, lambda: entry or shard(), lines, token)
         if self._policy.in_background:
             self._background.start(work)
         else:
@@ -198,11 +209,15 @@ class Checkpointer:
         return int(broadcast(token, self._everyone).item())
 
     def _write(
-        self, state: State, boxes: Mapping[str, Box], lines: Sequence[Mapping[str, Any]], token: int
+        self,
+        state: State,
+        shard: Callable[[], Mapping[str, Any]],
+        lines: Sequence[Mapping[str, Any]],
+        token: int,
     ) -> None:
         folder, rank = self.folder(state.step), self._everyone.rank
         marks = ShardMarkers(folder, token, self._everyone.size)
-        marks.put(rank, checkpoint.write_shard(folder, rank, boxes))
+        marks.put(rank, shard())
         if rank == 0:
             shards = marks.collect(timeout_seconds=self._policy.timeout_seconds)
             self._write_metrics(state.step, lines)
@@ -297,6 +312,7 @@ def load(opened: Checkpoint, held: Sequence[LocalTensor]) -> None:
     Raises:
         FormatError: a tensor is missing, has another shape, or its file is damaged.
     """
+    mapped_bytes = 0
     for item in held:
         if opened.shape(item.name) != item.placement.shape:
             raise FormatError(
@@ -309,6 +325,10 @@ def load(opened: Checkpoint, held: Sequence[LocalTensor]) -> None:
         values = opened.read(item.name, offset=item.placement.offset, shape=tuple(item.values.shape))
         with torch.no_grad():
             item.values.copy_(values)
+        if (mapped_bytes := mapped_bytes + values.nbytes) > MAX_MAPPED_BYTES:
+            opened.close()
+            mapped_bytes = 0
+    opened.close()
 
 
 def load_weights(opened: Checkpoint, held: Sequence[LocalTensor]) -> None:

@@ -17,10 +17,11 @@ from tokenmill.kernels.cross_entropy import IGNORED
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, all_reduce
 from tokenmill.parallel.data_parallel import finish_step
+from tokenmill.parallel.devices import choose_dtype
 from tokenmill.training.batch_schedule import BatchSchedule
 from tokenmill.training.clipping import all_names, clip_scale, gradient_norm
 from tokenmill.training.guard import Guard, GuardConfig, Verdict
-from tokenmill.training.loader import Batch, Loader, Stream, stack
+from tokenmill.training.loader import Batch, Loader, Stream
 from tokenmill.training.lr_schedule import LearningRateSchedule, learning_rate
 from tokenmill.training.metrics import StepClock
 from tokenmill.training.mup import optimizer_for
@@ -216,7 +217,7 @@ class Learner:
         batches = []
         for start in range(0, count * size, size):
             indices = local_indices[start : start + size]
-            batch = stack([stream.window(i) for i in (indices or local_indices[:1] or [0])])
+            batch = self._loader.read([(stream, index) for index in indices or local_indices[:1] or [0]])
             batches.append(self.model.local(_pad(batch, size, num_counted=len(indices))))
         total = self.model.evaluate(batches)
         num_valid = torch.tensor(sum(batch.num_valid for batch in batches), device=self.model.device)
@@ -230,7 +231,8 @@ def _pad(batch: Batch, size: int, *, num_counted: int) -> Batch:
     rows = torch.arange(size).clamp(max=len(batch.inputs) - 1)
     labels = batch.labels[rows].clone()
     labels[num_counted:] = IGNORED
-    return Batch(inputs=batch.inputs[rows], labels=labels)
+    documents = None if batch.documents is None else batch.documents[rows]
+    return Batch(inputs=batch.inputs[rows], labels=labels, documents=documents)
 
 
 def build_learner(
@@ -244,7 +246,7 @@ def build_learner(
             config.parallel,
             microbatch_size=config.microbatch_size,
             seq_len=config.seq_len,
-            dtype=getattr(torch, config.dtype),
+            dtype=choose_dtype(config.dtype, world.device),
             seed=config.seed if initialise else None,
         ),
         loader,

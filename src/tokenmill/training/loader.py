@@ -12,8 +12,8 @@ Worker threads prefetch batches without affecting their content.
 
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass
-from typing import Any, Protocol
+from dataclasses import dataclass, replace
+from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 import torch
@@ -36,6 +36,9 @@ class Batch:
     """[B, S] int64 ids."""
     labels: Tensor
     """[B, S] int64: the next ids, ``IGNORED`` where masked."""
+    documents: Tensor | None = None
+    """[B, S] int64 on the CPU: number of each input's document within its sequence; None: attention is not
+    restricted to documents."""
 
     @property
     def num_valid(self) -> int:
@@ -59,6 +62,14 @@ class Stream(Protocol):
 
     def window(self, index: int) -> Window:
         """Inputs and labels of one window."""
+
+
+@runtime_checkable
+class DocumentStream(Stream, Protocol):
+    """A stream that knows where its documents begin."""
+
+    def starts(self, index: int) -> NDArray[Any]:
+        """Positions among the inputs of a window at which a document begins."""
 
 
 class TokenStream:
@@ -97,6 +108,11 @@ class TokenStream:
             labels[self._document_starts(first + 1, end) - first - 1] = IGNORED
         return ids[:-1], labels
 
+    def starts(self, index: int) -> NDArray[Any]:
+        """Positions among the inputs of a window at which a document begins."""
+        first = index * self._seq_len
+        return self._document_starts(first, first + self._seq_len) - first
+
     def _parts(self, start: int, end: int) -> list[tuple[TokenSource, int, int]]:
         """Shards that hold the ids [start, end), each with the range within it."""
         parts = []
@@ -131,7 +147,7 @@ class PackedStream:
     """Whole documents packed into windows by best fit, shard by shard; see ``tokens/packing.py``.
 
     The first id of each document or document fragment is masked as a label, because its context is unrelated.
-    Attention still sees the whole window.
+    Attention still sees the whole window, unless the loader masks documents.
     """
 
     def __init__(self, shards: Sequence[TokenSource], *, seq_len: int) -> None:
@@ -170,6 +186,13 @@ class PackedStream:
         ids[position:] = ids[position - 1]
         return ids[:-1], labels[1:]
 
+    def starts(self, index: int) -> NDArray[Any]:
+        """Positions among the inputs of a window at which a document, a fragment or the padding begins."""
+        shard_index = int(np.searchsorted(self._starts, index, side="right")) - 1
+        pieces = self._packings[shard_index].pieces(index - int(self._starts[shard_index]))
+        positions = np.cumsum([0, *(end - start for start, end in pieces)])
+        return positions[positions < self._seq_len]
+
 
 class ShortStream:
     """A text of 2 to ``seq_len`` ids as a single window; arguments as in ``TokenStream``.
@@ -196,6 +219,10 @@ class ShortStream:
         padding = (0, self._padding)
         return np.pad(inputs, padding, mode="edge"), np.pad(labels, padding, constant_values=IGNORED)
 
+    def starts(self, index: int) -> NDArray[Any]:
+        """Positions among the inputs at which a document begins."""
+        return self._text.starts(index)
+
 
 class Loader:
     """Batches from a mixture of streams.
@@ -206,6 +233,7 @@ class Loader:
         seed: seed of the run.
         num_workers: prefetching threads; 0 disables prefetching.
         seq_len: tokens per sample, needed for scheduled weights.
+        mask_documents: batches have ``documents``, for which every stream must be a ``DocumentStream``.
 
     Raises:
         ConfigError: the weights do not fit the streams.
@@ -220,8 +248,9 @@ class Loader:
         seed: int,
         num_workers: int = 0,
         seq_len: int = 1,
+        mask_documents: bool = False,
     ) -> None:
-        self._streams = dict(streams)
+        self._streams, self._mask_documents = dict(streams), mask_documents
         for name, stream in self._streams.items():
             if len(stream) == 0:
                 raise InputError(
@@ -253,6 +282,17 @@ class Loader:
         future = self._prefetched.pop(tuple(indices), None) if self._prefetched else None
         return self._load(indices) if future is None else future.result()
 
+    def read(self, windows: Sequence[tuple[Stream, int]]) -> Batch:
+        """A batch of windows, each given by its stream and its index there."""
+        batch = stack([stream.window(index) for stream, index in windows])
+        if not self._mask_documents:
+            return batch
+        is_start = np.zeros(batch.inputs.shape, np.int64)
+        for row, (stream, index) in zip(is_start, windows, strict=True):
+            assert isinstance(stream, DocumentStream)
+            row[stream.starts(index)] = 1
+        return replace(batch, documents=torch.from_numpy(is_start.cumsum(axis=1)))
+
     def close(self) -> None:
         """Stop the workers."""
         self._prefetched.clear()
@@ -261,7 +301,7 @@ class Loader:
 
     def _load(self, indices: Sequence[int]) -> Batch:
         samples = [self._mixture.locate(index) for index in indices]
-        return stack([self._streams[sample.source].window(sample.position) for sample in samples])
+        return self.read([(self._streams[sample.source], sample.position) for sample in samples])
 
 
 def stack(windows: Sequence[Window]) -> Batch:

@@ -11,11 +11,13 @@ from torch import Tensor, nn
 from tokenmill.kernels.attention import (
     ScoreOptions,
     Spans,
+    attention,
     attention_with_lse,
     sinks_gradient,
     soft_capped_backward,
 )
-from tokenmill.models.attention import ForwardContext
+from tokenmill.kernels.attention_masks import PackedSequences, document_spans, packed_sequences
+from tokenmill.models.attention import Attend, ForwardContext
 from tokenmill.models.experts import Experts
 from tokenmill.models.parameters import draw_box, fill_buffers, initialise, placements, set_dtype
 from tokenmill.models.rope import all_tables
@@ -61,6 +63,7 @@ class ParallelModel:
 
     Attributes:
         config: sizes of the whole model.
+        dtype: of parameters and activations.
         layout: this rank's groups.
         chunks: its layers. Sharded parameters have values only in a pass and in ``whole_weights``.
         buckets: its gradients, chunk by chunk.
@@ -78,7 +81,7 @@ class ParallelModel:
         dtype: torch.dtype = torch.float32,
         seed: int | None = 0,
     ) -> None:
-        self.config, self._parallel = config, parallel
+        self.config, self.dtype, self._parallel = config, dtype, parallel
         self.consumed_tokens = 0
         layout = Layout.of(
             world, sequence_parallel=parallel.sequence_parallel, context_order=parallel.context_order
@@ -240,11 +243,13 @@ class ParallelModel:
         return [module for chunk in self.chunks for module in chunk.modules() if isinstance(module, Experts)]
 
     def local(self, batch: Batch) -> Batch:
-        """This rank's context parallel slice of a batch, on its device."""
+        """This rank's context parallel slice of a batch, on its device; ``documents`` stay whole."""
         group, order = self.layout.cp, self.layout.context_order
         inputs, labels = (take_local(part, group, order) for part in (batch.inputs, batch.labels))
         return Batch(
-            inputs=inputs.to(self.device, non_blocking=True), labels=labels.to(self.device, non_blocking=True)
+            inputs=inputs.to(self.device, non_blocking=True),
+            labels=labels.to(self.device, non_blocking=True),
+            documents=batch.documents,
         )
 
     def backward(self, batches: Sequence[Batch], num_valid: int, *, z_loss: float = 0.0) -> Tensor:
@@ -292,21 +297,31 @@ class ParallelModel:
                 total += each.total
         return total
 
-    def options(self, batch_size: int) -> Mapping[str, Any]:
-        """Keyword arguments of a forward pass: token positions, attention and recomputation."""
-        layout = self.layout
+    def options(self, batch_size: int, documents: Tensor | None = None) -> Mapping[str, Any]:
+        """Keyword arguments of a forward pass: token positions, attention and recomputation.
+
+        With ``documents``, as in ``Batch``, every token attends within its own document.
+        """
+        layout, window = self.layout, self.config.sliding_window
         if layout.cp.size == 1:
-            return {"rope": self._rope, "through": self._through}
+            attend = None if documents is None else _within_documents(documents, window, self.device)
+            return {"rope": self._rope, "attend": attend, "through": self._through}
         positions = local_positions(self._seq_len, layout.cp, layout.context_order)
         positions = positions.expand(batch_size, -1)
-        spans = None
-        if window := self.config.sliding_window:
-            spans = Spans((positions - window + 1).clamp(min=0).int(), (positions + 1).int())
+        spans: list[Spans | None] = [None, None]
+        first = torch.zeros_like(positions)
+        if documents is not None:
+            first = take_local(document_spans(documents).first, layout.cp, layout.context_order).to(
+                self.device
+            )
+            spans = [Spans(first, (positions + 1).int())] * 2
+        if window:
+            spans[1] = Spans((positions - window + 1).maximum(first).int(), (positions + 1).int())
         return {
             "positions": positions,
             # longrope needs the full sequence length, which local positions do not reveal
             "rope": self._rope if self.config.switch_len else None,
-            "attend": tuple(functools.partial(self._attend, spans=each) for each in (None, spans)),
+            "attend": tuple(functools.partial(self._attend, spans=each) for each in spans),
             "through": self._through,
         }
 
@@ -328,6 +343,27 @@ class ParallelModel:
             sinks_gradient=sinks_gradient,
         )
         return ring_attention(query, key, value, group, kernels, order=order, spans=spans)
+
+
+def _within_documents(documents: Tensor, window: int, device: torch.device) -> tuple[Attend, Attend]:
+    """Attention within documents, without and with a sliding window."""
+    lengths = [
+        length for row in documents for length in row.unique_consecutive(return_counts=True)[1].tolist()
+    ]
+    whole = packed_sequences(lengths, device=device)
+    windowed = packed_sequences(lengths, window=window, device=device) if window else whole
+    return functools.partial(_attend_packed, mask=whole), functools.partial(_attend_packed, mask=windowed)
+
+
+def _attend_packed(
+    query: Tensor, key: Tensor, value: Tensor, options: ScoreOptions | None = None, *, mask: PackedSequences
+) -> Tensor:
+    """Attention over [B, N, S, D], whose rows the mask takes end to end."""
+    query_row, key_row, value_row = (
+        each.transpose(1, 2).flatten(0, 1)[None].transpose(1, 2) for each in (query, key, value)
+    )
+    mixed_tnd = attention(query_row, key_row, value_row, mask, options).transpose(1, 2).squeeze(0)
+    return torch.unflatten(mixed_tnd, 0, (len(query), -1)).transpose(1, 2)
 
 
 def _initialise(model: Transformer, seed: int) -> None:
@@ -367,7 +403,7 @@ class _ChunkForward:
     def __call__(self, received: Tensor | None, microbatch: int) -> Tensor:
         batch = self._batches[microbatch]
         inputs = batch.inputs if received is None else received
-        hidden: Tensor = self._chunk(inputs, **self._model.options(len(batch.inputs)))
+        hidden: Tensor = self._chunk(inputs, **self._model.options(len(batch.inputs), batch.documents))
         if not self._chunk.chunk.has_head:
             return hidden
         loss = self._chunk.loss(hidden, batch.labels, z_loss=self._z_loss)

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from tokenmill import checkpoint, storage
+from tokenmill.checkpoint import State
 from tokenmill.executors.job import Job, Task
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.training.checkpointer import RunIdentity
@@ -27,6 +28,8 @@ class PreviousRun:
     """Step of that checkpoint."""
     obstacle: str = ""
     """Reason why the current run cannot continue it; empty if it can."""
+    dtype: str = ""
+    """The dtype that it trained in."""
 
     def advice(self, job: Job) -> str:
         """Message with the obstacle, and the options that continue from this checkpoint anyway."""
@@ -47,6 +50,11 @@ def find_previous_run(task: Task, identity: RunIdentity) -> PreviousRun | None:
     return max(filter(None, runs), key=lambda run: (not run.obstacle, run.step), default=None)
 
 
+def dtype_of(state: State) -> str:
+    """The dtype in which a checkpoint was trained; empty if it does not record one."""
+    return str(state.extra.get("config", {}).get("dtype", ""))
+
+
 def _sibling_folders(current: JobFolder) -> Iterator[JobFolder]:
     """Folders of the run that belong to the same job with another config or other inputs."""
     parent, _, own_name = current.url.rpartition("/")
@@ -64,7 +72,10 @@ def _compare(current: JobFolder, other: JobFolder, identity: RunIdentity) -> Pre
         return None
     url = checkpoint.step_folder(other.at("progress"), steps[-1])
     num_steps = identity.config["num_steps"]
-    differences = identity.differences(checkpoint.open_folder(url).state)
+    state = checkpoint.open_folder(url).state
+    differences = identity.differences(state)
+    if identity.config.get("dtype") == "auto":
+        differences.pop("config.dtype", None)
     differences.pop("config.num_steps", None)
     obstacle = ""
     if (other.sources, other.plan_inputs) != (current.sources, current.plan_inputs):
@@ -74,4 +85,4 @@ def _compare(current: JobFolder, other: JobFolder, identity: RunIdentity) -> Pre
         obstacle = ", ".join(shown[:_MAX_SHOWN] + ["…"] * (len(shown) > _MAX_SHOWN))
     elif steps[-1] >= num_steps:
         obstacle = f"num_steps is only {num_steps}"
-    return PreviousRun(url=url, step=steps[-1], obstacle=obstacle)
+    return PreviousRun(url=url, step=steps[-1], obstacle=obstacle, dtype=dtype_of(state))

@@ -95,10 +95,10 @@ def tensors_to_write(held: Sequence[LocalTensor]) -> list[LocalTensor]:
 
 
 def boxes_of(held: Iterable[LocalTensor], *, copy: bool) -> dict[str, Box]:
-    """Boxes by name, on the CPU. With ``copy`` they own their memory, so that training can continue."""
+    """Boxes by name. With ``copy`` they own memory of the host, so that training can continue."""
     return {
         item.name: Box(
-            values=item.values.detach().to("cpu", copy=copy).contiguous(),
+            values=item.values.detach().to("cpu", copy=True).contiguous() if copy else item.values.detach(),
             offset=item.placement.offset,
             global_shape=item.placement.shape,
         )

@@ -43,6 +43,8 @@ def sized(config: TrainerConfig, task: Task) -> TrainerConfig:
     overrides = {
         key: value for key, value in chosen.items() if getattr(config, key) == getattr(defaults, key)
     }
+    if "dtype" in chosen and config.dtype == "float32":  # both are of a release in which that was the default
+        overrides["dtype"] = chosen["dtype"]
     num_steps = overrides.get("num_steps", config.num_steps)
     if "schedule" in overrides:  # the config may set another num_steps than the schedule was chosen for
         warmup_steps = min(overrides["schedule"]["warmup_steps"], num_steps // 2)

@@ -14,6 +14,7 @@ from tokenmill.training.mixture_schedule import Share, mixture_stages
 from tokenmill.training.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.trackers import TrackerKind
+from tokenmill.values import added, changed
 
 MatmulPrecision = Literal["exact", "tf32", "bfloat16"]
 
@@ -21,6 +22,7 @@ _PLACEMENT = (
     "parallel",
     "microbatch_size",
     "device",
+    "triton",
     "num_threads",
     "num_workers",
     "gang_timeout_seconds",
@@ -47,8 +49,9 @@ class TrainerConfig:
     """Sizes of the model, in place of a preset."""
     vocab_size: int = 0
     """Vocabulary size for a preset; 0 reads it from the token shards."""
-    dtype: Literal["float32", "bfloat16", "float64"] = "float32"
-    """Dtype of parameters and activations; gradients and optimizer state are at least float32."""
+    dtype: Literal["auto", "float32", "bfloat16", "float64"] = changed("auto", was="float32")
+    """Dtype of parameters and activations; gradients and optimizer state are at least float32. auto: that of
+    the training that this one continues, else bfloat16 on a GPU and float32 on a CPU."""
     seq_len: int = 256
     """Tokens per sequence."""
     batch_size: int | str = 16
@@ -65,6 +68,8 @@ class TrainerConfig:
     than a sequence."""
     mask_document_starts: bool = False
     """Do not count the first token of a document as a label; best_fit never does."""
+    mask_documents: bool = added(False)
+    """A token attends only to its own document, not to earlier ones in its sequence."""
     num_workers: int = 0
     """Threads per rank that prefetch the next step's batches; 0 disables prefetching."""
     schedule: ScheduleConfig = field(default_factory=ScheduleConfig)
@@ -106,6 +111,8 @@ class TrainerConfig:
     products: MatmulPrecision = "exact"
     """Input precision of float32 matmuls, which still accumulate in float32: exact; tf32, on GPUs; bfloat16,
     also on CPUs that support it (AMX, AVX512-BF16)."""
+    triton: bool = added(True)
+    """Use tokenmill's Triton kernels on a GPU; false: torch's operations, which take more time and memory."""
     num_threads: int = 1
     """CPU threads per rank; affects the last bits of sums."""
     gang_timeout_seconds: float = 600.0
@@ -133,6 +140,14 @@ class TrainerConfig:
         for name in ("num_workers", "slow_step_factor", "slow_step_seconds"):
             if getattr(self, name) < 0:
                 raise ConfigError("a number is negative", where=name, got=str(getattr(self, name)))
+        if self.mask_documents and self.parallel.compile:
+            raise ConfigError(
+                "blocks would be compiled again for the documents of every microbatch",
+                where="mask_documents",
+                expected="parallel.compile: false",
+                got="true",
+                fix="--set jobs.JOB.config.parallel.compile=false",
+            )
         parse_step_range(self.profile_steps)
         mixture_stages(self.mixture, seq_len=self.seq_len)
         self.learning_rates()

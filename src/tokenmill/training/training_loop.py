@@ -6,21 +6,22 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-import torch
-
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Checkpoint, State
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Piece, Task, TaskStopped
+from tokenmill.kernels.jit import triton_kernels
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, gather_objects
+from tokenmill.parallel.devices import DTYPES, choose_device
 from tokenmill.telemetry import NoTracker, Tracker
 from tokenmill.tokens.shards import TokenShard, TokenSource, check_tokenizer, open_shards
+from tokenmill.training.auto_options import resolve_auto
 from tokenmill.training.batch_schedule import BatchSchedule
 from tokenmill.training.checkpointer import Checkpointer, RunIdentity, SavePolicy, load_weights, read_metrics
 from tokenmill.training.compute_settings import compute_settings
-from tokenmill.training.gang import choose_device, connect
+from tokenmill.training.gang import connect
 from tokenmill.training.hook import Hook, HookRunner
 from tokenmill.training.learner import StepResult, build_learner
 from tokenmill.training.loader import Loader, PackedStream, ShortStream, Stream, TokenStream
@@ -45,6 +46,8 @@ from tokenmill.values import plain
 Opener = Callable[[str, Sequence[Piece]], Sequence[TokenSource]]
 """Name of an input and its files -> sources of ids, in order."""
 _STATUS_SECONDS = 5.0
+_COPY_SHARE = 0.5
+"""Share of a task's memory that the copy for a background save may take."""
 
 
 def train(
@@ -68,12 +71,21 @@ def train(
     data = _Data.open(config, task, opener or open_pieces)
     counts = {stage.batch_size // (config.microbatch_size * mesh.dp) for stage in config.batches.stages}
     check(config.parallel, data.model, seq_len=config.seq_len, num_microbatches=sorted(counts))
+    if config.mask_documents and data.model.mamba is not None:
+        raise ConfigError(
+            "the state of Mamba-2 passes from one document to the next",
+            where="mask_documents",
+            expected="a model of attention alone",
+            fix="--set jobs.JOB.config.mask_documents=false",
+        )
     device = choose_device(config.device, task.local_rank)
     with (
         compute_settings(device, num_threads=config.num_threads, products=config.products),
+        triton_kernels(is_on=config.triton),
         contextlib.closing(data.loader),
         connect(task, mesh, device, timeout_seconds=config.gang_timeout_seconds) as world,
     ):
+        config = resolve_auto(config, task, world, data.identity(config))
         if tracker is None and config.trackers and task.rank == 0:
             tracker = open_trackers(config.trackers, task.progress_url, project=task.job.name)
         _TrainingLoop(config, task, world, data, tracker or NoTracker(), hook).run()
@@ -117,10 +129,16 @@ class _Data:
                 seed=config.seed,
                 num_workers=config.num_workers,
                 seq_len=config.seq_len,
+                mask_documents=config.mask_documents,
             ),
             heldout=_heldout_stream(config, heldout),
             model=config.model or preset(config.preset, shards[0].vocab_size),
             tokenizer_sha256=shards[0].tokenizer_sha256,
+        )
+
+    def identity(self, config: TrainerConfig) -> RunIdentity:
+        return RunIdentity(
+            model=plain(self.model), config=config.learned(), tokenizer_sha256=self.tokenizer_sha256
         )
 
 
@@ -153,17 +171,16 @@ class _TrainingLoop:
         self._config, self._task, self._world, self._data = config, task, world, data
         self._batches = config.batches
         self._tracker, self._hook = tracker, HookRunner(hook, task, tracker, config.num_steps)
-        self._peak = peak_flops(world.device, getattr(torch, config.dtype))
+        self._peak = peak_flops(world.device, DTYPES[config.dtype])
         self._learner = build_learner(config, data.model, world, data.loader, initialise=False)
         policy = SavePolicy(
             keep=config.keep_checkpoints,
             keep_every_steps=config.keep_checkpoints_every_steps,
             in_background=config.save_in_background,
             timeout_seconds=config.gang_timeout_seconds,
+            max_copy_bytes=_COPY_SHARE * task.job.resources.memory_bytes,
         )
-        self._identity = RunIdentity(
-            model=plain(data.model), config=config.learned(), tokenizer_sha256=data.tokenizer_sha256
-        )
+        self._identity = data.identity(config)
         self._checkpointer = Checkpointer(task.progress_url, self._identity, world.everyone, task.log, policy)
         self._profiler = StepProfiler(config.profile_steps, task.progress_url, rank=task.rank)
         self._tokens_since, self._seconds_since = 0, 0.0

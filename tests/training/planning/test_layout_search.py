@@ -108,6 +108,8 @@ def test_one_rank_holds_what_is_estimated(model: str, dtype: str, recompute: Rec
     ("model", "layout"),
     [
         ("llama tied", "dp+zero1"),
+        ("llama tied", "zero2"),
+        ("llama tied", "fsdp"),
         ("llama untied", "tp+sp"),
         ("moe", "ep"),
         ("hybrid", "pp-interleaved"),
@@ -196,6 +198,30 @@ def test_messages_by_hand() -> None:
     assert sent["tp"] == 2 * 32 * 4 * activations
     held = chunk_states(LLAMA_8B, Chunk.whole(32), division.mesh, torch.bfloat16, shard=False)
     assert sent["dp"] == pytest.approx((held.gradients + held.parameters) * 3 / 4)
+
+
+def test_sharded_states_and_messages_by_hand() -> None:
+    """Groups of four in eight ranks: two gatherings and a reduction a microbatch, replicas once a step."""
+    numbers = LLAMA_8B.num_parameters
+    division = replace(ASKED, parallel=ParallelConfig(sharding="parameters", shard_group_size=4))
+    held = division.states(0)
+    assert (held.parameters, held.gradients, held.optimizer) == (numbers / 2, numbers, 3 * numbers)
+    sent = speed_of(division, load_hardware("h100")).sent_bytes
+    assert sent["dp"] == 16 * (2 + 2 + 4) * numbers * 3 / 4
+    assert sent["replicas"] == 2 * numbers / 2
+    division = replace(ASKED, parallel=ParallelConfig(sharding="gradients"))
+    assert division.states(0).total == 2 * numbers + 16 * numbers / 8
+    assert speed_of(division, load_hardware("h100")).sent_bytes["dp"] == (16 * 4 + 2) * numbers * 7 / 8
+
+
+def test_sharded_parameters_are_proposed_and_cost_time_on_a_slow_network() -> None:
+    hardware = load_hardware("h100")
+    large = replace(ASKED, model=preset("llama-32b", 128_256), world_size=64, seq_len=2048, batch_size=64)
+    assert "parallel.sharding=parameters" in {change.text for change in remedies(large, hardware, CARD)}
+    plain = [each for each in propose(large, hardware, CARD, number=99) if each.division.mesh.dp == 64]
+    assert [each.division.sharding for each in plain] == ["parameters"]
+    slow = speed_of(plain[0].division, replace(hardware, network_bandwidth=hardware.network_bandwidth / 10))
+    assert slow.parts["gathering and reducing units"] > slow.parts["products, attention"]
 
 
 def test_without_a_known_speed_layouts_are_proposed_all_the_same() -> None:

@@ -15,9 +15,9 @@ from tokenmill.executors.job import Task
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
+from tokenmill.parallel.devices import choose_device, choose_dtype, describe
 from tokenmill.tokens.shards import TokenShard, open_shards
 from tokenmill.training.compute_settings import compute_settings
-from tokenmill.training.gang import choose_device
 from tokenmill.training.learner import build_learner
 from tokenmill.training.loader import Loader, TokenStream
 from tokenmill.training.lr_schedule import ScheduleConfig
@@ -37,6 +37,7 @@ def choose(config: SizingConfig, task: Task) -> None:
     num_tokens, num_heldout = (sum(shard.num_tokens for shard in split) for split in shards)
     _check(config, task, num_tokens, num_heldout)
     device = choose_device(config.device, task.local_rank)
+    task.log.info("%s", describe(device, choose_dtype("auto", device)))
     chosen = _choose(config, task, shards[0], _base_config(device, num_tokens))
     model = chosen.config.model
     assert model is not None
@@ -90,7 +91,7 @@ def _base_config(device: torch.device, num_tokens: int) -> TrainerConfig:
     """Options that depend on the device but on no measurement."""
     if device.type == "cuda":
         seq_len = 1024 if num_tokens > 1_000_000 else 256
-        return TrainerConfig(seq_len=seq_len, microbatch_size=16, batch_size=16, dtype="bfloat16")
+        return TrainerConfig(seq_len=seq_len, microbatch_size=16, batch_size=16)
     return TrainerConfig(seq_len=256, microbatch_size=4, batch_size=4)
 
 
@@ -103,7 +104,9 @@ def _choose(config: SizingConfig, task: Task, shards: Sequence[TokenShard], base
         needed_tokens = model.num_parameters * config.tokens_per_parameter
         if best and needed_tokens > num_tokens * config.max_epochs:
             break
-        speed, num_threads = _fastest(replace(base, model=model), shards, choose_device(config.device, 0))
+        speed, num_threads = _fastest(
+            replace(base, model=model), shards, choose_device(config.device, task.local_rank)
+        )
         task.tell(f"{model.num_parameters / 1e6:.1f} million parameters: {speed:,.0f} tokens a second")
         if best and needed_tokens > speed * seconds:
             break

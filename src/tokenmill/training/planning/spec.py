@@ -97,7 +97,7 @@ def resolve_spec(config: TrainingConfig, request: EstimateRequest) -> TrainingSp
         batches=config.batches,
         num_steps=config.num_steps,
         microbatch_size=config.microbatch_size,
-        dtype=config.dtype,
+        dtype={"auto": "bfloat16" if request.gpus else "float32"}.get(config.dtype, config.dtype),
         num_threads=config.num_threads,
         notes=() if is_known else (f"{model.vocab_size:,} token ids",),
     )

@@ -10,11 +10,14 @@
 For n bytes over g ranks, a ring sends n (g - 1) / g to gather or scatter, and twice that to all-reduce.
 """
 
+import functools
+from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from tokenmill.executors.estimate import Hardware
 from tokenmill.models.dtypes import dtype_name
+from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import ideal_bubble, simulate
 from tokenmill.training.planning.memory import TrainingLayout
@@ -125,6 +128,17 @@ def _work(division: TrainingLayout, layer: int) -> tuple[float, float, float]:
     return matmuls, attention, moved * short * (1 if load.is_fused else 2)
 
 
+@functools.lru_cache(maxsize=4096)
+def _equal_layers(model: TransformerConfig, first: int, end: int) -> tuple[tuple[int, int], ...]:
+    """One layer of each kind in a range, and the number of layers that cost the same."""
+    kinds = defaultdict(list)
+    for layer in range(first, end):
+        kinds[
+            model.attends(layer), model.window(layer), model.has_mlp(layer), model.has_experts(layer)
+        ].append(layer)
+    return tuple((layers[0], len(layers)) for layers in kinds.values())
+
+
 class _CostModel:
     """Converts the FLOPs and bytes of one layout to seconds."""
 
@@ -170,9 +184,9 @@ class _CostModel:
         """Forward and backward seconds of one microbatch through a chunk, by category."""
         model, load = self.division.model, self.division.load
         total = {"products, attention": 0.0, "tp": 0.0, "ep": 0.0, "cp": 0.0}
-        for layer in range(chunk.first_layer, chunk.end_layer):
+        for layer, count in _equal_layers(model, chunk.first_layer, chunk.end_layer):
             for name, seconds in self.block(layer).items():
-                total[name] += seconds
+                total[name] += count * seconds
         if chunk.has_head:
             scores = load.tokens * model.vocab_size / self.division.mesh.tp
             head = self.compute(6.0 * scores * model.hidden_size)

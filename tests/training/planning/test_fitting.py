@@ -1,0 +1,54 @@
+"""Sharding and recomputation that are left open are chosen to fit; what is set stays."""
+
+from dataclasses import replace
+
+import pytest
+
+from tokenmill.models.presets import preset
+from tokenmill.training.parallel_config import ParallelConfig
+from tokenmill.training.planning.fitting import fitted
+from tokenmill.training.planning.memory import TrainingLayout, memory_of, worst
+
+LIMIT = 81e9
+
+
+def layout_of(name: str, seq_len: int, **options: object) -> TrainingLayout:
+    return TrainingLayout(
+        model=preset(name, 128_256),
+        parallel=ParallelConfig(**options),
+        world_size=64,
+        seq_len=seq_len,
+        batch_size=128,
+        microbatch_size=1,
+    )
+
+
+@pytest.mark.parametrize(
+    ("name", "seq_len", "options", "chosen"),
+    [
+        ("llama-1b", 2048, {}, ("optimizer", "none")),
+        ("llama-8b", 8192, {}, ("gradients", "none")),
+        ("llama-8b", 8192, {"sharding": "optimizer"}, ("optimizer", "full")),
+        ("llama-8b", 8192, {"shard_optimizer": False, "tp": 4}, ("none", "none")),
+        ("llama-32b", 2048, {}, ("parameters", "none")),
+        ("llama-32b", 4096, {}, ("parameters", "selective")),
+        ("llama-32b", 4096, {"compile": True}, ("parameters", "full")),
+        ("llama-32b", 8192, {"shard_group_size": 16}, ("parameters", "full")),
+    ],
+)
+def test_the_cheapest_choice_that_fits(name: str, seq_len: int, options: dict, chosen: tuple) -> None:
+    layout = fitted(layout_of(name, seq_len, **options), LIMIT)
+    assert (layout.sharding, layout.parallel.recompute_kind) == chosen
+    assert worst(memory_of(layout)).memory.total <= LIMIT
+
+
+def test_what_is_set_or_on_a_cpu_stays_even_if_it_is_too_large() -> None:
+    fixed = layout_of("llama-32b", 8192, sharding="gradients", recompute="none")
+    assert fitted(fixed, LIMIT) == fixed
+    on_cpu = replace(layout_of("llama-32b", 8192), is_gpu=False)
+    assert fitted(on_cpu, LIMIT) == on_cpu
+
+
+def test_if_nothing_fits_the_smallest_is_chosen() -> None:
+    parallel = fitted(layout_of("llama-32b", 8192), 1e9).parallel
+    assert (parallel.sharding, parallel.recompute) == ("parameters", "full")

@@ -1,0 +1,49 @@
+"""A dtype that is left open follows the device, or the training that is continued."""
+
+import logging
+from pathlib import Path
+
+import pytest
+import torch
+from training_programs import changed
+from training_runs import Inputs, files, one
+
+from tokenmill import checkpoint
+from tokenmill.kernels import jit
+from tokenmill.training.learner import Learner
+
+
+def dtypes(folder: Path, step: int) -> tuple[str, torch.dtype]:
+    opened = checkpoint.open_folder(checkpoint.step_folder(str(folder / "progress"), step))
+    return opened.state.extra["config"]["dtype"], opened.read("model.norm.weight").dtype
+
+
+def test_float32_on_a_cpu_is_logged_first(
+    tmp_path: Path, inputs: Inputs, caplog: pytest.LogCaptureFixture
+) -> None:
+    with caplog.at_level(logging.INFO):
+        one(tmp_path, inputs, changed(dtype="auto", num_steps=3))
+    assert caplog.messages[0] == "device cpu, dtype float32"
+    assert dtypes(tmp_path, 3) == ("float32", torch.float32)
+
+
+def test_a_resumed_or_branched_training_keeps_its_dtype(tmp_path: Path, inputs: Inputs) -> None:
+    one(tmp_path / "straight", inputs, changed(dtype="bfloat16"))
+    one(tmp_path / "resumed", inputs, changed(dtype="bfloat16"), stop_after=3)
+    one(tmp_path / "resumed", inputs, changed(dtype="auto"))
+    assert files(tmp_path / "resumed", 6) == files(tmp_path / "straight", 6)
+    given = {"checkpoint": [str(path) for path in (tmp_path / "straight/progress/step-000006").iterdir()]}
+    for start, dtype in (("state", "bfloat16"), ("weights", "float32")):
+        one(tmp_path / start, inputs | given, changed(dtype="auto", num_steps=7, start=start))
+        assert dtypes(tmp_path / start, 7) == (dtype, getattr(torch, dtype))
+
+
+def test_triton_can_be_turned_off_between_attempts(
+    tmp_path: Path, inputs: Inputs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    learn, seen = Learner.learn, []
+    monkeypatch.setattr(Learner, "learn", lambda *a, **k: seen.append(jit._switch.is_on) or learn(*a, **k))
+    one(tmp_path, inputs, stop_after=2)
+    one(tmp_path, inputs, changed(triton=False))
+    assert seen == [True] * 2 + [False] * 4
+    assert jit._switch.is_on

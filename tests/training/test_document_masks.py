@@ -1,0 +1,74 @@
+"""With ``mask_documents`` a sequence's loss is that of its documents, each by itself."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+from training_programs import MODEL, changed, one_world
+from training_runs import Inputs, metrics, one, two
+
+from tokenmill.errors import ConfigError
+from tokenmill.kernels.cross_entropy import IGNORED
+from tokenmill.models.layer_configs import MambaConfig
+from tokenmill.tokens.shards import open_shards
+from tokenmill.training.loader import Loader, PackedStream, TokenStream
+from tokenmill.training.parallel_config import ParallelConfig
+from tokenmill.training.parallel_model import ParallelModel
+
+WINDOWED = replace(MODEL, sliding_window=3, full_layers=(1,))
+
+
+@pytest.mark.parametrize("kind", [TokenStream, PackedStream])
+def test_loss_and_gradient_are_those_of_single_documents(kind: type, inputs: Inputs) -> None:
+    stream = kind(open_shards(inputs["tokens"]), seq_len=16)
+    loader = Loader({"tokens": stream}, weights={"tokens": 1}, seed=0, mask_documents=True)
+    batch = loader.read([(stream, index) for index in range(0, len(stream), len(stream) // 12)])
+    begins = batch.documents.diff(dim=1) > 0
+    assert begins.sum() > 3
+    follows_end = batch.inputs[:, :-1] == 0  # the id that ends a document
+    is_padding = (batch.labels == IGNORED)[:, 1:] & (kind is PackedStream)
+    assert torch.equal(begins | is_padding, follows_end | is_padding)
+    model = ParallelModel(
+        WINDOWED,
+        one_world(),
+        ParallelConfig(),
+        microbatch_size=len(batch.inputs),
+        seq_len=16,
+        dtype=torch.float64,
+    )
+    [chunk], [buckets] = model.chunks, model.buckets
+    loss = model.backward([model.local(batch)], 1)
+    buckets.finish_step()
+    packed = {name: value.clone() for name, value in buckets.gradients.items()}
+    buckets.start_step()
+    single = sum(
+        chunk.loss(chunk(ids[None, numbers == number]), labels[None, numbers == number])
+        for ids, labels, numbers in zip(batch.inputs, batch.labels, batch.documents, strict=True)
+        for number in numbers.unique()
+    )
+    single.backward()
+    buckets.finish_step()
+    assert loss.item() == pytest.approx(single.item(), rel=1e-12)
+    torch.testing.assert_close(packed, buckets.gradients, rtol=0, atol=1e-9)
+
+
+def test_ranks_equal_one_and_the_mask_matters(tmp_path: Path, inputs: Inputs) -> None:
+    config = changed(model=WINDOWED, mask_documents=True, num_steps=3)
+    want = metrics(one(tmp_path / "one", inputs, config), tmp_path / "one")[-1]
+    plain = metrics(
+        one(tmp_path / "plain", inputs, replace(config, mask_documents=False)), tmp_path / "plain"
+    )[-1]
+    for axis in ("cp", "pp"):
+        outcome, _ = two(tmp_path / axis, inputs, replace(config, parallel=ParallelConfig(**{axis: 2})))
+        for key in ("gradient_norm", "heldout_loss"):
+            assert metrics(outcome, tmp_path / axis)[-1][key] == pytest.approx(want[key], rel=1e-11)
+            assert plain[key] != pytest.approx(want[key], rel=1e-6)
+
+
+def test_what_cannot_be_masked_is_refused(tmp_path: Path, inputs: Inputs) -> None:
+    mamba = replace(MODEL, mamba=MambaConfig(num_heads=4, head_dim=8, state_size=4))
+    with pytest.raises(ConfigError, match="state of Mamba-2 passes"):
+        one(tmp_path, inputs, changed(model=mamba, mask_documents=True))
+    with pytest.raises(ConfigError, match="compiled again"):
+        changed(mask_documents=True, parallel=ParallelConfig(compile=True))
