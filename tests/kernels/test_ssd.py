@@ -5,6 +5,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from tokenmill.kernels import ssd as ssd_module
 from tokenmill.kernels.ssd import CHUNK, ssd, ssd_chunked, ssd_decay, ssd_reference
 
 
@@ -70,3 +71,17 @@ def test_pieces_pass_their_state_on() -> None:
 def test_the_state_of_short_dtypes_is_float32() -> None:
     y, final = ssd(*inputs(5, torch.bfloat16))
     assert (y.dtype, final.dtype) == (torch.bfloat16, torch.float32)
+
+
+def test_the_recurrence_between_chunks_as_matmuls(monkeypatch):
+    monkeypatch.setattr(ssd_module, "_MAX_CHUNKS", 3)
+    generator = torch.Generator().manual_seed(0)
+    shapes = (2, 7, 3, 4, 5), (2, 7, 3), (2, 3, 4, 5)
+    leaves = [
+        torch.randn(shape, generator=generator, dtype=torch.float64, requires_grad=True) for shape in shapes
+    ]
+    results = []
+    for scan in (ssd_module._between_chunks, ssd_module._between_chunks_by_matmul):
+        outputs = scan(leaves[0], -leaves[1].square(), leaves[2])
+        results.append((*outputs, *torch.autograd.grad(outputs, leaves, outputs)))
+    torch.testing.assert_close(*results)

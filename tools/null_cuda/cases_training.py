@@ -116,6 +116,18 @@ def long_sequences() -> Rows:
         yield new_row(work, counts.peak_bytes / 1e9, "GB", 1, at_most=25)
 
 
+@case(mode="count", is_quick=True)
+def mamba_launches() -> Rows:
+    """The scan's launches must not grow with every chunk of a sequence."""
+    model = preset("mamba2-130m", 50_288)
+    learner = _learner(
+        TrainerConfig(model=model, dtype="bfloat16", seq_len=2048, batch_size=1, microbatch_size=1), 0, 1
+    )
+    with counting() as counts:
+        learner.learn(1)
+    yield new_row("Mamba-2 130M, 2,048 tokens", counts.launches + counts.triton, "launches", at_most=10_000)
+
+
 # Deadlocks
 
 _INTERLEAVED = {"pipeline": "interleaved", "chunks_per_rank": 2}

@@ -18,6 +18,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn import functional
 
 from tokenmill.kernels import SSD_CHUNK
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, power_of_two, tl, use_triton
@@ -26,6 +27,7 @@ CHUNK = SSD_CHUNK
 """Positions of a chunk: the work within chunks grows with it, that between them shrinks."""
 
 _BLOCK = 32  # positions that a kernel loads at once; divides a chunk
+_MAX_CHUNKS = 64  # of one matmul between chunks, whose work grows with their square
 
 
 def ssd_reference(
@@ -63,9 +65,7 @@ def ssd_chunked(
     y = torch.einsum("bzgrls,bzsgrp->bzlgrp", weights_bzgrls, x_bzlgrp)
     kept = (log_bzlgr[:, :, -1:] - log_bzlgr).exp() * dt_bzlgr
     added = torch.einsum("bzlgrp,bzlgr,bzlgd->bzgrpd", x_bzlgrp, kept, b_bzlgd).flatten(2, 3)
-    starts, final = _between_chunks(
-        added, log_bzlgr[:, :, -1].flatten(2).exp(), _first_state(x, b, initial_state)
-    )
+    starts, final = _between_chunks(added, log_bzlgr[:, :, -1].flatten(2), _first_state(x, b, initial_state))
     starts_bzgrpd = starts.unflatten(2, (num_groups, -1))  # type: ignore[no-untyped-call]  # torch's
     y = y + torch.einsum("bzlgd,bzgrpd,bzlgr->bzlgrp", c_bzlgd, starts_bzgrpd, log_bzlgr.exp())
     return y.flatten(3, 4).flatten(1, 2)[:, :num_places].to(x.dtype), final
@@ -128,13 +128,30 @@ def _grouped(part: Tensor, num_groups: int) -> Tensor:
     return part.view(*part.shape[:3], num_groups, part.shape[3] // num_groups, *part.shape[4:])
 
 
-def _between_chunks(added: Tensor, decay: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
+def _between_chunks(added: Tensor, log_decay: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
     """The state before each chunk [B, Z, N, P, D] and after the last one, from what each adds and leaves."""
-    starts = []
+    if added.is_cuda:
+        return _between_chunks_by_matmul(added, log_decay, state)
+    starts, decay = [], log_decay.exp()
     for index in range(added.shape[1]):
         starts.append(state)
         state = decay[:, index, :, None, None] * state + added[:, index]
     return torch.stack(starts, dim=1), state
+
+
+def _between_chunks_by_matmul(added: Tensor, log_decay: Tensor, state: Tensor) -> tuple[Tensor, Tensor]:
+    """The same by one matmul for many chunks (listing 1, step 3); a loop would leave a GPU idle."""
+    starts = []
+    parts = (torch.split(each, _MAX_CHUNKS, dim=1) for each in (added, log_decay))
+    for added_bznpd, log_bzn in zip(*parts, strict=True):
+        sources_bznpd = torch.cat([state[:, None], added_bznpd], dim=1)
+        log_bnz = functional.pad(log_bzn.mT, (1, 0))
+        # sums over each stretch, since differences of one running sum would cancel
+        sums_bnzz = log_bnz[..., None].expand(*log_bnz.shape, log_bnz.shape[2]).tril(-1).cumsum(dim=2)
+        states_bznpd = torch.einsum("bnzs,bsnpd->bznpd", sums_bnzz.exp().tril(), sources_bznpd)
+        starts.append(states_bznpd[:, :-1])
+        state = states_bznpd[:, -1]
+    return torch.cat(starts, dim=1).contiguous(), state.clone(memory_format=torch.contiguous_format)
 
 
 @jit
@@ -233,7 +250,7 @@ def _forward(x: Tensor, dt: Tensor, a: Tensor, b: Tensor, c: Tensor, state: Tens
     }
     grid = (num_batches * num_chunks, num_heads)
     _states_kernel[grid](x, steps, log, b, added, *sizes, **blocks)
-    starts, final = _between_chunks(added, log[:, :, -1].exp(), state)
+    starts, final = _between_chunks(added, log[:, :, -1], state)
     _scan_kernel[(*grid, CHUNK // _BLOCK)](x, steps, log, b, c, starts, y, *sizes, **blocks)
     return y, final
 

@@ -19,7 +19,7 @@ from tokenmill.models.rope import RopeTables
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import DimSlice, divide, equal_part, key_part
-from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, columns, enter
+from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, columns
 
 Attend = Callable[..., Tensor]
 """Attention function: queries [B, N, S, D], keys and values [B, KVH, K, D] to [B, N, S, D].
@@ -77,7 +77,7 @@ class Attention(nn.Module):
 
     def forward(self, x_bph: Tensor, call: ForwardContext) -> Tensor:
         """Map [B, P, H] to [B, P, H]."""
-        q_bsf, k_bsf, v_bsf = columns(enter(x_bph, self._layout), (self.query, self.key, self.value))
+        q_bsf, k_bsf, v_bsf = columns(x_bph, (self.query, self.key, self.value), entering=self._layout)
         if self.query_norm is not None and self.key_norm is not None:
             q_bsf, k_bsf = self.query_norm(q_bsf), self.key_norm(k_bsf)
         q_bnsd, k_bnsd = self._heads(times(q_bsf, self._score_factor)), self._heads(k_bsf)

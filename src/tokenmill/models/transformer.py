@@ -60,7 +60,7 @@ class MLP(nn.Module):
 
     def forward(self, x_bph: Tensor) -> Tensor:
         """Map [B, P, H] to [B, P, H]."""
-        gate_bsf, up_bsf = columns(enter(x_bph, self._layout), (self.gate, self.up))
+        gate_bsf, up_bsf = columns(x_bph, (self.gate, self.up), entering=self._layout)
         if self._activation == "silu":
             gated_bsf = swiglu(gate_bsf, up_bsf)
         else:

@@ -17,14 +17,22 @@ Papers: Megatron-LM (arXiv:1909.08053, section 3), functions f and g; sequence p
 (arXiv:2205.05198, section 4.2.2).
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from tokenmill.errors import ConfigError
-from tokenmill.parallel.collectives import Group, all_gather, all_reduce, all_to_all, reduce_scatter
+from tokenmill.parallel.collectives import (
+    Group,
+    all_gather,
+    all_reduce,
+    all_to_all,
+    reduce_scatter,
+    start_all_reduce,
+    start_reduce_scatter,
+)
 
 
 def copy_in(inputs: Tensor, group: Group) -> Tensor:
@@ -83,6 +91,26 @@ def swap_rows(inputs: Tensor, group: Group, *, sent: Sequence[int], received: Se
         return inputs
     result: Tensor = _SwapRows.apply(inputs, group, sent, received)  # type: ignore[no-untyped-call]  # torch's
     return result
+
+
+def start_leaving(partial: Tensor, group: Group, *, scatters: bool) -> Callable[[], Tensor]:
+    """Start ``sum_out``, or ``scatter_seq``; returns a function that waits for the result.
+
+    Not differentiable, and ``partial`` is overwritten.
+    """
+    if not scatters:
+        summed = partial.contiguous()
+        pending = start_all_reduce(summed, group)
+    else:
+        rows = partial.movedim(1, 0).contiguous()
+        summed = rows.new_empty((len(rows) // group.size, *rows.shape[1:]))
+        pending = start_reduce_scatter(rows, summed, group)
+
+    def wait() -> Tensor:
+        pending.wait()
+        return summed.movedim(0, 1).contiguous() if scatters else summed
+
+    return wait
 
 
 class _CopyIn(torch.autograd.Function):

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 from torch.nn import functional
 
-from tokenmill.parallel.autograd_collectives import copy_in, gather_seq, scatter_seq, sum_out
+from tokenmill.parallel.autograd_collectives import copy_in, gather_seq, scatter_seq, start_leaving, sum_out
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import DimSlice, Shape, vocabulary_part
@@ -96,7 +96,9 @@ class ColumnLinear(nn.Module):
         return functional.linear(inputs, self.weight, self.bias)
 
 
-def columns(inputs: Tensor, layers: Sequence[ColumnLinear]) -> tuple[Tensor, ...]:
+def columns(
+    inputs: Tensor, layers: Sequence[ColumnLinear], *, entering: Layout | None = None
+) -> tuple[Tensor, ...]:
     """Outputs of several column parallel layers for the same inputs.
 
     Their gradients by the inputs are added up within the products, in the order of the layers.
@@ -104,21 +106,27 @@ def columns(inputs: Tensor, layers: Sequence[ColumnLinear]) -> tuple[Tensor, ...
     Args:
         inputs: [..., in_features].
         layers: the layers.
+        entering: the inputs are the residual stream, and first ``enter`` this layout's region. The ranks then
+            sum the inputs' gradient while they compute those of the weights.
 
     Returns:
         [..., rows here] of each.
     """
     is_plain = all(type(layer) is ColumnLinear and layer.bias is None for layer in layers)
     if torch.compiler.is_compiling() or not is_plain:
+        inputs = inputs if entering is None else enter(inputs, entering)
         return tuple(layer(inputs) for layer in layers)
+    entering = entering if entering and entering.tp.size > 1 else None
     weights = (layer.weight for layer in layers)
-    results: tuple[Tensor, ...] = _Columns.apply(inputs, *weights)  # type: ignore[no-untyped-call]  # torch's
+    results: tuple[Tensor, ...] = _Columns.apply(inputs, entering, *weights)  # type: ignore[no-untyped-call]  # torch's
     return results
 
 
 class _Columns(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, inputs: Tensor, *weights: Tensor) -> tuple[Tensor, ...]:
+    def forward(ctx: Any, inputs: Tensor, entering: Layout | None, *weights: Tensor) -> tuple[Tensor, ...]:
+        ctx.entering = entering
+        inputs = inputs if entering is None else enter(inputs, entering)
         rows = inputs.flatten(0, -2)
         ctx.save_for_backward(rows, *weights)
         return tuple(torch.mm(rows, weight.t()).view(*inputs.shape[:-1], -1) for weight in weights)
@@ -134,10 +142,12 @@ class _Columns(torch.autograd.Function):
             for grad, weight in zip(grads[1:], weights[1:], strict=True):
                 torch.addmm(grad_inputs, grad, weight, out=grad_inputs)  # which counters of operations know
             grad_inputs = grad_inputs.view(*grad_outputs[0].shape[:-1], -1)
-        needed = ctx.needs_input_grad[1:]
-        return grad_inputs, *(
-            torch.mm(g.t(), rows) if need else None for g, need in zip(grads, needed, strict=True)
-        )
+        wait = None
+        if grad_inputs is not None and (layout := ctx.entering) is not None:
+            wait = start_leaving(grad_inputs, layout.tp, scatters=layout.sequence_parallel)
+        needed = ctx.needs_input_grad[2:]
+        of_weights = [torch.mm(g.t(), rows) if need else None for g, need in zip(grads, needed, strict=True)]
+        return wait() if wait else grad_inputs, None, *of_weights
 
 
 class RowLinear(nn.Module):
