@@ -1,0 +1,281 @@
+"""Alignment: the manual's commands at their real size against their plan, deadlocks, and values.
+
+A job at its real size runs its entry on one rank. Only the other ranks and the files of weights are made up.
+"""
+
+import collections
+import contextlib
+import functools
+import json
+import re
+import shlex
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import torch
+from lib import alignment_jobs as jobs
+from lib.program import ROOT, new_row
+from null_cuda import one_rank
+from null_cuda.cases import Rows, case, command, same_as_cpu, within_plan
+from null_cuda.device import counting
+from null_cuda.replay import replay_rows
+
+from tokenmill import checkpoint, recipes, values
+from tokenmill.alignment import loop, model, session, sft
+from tokenmill.alignment.configs import TuningConfig
+from tokenmill.alignment.examples import SPLITS, Answer, Example, Kind, open_output
+from tokenmill.alignment.sampling import SampleRequest
+from tokenmill.alignment.updater import Updater
+from tokenmill.alignment.weights import SCORE, Role, merged_weights
+from tokenmill.cli.estimates import check_estimates, fit_recipe
+from tokenmill.executors.job import Job, Task
+from tokenmill.models.layer_configs import MambaConfig
+from tokenmill.models.presets import preset
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.tokens.files import load_tokenizer
+
+__all__ = ["numbered"]
+
+_MODELS = {"LLAMA_8B": preset("llama-8b", 128_256), "LLAMA_70B": preset("llama-70b", 128_256)}
+_NUM_HELDOUT = 256
+
+
+def numbered(completions: Sequence[str], **_: Any) -> list[float]:
+    """A reward that differs where answers do not."""
+    return [float(number) for number in range(len(completions))]
+
+
+# The manual's commands
+
+
+def _commands() -> Iterator[tuple[str, str, list[str]]]:
+    """Name of the run folder, recipe and overrides of every command that names GPUs."""
+    for page in ("alignment", "reinforcement-learning"):
+        text = (ROOT / f"docs/{page}.md").read_text().replace("\\\n", " ")
+        for words in map(shlex.split, re.findall(r"^tokenmill (?:run|plan) .*gpus.*", text, re.MULTILINE)):
+            overrides = [words[place + 1] for place, word in enumerate(words) if word == "--set"]
+            yield words[words.index("--run-dir") + 1].removeprefix("runs/"), words[2], overrides
+
+
+def _write_examples(job: Job, max_tokens: int, tokenizer: jobs.Files) -> jobs.Files:
+    """Examples of the greatest length whose tokens all count: the case that the plan is for."""
+    kind: Kind = "prompts" if "num_samples" in job.config else "conversations"
+    if job.entry.split(".")[-2] in ("dpo", "reference", "reward_model"):
+        kind = "preferences"
+    answers = [Answer([5] * (max_tokens - 2), reference=0.0)] * (1 + (kind == "preferences"))
+    task = jobs.task_of(Path("examples").absolute(), {})
+    for split in SPLITS:
+        with open_output(task, split, kind, load_tokenizer(tokenizer).sha256, max_tokens) as file:
+            for number in range(_NUM_HELDOUT):
+                prompt = Example([number + 1] * max_tokens, columns={"prompt": "?", "answer": "1"})
+                file.write((prompt if kind == "prompts" else Example([3, 4], answers)).line())
+    return tuple(jobs.piece_of(Path(task.job_url, each["path"]), name=each["name"]) for each in task.outputs)
+
+
+@contextlib.contextmanager
+def _alone(sizes: TransformerConfig, task: Task) -> Iterator[list[session.Session]]:
+    """Make up other ranks and checkpoints, and let answers run to their limit; yields the sessions."""
+    sessions: list[session.Session] = []
+    make_session, make_request = session.Session, SampleRequest.of
+
+    def opened(pieces: jobs.Files) -> Any:
+        source = one_rank.source(sizes)
+        if pieces == task.inputs("reward_model"):
+            read, source.names = source.read, (SCORE,)
+            source.read = lambda name, offset=None, shape=(1, sizes.hidden_size): read(name, offset, shape)
+        return source
+
+    def hand_over(_: object, tuned: model.ExampleModel, __: int) -> None:
+        collections.deque((each for chunk in tuned.chunks for each in merged_weights(chunk)), maxlen=0)
+
+    def keep(*arguments: Any) -> session.Session:
+        sessions.append(make_session(*arguments))
+        return sessions[-1]
+
+    def connect(_: object, mesh: Any, *__: object, **___: object) -> Any:
+        return contextlib.nullcontext(one_rank.world_of(task.rank, mesh))
+
+    with (
+        mock.patch.object(checkpoint, "open_pieces", opened),
+        mock.patch.object(loop, "_hand_over", hand_over),
+        mock.patch.multiple(session, connect=connect, Session=keep),
+        mock.patch.object(SampleRequest, "of", lambda *each: replace(make_request(*each), stop_ids=())),
+        # only the last stage of a pipeline has a loss
+        mock.patch.object(
+            model, "gather_objects", lambda own, group: [own or [("loss", [0.0])]] * group.size
+        ),
+    ):
+        yield sessions
+
+
+def _fits(recipe: str, overrides: Sequence[str], name: str) -> Rows:
+    """One step of a job, its held-out examples and its result, on the plan's fullest rank."""
+    paths = dict(each.split("=", 1) for each in overrides if each.startswith("inputs."))
+    sizes = _MODELS[paths["inputs.model"]]
+    jobs.write_sizes(Path(paths.pop("inputs.model")), sizes)
+    for path in paths.values():
+        Path(path).write_text("{}\n")
+    loaded, estimates = fit_recipe(recipes.load_recipe(recipe, overrides), recipe, "run")
+    check_estimates(estimates)
+    by_name, planned = {job.name: job for job in loaded.jobs}, estimates[name].values
+    job = prepare = by_name[name]
+    while "max_tokens" not in prepare.config:
+        prepare = by_name[prepare.inputs["examples"].partition(".")[0]]
+    tokenizer = jobs.write_model(Path.cwd())["tokenizer"]
+    inputs = {key: jobs.write_rows(Path(f"{key}.jsonl").absolute(), [{}]) for key in job.inputs}
+    inputs |= {
+        key: (replace(inputs[key][0], name=f"checkpoint/{key}"),) for key in job.config.get("models", ())
+    }
+    inputs |= {
+        "tokenizer": tokenizer,
+        "examples": _write_examples(job, prepare.config["max_tokens"], tokenizer),
+    }
+    size = job.resources.tasks if job.layout == "gang" else 1
+    fullest = max(planned["memory"].values(), key=lambda parts: sum(parts.values()))["pp_rank"]
+    rank = fullest * size // job.config["parallel"]["pp"]
+    task = replace(jobs.task_of(Path(name).absolute(), inputs), job=job, rank=rank, world_size=size)
+    config = {**job.config, **({"num_steps": 1} if "num_steps" in job.config else {})}
+    if "method" in config:
+        config["rewards"] = [*config["rewards"], {"kind": "function", "function": f"{__name__}.numbered"}]
+    with _alone(sizes, task) as sessions, counting() as counts:
+        jobs.run_task(job.entry, config, task)
+    fit = sessions[0].fit
+    assert fit is not None
+    assert str(fit) == estimates[name].summary, f"the job chose {fit}"
+    work = f"{', '.join(map(str, fit.options().values()))}; {counts.reserved_bytes / 1e9:.1f} GB reserved"
+    yield within_plan(work, counts.peak_bytes, planned["total_bytes"])
+
+
+def _register_commands() -> None:
+    for name, recipe, overrides in _commands():
+        for job in recipes.load_recipe(recipe, overrides, need_inputs=False).jobs:
+            if job.resources.gpus and (recipe, job.name) != ("rlhf", "sft"):
+                register = case(f"{name}: {job.name}", mode="count", is_quick=name == "sft")
+                register(functools.partial(_fits, recipe, overrides, job.name))
+    found = {name: (recipe, overrides) for name, recipe, overrides in _commands()}
+    for name, job, options in _VARIANTS:
+        recipe, overrides = found[name]
+        more = [*overrides, *(f"jobs.{job}.config.{each}" for each in options)]
+        case(f"{name} with {', '.join(options)}", mode="count")(functools.partial(_fits, recipe, more, job))
+
+
+_VARIANTS = (
+    ("large", "sft", ("parallel={tp: 8, pp: 2}",)),
+    ("sft", "sft", ("lora.rank=16",)),
+    ("sft", "sft", ("triton=false",)),
+    ("sft", "sft", ("dtype=float32",)),
+    ("sft", "sft", ("parallel.sharding=optimizer",)),
+    ("maths", "policy", ("offload=true",)),
+    ("maths", "policy", ("lora.rank=16", "nf4=true")),
+)
+_register_commands()
+
+
+# Syncs and deadlocks
+
+
+def _two_steps(options: Mapping[str, Any], world_size: int, rank: int) -> model.ExampleModel:
+    config = values.build(TuningConfig, {"microbatch_tokens": 64, **options}, "config")
+    source = one_rank.source(replace(preset("llama-10m", 512), num_layers=4, attention_soft_cap=30.0))
+    world = one_rank.world_of(rank, config.parallel.mesh(world_size))
+    tuned = model.ExampleModel(source, world, config, Role(learns=True, lora=config.lora))
+    updater = Updater(tuned, config, 2)
+    batch = [Example([1] * (3 + number), [Answer([2] * 40)]) for number in range(7)]
+    for step in (1, 2):
+        updater.update(step, tuned.run(*sft.objective(tuned, batch), learn=True))
+    tuned.outputs(batch)
+    return tuned
+
+
+@case(mode="count", is_quick=True)
+def syncs() -> Rows:
+    """The host waits once for a batch, however many microbatches and answers it has."""
+    tuned = _two_steps({}, 1, 0)
+    batch = [Example([1] * 9, [Answer([2] * 20), Answer([3] * 30)])] * 16
+    with counting() as counts:
+        tuned.learn_each(batch, lambda _, logprobs: {"loss": logprobs.sum()})
+    yield new_row("learning from 16 microbatches", counts.syncs, "syncs", at_most=1)
+    with counting() as counts:
+        tuned.outputs(batch)
+    yield new_row("scoring them", counts.syncs, "syncs", at_most=1)
+
+
+def _no_hang(world_size: int, options: Mapping[str, Any]) -> Rows:
+    return replay_rows("two steps", functools.partial(_two_steps, options, world_size), world_size)
+
+
+_LAYOUTS: Mapping[str, tuple[int, dict[str, Any]]] = {
+    "pp 2, tp 2": (4, {"parallel": {"pp": 2, "tp": 2}}),
+    "pp 3, dp 2": (6, {"parallel": {"pp": 3}}),
+    "dp 3, sharded QLoRA": (3, {"parallel": {"sharding": "parameters"}, "lora": {"rank": 2}, "nf4": True}),
+}
+for _name, _layout in _LAYOUTS.items():
+    case(_name, mode="count")(functools.partial(_no_hang, *_layout))
+
+
+# Values
+
+_BASE = preset("test", 320)
+_OTHER_MODELS = {
+    "window": replace(_BASE, sliding_window=4),
+    "Mamba-2": replace(
+        _BASE, intermediate_size=0, mamba=MambaConfig(num_heads=4, head_dim=16, state_size=16)
+    ),
+}
+
+
+def _same(method: str, options: Mapping[str, Any], sizes: str = "", at_most: float = 1e-5) -> Rows:
+    module, kind, config = jobs.METHODS[method]
+    with mock.patch.object(torch.cuda, "is_available", return_value=False):
+        inputs = jobs.small_inputs(Path.cwd())[kind]
+    if sizes:
+        Path("other").mkdir()
+        inputs["checkpoint"] = jobs.write_model(Path("other").absolute(), _OTHER_MODELS[sizes])["checkpoint"]
+
+    def tuned(device: str) -> list[float]:
+        small = {"dtype": "float32", "num_steps": 2, "batch_size": 2, "heldout_examples": 1}
+        own = {**config, **small, "device": device, **options}
+        records = jobs.metrics_of(jobs.run_job(module, own, Path(tempfile.mkdtemp(dir=Path.cwd())), **inputs))
+        return [record[key] for record in records for key in ("loss", "gradient_norm")]
+
+    yield same_as_cpu("loss and norm", tuned, at_most=at_most)
+
+
+for _name in jobs.METHODS:
+    case(_name, mode="compute", is_quick=_name == "dpo")(functools.partial(_same, _name, {}))
+for _name in _OTHER_MODELS:
+    case(f"reward model, {_name}", mode="compute")(functools.partial(_same, "reward model", {}, _name))
+case("dpo without Triton", mode="compute")(functools.partial(_same, "dpo", {"triton": False}))
+case("grpo with offload", mode="compute")(functools.partial(_same, "grpo", {"offload": True}))
+case("sft in bfloat16", mode="compute")(functools.partial(_same, "sft", {"dtype": "bfloat16"}, "", 2e-2))
+
+
+@case("tokenmill run", mode="compute", num_gpus=2)
+def whole_recipe() -> Rows:
+    """The recipe rlhf with nothing but GPUs: every job logs its device, bfloat16 and what it chose."""
+    small = "{num_steps: 1, batch_size: 2, heldout_examples: 1}"
+    settings = [f"{job}.config={small}" for job in ("sft", "reward")]
+    settings += [
+        "policy.config.heldout_examples=1",
+        "policy.config.batch_size=4",
+        "policy.config.num_steps=1",
+    ]
+    settings += ["compare.config.max_prompts=2", "compare.config.num_samples=1", "sft.resources.tasks=2"]
+    settings += [f"{job}.resources.gpus=1" for job in ("sft", "reward", "policy")]
+    arguments = jobs.small_recipe("rlhf", Path.cwd(), "policy")
+    command([*arguments, "--run-dir", "run", *(f"--set=jobs.{each}" for each in settings)])
+    logs = [
+        path.read_text()
+        for job in ("sft", "reward", "policy", "compare")
+        for path in Path("run/jobs").glob(f"{job}-*/logs/*.log")
+    ]
+    is_right = [
+        bool(re.match(r".*device cuda:.*dtype bfloat16(?s:.*)microbatch_tokens=", log)) for log in logs
+    ]
+    yield new_row("logs that begin with a GPU and bfloat16", sum(is_right), "logs", at_least=5)
+    [table] = Path("run/latest/compare/comparison").glob("table*")
+    yield new_row("models compared", len(json.loads(table.read_text())), "rows", at_least=2)
