@@ -153,7 +153,7 @@ def test_run_refuses_before_it_writes_anything(inputs, tmp_path):
 
 def test_memory_of_the_host_is_raised_unless_it_is_set(plan, capsys):
     resources, _ = plan("sft", "8b", *gpus("sft", 8))
-    assert resources["sft"].memory_bytes > 12 * 8e9 / 8  # a checkpoint's masters and moments
+    assert resources["sft"].memory_bytes > 6e9 + 4 * 128_256 * 4096  # the embedding in float32
     assert resources["import-model"].memory_bytes > 2 * 4 * 128_256 * 4096
     assert resources["examples"].memory_bytes == 2_000_000_000
     assert not capsys.readouterr().err

@@ -7,6 +7,7 @@ import collections
 import contextlib
 import functools
 import json
+import random
 import re
 import shlex
 import tempfile
@@ -28,6 +29,7 @@ from tokenmill import checkpoint, recipes, values
 from tokenmill.alignment import loop, model, session, sft
 from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.examples import SPLITS, Answer, Example, Kind, open_output
+from tokenmill.alignment.planning.fit import choose, setup_of, usable_bytes
 from tokenmill.alignment.sampling import SampleRequest
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import SCORE, Role, merged_weights
@@ -204,6 +206,26 @@ def syncs() -> Rows:
     yield new_row("scoring them", counts.syncs, "syncs", at_most=1)
 
 
+@case(mode="count")
+def rows_of_any_length() -> Rows:
+    """Ever new shapes fragment the allocator's memory; the choice that fills a GPU most must survive that."""
+    config, sizes, draw = TuningConfig(batch_size=96), _MODELS["LLAMA_8B"], random.Random(0)
+    asked = setup_of(config, {"checkpoint": sizes}, max_tokens=2048, world_size=8, is_gpu=True)
+    fit = choose(asked, usable_bytes(torch.cuda.get_device_properties(0).total_memory))
+    config = replace(config, parallel=fit.setup.parallel, microbatch_tokens=fit.setup.microbatch_tokens)
+    world = one_rank.world_of(0, config.parallel.mesh(8))
+    with counting() as counts:
+        tuned = model.ExampleModel(one_rank.source(sizes), world, config, Role(learns=True))
+        updater = Updater(tuned, config, 20)
+        for step in range(1, 21):
+            lengths = [(draw.randint(1, 512), draw.randint(1, 1536)) for _ in range(config.batch_size)]
+            batch = [Example([1] * prompt, [Answer([2] * answer)]) for prompt, answer in lengths]
+            updater.update(step, tuned.run(*sft.objective(tuned, batch), learn=True))
+    retries = torch.cuda.memory_stats()["num_alloc_retries"]
+    work = f"20 steps, {counts.reserved_bytes / 1e9:.1f} GB reserved, {retries} retries of the allocator"
+    yield new_row(work, counts.peak_bytes / 1e9, "GB", 2, at_most=round(fit.peak.total / 1e9, 2))
+
+
 def _no_hang(world_size: int, options: Mapping[str, Any]) -> Rows:
     return replay_rows("two steps", functools.partial(_two_steps, options, world_size), world_size)
 
@@ -238,6 +260,7 @@ def _same(method: str, options: Mapping[str, Any], sizes: str = "", at_most: flo
 
     def tuned(device: str) -> list[float]:
         small = {"dtype": "float32", "num_steps": 2, "batch_size": 2, "heldout_examples": 1}
+        small["checkpoint_every_steps"] = 1
         own = {**config, **small, "device": device, **options}
         records = jobs.metrics_of(jobs.run_job(module, own, Path(tempfile.mkdtemp(dir=Path.cwd())), **inputs))
         return [record[key] for record in records for key in ("loss", "gradient_norm")]

@@ -21,7 +21,7 @@ from torch import Tensor
 
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.kernels.attention import ScoreOptions, attention
-from tokenmill.kernels.attention_masks import PackedSequences, SlidingWindow, Spans, packed_sequences
+from tokenmill.kernels.attention_masks import PackedSequences, Spans, packed_sequences
 from tokenmill.kernels.cross_entropy import IGNORED
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.training.parallel_config import ParallelConfig
@@ -203,8 +203,8 @@ class Microbatch:
         """Attention of every token to its own text: [B, N, S, D] as the query."""
         if self._keys is not None:
             key, value = key.index_select(2, self._keys), value.index_select(2, self._keys)
-        if len(query) > 1:  # a row has one text, and causal attention does not see the padding behind it
-            return attention(query, key, value, SlidingWindow(window) if window else None, options)
+        if len(query) > 1:  # without a mask cuDNN might run, which plans anew for every shape
+            return attention(query, key, value, self.spans(window), options)
         if window not in self._masks:
             num_queries, num_keys = zip(*self._sizes, strict=True)
             self._masks[window] = packed_sequences(num_queries, num_keys, window=window, device=query.device)

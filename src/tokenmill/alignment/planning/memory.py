@@ -155,14 +155,8 @@ def _num_sequences(setup: Setup) -> int:
 
 def host_bytes(setup: Setup) -> int:
     """Host memory of a rank that has a GPU: the process, and tensors on their way from or to files."""
-    found = 0
-    for rank in range(setup.parallel.pp):
-        stages = [_Stage(setup, held, rank) for held in setup.work.models]
-        # a checkpoint copies all that the rank updates; its weights are at most half of the two moments
-        saved = sum(each.states.optimizer for each in stages) * 3 // 2
-        largest = max(_largest_bytes(each.layout.model) for each in stages) // setup.parallel.tp
-        found = max(found, saved, 2 * largest + _FILE_BYTES)
-    return _PROCESS_BYTES + found
+    largest = max(map(_largest_bytes, setup.sizes.values())) // setup.parallel.tp
+    return _PROCESS_BYTES + _FILE_BYTES + 2 * largest
 
 
 def import_bytes(sizes: TransformerConfig, file_bytes: int) -> int:
@@ -271,18 +265,26 @@ class _Stage:
         kinds = [self._kinds[layer] for layer in range(chunk.first_layer, chunk.end_layer)]
         kept = table_bytes(sizes, load) + sum(found[kind].kept for kind in kinds)
         again = max((found[kind].again for kind in kinds), default=0)
+        repeated = [attends * self._repeated_key_bytes() for attends, _ in kinds]
         if recompute == "none":
-            kept += sum(attends for attends, _ in kinds) * self._repeated_key_bytes()
+            kept += sum(repeated)
+        else:
+            again += max(repeated, default=0)
         working = max((working_bytes(sizes, self._layer_of[kind], load) for kind in set(kinds)), default=0)
         # in place of a matrix's gradient NF4 has the unpacked matrix, and plain adapters nothing
         return kept, again, max(0, working - self._largest * (not self._learns_all and not self._is_nf4))
 
     def _repeated_key_bytes(self) -> int:
-        """Keys and values of prompts that attention repeats for every answer, in one block."""
-        setup, tokens = self._setup, self.layout.load.tokens
+        """Copies of keys and values in a block: of a prompt for every answer, in float32 for every head."""
+        setup, load, sizes = self._setup, self.layout.load, self._sizes
+        if self._mesh.cp > 1:
+            return 0
         own = -(-setup.work.num_learnt // self._mesh.dp)
-        keys = setup.work.num_answers * min(tokens, own * setup.text_tokens)
-        return max(0, keys - tokens) * self._key_bytes() * (self._mesh.cp == 1)
+        keys = max(load.tokens, setup.work.num_answers * min(load.tokens, own * setup.text_tokens))
+        for_all_heads = 2 * sizes.num_heads // self._mesh.tp * sizes.head_dim * self._short
+        # ``block_bytes`` counts one copy, for all heads unless the kernels are fused
+        counted = self._key_bytes() if load.is_fused else for_all_heads
+        return keys * (counted if self._short < load.exact else for_all_heads) - load.tokens * counted
 
     def _key_bytes(self) -> int:
         heads = max(1, self._sizes.num_kv_heads // self._mesh.tp)
