@@ -40,5 +40,5 @@ def test_a_token_attends_to_its_own_slots_alone(window, max_keys, monkeypatch):
 def test_parts_fit_the_grid_and_share_the_work(lengths):
     counts = paged_flash.count_parts(np.array(lengths))
     assert counts.min() >= 1
-    assert counts.sum() <= len(lengths) + paged_flash.EXTRA_PARTS
+    assert counts.sum() <= paged_flash.max_parts(len(lengths), max(lengths))
     assert (lengths / counts).max() <= max(256, sum(lengths) / paged_flash.EXTRA_PARTS + 1)

@@ -396,7 +396,7 @@ def paged(compare: Comparison) -> None:
         PagedSpan(pages=range(40, 5, -1), start=530, end=531),
         PagedSpan(pages=[4, 1], start=14, end=18, parents=(0, 0, 2)),
     ]
-    indices, used = PassIndices(parts), [slot for part in parts for slot in part.slots]
+    indices, used = PassIndices(parts, 600), [slot for part in parts for slot in part.slots]
 
     def attend(function: Function, window: int, cap: float, *inputs: Tensor) -> Tensor:
         query, key, value, sinks = inputs

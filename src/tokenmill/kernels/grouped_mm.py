@@ -55,7 +55,7 @@ def grouped_mm(inputs: Tensor, weight: Tensor, ends: Tensor) -> Tensor:
     """
     if inputs.dtype != weight.dtype or inputs.shape[0] == 0 or inputs.dtype == torch.float64:
         return grouped_mm_reference(inputs, weight, ends)
-    if _torch_holds(inputs, weight):
+    if _torch_holds(inputs, weight) and not _prefers_triton(inputs, weight):
         return grouped_mm_torch(inputs, weight, ends)
     if use_triton(inputs, weight):
         return grouped_mm_triton(inputs, weight, ends)
@@ -67,6 +67,12 @@ def _torch_holds(inputs: Tensor, weight: Tensor) -> bool:
     dtypes = (torch.bfloat16,) if inputs.is_cuda else (torch.bfloat16, torch.float32)
     width = 16 // inputs.element_size()
     return inputs.dtype in dtypes and weight.shape[1] % width == 0 and weight.shape[2] % width == 0
+
+
+def _prefers_triton(inputs: Tensor, weight: Tensor) -> bool:
+    """Except on sm_90 and sm_100 torch reads ``ends`` on the host, which a CUDA graph of decoding cannot."""
+    is_inference = use_triton(inputs, weight) and torch.is_inference_mode_enabled()
+    return is_inference and torch.cuda.get_device_capability(inputs.device)[0] not in (9, 10)
 
 
 class _DenseGradient(torch.autograd.Function):

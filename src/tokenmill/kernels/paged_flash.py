@@ -26,6 +26,7 @@ __all__ = [
     "EXTRA_PARTS",
     "PageTable",
     "count_parts",
+    "max_parts",
     "paged_attention",
     "paged_attention_reference",
     "paged_attention_triton",
@@ -80,6 +81,11 @@ def count_parts(lengths: Ints) -> Ints:
     """
     size = max(divide_up(int(lengths.sum()), EXTRA_PARTS), _MIN_PART_KEYS)
     return -(-lengths // size)
+
+
+def max_parts(num_tokens: int, max_len: int) -> int:
+    """Upper bound of the sum of ``count_parts``, for lengths up to ``max_len``."""
+    return min(num_tokens + EXTRA_PARTS, num_tokens * divide_up(max_len, _MIN_PART_KEYS))
 
 
 def paged_attention(

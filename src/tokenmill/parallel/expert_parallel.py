@@ -33,7 +33,10 @@ class Exchange:
         self._group, self._num_active = group, experts.shape[1]
         self._num_assignments = experts.numel()
         flat = experts.flatten()
-        self.counts = torch.bincount(flat, minlength=num_experts + 1)[:num_experts]
+        # bincount would wait for the device, to find the largest value
+        self.counts = flat.new_zeros(num_experts + 1).scatter_add_(0, flat, torch.ones_like(flat))[
+            :num_experts
+        ]
         self._order = torch.argsort(flat, stable=True)
         if drops:  # dropped assignments sort last
             self._order = self._order[: int(self.counts.sum())]

@@ -23,7 +23,7 @@ from tokenmill.inference.pages import PAGE_SIZE
 from tokenmill.inference.uploads import upload_array
 from tokenmill.kernels.attention import ScoreOptions, attention
 from tokenmill.kernels.attention_masks import PackedSequences, packed_sequences
-from tokenmill.kernels.paged_flash import EXTRA_PARTS, PageTable, count_parts, paged_attention
+from tokenmill.kernels.paged_flash import PageTable, count_parts, max_parts, paged_attention
 from tokenmill.models.mamba import MambaState
 
 __all__ = ["GpuPass", "PassIndices", "is_decode", "paged_pass"]
@@ -42,7 +42,7 @@ def is_decode(part: PagedSpan) -> bool:
 class PassIndices:
     """Indices of a pass in one array, for one copy to the device; decodes come first among ``parts``.
 
-    Only the length of the last field of the array depends on more than the numbers of tokens.
+    Given ``max_len``, a bound of all sequences, only the size of the last field depends on their lengths.
 
     Attributes:
         decodes, chunks: the two kinds of spans.
@@ -50,7 +50,7 @@ class PassIndices:
         array: slots of all new tokens, then the fields of the page table of the decodes.
     """
 
-    def __init__(self, parts: Sequence[PagedSpan]) -> None:
+    def __init__(self, parts: Sequence[PagedSpan], max_len: int = 0) -> None:
         self.decodes = list(itertools.takewhile(is_decode, parts))
         self.chunks = list(parts[len(self.decodes) :])
         assert not any(part.parents for part in self.chunks)
@@ -58,7 +58,7 @@ class PassIndices:
         rows = [row for part in self.decodes for row in _table_rows(part, entries)]
         slots, *fields, self.lengths = np.array(rows, np.int64).reshape(-1, 5).T
         counts = count_parts(self.lengths)
-        owners = np.full(len(rows) + EXTRA_PARTS, -1)
+        owners = np.full(max_parts(len(rows), max_len) if max_len else counts.sum(), -1)
         owners[: counts.sum()] = np.arange(len(rows)).repeat(counts)
         written = [part.slots_between(part.start, part.end) for part in self.chunks]
         fields = [

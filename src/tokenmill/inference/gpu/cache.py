@@ -15,7 +15,7 @@ from tokenmill.inference.pages import PAGE_SIZE
 from tokenmill.inference.quantised import QuantisedLinear
 from tokenmill.models.attention import Attention
 from tokenmill.models.latent_attention import LatentAttention
-from tokenmill.parallel.collectives import all_reduce
+from tokenmill.parallel.collectives import gather_objects
 
 __all__ = ["allocate_cache", "fitting_tokens", "token_bytes"]
 
@@ -55,20 +55,16 @@ def fitting_tokens(
     usable = num_rows * -(-engine.seq_len // PAGE_SIZE)
     size = PAGE_SIZE * sum(map(token_bytes, engines))
     own = min((free - kept) // size, usable) if size else usable
-    num_pages = own
-    if engine.model.layout.model.size > 1:
-        num_pages = int(
-            all_reduce(torch.tensor(own, device=device), engine.model.layout.model, operation="min")
-        )
+    num_pages, free = min(gather_objects((own, free), engine.model.layout.model))
     if num_pages < 1 and not minimum:
         raise ConfigError(
             "no GPU memory is left for the KV cache",
-            where=str(device) if own < 1 else "another rank",
+            where=str(device) if own == num_pages else "another rank",
             expected=f"more than {kept / 1e9:.3g} GB free beside the weights, for {num_rows} sequences",
-            got=f"{free / 1e9:.3g} GB on {device}",
+            got=f"{free / 1e9:.3g} GB",
             fix="give a size, such as --cache-tokens 4096, or free memory with --weights int8 or more GPUs",
         )
-    return max(num_pages * PAGE_SIZE, minimum)
+    return max(int(num_pages) * PAGE_SIZE, minimum)
 
 
 def allocate_cache(engine: Engine, memory: PageMemory) -> None:

@@ -65,7 +65,8 @@ class GpuDecoder:
         tokens_4t = np.zeros((4, size), np.int64)
         tokens_4t[:3, : len(ids)] = np.asarray(ids)[order], *self._positions(spans)
         tokens_4t[3, : len(wanted)] = order.argsort()[list(wanted)]
-        indices = PassIndices([*(span.part for span in spans), *[self._padding] * (size - len(ids))])
+        padded = [*(span.part for span in spans), *[self._padding] * (size - len(ids))]
+        indices = PassIndices(padded, 0 if graphs is None else self._num_positions)
         inputs = np.concatenate([tokens_4t.ravel(), indices.array])
         if graphs is not None:
             forward = functools.partial(self._forward, indices, size, size)
@@ -113,9 +114,11 @@ class GpuDecoder:
 
 
 def _can_capture(engine: Engine) -> bool:
-    """Experts read their loads on the host, Mamba-2 keeps tensors per sequence, and stages poll sends."""
-    config, is_asked = engine.model.config, engine.config.cuda_graphs or engine.config.compile
-    return is_asked and config.experts is None and config.mamba is None and engine.model.layout.pp.size == 1
+    """Mamba-2 keeps tensors per sequence, stages poll their sends, and some experts count on the host."""
+    config, layout = engine.model.config, engine.model.layout
+    counts_on_host = config.experts and (config.experts.capacity_factor is not None or layout.expert.size > 1)
+    is_asked = engine.config.cuda_graphs or engine.config.compile
+    return is_asked and not counts_on_host and config.mamba is None and layout.pp.size == 1
 
 
 def _rows(tables: RopeTables, rows_t: Tensor) -> RopeTables:
