@@ -288,12 +288,30 @@ class Batcher:
         num_decoded = len(scheduled) * (1 + (self._draft.num_tokens if self._draft else 0))
         budget = max(self._batch_tokens - num_decoded, PAGE_SIZE)
         self._admit()
+        pauses = {} if self._caches_prefixes else self._fork_prompts()
         for sequence in [row for row in self._running if row.num_left > 1]:
-            length = min(sequence.num_left, budget)
+            length = min(pauses.get(sequence, sequence.num_tokens) - sequence.num_read, budget)
             if length:
                 scheduled.append(ScheduledSequence(text=sequence, end=sequence.num_read + length))
                 budget -= length
         return scheduled
+
+    def _fork_prompts(self) -> dict[SequenceState, int]:
+        """Prefill equal prompts once without a prefix cache; returns the positions at which prefills pause.
+
+        The first sequence of a prompt pauses before its last token, and the others then copy its cache.
+        """
+        firsts, pauses = dict[tuple[int, ...], SequenceState](), dict[SequenceState, int]()
+        for sequence in [row for row in self._running if not row.ids and row.num_tokens > 1]:
+            first = firsts.setdefault(sequence.request.ids, sequence)
+            if first is sequence or sequence.num_read:
+                continue
+            if first.num_left == 1:
+                self._model.fork(first.pages, sequence.pages, first.num_read)
+                sequence.num_read = first.num_read
+            else:
+                pauses[first], pauses[sequence] = first.num_tokens - 1, 0
+        return pauses
 
     def _reserve_draft_slots(self, scheduled: ScheduledSequence, limit: int) -> ScheduledSequence:
         """Allow as many draft tokens as the length limits and the free pages do."""

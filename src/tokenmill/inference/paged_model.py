@@ -105,6 +105,13 @@ class PagedModel:
         if pages:
             self._memory.states.pop(pages[0], None)
 
+    def fork(self, source: Sequence[int], target: Sequence[int], length: int) -> None:
+        """Copy a sequence of ``length`` tokens, with its states of Mamba-2, from some pages to others."""
+        spans = (PagedSpan(pages=pages, start=0, end=length) for pages in (source, target))
+        self._memory.move(*(span.slots for span in spans))
+        states = self._memory.states.get(source[0], {})  # a pass replaces their tensors, so these are shared
+        self._memory.states[target[0]] = {layer: dict(state) for layer, state in states.items()}
+
     def keep(self, pages: Sequence[int], start: int, kept: Sequence[int]) -> None:
         """Compact the accepted path of a draft tree that begins at ``start``; nodes are numbered from 1.
 
