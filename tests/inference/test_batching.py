@@ -148,6 +148,24 @@ def test_a_known_beginning_is_not_read_again() -> None:
     assert sum(read) == len(shared) + 1 + 1
 
 
+def test_a_sequence_that_awaits_its_prefix_keeps_its_place_and_blocks_no_other() -> None:
+    batcher = Batcher(engine_of(), max_rows=4)
+    texts = [
+        batcher.add(TextRequest(name="", ids=(first,) * 18, max_new_tokens=9)) for first in (1, 1, 2, 2, 3)
+    ]
+    batcher.step()
+    assert [len(text.ids) for text in texts] == [1, 0, 1, 0, 0]
+    batcher.step()
+    assert [len(text.ids) for text in texts] == [2, 1, 2, 1, 0]
+
+
+@pytest.mark.parametrize(
+    ("bounds", "expected"), [(None, 160), ((0, 33), 48), ((0, 999), 160), ((200, 64), 208)]
+)
+def test_bounds_of_the_cache(bounds: tuple[int, int] | None, expected: int) -> None:
+    assert Batcher(engine_of(cache_tokens=160), cache_range=bounds).cache_tokens == expected
+
+
 def test_texts_end() -> None:
     batcher = Batcher(engine_of())
 

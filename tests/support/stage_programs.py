@@ -2,6 +2,7 @@
 
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 
@@ -56,4 +57,8 @@ def by_gang(world: World, folder: str, values: dict[str, Any]) -> Any:
     """Answers of every rank of a gang."""
     torch.set_num_threads(1)
     config = EngineConfig(dtype="float64", batch_tokens=64, **values)
-    return answers(Engine.from_checkpoint(open_folder(str(Path(folder))), config, world))
+    engine = Engine.from_checkpoint(open_folder(str(Path(folder))), config, world)
+    found = answers(engine)
+    with mock.patch("tokenmill.inference.paged_model.GPU_TYPES", ("cpu",)):
+        assert grown(engine) == found[2], "the decoder and the sampler of GPUs give other tokens"
+    return found

@@ -44,11 +44,11 @@ SAMPLINGS = (
 )
 
 
-def engine_of(options, *, noise=0.0, seq_len=100):
+def engine_of(options, *, noise=0.0, seq_len=100, device="cpu", dtype="float64"):
     model = Transformer(replace(preset("test", VOCAB), **options)).requires_grad_(False)
     for number, parameter in enumerate(model.parameters()):
         parameter.normal_(0.1, 0.3 + noise, generator=torch.Generator().manual_seed(number))
-    config = EngineConfig(device="cpu", dtype="float64", seq_len=seq_len, batch_tokens=40, cache_tokens=144)
+    config = EngineConfig(device=device, dtype=dtype, seq_len=seq_len, batch_tokens=40, cache_tokens=144)
     return Engine(model, config)
 
 
@@ -96,6 +96,15 @@ def test_every_kind_of_model(model, as_on_a_gpu):
     exact, logprobs = generated(engine)
     as_on_a_gpu()
     assert generated(engine) == (exact, pytest.approx(logprobs, abs=1e-9))
+
+
+@pytest.mark.gpu
+@pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU")
+@pytest.mark.parametrize("model", MODELS)
+def test_on_a_real_gpu(model):
+    exact, logprobs = generated(engine_of(MODELS[model]))
+    engine = engine_of(MODELS[model], device="cuda", dtype="float32")
+    assert generated(engine) == (exact, pytest.approx(logprobs, abs=1e-3))
 
 
 @pytest.mark.parametrize("kind", ["ngram", "model", "medusa", "typical"])
