@@ -96,18 +96,29 @@ def other_models() -> Rows:
             yield from _steps(name, batcher, num_steps=4)
 
 
+@case(mode="count")
+def mamba() -> Rows:
+    """Two blocks of Mamba-2, which has no graphs."""
+    engine = _real(sizes={"num_layers": 2, "mamba": {"num_heads": 64}})
+    with Batcher(engine) as batcher:
+        _prefill(batcher, [20] * 256)
+        with counting() as counts:
+            batcher.step()
+    yield new_row("256 sequences: syncs a step", counts.syncs, "syncs", at_most=2)
+    yield new_row("256 sequences: launches a block", counts.launches / 2, "launches", at_most=400)
+
+
 @case(mode="count", is_quick=True)
 def memory() -> Rows:
     """Peaks from the first prefill to the first decode steps, beyond weights and KV cache."""
     engine = _real()
     weights = torch.cuda.memory_allocated()
-    for name, lengths, has_triton in (
-        ("255 short sequences and one of 30,000 tokens", [30_000] + [100] * 255, True),
-        ("the same without Triton", [30_000] + [100] * 255, False),
-        ("a prompt of 100,000 tokens", [100_000], True),
-        ("the same behind a cached prefix", [48, 100_000], True),
+    for name, lengths in (
+        ("255 short sequences and one of 30,000 tokens", [30_000] + [100] * 255),
+        ("a prompt of 100,000 tokens", [100_000]),
+        ("the same behind a cached prefix", [48, 100_000]),
     ):
-        with triton_kernels(is_on=has_triton), Batcher(engine) as batcher, counting() as counts:
+        with Batcher(engine) as batcher, counting() as counts:
             _prefill(batcher, lengths, shared=32, sampling=TOP_P)
             batcher.step()
             assert not batcher.num_preempted
@@ -120,6 +131,13 @@ def memory() -> Rows:
     )
     left = torch.cuda.memory_allocated() - weights
     yield new_row("memory that closed batchers leave: cuBLAS's workspaces", left / 1e9, "GB", 2, at_most=0.1)
+
+
+@case(mode="count")
+def without_triton() -> Rows:
+    """The same peaks with torch's operations."""
+    with triton_kernels(is_on=False):
+        yield from memory()
 
 
 @case(mode="count", is_quick=True)

@@ -17,8 +17,9 @@ and some of its heads, and the norm sums squares across them. With context paral
 chunks from a zero state, gathers all final states and decays, and adds the contribution of earlier chunks.
 """
 
+import itertools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Protocol, runtime_checkable
 
@@ -41,6 +42,8 @@ from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, enter
 
 MambaState = dict[str, Tensor]
 """State of the scan and last inputs of the convolutions, [B, …] each; empty before the first token."""
+_DECODE_BATCH = 64
+"""Sequences that decode at once, each with a few copies of its state."""
 
 
 @runtime_checkable
@@ -167,14 +170,12 @@ class Mamba(nn.Module):
 
     def _scan_cached(self, inputs: Sequence[Tensor], sequences: Sequence[tuple[int, MambaState]]) -> Tensor:
         """Scan each sequence from its cached state, and update that."""
-        a_n, outputs = -self.get_parameter("a_log").exp(), []
-        pieces = (torch.split(each, [length for length, _ in sequences], dim=1) for each in inputs)
-        for (length, state), (x, dt, b, c) in zip(sequences, zip(*pieces, strict=True), strict=True):
-            y_bsnp, state["scan"] = (ssd if length > 1 else ssd_reference)(
-                x, dt, a_n, b, c, state.get("scan")
-            )
-            outputs.append(y_bsnp)
-        return torch.cat(outputs, dim=1)
+        a_n = -self.get_parameter("a_log").exp()
+
+        def step(before: Tensor | None, x: Tensor, dt: Tensor, b: Tensor, c: Tensor) -> tuple[Tensor, Tensor]:
+            return (ssd if x.shape[1] > 1 else ssd_reference)(x, dt, a_n, b, c, before)
+
+        return _continue(step, inputs, "scan", sequences)
 
     def _scan(self, x_bsnp: Tensor, dt_bsn: Tensor, b_bsgd: Tensor, c_bsgd: Tensor) -> Tensor:
         """The scan over the whole sequence, of which this rank has some chunks."""
@@ -196,13 +197,42 @@ def _convolve_cached(
     convolution: _Convolution, part: Tensor, name: str, sequences: Sequence[tuple[int, MambaState]]
 ) -> Tensor:
     """Convolve each sequence after its last inputs, which are cached in ``state[name]``."""
-    zeros, outputs = part.new_zeros(len(part), convolution.weight.shape[2] - 1, part.shape[2]), []
-    for (length, state), piece in zip(
-        sequences, torch.split(part, [n for n, _ in sequences], dim=1), strict=True
+
+    def step(before: Tensor | None, piece: Tensor) -> tuple[Tensor, Tensor]:
+        if before is None:
+            before = piece.new_zeros(len(piece), convolution.weight.shape[2] - 1, piece.shape[2])
+        return convolution(piece, before), torch.cat([before, piece], dim=1)[:, piece.shape[1] :].clone()
+
+    return _continue(step, [part], name, sequences)
+
+
+def _continue(
+    step: Callable[..., tuple[Tensor, Tensor]],
+    inputs: Sequence[Tensor],
+    name: str,
+    sequences: Sequence[tuple[int, MambaState]],
+) -> Tensor:
+    """Outputs of concatenated sequences; ``step`` maps ``state[name]`` and inputs to output and new state.
+
+    On a GPU neighbours with one new token run as a batch; on a CPU that would change their rounding.
+    """
+    merges = not inputs[0].is_cpu and len(inputs[0]) == 1
+    outputs, start = [], 0
+    for is_batch, run in itertools.groupby(
+        sequences, lambda each: merges and each[0] == 1 and name in each[1]
     ):
-        before = state.get(name, zeros)
-        outputs.append(convolution(piece, before))
-        state[name] = torch.cat([before, piece], dim=1)[:, length:].clone()
+        members, size = list(run), _DECODE_BATCH if is_batch else 1
+        for group in (members[first : first + size] for first in range(0, len(members), size)):
+            end, states = start + sum(length for length, _ in group), [state for _, state in group]
+            pieces, start = [each[:, start:end] for each in inputs], end
+            if is_batch:
+                before = torch.cat([state[name] for state in states])
+                output, after = step(before, *(piece.transpose(0, 1) for piece in pieces))
+                for state, own in zip(states, torch.split(after, 1), strict=True):
+                    state[name] = own
+            else:
+                output, states[0][name] = step(states[0].get(name), *pieces)
+            outputs.append(output.transpose(0, 1) if is_batch else output)
     return torch.cat(outputs, dim=1)
 
 
