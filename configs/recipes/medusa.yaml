@@ -5,7 +5,7 @@
 #     tokenmill generate MODEL --draft runs/heads "Once upon a time"
 #
 # MODEL: a checkpoint, RUN:train.checkpoint, a Hugging Face folder or a GGUF file. The heads predict best on text like
-# their training data: for a chat model use its own answers.
+# their training data: for a chat model use its own answers. On a GPU: --set jobs.heads.resources.gpus=1
 name: medusa
 
 inputs:

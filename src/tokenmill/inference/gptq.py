@@ -2,8 +2,8 @@
 
 checkpoint, tokens ──run──▶ checkpoint
 
-Each block is calibrated on the outputs of the quantised blocks before it. Finished blocks are saved, and a
-resumed job continues after them.
+Each block is calibrated on the outputs of the quantised blocks before it. Only that block is in memory.
+Finished blocks are saved, and a resumed job continues after them.
 """
 
 import math
@@ -22,11 +22,17 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.engine import Engine, threads
+from tokenmill.inference.engine import task_engine, threads
+from tokenmill.inference.loading import lone_world
 from tokenmill.inference.quantised import linear_layers
+from tokenmill.inference.stored_weights import checkpoint_tensors, load_part
 from tokenmill.kernels.gptq import gptq, nearest
 from tokenmill.models.attention import ForwardContext
 from tokenmill.models.quantise import check_packable
+from tokenmill.models.transformer import Transformer
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.collectives import World
+from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear
 from tokenmill.tokens.shards import TokenShard, open_shards
 
@@ -57,7 +63,7 @@ class GptqConfig:
     rounding: str = "gptq"
     """``nearest``: round every weight by itself, to see what GPTQ gains."""
     engine: EngineConfig = field(default_factory=EngineConfig)
-    """Engine options."""
+    """Device and threads. GPTQ always computes in float32, which holds the rounded weights exactly."""
 
 
 @ports(lambda _: Ports(needs=("checkpoint", "tokens"), gives=("checkpoint",), packages=("torch",)))
@@ -72,15 +78,17 @@ def run(config: GptqConfig, task: Task) -> None:
         InputError: there are too few tokens.
         TaskStopped: a stop was requested; finished blocks are saved.
     """
+    world = lone_world(task_engine(replace(config.engine, dtype="float32"), task))
     source = checkpoint.open_pieces(task.inputs("checkpoint"))
-    engine = Engine.from_checkpoint(source, replace(config.engine, dtype="float32", weights=""))
-    check_packable(engine.model.config)
-    widths = {layer.weight.shape[1] for _, _, layer in linear_layers(engine.model)}
+    with torch.device("meta"):
+        model = Transformer(TransformerConfig(**source.state.model))
+    check_packable(model.config)
+    widths = {layer.weight.shape[1] for _, _, layer in linear_layers(model)}
     config = _resolve(config, math.gcd(*widths))
     sha256 = source.state.extra.get("tokenizer_sha256", "")
     shards = open_shards([piece.url for piece in task.inputs("tokens")], tokenizer_sha256=sha256)
     with threads(config.engine.num_threads), torch.inference_mode():
-        _Quantiser(config, task, engine).run(_sequences(shards, config), source)
+        _Quantiser(config, task, source, model, world).run(_sequences(shards, config))
 
 
 def _resolve(config: GptqConfig, width: int) -> GptqConfig:
@@ -141,19 +149,21 @@ class _HessianRecorder(nn.Module):
 
 
 class _Quantiser:
-    """Block-by-block quantisation of a model."""
+    """Block-by-block quantisation of a checkpoint, whose ``model`` is on the meta device."""
 
-    def __init__(self, config: GptqConfig, task: Task, engine: Engine) -> None:
-        self._config, self._task, self._model = config, task, engine.model
-        self._device = engine.stage.device
+    def __init__(
+        self, config: GptqConfig, task: Task, source: Checkpoint, model: Transformer, world: World
+    ) -> None:
+        self._config, self._task, self._source, self._model, self._world = config, task, source, model, world
         self._folder = storage.join(task.progress_url, "rounded")
         self._calls: list[ForwardContext] = []
 
-    def run(self, ids_bs: Tensor, source: Checkpoint) -> None:
+    def run(self, ids_bs: Tensor) -> None:
         """Quantise all blocks and publish the checkpoint."""
         task, model = self._task, self._model
         states, entries, rows = self._first_inputs(ids_bs), [], []
-        for number, (layer, block) in enumerate(model.layers.items()):
+        for number, layer in enumerate(model.layers):
+            block = self._load(number).layers[layer]
             url = storage.join(self._folder, f"block-{number:05d}.json")
             if storage.exists(url):
                 entry = storage.read_json(url)
@@ -164,24 +174,32 @@ class _Quantiser:
             entries.append(entry["shard"])
             rows.append((layer, *(f"{share:.3%}" for share in entry["errors"])))
             task.tell(f"block {number + 1} of {len(model.layers)}, error {rows[-1][1]}")
-            states = [block(part, self._calls[0]) for part in states]
+            for index, part in enumerate(states):
+                states[index] = block(part, self._calls[0])
+            del block
             if task.stop_requested() and number + 1 < len(model.layers):
                 raise TaskStopped
         task.report.table("GPTQ", columns=("block", "error", "rounded to the nearest"), rows=rows)
-        self._publish(source, entries)
+        self._publish(entries)
+
+    def _load(self, number: int, *, has_embedding: bool = False) -> Transformer:
+        """The part of the model that has one block."""
+        chunk = Chunk(first_layer=number, end_layer=number + 1, has_embedding=has_embedding, has_head=False)
+        tensors = checkpoint_tensors(self._source)
+        return load_part(self._model.config, tensors, self._world, torch.float32, chunk=chunk)
 
     def _first_inputs(self, ids_bs: Tensor) -> list[Tensor]:
         """Inputs of the first block, in batches, captured from the model's forward pass."""
         inputs: list[Tensor] = []
 
-        def keep(block: nn.Module, x_bsh: Tensor, call: ForwardContext) -> Tensor:
-            if block is next(iter(self._model.layers.values())):
-                inputs.append(x_bsh)
-                self._calls.append(call)
+        def keep(_: nn.Module, x_bsh: Tensor, call: ForwardContext) -> Tensor:
+            inputs.append(x_bsh)
+            self._calls.append(call)
             return x_bsh
 
+        first = self._load(0, has_embedding=True)
         for part in torch.split(ids_bs, _BATCH_SIZE):
-            self._model(part.to(self._device), through=keep)
+            first(part.to(self._world.device), through=keep)
         return inputs
 
     def _quantise_block(
@@ -231,15 +249,14 @@ class _Quantiser:
         for name, value in block.state_dict().items():
             value.copy_(saved[f"model.{prefix}{name}"])
 
-    def _publish(self, source: Checkpoint, entries: list[dict[str, Any]]) -> None:
+    def _publish(self, entries: list[dict[str, Any]]) -> None:
         """Save the tensors outside the blocks and the index, and adopt all files as outputs."""
-        model, config = self._model, self._config
-        others = {
-            f"model.{name}": Box.whole(value)
-            for name, value in model.state_dict().items()
-            if not name.startswith("layers.") and name not in model.tied
-        }
-        shards = [*entries, checkpoint.write_shard(self._folder, len(entries), others)]
+        source, config, shards = self._source, self._config, [*entries]
+        for key in (f"model.{name}" for name in self._model.state_dict() if not name.startswith("layers.")):
+            # a file for each, so that the host holds one at a time
+            shards.append(
+                checkpoint.write_shard(self._folder, len(shards), {key: Box.whole(source.read(key).float())})
+            )
         extra = {**source.state.extra, "gptq": {"bits": config.bits, "group_size": config.group_size}}
         checkpoint.write_index(self._folder, replace(source.state, extra=extra), shards)
         saved = checkpoint.open_folder(self._folder)

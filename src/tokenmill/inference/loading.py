@@ -19,10 +19,9 @@ from tokenmill.executors.run_state import folders_of
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import DTYPES, Engine, resolve_engine
 from tokenmill.inference.memory_check import check_memory
-from tokenmill.inference.stored_weights import StoredTensors, checkpoint_tensors, load_part, whole_tensors
+from tokenmill.inference.stored_weights import checkpoint_tensors, load_part, whole_tensors
 from tokenmill.models.convert import CONFIG_NAME, HfModel
 from tokenmill.models.gguf import GgufModel, parts_of
-from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
@@ -100,28 +99,29 @@ def load_model(
 
 
 def checkpoint_engine(
-    checkpoint: Checkpoint, config: EngineConfig, world: World | None, *, where: str
+    checkpoint: Checkpoint, config: EngineConfig, world: World | None, *, where: str, is_job: bool = False
 ) -> Engine:
-    """Engine of a checkpoint under a resolved config; otherwise as ``load_model``."""
-    sizes = TransformerConfig(**checkpoint.state.model)
-    model = _load(sizes, checkpoint_tensors(checkpoint), config, world, where)
+    """Engine of a checkpoint under a resolved config; otherwise as ``load_model`` and ``check_memory``."""
+    sizes, world = TransformerConfig(**checkpoint.state.model), world or lone_world(config)
+    check_memory(sizes, config, where=where, num_ranks=world.mesh.world_size, is_job=is_job)
+    model = load_part(sizes, checkpoint_tensors(checkpoint), world, DTYPES[config.dtype], config.weights)
     return Engine(model, config, checkpoint.state)
 
 
 def _external_engine(
     model: HfModel | GgufModel, config: EngineConfig, world: World | None, place: str
 ) -> Engine:
-    decoder = _load(model.config, whole_tensors(model.tensors()), config, world, place)
-    return Engine(decoder, replace(config, seq_len=config.seq_len or model.seq_len))
+    world = world or lone_world(config)
+    check_memory(model.config, config, where=place, num_ranks=world.mesh.world_size)
+    part = load_part(
+        model.config, whole_tensors(model.tensors()), world, DTYPES[config.dtype], config.weights
+    )
+    return Engine(part, replace(config, seq_len=config.seq_len or model.seq_len))
 
 
-def _load(
-    sizes: TransformerConfig, tensors: StoredTensors, config: EngineConfig, world: World | None, place: str
-) -> Transformer:
-    device = torch.device(config.device)
-    world = world or World(rank=0, mesh=Mesh(), device=device, store=None, timeout_seconds=0)
-    check_memory(sizes, config, where=place, num_ranks=world.mesh.world_size)
-    return load_part(sizes, tensors, world, DTYPES[config.dtype], config.weights)
+def lone_world(config: EngineConfig) -> World:
+    """A world of this process alone, on the device of a resolved config."""
+    return World(rank=0, mesh=Mesh(), device=torch.device(config.device), store=None, timeout_seconds=0)
 
 
 def folder_of(place: str, port: str) -> str:

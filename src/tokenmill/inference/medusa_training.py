@@ -17,7 +17,8 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.engine import Engine, load_engine, threads
+from tokenmill.inference.engine import Engine, task_engine, threads
+from tokenmill.inference.loading import checkpoint_engine
 from tokenmill.inference.medusa import PREFIX, MedusaHeads
 from tokenmill.kernels.adamw import AdamWConstants, Tensors, update_together
 from tokenmill.tokens.shards import TokenShard, open_shards
@@ -47,7 +48,7 @@ class MedusaConfig:
     seed: int = 0
     """Seed of the order of sequences."""
     engine: EngineConfig = field(default_factory=EngineConfig)
-    """Engine options."""
+    """Device, dtype and threads of the frozen model; the heads always learn in float32."""
 
 
 @ports(lambda _: Ports(needs=("checkpoint", "tokens"), gives=("heads",), packages=("torch",)))
@@ -64,7 +65,15 @@ def run(config: MedusaConfig, task: Task) -> None:
     for name in ("num_heads", "num_steps", "batch_size", "save_every_steps"):
         if getattr(config, name) < 1:
             raise ConfigError("a size is too small", where=name, expected="1 or more")
-    engine = load_engine(task.inputs("checkpoint"), config.engine)
+    if config.engine.weights:
+        raise ConfigError(
+            "heads cannot learn through a quantised output layer",
+            where="engine.weights",
+            got=config.engine.weights,
+            fix="leave it out; the heads then serve the quantised model too",
+        )
+    options, source = task_engine(config.engine, task), checkpoint.open_pieces(task.inputs("checkpoint"))
+    engine = checkpoint_engine(source, options, None, where="inputs.checkpoint", is_job=True)
     sha256 = engine.state.extra.get("tokenizer_sha256", "") if engine.state else ""
     shards = open_shards([piece.url for piece in task.inputs("tokens")], tokenizer_sha256=sha256)
     training = _Training(config, task, engine, _Sequences(shards, config))

@@ -37,31 +37,39 @@ def weight_bytes(model: TransformerConfig, config: EngineConfig) -> int:
     return int((blocks * _BITS[config.weights] + table * (_BITS[config.dtype] + _BITS["int8"])) / 8)
 
 
-def check_memory(model: TransformerConfig, config: EngineConfig, *, where: str, num_ranks: int = 1) -> None:
+def check_memory(
+    model: TransformerConfig, config: EngineConfig, *, where: str, num_ranks: int = 1, is_job: bool = False
+) -> None:
     """Reject a model whose weights alone need more memory than there is.
 
     Each of ``num_ranks`` holds its share of the weights on its own GPU; on a CPU they share the memory.
+    A job on a CPU passes, because its executor starts it again with more memory.
 
     Raises:
         ConfigError: it does not fit; the message names options with which it would.
     """
     config = resolve_engine(config) if "auto" in (config.device, config.dtype) else config
     device = torch.device(config.device)
-    num_parts = num_ranks if device.type == "cuda" else 1
+    is_gpu = device.type == "cuda"
+    num_parts = num_ranks if is_gpu else 1
     needed, free = weight_bytes(model, config) / num_parts, free_bytes(device)
-    if free is None or needed <= free:
+    if free is None or needed <= free or (is_job and not is_gpu):
         return
-    fitting = [
-        f"--dtype {dtype}{weights and ' --weights '}{weights} ({size / 1e9:.3g} GB)"
+    option = "--set jobs.JOB.config.engine.{}={}" if is_job else "--{} {}"
+    smaller = [
+        (weight_bytes(model, replace(config, dtype=dtype, weights=weights)) / num_parts, dtype, weights)
         for dtype, weights in (_SMALLER[:1] if model.experts or model.mamba else _SMALLER)
-        if device.type != "cuda" or dtype == "bfloat16"
-        if (size := weight_bytes(model, replace(config, dtype=dtype, weights=weights)) / num_parts) <= free
+        if dtype == "bfloat16" or not is_gpu
     ]
-    if device.type == "cuda":
-        shares = [(tp, needed * num_parts / tp) for tp in _RANKS if tp > num_parts]
-        fitting[:0] = [
-            f"--tp {tp} ({size / 1e9:.3g} GB on each GPU)" for tp, size in shares if size <= _SHARE * free
-        ][:1]
+    fitting = [
+        f"{option.format('dtype', dtype)} {weights and option.format('weights', weights) + ' '}"
+        f"({size / 1e9:.3g} GB)"
+        for size, dtype, weights in smaller
+        if size <= free
+    ]
+    total = needed * num_parts
+    if is_gpu and (tp := next((tp for tp in _RANKS if total / tp <= _SHARE * free), 0)):
+        fitting.insert(0, f"{option.format('tp', tp)} ({total / tp / 1e9:.3g} GB on each of {tp} GPUs)")
     raise ConfigError(
         f"the model does not fit into the memory of {config.device}",
         where=where,

@@ -70,7 +70,8 @@ def gptq(
     """
     scales = scales_of(weight, bits=bits, group_size=group_size)
     diagonal = hessian.diagonal()
-    order = diagonal.argsort(descending=True, stable=True) if by_size else torch.arange(len(diagonal))
+    in_order = torch.arange(len(diagonal), device=hessian.device)
+    order = diagonal.argsort(descending=True, stable=True) if by_size else in_order
     # transposed, because all that follows works on whole columns
     left_kn = weight.float().t()[order]
     scales_kn = scales.repeat_interleave(group_size, 1).t()[order]
@@ -97,7 +98,9 @@ def _factor(hessian: Tensor, damping: float) -> Tensor:
     damped = hessian.double().clone()
     diagonal = damped.diagonal()
     diagonal += damping * diagonal.mean()
-    diagonal[diagonal == 0] = 1
+    diagonal.masked_fill_(diagonal == 0, 1)
     lower = torch.linalg.cholesky(damped.flip(0, 1))
-    inverse: Tensor = torch.linalg.solve_triangular(lower, torch.eye(len(lower)).to(lower), upper=False)
-    return inverse.flip(0, 1).float()
+    del damped, diagonal  # 6.6 GB for the widest layer of Llama 70B
+    identity = torch.eye(len(lower), dtype=lower.dtype, device=lower.device)
+    inverse: Tensor = torch.linalg.solve_triangular(lower, identity, upper=False)
+    return inverse.float().flip(0, 1)
