@@ -2,6 +2,8 @@
 #
 #     tokenmill run batch --run-dir RUN --set inputs.documents=ROWS --set inputs.model=FOLDER_OR_GGUF \
 #         --set "jobs.answer.config.prompt=Explain {text} to a child."
+#
+# On GPUs: --set jobs.answer.resources.gpus=N, and for N above 1 --set jobs.answer.config.engine.tp=N
 name: batch
 
 inputs:

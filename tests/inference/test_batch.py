@@ -19,7 +19,8 @@ from tokenmill.inference import batch
 from tokenmill.inference.batch_config import BatchConfig
 from tokenmill.inference.batch_server import ServerConfig
 from tokenmill.inference.batching import Batcher, SequenceState, TextRequest
-from tokenmill.inference.configs import EndpointConfig
+from tokenmill.inference.configs import EndpointConfig, EngineConfig
+from tokenmill.inference.rank_processes import RankProcesses
 from tokenmill.inference.sampling import SamplingConfig
 
 PROGRAM = Path(__file__).parents[1] / "support" / "batch_program.py"
@@ -203,3 +204,20 @@ def test_answers_replace_no_column_and_a_model_is_needed(task_of: MakeTask) -> N
     ]:
         with pytest.raises(TokenmillError, match=r"replace a column|one model to ask"):
             batch.run(config, task)
+
+
+def test_two_ranks_answer_as_one_and_serve_the_next_shard(task_of: MakeTask, monkeypatch) -> None:
+    started, start = [], RankProcesses._start
+    monkeypatch.setattr(RankProcesses, "_start", lambda *given: started.append(start(*given)) or started[-1])
+    one = task_of(ROWS, name="one")
+    batch.run(config_of(max_rows=8, engine=EngineConfig(dtype="float64")), one)
+    found = {}
+    for index, rows in enumerate((ROWS[:20], ROWS[20:])):
+        task = task_of(rows, name="two", attempt=f"a{index}")
+        task.shard, task.num_shards = replace(task.shard, index=index), 2
+        batch.run(config_of(max_rows=8, engine=EngineConfig(dtype="float64", tp=2)), task)
+        found |= written(task)
+    assert {id: row.metadata for id, row in found.items()} == {
+        id: row.metadata for id, row in written(one).items()
+    }
+    assert [process.returncode for process, *_ in started] == [0]

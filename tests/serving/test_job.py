@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from tokenmill import storage
+from tokenmill import recipes, storage
 from tokenmill.cli.generate import ModelLoadOptions
-from tokenmill.cli.serve_job import arguments_of
+from tokenmill.cli.serve_job import JobOptions, arguments_of
 from tokenmill.errors import EndpointError
 from tokenmill.executors.job import Job, Shard, Task, TaskStopped
 from tokenmill.serving import job
@@ -69,3 +69,13 @@ def test_options_become_words_again() -> None:
         "--threads",
         "2",
     ]
+
+
+def test_a_job_asks_for_the_gpus_of_its_ranks() -> None:
+    def resources(tp, device="", *overrides):
+        values = JobOptions(overrides=list(overrides)).for_ranks(tp, device).overrides
+        return recipes.load_recipe("serve", values).jobs[0].resources
+
+    assert (resources(4).gpus, resources(4).tasks, resources(4).memory_bytes) == (4, 1, 32_000_000_000)
+    assert [resources(*given).gpus for given in ((1,), (1, "cuda"), (2, "cpu"))] == [0, 1, 0]
+    assert resources(2, "", "jobs.serve.resources.gpus=0").gpus == 0

@@ -226,3 +226,21 @@ def test_a_model_that_fails_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
         assert client.post("/v1/completions", json=body).status_code == 503
         service._error = ""
         assert events(client, "/v1/completions", **body, stream=True)[-1]["error"]["code"] == 500
+
+
+def test_one_failed_step_ends_only_the_open_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    service = make_service()
+    step, outcomes = service._batcher.step, iter([1, 1, 0])
+
+    def fail_once() -> Any:
+        return 1 / next(outcomes, 1) and step()
+
+    with TestClient(make_app(service)) as client:
+        body = {"prompt": "the cat sat on the mat " * 3, "max_tokens": 6, "temperature": 0}
+        wanted = post(client, "/v1/completions", **body)["choices"]
+        monkeypatch.setattr(service._batcher, "step", fail_once)
+        failed = client.post("/v1/completions", json=body)
+        assert (failed.status_code, "ZeroDivisionError" in failed.text) == (500, True)
+        assert client.get("/health").status_code == 200
+        assert post(client, "/v1/completions", **body)["choices"] == wanted
+        assert not service.failure.done()

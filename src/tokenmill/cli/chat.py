@@ -1,7 +1,10 @@
 """``tokenmill chat``."""
 
+import contextlib
+import signal
 import sys
-from collections.abc import Sequence
+import threading
+from collections.abc import Iterator, Sequence
 from typing import Annotated
 
 import typer
@@ -25,14 +28,17 @@ def chat(
     output: Output,
 ) -> None:
     """Talk to a model in the terminal."""
-    loaded = model_options.load(model)
-    if not loaded.tokenizer.special.chat_template:
-        raise ConfigError(
-            "the model has no chat template, so it cannot chat",
-            where=model,
-            fix=f"tokenmill generate {model} 'The beginning of a text'",
-        )
-    batcher = model_options.make_batcher(loaded)
+    with model_options.open(model, output, max_rows=1) as (loaded, batcher):
+        if not loaded.tokenizer.special.chat_template:
+            raise ConfigError(
+                "the model has no chat template, so it cannot chat",
+                where=model,
+                fix=f"tokenmill generate {model} 'The beginning of a text'",
+            )
+        _talk(loaded, batcher, system, text_options)
+
+
+def _talk(loaded: LoadedModel, batcher: Batcher, system: str, text_options: TextOptions) -> None:
     first = [{"role": "system", "content": system}] if system else []
     history: list[dict[str, str]] = list(first)
     print(f"{loaded.name}: {_HELP}", file=sys.stderr)
@@ -57,14 +63,34 @@ def chat(
 def _answer(batcher: Batcher, text: SequenceState, model: LoadedModel, stops: Sequence[str]) -> str:
     """Stream an answer to stdout and return it; Ctrl-C stops it."""
     answer = ""
-    try:
+    with _deferred_interrupt() as interrupted:
         for piece in stream_text(batcher, text, model, stops):
             print(piece, end="", flush=True)
             answer += piece
-    except KeyboardInterrupt:
-        batcher.cancel(text)
+            if interrupted.is_set():
+                batcher.cancel(text)
+                break
     print()
     return answer
+
+
+@contextlib.contextmanager
+def _deferred_interrupt() -> Iterator[threading.Event]:
+    """Let the first Ctrl-C set an event: within a step it would leave the other ranks in a collective."""
+    interrupted = threading.Event()
+    if threading.current_thread() is not threading.main_thread():  # which alone gets signals
+        yield interrupted
+        return
+
+    def note(*_: object) -> None:
+        interrupted.set()
+        signal.signal(signal.SIGINT, before)
+
+    before = signal.signal(signal.SIGINT, note)
+    try:
+        yield interrupted
+    finally:
+        signal.signal(signal.SIGINT, before)
 
 
 def _read_line() -> str | None:

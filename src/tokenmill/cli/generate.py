@@ -1,6 +1,7 @@
 """``tokenmill generate``, and the options that it shares with ``chat`` and ``serve``."""
 
 import contextlib
+import functools
 import json
 import os
 import re
@@ -17,12 +18,16 @@ import typer
 from tokenmill.cli.command import Output, command
 from tokenmill.data.formats.text_encoding import form_of
 from tokenmill.errors import InputError
-from tokenmill.inference.batching import Batcher, Draft, SequenceState, TextRequest
+from tokenmill.inference.batching import MAX_ROWS, Batcher, Draft, SequenceState, TextRequest
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.detokenise import TextStream, stop_condition
 from tokenmill.inference.drafts import load_draft
+from tokenmill.inference.engine import DTYPES, resolve_engine
 from tokenmill.inference.loading import LoadedModel, load_model
+from tokenmill.inference.model_ranks import open_ranks
 from tokenmill.inference.sampling import SamplingConfig
+from tokenmill.parallel.collectives import World
+from tokenmill.parallel.devices import describe
 from tokenmill.tokens.prompts import Conversation, prompt_ids
 
 ModelArgument = Annotated[
@@ -44,17 +49,26 @@ class ModelLoadOptions:
 
     tokenizer: Annotated[str, typer.Option("--tokenizer", metavar="FILE", help="Another tokenizer.")] = ""
     device: Annotated[str, typer.Option("--device", help="cpu or cuda; by default cuda if available.")] = ""
-    dtype: Annotated[str, typer.Option("--dtype", help="float32 or bfloat16; by default by device.")] = ""
+    dtype: Annotated[str, typer.Option("--dtype", help="By default bfloat16 on a GPU, else float32.")] = ""
     weights: Annotated[str, typer.Option("--weights", help="Quantize weights: int8, int4 or nf4.")] = ""
-    compile: Annotated[
-        bool, typer.Option("--compile", help="Decode by torch.compile, with CUDA graphs on a GPU.")
+    tp: Annotated[
+        int, typer.Option("--tp", min=1, help="Tensor parallel ranks on this machine, one GPU each.")
+    ] = 1
+    compile: Annotated[bool, typer.Option("--compile", help="Decode by torch.compile on a CPU.")] = False
+    no_cuda_graphs: Annotated[
+        bool, typer.Option("--no-cuda-graphs", help="Launch the kernels of a decode step one by one.")
+    ] = False
+    no_triton: Annotated[
+        bool, typer.Option("--no-triton", help="Use torch's operations in place of Triton's kernels.")
     ] = False
     cache_tokens: Annotated[
         int,
-        typer.Option("--cache-tokens", min=0, help="KV cache size in tokens; by default by device."),
+        typer.Option(
+            "--cache-tokens", min=0, help="KV cache size in tokens; by default a GPU's free memory."
+        ),
     ] = 0
     threads: Annotated[
-        int, typer.Option("--threads", help="CPU threads; by default all, or 1 for a small model.")
+        int, typer.Option("--threads", help="CPU threads of a rank; by default all, or 1 for a small model.")
     ] = 0
     draft: Annotated[
         str,
@@ -81,18 +95,44 @@ class ModelLoadOptions:
         return load_draft(self.draft, self.draft_tokens, model, is_typical=self.typical_acceptance)
 
     def load(self, place: str) -> LoadedModel:
-        """Load the model at ``place`` and set the number of CPU threads."""
-        device = self.device or ("cuda" if torch.cuda.is_available() else "cpu")
-        dtype = self.dtype or ("float32" if device == "cpu" else "bfloat16")
-        torch.set_num_threads(self.threads or len(os.sched_getaffinity(0)))
+        """Load the whole model at ``place`` into this process and set the number of CPU threads."""
+        return self._load_part(place, self._engine_config(), None)
+
+    @contextlib.contextmanager
+    def open(self, place: str, output: Output, *, max_rows: int) -> Iterator[tuple[LoadedModel, Batcher]]:
+        """The model at ``place`` and its batcher, on ``tp`` ranks; device and dtype are printed first."""
+        config = self._engine_config()
+        if not output.quiet:
+            on_ranks = f", tp {self.tp}" if self.tp > 1 else ""
+            print(describe(torch.device(config.device), DTYPES[config.dtype]) + on_ranks, file=sys.stderr)
+        with contextlib.ExitStack() as stack:
+            ranks = stack.enter_context(open_ranks(functools.partial(self._load_rank, place), config))
+            with compile_notice():
+                batcher = stack.enter_context(ranks.batcher(max_rows=min(max_rows, MAX_ROWS)))
+            yield ranks.model, batcher
+
+    def _engine_config(self) -> EngineConfig:
         config = EngineConfig(
-            device=device,
-            dtype=dtype,
+            device=self.device or "auto",
+            dtype=self.dtype or "auto",
             weights=self.weights,
             compile=self.compile,
+            cuda_graphs=not self.no_cuda_graphs,
+            triton=not self.no_triton,
             cache_tokens=self.cache_tokens,
+            tp=self.tp,
         )
-        loaded = load_model(place, config, tokenizer=self.tokenizer)
+        return resolve_engine(config)
+
+    def _load_rank(
+        self, place: str, config: EngineConfig, world: World | None
+    ) -> tuple[LoadedModel, Draft | None]:
+        model = self._load_part(place, config, world)
+        return model, self.load_draft(model)
+
+    def _load_part(self, place: str, config: EngineConfig, world: World | None) -> LoadedModel:
+        torch.set_num_threads(self.threads or max(len(os.sched_getaffinity(0)) // self.tp, 1))
+        loaded = load_model(place, config, tokenizer=self.tokenizer, world=world)
         if not self.threads and loaded.engine.model.config.num_parameters < SMALL_MODEL:
             torch.set_num_threads(1)
         return loaded
@@ -164,8 +204,19 @@ def generate(
     inputs: list[str | Conversation] = list(prompts or _read_prompts(file))
     if chat:
         inputs = [_message(prompt) if isinstance(prompt, str) else prompt for prompt in inputs]
-    loaded = model_options.load(model)
-    batcher = model_options.make_batcher(loaded)
+    with model_options.open(model, output, max_rows=len(inputs)) as (loaded, batcher):
+        _print_answers(inputs, loaded, batcher, text_options, output)
+        _print_accepted(batcher, model_options)
+
+
+def _print_answers(
+    inputs: Sequence[str | Conversation],
+    loaded: LoadedModel,
+    batcher: Batcher,
+    text_options: TextOptions,
+    output: Output,
+) -> None:
+    """Generate and print; a single answer is streamed."""
     texts = [batcher.add(text_options.request(loaded, str(index), each)) for index, each in enumerate(inputs)]
     if len(texts) == 1 and not (output.json or output.quiet):
         if sys.stdout.isatty() and isinstance(inputs[0], str):
@@ -173,7 +224,6 @@ def generate(
         for piece in stream_text(batcher, texts[0], loaded, text_options.stop or ()):
             print(piece, end="", flush=True)
         print()
-        _print_accepted(batcher, model_options)
         return
     while batcher.num_waiting or batcher.num_growing:
         batcher.step()
@@ -187,7 +237,6 @@ def generate(
     ]
     quiet = "\n".join(str(item["text"]) for item in results)
     output.show(results, lambda: _print_all(results), quiet=quiet)
-    _print_accepted(batcher, model_options)
 
 
 def stream_text(

@@ -4,6 +4,7 @@ import os
 import secrets
 import socket
 import sys
+import threading
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
@@ -12,14 +13,16 @@ import typer
 import uvicorn
 
 from tokenmill.cli.command import Output, command
-from tokenmill.cli.generate import ModelArgument, ModelLoadOptions, compile_notice
+from tokenmill.cli.generate import ModelArgument, ModelLoadOptions
 from tokenmill.cli.serve_job import JobOptions, arguments_of, submit
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, EndpointError, GangError
 from tokenmill.serving.app import check_address, make_app
 from tokenmill.serving.service import Service
 
 _GRACE_SECONDS = 60
 """Time for open requests to finish after SIGTERM."""
+_FAILURE_SECONDS = 20
+"""Time for a broken server to report the error to its clients and end."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,24 +51,58 @@ def serve(
 ) -> None:
     """Serve a model: OpenAI's API, that of Text Generation Inference, and a chat page."""
     if job_options.check():
-        submit([model, *arguments_of(server_options), *arguments_of(model_options)], job_options, output)
+        words = [model, *arguments_of(server_options), *arguments_of(model_options)]
+        submit(words, job_options.for_ranks(model_options.tp, model_options.device), output)
         return
     host, port, key_file = server_options.host, server_options.port, server_options.api_key_file
     check_address(host, key_file)
     key = _key_of(key_file) if key_file else ""
     listening = _listen(host, port)  # before the model is loaded, which takes longer
-    loaded = model_options.load(model)
-    draft = model_options.load_draft(loaded)
-    with compile_notice():
-        service = Service(loaded, max_requests=server_options.max_requests, draft=draft)
-    shown = f"[{host}]" if ":" in host else host
-    address = f"http://{shown}:{listening.getsockname()[1]}"
-    print(f"{service.model.name} at {address}; OpenAI's API at {address}/v1", file=sys.stderr)
-    level = "warning" if output.quiet else "info"
+    max_requests = server_options.max_requests
+    with listening, model_options.open(model, output, max_rows=max_requests) as (loaded, batcher):
+        service = Service(loaded, max_requests=max_requests, batcher=batcher)
+        shown = f"[{host}]" if ":" in host else host
+        address = f"http://{shown}:{listening.getsockname()[1]}"
+        print(f"{service.model.name} at {address}; OpenAI's API at {address}/v1", file=sys.stderr)
+        _run(service, key, listening, "warning" if output.quiet else "info")
+
+
+def _run(service: Service, key: str, listening: socket.socket, log_level: str) -> None:
+    """Answer requests until a signal comes; raises GangError or EndpointError if the model breaks."""
     config = uvicorn.Config(
-        make_app(service, key=key), log_level=level, timeout_graceful_shutdown=_GRACE_SECONDS
+        make_app(service, key=key), log_level=log_level, timeout_graceful_shutdown=_GRACE_SECONDS
     )
-    uvicorn.Server(config).run(sockets=[listening])
+    server = uvicorn.Server(config)
+
+    def exit_now() -> None:
+        print(f"error: {_failure(service)}", file=sys.stderr, flush=True)
+        os._exit(1)
+
+    deadline = threading.Timer(_FAILURE_SECONDS, exit_now)  # the model's thread may wait for its GPU for ever
+    deadline.daemon = True
+
+    def end(_: object) -> None:
+        server.should_exit = True
+        deadline.start()
+
+    service.failure.add_done_callback(end)
+    try:
+        server.run(sockets=[listening])
+    finally:
+        deadline.cancel()
+    if service.failure.done():
+        raise _failure(service) from service.failure.result()
+
+
+def _failure(service: Service) -> GangError | EndpointError:
+    error = service.failure.result()
+    if isinstance(error, GangError):
+        return GangError(error.what, where=error.where, got=error.got, fix=error.fix)
+    return EndpointError(
+        "the model does not work any more",
+        got=service.problem,
+        fix="start the server again; if the GPU ran out of memory, with a smaller --cache-tokens",
+    )
 
 
 def _listen(host: str, port: int) -> socket.socket:

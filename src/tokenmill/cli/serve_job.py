@@ -7,7 +7,7 @@ import socket
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Annotated, Any
 from urllib.parse import urlsplit
@@ -24,6 +24,8 @@ from tokenmill.executors.run_state import JobStatus, read_run, recipe_status
 from tokenmill.serving.job import ADDRESS_NAME, is_healthy
 
 _POLL_SECONDS = 2.0
+_RANK_BYTES = 8_000_000_000
+"""Host memory of a rank: CUDA's libraries, and the largest tensor of a model while it is read."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,6 +54,14 @@ class JobOptions:
                 "an option that only jobs have", where="--site, --set", fix="--executor slurm --site NAME"
             )
         return bool(self.executor)
+
+    def for_ranks(self, tp: int, device: str) -> "JobOptions":
+        """These options with the resources of ``tp`` ranks in one task, which ``--set`` overrides."""
+        needs = {"gpus": tp} if device.startswith("cuda") or (tp > 1 and device != "cpu") else {}
+        if tp > 1:
+            needs |= {"cpus": tp + 2, "memory_bytes": tp * _RANK_BYTES}
+        values = [f"jobs.serve.resources.{name}={value}" for name, value in needs.items()]
+        return replace(self, overrides=[*values, *(self.overrides or ())])
 
 
 def arguments_of(options: Any) -> list[str]:

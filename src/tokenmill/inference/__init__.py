@@ -1,6 +1,8 @@
 """Inference: log-likelihood scoring and text generation.
 
-    loading               loading (checkpoint, HF folder or GGUF ─▶ engine), memory_check, quantised, configs
+    loading               loading (checkpoint, HF folder or GGUF ─▶ engine) ─▶ stored_weights, quantised;
+                          memory_check, configs
+    several GPUs          model_ranks (rank 0 starts its ranks) ─▶ lockstep (same calls), rank_processes
     scoring               engine.loglikelihood ─▶ requests ─▶ packed_rows, prefix ─▶ stage (one rank's layers)
     lists of prompts      generation ─▶ continuous batching; prompts and results: decoding
     continuous batching   batching (scheduler) ─▶ paged_model ─▶ stage, cpu_decoder, compiled_decoder or gpu/;

@@ -26,17 +26,29 @@ def new_text(tokenizer: Tokenizer, ids: Sequence[int]) -> str:
     return tokenizer.decode([tokenizer.end_id, *ids])[len(before) :]
 
 
-def stop_condition(tokenizer: Tokenizer, stops: Sequence[str]) -> StopCondition:
-    """Stop condition that searches for stop strings where the last token may have completed one."""
-    longest = max((len(stop.encode()) for stop in stops), default=0)
+class StopStrings:
+    """Stop condition that searches for ``stops`` where the last token may have completed one.
 
-    def is_over(ids: Sequence[int]) -> bool:
-        if not stops:
+    ``last_ids`` also end a sequence; unlike a request's ``stop_ids`` they stay in it.
+    """
+
+    def __init__(self, tokenizer: Tokenizer, stops: Sequence[str], last_ids: Sequence[int] = ()) -> None:
+        self._tokenizer, self.stops, self.last_ids = tokenizer, tuple(stops), tuple(last_ids)
+        self._longest = max((len(stop.encode()) for stop in stops), default=0)
+
+    def __call__(self, ids: Sequence[int]) -> bool:
+        """Whether the generated tokens end in a stop string, or in one of ``last_ids``."""
+        if self.last_ids and ids[-1] in self.last_ids:
+            return True
+        if not self.stops:
             return False
-        tail = new_text(tokenizer, ids[-longest - 1 :])  # a token is a byte at least
-        return any(stop in tail for stop in stops)
+        tail = new_text(self._tokenizer, ids[-self._longest - 1 :])  # a token is a byte at least
+        return any(stop in tail for stop in self.stops)
 
-    return is_over
+
+def stop_condition(tokenizer: Tokenizer, stops: Sequence[str]) -> StopCondition:
+    """Stop condition of a request with stop strings."""
+    return StopStrings(tokenizer, stops)
 
 
 class TextStream:

@@ -15,8 +15,7 @@ from fastapi.responses import JSONResponse, Response, StreamingResponse
 
 from tokenmill.errors import EndpointError, InputError
 from tokenmill.inference.batching import TextRequest, TokenScore
-from tokenmill.inference.decoding import StopCondition
-from tokenmill.inference.detokenise import stop_condition
+from tokenmill.inference.detokenise import StopStrings
 from tokenmill.inference.loading import LoadedModel
 from tokenmill.inference.sampling import SamplingConfig
 from tokenmill.serving.openai_requests import ChatRequest, CompletionRequest, Options
@@ -61,9 +60,9 @@ class _Completions:
         )
         available = max(self._service.max_tokens - len(ids), 1)
         self._generates = max_new_tokens != 0
-        stop_ids, is_over = tokenizer.special.stop_ids, stop_condition(tokenizer, options.stops)
+        stop_ids, is_over = tokenizer.special.stop_ids, StopStrings(tokenizer, options.stops)
         if echo and num_top is not None:  # the EOS token needs a log-probability too
-            stop_ids, is_over = (), _stop_on(stop_ids, is_over)
+            stop_ids, is_over = (), StopStrings(tokenizer, options.stops, stop_ids)
         for sample in range(options.n):
             self._requests.append(
                 TextRequest(
@@ -173,11 +172,6 @@ class _Completions:
         if self._is_chat:
             return chat_scores(self._service.model.tokenizer, ids, scores)
         return self._scores[index].add(ids, scores)
-
-
-def _stop_on(ids: Sequence[int], is_over: StopCondition) -> StopCondition:
-    """Stop condition: one of ``ids``, or ``is_over``."""
-    return lambda text: text[-1] in ids or is_over(text)
 
 
 def _event(value: Mapping[str, Any]) -> str:

@@ -1,27 +1,36 @@
 """A thread that runs a model for all requests of a server.
 
 handlers (event loop) ──queue──▶ thread: Batcher.step() ──▶ each request's own event ──▶ handlers
+
+A step that fails ends the open requests. If the model then fails on a single token too, as it does after a
+fault of the GPU or the loss of a rank, the service is broken for good.
 """
 
 import asyncio
 import contextlib
+import logging
 import queue
 import threading
 import time
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, InvalidStateError
 from dataclasses import dataclass, replace
+
+import torch
 
 from tokenmill.errors import EndpointError, TokenmillError
 from tokenmill.inference.batching import Batcher, Draft, SequenceState, TextRequest, TokenScore
 from tokenmill.inference.detokenise import TextStream
 from tokenmill.inference.loading import LoadedModel
+from tokenmill.inference.lockstep import LeadingBatcher
 from tokenmill.serving.grammars import ConstraintMatcher, Grammars, OutputConstraint
 from tokenmill.serving.scores import score_prompt
 
 MAX_SILENCE_SECONDS = 60.0
 """Longest forward pass of a healthy server."""
+_PROBE = TextRequest(name="probe", ids=(0,), max_new_tokens=1)
+_log = logging.getLogger(__name__)
 
 
 class OverloadedError(TokenmillError):
@@ -40,6 +49,8 @@ class TextDelta:
     """Their log-probabilities, if they were asked for."""
     finish_reason: str = ""
     """eos_token, stop, length or error in the last delta."""
+    error: str = ""
+    """Description of that error."""
 
 
 @dataclass
@@ -48,6 +59,10 @@ class _Client:
 
     text: SequenceState
     notify: Callable[[], None]
+    finish_reason: str = ""
+    """That of the sequence once its step has succeeded, or error."""
+    error: str = ""
+    """Reason why the request has failed."""
 
 
 @dataclass
@@ -66,21 +81,33 @@ class Service:
         model: the model.
         max_requests: limit on running plus queued requests; more are rejected.
         draft: draft for speculative decoding.
+        batcher: the model's, with its own draft; None: one is made.
 
     Attributes:
         num_tokens: tokens generated so far.
         num_requests: requests accepted so far.
+        failure: set to the error that has broken the service for good.
     """
 
-    def __init__(self, model: LoadedModel, *, max_requests: int, draft: Draft | None = None) -> None:
+    def __init__(
+        self,
+        model: LoadedModel,
+        *,
+        max_requests: int,
+        draft: Draft | None = None,
+        batcher: Batcher | None = None,
+    ) -> None:
         self.model, self._max_requests = model, max_requests
         self.num_tokens = self.num_requests = 0
-        self._batcher = Batcher(model.engine, draft=draft)
+        self.failure: Future[BaseException] = Future()
+        self._batcher = batcher or Batcher(model.engine, draft=draft)
         self._grammars = Grammars(model.tokenizer, model.engine.vocab_size)
         self._inbox: queue.SimpleQueue[_Client | _Scoring | SequenceState | None] = queue.SimpleQueue()
         self._clients: list[_Client] = []
         self._scorings: deque[_Scoring] = deque()
         self._num_open, self._ticked, self._error = 0, time.monotonic(), ""
+        if isinstance(batcher, LeadingBatcher):
+            batcher.ranks.on_loss(self._break)
         self._thread = threading.Thread(target=self._run, name="model", daemon=True)
         self._thread.start()
 
@@ -167,12 +194,13 @@ class Service:
         stop_ids = self.model.tokenizer.special.stop_ids
         self._enter()
         self.num_requests += 1
-        self._inbox.put(_Client(text, notify))
+        client = _Client(text, notify)
+        self._inbox.put(client)
         try:
             while True:
                 await changed.wait()
                 changed.clear()
-                reason, ids = text.finish_reason, tuple(text.ids[num_sent:])
+                reason, ids = client.finish_reason, tuple(text.ids[num_sent:])
                 scores = tuple(text.scores[num_sent : num_sent + len(ids)])
                 num_sent += len(ids)
                 new = "".join(stream.add(token) for token in ids if token not in stop_ids)
@@ -181,6 +209,7 @@ class Service:
                     ids=ids,
                     scores=scores,
                     finish_reason=reason,
+                    error=client.error,
                 )
                 if reason:
                     return
@@ -214,7 +243,7 @@ class Service:
             while num_left:
                 index, delta = await updates.get()
                 if delta.finish_reason == "error":
-                    raise EndpointError("the model failed", got=self._error)
+                    raise EndpointError("the model failed", got=delta.error)
                 matcher = requests[index].allowed
                 if delta.finish_reason and isinstance(matcher, ConstraintMatcher) and matcher.problem:
                     raise EndpointError("constrained decoding failed", got=matcher.problem)
@@ -227,6 +256,8 @@ class Service:
 
     def _run(self) -> None:
         """Run the model as long as there are requests, then wait for one."""
+        if self.model.engine.stage.device.type == "cuda":  # every thread begins on GPU 0
+            torch.cuda.set_device(self.model.engine.stage.device)
         is_open = True
         while is_open or self._clients or self._scorings:
             is_idle = not self._clients and not self._scorings
@@ -234,32 +265,53 @@ class Service:
             self._ticked = time.monotonic()
             if self._scorings:  # only one per step, so that generation is not starved
                 self._score(self._scorings.popleft())
-            changed = self._step()
+            changed = set(self._step())
             self.num_tokens = self._batcher.num_steps + self._batcher.num_guessed
             for client in self._clients:
                 if client.text in changed:
+                    client.finish_reason = "error" if client.error else client.text.finish_reason
                     client.notify()
             self._clients = [client for client in self._clients if not client.text.finish_reason]
 
     def _step(self) -> list[SequenceState]:
-        """Run the model once; after an error every request ends with it."""
-        if not self._error:
+        """Run the model once; after an error every open request ends with it."""
+        if not (reason := self._error):
             try:
                 return self._batcher.step()
             except Exception as error:  # report the failure instead of hanging
-                self._error = f"{type(error).__name__}: {error}"
+                _log.error("a step has failed", exc_info=not isinstance(error, TokenmillError))
+                reason = _reason(error)
         for client in self._clients:
-            client.text.finish_reason = "error"
+            client.error, client.text.finish_reason = reason, ""  # it may have finished and still hold pages
+            self._batcher.cancel(client.text)
+        if not self._error:  # outside of the handler, whose traceback holds the failed step's tensors
+            self._probe()
         return [client.text for client in self._clients]
+
+    def _probe(self) -> None:
+        """Break the service unless the model can generate one token."""
+        try:
+            self._batcher.add(_PROBE)
+            self._batcher.step()
+        except Exception as error:
+            self._break(error)
+
+    def _break(self, error: BaseException) -> None:
+        self._error = self._error or _reason(error)
+        with contextlib.suppress(InvalidStateError):  # the first error is the cause
+            self.failure.set_result(error)
 
     def _score(self, scoring: _Scoring) -> None:
         if not scoring.result.set_running_or_notify_cancel():
             return
         try:
-            scoring.result.set_result(score_prompt(self.model.engine, scoring.ids, scoring.num_top))
-        except Exception as error:  # as above; running generations are unaffected
-            got = f"{type(error).__name__}: {error}"
-            scoring.result.set_exception(EndpointError("the model failed", got=got))
+            if isinstance(self._batcher, LeadingBatcher):
+                scores = self._batcher.call(score_prompt, scoring.ids, scoring.num_top)
+            else:
+                scores = score_prompt(self.model.engine, scoring.ids, scoring.num_top)
+            scoring.result.set_result(scores)
+        except Exception as error:  # as above; on one rank running generations are unaffected
+            scoring.result.set_exception(EndpointError("the model failed", got=_reason(error)))
 
     def _drain_inbox(self, *, wait: bool) -> bool:
         """Process queued messages; return False once the service is closed."""
@@ -274,6 +326,17 @@ class Service:
                 elif isinstance(new, _Scoring):
                     self._scorings.append(new)
                 else:
-                    self._batcher.add_text(new.text)
                     self._clients.append(new)
+                    self._add(new)
         return True
+
+    def _add(self, client: _Client) -> None:
+        try:
+            self._batcher.add_text(client.text)
+        except Exception as error:  # the thread must outlive it, or every handler would wait for ever
+            client.error, client.finish_reason, client.text.finish_reason = _reason(error), "error", "error"
+            client.notify()
+
+
+def _reason(error: BaseException) -> str:
+    return f"{type(error).__name__}: {error}"

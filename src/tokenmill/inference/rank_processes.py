@@ -1,0 +1,174 @@
+"""Processes of the ranks that rank 0 starts on its own machine, and its link to each. Imports no torch.
+
+    rank 0 ──messages──▶ rank 1 … N-1
+           ◀── "ready", an error, or the end of the link
+
+A link is a socket pair that only the two processes hold. Waiting on it costs nothing and has no timeout, and
+either side notices at once when the other is gone, even while it is in a collective.
+"""
+
+import contextlib
+import os
+import pickle
+import queue
+import signal
+import subprocess
+import sys
+import threading
+import traceback
+from collections.abc import Callable
+from multiprocessing.connection import Connection, Pipe
+from typing import Any
+
+from tokenmill.errors import GangError, TokenmillError
+
+__all__ = ["LeaderLink", "RankProcesses"]
+
+_EXIT_SECONDS = 30.0
+"""Time for a rank to end by itself after its last message."""
+
+
+class LeaderLink:
+    """A rank's link to rank 0; the process ends when rank 0 does."""
+
+    def __init__(self, rank: int, connection: Connection) -> None:
+        self.rank, self._connection = rank, connection
+        self._inbox: queue.SimpleQueue[bytes] = queue.SimpleQueue()
+        threading.Thread(target=self._read, name="link", daemon=True).start()
+
+    def _read(self) -> None:
+        with contextlib.suppress(EOFError, OSError):
+            while True:
+                self._inbox.put(self._connection.recv_bytes())
+        os._exit(1)  # the main thread may wait for the GPU, where no exception reaches it
+
+    def receive(self) -> Any:
+        """The next message of rank 0."""
+        return pickle.loads(self._inbox.get())  # noqa: S301 - from the process that started this one
+
+    def meet(self) -> None:
+        """Wait until all ranks are here; rank 0 calls ``RankProcesses.meet``."""
+        self._connection.send_bytes(b"")
+        self.receive()
+
+
+class RankProcesses:
+    """Ranks 1 to ``num_ranks`` - 1. The first message is the function that each calls with its link.
+
+    Attributes:
+        loss: error that names the first rank that ended before it was asked to; else None.
+    """
+
+    def __init__(self, num_ranks: int) -> None:
+        self.loss: GangError | None = None
+        self._num_ranks, self._num_ready, self._is_closing = num_ranks, 0, False
+        self._listeners: list[Callable[[GangError], None]] = []
+        self._changed = threading.Condition()
+        self._ranks = [self._start(rank) for rank in range(1, num_ranks)]
+
+    def _start(self, rank: int) -> tuple[subprocess.Popen[bytes], Connection, threading.Thread]:
+        ours, theirs = Pipe()
+        with theirs:
+            process = subprocess.Popen(
+                [sys.executable, "-m", __name__, str(rank), str(theirs.fileno())],
+                stdin=subprocess.DEVNULL,
+                pass_fds=[theirs.fileno()],
+            )
+        watcher = threading.Thread(target=self._watch, args=(rank, process, ours), daemon=True)
+        watcher.start()
+        return process, ours, watcher
+
+    def _watch(self, rank: int, process: subprocess.Popen[bytes], connection: Connection) -> None:
+        reason = ""
+        with contextlib.suppress(EOFError, OSError):
+            while not (reason := connection.recv_bytes().decode()):
+                with self._changed:
+                    self._num_ready += 1
+                    self._changed.notify_all()
+        with self._changed:
+            if self._is_closing or self.loss is not None:
+                return
+            self.loss = GangError(
+                "a tensor parallel rank has ended",
+                where=f"rank {rank} of {self._num_ranks}, process {process.pid}",
+                got=reason or _ending(process.wait()),
+                fix="start again; after SIGKILL, which a lack of host memory causes, with more memory",
+            )
+            self._changed.notify_all()
+            listeners = self._listeners[::-1]
+        for listener in listeners:
+            listener(self.loss)
+
+    def on_loss(self, listener: Callable[[GangError], None]) -> None:
+        """Have another thread call ``listener`` when a rank is lost, before those that were added earlier."""
+        with self._changed:
+            self._listeners.append(listener)
+
+    def check(self, wait_seconds: float = 0.0) -> None:
+        """Raise ``loss``, if a rank is lost now or within some seconds."""
+        with self._changed:
+            self._changed.wait_for(lambda: self.loss is not None, wait_seconds)
+        if self.loss is not None:
+            raise self.loss
+
+    def send(self, message: object) -> None:
+        """Send a message to all ranks; it does not wait for them, and a lost rank is left to ``check``."""
+        data = pickle.dumps(message)
+        for _, connection, _ in self._ranks:
+            with contextlib.suppress(OSError):
+                connection.send_bytes(data)
+
+    def meet(self) -> None:
+        """Wait without a timeout until all ranks have called ``LeaderLink.meet``; raises as ``check``."""
+        with self._changed:
+            self._changed.wait_for(lambda: self.loss is not None or self._num_ready == len(self._ranks))
+            self._num_ready = 0
+        self.check()
+        self.send(None)
+
+    def expect_end(self) -> None:
+        """From now on a rank that ends is not lost."""
+        with self._changed:
+            self._is_closing = True
+
+    def close(self, *, at_once: bool) -> None:
+        """End the processes, at once or after they had time to end by themselves."""
+        self.expect_end()
+        for process, connection, watcher in self._ranks:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(0 if at_once else _EXIT_SECONDS)
+            process.kill()
+            process.wait()
+            watcher.join(_EXIT_SECONDS)
+            connection.close()
+
+
+def _ending(code: int) -> str:
+    """Exit code in words.
+
+    >>> _ending(-9), _ending(3)
+    ('killed by SIGKILL', 'exit code 3')
+    """
+    names = {-number: number.name for number in signal.Signals}
+    return f"killed by {names[code]}" if code in names else f"exit code {code}"
+
+
+def _main(rank: int, descriptor: int) -> None:
+    # a terminal and SLURM signal all processes, and rank 0 still needs its ranks to finish its requests
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1):
+        signal.signal(number, signal.SIG_IGN)
+    connection = Connection(descriptor)
+    link = LeaderLink(rank, connection)
+    try:
+        link.receive()(link)
+    except Exception as error:
+        if not isinstance(error, TokenmillError):
+            traceback.print_exc()
+        with contextlib.suppress(OSError):
+            connection.send_bytes(f"{type(error).__name__}: {error}".encode(errors="replace"))
+        os._exit(1)
+    os._exit(0)  # an orderly exit would wait for nothing but torch's threads
+
+
+if __name__ == "__main__":
+    _main(int(sys.argv[1]), int(sys.argv[2]))
