@@ -255,5 +255,5 @@ def _command(parallel: str) -> Rows:
     yield same_as_cpu("losses", functools.partial(_command_losses, parallel))
 
 
-for _name in ("cp: 2", "pp: 2", "tp: 2", "ep: 2"):
+for _name in ("cp: 2", "pp: 2", "tp: 2", "ep: 2", "sharding: gradients", "sharding: parameters"):
     case(f"tokenmill run, {_name}", mode="compute", num_gpus=2)(functools.partial(_command, _name))
