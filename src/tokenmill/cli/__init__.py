@@ -44,6 +44,7 @@ COMMANDS = {
     "chat": "talk to a model in the terminal",
     "serve": "serve a model: OpenAI's API and a chat page",
     "site": "show the values of a SLURM site; --probe writes a first file",
+    "doctor": "check the nodes, kernels and links of a cluster; run it first",
     "fields": "list blocks, or the options of a block or an entry",
     "explain": "explain the state of a job or a shard",
     "verify": "compare every committed file with its record; --repair",

@@ -1,0 +1,170 @@
+"""``tokenmill doctor``: run the recipe ``doctor``, and judge what its ranks recorded, finished or not."""
+
+import contextlib
+import functools
+import shlex
+import signal
+import socket
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from tokenmill import recipes, storage
+from tokenmill.cli.command import Output, SetOption, command
+from tokenmill.cli.estimates import load_hardware, show_plan
+from tokenmill.cli.placement import PlacementOptions, make_executor, save_placement
+from tokenmill.cli.run import with_secrets
+from tokenmill.doctor.diagnosis import Diagnosis, diagnose
+from tokenmill.doctor.evidence import Evidence, read_evidence
+from tokenmill.doctor.gang_size import gang_size
+from tokenmill.doctor.hardware import hardware_text
+from tokenmill.doctor.page import doctor_page
+from tokenmill.doctor.tables import kernel_table, main_tables
+from tokenmill.errors import JobError
+from tokenmill.executors.driver import run_recipe
+from tokenmill.executors.estimate import Hardware
+from tokenmill.executors.graph import lay_out
+from tokenmill.executors.job import Recipe
+from tokenmill.executors.launch import Executor, launches_of
+from tokenmill.executors.run_state import JobStatus
+from tokenmill.executors.slurm import SlurmExecutor
+from tokenmill.executors.slurm_limits import ClusterFacts
+from tokenmill.html import units
+from tokenmill.operations.progress import progress
+from tokenmill.operations.tables import print_heading, print_table
+from tokenmill.operations.watch import Watcher
+
+
+@dataclass(frozen=True, kw_only=True)
+class DoctorOptions:
+    """Options for the nodes to check."""
+
+    site: Annotated[
+        str, typer.Option("--site", help="A file, or a name in slurm/; without it, this machine.")
+    ] = ""
+    nodes: Annotated[int, typer.Option("--nodes", min=1, help="Nodes to check.")] = 1
+    gpus_per_node: Annotated[
+        int | None,
+        typer.Option("--gpus-per-node", min=0, help="GPUs of a node; 0 checks CPUs. Default: all."),
+    ] = None
+    ranks_per_node: Annotated[
+        int | None, typer.Option("--ranks-per-node", min=1, help="Check CPUs, with so many ranks on a node.")
+    ] = None
+    run_dir: Annotated[
+        str, typer.Option("--run-dir", help="Folder of the results, on the file system of your runs.")
+    ] = "runs/doctor"
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the plan and stop.")] = False
+
+
+@command
+def doctor(overrides: SetOption = None, *, options: DoctorOptions, output: Output) -> None:
+    """Check nodes, kernels, links and training of a cluster or of this machine; exits with 1 on a fault."""
+    run_dir, started = storage.absolute(options.run_dir), time.time()
+    placement = PlacementOptions(executor="slurm" if options.site else "processes", site=options.site)
+    executor = make_executor(placement, run_dir, only_look=options.dry_run)
+    site = executor.site if isinstance(executor, SlurmExecutor) else None
+    size = gang_size(
+        site,
+        ClusterFacts(),
+        num_nodes=options.nodes,
+        gpus=options.gpus_per_node,
+        ranks=options.ranks_per_node,
+    )
+    if site:
+        executor = SlurmExecutor(size.spread(site), only_look=options.dry_run)
+    values = [f"jobs.doctor.resources.{key}={value}" for key, value in size.resources().items()]
+    values += [f"jobs.doctor.config.started='{started}'", *(overrides or ())]
+    recipe = recipes.load_recipe("doctor", values)
+    if not output.quiet:
+        print(f"{'would check' if options.dry_run else 'checking'} {size}", file=sys.stderr)
+    if options.dry_run:
+        show_plan(output, recipe, run_dir, executor)
+        return
+    if not site:
+        recipes.check_packages(recipe)
+    evidence = _examine(with_secrets(recipe, executor), run_dir, executor, output)
+    save_placement(run_dir, placement)
+    diagnosis = diagnose(evidence, site.name if site else socket.gethostname(), site, _known_hardware())
+    facts = {
+        "run folder": run_dir,
+        "started": units.moment(started),
+        "took": units.duration(time.time() - started),
+    }
+    _report(diagnosis, options, facts, output)
+    if diagnosis.num_faults:
+        raise typer.Exit(1)
+
+
+def _examine(recipe: Recipe, run_dir: str, executor: Executor, output: Output) -> Evidence:
+    """Run the gang; its failure is evidence, not an error."""
+    folder, failure = lay_out(recipe, run_dir)["doctor"].folder, ""
+    old_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        with contextlib.redirect_stdout(sys.stderr), progress(silent=output.quiet or output.json) as display:
+            watcher = functools.cache(
+                lambda: Watcher(run_dir)
+            )  # the run folder exists from the first call on
+
+            def on_change(statuses: Sequence[JobStatus]) -> None:
+                is_due = display.wants_views and watcher().is_due()
+                display.tick(statuses, watcher().poll(statuses) if is_due else None)
+
+            run_recipe(recipe, run_dir, executor, on_change=on_change)
+    except JobError as error:
+        failure = error.got.removeprefix("doctor: ")
+    except KeyboardInterrupt:  # without this command nothing would judge the gang's records
+        executor.cancel(launches_of(folder))
+        print("interrupted; the gang is cancelled", file=sys.stderr)
+        raise typer.Exit(130) from None
+    finally:
+        signal.signal(signal.SIGTERM, old_handler)
+    return read_evidence(folder, failure)
+
+
+def _known_hardware() -> list[Hardware]:
+    folder = Path(recipes.find("hardware", "cpu", "configs/hardware")).parent
+    return [load_hardware(str(path)) for path in sorted(folder.glob("*.yaml"))]
+
+
+def _report(diagnosis: Diagnosis, options: DoctorOptions, facts: Mapping[str, str], output: Output) -> None:
+    """Write the hardware file, the page and the JSON file, and print the result."""
+    page, values, hardware = (
+        storage.join(options.run_dir, name) for name in ("doctor.html", "doctor.json", "hardware.yaml")
+    )
+    advice = {}
+    if diagnosis.setting:
+        where = recipes.find("site", options.site, "slurm") if options.site else "your shell"
+        what = ", ".join(diagnosis.bad_nodes) if options.site else "these GPUs"
+        advice[f"To leave out {what}, set in {where}"] = diagnosis.setting
+    if diagnosis.num_faults:
+        advice["To read the logs of the ranks"] = f"tokenmill logs {shlex.quote(options.run_dir)} doctor/0"
+    if diagnosis.hardware:
+        storage.write_atomic(hardware, hardware_text(diagnosis.hardware, diagnosis.evidence).encode())
+        advice["To plan a training with the measured speeds"] = (
+            f"tokenmill plan RECIPE --run-dir RUN --only-layouts --hardware {shlex.quote(hardware)}"
+        )
+    value = diagnosis.plain() | {"page": page, "hardware_file": hardware if diagnosis.hardware else None}
+    storage.write_atomic(page, doctor_page(diagnosis, facts, advice).encode())
+    storage.write_atomic(values, storage.dump_json(value, indent=1))
+    output.show(value, lambda: _print(diagnosis, advice, page), quiet="\n".join(diagnosis.bad_nodes))
+
+
+def _print(diagnosis: Diagnosis, advice: Mapping[str, str], page: str) -> None:
+    for table in main_tables(diagnosis):
+        print_heading(table.title)
+        print_table(table.columns, table.rows)
+    if states := [row[1] for row in kernel_table(diagnosis.evidence).rows]:
+        print(f"\n{states.count('ok')} of {len(states)} kernels agree with their references")
+    print_heading(diagnosis.summary)
+    for finding in diagnosis.findings:
+        print(
+            units.printable(f"{finding.kind}: {finding.text}" + f"\n  fix: {finding.fix}" * bool(finding.fix))
+        )
+    for purpose, text in advice.items():
+        print(f"\n{purpose}:\n  {text}")
+    print(f"\npage: {page}")

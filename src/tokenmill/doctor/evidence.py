@@ -1,0 +1,103 @@
+"""Everything that the doctor's gang left in its job folder, whether it finished or not."""
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from tokenmill import storage
+from tokenmill.doctor.journal import RankRecord, read_records
+from tokenmill.executors.ledger import JobFolder
+
+__all__ = ["Evidence", "RankExit", "read_evidence", "srun_exits"]
+
+_MAX_NAMED = 8
+
+
+class RankExit(NamedTuple):
+    """The abnormal end of a rank, as srun reports it."""
+
+    rank: int
+    node: str
+    reason: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class Evidence:
+    """Records of the gang's last attempt."""
+
+    world_size: int
+    records: Sequence[RankRecord]
+    """Of the ranks that began their checks."""
+    attempts: Sequence[Mapping[str, Any]] = field(default_factory=tuple)
+    """The executor's records of the ranks that started."""
+    exits: Sequence[RankExit] = field(default_factory=tuple)
+    """In the order of their ends."""
+    failure: str = ""
+    """The driver's reason why the job is not complete; empty if it is."""
+
+    @property
+    def nodes(self) -> dict[int, str]:
+        """Rank -> node, where it is known."""
+        known = {each.rank: each.node for each in self.exits}
+        known |= {int(each["rank"]): str(each["host"]) for each in self.attempts}
+        return dict(sorted((known | {each.rank: each.node for each in self.records}).items()))
+
+    @property
+    def is_gpu(self) -> bool:
+        """Whether the ranks computed on GPUs."""
+        return "cuda" in self.values("node/device", "type").values()
+
+    def values(self, check: str, key: str) -> dict[int, Any]:
+        """Rank -> a measurement, for the ranks that have it."""
+        found = {record.rank: record.value(check, key) for record in self.records}
+        return {rank: value for rank, value in found.items() if value is not None}
+
+    def names(self, group: str) -> list[str]:
+        """Checks of a group that any rank has finished, in order."""
+        return list(dict.fromkeys(name for record in self.records for name in record.group(group)))
+
+    def describe(self, ranks: Iterable[int]) -> str:
+        """Ranks with their nodes, in words."""
+        listed, nodes = sorted(ranks), self.nodes
+        if len(listed) == self.world_size > 1:
+            return "all ranks"
+        by_node: dict[str, list[str]] = {}
+        for rank in listed:
+            by_node.setdefault(nodes.get(rank, "an unknown node"), []).append(str(rank))
+        parts = [f"rank {', '.join(each)} on {node}" for node, each in by_node.items()]
+        more = [f"{len(parts) - _MAX_NAMED} more nodes"] if len(parts) > _MAX_NAMED else []
+        return "; ".join(parts[:_MAX_NAMED] + more)
+
+
+def srun_exits(output: str) -> list[RankExit]:
+    """The ends of ranks in srun's output.
+
+    >>> [tuple(each) for each in srun_exits("srun: error: n2: tasks 2-3,5: Killed")]
+    [(2, 'n2', 'Killed'), (3, 'n2', 'Killed'), (5, 'n2', 'Killed')]
+    """
+    exits = []
+    for node, ranges, reason in re.findall(r"srun: error: (\S+): tasks? (\d+(?:[-,]\d+)*): (.+)", output):
+        for first, _, last in (part.partition("-") for part in ranges.split(",")):
+            exits += [RankExit(rank, node, reason) for rank in range(int(first), int(last or first) + 1)]
+    return exits
+
+
+def read_evidence(folder: JobFolder, failure: str) -> Evidence:
+    """Evidence of a job's last launch; ``failure`` as in ``Evidence``."""
+    world_size, launches = folder.job.resources.tasks, folder.launch_order()
+    if not launches:
+        return Evidence(world_size=world_size, records=(), failure=failure)
+    attempts = folder.attempts(launches[-1])
+    last = attempts[-1]["attempt"] if attempts else ""
+    submission = folder.at("submissions", launches[-1])
+    outputs = [
+        storage.join(submission, name) for name in storage.list_names(submission) if name.endswith(".out")
+    ]
+    return Evidence(
+        world_size=world_size,
+        records=read_records(folder.url, last) if last else (),
+        attempts=[each for each in attempts if each["attempt"] == last],
+        exits=srun_exits(b"\n".join(map(storage.read_bytes, outputs)).decode(errors="replace")),
+        failure=failure,
+    )

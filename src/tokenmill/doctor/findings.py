@@ -1,0 +1,282 @@
+"""Faults and warnings: pure functions of the evidence.
+
+A rank is slow or wrong only in comparison with its peers. What all nodes do alike is a matter of the software
+or the network, and no node is blamed for it.
+"""
+
+import statistics
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from tokenmill.doctor.evidence import Evidence
+from tokenmill.doctor.journal import CheckResult
+from tokenmill.executors.failures import at_fault
+from tokenmill.html import units
+
+__all__ = ["Finding", "deviations", "find", "link_bandwidths", "slower_than_peers"]
+
+_MIN_SHARES = {"matmul": (0.5, 0.85), "memory": (0.25, 0.8), "link": (0.25, 0.6)}
+"""Share of the peers' speed below which a rank is slow: on CPUs, which share cores, and on GPUs."""
+_MAX_BUSY = 0.1
+"""Share of the time without a core above which gloo's links and a CPU's memory cannot be judged."""
+_MIN_FREE_SHARE = 0.9
+_SHARED_GROUPS = ("connect", "collective", "latency", "node link", "network link", "layout", "speed/training")
+"""Checks in which the fault of one rank can show on others."""
+_NETWORK_FIX = (
+    "add NCCL_DEBUG: INFO to the site's variables and read the logs; NCCL_SOCKET_IFNAME or "
+    "GLOO_SOCKET_IFNAME there choose the network interface"
+)
+_KERNEL_FIX = "triton: false in a job's config replaces Triton's kernels by torch's operations"
+_MAX_LISTED = 3
+
+
+@dataclass(frozen=True, kw_only=True)
+class Finding:
+    """Something that is wrong with the cluster."""
+
+    kind: Literal["slow", "broken", "hangs", "warning"]
+    """All kinds but a warning are faults."""
+    text: str
+    ranks: tuple[int, ...] = ()
+    """Ranks whose nodes or GPUs should be left out."""
+    fix: str = ""
+    """Any other remedy."""
+
+
+def slower_than_peers(speeds: Mapping[int, float], min_share: float) -> dict[int, float]:
+    """Rank -> its share of the median speed of the other ranks, where that is below ``min_share``."""
+    shares = {}
+    for rank, speed in speeds.items():
+        if others := [each for other, each in speeds.items() if other != rank]:
+            shares[rank] = speed / statistics.median_high(others)
+    return {rank: share for rank, share in shares.items() if share < min_share}
+
+
+def find(evidence: Evidence, *, settle_seconds: float | None = None) -> list[Finding]:
+    """All findings, faults first; ``settle_seconds`` is the site's, if there is one."""
+    found = [*_ending(evidence), *_broken(evidence), *_slow_devices(evidence), *_slow_links(evidence)]
+    found += [*_differences(evidence), *_occupied(evidence), *_slow_folder(evidence, settle_seconds)]
+    return sorted(found, key=lambda finding: finding.kind == "warning")
+
+
+def _blamed(evidence: Evidence, ranks: Iterable[int], *, is_shared: bool = False) -> tuple[int, ...]:
+    """The ranks, unless the fault is everywhere, or with ``is_shared`` on more than one node."""
+    listed, nodes = tuple(sorted(ranks)), evidence.nodes
+    is_spread = is_shared and len({nodes.get(rank) for rank in listed}) > 1
+    return () if is_spread or len(listed) == evidence.world_size else listed
+
+
+def _ending(evidence: Evidence) -> Iterator[Finding]:
+    """The reason why the gang did not finish, unless a check has recorded it."""
+    if not evidence.failure:
+        return
+    if any(each.get("class") == "hang" for each in evidence.attempts):
+        yield _hang(evidence)
+        return
+    if any(result.get("is_fatal") for record in evidence.records for result in record.checks.values()):
+        return
+    errors = " ".join(str(each.get("error", "")) for each in evidence.attempts)
+    if "did not come to the roll call" in errors or "did not answer the roll call" in errors:
+        missing = set(range(evidence.world_size)) - {each["rank"] for each in evidence.attempts}
+        if missing:
+            text = f"{evidence.describe(missing)}: did not start, or does not see the run folder"
+            yield Finding(kind="hangs", text=text, ranks=_blamed(evidence, missing))
+            return
+    ranks = _blamed(evidence, _first_to_end(evidence), is_shared=True)
+    where = f"{evidence.describe(ranks)}: ended" if ranks else "the gang ended"
+    reasons = [each.reason for each in evidence.exits if each.rank in ranks]
+    reason = reasons[0] if reasons else " ".join(evidence.failure.split())
+    fix = "" if ranks else _fix(_current(evidence, ()))
+    yield Finding(kind="broken", text=f"{where}{_during(evidence, ranks)}: {reason}", ranks=ranks, fix=fix)
+
+
+def _first_to_end(evidence: Evidence) -> set[int]:
+    """Ranks that ended by themselves, not because they lost a peer or srun ended them."""
+    if not evidence.exits:
+        return {record["rank"] for record in at_fault(evidence.attempts) if record["class"] != "launch"}
+    followers = {
+        each["rank"]
+        for each in evidence.attempts
+        if each["outcome"] == "stopped" or str(each.get("error", "")).startswith(("GangError", "StartError"))
+    }
+    first = evidence.exits[0]
+    own = {each.rank for each in evidence.exits if each.reason not in ("Terminated", "Killed")}
+    return (own | ({first.rank} if first.reason == "Killed" else set())) - followers
+
+
+def _hang(evidence: Evidence) -> Finding:
+    """The ranks that the watchdog names, or else those that are still in a check which others have left."""
+    named = {rank for each in evidence.attempts for rank in each.get("hangs", ())}
+    waiting = {record.rank for record in evidence.records if not record.current}
+    working = {record.rank for record in evidence.records if record.current}
+    suspects = (named - waiting) or named or working
+    is_shared = any(name.startswith(_SHARED_GROUPS) for name in _current(evidence, suspects))
+    ranks = _blamed(evidence, suspects, is_shared=is_shared)
+    text = f"{evidence.describe(suspects) or 'the gang'}: no progress{_during(evidence, suspects)}"
+    return Finding(
+        kind="hangs", text=text, ranks=ranks, fix="" if ranks else _fix(_current(evidence, suspects))
+    )
+
+
+def _current(evidence: Evidence, ranks: Iterable[int]) -> list[str]:
+    """Unfinished checks of some ranks, or of all if none is given."""
+    chosen = set(ranks)
+    records = (record for record in evidence.records if record.rank in chosen or not chosen)
+    return list(dict.fromkeys(record.current for record in records if record.current))
+
+
+def _during(evidence: Evidence, ranks: Iterable[int]) -> str:
+    checks = _current(evidence, ranks)[:_MAX_LISTED]
+    return f" in {' and '.join(map(_title, checks))}" if checks else ""
+
+
+def _title(check: str) -> str:
+    group, _, name = check.partition("/")
+    return f"{group} ({name})"
+
+
+def _fix(checks: Sequence[str]) -> str:
+    if any(name.startswith(("connect", "collective", "node link", "network link")) for name in checks):
+        return _NETWORK_FIX
+    return _KERNEL_FIX if any(name.startswith("kernel") for name in checks) else ""
+
+
+def deviations(evidence: Evidence, check: str) -> dict[int, float]:
+    """Rank -> deviation in a check; of a training's losses and gradient norms, from the median rank alone."""
+    curves = evidence.values(check, "curve")
+    if not curves:
+        return evidence.values(check, "error")
+    model = next(iter(evidence.values(check, "reference").values()), check.partition("/")[2])
+    alone = evidence.values(f"alone/{model}", "curve").values()
+    if not alone:
+        return {}
+    expected = [statistics.median_low(values) for values in zip(*alone, strict=True)]
+    return {
+        rank: max(abs(value - exact) / (exact or 1.0) for value, exact in zip(curve, expected, strict=True))
+        for rank, curve in curves.items()
+    }
+
+
+def _problem(result: CheckResult, deviation: float | None) -> str:
+    if "raised" in result:
+        return str(result["raised"])
+    if deviation is not None and deviation > result["tolerance"]:
+        return f"deviates by {deviation:.2g}, where {result['tolerance']:g} is allowed"
+    return ""
+
+
+def _broken(evidence: Evidence) -> Iterator[Finding]:
+    """Checks that raised or gave wrong numbers; one finding for all that failed on the same ranks."""
+    failed: dict[tuple[int, ...], dict[str, str]] = {}
+    for check in dict.fromkeys(name for record in evidence.records for name in record.checks):
+        errors = deviations(evidence, check)
+        problems = {
+            record.rank: problem
+            for record in evidence.records
+            if check in record.checks and (problem := _problem(record.checks[check], errors.get(record.rank)))
+        }
+        if problems:
+            failed.setdefault(tuple(problems), {})[check] = next(iter(problems.values()))
+    for ranks, checks in failed.items():
+        listed = [f"{_title(check)}: {problem}" for check, problem in checks.items()]
+        more = [f"and {len(listed) - _MAX_LISTED} more checks"] if len(listed) > _MAX_LISTED else []
+        blamed = _blamed(evidence, ranks, is_shared=all(name.startswith(_SHARED_GROUPS) for name in checks))
+        is_vote = all(name.startswith("alone") and not evidence.values(name, "raised") for name in checks)
+        if is_vote and 2 * len(ranks) >= evidence.world_size:  # no majority says which ranks are right
+            blamed = ()
+        text = f"{evidence.describe(ranks)}: {'; '.join(listed[:_MAX_LISTED] + more)}"
+        yield Finding(kind="broken", text=text, ranks=blamed, fix="" if blamed else _fix(list(checks)))
+
+
+def _is_disturbed(evidence: Evidence) -> bool:
+    """Whether ranks on CPUs had to wait for their cores."""
+    return (
+        not evidence.is_gpu and max(evidence.values("speed/matmul", "busy").values(), default=0) > _MAX_BUSY
+    )
+
+
+def _slow(evidence: Evidence, what: str, speeds: Mapping[int, float], kind: str) -> Iterator[Finding]:
+    if shares := slower_than_peers(speeds, _MIN_SHARES[kind][evidence.is_gpu]):
+        worst = min(shares, key=lambda rank: shares[rank])
+        speed = f"{units.si(speeds[worst])}FLOP/s" if kind == "matmul" else f"{units.size(speeds[worst])}/s"
+        text = f"{evidence.describe(shares)}: {what} at {speed}, {shares[worst]:.0%} of the others' median"
+        yield Finding(kind="slow", text=text, ranks=tuple(shares))
+
+
+def _slow_devices(evidence: Evidence) -> Iterator[Finding]:
+    """Devices are compared with those of the same name."""
+    names = evidence.values("node/device", "name")
+    measured = {"matmul": evidence.values("speed/matmul", "flops")}
+    if not _is_disturbed(evidence):
+        measured["memory"] = evidence.values("speed/memory", "bandwidth")
+    for name in dict.fromkeys(names.values()):
+        for kind, speeds in measured.items():
+            yield from _slow(evidence, kind, {r: speeds[r] for r in speeds if names[r] == name}, kind)
+
+
+def link_bandwidths(evidence: Evidence, link: str) -> dict[tuple[int, int], float]:
+    """Rank and partner -> bandwidth, for ``node link`` or ``network link``."""
+    return {
+        (record.rank, result["partner"]): result["bandwidth"]
+        for record in evidence.records
+        for result in record.group(link).values()
+        if "bandwidth" in result
+    }
+
+
+def _slow_links(evidence: Evidence) -> Iterator[Finding]:
+    """A rank is at fault if it is slow with every partner; a pair that is slow by itself is a warning."""
+    if _is_disturbed(evidence):
+        text = "ranks had to wait for CPU cores, so links and memory are not judged and read too low"
+        yield Finding(kind="warning", text=text, fix="run it on idle nodes, with a core for each rank")
+        return
+    for link in ("node link", "network link") if evidence.names("collective") else ():  # all rounds are over
+        pairs, best = link_bandwidths(evidence, link), dict[int, float]()
+        for (rank, _), bandwidth in pairs.items():
+            best[rank] = max(best.get(rank, 0.0), bandwidth)
+        slow = list(_slow(evidence, f"{link} with its best partner", best, "link"))
+        yield from slow
+        named = {rank for finding in slow for rank in finding.ranks}
+        limit = _MIN_SHARES["link"][evidence.is_gpu] * statistics.median_high(best.values() or [0.0])
+        weak = [pair for pair in pairs if pair[0] < pair[1] and pairs[pair] < limit and not named & {*pair}]
+        if weak:
+            worst = min(weak, key=lambda pair: pairs[pair])
+            text = (
+                f"{len(weak)} of {len(pairs) // 2} {link}s are slow although their ranks are fast with others"
+            )
+            text += f"; the slowest, {evidence.describe(worst)}, has {units.size(pairs[worst])}/s"
+            yield Finding(kind="warning", text=text)
+
+
+def _differences(evidence: Evidence) -> Iterator[Finding]:
+    keys = dict.fromkeys(key for record in evidence.records for key in record.checks.get("node/versions", ()))
+    facts = {key: evidence.values("node/versions", key) for key in keys}
+    for key, values in (facts | {"device": evidence.values("node/device", "name")}).items():
+        usual = statistics.mode(values.values()) if values else ""
+        if others := {rank: value for rank, value in values.items() if value != usual}:
+            found = " or ".join(sorted({value or "missing" for value in others.values()}))
+            text = f"{evidence.describe(others)}: {key} is {found}, elsewhere {usual or 'missing'}"
+            yield Finding(kind="warning", text=text)
+    for key, fix in (("C compiler", "load one in the site's setup"), ("Triton", "pip install triton")):
+        if evidence.is_gpu and (ranks := [rank for rank, value in facts.get(key, {}).items() if not value]):
+            text = f"{evidence.describe(ranks)}: no {key}, so torch's slower operations replace the kernels"
+            yield Finding(kind="warning", text=text, fix=fix)
+
+
+def _occupied(evidence: Evidence) -> Iterator[Finding]:
+    memory, free = (evidence.values("node/device", key) for key in ("memory_bytes", "free_bytes"))
+    if taken := {
+        rank: memory[rank] - free[rank] for rank in free if free[rank] < _MIN_FREE_SHARE * memory[rank]
+    }:
+        text = f"{evidence.describe(taken)}: up to {units.size(max(taken.values()))} of the GPU were in use"
+        yield Finding(kind="warning", text=text, fix="nvidia-smi on the node lists the processes")
+
+
+def _slow_folder(evidence: Evidence, settle_seconds: float | None) -> Iterator[Finding]:
+    seconds = max(evidence.values("folder/read", "seconds").values(), default=0.0)
+    if settle_seconds is not None and seconds > settle_seconds:
+        text = f"new files in the run folder took {units.duration(seconds)} to show on all nodes"
+        yield Finding(
+            kind="warning", text=text, fix=f"settle_seconds: {max(60, round(2 * seconds))} in the site"
+        )

@@ -1,0 +1,128 @@
+"""Size and resources of the doctor's gang: a rank for every GPU of each node, as found or as given."""
+
+import re
+from dataclasses import dataclass, replace
+
+from tokenmill.errors import ConfigError
+from tokenmill.executors.gpus import visible_gpus
+from tokenmill.executors.site import Site
+from tokenmill.executors.slurm_limits import MEGABYTE, ClusterFacts, Fields
+from tokenmill.executors.slurm_script import flags_of
+
+__all__ = ["GangSize", "gang_size"]
+
+_GPU_CPUS, _GPU_MEMORY_BYTES = 4, 16_000_000_000
+"""Of a rank with a GPU, unless the nodes have less."""
+_LOCAL_RANKS = 2
+
+
+@dataclass(frozen=True, kw_only=True)
+class GangSize:
+    """Shape of the gang."""
+
+    num_nodes: int
+    ranks_per_node: int
+    has_gpus: bool
+    """Whether every rank has a GPU."""
+    cpus: int = _GPU_CPUS
+    """Cores of a rank with a GPU."""
+    memory_bytes: int = _GPU_MEMORY_BYTES
+    """Host memory of a rank with a GPU."""
+
+    def __str__(self) -> str:
+        unit = "GPU" if self.has_gpus else "CPU rank"
+        nodes = f"{self.num_nodes} node{'s' * (self.num_nodes > 1)}"
+        return f"{nodes} with {self.ranks_per_node} {unit}{'s' * (self.ranks_per_node > 1)}"
+
+    def resources(self) -> dict[str, int]:
+        """Values that replace those of the recipe's ``resources``."""
+        of_gpus = {"gpus": 1, "cpus": self.cpus, "memory_bytes": self.memory_bytes} if self.has_gpus else {}
+        return {"tasks": self.num_nodes * self.ranks_per_node, **of_gpus}
+
+    def spread(self, site: Site) -> Site:
+        """The site, with flags that put equally many ranks on each node."""
+        flags = {"nodes": str(self.num_nodes), "ntasks-per-node": str(self.ranks_per_node)}
+        return replace(site, flags={**site.flags, **flags})
+
+
+def _count(gres: str, gpu_type: str = "") -> int:
+    """GPUs of a type, or of any, in a list of generic resources.
+
+    >>> _count("gpu:a100:4(S:0-1),gpu:v100:2,shard:8"), _count("gpu:a100:4,gpu:v100:2", "v100")
+    (6, 2)
+    """
+    found = re.findall(r"\bgpu:(?:([^:,(]+):)?(\d+)", gres)
+    return sum(int(count) for kind, count in found if gpu_type in ("", kind))
+
+
+def _gpu_nodes(site: Site, cluster: ClusterFacts) -> list[Fields]:
+    named = flags_of(site, has_gpus=True).get("partition") or site.gpu_partition or site.partition
+    partitions = (str(named) or cluster.default_partition).split(",")
+    return [
+        each
+        for each in cluster.nodes
+        if each["partition"] in partitions and _count(each["gres"], site.gpu_type)
+    ]
+
+
+def _gpus_per_node(site: Site, nodes: list[Fields]) -> int:
+    """As the site's flags ask for, else as the smallest node with GPUs has."""
+    flags = flags_of(site, has_gpus=True)
+    asked = _count(str(flags.get("gres", ""))) or _count(f"gpu:{flags.get('gpus-per-node', '')}")
+    return asked or min((_count(each["gres"], site.gpu_type) for each in nodes), default=0)
+
+
+def gang_size(
+    site: Site | None, cluster: ClusterFacts, *, num_nodes: int, gpus: int | None, ranks: int | None
+) -> GangSize:
+    """The gang for some nodes of a site, or with None for this machine.
+
+    Args:
+        site: the cluster's site.
+        cluster: its configuration.
+        num_nodes: nodes to check.
+        gpus: GPUs per node; None: all, unless ``ranks`` is given.
+        ranks: ranks per node, on CPUs; None: the site's ``ntasks-per-node`` or one, and two on this machine.
+
+    Raises:
+        ConfigError: the options contradict each other, or this machine.
+    """
+    if gpus and ranks:
+        raise ConfigError(
+            "every GPU gets one rank", where="--ranks-per-node", fix="leave it out; it is for CPUs"
+        )
+    if site is None:
+        return _local_size(num_nodes, gpus, ranks)
+    nodes = _gpu_nodes(site, cluster)
+    gpus = _gpus_per_node(site, nodes) if gpus is None and not ranks else gpus
+    if not gpus:
+        listed = str(flags_of(site, has_gpus=False).get("ntasks-per-node", ""))
+        ranks = ranks or (int(listed) if listed.isdecimal() else 1)
+        return GangSize(num_nodes=num_nodes, ranks_per_node=ranks, has_gpus=False)
+    cpus = [int(each["cpus"]) // gpus for each in nodes if each["cpus"].isdecimal()]
+    memory = [int(each["memory"]) * MEGABYTE // gpus for each in nodes if each["memory"].isdecimal()]
+    return GangSize(
+        num_nodes=num_nodes,
+        ranks_per_node=gpus,
+        has_gpus=True,
+        cpus=max(1, min([_GPU_CPUS, *cpus])),
+        # nodes without configured memory report 1 MiB, and some of a node's is often reserved
+        memory_bytes=min([_GPU_MEMORY_BYTES, *(each * 9 // 10 for each in memory if each > MEGABYTE)]),
+    )
+
+
+def _local_size(num_nodes: int, gpus: int | None, ranks: int | None) -> GangSize:
+    if num_nodes > 1:
+        raise ConfigError("several nodes need a cluster", where="--nodes", fix="--site NAME; see slurm/")
+    visible = 0 if ranks or gpus == 0 else len(visible_gpus())
+    if gpus and gpus > visible:
+        raise ConfigError(
+            "this machine has too few GPUs",
+            where="--gpus-per-node",
+            expected=f"at most {visible}",
+            got=str(gpus),
+            fix="leave it out, or check a cluster with --site NAME",
+        )
+    return GangSize(
+        num_nodes=1, ranks_per_node=gpus or visible or ranks or _LOCAL_RANKS, has_gpus=visible > 0
+    )

@@ -1,0 +1,124 @@
+"""The hardware file for ``tokenmill plan``, and the measured training beside its plan."""
+
+import statistics
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+import yaml
+
+from tokenmill.doctor.evidence import Evidence
+from tokenmill.doctor.findings import link_bandwidths
+from tokenmill.doctor.pairs import ranks_by_node
+from tokenmill.doctor.workloads import speed_training
+from tokenmill.executors.estimate import Hardware
+from tokenmill.training.planning.memory import TrainingLayout
+from tokenmill.training.planning.speed import speed_of
+
+__all__ = ["TrainingSpeed", "hardware_text", "measured_hardware", "training_speed"]
+
+_MATMUL_SHARE, _ATTENTION_SHARE = 0.8, 0.5
+"""Share of a large matmul's speed that the matmuls and the attention of a training reach on a GPU: about the
+ratios of configs/hardware/h100.yaml, which are fitted to published trainings."""
+_GPU = Hardware(name="", reserved_bytes=4e9, latency_seconds=2e-5, launch_seconds=6e-6)
+"""Values of an unknown GPU that are not measured."""
+
+
+def _median(values: Iterable[float]) -> float:
+    """Median with three digits; 0, which means unknown, without values."""
+    listed = list(values)
+    return float(f"{statistics.median(listed):.3g}") if listed else 0.0
+
+
+def _dtype(evidence: Evidence) -> Any:
+    return statistics.mode(evidence.values("node/device", "dtype").values())
+
+
+def measured_hardware(evidence: Evidence, name: str, known: Sequence[Hardware]) -> Hardware | None:
+    """Description of the median device; None if the gang did not get to its last collective.
+
+    Args:
+        evidence: the measurements.
+        name: of the description.
+        known: descriptions of devices, for the peak of the data sheet and for what is not measured.
+    """
+    flops = _median(evidence.values("speed/matmul", "flops").values())
+    if not flops or (evidence.world_size > 1 and not evidence.names("latency")):
+        return None
+    device_name, dtype = statistics.mode(evidence.values("node/device", "name").values()), _dtype(evidence)
+    matches = (each for each in known if each.device_name == (device_name if evidence.is_gpu else ""))
+    base = next(matches, _GPU if evidence.is_gpu else Hardware(name=""))
+    peak = base.peak_flops.get(dtype, flops)
+    shares = (_MATMUL_SHARE, _ATTENTION_SHARE) if evidence.is_gpu else (1.0, 1.0)
+    nodes = ranks_by_node([record.node for record in evidence.records])
+    scope = "all ranks" if len(nodes) == 1 else "within a node"
+    return replace(
+        base,
+        name=name,
+        device_name=device_name,
+        peak_flops={**base.peak_flops, dtype: peak},
+        efficiency=round(shares[0] * flops / peak, 3),
+        attention_efficiency=round(shares[1] * flops / peak, 3),
+        memory_bytes=float(min(evidence.values("node/device", "memory_bytes").values())),
+        memory_bandwidth=_median(evidence.values("speed/memory", "bandwidth").values()),
+        devices_per_node=min(map(len, nodes)),
+        node_bandwidth=_median(evidence.values(f"collective/all-gather, {scope}", "bandwidth").values())
+        or (base.node_bandwidth if len(nodes) == 1 else 0.0),
+        network_bandwidth=_median(link_bandwidths(evidence, "network link").values())
+        or base.network_bandwidth,
+        latency_seconds=_median(evidence.values("latency/all-reduce", "seconds").values())
+        or base.latency_seconds,
+    )
+
+
+def hardware_text(hardware: Hardware, evidence: Evidence) -> str:
+    """The description as YAML, with a comment on what is not measured."""
+    num_nodes = len(set(evidence.nodes.values()))
+    lines = [f"# Measured by tokenmill doctor: medians. Ranks: {evidence.world_size}, nodes: {num_nodes}."]
+    if evidence.is_gpu:
+        lines.append(
+            f"# The efficiencies are {_MATMUL_SHARE} and {_ATTENTION_SHARE} of a large matmul's. "
+            "Without a data sheet, the peak is that matmul's speed."
+        )
+    if num_nodes == 1:
+        lines.append("# network_bandwidth is not measured on one node.")
+    return "\n".join([*lines, yaml.safe_dump(asdict(hardware), sort_keys=False)])
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingSpeed:
+    """Speed of the doctor's data parallel training, measured or planned."""
+
+    source: str
+    tokens_per_second: float
+    """Over all ranks."""
+    mfu: float
+    """Model FLOP/s, with whole attention as in a training's log, as a share of the hardware file's peak."""
+
+
+def training_speed(evidence: Evidence, hardware: Hardware) -> list[TrainingSpeed]:
+    """The measured speed, then that of ``plan`` with this hardware; empty if the training did not run."""
+    seconds = evidence.values("speed/training", "step_seconds")
+    if not seconds:
+        return []
+    config = speed_training(evidence.world_size, min(evidence.values("speed/training", "gpu_bytes").values()))
+    assert config.model is not None
+    layout = TrainingLayout(
+        model=config.model,
+        parallel=config.parallel,
+        world_size=evidence.world_size,
+        seq_len=config.seq_len,
+        batch_size=int(config.batch_size),
+        microbatch_size=config.microbatch_size,
+        dtype=_dtype(evidence),
+        is_gpu=evidence.is_gpu,
+    )
+    speeds = {"measured": layout.batch_size * config.seq_len / max(seconds.values())}
+    if planned := speed_of(layout, hardware).tokens_per_second:
+        speeds["plan"] = planned
+    share = (
+        config.model.flops_per_token(config.seq_len) / evidence.world_size / hardware.peak_flops[layout.dtype]
+    )
+    return [
+        TrainingSpeed(source=key, tokens_per_second=each, mfu=each * share) for key, each in speeds.items()
+    ]

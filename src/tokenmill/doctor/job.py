@@ -1,0 +1,23 @@
+"""The entry of the doctor's gang.
+
+outputs  checks/RANK.json  the journal of each rank
+"""
+
+from tokenmill.doctor.config import DoctorConfig
+from tokenmill.executors.job import Task
+from tokenmill.executors.ports import Ports, ports
+
+__all__ = ["run"]
+
+
+@ports(lambda config: Ports(gives=("checks",), packages=("torch",)))
+def run(config: DoctorConfig, task: Task) -> None:
+    """Entry: run all checks on one rank. A check that fails on a rank alone is recorded, not raised.
+
+    Raises:
+        ConfigError: the job asks for GPUs, and this rank has none.
+        GangError: a rank is lost.
+    """
+    from tokenmill.doctor.rank import check_rank  # torch takes seconds to import; the command skips it
+
+    check_rank(config, task)

@@ -1,0 +1,292 @@
+"""Every kernel as models call it, on this rank's device, against its reference in float32 on the CPU.
+
+Outputs and gradients are compared; a deviation is relative to the largest value of its tensor. Sizes are no
+multiples of the kernels' blocks, so that their masks are used.
+"""
+
+import functools
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from tokenmill.doctor.journal import CheckJournal, CheckResult, error_of
+from tokenmill.kernels import adamw, cross_entropy, grouped_mm, norm, packed_products, rope, ssd, swiglu
+from tokenmill.kernels.attention import (
+    ScoreOptions,
+    Spans,
+    attention,
+    attention_backward,
+    attention_reference,
+    attention_with_lse,
+    document_spans,
+    packed_sequences,
+)
+from tokenmill.kernels.log_probabilities import log_probabilities
+from tokenmill.kernels.paged_flash import PageTable, count_parts, paged_attention
+
+__all__ = ["KernelCase", "check_kernels", "compare", "kernel_cases"]
+
+_TOLERANCES = {torch.float32: 1e-4, torch.bfloat16: 5e-2}
+_LENGTHS = (70, 1, 129)
+_SEQ_LEN = sum(_LENGTHS)
+_HEAD_DIM, _WIDTH, _WINDOW = 64, 320, 48
+_EPS = 1e-5
+_CACHED_LENGTHS, _PAGE_SIZE, _NUM_PAGES = (600, 1, 70), 16, 44
+
+
+@dataclass(frozen=True)
+class KernelCase:
+    """A kernel and its reference: functions of the same random tensors."""
+
+    kernel: Callable[..., Any]
+    reference: Callable[..., Any]
+    shapes: Sequence[tuple[int, ...]]
+    has_gradients: bool = True
+
+
+def _results(function: Callable[..., Any], inputs: Sequence[Tensor], *, has_gradients: bool) -> list[Tensor]:
+    """Outputs, then the gradients of the inputs for random gradients of the outputs."""
+    leaves = [each.clone().requires_grad_(has_gradients) for each in inputs]
+    result = function(*leaves)
+    outputs = [result] if isinstance(result, Tensor) else list(result)
+    if has_gradients:
+        random = torch.Generator().manual_seed(1)
+        weights = [torch.randn(each.shape, generator=random).bfloat16().to(each) for each in outputs]
+        outputs += torch.autograd.grad(outputs, leaves, weights)
+    return [each.detach().cpu().float() for each in outputs]
+
+
+def compare(case: KernelCase, device: torch.device, dtype: torch.dtype) -> CheckResult:
+    """Largest deviation of a kernel from its reference, and the tolerance of the dtype."""
+    random = torch.Generator().manual_seed(0)
+    inputs = [torch.randn(shape, generator=random).to(dtype) for shape in case.shapes]
+    actual = _results(case.kernel, [each.to(device) for each in inputs], has_gradients=case.has_gradients)
+    expected = _results(case.reference, [each.float() for each in inputs], has_gradients=case.has_gradients)
+    pairs = zip(actual, expected, strict=True)
+    error = error_of(*(float((ours - exact).abs().max() / exact.abs().max()) for ours, exact in pairs))
+    return {"error": error, "tolerance": _TOLERANCES[dtype]}
+
+
+def check_kernels(journal: CheckJournal, device: torch.device, dtype: torch.dtype) -> None:
+    """Compare all kernels."""
+    for name, case in kernel_cases().items():
+        with journal.check(f"kernel/{name}") as result:
+            result.update(compare(case, device, dtype))
+
+
+def kernel_cases() -> dict[str, KernelCase]:
+    """Name -> case."""
+    return _attention_cases() | _layer_cases() | _loss_cases() | _quantised_cases()
+
+
+def _both(
+    call: Callable[..., Any],
+    kernel: Callable[..., Any],
+    reference: Callable[..., Any],
+    shapes: Sequence[tuple[int, ...]],
+    *,
+    has_gradients: bool = True,
+) -> KernelCase:
+    """A case in which ``call(function, *tensors)`` makes the arguments for the kernel and the reference."""
+    return KernelCase(
+        functools.partial(call, kernel), functools.partial(call, reference), shapes, has_gradients
+    )
+
+
+def _spans(device: torch.device, window: int = _SEQ_LEN) -> Spans:
+    documents = torch.arange(len(_LENGTHS)).repeat_interleave(torch.tensor(_LENGTHS))
+    first, end = document_spans(documents[None].to(device))
+    return Spans(torch.maximum(first, end - window), end)
+
+
+def _masked(
+    mask_of: Callable[[torch.device], Any], shapes: Sequence[tuple[int, ...]], window: int
+) -> KernelCase:
+    def reference(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+        return attention_reference(query, key, value, _spans(query.device, window).mask(_SEQ_LEN))
+
+    return KernelCase(
+        lambda *qkv: attention(qkv[0], qkv[1], qkv[2], mask_of(qkv[0].device)), reference, shapes
+    )
+
+
+def _with_options(
+    function: Callable[..., Tensor], query: Tensor, key: Tensor, value: Tensor, sinks: Tensor
+) -> Tensor:
+    return function(query, key, value, None, ScoreOptions(soft_cap=5.0, sinks=sinks))
+
+
+def _ring_step(query: Tensor, key: Tensor, value: Tensor, gradient: Tensor) -> list[Tensor]:
+    result = attention_with_lse(query, key, value, causal=True)
+    return [result[0], *attention_backward(gradient, query, key, value, result, causal=True)]
+
+
+def _ring_step_reference(query: Tensor, key: Tensor, value: Tensor, gradient: Tensor) -> list[Tensor]:
+    leaves = [each.requires_grad_() for each in (query, key, value)]
+    out = attention_reference(query, key, value)
+    return [out, *torch.autograd.grad(out, leaves, gradient)]
+
+
+def _page_table(device: torch.device) -> PageTable:
+    """One token of each sequence, whose pages are in reverse order."""
+    lengths = np.array(_CACHED_LENGTHS)
+    pages, parts = -(-lengths // _PAGE_SIZE), count_parts(lengths)
+    arrays = {
+        "entries": _NUM_PAGES - 1 - np.arange(_NUM_PAGES),
+        "pages": pages.cumsum() - pages,
+        "forks": lengths,
+        "paths": np.zeros_like(lengths),
+        "lengths": lengths,
+        "first_parts": parts.cumsum() - parts,
+        "num_parts": parts,
+        "owners": np.arange(len(lengths)).repeat(parts),
+    }
+    tensors = {name: torch.from_numpy(array).to(device) for name, array in arrays.items()}
+    return PageTable(**tensors, host_lengths=lengths, page_size=_PAGE_SIZE)
+
+
+def _paged(query: Tensor, keys: Tensor, values: Tensor) -> Tensor:
+    return paged_attention(query, (keys, values), _page_table(query.device))
+
+
+def _paged_reference(query: Tensor, keys: Tensor, values: Tensor) -> Tensor:
+    table, mixed = _page_table(query.device), []
+    for token, length in enumerate(_CACHED_LENGTHS):
+        positions = torch.arange(length)
+        slots = (
+            table.entries[table.pages[token] + positions // _PAGE_SIZE] * _PAGE_SIZE + positions % _PAGE_SIZE
+        )
+        key, value = (each[slots].transpose(0, 1) for each in (keys, values))
+        mixed.append(attention_reference(query[token, :, None], key, value)[:, 0])
+    return torch.stack(mixed)
+
+
+def _attention_cases() -> dict[str, KernelCase]:
+    query, key = (1, 4, _SEQ_LEN, _HEAD_DIM), (1, 2, _SEQ_LEN, _HEAD_DIM)
+    shapes, cache = [query, key, key], (_NUM_PAGES * _PAGE_SIZE, 2, _HEAD_DIM)
+    return {
+        "attention, causal": KernelCase(attention, attention_reference, shapes),
+        "attention, cached prefix": KernelCase(
+            attention, attention_reference, [(1, 4, 37, _HEAD_DIM), key, key]
+        ),
+        "attention, packed sequences": _masked(
+            lambda device: packed_sequences(_LENGTHS, device=device), shapes, _SEQ_LEN
+        ),
+        "attention, sliding window": _masked(
+            lambda device: packed_sequences(_LENGTHS, window=_WINDOW, device=device), shapes, _WINDOW
+        ),
+        "attention, spans": _masked(_spans, shapes, _SEQ_LEN),
+        "attention, soft cap and sinks": _both(
+            _with_options, attention, attention_reference, [*shapes, (4,)]
+        ),
+        "attention, paged": KernelCase(
+            _paged, _paged_reference, [(len(_CACHED_LENGTHS), 4, _HEAD_DIM), cache, cache], False
+        ),
+        "attention, ring step": KernelCase(_ring_step, _ring_step_reference, [*shapes, query], False),
+    }
+
+
+def _rotated(function: Callable[..., Any], query: Tensor, key: Tensor) -> Any:
+    positions = torch.arange(_SEQ_LEN, device=query.device)[None]
+    return function(query, key, *rope.rope_tables(positions, _HEAD_DIM, 10_000.0, query.dtype))
+
+
+def _rope_reference(query: Tensor, key: Tensor, cos: Tensor, sin: Tensor) -> list[Tensor]:
+    return [rope.apply_rope_reference(each, cos, sin) for each in (query, key)]
+
+
+def _grouped(function: Callable[..., Tensor], inputs: Tensor, weight: Tensor) -> Tensor:
+    ends = torch.tensor([70, 70, 71, _SEQ_LEN], dtype=torch.int32, device=inputs.device)
+    return function(inputs, weight, ends)
+
+
+def _scanned(function: Callable[..., Any], x: Tensor, dt: Tensor, a: Tensor, b: Tensor, c: Tensor) -> Any:
+    return function(x, 0.1 * dt.float().sigmoid(), -a.float().exp(), b, c)
+
+
+def _updated(choose: Callable[[adamw.Tensors], Any], *tensors: Tensor) -> list[Tensor]:
+    master, mean, root, gradient = (each.float() for each in tensors)
+    state = adamw.Tensors(masters=[master], means=[mean], squares=[1 + root.square()], gradients=[gradient])
+    constants = adamw.AdamWConstants(
+        beta1=0.9,
+        beta2=0.95,
+        eps=1e-8,
+        decay=0.1,
+        learning_rate=0.5,
+        scale=0.5,
+        mean_bias=0.3,
+        square_bias=0.2,
+    )
+    choose(state)(state, constants)
+    return [*state.masters, *state.means, *state.squares]
+
+
+def _layer_cases() -> dict[str, KernelCase]:
+    rows, weight = (_SEQ_LEN, _WIDTH), (_WIDTH,)
+    heads = [(1, count, _SEQ_LEN, _HEAD_DIM) for count in (4, 2)]
+    scan = [(1, _SEQ_LEN, 2, _HEAD_DIM), (1, _SEQ_LEN, 2), (2,), *[(1, _SEQ_LEN, 1, 32)] * 2]
+
+    def normed(function: Callable[..., Any], *tensors: Tensor) -> Any:
+        return function(*tensors, _EPS)
+
+    return {
+        "RMSNorm": _both(normed, norm.rms_norm, norm.rms_norm_reference, [rows, weight]),
+        "add and RMSNorm": _both(
+            normed, norm.add_rms_norm, norm.add_rms_norm_reference, [rows, rows, weight]
+        ),
+        "RoPE": _both(_rotated, rope.rotate_heads, _rope_reference, heads),
+        "SwiGLU": KernelCase(swiglu.swiglu, swiglu.swiglu_reference, [rows, rows]),
+        "grouped matmul": _both(
+            _grouped, grouped_mm.grouped_mm, grouped_mm.grouped_mm_reference, [rows, (4, 96, _WIDTH)]
+        ),
+        "SSD scan": _both(_scanned, ssd.ssd, ssd.ssd_reference, scan),
+        "AdamW": _both(
+            _updated, adamw.choose_update, lambda _: adamw.update_reference, [rows] * 4, has_gradients=False
+        ),
+    }
+
+
+def _labelled(function: Callable[..., Tensor], hidden: Tensor, weight: Tensor) -> Tensor:
+    labels = torch.arange(len(hidden), device=hidden.device) * 7 % len(weight)
+    return function(hidden, weight / 16, labels)
+
+
+def _log_probabilities_reference(hidden: Tensor, weight: Tensor, labels: Tensor) -> Tensor:
+    return (hidden @ weight.T).log_softmax(dim=-1).gather(1, labels[:, None])[:, 0]
+
+
+def _loss_cases() -> dict[str, KernelCase]:
+    shapes = [(_SEQ_LEN, _WIDTH), (1000, _WIDTH)]
+    fused, reference = cross_entropy.cross_entropy_fused, cross_entropy.cross_entropy_reference
+    return {
+        "cross entropy": _both(_labelled, fused, reference, shapes),
+        "log-probabilities": _both(_labelled, log_probabilities, _log_probabilities_reference, shapes),
+    }
+
+
+def _quantised(kind: str, num_inputs: int) -> KernelCase:
+    def weight() -> packed_products.PackedWeight:
+        """Packed on the CPU for both: another device may round a tie the other way."""
+        return packed_products.pack(torch.randn(96, _WIDTH, generator=torch.Generator().manual_seed(2)), kind)
+
+    def kernel(inputs: Tensor) -> Tensor:
+        packed = weight()
+        parts = {name: getattr(packed, name).to(inputs.device) for name in ("values", "scales", "lows")}
+        return packed_products.product(inputs, replace(packed, **parts))
+
+    def reference(inputs: Tensor) -> Tensor:
+        return inputs @ packed_products.unpacked(weight()).T
+
+    return KernelCase(kernel, reference, [(num_inputs, _WIDTH)], has_gradients=False)
+
+
+def _quantised_cases() -> dict[str, KernelCase]:
+    return {
+        f"{kind} matmul, {name}": _quantised(kind, num_inputs)
+        for kind in packed_products.KINDS
+        for name, num_inputs in (("one row", 1), ("batch", 70))
+    }

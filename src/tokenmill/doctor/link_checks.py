@@ -1,0 +1,95 @@
+"""Checks between ranks: the result and bandwidth of each collective, and the links of pairs.
+
+Bandwidths are bytes per second that a rank sends, the "bus bandwidth" of nccl-tests: for n bytes over g ranks
+n (g - 1) / g to gather, scatter or exchange, twice that to all-reduce, and n to broadcast.
+"""
+
+from collections.abc import Callable, Sequence
+
+import torch
+from torch import Tensor
+
+from tokenmill.doctor.journal import CheckJournal, CheckResult, error_of
+from tokenmill.doctor.pairs import network_partners, node_partners, ranks_by_node
+from tokenmill.doctor.timing import best_seconds, synchronize
+from tokenmill.parallel import collectives
+from tokenmill.parallel.collectives import Group, World
+
+__all__ = ["check_collectives", "check_pairs"]
+
+_NUM_VALUES = {"cuda": 1 << 26, "cpu": 1 << 19}
+"""Float32 values of a message: enough for the full bandwidth of NCCL, and of gloo."""
+_REPEATS = 8
+
+
+def _deviation(actual: Tensor, expected: Tensor) -> CheckResult:
+    """Small integers add up exactly in float32, so any deviation is a fault."""
+    return {"error": error_of(float((actual - expected).abs().max())), "tolerance": 0.0}
+
+
+def _cases(group: Group) -> dict[str, tuple[Callable[[Tensor], Tensor], Tensor, float]]:
+    """Name -> the collective, its result for rows [g, n] that hold rank + row, and the share that is sent."""
+    size, rank = group.size, group.rank
+    rows = torch.arange(size, dtype=torch.float32, device=group.device)[:, None]
+    total, share = size * (size - 1) / 2, (size - 1) / size
+    return {
+        "all-reduce": (lambda data: collectives.all_reduce(data, group), total + size * rows, 2 * share),
+        "all-gather": (lambda data: collectives.all_gather(data[:1], group), rows, share),
+        "reduce-scatter": (
+            lambda data: collectives.reduce_scatter(data, group),
+            total + size * rows[rank],
+            share,
+        ),
+        "all-to-all": (lambda data: collectives.all_to_all(data, group), rows + rank, share),
+        "broadcast": (lambda data: collectives.broadcast(data, group), rows, 1.0),
+    }
+
+
+def _check_group(journal: CheckJournal, scope: str, group: Group) -> None:
+    device = group.device
+    rows = torch.arange(group.size, dtype=torch.float32, device=device)[:, None]
+    width = _NUM_VALUES[device.type] // group.size
+    for name, (collective, expected, share) in _cases(group).items():
+        with journal.check(f"collective/{name}, {scope}", is_fatal=True) as result:
+            data = (rows + group.rank).repeat(1, width)
+            result.update(_deviation(collective(data), expected))
+            seconds = best_seconds(lambda: collective(data), device, repeats=_REPEATS)  # noqa: B023 - called here
+            result["bandwidth"] = share * data.nbytes / seconds
+
+
+def check_collectives(journal: CheckJournal, world: World, nodes: Sequence[str]) -> None:
+    """Check every collective within each node, then over all ranks; ``nodes`` has the node of each rank."""
+    everyone, groups = world.everyone, ranks_by_node(nodes)
+    if len(groups) > 1 and min(map(len, groups)) > 1:
+        with journal.check("connect/within nodes", is_fatal=True):
+            node = world.pick(groups)
+        _check_group(journal, "within a node", node)
+    _check_group(journal, "all ranks", everyone)
+    with journal.check("latency/all-reduce", is_fatal=True) as result:
+        zero = torch.zeros(1, device=world.device)
+        result["seconds"] = best_seconds(
+            lambda: collectives.all_reduce(zero, everyone), world.device, repeats=4 * _REPEATS
+        )
+
+
+def _exchange(group: Group, partner: int) -> CheckResult:
+    sent = torch.full((_NUM_VALUES[group.device.type],), float(group.rank), device=group.device)
+    received = torch.full_like(sent, -1.0)
+
+    def exchange() -> None:
+        collectives.start_exchange([sent], [received], group, to=partner, source=partner).wait()
+
+    bandwidth = sent.nbytes / best_seconds(exchange, group.device, repeats=_REPEATS)
+    return {"bandwidth": bandwidth, "partner": partner} | _deviation(received, sent.new_tensor(partner))
+
+
+def check_pairs(journal: CheckJournal, world: World, nodes: Sequence[str]) -> None:
+    """Exchange messages with some partners within the node, and with some on other nodes."""
+    for link, partners in (("node link", node_partners), ("network link", network_partners)):
+        for partner in partners(nodes, world.rank):
+            collectives.barrier(world.everyone)
+            synchronize(world.device)
+            if partner is None:
+                continue
+            with journal.check(f"{link}/with rank {partner}", is_fatal=True) as result:
+                result.update(_exchange(world.everyone, partner))

@@ -1,0 +1,122 @@
+"""Checks of one rank's node: versions, the run folder, and the speed of matmuls and memory."""
+
+import contextlib
+import hashlib
+import importlib.metadata
+import platform
+import random
+import re
+import shutil
+import subprocess
+import time
+from pathlib import Path
+
+import torch
+
+from tokenmill import storage
+from tokenmill.doctor.journal import CheckJournal, CheckResult
+from tokenmill.doctor.timing import best_seconds, sustained_rate
+from tokenmill.errors import StorageError
+from tokenmill.executors.gpus import visible_gpus
+from tokenmill.executors.job import Task
+from tokenmill.executors.worker import variable
+
+__all__ = ["check_folder", "device_facts", "matmul_speed", "memory_speed", "versions"]
+
+_FILE_BYTES = 8_000_000
+_PROGRAM_SECONDS = 30.0
+
+
+def _first_match(path: str, pattern: str) -> str:
+    with contextlib.suppress(OSError):
+        if match := re.search(pattern, Path(path).read_text()):
+            return match[1]
+    return ""
+
+
+def _compiler() -> str:
+    """Version of the C compiler that Triton would take; empty if there is none that runs."""
+    if program := variable("CC") or shutil.which("gcc") or shutil.which("clang"):
+        with contextlib.suppress(OSError, subprocess.SubprocessError):
+            command = [program, "--version"]
+            output = subprocess.check_output(command, text=True, timeout=_PROGRAM_SECONDS)
+            return output.partition("\n")[0]
+    return ""
+
+
+def versions() -> CheckResult:
+    """Name -> version of the software that a training depends on; empty for what is missing."""
+    triton = ""
+    with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+        triton = importlib.metadata.version("triton")
+    has_nccl = torch.version.cuda is not None and torch.distributed.is_nccl_available()
+    nccl = torch.cuda.nccl.version() if has_nccl else ()  # type: ignore[no-untyped-call]  # torch's
+    return {
+        "Python": platform.python_version(),
+        "torch": str(torch.__version__),
+        "CUDA": torch.version.cuda or "",
+        "driver": _first_match("/proc/driver/nvidia/version", r"NVRM version:.*? (\d+\.\d+[.\d]*) "),
+        "NCCL": ".".join(map(str, nccl)),
+        "Triton": triton,
+        "C compiler": _compiler(),
+        "kernel": platform.release(),
+    }
+
+
+def device_facts(device: torch.device, dtype: torch.dtype) -> CheckResult:
+    """Type, name and memory of a device; of a GPU also its entry in ``CUDA_VISIBLE_DEVICES``."""
+    facts: CheckResult = {"type": device.type, "dtype": str(dtype).removeprefix("torch.")}
+    if device.type == "cpu":
+        name = _first_match("/proc/cpuinfo", r"model name\s*: (.*)") or platform.machine()
+        return facts | {"name": name, "memory_bytes": 0}
+    free_bytes, memory_bytes = torch.cuda.mem_get_info(device)
+    ids = dict(enumerate(visible_gpus()))
+    facts |= {"name": torch.cuda.get_device_name(device), "id": ids.get(device.index, str(device.index))}
+    return facts | {"memory_bytes": memory_bytes, "free_bytes": free_bytes}
+
+
+def matmul_speed(device: torch.device, dtype: torch.dtype, seconds: float) -> CheckResult:
+    """Sustained FLOP/s of a large matmul, and the share of the time in which the rank had no core."""
+    size = 8192 if device.type == "cuda" else 384
+    left, right = (torch.randn(size, size, device=device).to(dtype) for _ in range(2))
+    product = torch.empty_like(left)
+    rate, busy = sustained_rate(lambda: torch.mm(left, right, out=product), device, seconds)
+    return {"flops": 2 * size**3 * rate, "busy": busy}
+
+
+def memory_speed(device: torch.device) -> CheckResult:
+    """Bytes per second that a large copy reads and writes."""
+    source = torch.ones(1 << (30 if device.type == "cuda" else 25), dtype=torch.uint8, device=device)
+    target = torch.empty_like(source)
+    return {"bandwidth": 2 * source.numel() / best_seconds(lambda: target.copy_(source), device, repeats=10)}
+
+
+def _content(rank: int) -> bytes:
+    return random.Random(rank).randbytes(_FILE_BYTES)
+
+
+def check_folder(journal: CheckJournal, task: Task, peer: int) -> None:
+    """Write a file to the run folder and read that of the rank ``peer``; all ranks must call it."""
+    own, other = (storage.join(task.exchange_url, f"probe-{rank}.bin") for rank in (task.rank, peer))
+    with journal.check("folder/write", is_fatal=True) as result:
+        content = _content(task.rank)
+        began = time.perf_counter()
+        storage.write_atomic(own, content)
+        result["bandwidth"] = _FILE_BYTES / (time.perf_counter() - began)
+    task.world.barrier()
+    began = time.perf_counter()
+    task.world.barrier()  # through files: as long as a new file takes to become visible on all nodes
+    visible_seconds = time.perf_counter() - began
+    with journal.check("folder/read") as result:
+        began = time.perf_counter()
+        content = storage.read_bytes(other)
+        result |= {"bandwidth": _FILE_BYTES / (time.perf_counter() - began), "seconds": visible_seconds}
+        if content != _content(peer):
+            digest = hashlib.sha256(content).hexdigest()[:12]
+            raise StorageError(
+                f"the file of rank {peer} reads differently here",
+                where=other,
+                got=f"{len(content)} of {_FILE_BYTES} bytes, SHA-256 {digest}",
+            )
+    task.world.barrier()
+    storage.remove(own)

@@ -1,0 +1,42 @@
+"""Pairs of ranks whose links are measured: every rank meets several others, so a slow one stands out."""
+
+from collections.abc import Sequence
+
+__all__ = ["network_partners", "node_partners", "ranks_by_node"]
+
+_MAX_ROUNDS = 3
+
+
+def ranks_by_node(nodes: Sequence[str]) -> list[tuple[int, ...]]:
+    """Ranks of each node, given the node of each rank."""
+    ranks: dict[str, list[int]] = {}
+    for rank, node in enumerate(nodes):
+        ranks.setdefault(node, []).append(rank)
+    return [tuple(each) for each in ranks.values()]
+
+
+def _partners(members: Sequence[int], own: int) -> list[int | None]:
+    """Partner of a member in the first rounds of a round-robin tournament; None where it has none.
+
+    >>> [_partners([4, 5, 6, 7], own) for own in (4, 5, 6, 7)]
+    [[7, 6, 5], [6, 7, 4], [5, 4, 7], [4, 5, 6]]
+    """
+    seats: list[int | None] = [*members, *[None] * (len(members) % 2)]
+    index, last = members.index(own), len(seats) - 1
+    partners = []
+    for number in range(min(_MAX_ROUNDS, last)):
+        other = number if index == last else last if index == number else (2 * number - index) % last
+        partners.append(seats[other])
+    return partners + [None] * (_MAX_ROUNDS - len(partners))
+
+
+def node_partners(nodes: Sequence[str], rank: int) -> list[int | None]:
+    """A rank's partner on its own node in each round."""
+    return _partners(next(ranks for ranks in ranks_by_node(nodes) if rank in ranks), rank)
+
+
+def network_partners(nodes: Sequence[str], rank: int) -> list[int | None]:
+    """A rank's partner on another node in each round: the one with its local rank, so all ports are busy."""
+    groups = ranks_by_node(nodes)
+    local_rank = next(ranks.index(rank) for ranks in groups if rank in ranks)
+    return _partners([ranks[local_rank] for ranks in groups if local_rank < len(ranks)], rank)

@@ -1,0 +1,64 @@
+"""The checks of one rank, in order: first those that need no other rank, so that a fault stays its own."""
+
+import json
+
+import torch
+
+from tokenmill.doctor import link_checks, model_checks, node_checks
+from tokenmill.doctor.config import DoctorConfig
+from tokenmill.doctor.journal import CheckJournal
+from tokenmill.doctor.kernel_checks import check_kernels
+from tokenmill.doctor.pairs import network_partners
+from tokenmill.executors.job import Task
+from tokenmill.parallel.devices import choose_device, choose_dtype, describe
+from tokenmill.parallel.mesh import Mesh
+from tokenmill.training.compute_settings import compute_settings
+from tokenmill.training.gang import connect
+
+__all__ = ["check_rank"]
+
+
+def check_rank(config: DoctorConfig, task: Task) -> None:
+    """Run all checks; raises as ``job.run``."""
+    journal = CheckJournal(task)
+    # the watchdog of the gang names the rank that hangs, so it must come before the collectives' timeouts
+    task.world.timeout_seconds += task.job.resources.hang_seconds
+    with journal.check("node/versions") as result:
+        result.update(node_checks.versions())
+    task.world.barrier()  # imports take each rank another time, and the next check may end the gang
+    with journal.check("node/device", is_fatal=True) as facts:
+        device = choose_device("cuda" if task.job.resources.gpus else "cpu", task.local_rank)
+        dtype = choose_dtype(config.dtype, device)
+        task.log.info("%s", describe(device, dtype))
+        facts.update(node_checks.device_facts(device, dtype))
+    own = json.dumps([journal.record.node, facts.get("free_bytes", 0)]).encode()
+    nodes, free_bytes = zip(*map(json.loads, task.world.all_gather(own)), strict=True)
+    others = [rank for rank in network_partners(nodes, task.rank) if rank is not None]
+    node_checks.check_folder(journal, task, others[0] if others else (task.rank + 1) % task.world_size)
+    with compute_settings(device, num_threads=1, products="exact"):
+        _check_device(journal, config, task, device, dtype)
+        model_checks.check_generation(journal, device, facts["dtype"])
+        model_checks.check_alone(journal, task.world_size, device, facts["dtype"])
+        task.world.barrier()
+        with journal.check("connect/all ranks", is_fatal=True):
+            mesh = Mesh(dp=task.world_size)
+            world = connect(task, mesh, device, timeout_seconds=task.world.timeout_seconds)
+        with world:
+            if task.world_size > 1:
+                link_checks.check_pairs(journal, world, nodes)
+                link_checks.check_collectives(journal, world, nodes)
+            model_checks.check_layouts(journal, world, facts["dtype"])
+            model_checks.check_speed(journal, world, facts["dtype"], min(free_bytes))
+    with task.output(f"checks/{task.rank:05d}.json") as file:
+        file.write(journal.dump())
+
+
+def _check_device(
+    journal: CheckJournal, config: DoctorConfig, task: Task, device: torch.device, dtype: torch.dtype
+) -> None:
+    with journal.check("speed/matmul") as result:  # all at once: the GPUs of a node share power and cooling
+        result.update(node_checks.matmul_speed(device, dtype, config.matmul_seconds))
+    with journal.check("speed/memory") as result:
+        result.update(node_checks.memory_speed(device))
+    check_kernels(journal, device, dtype)
+    task.world.barrier()

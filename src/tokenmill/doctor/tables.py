@@ -1,0 +1,127 @@
+"""The measurements as tables of text, for the terminal and the page."""
+
+import statistics
+from collections.abc import Iterable, Sequence
+
+from tokenmill.doctor.diagnosis import Diagnosis
+from tokenmill.doctor.evidence import Evidence
+from tokenmill.doctor.findings import deviations, link_bandwidths
+from tokenmill.executors.estimate import EstimateTable
+from tokenmill.html import units
+
+__all__ = ["kernel_table", "main_tables"]
+
+_NONE = "–"
+
+
+def _table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> EstimateTable:
+    return EstimateTable(title=title, columns=tuple(columns), rows=tuple(map(tuple, rows)))
+
+
+def _rate(values: Iterable[float], unit: str = "B/s") -> str:
+    """The least of some speeds."""
+    least = min(values, default=None)
+    if least is None:
+        return _NONE
+    text = units.si(least)
+    return f"{text}{unit}" if text[-1].isalpha() else f"{text} {unit}"
+
+
+def _node_table(diagnosis: Diagnosis) -> EstimateTable:
+    evidence = diagnosis.evidence
+    kinds = {rank: finding.kind for finding in reversed(diagnosis.findings) for rank in finding.ranks}
+    speeds = {
+        "matmul": evidence.values("speed/matmul", "flops"),
+        "memory": evidence.values("speed/memory", "bandwidth"),
+    }
+    for link in ("node link", "network link"):  # ascending, so that a rank keeps its best
+        pairs = sorted(link_bandwidths(evidence, link).items(), key=lambda item: item[1])
+        speeds[link] = {rank: bandwidth for (rank, _), bandwidth in pairs}
+    speeds |= {f"file {verb}": evidence.values(f"folder/{verb}", "bandwidth") for verb in ("write", "read")}
+    speeds = {name: values for name, values in speeds.items() if values}
+    by_node: dict[str, list[int]] = {}
+    for rank, node in evidence.nodes.items():
+        by_node.setdefault(node, []).append(rank)
+    rows = []
+    for node, ranks in sorted(by_node.items(), key=lambda item: item[0] not in diagnosis.bad_nodes):
+        state = next(
+            (kinds[rank] for rank in ranks if rank in kinds), "unfinished" if evidence.failure else "ok"
+        )
+        cells = (
+            _rate((values[rank] for rank in ranks if rank in values), "FLOP/s" if name == "matmul" else "B/s")
+            for name, values in speeds.items()
+        )
+        rows.append((node, f"{ranks[0]}-{ranks[-1]}" if ranks[1:] else str(ranks[0]), state, *cells))
+    return _table("Nodes, each by its slowest rank", ("node", "ranks", "state", *speeds), rows)
+
+
+def _version_table(evidence: Evidence) -> EstimateTable:
+    keys = dict.fromkeys(key for record in evidence.records for key in record.checks.get("node/versions", ()))
+    facts = {
+        "device": evidence.values("node/device", "name"),
+        "dtype": evidence.values("node/device", "dtype"),
+    }
+    facts |= {key: evidence.values("node/versions", key) for key in keys}
+    rows = (
+        (key, " | ".join(sorted({each or _NONE for each in values.values()})))
+        for key, values in facts.items()
+    )
+    return _table("Versions", ("what", "found"), (row for row in rows if row[1]))
+
+
+def _verdict(evidence: Evidence, check: str) -> tuple[str, str, str]:
+    """State, largest deviation and tolerance of a check over all ranks."""
+    errors, tolerance = (
+        deviations(evidence, check),
+        max(evidence.values(check, "tolerance").values(), default=0),
+    )
+    worst = max(errors.values(), default=None)
+    state = "broken" if evidence.values(check, "raised") or (worst or 0) > tolerance else "ok"
+    return (state, _NONE, _NONE) if worst is None else (state, f"{worst:.1e}", f"{tolerance:g}")
+
+
+def kernel_table(evidence: Evidence) -> EstimateTable:
+    """Every kernel with its largest deviation on any rank."""
+    rows = ((name, *_verdict(evidence, f"kernel/{name}")) for name in evidence.names("kernel"))
+    return _table("Kernels against their references", ("kernel", "state", "deviation", "allowed"), rows)
+
+
+def _collective_table(evidence: Evidence) -> EstimateTable:
+    rows = []
+    for name in evidence.names("collective"):
+        check = f"collective/{name}"
+        rows.append((name, _verdict(evidence, check)[0], _rate(evidence.values(check, "bandwidth").values())))
+    if seconds := evidence.values("latency/all-reduce", "seconds").values():
+        rows.append(("all-reduce of one number", "ok", f"{1e6 * statistics.median(seconds):,.0f} µs"))
+    return _table("Collectives", ("collective", "state", "bus bandwidth or time"), rows)
+
+
+def _model_table(evidence: Evidence) -> EstimateTable:
+    titles = {"alone": "one rank, {} model", "layout": "{}", "generation": "generation, {}"}
+    rows = (
+        (title.format(name), *_verdict(evidence, f"{group}/{name}"))
+        for group, title in titles.items()
+        for name in evidence.names(group)
+    )
+    columns = ("check", "state", "deviation", "allowed")
+    return _table("Training against one rank, generation against a plain forward pass", columns, rows)
+
+
+def _speed_table(diagnosis: Diagnosis) -> EstimateTable:
+    rows = [
+        (f"training, {each.source}", f"{each.tokens_per_second:,.0f}", f"{each.mfu:.1%}")
+        for each in diagnosis.speeds
+    ]
+    rows += [
+        (f"generation of one rank, {name}", f"{statistics.median(speeds):,.0f}", _NONE)
+        for name in diagnosis.evidence.names("generation")
+        if (speeds := diagnosis.evidence.values(f"generation/{name}", "tokens_per_second").values())
+    ]
+    return _table("Speed of small models", ("what", "tokens/s", "MFU"), rows)
+
+
+def main_tables(diagnosis: Diagnosis) -> list[EstimateTable]:
+    """The tables that have rows, but that of the kernels."""
+    evidence = diagnosis.evidence
+    tables = [_node_table(diagnosis), _version_table(evidence), _collective_table(evidence)]
+    return [each for each in (*tables, _model_table(evidence), _speed_table(diagnosis)) if each.rows]

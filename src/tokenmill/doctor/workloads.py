@@ -1,0 +1,88 @@
+"""The models and parallel layouts that the doctor trains. Imports no torch."""
+
+from dataclasses import replace
+
+from tokenmill.models.layer_configs import ExpertsConfig
+from tokenmill.models.presets import preset
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.training.lr_schedule import ScheduleConfig
+from tokenmill.training.parallel_config import ParallelConfig
+from tokenmill.training.trainer_config import TrainerConfig
+
+__all__ = ["layouts", "parity_training", "small_model", "speed_training"]
+
+_LARGE_GPU_BYTES = 30e9
+
+
+def small_model(*, is_gpu: bool, has_experts: bool = False) -> TransformerConfig:
+    """A model whose sizes divide by two and by three ranks."""
+    head_dim = 64 if is_gpu else 8
+    hidden_size = 12 * head_dim
+    return TransformerConfig(
+        vocab_size=384,
+        hidden_size=hidden_size,
+        num_layers=3,
+        num_heads=12,
+        num_kv_heads=6,
+        head_dim=head_dim,
+        intermediate_size=2 * hidden_size,
+        experts=ExpertsConfig(num_experts=6, num_active=2, intermediate_size=hidden_size, balance_loss=0.0)
+        if has_experts
+        else None,
+    )
+
+
+def layouts(world_size: int) -> dict[str, ParallelConfig]:
+    """Name -> layout, for each that so many ranks allow; data parallelism takes the remaining ranks.
+
+    >>> list(layouts(1)), list(layouts(5))
+    ([], ['dp', 'dp, sharded optimizer', 'dp, sharded gradients', 'dp, sharded parameters'])
+    """
+    if world_size == 1:
+        return {}
+    found = {"dp": ParallelConfig(sharding="none")}
+    for kind in ("optimizer", "gradients", "parameters"):
+        found[f"dp, sharded {kind}"] = ParallelConfig(sharding=kind)
+    size = next((size for size in (2, 3) if world_size % size == 0), 0)
+    if not size:
+        return found
+    if world_size > size:
+        found[f"dp, parameters sharded over {size}"] = ParallelConfig(
+            sharding="parameters", shard_group_size=size
+        )
+    found[f"tp {size}"] = ParallelConfig(tp=size, sequence_parallel=True)
+    found[f"pp {size}"] = ParallelConfig(pp=size)
+    found[f"cp {size}"] = ParallelConfig(cp=size)
+    found[f"ep {size}"] = ParallelConfig(ep=size)
+    if world_size % 4 == 0:
+        found["tp 2, pp 2"] = ParallelConfig(tp=2, pp=2)
+    return found
+
+
+def parity_training(world_size: int, *, is_gpu: bool, has_experts: bool) -> TrainerConfig:
+    """A few steps that every layout must compute alike."""
+    return TrainerConfig(
+        model=small_model(is_gpu=is_gpu, has_experts=has_experts),
+        seq_len=384 if is_gpu else 24,
+        batch_size=2 * world_size,
+        microbatch_size=1,
+        num_steps=3,
+        schedule=ScheduleConfig(peak_learning_rate=2e-4 if is_gpu else 2e-3, warmup_steps=0),
+    )
+
+
+def speed_training(world_size: int, gpu_bytes: float) -> TrainerConfig:
+    """A data parallel training that keeps a GPU with so much memory busy, or with 0 a CPU core."""
+    if not gpu_bytes:
+        model, seq_len, microbatch_size = preset("pico", 512), 64, 2
+    else:
+        num_layers, microbatch_size = (8, 4) if gpu_bytes > _LARGE_GPU_BYTES else (2, 1)
+        model, seq_len = replace(preset("llama-1b", 32_000), num_layers=num_layers), 2048
+    return TrainerConfig(
+        model=model,
+        seq_len=seq_len,
+        batch_size=(8 if gpu_bytes else 2) * microbatch_size * world_size,
+        microbatch_size=microbatch_size,
+        num_steps=5,
+        schedule=ScheduleConfig(peak_learning_rate=1e-4, warmup_steps=0),
+    )

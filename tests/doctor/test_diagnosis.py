@@ -1,0 +1,211 @@
+"""Findings, settings, hardware and page, from given measurements."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from tokenmill.cli.estimates import load_hardware
+from tokenmill.doctor.diagnosis import Diagnosis, diagnose
+from tokenmill.doctor.evidence import Evidence, srun_exits
+from tokenmill.doctor.hardware import hardware_text
+from tokenmill.doctor.journal import RankRecord
+from tokenmill.doctor.page import doctor_page
+from tokenmill.doctor.pairs import network_partners, node_partners
+from tokenmill.executors.site import Site
+
+H100 = load_hardware("h100")
+SITE = Site(name="lab")
+
+
+def cluster(
+    num_nodes: int = 4, *, device: str = "cuda", network: Callable[[set[int]], float] = lambda pair: 40e9
+) -> Evidence:
+    """Sound nodes n0, n1, … of two ranks each; ``network`` gives the bandwidth of a pair of ranks."""
+    nodes = [f"n{rank // 2}" for rank in range(2 * num_nodes)]
+    records = []
+    for rank, node in enumerate(nodes):
+        facts = {"type": device, "dtype": "bfloat16", "name": H100.device_name, "id": str(rank % 2 + 4)}
+        checks: dict[str, dict[str, Any]] = {
+            "node/versions": {"torch": "2.13", "driver": "580.1", "C compiler": "gcc 12", "Triton": "3.7"},
+            "node/device": facts | {"memory_bytes": 85e9, "free_bytes": 84e9},
+            "folder/read": {"bandwidth": 1e9, "seconds": 0.1},
+            "speed/matmul": {"flops": 650e12 + rank * 2e12, "busy": 0.0},
+            "speed/memory": {"bandwidth": 3e12},
+            "kernel/RoPE": {"error": 0.004, "tolerance": 0.05},
+            "alone/dense": {"curve": [6.0, 2.0], "tolerance": 0.05},
+            "collective/all-gather, within a node": {"bandwidth": 350e9, "error": 0.0, "tolerance": 0.0},
+            "latency/all-reduce": {"seconds": 3e-5},
+            "layout/tp 2": {"curve": [6.01, 2.01], "reference": "dense", "tolerance": 0.05},
+            "speed/training": {"step_seconds": 0.6, "gpu_bytes": 84e9},
+        }
+        for link, partners in (("node link", node_partners), ("network link", network_partners)):
+            for other in (each for each in partners(nodes, rank) if each is not None):
+                bandwidth = network({rank, other}) if link == "network link" else 300e9
+                checks[f"{link}/with rank {other}"] = {"bandwidth": bandwidth, "partner": other}
+        records.append(RankRecord(rank=rank, node=node, checks=checks))
+    return Evidence(world_size=len(nodes), records=records)
+
+
+def changed(evidence: Evidence, ranks: range | list[int], check: str, **values: Any) -> Evidence:
+    for rank in ranks:
+        evidence.records[rank].checks.setdefault(check, {}).update(values)
+    return evidence
+
+
+def judge(evidence: Evidence, site: Site | None = SITE) -> Diagnosis:
+    return diagnose(evidence, "lab", site, [H100])
+
+
+def kinds(evidence: Evidence) -> list[tuple[str, tuple[int, ...]]]:
+    return [(finding.kind, finding.ranks) for finding in judge(evidence).findings]
+
+
+def test_a_sound_cluster_passes_and_its_hardware_file_loads(tmp_path: Path) -> None:
+    diagnosis = judge(cluster())
+    assert (diagnosis.summary, diagnosis.setting) == ("passed: 8 ranks on 4 nodes", "")
+    (tmp_path / "lab.yaml").write_text(hardware_text(diagnosis.hardware, diagnosis.evidence))
+    hardware = load_hardware(str(tmp_path / "lab.yaml"))
+    assert hardware == diagnosis.hardware
+    assert (hardware.devices_per_node, hardware.node_bandwidth, hardware.network_bandwidth) == (
+        2,
+        350e9,
+        40e9,
+    )
+    assert hardware.peak_flops["bfloat16"] == 989e12
+    assert hardware.efficiency == pytest.approx(H100.efficiency, abs=0.01)
+    measured, planned = diagnosis.speeds
+    assert measured.tokens_per_second == pytest.approx(8 * 32 * 2048 / 0.6)
+    assert 0.3 < planned.mfu < 0.6
+
+
+@pytest.mark.parametrize(
+    ("check", "values", "kind"),
+    [
+        ("speed/matmul", {"flops": 500e12}, "slow"),
+        ("speed/memory", {"bandwidth": 2e12}, "slow"),
+        ("kernel/RoPE", {"error": 0.2}, "broken"),
+        ("kernel/RoPE", {"raised": "RuntimeError: illegal memory access"}, "broken"),
+        ("alone/dense", {"curve": [6.0, 2.5]}, "broken"),
+    ],
+)
+def test_one_bad_gpu_is_named_with_the_setting_that_leaves_it_out(
+    check: str, values: dict[str, Any], kind: str
+) -> None:
+    evidence = changed(cluster(), [5], check, **values)
+    assert kinds(evidence) == [(kind, (5,))]
+    diagnosis = judge(evidence, Site(name="lab", flags={"exclude": "x[1-2]", "exclusive": True}))
+    assert diagnosis.findings[0].text.startswith("rank 5 on n2: ")
+    assert yaml.safe_load(diagnosis.setting) == {"flags": {"exclude": "x[1-2],n2", "exclusive": True}}
+    if check != "alone/dense":  # of two that differ, either may be wrong
+        assert (
+            judge(changed(cluster(1), [0], check, **values), None).setting == "export CUDA_VISIBLE_DEVICES=5"
+        )
+
+
+@pytest.mark.parametrize(
+    ("check", "values"), [("kernel/RoPE", {"error": 1e30}), ("layout/tp 2", {"curve": [6.0, 4.0]})]
+)
+def test_a_fault_of_all_ranks_blames_no_node(check: str, values: dict[str, Any]) -> None:
+    evidence = changed(cluster(), range(8), check, **values)
+    assert kinds(evidence) == [("broken", ())]
+    assert judge(evidence).setting == ""
+
+
+def test_of_two_ranks_that_train_differently_neither_is_blamed() -> None:
+    diagnosis = judge(changed(cluster(1), [0], "alone/dense", curve=[6.0, 1.5]))
+    assert diagnosis.num_faults
+    assert not diagnosis.bad_nodes
+
+
+@pytest.mark.parametrize("num_nodes", [3, 4, 9])
+def test_a_slow_port_is_pinned_on_its_rank_and_not_on_its_partners(num_nodes: int) -> None:
+    assert kinds(cluster(num_nodes, network=lambda pair: 10e9 if 3 in pair else 40e9)) == [("slow", (3,))]
+
+
+def test_a_link_that_is_slow_for_one_pair_alone_is_a_warning() -> None:
+    [finding] = judge(cluster(network=lambda pair: 10e9 if pair == {0, 4} else 40e9)).findings
+    assert finding.kind == "warning"
+    assert "rank 0 on n0; rank 4 on n2" in finding.text
+
+
+def test_links_of_a_busy_machine_are_not_judged_but_its_matmuls_are() -> None:
+    evidence = cluster(device="cpu", network=lambda pair: 1e9 if 3 in pair else 40e9)
+    assert kinds(evidence) == [("slow", (3,))]
+    changed(evidence, [0], "speed/matmul", busy=0.6, flops=100e12)
+    assert kinds(evidence) == [("slow", (0,)), ("warning", ())]
+
+
+def test_other_devices_and_versions_are_warnings() -> None:
+    evidence = changed(cluster(), [6, 7], "node/device", name="A100")
+    changed(evidence, [6, 7], "speed/matmul", flops=250e12)
+    changed(evidence, [2, 3], "node/versions", **{"C compiler": ""})
+    changed(evidence, [0], "node/device", free_bytes=45e9)
+    changed(evidence, [0], "folder/read", seconds=40.0)
+    changed(evidence, range(8), "speed/training", step_seconds=3.0)
+    diagnosis = judge(evidence)
+    assert diagnosis.summary == "passed: 8 ranks on 4 nodes, 6 warnings"
+    texts = "\n".join(f"{finding.text} {finding.fix}" for finding in diagnosis.findings)
+    for part in (
+        "rank 6, 7 on n3: device is A100",
+        "n1: no C compiler",
+        "40.0 GB",
+        "settle_seconds: 80",
+        "MFU",
+    ):
+        assert part in texts
+
+
+def ended(attempts: dict[int, dict[str, Any]], current: dict[int, str], srun: str = "") -> Evidence:
+    evidence = cluster()
+    for rank, check in current.items():
+        evidence.records[rank].current = check
+    base = {"attempt": "a", "world_size": 8, "outcome": "error", "class": "lost", "error": "GangError: lost"}
+    records = [base | {"rank": rank, "host": f"n{rank // 2}"} | each for rank, each in attempts.items()]
+    return replace(evidence, attempts=records, exits=srun_exits(srun), failure="it failed")
+
+
+@pytest.mark.parametrize(
+    ("named", "current", "blamed"),
+    [
+        ([3], {}, (3,)),
+        ([3, 6], {3: "kernel/RoPE"}, (3,)),  # rank 6 was caught polling the barrier's folder
+        ([], {2: "node link/with rank 3", 3: "node link/with rank 2"}, (2, 3)),
+        ([], {0: "network link/with rank 2", 2: "network link/with rank 0"}, ()),
+        ([0, 2], {0: "network link/with rank 2", 2: "network link/with rank 0"}, ()),
+        ([], dict.fromkeys(range(8), "connect/all ranks"), ()),
+    ],
+)
+def test_a_hang_is_blamed_only_where_it_is_clear(
+    named: list[int], current: dict[int, str], blamed: tuple[int, ...]
+) -> None:
+    assert kinds(ended({0: {"class": "hang", "hangs": named}}, current)) == [("hangs", blamed)]
+
+
+def test_the_rank_that_died_is_named_and_not_those_that_srun_ended() -> None:
+    output = (
+        "srun: error: n2: task 4: Segmentation fault\nsrun: error: n0: tasks 0-1: Exited with exit code 1\n"
+    )
+    evidence = ended({0: {}, 1: {}}, {4: "kernel/RoPE"}, output + "srun: error: n1: tasks 2-3: Killed")
+    [finding] = judge(evidence).findings
+    assert (finding.text, finding.ranks) == ("rank 4 on n2: ended in kernel (RoPE): Segmentation fault", (4,))
+
+
+def test_ranks_that_never_start_are_named() -> None:
+    attempts = {rank: {"error": "GangError: ranks did not come to the roll call"} for rank in range(6)}
+    evidence = replace(ended(attempts, {}, "srun: error: n3: tasks 6-7: Terminated"), records=())
+    assert (kinds(evidence), judge(evidence).bad_nodes) == ([("hangs", (6, 7))], ["n3"])
+
+
+@pytest.mark.parametrize("has_records", [True, False])
+def test_the_page_escapes_what_users_and_nodes_say(has_records: bool) -> None:
+    evidence = changed(cluster(), [1], "kernel/<i>", raised="<script>")
+    evidence.records[1].node = "<u>"
+    if not has_records:
+        evidence = Evidence(world_size=8, records=(), failure="<script>")
+    page = doctor_page(diagnose(evidence, "<em>", SITE, []), {"<s>": "<s>"}, {"<q>": "<q>"})
+    assert "&lt;script&gt;" in page
+    assert not [tag for tag in ("<script>", "<i>", "<u>", "<em>", "<s>", "<q>") if tag in page]

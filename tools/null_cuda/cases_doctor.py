@@ -1,0 +1,100 @@
+"""The doctor's checks on a GPU: at their real sizes, free of deadlocks, and passed by sound kernels."""
+
+import os
+from dataclasses import replace
+from unittest import mock
+
+import torch
+from lib.program import Row, new_row
+from lib.tasks import new_task
+from null_cuda.cases import Rows, case
+from null_cuda.device import counting
+from null_cuda.one_rank import world_of
+from null_cuda.replay import replay_rows
+
+from tokenmill.cli.estimates import load_hardware
+from tokenmill.doctor import link_checks, model_checks, rank
+from tokenmill.doctor.config import DoctorConfig
+from tokenmill.doctor.evidence import Evidence
+from tokenmill.doctor.hardware import measured_hardware, training_speed
+from tokenmill.doctor.journal import CheckJournal, RankRecord, read_records
+from tokenmill.doctor.kernel_checks import check_kernels
+from tokenmill.executors.job import Resources
+from tokenmill.parallel.mesh import Mesh
+
+__all__: list[str] = []
+
+GPU = torch.device("cuda", 0)
+
+
+def _raised(record: RankRecord) -> list[str]:
+    return [f"{name}: {each['raised']}" for name, each in record.checks.items() if "raised" in each]
+
+
+def _within_tolerance(what: str, record: RankRecord) -> Row:
+    assert not _raised(record), _raised(record)
+    shares = {name: each["error"] / each["tolerance"] for name, each in record.checks.items()}
+    worst = max(shares, key=lambda name: shares[name])
+    return new_row(f"{len(shares)} {what}, worst {worst}", shares[worst], "of the tolerance", 3, at_most=0.5)
+
+
+@case(mode="count", is_quick=True)
+def one_gpu() -> Rows:
+    """All checks of a rank, and the hardware that follows from them."""
+    task = new_task(os.getcwd())
+    task.job = replace(task.job, resources=Resources(gpus=1))
+    with mock.patch("tokenmill.training.gang.check_sum"), counting() as counts:  # its sum reads as zero
+        rank.check_rank(DoctorConfig(matmul_seconds=0.01), task)
+    [record] = read_records(task.job_url, task.attempt)
+    raised = _raised(record)
+    yield new_row(
+        f"{len(record.checks)} checks{''.join(f'; {each}' for each in raised)}",
+        len(raised),
+        "errors",
+        at_most=0,
+    )
+    yield new_row("peak memory", counts.peak_bytes / 1e9, "GB", 1, at_most=27)
+    yield new_row("replays of CUDA graphs", counts.replays, "replays", at_least=1)
+    evidence = Evidence(world_size=1, records=[record])
+    hardware = measured_hardware(evidence, "gpu", [load_hardware("h100")])
+    assert hardware is not None
+    assert record.value("node/versions", "NCCL")
+    assert [each.source for each in training_speed(evidence, hardware)] == ["measured", "plan"]
+
+
+@case(mode="count")
+def small_gpu() -> Rows:
+    """The training that is timed on a GPU of 8 GB."""
+    with counting() as counts:
+        model_checks.check_speed(CheckJournal(new_task(os.getcwd())), world_of(0, Mesh()), "bfloat16", 7e9)
+    yield new_row("peak memory", counts.peak_bytes / 1e9, "GB", 1, at_most=6)
+
+
+def _between_ranks(number: int) -> None:
+    journal, world = CheckJournal(new_task(f"{os.getcwd()}/{number}")), world_of(number, Mesh(dp=4))
+    link_checks.check_pairs(journal, world, "aabb")
+    link_checks.check_collectives(journal, world, "aabb")
+    model_checks.check_layouts(journal, world, "bfloat16")
+
+
+@case(mode="count")
+def two_nodes() -> Rows:
+    """Pairs, collectives and all layouts, one after the other on one connection."""
+    return replay_rows("pairs, collectives and layouts of 4 ranks", _between_ranks, 4)
+
+
+@case(mode="compute")
+def kernels() -> Rows:
+    """Every kernel, by Triton's interpreter or as torch's fused one."""
+    for dtype in (torch.float32, torch.bfloat16):
+        journal = CheckJournal(new_task(os.getcwd()))
+        check_kernels(journal, GPU, dtype)
+        yield _within_tolerance(f"kernels in {dtype}", journal.record)
+
+
+@case(mode="compute")
+def generation() -> Rows:
+    """Eagerly and by CUDA graphs."""
+    journal = CheckJournal(new_task(os.getcwd()))
+    model_checks.check_generation(journal, GPU, "bfloat16")
+    yield _within_tolerance("generations", journal.record)
