@@ -229,13 +229,13 @@ def _command_losses(parallel: str, device: str) -> list[float]:
     if not os.path.exists("documents.jsonl"):
         Path("documents.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
     model = json.dumps(
-        values.plain(replace(MODELS["experts" if "ep" in parallel else "dense"], vocab_size=300))
+        values.plain(replace(MODELS["experts" if "ep" in parallel else "dense"], vocab_size=280))
     )
     sizes = f"preset: test, model: {model}, seq_len: 16, batch_size: 2, microbatch_size: 1"
     sizes += ", num_steps: 2, heldout_sequences: 2"
     layout = parallel if "ep" in parallel else f"ep: 1, {parallel}"
     train = f"{{{sizes}, dtype: float32, parallel: {{{layout}}}, schedule: {{warmup_steps: 1}}}}"
-    settings = ["inputs.documents=documents.jsonl", "jobs.tokenizer.config.vocab_size=300"]
+    settings = ["inputs.documents=documents.jsonl", "jobs.tokenizer.config.vocab_size=280"]
     settings += ["jobs.tokens.config.heldout_share=0.1", f"jobs.train.config={train}"]
     settings += [f"jobs.train.resources.gpus={int(device == 'cuda')}"]
     command(
