@@ -120,6 +120,18 @@ def kernel_choice() -> Rows:
 
 
 @case(mode="compute", is_quick=True)
+def single_queries() -> Rows:
+    """Packed sequences of at most one query, which FlashAttention treats in a way of its own."""
+
+    def work(device: str) -> Tensor:
+        mask = packed_sequences([1, 0, 1], [3, 2, 1], device=torch.device(device))
+        results = _both_ways(_inputs((2, 4, 16), 3, torch.bfloat16, device), mask, "sinks")
+        return torch.cat([result.flatten().cpu() for result in results])
+
+    yield same_as_cpu("bfloat16", work, at_most=4e-2)
+
+
+@case(mode="compute", is_quick=True)
 def graphs() -> Rows:
     """The stand-in itself: a replay reads the captured addresses, and a sync within a capture fails."""
     inputs, graph = torch.ones(4, device="cuda"), torch.cuda.CUDAGraph()

@@ -29,6 +29,8 @@ def has_flash(inputs: Triple, mask: Mask) -> bool:
     query = inputs[0]
     if not query.is_cuda or not (mask is None or isinstance(mask, SlidingWindow | PackedSequences)):
         return False
+    if isinstance(mask, PackedSequences) and max(mask.query_lengths, default=0) <= 1:
+        return False  # the kernel would regroup the heads, and needs exactly one query in every sequence
     num_sequences = len(mask.query_lengths) if isinstance(mask, PackedSequences) else query.shape[0]
     if query.shape[-1] % 8 or num_sequences > _MAX_GRID:  # torch pads such heads before the kernel
         return False
