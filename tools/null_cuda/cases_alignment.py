@@ -68,7 +68,8 @@ def _write_examples(job: Job, max_tokens: int, tokenizer: jobs.Files) -> jobs.Fi
     kind: Kind = "prompts" if "num_samples" in job.config else "conversations"
     if job.entry.split(".")[-2] in ("dpo", "reference", "reward_model"):
         kind = "preferences"
-    answers = [Answer([5] * (max_tokens - 2), reference=0.0)] * (1 + (kind == "preferences"))
+    length = max_tokens - 2 - 2 * ("reward_model" in job.entry)  # which adds two end tokens
+    answers = [Answer([5] * length, reference=0.0)] * (1 + (kind == "preferences"))
     task = jobs.task_of(Path("examples").absolute(), {})
     for split in SPLITS:
         with open_output(task, split, kind, load_tokenizer(tokenizer).sha256, max_tokens) as file:
@@ -157,7 +158,8 @@ def _register_commands() -> None:
         for job in recipes.load_recipe(recipe, overrides, need_inputs=False).jobs:
             if job.resources.gpus and (recipe, job.name) != ("rlhf", "sft"):
                 register = case(f"{name}: {job.name}", mode="count", is_quick=name == "sft")
-                register(functools.partial(_fits, recipe, overrides, job.name))
+                fewer = ["jobs.compare.config.max_prompts=32"] * (job.name == "compare")  # 256 take minutes
+                register(functools.partial(_fits, recipe, [*overrides, *fewer], job.name))
     found = {name: (recipe, overrides) for name, recipe, overrides in _commands()}
     for name, job, options in _VARIANTS:
         recipe, overrides = found[name]
