@@ -143,6 +143,27 @@ def test_every_fix_of_a_refusal_fits(plan, recipe, model, overrides, advice):
         assert fixed.values["total_bytes"] / 2**30 == pytest.approx(float(size), abs=0.051)
 
 
+def test_a_task_that_samples_must_hold_the_whole_policy(plan):
+    assert plan("rlhf", "70b", "jobs.rollouts.resources.gpus=1")[1]["rollouts"].values == {}
+    array = ("jobs.rollouts.resources.gpus=1", "jobs.policy.config.rollouts.num_parts=8")
+    resources, estimates = plan("rlhf", "8b", *array)
+    assert 16e9 < estimates["rollouts"].values["total_bytes"] < 19e9
+    assert resources["rollouts"].memory_bytes > 4e9
+    with pytest.raises(
+        ConfigError, match=r"(?s)job rollouts: sampling.*jobs.policy.config.rollouts.num_parts=0"
+    ):
+        check_estimates(plan("rlhf", "70b", *array)[1])
+
+
+def test_jobs_of_earlier_releases_are_recognised():
+    jobs = {job.name: job for job in load_recipe("dpo", need_inputs=False).jobs}
+    jobs |= {job.name: job for job in load_recipe("rlhf", need_inputs=False).jobs}
+    for name in ("reference", "dpo", "policy"):
+        former = jobs[name].former_config
+        assert (former["dtype"], former["parallel"]["recompute"]) == ("float32", "none")
+        assert not {"triton", "offload", "sharding"} & {*former, *former["parallel"]}
+
+
 def test_run_refuses_before_it_writes_anything(inputs, tmp_path):
     overrides = [f"--set={each}" for each in (*inputs("sft", "70b"), *gpus("sft", 2))]
     result = CliRunner().invoke(app, ["run", "sft", "--run-dir", str(tmp_path / "run"), *overrides])

@@ -8,6 +8,7 @@ are over prompts, so they do not show how much trainings differ: the win rate of
 """
 
 import functools
+import gc
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -112,6 +113,8 @@ class _Scorer:
     def answers(self, name: str) -> bytes:
         """Records of a model's answers, as JSON."""
         session = self._session
+        if session.fit is not None:  # a GPU's memory is planned for one trained model at a time
+            gc.collect()
         pieces = [piece for piece in session.task.inputs(name) if piece.name.startswith("checkpoint/")]
         model = self._start if name == _START else session.model(self._role, name, pieces)
         request = SampleRequest.of(self._config, name, self._prompts, session.tokenizer)

@@ -13,20 +13,23 @@ does not depend on how fast the tasks are, on their number, or on which of them 
 import contextlib
 import math
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Self
 
 from tokenmill import checkpoint, storage, values
-from tokenmill.alignment.configs import INPUTS
+from tokenmill.alignment.configs import INPUTS, ModelOptions
 from tokenmill.alignment.examples import Example
 from tokenmill.alignment.loop import write_model
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.on_policy_config import OnPolicyConfig
+from tokenmill.alignment.planning.estimate import estimate_alignment
+from tokenmill.alignment.planning.work import HeldModel, Sampled, Work
 from tokenmill.alignment.rewards import MODEL_INPUT
 from tokenmill.alignment.sampling import SampleRequest, sample_part
 from tokenmill.alignment.session import Session
 from tokenmill.errors import GangError, InputError, JobError, TokenmillError
+from tokenmill.executors.estimate import EstimateRequest, JobEstimate, estimator, problem_text
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.executors.run_state import folders_of
@@ -151,6 +154,38 @@ class RolloutsConfig:
     """A task that is idle for so long steals parts from other tasks, which may be dead or queued."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class _TaskOptions(ModelOptions):
+    """A task of the array, for its estimate."""
+
+    part: Sampled
+    max_new_tokens: int
+
+    def work(self, inputs: Collection[str]) -> Work:
+        """The whole policy, which answers a part of a step."""
+        return Work(
+            models=(HeldModel(label="policy"),), max_new_tokens=self.max_new_tokens, sampled=(self.part,)
+        )
+
+
+def _estimate(config: RolloutsConfig, request: EstimateRequest) -> JobEstimate:
+    own = values.build(OnPolicyConfig, config.definition.get("config", {}), "definition.config")
+    if not own.rollouts.num_parts:
+        return JobEstimate(tables=(), values={})
+    part = Sampled(math.ceil(own.batch_size / own.num_samples / own.rollouts.num_parts), own.num_samples)
+    options = _TaskOptions(
+        part=part, max_new_tokens=own.max_new_tokens, dtype=own.dtype, device=own.device, triton=own.triton
+    )
+    found = estimate_alignment(options, request)
+    if found.error is None:
+        return found
+    # its options are the trainer's, and a task cannot divide the model
+    fix = f"let the trainer sample: --set jobs.{config.trainer}.config.rollouts.num_parts=0"
+    found.error.fill(found.error.fix, fix)
+    return replace(found, problem=problem_text(found.error))
+
+
+@estimator(_estimate, before_queue=True)
 @ports(lambda _: Ports(needs=INPUTS, takes=(MODEL_INPUT, "reference"), gives=("parts",), packages=("torch",)))
 def run(config: RolloutsConfig, task: Task) -> None:
     """Entry: sample for a trainer until it is done; it has the trainer's inputs, and sharding by count.

@@ -128,8 +128,8 @@ def _with_memory(job: Job, num_bytes: int, written: Resources | None) -> Job:
     if num_bytes <= min((part.memory_bytes for part in own.parts), default=own.memory_bytes):
         return job
     for_cpus = written.memory_bytes if written and not written.mean_gpus else None
-    if not own.parts and own.memory_bytes in (Resources.memory_bytes, for_cpus):
-        needed = min(needed, max(own.max_memory_bytes or needed, own.memory_bytes))
+    is_open = own.memory_bytes in (Resources.memory_bytes, for_cpus) and not own.parts
+    if is_open and needed <= (own.max_memory_bytes or needed):
         return replace(job, resources=replace(own, memory_bytes=needed))
     key = f"jobs.{job.name}.resources.{'parts.0.' * bool(own.parts)}memory_bytes"
     print(f"{job.name}: a task may need more memory of the host: --set {key}={needed:_}", file=sys.stderr)

@@ -80,7 +80,8 @@ def run(
         return
     check_estimates(estimates)
     for name, estimate in estimates.items():
-        print(f"{name}: {estimate.problem or estimate.summary}", file=sys.stderr)
+        if line := estimate.problem or estimate.summary:
+            print(f"{name}: {line}", file=sys.stderr)
     is_here = not isinstance(executor, SlurmExecutor)
     if is_here:
         recipes.check_packages(loaded)

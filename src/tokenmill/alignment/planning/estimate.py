@@ -3,11 +3,13 @@
 from dataclasses import replace
 from typing import Any
 
+import torch
+
 from tokenmill.alignment.configs import ModelOptions
 from tokenmill.alignment.planning.fit import Fit, choose, gib, refusal, setup_of, usable_bytes
 from tokenmill.alignment.planning.memory import Setup, host_bytes, import_bytes, layout_of
 from tokenmill.alignment.planning.origins import importer_of, max_tokens_at, sizes_at
-from tokenmill.errors import ConfigError, FormatError, InputError
+from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.estimate import EstimateRequest, EstimateTable, JobEstimate, problem_text
 from tokenmill.training.planning.calibration import measure_hardware
 from tokenmill.training.planning.spec import MEASURED
@@ -22,7 +24,7 @@ def estimate_alignment(config: ModelOptions, request: EstimateRequest) -> JobEst
         names = {held.input for held in config.work(request.origins.keys()).models}
         found = {name: sizes_at(request.origins.get(name)) for name in sorted(names)}
         max_tokens, key = max_tokens_at(request.origins.get("examples"))
-    except (InputError, FormatError) as error:  # the job that reads the input reports it in full
+    except TokenmillError as error:  # the job that reads the input reports it in full
         return JobEstimate(tables=(), values={}, problem=f"no estimate: {problem_text(error)}")
     sizes = {name: each for name, each in found.items() if each is not None}
     if len(sizes) < len(found) or not max_tokens:
@@ -30,27 +32,35 @@ def estimate_alignment(config: ModelOptions, request: EstimateRequest) -> JobEst
     hardware, is_gpu = request.hardware, request.gpus > 0 and config.device != "cpu"
     world_size = request.num_tasks if request.is_gang else 1
     asked = setup_of(config, sizes, max_tokens=max_tokens, world_size=world_size, is_gpu=is_gpu)
-    is_known = is_gpu and hardware.memory_bytes > 0
-    limit = (
-        usable_bytes(hardware.memory_bytes) if is_known else request.memory_bytes - hardware.reserved_bytes
-    )
+    if hardware.name == MEASURED:
+        hardware = measure_hardware(hardware, asked.dtype, config.num_threads, is_gpu=is_gpu)
+        if is_gpu:
+            hardware = replace(hardware, memory_bytes=torch.cuda.get_device_properties().total_memory)
+    return _estimate_setup(asked, replace(request, hardware=hardware), key)
+
+
+def _estimate_setup(asked: Setup, request: EstimateRequest, max_tokens_key: str) -> JobEstimate:
+    hardware = request.hardware
+    if asked.is_gpu and not hardware.memory_bytes:
+        return JobEstimate(
+            tables=(), values={}, problem=f"no estimate: the hardware {hardware.name} has no memory_bytes"
+        )
+    limit = request.memory_bytes - hardware.reserved_bytes
+    if asked.is_gpu:
+        limit = usable_bytes(hardware.memory_bytes)
     try:
         fit = choose(asked, limit)
     except ConfigError as error:
         return JobEstimate(tables=(), values={}, problem=problem_text(error), is_certain=True, error=error)
-    if hardware.name == MEASURED:
-        request = replace(
-            request, hardware=measure_hardware(hardware, asked.dtype, config.num_threads, is_gpu=is_gpu)
-        )
     estimate = _estimate(fit, request)
     if fit.fits:
         return estimate
-    if not is_known:
+    if not asked.is_gpu:
         problem = (
             f"may take {gib(fit.peak.total)} GiB on a rank, of {gib(limit)}: raise resources.memory_bytes"
         )
         return replace(estimate, problem=problem)
-    refused = refusal(asked, fit, is_gang=request.is_gang, max_tokens_key=key)
+    refused = refusal(asked, fit, is_gang=request.is_gang, max_tokens_key=max_tokens_key)
     refused.fill(refused.fix, f"{refused.fix}; if the GPUs are not {hardware.name}: --hardware NAME")
     return replace(estimate, problem=problem_text(refused), is_certain=True, error=refused)
 

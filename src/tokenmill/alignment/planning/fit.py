@@ -64,6 +64,8 @@ class Fit:
     def options(self) -> dict[str, int | str]:
         """Dotted key of the config -> value, of the options that can be left open."""
         setup = self.setup
+        if not (setup.work.num_learnt or setup.work.num_scored):
+            return {}
         found: dict[str, int | str] = {"microbatch_tokens": setup.microbatch_tokens}
         if setup.work.num_learnt:
             found["parallel.recompute"] = setup.parallel.recompute_kind
@@ -73,7 +75,7 @@ class Fit:
         return found
 
     def __str__(self) -> str:
-        options = ", ".join(f"{key}={value}" for key, value in self.options().items())
+        options = ", ".join([self.setup.dtype, *(f"{key}={value}" for key, value in self.options().items())])
         return f"{options}: at most {gib(self.peak.total)} of {gib(self.limit_bytes)} GiB on a rank"
 
 

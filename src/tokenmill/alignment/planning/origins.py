@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from tokenmill import checkpoint, moved, values
+from tokenmill import checkpoint, moved, storage, values
 from tokenmill.alignment.examples import max_tokens_of
 from tokenmill.executors.estimate import InputOrigin
 from tokenmill.models.convert import CONFIG_NAME, HfModel
@@ -40,7 +40,8 @@ def sizes_at(origin: InputOrigin | None) -> TransformerConfig | None:
     packed = sorted(url for name, url in urls.items() if name.endswith(".gguf"))
     if CONFIG_NAME in urls and (not packed or any(name.endswith((".safetensors", ".bin")) for name in urls)):
         return HfModel(urls[CONFIG_NAME].rpartition("/")[0]).config
-    return GgufModel(packed[0]).config if packed else None
+    # a GGUF file in a store would be downloaded whole
+    return GgufModel(packed[0]).config if packed and storage.is_local(packed[0]) else None
 
 
 def _trained_sizes(origin: InputOrigin) -> TransformerConfig:
