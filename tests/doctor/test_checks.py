@@ -51,6 +51,11 @@ def test_gpus_are_found_or_given(site: dict[str, Any], options: dict[str, int], 
     assert str(size) == expected
 
 
+def test_more_gpus_than_the_site_asks_for_are_refused() -> None:
+    with pytest.raises(ConfigError, match="at most 2"):
+        gang_size(Site(name="x", flags={"gres": "gpu:2"}), facts(), num_nodes=1, gpus=4, ranks=None)
+
+
 def test_the_ranks_of_a_node_fit_on_it() -> None:
     size = gang_size(
         Site(name="x", partition="gpu", gpu_type="h100"), facts(), num_nodes=2, gpus=None, ranks=None

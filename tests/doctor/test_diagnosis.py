@@ -132,6 +132,10 @@ def test_a_link_that_is_slow_for_one_pair_alone_is_a_warning() -> None:
     assert "rank 0 on n0; rank 4 on n2" in finding.text
 
 
+def test_gpus_whose_links_are_slower_on_every_node_are_not_at_fault() -> None:
+    assert kinds(cluster(network=lambda pair: 10e9 if min(pair) % 2 else 40e9)) == [("warning", ())]
+
+
 def test_links_of_a_busy_machine_are_not_judged_but_its_matmuls_are() -> None:
     evidence = cluster(device="cpu", network=lambda pair: 1e9 if 3 in pair else 40e9)
     assert kinds(evidence) == [("slow", (3,))]

@@ -69,11 +69,12 @@ def test_concurrent_jobs_and_their_tasks_get_different_gpus(
 
 
 def test_tasks_and_jobs_wait_for_gpus(
-    executor: Executor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    executor: Executor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6")
     jobs = [job(name, tmp_path, tasks=2, gpus=2) for name in "ab"]
     assert seen(tmp_path, executor, *jobs) == {"a": ["4,5"] * 2, "b": ["4,5"] * 2}
+    assert caplog.text.count("job b waits for the GPUs of a") == 1
 
 
 def test_tasks_without_gpus_see_all_and_begin_with_different_ones(

@@ -19,6 +19,7 @@ from tokenmill.doctor.evidence import Evidence
 from tokenmill.doctor.hardware import measured_hardware, training_speed
 from tokenmill.doctor.journal import CheckJournal, RankRecord, read_records
 from tokenmill.doctor.kernel_checks import check_kernels
+from tokenmill.doctor.workloads import layouts, small_model
 from tokenmill.executors.job import Resources
 from tokenmill.parallel.mesh import Mesh
 
@@ -74,12 +75,14 @@ def _between_ranks(number: int) -> None:
     journal, world = CheckJournal(new_task(f"{os.getcwd()}/{number}")), world_of(number, Mesh(dp=4))
     link_checks.check_pairs(journal, world, "aabb")
     link_checks.check_collectives(journal, world, "aabb")
-    model_checks.check_layouts(journal, world, "bfloat16")
+    dense = {name: each for name, each in layouts(4).items() if each.ep == 1}  # routing needs values
+    with mock.patch.object(model_checks, "layouts", return_value=dense):
+        model_checks.check_layouts(journal, world, "bfloat16")
 
 
 @case(mode="count")
 def two_nodes() -> Rows:
-    """Pairs, collectives and all layouts, one after the other on one connection."""
+    """Pairs, collectives and the layouts but ep, one after the other on one connection."""
     return replay_rows("pairs, collectives and layouts of 4 ranks", _between_ranks, 4)
 
 
@@ -94,7 +97,9 @@ def kernels() -> Rows:
 
 @case(mode="compute")
 def generation() -> Rows:
-    """Eagerly and by CUDA graphs."""
+    """Eagerly and by CUDA graphs, with a model that is small enough for the interpreter."""
     journal = CheckJournal(new_task(os.getcwd()))
-    model_checks.check_generation(journal, GPU, "bfloat16")
+    sizes = replace(small_model(is_gpu=True), num_layers=1, num_heads=2, num_kv_heads=1, hidden_size=128)
+    with mock.patch.object(model_checks, "small_model", return_value=sizes):
+        model_checks.check_generation(journal, GPU, "bfloat16")
     yield _within_tolerance("generations", journal.record)

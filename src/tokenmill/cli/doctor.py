@@ -1,7 +1,6 @@
 """``tokenmill doctor``: run the recipe ``doctor``, and judge what its ranks recorded, finished or not."""
 
 import contextlib
-import functools
 import shlex
 import signal
 import socket
@@ -87,8 +86,7 @@ def doctor(overrides: SetOption = None, *, options: DoctorOptions, output: Outpu
         return
     if not site:
         recipes.check_packages(recipe)
-    evidence = _examine(with_secrets(recipe, executor), run_dir, executor, output)
-    save_placement(run_dir, placement)
+    evidence = _examine(with_secrets(recipe, executor), run_dir, executor, placement, output)
     diagnosis = diagnose(evidence, site.name if site else socket.gethostname(), site, _known_hardware())
     facts = {
         "run folder": run_dir,
@@ -100,20 +98,23 @@ def doctor(overrides: SetOption = None, *, options: DoctorOptions, output: Outpu
         raise typer.Exit(1)
 
 
-def _examine(recipe: Recipe, run_dir: str, executor: Executor, output: Output) -> Evidence:
+def _examine(
+    recipe: Recipe, run_dir: str, executor: Executor, placement: PlacementOptions, output: Output
+) -> Evidence:
     """Run the gang; its failure is evidence, not an error."""
     folder, failure = lay_out(recipe, run_dir)["doctor"].folder, ""
+    watcher: Watcher | None = None
+
+    def on_change(statuses: Sequence[JobStatus]) -> None:
+        nonlocal watcher
+        if watcher is None:  # the run folder exists from the first call on
+            save_placement(run_dir, placement)
+            watcher = Watcher(run_dir)
+        display.tick(statuses, watcher.poll(statuses) if display.wants_views and watcher.is_due() else None)
+
     old_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         with contextlib.redirect_stdout(sys.stderr), progress(silent=output.quiet or output.json) as display:
-            watcher = functools.cache(
-                lambda: Watcher(run_dir)
-            )  # the run folder exists from the first call on
-
-            def on_change(statuses: Sequence[JobStatus]) -> None:
-                is_due = display.wants_views and watcher().is_due()
-                display.tick(statuses, watcher().poll(statuses) if is_due else None)
-
             run_recipe(recipe, run_dir, executor, on_change=on_change)
     except JobError as error:
         failure = error.got.removeprefix("doctor: ")

@@ -11,6 +11,7 @@ from typing import Literal
 
 from tokenmill.doctor.evidence import Evidence
 from tokenmill.doctor.journal import CheckResult
+from tokenmill.doctor.pairs import ranks_by_node
 from tokenmill.executors.failures import at_fault
 from tokenmill.html import units
 
@@ -46,11 +47,12 @@ class Finding:
 
 def slower_than_peers(speeds: Mapping[int, float], min_share: float) -> dict[int, float]:
     """Rank -> its share of the median speed of the other ranks, where that is below ``min_share``."""
-    shares = {}
-    for rank, speed in speeds.items():
-        if others := [each for other, each in speeds.items() if other != rank]:
-            shares[rank] = speed / statistics.median_high(others)
-    return {rank: share for rank, share in shares.items() if share < min_share}
+    if len(speeds) < 2:
+        return {}
+    median = sorted(speeds.values())[
+        (len(speeds) + 1) // 2
+    ]  # the upper one, without a rank of the lower half
+    return {rank: speed / median for rank, speed in speeds.items() if speed < min_share * median}
 
 
 def find(evidence: Evidence, *, settle_seconds: float | None = None) -> list[Finding]:
@@ -196,12 +198,19 @@ def _is_disturbed(evidence: Evidence) -> bool:
     )
 
 
-def _slow(evidence: Evidence, what: str, speeds: Mapping[int, float], kind: str) -> Iterator[Finding]:
-    if shares := slower_than_peers(speeds, _MIN_SHARES[kind][evidence.is_gpu]):
+def _slow(
+    evidence: Evidence, what: str, speeds: Mapping[int, float], kind: str, peers: Mapping[int, object]
+) -> Iterator[Finding]:
+    """Ranks that are slower than those with the same value in ``peers``."""
+    shares: dict[int, float] = {}
+    for value in dict.fromkeys(peers.values()):
+        alike = {rank: speed for rank, speed in speeds.items() if peers[rank] == value}
+        shares |= slower_than_peers(alike, _MIN_SHARES[kind][evidence.is_gpu])
+    if shares:
         worst = min(shares, key=lambda rank: shares[rank])
         speed = f"{units.si(speeds[worst])}FLOP/s" if kind == "matmul" else f"{units.size(speeds[worst])}/s"
         text = f"{evidence.describe(shares)}: {what} at {speed}, {shares[worst]:.0%} of the others' median"
-        yield Finding(kind="slow", text=text, ranks=tuple(shares))
+        yield Finding(kind="slow", text=text, ranks=tuple(sorted(shares)))
 
 
 def _slow_devices(evidence: Evidence) -> Iterator[Finding]:
@@ -210,9 +219,8 @@ def _slow_devices(evidence: Evidence) -> Iterator[Finding]:
     measured = {"matmul": evidence.values("speed/matmul", "flops")}
     if not _is_disturbed(evidence):
         measured["memory"] = evidence.values("speed/memory", "bandwidth")
-    for name in dict.fromkeys(names.values()):
-        for kind, speeds in measured.items():
-            yield from _slow(evidence, kind, {r: speeds[r] for r in speeds if names[r] == name}, kind)
+    for kind, speeds in measured.items():
+        yield from _slow(evidence, kind, speeds, kind, names)
 
 
 def link_bandwidths(evidence: Evidence, link: str) -> dict[tuple[int, int], float]:
@@ -226,25 +234,28 @@ def link_bandwidths(evidence: Evidence, link: str) -> dict[tuple[int, int], floa
 
 
 def _slow_links(evidence: Evidence) -> Iterator[Finding]:
-    """A rank is at fault if it is slow with every partner; a pair that is slow by itself is a warning."""
+    """A rank is at fault if it is slow with every partner; other slow pairs are a warning.
+
+    The GPUs of a node may differ in their links by design, so a rank's peers have its place on other nodes.
+    """
     if _is_disturbed(evidence):
         text = "ranks had to wait for CPU cores, so links and memory are not judged and read too low"
         yield Finding(kind="warning", text=text, fix="run it on idle nodes, with a core for each rank")
         return
+    nodes = ranks_by_node([record.node for record in evidence.records])
+    places = {evidence.records[index].rank: place for node in nodes for place, index in enumerate(node)}
     for link in ("node link", "network link") if evidence.names("collective") else ():  # all rounds are over
         pairs, best = link_bandwidths(evidence, link), dict[int, float]()
         for (rank, _), bandwidth in pairs.items():
             best[rank] = max(best.get(rank, 0.0), bandwidth)
-        slow = list(_slow(evidence, f"{link} with its best partner", best, "link"))
+        slow = list(_slow(evidence, f"{link} with its best partner", best, "link", places))
         yield from slow
         named = {rank for finding in slow for rank in finding.ranks}
         limit = _MIN_SHARES["link"][evidence.is_gpu] * statistics.median_high(best.values() or [0.0])
         weak = [pair for pair in pairs if pair[0] < pair[1] and pairs[pair] < limit and not named & {*pair}]
         if weak:
             worst = min(weak, key=lambda pair: pairs[pair])
-            text = (
-                f"{len(weak)} of {len(pairs) // 2} {link}s are slow although their ranks are fast with others"
-            )
+            text = f"{len(weak)} of {len(pairs) // 2} {link}s are slower than most, perhaps by design"
             text += f"; the slowest, {evidence.describe(worst)}, has {units.size(pairs[worst])}/s"
             yield Finding(kind="warning", text=text)
 

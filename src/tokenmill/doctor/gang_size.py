@@ -65,11 +65,20 @@ def _gpu_nodes(site: Site, cluster: ClusterFacts) -> list[Fields]:
     ]
 
 
-def _gpus_per_node(site: Site, nodes: list[Fields]) -> int:
-    """As the site's flags ask for, else as the smallest node with GPUs has."""
+def _gpus_per_node(site: Site, nodes: list[Fields], given: int | None) -> int:
+    """As given, else as the site's flags ask for, else as the smallest node with GPUs has."""
     flags = flags_of(site, has_gpus=True)
     asked = _count(str(flags.get("gres", ""))) or _count(f"gpu:{flags.get('gpus-per-node', '')}")
-    return asked or min((_count(each["gres"], site.gpu_type) for each in nodes), default=0)
+    if asked and given and given > asked:
+        raise ConfigError(
+            "the site's flags ask for fewer GPUs",
+            where="--gpus-per-node",
+            expected=f"at most {asked}",
+            got=str(given),
+            fix=f"leave it out, or change the flags of site {site.name}",
+        )
+    found = min((_count(each["gres"], site.gpu_type) for each in nodes), default=0)
+    return (asked or found) if given is None else given
 
 
 def gang_size(
@@ -94,7 +103,7 @@ def gang_size(
     if site is None:
         return _local_size(num_nodes, gpus, ranks)
     nodes = _gpu_nodes(site, cluster)
-    gpus = _gpus_per_node(site, nodes) if gpus is None and not ranks else gpus
+    gpus = 0 if ranks else _gpus_per_node(site, nodes, gpus)
     if not gpus:
         listed = str(flags_of(site, has_gpus=False).get("ntasks-per-node", ""))
         ranks = ranks or (int(listed) if listed.isdecimal() else 1)

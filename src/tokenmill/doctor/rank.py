@@ -9,7 +9,9 @@ from tokenmill.doctor.config import DoctorConfig
 from tokenmill.doctor.journal import CheckJournal
 from tokenmill.doctor.kernel_checks import check_kernels
 from tokenmill.doctor.pairs import network_partners
+from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task
+from tokenmill.executors.worker import VISIBLE_GPUS, variable
 from tokenmill.parallel.devices import choose_device, choose_dtype, describe
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.training.compute_settings import compute_settings
@@ -27,7 +29,7 @@ def check_rank(config: DoctorConfig, task: Task) -> None:
         result.update(node_checks.versions())
     task.world.barrier()  # imports take each rank another time, and the next check may end the gang
     with journal.check("node/device", is_fatal=True) as facts:
-        device = choose_device("cuda" if task.job.resources.gpus else "cpu", task.local_rank)
+        device = _own_device(task)
         dtype = choose_dtype(config.dtype, device)
         task.log.info("%s", describe(device, dtype))
         facts.update(node_checks.device_facts(device, dtype))
@@ -51,6 +53,18 @@ def check_rank(config: DoctorConfig, task: Task) -> None:
             model_checks.check_speed(journal, world, facts["dtype"], min(free_bytes))
     with task.output(f"checks/{task.rank:05d}.json") as file:
         file.write(journal.dump())
+
+
+def _own_device(task: Task) -> torch.device:
+    if task.job.resources.gpus and not torch.cuda.is_available():
+        raise ConfigError(
+            "torch finds no GPU",
+            got=f"torch {torch.__version__}, {VISIBLE_GPUS}={variable(VISIBLE_GPUS) or 'unset'}",
+            fix="run nvidia-smi on the node, and install a build of torch for its driver's CUDA version"
+            if torch.version.cuda
+            else "install a build of torch with CUDA, or check the CPUs with --gpus-per-node 0",
+        )
+    return choose_device("cuda" if task.job.resources.gpus else "cpu", task.local_rank)
 
 
 def _check_device(

@@ -60,13 +60,13 @@ def layouts(world_size: int) -> dict[str, ParallelConfig]:
 
 
 def parity_training(world_size: int, *, is_gpu: bool, has_experts: bool) -> TrainerConfig:
-    """A few steps that every layout must compute alike."""
+    """Two steps that every layout must compute alike."""
     return TrainerConfig(
         model=small_model(is_gpu=is_gpu, has_experts=has_experts),
         seq_len=384 if is_gpu else 24,
         batch_size=2 * world_size,
         microbatch_size=1,
-        num_steps=3,
+        num_steps=2,  # the second shows the update; from there on bfloat16's rounding grows quickly
         schedule=ScheduleConfig(peak_learning_rate=2e-4 if is_gpu else 2e-3, warmup_steps=0),
     )
 

@@ -184,12 +184,12 @@ class _DeviceInFirstLine(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         if self._is_moved or record.name != "tokenmill.task":
             return True
-        if not (text := record.getMessage()).startswith(_DEVICE):
-            return True
-        self._is_moved = True
         try:
+            if not (text := record.getMessage()).startswith(_DEVICE):
+                return True
+            self._is_moved = True
             self._extend_first_line(f", {self._folder.redactor.text(text)}")
-        except OSError:
+        except (OSError, TypeError, ValueError, KeyError):  # a bad format must not fail the shard either
             return True
         resources = self._folder.job.resources
         gpus = [part.gpus for part in resources.parts for _ in range(part.ranks)]

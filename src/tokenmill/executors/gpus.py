@@ -132,6 +132,10 @@ class GpuPool:
             return num_tasks
         # a launch never grows, so it waits for the GPUs of complete jobs, whose tasks are about to exit
         is_brief = any(storage.exists(each.launch.folder.at("manifest.json")) for each in self._reservations)
+        if not is_brief and free < least and job.name not in self._warned:
+            self._warned.add(job.name)
+            holders = sorted({each.launch.folder.job.name for each in self._reservations})
+            _log.warning("job %s waits for the GPUs of %s", job.name, ", ".join(holders))
         return 0 if is_brief or job.layout == "gang" else free // least
 
     def choose(self, launch: Launch) -> GpuIds:
