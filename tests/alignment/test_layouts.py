@@ -53,7 +53,7 @@ COMMON["optimizer"] = {"eps": 0.1}
 LAYOUTS = [{}, {"tp": 2}, {"pp": 2}, {"cp": 2}, {"tp": 2, "sequence_parallel": True, "recompute": "full"}]
 
 
-def compare(method, inputs, folder, layouts, microbatches=(), num_ranks=2):
+def compare(method, inputs, folder, layouts, microbatches=(), num_ranks=2, **options):
     module, _, own = METHODS[method]
     config = COMMON | own
     expected = gradients(None, module, config | {"microbatch_tokens": 10_000}, folder / "one", inputs)
@@ -64,7 +64,7 @@ def compare(method, inputs, folder, layouts, microbatches=(), num_ranks=2):
         )
     for place, layout in enumerate(layouts):
         divided, mesh = (
-            config | {"parallel": layout, "microbatch_tokens": 40},
+            config | options | {"parallel": layout, "microbatch_tokens": 40},
             ParallelConfig(**layout).mesh(num_ranks),
         )
         same(
@@ -106,12 +106,15 @@ ZERO2, FSDP = {"sharding": "gradients"}, {"sharding": "parameters"}
         ("sft", [ZERO2, FSDP]),
         ("dpo", [ZERO2, FSDP | {"recompute": "full"}]),
         ("qlora", [ZERO2, FSDP]),
-        ("ppo", [FSDP]),
         ("ppo, lora", [FSDP]),
     ],
 )
 def test_sharded_gradients_and_parameters(method, layouts, small, tmp_path):
     compare(method, small[METHODS[method][1]], tmp_path, layouts)
+
+
+def test_sharded_frozen_models_are_dropped_and_read_again(small, tmp_path):
+    compare("ppo", small["prompts"], tmp_path, [FSDP], offload=True)
 
 
 @pytest.mark.slow

@@ -103,8 +103,9 @@ def test_it_learns_the_same_and_results_are_those_of_checkpoints(
         ParallelConfig(tp=2, sequence_parallel=True),
         ParallelConfig(pp=2),
         ParallelConfig(cp=2),
+        ParallelConfig(sharding="parameters"),
     ],
-    ids=["dp2", "tp2", "pp2", "cp2"],
+    ids=["dp2", "tp2", "pp2", "cp2", "fsdp"],
 )
 def test_two_ranks(
     trained_model: TrainedModel, inputs: Inputs, tmp_path: Path, parallel: ParallelConfig

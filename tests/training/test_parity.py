@@ -163,6 +163,12 @@ def test_tied_embeddings_with_sharding(layout: str) -> None:
 
 
 @pytest.mark.slow
+def test_compiled_blocks_with_sharded_parameters() -> None:
+    case = TWO_RANKS["fsdp"]
+    check("llama tied", replace(case, options={**case.options, "compile": True}), num_steps=2)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", SIX_RANKS)
 def test_six_ranks(layout: str) -> None:
     check("llama tied", SIX_RANKS[layout], num_steps=3)
