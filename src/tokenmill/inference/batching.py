@@ -22,7 +22,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.gpu.cache import fitting_tokens
 from tokenmill.inference.gpu.sizes import pass_tokens
-from tokenmill.inference.next_tokens import Verification, sample_on_device, sample_on_host
+from tokenmill.inference.next_tokens import SequenceStep, sample_on_device, sample_on_host
 from tokenmill.inference.paged_model import PagedModel, SequenceInput, uses_gpu
 from tokenmill.inference.pages import PAGE_SIZE, Pages
 from tokenmill.inference.sequences import SequenceState, TextRequest, TokenScore
@@ -251,7 +251,7 @@ class Batcher:
             pairs = list(zip(scheduled, guesses, strict=True))
             output = self._model.forward([each.model_input(draft) for each, draft in pairs])
             complete = [(each.text, draft) for each, draft in pairs if each.is_complete]
-            self._sample(Verification.of(complete, self.max_tokens), *output)
+            self._sample(SequenceStep.of(complete, self.max_tokens), *output)
         for each in scheduled:
             sequence = each.text
             sequence.num_read = max(sequence.num_read, each.end)
@@ -261,14 +261,14 @@ class Batcher:
                 self._remove(sequence)
         return [sequence for sequence, _ in complete]
 
-    def _sample(self, verifications: Sequence[Verification], logits_rv: Tensor, states_rh: Tensor) -> None:
+    def _sample(self, steps: Sequence[SequenceStep], logits_rv: Tensor, states_rh: Tensor) -> None:
         """Sample the sequences' next tokens, verifying their draft tokens."""
         if uses_gpu(self.engine):
-            sample_on_device(verifications, logits_rv, self.engine.model.layout.model)
+            sample_on_device(steps, logits_rv, self.engine.model.layout.model)
         else:
-            sample_on_host(verifications, logits_rv)
+            sample_on_host(steps, logits_rv)
         states = states_rh.unbind()
-        for each in verifications:
+        for each in steps:
             each.sequence.state = states[each.first_row + each.path[-1]]
             self._model.keep(each.sequence.pages, each.end, each.path[1:])
             each.sequence.num_read = each.sequence.num_tokens - 1  # accepted drafts are cached

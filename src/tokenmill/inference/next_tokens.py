@@ -16,10 +16,10 @@ from tokenmill.inference.sequences import SequenceState, TokenScore
 from tokenmill.inference.speculation import DraftTokens, SeededSampler, greedy_tokens, new_tokens
 from tokenmill.parallel.collectives import Group
 
-__all__ = ["Verification", "sample_on_device", "sample_on_host"]
+__all__ = ["SequenceStep", "sample_on_device", "sample_on_host"]
 
 
-class Verification:
+class SequenceStep:
     """Progress of a sequence through its draft tokens, if any; nodes are numbered as in ``speculation``.
 
     Attributes:
@@ -52,13 +52,13 @@ class Verification:
         self.node = None if is_over else self.guesses.after(self.node).get(token)
 
 
-def sample_on_host(verifications: Sequence[Verification], logits_rv: Tensor) -> None:
+def sample_on_host(steps: Sequence[SequenceStep], logits_rv: Tensor) -> None:
     """Append each sequence's tokens, sampled with numpy."""
-    for each in verifications:
+    for each in steps:
         _sample_sequence(each, logits_rv)
 
 
-def _sample_sequence(each: Verification, logits_rv: Tensor) -> None:
+def _sample_sequence(each: SequenceStep, logits_rv: Tensor) -> None:
     sequence, request, sampling = each.sequence, each.sequence.request, each.sequence.request.sampling
 
     def logits_of(node: int) -> Array:
@@ -88,7 +88,7 @@ def _sample_sequence(each: Verification, logits_rv: Tensor) -> None:
             break
 
 
-def sample_on_device(verifications: Sequence[Verification], logits_rv: Tensor, group: Group) -> None:
+def sample_on_device(steps: Sequence[SequenceStep], logits_rv: Tensor, group: Group) -> None:
     """Append each sequence's tokens, sampled where the logits are; all ranks of ``group`` get the same.
 
     All nodes are sampled at once, and the host then follows the matching draft tokens. Only a sequence with
@@ -97,15 +97,15 @@ def sample_on_device(verifications: Sequence[Verification], logits_rv: Tensor, g
     Raises:
         InputError: the logits of a token are not finite.
     """
-    while verifications:
-        rows = [row for each in verifications for row in _rows(each)]
+    while steps:
+        rows = [row for each in steps for row in _rows(each)]
         sampled = dict(zip((row.index for row in rows), sample_rows(logits_rv, rows, group), strict=True))
-        for each in verifications:
+        for each in steps:
             _follow(each, sampled)
-        verifications = [each for each in verifications if each.node is not None]
+        steps = [each for each in steps if each.node is not None]
 
 
-def _rows(each: Verification) -> list[LogitsRow]:
+def _rows(each: SequenceStep) -> list[LogitsRow]:
     """The nodes of a sequence that can be sampled now."""
     assert each.node is not None
     sequence, request, guesses = each.sequence, each.sequence.request, each.guesses
@@ -125,7 +125,7 @@ def _rows(each: Verification) -> list[LogitsRow]:
     ]
 
 
-def _follow(each: Verification, sampled: Mapping[int, tuple[int, TokenScore | None]]) -> None:
+def _follow(each: SequenceStep, sampled: Mapping[int, tuple[int, TokenScore | None]]) -> None:
     """Append tokens as long as their nodes have been sampled."""
     while each.node is not None and each.first_row + each.node in sampled:
         token, score = sampled[each.first_row + each.node]

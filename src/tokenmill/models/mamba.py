@@ -19,7 +19,7 @@ chunks from a zero state, gathers all final states and decays, and adds the cont
 
 import itertools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Protocol, runtime_checkable
 
@@ -218,22 +218,29 @@ def _continue(
     """
     merges = not inputs[0].is_cpu and len(inputs[0]) == 1
     outputs, start = [], 0
-    for is_batch, run in itertools.groupby(
-        sequences, lambda each: merges and each[0] == 1 and name in each[1]
-    ):
-        members, size = list(run), _DECODE_BATCH if is_batch else 1
-        for group in (members[first : first + size] for first in range(0, len(members), size)):
-            end, states = start + sum(length for length, _ in group), [state for _, state in group]
-            pieces, start = [each[:, start:end] for each in inputs], end
-            if is_batch:
-                before = torch.cat([state[name] for state in states])
-                output, after = step(before, *(piece.transpose(0, 1) for piece in pieces))
-                for state, own in zip(states, torch.split(after, 1), strict=True):
-                    state[name] = own
-            else:
-                output, states[0][name] = step(states[0].get(name), *pieces)
-            outputs.append(output.transpose(0, 1) if is_batch else output)
+    for length, states in _batches(sequences, name) if merges else [(n, [state]) for n, state in sequences]:
+        pieces = [each[:, start : start + length * len(states)] for each in inputs]
+        start += length * len(states)
+        if len(states) == 1:
+            output, states[0][name] = step(states[0].get(name), *pieces)
+            outputs.append(output)
+            continue
+        before = torch.cat([state[name] for state in states])
+        output, after = step(before, *(piece.transpose(0, 1) for piece in pieces))
+        outputs.append(output.transpose(0, 1))
+        for state, own in zip(states, torch.split(after, 1), strict=True):
+            state[name] = own
     return torch.cat(outputs, dim=1)
+
+
+def _batches(
+    sequences: Sequence[tuple[int, MambaState]], name: str
+) -> Iterator[tuple[int, list[MambaState]]]:
+    """Yield the length and the states of neighbours that can run together."""
+    for decodes, run in itertools.groupby(sequences, lambda each: each[0] == 1 and name in each[1]):
+        members, size = list(run), _DECODE_BATCH if decodes else 1
+        for first in range(0, len(members), size):
+            yield members[first][0], [state for _, state in members[first : first + size]]
 
 
 def _initial_states(states: Tensor, decays: Tensor) -> Tensor:
