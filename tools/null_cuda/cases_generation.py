@@ -27,6 +27,7 @@ from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.serving.scores import score_between_steps
 
 __all__: list[str] = []
 
@@ -138,6 +139,18 @@ def without_triton() -> Rows:
     """The same peaks with torch's operations."""
     with triton_kernels(is_on=False):
         yield from memory()
+
+
+@case(mode="count")
+def scored_prompt() -> Rows:
+    """The server scores a prompt in the pages of its KV cache, which has left no room for another."""
+    with Batcher(_real()) as batcher:
+        before = torch.cuda.memory_allocated()
+        with counting() as counts:
+            score_between_steps(batcher, [1] * 60_000, 1)
+    yield new_row(
+        "60,000 tokens", (counts.peak_bytes - before) / 1e9, "GB beyond weights and cache", 2, at_most=1
+    )
 
 
 @case(mode="count", is_quick=True)

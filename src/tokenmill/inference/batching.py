@@ -11,7 +11,7 @@ is recomputed when it outgrows the model's original length.
 
 import contextlib
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol, Self
 
@@ -25,6 +25,7 @@ from tokenmill.inference.gpu.sizes import pass_tokens
 from tokenmill.inference.next_tokens import SequenceStep, sample_on_device, sample_on_host
 from tokenmill.inference.paged_model import PagedModel, SequenceInput, uses_gpu
 from tokenmill.inference.pages import PAGE_SIZE, Pages
+from tokenmill.inference.prefix import PagedPrefix
 from tokenmill.inference.sequences import SequenceState, TextRequest, TokenScore
 from tokenmill.inference.speculation import DraftTokens
 
@@ -116,6 +117,7 @@ class Batcher:
         ConfigError: there is a draft for a model with Mamba-2, or the KV cache does not fit into the GPU.
 
     Attributes:
+        batch_tokens: maximum positions of one forward pass.
         cache_tokens: capacity of the KV cache.
         max_tokens: maximum length of a sequence, prompt included.
         num_preempted: preemptions, each of which costs a new prefill.
@@ -136,9 +138,9 @@ class Batcher:
         self._caches_prefixes = engine.model.config.mamba is None  # pages hold no Mamba state
         self.engine, self._max_rows, self._draft = engine, max_rows, draft
         self.num_preempted = self.num_steps = self.num_guessed = 0
-        self._batch_tokens, self._is_closed = engine.batch_tokens, False
+        self.batch_tokens, self._is_closed = engine.batch_tokens, False
         if engine.stage.device.type == "cuda" and not engine.config.batch_tokens:
-            self._batch_tokens = pass_tokens(engine.model.config, engine.stage.dtype.itemsize)
+            self.batch_tokens = pass_tokens(engine.model.config, engine.stage.dtype.itemsize)
         with self._on_device():
             num_pages = -(-self._cache_size(*(cache_range or (0, 0))) // PAGE_SIZE)
             self._pages, self._model = Pages(num_pages), PagedModel(engine, num_pages)
@@ -157,7 +159,7 @@ class Batcher:
         if engine.stage.device.type == "cuda" and not engine.config.cache_tokens:
             size = fitting_tokens(
                 [each for each in (engine, getattr(draft, "engine", None)) if each is not None],
-                num_tokens=self._batch_tokens,
+                num_tokens=self.batch_tokens,
                 num_rows=self._max_rows,
                 num_drafts=draft.num_tokens if draft else 0,
                 minimum=minimum,
@@ -237,6 +239,27 @@ class Batcher:
             if text in self._waiting:
                 self._waiting.remove(text)
 
+    @contextlib.contextmanager
+    def scratch(self, num_tokens: int) -> Iterator[PagedPrefix]:
+        """Room to prefill one sequence between two steps, for example to score it.
+
+        A GPU has no memory for a second KV cache, so there it borrows pages, and may preempt sequences.
+        """
+        num_pages, pages = -(-num_tokens // PAGE_SIZE), list[int]()
+        borrows = uses_gpu(self.engine) and num_tokens <= self.cache_tokens
+        while borrows and len(pages) < num_pages:
+            if (page := self._pages.take()) is None:
+                self._preempt(self._running[-1])
+            else:
+                pages.append(page)
+        try:
+            with self._on_device(), torch.inference_mode():
+                borrowed = (self._model.settled_memory(), pages) if borrows else None
+                yield PagedPrefix(self.engine.stage, num_tokens, borrowed)
+        finally:
+            self._pages.release(pages)
+            self._model.forget(pages)
+
     @torch.inference_mode()
     def step(self) -> list[SequenceState]:
         """Run one forward pass; returns the sequences that got new tokens or finished."""
@@ -286,7 +309,7 @@ class Batcher:
             if sequence in self._running and self._reserve_page(sequence)
         ]
         num_decoded = len(scheduled) * (1 + (self._draft.num_tokens if self._draft else 0))
-        budget = max(self._batch_tokens - num_decoded, PAGE_SIZE)
+        budget = max(self.batch_tokens - num_decoded, PAGE_SIZE)
         self._admit()
         pauses = {} if self._caches_prefixes else self._fork_prompts()
         for sequence in [row for row in self._running if row.num_left > 1]:

@@ -124,9 +124,9 @@ class LeadingBatcher(Batcher):
         return changed
 
     def call(self, function: Callable[..., T], *arguments: Any) -> T:
-        """``function(engine, *arguments)`` on all ranks, for a module's function; raises as ``step``."""
+        """``function(batcher, *arguments)`` on all ranks, for a module's function; raises as ``step``."""
         with self._together(_Call(function, arguments)):
-            return function(self.engine, *arguments)
+            return function(self, *arguments)
 
     @contextlib.contextmanager
     def _together(self, action: _Step | _Call) -> Iterator[None]:
@@ -174,7 +174,7 @@ class _Follower:
             del self._numbers[sequence]
             self._batcher.cancel(sequence)
         elif isinstance(action, _Call):
-            action.function(self._model.engine, *action.arguments)
+            action.function(self._batcher, *action.arguments)
         else:
             self._step(action.digest)
 

@@ -82,9 +82,7 @@ class PagedModel:
 
     def forward(self, inputs: Sequence[SequenceInput]) -> SequenceOutput:
         """As ``read``, with the outputs of all sequences concatenated."""
-        if self._sources:
-            self._memory.move(self._sources, self._targets)
-            self._sources, self._targets = [], []
+        self.settled_memory()
         ids = [token for sequence in inputs for token in sequence.ids]
         parts, lengths = [each.part for each in inputs], [each.text_len for each in inputs]
         if self._gpu is not None:
@@ -99,6 +97,13 @@ class PagedModel:
         owners = [index for index in order for _ in range(inputs[index].num_scored)]
         rows = sorted(range(len(owners)), key=owners.__getitem__)
         return output if owners == sorted(owners) else SequenceOutput(*(each[rows] for each in output))
+
+    def settled_memory(self) -> PageMemory:
+        """The KV cache, after the moves that ``keep`` has put off."""
+        if self._sources:
+            self._memory.move(self._sources, self._targets)
+            self._sources, self._targets = [], []
+        return self._memory
 
     def forget(self, pages: Sequence[int]) -> None:
         """Free the states of Mamba-2 of a sequence that gives up its pages."""

@@ -5,7 +5,6 @@ Shapes: S new tokens, K tokens so far, H hidden_size, KVH KV heads, D head_dim.
 
 from collections.abc import Sequence
 
-import torch
 from torch import Tensor
 
 from tokenmill.inference.gpu.attention import paged_pass
@@ -18,16 +17,18 @@ __all__ = ["PagedPrefix"]
 
 
 class PagedPrefix:
-    """Chunked prefill of at most ``max_len`` tokens.
+    """Chunked prefill of at most ``max_len`` tokens, in its own cache or in ``borrowed`` pages.
 
     Attributes:
         length: tokens so far.
     """
 
-    def __init__(self, stage: Stage, max_len: int) -> None:
-        self._stage, self._pages = stage, list(range(-(-max_len // PAGE_SIZE)))
-        self._memory = PageMemory(len(self._pages))
-        self.length = 0
+    def __init__(
+        self, stage: Stage, max_len: int, borrowed: tuple[PageMemory, list[int]] | None = None
+    ) -> None:
+        num_pages = -(-max_len // PAGE_SIZE)
+        self._memory, self._pages = borrowed or (PageMemory(num_pages), list(range(num_pages)))
+        self._stage, self.length = stage, 0
 
     def extend(self, ids: Sequence[int], *, text_len: int = 0, keys_only: bool = False) -> Tensor | None:
         """Prefill the next tokens; returns their states [1, S, H], or None except on the last stage.
@@ -55,4 +56,5 @@ class PagedPrefix:
 
     def held(self, layer: int) -> tuple[Tensor, Tensor]:
         """Keys and values [1, KVH, K, D] of a layer."""
-        return self._memory.read(layer, torch.arange(self.length, device=self._stage.device)[None])
+        slots = PagedSpan(pages=self._pages, start=0, end=self.length).slots_between(0, self.length)
+        return self._memory.read(layer, upload([slots], self._stage.device)[0][None])

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tokenmill.inference.batching import TokenScore
+from tokenmill.inference.batching import Batcher, TokenScore
 from tokenmill.inference.detokenise import TextStream, new_text
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.prefix import PagedPrefix
@@ -20,10 +20,21 @@ _LOGIT_VALUES = 1 << 22
 @torch.inference_mode()
 def score_prompt(engine: Engine, ids: Sequence[int], num_top: int) -> tuple[TokenScore, ...]:
     """Log-probability and ``num_top`` alternatives of each prompt token except the first."""
-    ids_s = torch.tensor(ids, device=engine.stage.device)
-    cache, scores = PagedPrefix(engine.stage, len(ids)), list[TokenScore]()
-    for start in range(0, len(ids) - 1, engine.batch_tokens):
-        part = ids[start : start + engine.batch_tokens]
+    return _score(engine, PagedPrefix(engine.stage, len(ids)), engine.batch_tokens, ids, num_top)
+
+
+def score_between_steps(batcher: Batcher, ids: Sequence[int], num_top: int) -> tuple[TokenScore, ...]:
+    """As ``score_prompt``, within the memory of a batcher."""
+    with batcher.scratch(len(ids)) as cache:
+        return _score(batcher.engine, cache, batcher.batch_tokens, ids, num_top)
+
+
+def _score(
+    engine: Engine, cache: PagedPrefix, batch_tokens: int, ids: Sequence[int], num_top: int
+) -> tuple[TokenScore, ...]:
+    ids_s, scores = torch.tensor(ids, device=engine.stage.device), list[TokenScore]()
+    for start in range(0, len(ids) - 1, batch_tokens):
+        part = ids[start : start + batch_tokens]
         hidden_bsh = cache.extend(part, text_len=len(ids))
         assert hidden_bsh is not None
         next_t = ids_s[start + 1 : start + 1 + len(part)]

@@ -25,7 +25,7 @@ from tokenmill.inference.detokenise import TextStream
 from tokenmill.inference.loading import LoadedModel
 from tokenmill.inference.lockstep import LeadingBatcher
 from tokenmill.serving.grammars import ConstraintMatcher, Grammars, OutputConstraint
-from tokenmill.serving.scores import score_prompt
+from tokenmill.serving.scores import score_between_steps
 
 MAX_SILENCE_SECONDS = 60.0
 """Longest forward pass of a healthy server."""
@@ -306,9 +306,9 @@ class Service:
             return
         try:
             if isinstance(self._batcher, LeadingBatcher):
-                scores = self._batcher.call(score_prompt, scoring.ids, scoring.num_top)
+                scores = self._batcher.call(score_between_steps, scoring.ids, scoring.num_top)
             else:
-                scores = score_prompt(self.model.engine, scoring.ids, scoring.num_top)
+                scores = score_between_steps(self._batcher, scoring.ids, scoring.num_top)
             scoring.result.set_result(scores)
         except Exception as error:  # as above; on one rank running generations are unaffected
             scoring.result.set_exception(EndpointError("the model failed", got=_reason(error)))

@@ -17,6 +17,7 @@ from tokenmill.inference.medusa import MedusaDraft, MedusaHeads
 from tokenmill.inference.sampling import SamplingConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
+from tokenmill.serving.scores import score_between_steps, score_prompt
 
 VOCAB = 37
 LONGROPE = {
@@ -119,6 +120,25 @@ def test_every_draft(kind, as_on_a_gpu):
     assert exact[2] > 0
     as_on_a_gpu()
     assert generated(engine, draft) == (exact, pytest.approx(logprobs, abs=1e-9))
+
+
+@pytest.mark.parametrize("model", ["window", "mamba"])
+def test_a_scored_prompt_borrows_pages_and_changes_no_sequence(model, as_on_a_gpu):
+    engine, ids, found = engine_of(MODELS[model]), [*range(VOCAB)] * 2, []
+    expected = [score.logprob for score in score_prompt(engine, ids, 0)]
+    as_on_a_gpu()
+    for scores_at in (None, 4):
+        batcher = Batcher(engine)
+        texts = [batcher.add(TextRequest(name="", ids=(n, 3) * 17, max_new_tokens=6)) for n in range(3)]
+        for step in range(15):
+            if step == scores_at:
+                assert [score.logprob for score in score_between_steps(batcher, ids, 0)] == pytest.approx(
+                    expected
+                )
+            batcher.step()
+        assert bool(batcher.num_preempted) == bool(scores_at)
+        found.append([text.ids for text in texts])
+    assert found[0] == found[1]
 
 
 def test_a_diverged_model_and_a_wrong_mask_are_reported(as_on_a_gpu):
