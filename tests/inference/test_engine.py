@@ -2,6 +2,7 @@ import json
 import random
 import subprocess
 import sys
+import weakref
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -337,6 +338,18 @@ def test_a_prompt_is_prefilled_once_for_its_samples_and_a_prefix_once_for_its_pr
     assert sum(read) == 64 + 3 * 32 + 3 * 4  # every sample computes the last, partly filled page
 
 
+@pytest.mark.parametrize("cache_tokens", [0, 100])
+def test_mamba_prefills_a_prompt_once_for_its_samples(cache_tokens: int) -> None:
+    options = {"mamba": MambaConfig(num_heads=4, head_dim=4, state_size=4), "attention_layers": (0,)}
+    engine, read = make_engine(options, dtype="float64", batch_tokens=16, cache_tokens=cache_tokens), []
+    engine.model.register_forward_pre_hook(lambda _, inputs: read.append(inputs[0].numel()))
+    prompts = [Prompt(name=str(length), ids=tuple(range(length))) for length in (31, 1, 2, 18)]
+    texts = engine.generate(prompts, max_new_tokens=4, sampling=SamplingConfig(), num_samples=3)
+    assert cache_tokens or sum(read) == 30 + 0 + 1 + 17 + 4 * 3 * 4
+    for prompt, samples in zip(prompts, texts, strict=True):
+        assert {text.ids for text in samples} == {greedy_without_cache(engine, prompt.ids, 4, None)}
+
+
 def test_a_prompt_longer_than_the_cache_still_runs() -> None:
     engine = make_engine(dtype="float64", cache_tokens=16)
     prompts = [Prompt(name=str(length), ids=tuple(range(length))) for length in (70, 3, 48)]
@@ -550,3 +563,17 @@ def test_each_job_sets_triton_for_itself(
         run(config, trained_model.task(tmp_path / str(is_on)))
         assert set(switches) == {is_on}
         switches.clear()
+
+
+def test_a_model_is_kept_for_the_next_shard_and_freed_before_another_is_loaded(
+    trained_model: TrainedModel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine = load_engine(trained_model.checkpoint, EngineConfig(seq_len=11))
+    engine.generate([Prompt(name="", ids=(1,))], max_new_tokens=2, sampling=SamplingConfig())
+    engine.loglikelihood([ScoreRequest(context=(1, 2), continuations=((3,),), num_shared=1)])
+    assert load_engine(trained_model.checkpoint, EngineConfig(seq_len=11)) is engine
+    weight, load, seen = weakref.ref(engine.model.embed.weight), Engine.from_checkpoint, []
+    del engine
+    monkeypatch.setattr(Engine, "from_checkpoint", lambda *given: seen.append(weight()) or load(*given))
+    load_engine(trained_model.checkpoint, EngineConfig(seq_len=12))
+    assert seen == [None]

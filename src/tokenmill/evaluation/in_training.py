@@ -27,6 +27,7 @@ from tokenmill.executors.estimate import estimator
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.inference.engine import Engine, check_engine
+from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.parameters import fill_buffers
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.collectives import alone, gather_objects
@@ -153,7 +154,8 @@ class EvaluationHook:
             model=dataclasses.asdict(model.config),
             extra={"config": {"seq_len": self._trainer.seq_len}},
         )
-        engine = Engine(share_weights(model), replace(self._config.engine, device=str(model.device)), state)
+        options = replace(self._config.engine, device=str(model.device), dtype=dtype_name(model.dtype))
+        engine = Engine(share_weights(model), options, state)
         info = {"name": self._task.job.name, "digest": "", "step": step}
         return ModelBackend(
             team=EvaluationRanks(model.layout),

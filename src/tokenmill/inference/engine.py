@@ -456,4 +456,5 @@ def threads(count: int) -> Iterator[None]:
 @functools.lru_cache(maxsize=1)
 def load_engine(pieces: tuple[Piece, ...], config: EngineConfig) -> Engine:
     """Engine of the checkpoint among an input's files; kept for the next shard of this process."""
+    load_engine.cache_clear()  # the previous model goes first: a GPU may not hold both
     return Engine.from_checkpoint(open_pieces(pieces), config)
