@@ -24,7 +24,7 @@ from tokenmill.doctor.gang_size import gang_size
 from tokenmill.doctor.hardware import hardware_text
 from tokenmill.doctor.page import doctor_page
 from tokenmill.doctor.tables import kernel_table, main_tables
-from tokenmill.errors import JobError
+from tokenmill.errors import JobError, SubmissionError
 from tokenmill.executors.driver import run_recipe
 from tokenmill.executors.estimate import Hardware
 from tokenmill.executors.graph import lay_out
@@ -118,6 +118,9 @@ def _examine(
             run_recipe(recipe, run_dir, executor, on_change=on_change)
     except JobError as error:
         failure = error.got.removeprefix("doctor: ")
+    except SubmissionError as error:
+        error.fill("ask for less: ", "ask for less: --nodes N, --gpus-per-node N, ")
+        raise
     except KeyboardInterrupt:  # without this command nothing would judge the gang's records
         executor.cancel(launches_of(folder))
         print("interrupted; the gang is cancelled", file=sys.stderr)

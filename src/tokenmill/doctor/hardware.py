@@ -117,7 +117,9 @@ def training_speed(evidence: Evidence, hardware: Hardware) -> list[TrainingSpeed
     if planned := speed_of(layout, hardware).tokens_per_second:
         speeds["plan"] = planned
     share = (
-        config.model.flops_per_token(config.seq_len) / evidence.world_size / hardware.peak_flops[layout.dtype]
+        config.model.flops_per_token(config.seq_len)
+        / evidence.world_size
+        / hardware.peak_flops[_dtype(evidence)]
     )
     return [
         TrainingSpeed(source=key, tokens_per_second=each, mfu=each * share) for key, each in speeds.items()

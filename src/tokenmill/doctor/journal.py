@@ -72,7 +72,9 @@ class CheckJournal:
         except (GangError, TaskStopped):  # the cause is elsewhere
             raise
         except Exception as error:
-            message = " ".join(f"{type(error).__name__}: {error}".split())
+            message = "; ".join(
+                line.strip() for line in f"{type(error).__name__}: {error}".splitlines() if line
+            )
             result["raised"] = self._task.redact(message)[:_MAX_CHARACTERS]
             if is_fatal:
                 self._finish(name, result | {"is_fatal": True})

@@ -25,18 +25,18 @@ def doctor_page(diagnosis: Diagnosis, facts: Mapping[str, str], advice: Mapping[
     steps = "".join(
         f"<h3>{escape(purpose)}</h3><pre>{escape(text)}</pre><br>" for purpose, text in advice.items()
     )
-    nodes, *others = main_tables(diagnosis) or [None]
+    tables = main_tables(diagnosis)  # that of the nodes first
     figures = (
         f"<figure><figcaption>{escape(each.title)}</figcaption>{table(each.columns, each.rows)}</figure>"
-        for each in (*others, kernel_table(diagnosis.evidence))
-        if each and each.rows
+        for each in (*tables[1:], kernel_table(diagnosis.evidence))
+        if each.rows
     )
     measurements = "".join(figures)
     sections = [
         _header(diagnosis, facts),
         page_section("Findings", "".join(map(_finding, diagnosis.findings))),
         page_section("Next", steps),
-        page_section(nodes.title, table(nodes.columns, nodes.rows)) if nodes else "",
+        *(page_section(each.title, table(each.columns, each.rows)) for each in tables[:1]),
         page_section("Matmul speed, slowest ranks first", _bars(diagnosis)),
         page_section("Measurements", f'<div class="figures">{measurements}</div>' if measurements else ""),
     ]
