@@ -1,4 +1,4 @@
-"""Sharded gradients and parameters: memory against the plan at real sizes, and deadlocks."""
+"""Sharded gradients and parameters: memory against the plan at real sizes, and deadlocks; document masks."""
 
 import functools
 import logging
@@ -7,9 +7,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+import torch
 from lib.program import new_row
 from null_cuda import one_rank
-from null_cuda.cases import Rows, case, within_plan
+from null_cuda.cases import Rows, case, same_as_cpu, within_plan
 from null_cuda.device import counting
 from null_cuda.replay import replay_rows
 
@@ -17,10 +18,14 @@ from tokenmill import recipes, values
 from tokenmill.cli.estimates import estimate_jobs
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.collectives import World
+from tokenmill.parallel.mesh import Mesh
 from tokenmill.training.auto_options import resolve_auto
 from tokenmill.training.checkpointer import RunIdentity
 from tokenmill.training.learner import build_learner
+from tokenmill.training.loader import Batch
 from tokenmill.training.parallel_config import ParallelConfig
+from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.planning.memory import TrainingLayout, memory_of
 from tokenmill.training.trainer_config import TrainerConfig
 
@@ -63,6 +68,8 @@ _SIZES: Mapping[str, tuple[str, int, int, int, dict[str, Any]]] = {
     "8B on 16, pp 2, first": ("llama-8b", 16, 0, 4096, _FSDP | {"pp": 2}),
     "8B on 16, pp 2, last": ("llama-8b", 16, 15, 4096, _FSDP | {"pp": 2, **_INTERLEAVED}),
     "32B on 64, selective": ("llama-32b", 64, 0, 4096, _FSDP | {"recompute": "selective"}),
+    "8B on 16, cp 2, selective": ("llama-8b", 16, 0, 16_384, _FSDP | {"cp": 2, "recompute": "selective"}),
+    "8B on 16, tp 2, selective": ("llama-8b", 16, 0, 8192, _ZERO2 | {"tp": 2, "recompute": "selective"}),
     "70B on 64, tp 2": (
         "llama-70b",
         64,
@@ -129,6 +136,41 @@ def _no_hang(name: str) -> Rows:
     return replay_rows("two steps", functools.partial(_two_steps, layout), world_size)
 
 
+def _masked(
+    model: TransformerConfig, world: World, parallel: ParallelConfig, seq_len: int, dtype: torch.dtype
+) -> list[float]:
+    """Loss and a gradient's norm of two sequences, of four documents each."""
+    ids = torch.randint(320, (2, seq_len + 1), generator=torch.Generator().manual_seed(0))
+    documents = (torch.arange(seq_len) + torch.tensor([[1], [3]])) * 3 // seq_len
+    part = ParallelModel(model, world, parallel, microbatch_size=2, seq_len=seq_len, dtype=dtype)
+    loss = part.backward([part.local(Batch(inputs=ids[:, :-1], labels=ids[:, 1:], documents=documents))], 1)
+    part.buckets[0].finish_step()
+    return [loss.item(), part.buckets[0].gradients["embed.weight"].norm().item()]
+
+
+@case("document masks", mode="compute")
+def masked_values() -> Rows:
+    """With a sliding window in one of two layers."""
+    model = replace(preset("test", 320), sliding_window=3, full_layers=(1,))
+
+    def work(device: str) -> list[float]:
+        world = World(rank=0, mesh=Mesh(), device=torch.device(device), store=None, timeout_seconds=1)
+        return _masked(model, world, ParallelConfig(recompute="selective"), 16, torch.float32)
+
+    yield same_as_cpu("loss and norm", work)
+
+
+def _masked_memory(cp: int) -> Rows:
+    """A mask of bools alone would take 8.6 GB."""
+    model = replace(preset("llama-10m", 320), num_layers=2)
+    parallel = ParallelConfig(cp=cp, sharding="parameters", recompute="selective")
+    with counting() as counts:
+        _masked(model, one_rank.world_of(0, parallel.mesh(2)), parallel, 65_536, torch.bfloat16)
+    yield new_row("two sequences of 65,536 tokens", counts.peak_bytes / 1e9, "GB", 1, at_most=5)
+
+
+for _cp in (1, 2):
+    case(f"document masks, cp {_cp}", mode="count")(functools.partial(_masked_memory, _cp))
 for _name in _SIZES:
     case(_name, mode="count", is_quick=_name == "8B on 8, parameters")(functools.partial(_memory, _name))
 for _name in _LAYOUTS:

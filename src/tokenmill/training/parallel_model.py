@@ -110,7 +110,7 @@ class ParallelModel:
         )
         self._pipeline = Pipeline(self.layout.pp, self._boundary(dtype), groups=lanes)
         self._schedules: dict[int, PipelineSchedule] = {}
-        self._through = block_runner(parallel.recompute_kind)
+        self._through = block_runner(parallel.recompute_kind, is_ring=parallel.cp > 1)
         self._resident = [self._resident_weights(chunk) for chunk in self.chunks]
         self.buckets = [
             self._buckets(chunk, each) for chunk, each in zip(self.chunks, self._weights(), strict=True)

@@ -22,9 +22,9 @@ from tokenmill.training.parallel_config import Recompute
 _Context = contextlib.AbstractContextManager[Any]
 
 # The fused kernels of scaled_dot_product_attention; its math fallback consists of matmuls.
-_ATTENTION = (
+_CPU_ATTENTION = ("_scaled_dot_product_flash_attention_for_cpu",)
+_GPU_ATTENTION = (
     "_scaled_dot_product_flash_attention",
-    "_scaled_dot_product_flash_attention_for_cpu",
     "_scaled_dot_product_efficient_attention",
     "_scaled_dot_product_cudnn_attention",
     "_flash_attention_forward",
@@ -33,7 +33,7 @@ _ATTENTION = (
 _MATMULS = ("mm", "bmm", "addmm", "baddbmm", "_grouped_mm")
 
 
-def block_runner(kind: Recompute) -> BlockWrapper | None:
+def block_runner(kind: Recompute, *, is_ring: bool = False) -> BlockWrapper | None:
     """Function that runs a block with recomputation; None for ``none``.
 
     Gradients are bit-identical, because the same operations run again on the same values.
@@ -41,20 +41,27 @@ def block_runner(kind: Recompute) -> BlockWrapper | None:
     Args:
         kind: ``full`` saves only a block's input; ``selective`` also the outputs of matmuls and of torch's
             fused attention, so that little is recomputed. Triton kernels always run again.
+        is_ring: attention is context parallel. On a GPU it then runs again too, since the outputs of all its
+            steps would grow with the ranks.
     """
-    return None if kind == "none" else functools.partial(_run_checkpointed, is_selective=kind == "selective")
+    if kind == "none":
+        return None
+    names = (*_MATMULS, *_CPU_ATTENTION, *(() if is_ring else _GPU_ATTENTION))
+    return functools.partial(_run_checkpointed, saved=names if kind == "selective" else ())
 
 
-def _run_checkpointed(block: nn.Module, x_bph: Tensor, call: ForwardContext, *, is_selective: bool) -> Tensor:
+def _run_checkpointed(
+    block: nn.Module, x_bph: Tensor, call: ForwardContext, *, saved: tuple[str, ...]
+) -> Tensor:
     if not torch.is_grad_enabled():
         direct: Tensor = block(x_bph, call)
         return direct
     if x_bph.is_cpu:
         # Graph nodes fragment the freed activations, so without this the heap would grow all the same.
         release_freed_memory()
-        if not is_selective:
+        if not saved:
             return _FullRecompute(block, x_bph, call).forward()
-    contexts = functools.partial(_contexts, block, is_selective=is_selective)
+    contexts = functools.partial(_contexts, block, saved)
     # A block draws no random numbers, so their state need not be kept.
     result: Tensor = recomputation.checkpoint(
         block, x_bph, call, use_reentrant=False, preserve_rng_state=False, context_fn=contexts
@@ -101,12 +108,12 @@ class _FullRecompute:
             raise _CompleteError
 
 
-def _contexts(block: nn.Module, *, is_selective: bool) -> tuple[_Context, _Context]:
+def _contexts(block: nn.Module, saved: tuple[str, ...]) -> tuple[_Context, _Context]:
     """Context managers for the forward pass and for the recomputation."""
-    if not is_selective:
+    if not saved:
         return contextlib.nullcontext(), _second_pass(block, contextlib.nullcontext())
     first, second = recomputation.create_selective_checkpoint_contexts(  # type: ignore[no-untyped-call]  # torch's
-        _saved_ops()
+        _saved_ops(saved)
     )
     return first, _second_pass(block, second)
 
@@ -125,6 +132,6 @@ def _second_pass(block: nn.Module, inner: _Context) -> Iterator[None]:
 
 
 @functools.cache
-def _saved_ops() -> list[Any]:
+def _saved_ops(names: tuple[str, ...]) -> list[Any]:
     """Operations whose outputs selective recomputation saves."""
-    return [getattr(torch.ops.aten, name).default for name in (*_MATMULS, *_ATTENTION)]
+    return [getattr(torch.ops.aten, name).default for name in names]
