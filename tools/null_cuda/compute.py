@@ -35,6 +35,8 @@ _ON_HOST = (
 )
 """Operations whose CUDA code reads values that no kernel has written, or calls a library without a stub."""
 _INDEXING = ("index", "index_put_", "index_put", "_index_put_impl_")
+_GROUPED_ON_DEVICE = (9, 10)
+"""Major compute capabilities whose grouped matmul reads its offsets on the device."""
 _COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
 _thread = threading.local()
 """``steps``: the record of the graph that a thread captures."""
@@ -96,6 +98,8 @@ class _Compute(TorchDispatchMode):
                 return func._op_dk(_COMPOSITE, *args, **kwargs)
         if func.is_view or name in _NO_VALUES or torch.Tag.inplace_view in func.tags:
             return func(*args, **kwargs)
+        if name == "_grouped_mm" and torch.cuda.get_device_capability()[0] in _GROUPED_ON_DEVICE:
+            return _twice(func, args, kwargs)
         if name in _INDEXING:
             reads_values = any(each.dtype == torch.bool for each in _tensors(args[1]))
         else:

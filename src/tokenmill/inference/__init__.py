@@ -4,7 +4,8 @@
                           memory_check, configs
     several GPUs          model_ranks (rank 0 starts its ranks) ─▶ lockstep (same calls), rank_processes
     scoring               engine.loglikelihood ─▶ requests ─▶ packed_rows, prefix ─▶ stage (one rank's layers)
-    lists of prompts      generation ─▶ continuous batching; prompts and results: decoding
+    lists of prompts      generation ─▶ continuous batching; prompts and results: decoding;
+                          fronts: engine.texts (by engine_protocol), stage_decoding
     continuous batching   batching (scheduler) ─▶ paged_model ─▶ stage, cpu_decoder, compiled_decoder or gpu/;
                           requests: sequences; sampling of a step: next_tokens;
                           its KV cache: pages (allocator), paged_cache (tensors, attention),

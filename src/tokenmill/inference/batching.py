@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.inference.engine import Engine
+from tokenmill.inference.engine_protocol import EngineLike
 from tokenmill.inference.gpu.cache import fitting_tokens
 from tokenmill.inference.gpu.sizes import pass_tokens
 from tokenmill.inference.next_tokens import SequenceStep, sample_on_device, sample_on_host
@@ -91,7 +91,7 @@ class Draft(Protocol):
         """Draft tokens for each sequence; none for those that get no new token."""
 
 
-def check_speculation(engine: Engine) -> None:
+def check_speculation(engine: EngineLike) -> None:
     """Raise ConfigError for a model that cannot roll back a rejected draft token."""
     if engine.model.config.mamba is not None:
         raise ConfigError(
@@ -127,7 +127,7 @@ class Batcher:
 
     def __init__(
         self,
-        engine: Engine,
+        engine: EngineLike,
         *,
         max_rows: int = MAX_ROWS,
         draft: Draft | None = None,

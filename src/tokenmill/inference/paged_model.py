@@ -9,7 +9,7 @@ from torch import Tensor
 
 from tokenmill.inference.compiled_decoder import CompiledDecoder
 from tokenmill.inference.cpu_decoder import CpuDecoder, cpu_decoder
-from tokenmill.inference.engine import Engine
+from tokenmill.inference.engine_protocol import EngineLike
 from tokenmill.inference.gpu.decoder import GpuDecoder
 from tokenmill.inference.paged_cache import PagedPass, PagedSpan, PageMemory
 from tokenmill.inference.pages import PAGE_SIZE
@@ -54,7 +54,7 @@ class SequenceOutput(NamedTuple):
     """Hidden states [S, H]."""
 
 
-def uses_gpu(engine: Engine) -> bool:
+def uses_gpu(engine: EngineLike) -> bool:
     """Whether an engine decodes and samples by the package ``gpu``."""
     return engine.stage.device.type in GPU_TYPES
 
@@ -62,7 +62,7 @@ def uses_gpu(engine: Engine) -> bool:
 class PagedModel:
     """Engine with its own paged KV cache."""
 
-    def __init__(self, engine: Engine, num_pages: int) -> None:
+    def __init__(self, engine: EngineLike, num_pages: int) -> None:
         self.engine, self._memory = engine, PageMemory(num_pages + uses_gpu(engine))
         self._gpu = GpuDecoder(engine, self._memory) if uses_gpu(engine) else None
         self._compiled: CompiledDecoder | None = None

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from tokenmill.inference.batching import Batcher, TokenScore
 from tokenmill.inference.detokenise import TextStream, new_text
-from tokenmill.inference.engine import Engine
+from tokenmill.inference.engine_protocol import EngineLike
 from tokenmill.inference.prefix import PagedPrefix
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -18,7 +18,7 @@ _LOGIT_VALUES = 1 << 22
 
 
 @torch.inference_mode()
-def score_prompt(engine: Engine, ids: Sequence[int], num_top: int) -> tuple[TokenScore, ...]:
+def score_prompt(engine: EngineLike, ids: Sequence[int], num_top: int) -> tuple[TokenScore, ...]:
     """Log-probability and ``num_top`` alternatives of each prompt token except the first."""
     return _score(engine, PagedPrefix(engine.stage, len(ids)), engine.batch_tokens, ids, num_top)
 
@@ -30,7 +30,7 @@ def score_between_steps(batcher: Batcher, ids: Sequence[int], num_top: int) -> t
 
 
 def _score(
-    engine: Engine, cache: PagedPrefix, batch_tokens: int, ids: Sequence[int], num_top: int
+    engine: EngineLike, cache: PagedPrefix, batch_tokens: int, ids: Sequence[int], num_top: int
 ) -> tuple[TokenScore, ...]:
     ids_s, scores = torch.tensor(ids, device=engine.stage.device), list[TokenScore]()
     for start in range(0, len(ids) - 1, batch_tokens):

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import torch
 
 from tokenmill.errors import ConfigError
-from tokenmill.inference.engine import Engine
+from tokenmill.inference.engine_protocol import EngineLike
 from tokenmill.inference.gpu.sizes import state_bytes, step_bytes
 from tokenmill.inference.paged_cache import PageMemory
 from tokenmill.inference.pages import PAGE_SIZE
@@ -23,13 +23,13 @@ _MARGIN = 0.05
 """Share of a GPU's memory left for fragmentation, kernels, graphs, RoPE tables and NCCL."""
 
 
-def token_bytes(engine: Engine) -> int:
+def token_bytes(engine: EngineLike) -> int:
     """Bytes of one token in this rank's KV cache."""
     return 2 * sum(_kv_heads(engine).values()) * engine.model.config.head_dim * engine.stage.dtype.itemsize
 
 
 def fitting_tokens(
-    engines: Sequence[Engine], *, num_tokens: int, num_rows: int, num_drafts: int, minimum: int = 0
+    engines: Sequence[EngineLike], *, num_tokens: int, num_rows: int, num_drafts: int, minimum: int = 0
 ) -> int:
     """Tokens that fit into the free memory of all ranks of a model, and that it can use. A collective.
 
@@ -67,7 +67,7 @@ def fitting_tokens(
     return max(int(num_pages) * PAGE_SIZE, minimum)
 
 
-def allocate_cache(engine: Engine, memory: PageMemory) -> None:
+def allocate_cache(engine: EngineLike, memory: PageMemory) -> None:
     """Allocate all layers now, so that neither a request nor a capture has to.
 
     Raises:
@@ -91,7 +91,7 @@ def allocate_cache(engine: Engine, memory: PageMemory) -> None:
         ) from error
 
 
-def _kv_heads(engine: Engine) -> dict[int, int]:
+def _kv_heads(engine: EngineLike) -> dict[int, int]:
     """Local layer that attends -> its KV heads on this rank."""
     config, heads = engine.model.config, {}
     for module in engine.model.modules():

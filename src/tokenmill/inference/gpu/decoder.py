@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from tokenmill.inference.engine import Engine
+from tokenmill.inference.engine_protocol import EngineLike
 from tokenmill.inference.gpu.attention import GpuPass, PassIndices, is_decode
 from tokenmill.inference.gpu.cache import allocate_cache
 from tokenmill.inference.gpu.graphs import MAX_GRAPH_TOKENS, Graphs, bucket
@@ -39,7 +39,7 @@ class GpuDecoder:
         ConfigError: the KV cache does not fit.
     """
 
-    def __init__(self, engine: Engine, memory: PageMemory) -> None:
+    def __init__(self, engine: EngineLike, memory: PageMemory) -> None:
         self._stage, self._config, self._memory = engine.stage, engine.model.config, memory
         self._padding = PagedSpan(pages=[memory.num_slots // PAGE_SIZE - 1], start=0, end=1)
         like_h = torch.empty(self._config.hidden_size, dtype=self._stage.dtype, device=self._stage.device)
@@ -113,7 +113,7 @@ class GpuDecoder:
         return inputs[:0] if hidden_bsh is None else hidden_bsh[0]
 
 
-def _can_capture(engine: Engine) -> bool:
+def _can_capture(engine: EngineLike) -> bool:
     """Mamba-2 keeps tensors per sequence, stages poll their sends, and some experts count on the host."""
     config, layout = engine.model.config, engine.model.layout
     counts_on_host = config.experts and (config.experts.capacity_factor is not None or layout.expert.size > 1)

@@ -1,0 +1,25 @@
+"""The part of an ``Engine`` that continuous batching uses; ``Engine.texts`` is built on the latter."""
+
+from typing import Protocol
+
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.requests import Ids
+from tokenmill.inference.stage import Stage
+from tokenmill.models.transformer import Transformer
+
+__all__ = ["EngineLike"]
+
+
+class EngineLike(Protocol):
+    """A model on its device, with the attributes of ``Engine``."""
+
+    config: EngineConfig
+    model: Transformer
+    stage: Stage
+    seq_len: int
+    vocab_size: int
+    batch_tokens: int
+    cache_tokens: int
+
+    def check_prompt(self, name: str, ids: Ids) -> None:
+        """Raise InputError if the model cannot take a prompt."""
