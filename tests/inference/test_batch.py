@@ -12,7 +12,7 @@ from served import serving
 from trained import TrainedModel, pieces_of
 
 from tokenmill.data.readers import read_documents
-from tokenmill.errors import ConfigError, EndpointError, InputError, TokenmillError
+from tokenmill.errors import ConfigError, EndpointError, GangError, InputError, TokenmillError
 from tokenmill.executors.job import Task, TaskStopped, Tolerance
 from tokenmill.executors.ports import ports_of
 from tokenmill.inference import batch
@@ -221,3 +221,18 @@ def test_two_ranks_answer_as_one_and_serve_the_next_shard(task_of: MakeTask, mon
         id: row.metadata for id, row in written(one).items()
     }
     assert [process.returncode for process, *_ in started] == [0]
+
+
+@pytest.mark.slow
+def test_a_lost_rank_ends_the_attempt_and_the_next_resumes(task_of: MakeTask, monkeypatch) -> None:
+    started, start = [], RankProcesses._start
+    monkeypatch.setattr(RankProcesses, "_start", lambda *given: started.append(start(*given)) or started[-1])
+    config = config_of(max_rows=4, engine=EngineConfig(tp=2))
+    first, second, polls = task_of(ROWS), task_of(ROWS, attempt="a1"), iter([False] * 15 + [True])
+    first.stop_requested = lambda: next(polls, False) and started[0][0].kill()
+    with pytest.raises(GangError, match=r"rank 1 of 2(.|\n)*SIGKILL"):
+        batch.run(config, first)
+    [kept] = Path(first.progress_url, "written/00000").iterdir()
+    assert 4 <= len(kept.read_bytes().splitlines()) < len(ROWS)
+    batch.run(config, second)
+    assert list(written(second)) == [row["id"] for row in ROWS]

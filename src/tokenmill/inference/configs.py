@@ -32,7 +32,7 @@ class EngineConfig:
     num_threads: int = 1
     """CPU threads; sums depend on it in their last bits."""
     tp: int = 1
-    """Tensor parallel ranks of a gang, which split heads, channels and vocabulary."""
+    """Tensor parallel ranks, which split heads, channels and vocabulary: of a gang, or of a batch task."""
     pp: int = 1
     """Pipeline parallel ranks of a gang, which split the layers."""
 

@@ -80,14 +80,17 @@ def open_ranks(load: ModelLoader, config: EngineConfig) -> Iterator[ModelRanks]:
         store = _store(config, port=0)
         others.send(functools.partial(_run_rank, load, config, store.port))
         others.meet()
-        with naming_lost_rank(others), _world(config, 0, store) as world:
+        with naming_lost_rank(others):
+            world = _world(config, 0, store)
+        with world:
             others.on_loss(lambda _: world.abort())
             try:
-                ranks = ModelRanks(*load(config, world), others)
-                others.meet()
-                yield ranks
-                others.check()
+                with naming_lost_rank(others):
+                    ranks = ModelRanks(*load(config, world), others)
+                    others.meet()
+                    yield ranks
             except BaseException:
+                others.close(at_once=True)  # first, so that what follows is not taken for the cause
                 world.abort()  # else leaving the world would wait for the others
                 raise
             others.expect_end()
