@@ -241,7 +241,7 @@ def _run(recipe: str, job: str, values: Mapping[str, object], dtype: str = "bflo
     folder = f"run-{len(os.listdir())}"
     sets = [word for key, value in values.items() for word in ("--set", f"{key}={value}")]
     command(["run", recipe, "--run-dir", folder, *sets])
-    first = next(Path(folder, "jobs", job).rglob("*.log")).read_text().splitlines()[0]
+    first = next(Path(folder).glob(f"jobs/{job}-*/logs/*.log")).read_text().splitlines()[0]
     name = f"run {recipe}: {first[first.find('device ') :]}"
     return new_row(name, 1, "", ok=ON_GPU in first and f"dtype {dtype}" in first)
 
@@ -288,22 +288,24 @@ def _decoding(batcher: Batcher, count: int, length: int) -> None:
     batcher.step()
 
 
+def _step_launches(engine: Engine, count: int, *, has_triton: bool) -> int:
+    with Batcher(engine) as batcher:
+        _decoding(batcher, count, 8)
+        triton_launches.clear()
+        with counting() as counts:
+            batcher.step()
+    num_matmuls = 7 * engine.model.config.num_layers + 1 if has_triton else 0
+    assert triton_launches["packed_triton.matmul_kernel"] == num_matmuls, triton_launches
+    return counts.launches + counts.triton
+
+
 @case(mode="count", is_quick=True)
 def int4_launches() -> Rows:
     """Launches of a layer of Llama 8B in an eager decode step: two layers less one."""
     engines = [_loaded(replace(LLAMA_8B, num_layers=n), weights="int4", cuda_graphs=False) for n in (1, 2)]
     for count, has_triton in ((17, True), (256, True), (17, False)):
-        launches = []
-        for engine in engines:
-            with triton_kernels(is_on=has_triton), Batcher(engine) as batcher:
-                _decoding(batcher, count, 8)
-                triton_launches.clear()
-                with counting() as counts:
-                    batcher.step()
-            launches.append(counts.launches + counts.triton)
-            if has_triton:
-                num_matmuls = 7 * engine.model.config.num_layers + 1
-                assert triton_launches["packed_triton.matmul_kernel"] == num_matmuls, triton_launches
+        with triton_kernels(is_on=has_triton):
+            launches = [_step_launches(engine, count, has_triton=has_triton) for engine in engines]
         name = f"int4, {count} sequences, {'with' if has_triton else 'without'} Triton"
         yield new_row(name, launches[1] - launches[0], "launches a layer", at_most=20 if has_triton else 160)
 

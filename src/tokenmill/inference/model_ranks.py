@@ -82,22 +82,28 @@ def open_ranks(load: ModelLoader, config: EngineConfig) -> Iterator[ModelRanks]:
         others.meet()
         with naming_lost_rank(others):
             world = _world(config, 0, store)
-        with world:
-            others.on_loss(lambda _: world.abort())
-            try:
-                with naming_lost_rank(others):
-                    ranks = ModelRanks(*load(config, world), others)
-                    others.meet()
-                    yield ranks
-            except BaseException:
-                others.close(at_once=True)  # first, so that what follows is not taken for the cause
-                world.abort()  # else leaving the world would wait for the others
-                raise
+        with world, _aborting(world, others), naming_lost_rank(others):
+            ranks = ModelRanks(*load(config, world), others)
+            others.meet()
+            yield ranks
+            others.check()
             others.expect_end()
             others.send(None)
         is_orderly = True
     finally:
         others.close(at_once=not is_orderly)
+
+
+@contextlib.contextmanager
+def _aborting(world: World, others: RankProcesses) -> Iterator[None]:
+    """Abort the collectives when a rank is lost or the block fails; they would wait for the timeout."""
+    others.on_loss(lambda _: world.abort())
+    try:
+        yield
+    except BaseException:
+        others.close(at_once=True)  # first, so that what follows is not taken for the cause
+        world.abort()
+        raise
 
 
 def _run_rank(load: ModelLoader, config: EngineConfig, port: int, link: LeaderLink) -> None:
