@@ -7,6 +7,7 @@ wrong values.
 """
 
 import ctypes
+import dataclasses
 import functools
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,7 +20,7 @@ from null_cuda.fused_attention import FUSED
 from torch import Tensor, distributed
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map_only
-from triton.runtime.interpreter import GridExecutor
+from triton.runtime import interpreter
 
 __all__ = ["install"]
 
@@ -190,14 +191,31 @@ _gloo_for_nccl = _GlooForNccl()
 
 
 def _interpret_triton() -> None:
-    real = GridExecutor.__call__
+    real, patch, builder = (
+        interpreter.GridExecutor.__call__,
+        interpreter._patch_lang,
+        interpreter.interpreter_builder,
+    )
+    # Two costs without an effect: checks of overflow that only a debug build reports, and patching
+    # triton.language anew at every call within a kernel.
+    builder.options = dataclasses.replace(builder.options, sanitize_overflow=False)
+    patched: dict[str, object] = {}
+
+    def patch_once(function: Any) -> object:
+        if function.__module__ not in patched:
+            patched[function.__module__] = patch(function)
+        return patched[function.__module__]
+
+    def run(*arguments: Any, **options: Any) -> None:
+        patched.clear()  # the last launch has undone its patches
+        real(*arguments, **options)
 
     def launch(self: Any, *arguments: Any, **options: Any) -> None:
         check_launch(self.fn, self.grid, arguments, options)
         with _plain():
-            _enqueue(functools.partial(_interpret, real, self, _on_host((arguments, options))))
+            _enqueue(functools.partial(_interpret, run, self, _on_host((arguments, options))))
 
-    GridExecutor.__call__ = launch
+    interpreter.GridExecutor.__call__, interpreter._patch_lang = launch, patch_once
 
 
 def _interpret(real: Callable[..., None], executor: Any, call: Any) -> None:

@@ -95,7 +95,7 @@ def watch_attention(*, computes: bool) -> None:
     def attention(query: Tensor, key: Tensor, value: Tensor, **options: Any) -> Tensor:
         if not query.is_cuda:
             return real(query, key, value, **options)
-        with _disable_current_modes():  # type: ignore[no-untyped-call]
+        with _disable_current_modes():
             chosen = SDPBackend(torch._fused_sdp_choice(query, key, value, **options))
         if chosen == SDPBackend.MATH:
             raise RuntimeError(f"math attention, for {query.dtype} {tuple(query.shape)} {tuple(key.shape)}")
@@ -103,7 +103,7 @@ def watch_attention(*, computes: bool) -> None:
         with sdpa_kernel([SDPBackend.FLASH_ATTENTION, SDPBackend.EFFICIENT_ATTENTION]):
             if not computes:
                 return real(query, key, value, **options)
-            with _disable_current_modes(), torch.no_grad():  # type: ignore[no-untyped-call]
+            with _disable_current_modes(), torch.no_grad():
                 real(query, key, value, **options)  # for the checks of its arguments
         with sdpa_kernel(SDPBackend.MATH):
             return real(query, key, value, **options)
