@@ -20,6 +20,7 @@ from unittest import mock
 import torch
 from lib import alignment_jobs as jobs
 from lib.program import ROOT, new_row
+from lib.tasks import piece_of
 from null_cuda import one_rank
 from null_cuda.cases import Rows, case, command, same_as_cpu, within_plan
 from null_cuda.device import counting
@@ -76,7 +77,7 @@ def _write_examples(job: Job, max_tokens: int, tokenizer: jobs.Files) -> jobs.Fi
             for number in range(_NUM_HELDOUT):
                 prompt = Example([number + 1] * max_tokens, columns={"prompt": "?", "answer": "1"})
                 file.write((prompt if kind == "prompts" else Example([3, 4], answers)).line())
-    return tuple(jobs.piece_of(Path(task.job_url, each["path"]), name=each["name"]) for each in task.outputs)
+    return tuple(piece_of(Path(task.job_url, each["path"]), name=each["name"]) for each in task.outputs)
 
 
 @contextlib.contextmanager
@@ -161,10 +162,10 @@ def _register_commands() -> None:
                 fewer = ["jobs.compare.config.max_prompts=32"] * (job.name == "compare")  # 256 take minutes
                 register(functools.partial(_fits, recipe, [*overrides, *fewer], job.name))
     found = {name: (recipe, overrides) for name, recipe, overrides in _commands()}
-    for name, job, options in _VARIANTS:
+    for name, key, options in _VARIANTS:
         recipe, overrides = found[name]
-        more = [*overrides, *(f"jobs.{job}.config.{each}" for each in options)]
-        case(f"{name} with {', '.join(options)}", mode="count")(functools.partial(_fits, recipe, more, job))
+        more = [*overrides, *(f"jobs.{key}.config.{each}" for each in options)]
+        case(f"{name} with {', '.join(options)}", mode="count")(functools.partial(_fits, recipe, more, key))
 
 
 _VARIANTS = (

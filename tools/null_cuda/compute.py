@@ -81,11 +81,11 @@ def _enqueue(step: Callable[[], object]) -> None:
 
 @contextmanager
 def _plain() -> Iterator[None]:
-    with _disable_current_modes(), torch.inference_mode():  # type: ignore[no-untyped-call]
+    with _disable_current_modes(), torch.inference_mode():
         yield
 
 
-class _Compute(TorchDispatchMode):
+class _Compute(TorchDispatchMode):  # type: ignore[no-untyped-call]
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         tensors, name = _tensors((args, kwargs)), func.overloadpacket.__name__

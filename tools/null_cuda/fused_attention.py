@@ -35,7 +35,7 @@ def _sequences(
 def _scores(query: Tensor, key: Tensor, left: int, right: int) -> Tensor:
     """Masked scores [H, S, K] of one sequence; a negative limit is none."""
     keys = key.double().repeat_interleave(query.shape[1] // key.shape[1], dim=1)
-    scores = torch.einsum("shd,khd->hsk", query.double(), keys) * query.shape[-1] ** -0.5
+    scores: Tensor = torch.einsum("shd,khd->hsk", query.double(), keys) * query.shape[-1] ** -0.5
     ahead = torch.arange(len(key)) - torch.arange(len(query))[:, None] - (len(key) - len(query))
     hidden = ((ahead < -left) & (left >= 0)) | ((ahead > right) & (right >= 0))
     return scores.masked_fill(hidden, -torch.inf)
@@ -83,7 +83,7 @@ class _Call:
             grads[0][queries] = torch.einsum("hsk,khd->shd", slopes, self._each_head(self.key[keys]))
             for into, left, right in ((grads[1], slopes, query), (grads[2], weights, grad)):
                 by_head = torch.einsum("hsk,shd->khd", left, right)
-                into[keys] = by_head.unflatten(1, (self.key.shape[2], -1)).sum(2)
+                into[keys] = torch.unflatten(by_head, 1, (self.key.shape[2], -1)).sum(2)
         return [each[0] if self.is_flat else each for each in grads]
 
     def _each_head(self, shared: Tensor) -> Tensor:

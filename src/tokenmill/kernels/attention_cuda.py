@@ -53,7 +53,7 @@ def has_efficient(inputs: Triple, mask: Mask) -> bool:
 
 
 def _parameters(inputs: Triple, *, is_grouped: bool) -> Any:
-    return cuda.SDPAParams(*inputs, None, 0.0, False, is_grouped)  # type: ignore[call-arg]  # torch's stub
+    return cuda.SDPAParams(*inputs, None, 0.0, False, is_grouped)
 
 
 def torch_flash_forward(inputs: Triple, mask: Mask, *, causal: bool) -> tuple[Tensor, Tensor]:
