@@ -6,6 +6,7 @@ runs are only recorded, with their addresses; a replay makes them, so a graph th
 wrong values.
 """
 
+import collections
 import ctypes
 import dataclasses
 import functools
@@ -39,6 +40,8 @@ _INDEXING = ("index", "index_put_", "index_put", "_index_put_impl_")
 _GROUPED_ON_DEVICE = (9, 10)
 """Major compute capabilities whose grouped matmul reads its offsets on the device."""
 _COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
+_in_flight: collections.deque[list[Tensor]] = collections.deque(maxlen=256)
+"""Tensors of the latest collectives: torch keeps NCCL's allocated, but gloo sees only their aliases."""
 _thread = threading.local()
 """``steps``: the record of the graph that a thread captures."""
 
@@ -170,6 +173,7 @@ def _collective(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> An
         raise RuntimeError("No backend type associated with device type cpu")
     if not all(tensor.is_contiguous() for tensor in tensors):
         raise ValueError("Tensors must be contiguous")
+    _in_flight.append(tensors)
     start = functools.partial(func, *_on_host(args), **kwargs)
     if getattr(_thread, "steps", None) is not None:
         _enqueue(lambda: distributed.Work.unbox(tree_leaves(start())[-1]).wait())
