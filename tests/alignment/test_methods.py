@@ -97,7 +97,7 @@ def test_kills_at_every_stage():
 
 
 def test_shards_of_the_reference_resume_and_add_up(small, tmp_path, monkeypatch):
-    monkeypatch.setattr(reference, "_PART_EXAMPLES", 4)
+    monkeypatch.setattr(reference, "PART_EXAMPLES", 4)
     found, whole = [], task_of(tmp_path, small["preferences"])
     whole.job = replace(whole.job, sharding=Sharding(mode="count", count=3))
     for index in range(3):

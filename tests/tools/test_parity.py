@@ -57,6 +57,6 @@ def test_every_limit_can_be_missed(tool: ModuleType) -> None:
 
 def test_cells_with_the_numbers_of_ranks(tool: ModuleType) -> None:
     cells = tool.cells_of(tool.parse([]))
-    assert sorted({cell.case.mesh.world_size for cell in cells}) == [2, 4, 8]
-    assert len(tool.cells_of(tool.parse(["--quick"]))) == len(cells) - 8
+    assert sorted({cell.case.mesh.world_size for cell in cells}) == [2, 4, 6, 8]
+    assert len(tool.cells_of(tool.parse(["--quick"]))) == len(cells) - 24
     assert [cell.label for cell in tool.cells_of(tool.parse(["--only", "dp2 cp2"]))] == ["hybrid, dp2 cp2"]
