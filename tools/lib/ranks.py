@@ -67,6 +67,9 @@ class Ranks:
 def _serve(rank: int, pipe: "multiprocessing.connection.Connection[Any, Any]") -> None:
     torch.set_num_threads(1)
     warnings.simplefilter("error")
+    # torch's compiler causes these itself: when it is imported, and when it inspects a block's input
+    warnings.filterwarnings("ignore", "The .grad attribute of a Tensor that is not a leaf", UserWarning)
+    warnings.filterwarnings("ignore", "`torch.jit.script_method` is deprecated", DeprecationWarning)
     while True:
         try:
             program, arguments = pipe.recv()
