@@ -38,6 +38,8 @@ from tokenmill.operations.progress import progress
 from tokenmill.operations.tables import print_heading, print_table
 from tokenmill.operations.watch import Watcher
 
+__all__ = ["doctor"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class DoctorOptions:

@@ -149,7 +149,7 @@ def _block_pieces(
 def _states(
     pieces: tuple[ParameterShard, ...], dtype: Dtype, sharding: ShardingKind, ranks: tuple[RankOf, RankOf]
 ) -> ModelStates:
-    """Model states of these parameters; ``ranks`` is the sharding group of others, then that of experts.
+    """Model states of these parameters; ``ranks`` has the group size for non-experts, then for experts.
 
     An output layer that is tied to a local embedding shares its memory, unless parameters are sharded.
     """
