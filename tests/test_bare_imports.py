@@ -33,7 +33,7 @@ NEEDS_MORE |= dict.fromkeys(
 )
 NEEDS_MORE |= dict.fromkeys(
     (
-        "tokenmill.inference.batch",
+        "tokenmill.inference.batch.job",
         *(f"tokenmill.inference.batch_{n}" for n in ("body", "config", "backends", "rows", "shard")),
     ),
     "orjson",

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tokenmill import moved
+from tokenmill.config import load_entry
 from tokenmill.executors.job import Job, identity_of
 
 ROWS = [line.split() for line in Path(moved.__file__).with_suffix(".txt").read_text().splitlines()[1:]]
@@ -51,3 +52,13 @@ def test_unknown_names_still_fail():
 def test_a_moved_entry_keeps_its_identity(module):
     released = "c5f12ae14288d71657e1705509ebe427873dd257658c77965e851a4d8b00966a"
     assert identity_of(Job(name="a", entry=f"tokenmill.{module}.run"), {}) == released
+
+
+def test_a_module_that_became_a_folder_keeps_its_entry():
+    assert moved.first_name("tokenmill.inference.batch.job.run") == "tokenmill.inference.batch.run"
+    assert load_entry("tokenmill.inference.batch.run") == load_entry("tokenmill.inference.batch.job.run")
+
+
+def test_a_moved_program_starts_by_its_old_name():
+    command = [sys.executable, "-m", "tokenmill.executors.mpi_rank", "--help"]
+    assert "Work as one rank" in subprocess.run(command, capture_output=True, text=True, check=True).stdout

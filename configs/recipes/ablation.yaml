@@ -86,7 +86,7 @@ jobs:
     resources: {tasks: 6}
 
   compare:
-    entry: tokenmill.evaluation.compare.run
+    entry: tokenmill.evaluation.analysis.compare.run
     inputs: &results
       evaluate-first-0: evaluate-first-0.results
       evaluate-first-1: evaluate-first-1.results
@@ -98,7 +98,7 @@ jobs:
         second: [evaluate-second-0, evaluate-second-1]
     sharding: {mode: whole}
   signal:
-    entry: tokenmill.evaluation.signal.run
+    entry: tokenmill.evaluation.analysis.signal.run
     inputs: *results
     config:
       runs:

@@ -38,14 +38,14 @@ jobs:
     layout: gang
     resources: {tasks: 1, memory_bytes: 6_000_000_000}
   reward:
-    entry: tokenmill.alignment.reward_model.run
+    entry: tokenmill.alignment.preferences.reward_model.run
     inputs: {checkpoint: sft.checkpoint, tokenizer: examples.tokenizer, examples: ranked.examples}
     config: {batch_size: 32, learning_rate: 1.0e-5}
     layout: gang
     resources: {tasks: 1, memory_bytes: 6_000_000_000}
 
   rloo4: &job
-    entry: tokenmill.alignment.on_policy.run
+    entry: tokenmill.alignment.reinforcement.on_policy.run
     inputs: &inputs
       checkpoint: sft.checkpoint
       tokenizer: examples.tokenizer
@@ -96,7 +96,7 @@ jobs:
 
   # DPO learns from answers of the SFT model that the same reward has ranked, for one epoch.
   pairs:
-    entry: tokenmill.alignment.pairs.run
+    entry: tokenmill.alignment.preferences.pairs.run
     inputs: *inputs
     config: &sampling
       num_samples: 2
@@ -108,7 +108,7 @@ jobs:
     resources: {memory_bytes: 4_000_000_000, gpus: "${jobs.rloo4.resources.gpus:-0}"}
   dpo: &dpo
     <<: *same
-    entry: tokenmill.alignment.dpo.run
+    entry: tokenmill.alignment.preferences.dpo.run
     inputs: {checkpoint: sft.checkpoint, tokenizer: examples.tokenizer, examples: pairs.examples}
     config: &offline
       learning_rate: "${jobs.rloo4.config.learning_rate}"

@@ -13,7 +13,7 @@ inputs:
 
 jobs:
   answer:
-    entry: tokenmill.inference.batch.run
+    entry: tokenmill.inference.batch.job.run
     inputs: {documents: documents, checkpoint: model, tokenizer: tokenizer}
     config: {prompt: "{text}", as_chat: true, max_new_tokens: 512}
     sharding: {over: documents, target_bytes: 1_000_000}

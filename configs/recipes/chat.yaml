@@ -11,7 +11,7 @@ inputs:
 
 jobs:
   import:
-    entry: tokenmill.training.pretrained.run_import
+    entry: tokenmill.training.checkpointing.pretrained.run_import
     inputs: {model: model}
     sharding: {mode: whole}
   answer:

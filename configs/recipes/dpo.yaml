@@ -20,13 +20,13 @@ jobs:
     sharding: {over: rows, target_bytes: 16_000_000}
   # Other losses and learning rates in the same run folder reuse its result.
   reference:
-    entry: tokenmill.alignment.reference.run
+    entry: tokenmill.alignment.preferences.reference.run
     inputs: {checkpoint: model, tokenizer: examples.tokenizer, examples: examples.examples}
     config: {dtype: "${jobs.dpo.config.dtype:-auto}", nf4: "${jobs.dpo.config.nf4:-false}"}
     sharding: {mode: count, count: 4}
     resources: {memory_bytes: 4_000_000_000, gpus: "${jobs.dpo.resources.gpus:-0}"}
   dpo:
-    entry: tokenmill.alignment.dpo.run
+    entry: tokenmill.alignment.preferences.dpo.run
     inputs: {checkpoint: model, tokenizer: examples.tokenizer, examples: reference.examples}
     config: {loss: sigmoid, beta: 0.1, batch_size: 32, learning_rate: 1.0e-6}
     layout: gang

@@ -31,16 +31,16 @@ jobs:
     inputs: {details: evaluate.details}
     sharding: {mode: whole, each: details}
   tables:  # Parquet: every item with its prompt, tokens and log-probabilities
-    entry: tokenmill.evaluation.tables.run
+    entry: tokenmill.evaluation.analysis.tables.run
     inputs: {details: evaluate.details, tokenizer: tokenizer}
     sharding: {mode: whole}
 
   # Name the folders of several trainings DATA/SEED/step-N to separate noise from signal.
   signal:
-    entry: tokenmill.evaluation.signal.run
+    entry: tokenmill.evaluation.analysis.signal.run
     inputs: {results: results.results}
     sharding: {mode: whole}
   leaderboard:
-    entry: tokenmill.evaluation.leaderboard.run
+    entry: tokenmill.evaluation.analysis.leaderboard.run
     inputs: {results: results.results}
     sharding: {mode: whole}

@@ -11,15 +11,15 @@ inputs:
 
 jobs:
   import:
-    entry: tokenmill.evaluation.history.run
+    entry: tokenmill.evaluation.analysis.history.run
     inputs: {results: results}
     sharding: {mode: whole}
   leaderboard:
-    entry: tokenmill.evaluation.leaderboard.run
+    entry: tokenmill.evaluation.analysis.leaderboard.run
     inputs: {results: import.results}
     sharding: {mode: whole}
   publish:
-    entry: tokenmill.evaluation.publish.run
+    entry: tokenmill.evaluation.analysis.publish.run
     inputs: {results: import.results}
     config: {folder: published-results}  # a path or URL; its README.md is overwritten
     sharding: {mode: whole}

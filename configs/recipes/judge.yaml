@@ -13,11 +13,11 @@ inputs:
 
 jobs:
   pairs:
-    entry: tokenmill.evaluation.pairs.run
+    entry: tokenmill.evaluation.analysis.pairs.run
     inputs: {first: first, second: second}
     sharding: {mode: whole}
   votes:
-    entry: tokenmill.evaluation.voting.run
+    entry: tokenmill.evaluation.analysis.voting.run
     inputs: {first: first, second: second}
     config:
       models: {first: first, second: second}  # name in the ratings -> input
@@ -25,6 +25,6 @@ jobs:
       num_problems: 200                       # up to two requests each; 0: all
     sharding: {mode: whole}
   ratings:
-    entry: tokenmill.evaluation.ratings.run
+    entry: tokenmill.evaluation.analysis.ratings.run
     inputs: {votes: votes.votes}
     sharding: {mode: whole}

@@ -19,7 +19,7 @@ jobs:
     inputs: {documents: documents, tokenizer: tokenizer}
     sharding: {over: documents, target_bytes: 64_000_000}
   heads:
-    entry: tokenmill.inference.medusa_training.run
+    entry: tokenmill.inference.speculative.medusa_training.run
     inputs: {checkpoint: checkpoint, tokens: tokens.train}
     config: {num_heads: 3, num_steps: 1000, batch_size: 8, seq_len: 512}
     sharding: {mode: whole}

@@ -10,7 +10,7 @@ inputs:
 
 jobs:
   import:
-    entry: tokenmill.training.pretrained.run_import
+    entry: tokenmill.training.checkpointing.pretrained.run_import
     inputs: {model: model}
     sharding: {mode: whole}
   generate:
@@ -22,6 +22,6 @@ jobs:
       sampling: {temperature: 0.0}
     sharding: {mode: whole}
   export:
-    entry: tokenmill.training.pretrained.run_export
+    entry: tokenmill.training.checkpointing.pretrained.run_export
     inputs: {checkpoint: import.checkpoint, tokenizer: import.tokenizer}
     sharding: {mode: whole}

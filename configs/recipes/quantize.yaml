@@ -21,70 +21,70 @@ jobs:
 
   # GPTQ, arXiv 2210.17323
   round-4:
-    entry: tokenmill.inference.gptq.run
+    entry: tokenmill.inference.quantization.gptq.run
     inputs: {checkpoint: checkpoint, tokens: tokens.train}
     config: {bits: 4}
     sharding: {mode: whole}
     resources: {memory_bytes: 4_000_000_000}
   round-3:
-    entry: tokenmill.inference.gptq.run
+    entry: tokenmill.inference.quantization.gptq.run
     inputs: {checkpoint: checkpoint, tokens: tokens.train}
     config: {bits: 3}
     sharding: {mode: whole}
     resources: {memory_bytes: 4_000_000_000}
   # The same grid without GPTQ, to see what it gains
   plain-4:
-    entry: tokenmill.inference.gptq.run
+    entry: tokenmill.inference.quantization.gptq.run
     inputs: {checkpoint: checkpoint, tokens: tokens.train}
     config: {bits: 4, rounding: nearest}
     sharding: {mode: whole}
     resources: {memory_bytes: 4_000_000_000}
   plain-3:
-    entry: tokenmill.inference.gptq.run
+    entry: tokenmill.inference.quantization.gptq.run
     inputs: {checkpoint: checkpoint, tokens: tokens.train}
     config: {bits: 3, rounding: nearest}
     sharding: {mode: whole}
     resources: {memory_bytes: 4_000_000_000}
   gptq-4:
-    entry: tokenmill.training.pretrained.run_export
+    entry: tokenmill.training.checkpointing.pretrained.run_export
     inputs: {checkpoint: round-4.checkpoint, tokenizer: tokenizer}
     config: {dtype: gptq}
     sharding: {mode: whole}
   gptq-3:
-    entry: tokenmill.training.pretrained.run_export
+    entry: tokenmill.training.checkpointing.pretrained.run_export
     inputs: {checkpoint: round-3.checkpoint, tokenizer: tokenizer}
     config: {dtype: gptq}
     sharding: {mode: whole}
   nearest-4:
-    entry: tokenmill.training.pretrained.run_export
+    entry: tokenmill.training.checkpointing.pretrained.run_export
     inputs: {checkpoint: plain-4.checkpoint, tokenizer: tokenizer}
     config: {dtype: gptq}
     sharding: {mode: whole}
   nearest-3:
-    entry: tokenmill.training.pretrained.run_export
+    entry: tokenmill.training.checkpointing.pretrained.run_export
     inputs: {checkpoint: plain-3.checkpoint, tokenizer: tokenizer}
     config: {dtype: gptq}
     sharding: {mode: whole}
 
   # Files for llama.cpp
   gguf-q8_0:
-    entry: tokenmill.training.pretrained.run_export
+    entry: tokenmill.training.checkpointing.pretrained.run_export
     inputs: {checkpoint: checkpoint, tokenizer: tokenizer}
     config: {dtype: q8_0, format: gguf}
     sharding: {mode: whole}
   gguf-q5_0:
-    entry: tokenmill.training.pretrained.run_export
+    entry: tokenmill.training.checkpointing.pretrained.run_export
     inputs: {checkpoint: checkpoint, tokenizer: tokenizer}
     config: {dtype: q5_0, format: gguf}
     sharding: {mode: whole}
   gguf-q4_0:
-    entry: tokenmill.training.pretrained.run_export
+    entry: tokenmill.training.checkpointing.pretrained.run_export
     inputs: {checkpoint: checkpoint, tokenizer: tokenizer}
     config: {dtype: q4_0, format: gguf}
     sharding: {mode: whole}
 
   compare:
-    entry: tokenmill.evaluation.weights.run
+    entry: tokenmill.evaluation.analysis.weights.run
     inputs:
       checkpoint: checkpoint
       heldout: tokens.heldout

@@ -38,14 +38,14 @@ jobs:
     layout: gang
     resources: {tasks: 1, memory_bytes: 6_000_000_000}
   reward:
-    entry: tokenmill.alignment.reward_model.run
+    entry: tokenmill.alignment.preferences.reward_model.run
     inputs: {checkpoint: sft.checkpoint, tokenizer: examples.tokenizer, examples: ranked.examples}
     config: {batch_size: 32, learning_rate: 1.0e-5}
     layout: gang
     resources: {tasks: 1, memory_bytes: 6_000_000_000}
 
   policy:
-    entry: tokenmill.alignment.on_policy.run
+    entry: tokenmill.alignment.reinforcement.on_policy.run
     inputs: &inputs
       checkpoint: sft.checkpoint
       tokenizer: examples.tokenizer
@@ -63,7 +63,7 @@ jobs:
     resources: {tasks: 1, memory_bytes: 8_000_000_000}
   # Runs beside the policy; ends at once if that samples its own answers.
   rollouts:
-    entry: tokenmill.alignment.rollouts.run
+    entry: tokenmill.alignment.reinforcement.rollouts.run
     inputs: "${jobs.policy.inputs}"
     config: {trainer: policy, definition: "${jobs.policy}"}
     sharding: {mode: count, count: 1}

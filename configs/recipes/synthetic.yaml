@@ -31,7 +31,7 @@ jobs:
   # The prompt becomes metadata (input_text), and the answer the text. Our engine has no repetition penalty; repetitive
   # text is dropped below.
   generate:
-    entry: tokenmill.inference.batch.run
+    entry: tokenmill.inference.batch.job.run
     inputs: {documents: prompts.documents, checkpoint: model, tokenizer: tokenizer}
     config:
       as_chat: true

@@ -18,7 +18,7 @@ jobs:
     config: {kind: prompts, max_tokens: 512, columns: {prompt: question}}
     sharding: {over: rows, target_bytes: 16_000_000}
   policy:
-    entry: tokenmill.alignment.on_policy.run
+    entry: tokenmill.alignment.reinforcement.on_policy.run
     inputs: &inputs {checkpoint: model, tokenizer: examples.tokenizer, examples: examples.examples}
     config:
       method: grpo

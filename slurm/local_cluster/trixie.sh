@@ -1,7 +1,7 @@
 #!/bin/sh
 # Runs a command with SLURM 24.11, in a Debian trixie that is installed into a folder at the first call; as root.
 #
-#     slurm/local_cluster/trixie.sh .venv/bin/pytest -m slow tests/executors/test_sites.py
+#     slurm/local_cluster/trixie.sh .venv/bin/pytest -m slow tests/executors/backends/slurm/test_site.py
 #
 # The command sees the current folder, /tmp, /usr/local, and those named in SHARED, such as that of its Python.
 set -eu

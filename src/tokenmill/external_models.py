@@ -9,7 +9,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import ConfigError
 
-_ENTRY = "tokenmill.training.pretrained.run_import"
+_ENTRY = "tokenmill.training.checkpointing.pretrained.run_import"
 _WEIGHTS = (".safetensors", ".bin")
 Jobs = Mapping[str, Mapping[str, Any]]
 """Name of a job -> its values."""

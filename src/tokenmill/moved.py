@@ -7,7 +7,8 @@
     package.module:Class.old    package.module:Class.new
 
 An old name gives the very object that the new one does, and its module is imported only on use. Type checkers
-do not see old names, which keeps them out of our own code.
+do not see old names, which keeps them out of our own code. A module that has become a folder has a row for
+each of its names.
 
 >>> from tokenmill.executors import units
 >>> units.__name__
@@ -20,7 +21,7 @@ import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any
 
 with open(os.path.join(os.path.dirname(__file__), "moved.txt"), encoding="utf-8") as _table:
@@ -77,6 +78,12 @@ def names_of(module: str) -> Callable[[str], Any]:
 
 class _Loader(SourceFileLoader):
     """Loader of the modules in the table. One that has moved or was split up has no path."""
+
+    def get_code(self, fullname: str) -> CodeType | None:
+        if self.name not in MODULES:
+            return super().get_code(fullname)
+        run = f"import runpy; runpy.run_module({_current(self.name)!r}, run_name='__main__', alter_sys=True)"
+        return compile(run, self.name, "exec")  # for ``python -m`` with the old name
 
     def exec_module(self, module: ModuleType) -> None:
         if self.name in MODULES:

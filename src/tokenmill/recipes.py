@@ -24,11 +24,11 @@ import tokenmill
 from tokenmill import config, storage, values
 from tokenmill.config import Place
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.job import Job, Recipe, Result
 from tokenmill.executors.latest import pinned
 from tokenmill.executors.other_runs import FormatOption, find_result, refuse_mixed, result_named
 from tokenmill.executors.ports import Ports, check_port, ports_of
-from tokenmill.executors.site import Site
 from tokenmill.external_models import with_imports
 
 _HOME = (Path(tokenmill.__file__).parent / "configs").resolve().parent

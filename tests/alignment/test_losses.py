@@ -8,11 +8,13 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from tokenmill.alignment import dpo, policy_gradients, reward_model, sft
+from tokenmill.alignment import sft
 from tokenmill.alignment.examples import Answer, Example
-from tokenmill.alignment.experience import Experience, advantages_of, policy_loss, value_loss
-from tokenmill.alignment.on_policy_config import OnPolicyConfig
-from tokenmill.alignment.preference_losses import LOSSES, LossOptions, Side
+from tokenmill.alignment.preferences import dpo, reward_model
+from tokenmill.alignment.preferences.losses import LOSSES, LossOptions, Side
+from tokenmill.alignment.reinforcement import policy_gradients
+from tokenmill.alignment.reinforcement.experience import Experience, advantages_of, policy_loss, value_loss
+from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
 from tokenmill.tokens.special import SpecialTokens
 
 TRL = json.loads((Path(__file__).parent / "trl_numbers.json").read_text())

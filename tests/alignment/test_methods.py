@@ -24,8 +24,8 @@ from lib.alignment_jobs import (
 )
 
 from tokenmill import checkpoint
-from tokenmill.alignment import reference
 from tokenmill.alignment.comparison import summary
+from tokenmill.alignment.preferences import reference
 from tokenmill.errors import ConfigError, FormatError, IdentityError, InputError, JobError, TrainingError
 from tokenmill.executors.job import Sharding, TaskStopped
 from tokenmill.models.presets import preset

@@ -6,9 +6,9 @@ import pytest
 from typer.testing import CliRunner
 
 from tokenmill.cli import app
-from tokenmill.executors.driver import run_recipe
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.job import Job, Recipe, Sharding
-from tokenmill.executors.local import LocalExecutor
 
 GOOD = "The words of that page have a meaning. " * 20
 

@@ -14,8 +14,8 @@ from tokenmill.doctor.kernel_checks import KernelCase, compare, kernel_cases
 from tokenmill.doctor.pairs import network_partners, node_partners
 from tokenmill.doctor.workloads import layouts, parity_training
 from tokenmill.errors import ConfigError
-from tokenmill.executors.site import Site
-from tokenmill.executors.slurm_limits import ClusterFacts
+from tokenmill.executors.backends.slurm.limits import ClusterFacts
+from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.training.parallel_config import check
 
 CPU = torch.device("cpu")

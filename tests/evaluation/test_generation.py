@@ -20,9 +20,9 @@ from tokenmill.evaluation.generation import local_generator, score_problems
 from tokenmill.evaluation.sandbox import SandboxConfig
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.decoding import Generated, Prompt, StoppingCriteria
 from tokenmill.inference.engine import Engine, load_engine
-from tokenmill.inference.sampling import SamplingConfig
+from tokenmill.inference.generation.decoding import Generated, Prompt, StoppingCriteria
+from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 

@@ -9,8 +9,8 @@ from trained import TrainedModel, write_checkpoints
 from typer.testing import CliRunner
 
 from tokenmill.cli import app
-from tokenmill.executors.driver import run_recipe
-from tokenmill.executors.local import LocalExecutor
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.recipes import load_recipe
 
 

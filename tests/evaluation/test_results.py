@@ -14,9 +14,9 @@ from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.results import summarise
 from tokenmill.evaluation.runner import run
 from tokenmill.evaluation.tasks.manager import TaskManager
-from tokenmill.executors.driver import run_recipe
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.job import Job, Recipe, Sharding
-from tokenmill.executors.local import LocalExecutor
 from tokenmill.inference.configs import EngineConfig
 
 BARE = {"code_version": "0", "config": {}, "model": {}, "tokenizer": {}}

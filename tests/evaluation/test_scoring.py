@@ -9,6 +9,7 @@ import pytest
 import torch
 from trained import TrainedModel
 
+from tokenmill.evaluation.analysis.tables import table_of
 from tokenmill.evaluation.metrics import choice_scores
 from tokenmill.evaluation.scoring import (
     HeldoutText,
@@ -18,7 +19,6 @@ from tokenmill.evaluation.scoring import (
     score_texts,
     windows,
 )
-from tokenmill.evaluation.tables import table_of
 from tokenmill.evaluation.tasks.items import Item
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, load_engine

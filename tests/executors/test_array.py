@@ -15,7 +15,9 @@ from run_folders import attempts, outputs, wait_for_workers
 from tokenmill.errors import JobError
 from tokenmill.executors.array import MANY_TASKS, MAX_LEASE_CONFLICTS, MAX_STANDBY_TASKS, _ArrayTask
 from tokenmill.executors.attempt import TaskPosition
-from tokenmill.executors.driver import run_recipe
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.backends.processes import ProcessesExecutor
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.job import Job, Recipe, Resources, Sharding
 from tokenmill.executors.leases import (
     Heartbeat,
@@ -27,8 +29,6 @@ from tokenmill.executors.leases import (
     straggler_seconds,
 )
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.local import LocalExecutor
-from tokenmill.executors.processes import ProcessesExecutor
 from tokenmill.executors.run_state import recipe_status
 from tokenmill.executors.stop import Stop
 from tokenmill.operations.cancel import cancel_shard

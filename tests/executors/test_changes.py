@@ -7,10 +7,10 @@ import pytest
 from entries import make_recipe
 
 from tokenmill.errors import JobError
+from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.changes import changed_inputs
-from tokenmill.executors.driver import run_recipe
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.local import LocalExecutor
 from tokenmill.executors.run_state import folders_of
 
 

@@ -19,16 +19,16 @@ from run_folders import attempts, outputs, wait_for_workers
 
 from tokenmill.errors import ConfigError, IdentityError, InputError, JobError
 from tokenmill.executors.attempt import TaskPosition
-from tokenmill.executors.driver import run_recipe
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.backends.mpi.executor import MpiExecutor
+from tokenmill.executors.backends.processes import ProcessesExecutor
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Job, Recipe, Resources
 from tokenmill.executors.launch import Executor, Launch, record_intent
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.local import LocalExecutor
-from tokenmill.executors.mpi import MpiExecutor
-from tokenmill.executors.processes import ProcessesExecutor
 from tokenmill.executors.run_state import recipe_status
-from tokenmill.executors.slurm import SlurmExecutor
 from tokenmill.executors.stop import Stop
 from tokenmill.executors.worker import EXIT_DONE, EXIT_STOPPED, work
 from tokenmill.operations.cancel import cancel
@@ -425,7 +425,7 @@ def test_a_driver_does_not_rest_for_the_work_of_a_launch(
     text_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rests: list[float] = []
-    monkeypatch.setattr("tokenmill.executors.driver.time.sleep", rests.append)
+    monkeypatch.setattr("tokenmill.executors.control.driver.time.sleep", rests.append)
     monkeypatch.setattr(LocalExecutor, "launch", _slowly(LocalExecutor.launch))
     run_recipe(make_recipe(text_folder, shards=2), str(tmp_path / "run"), LocalExecutor())
     assert rests

@@ -11,12 +11,12 @@ from run_folders import outputs
 
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError, VersionError
+from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.commits import merge_commits
-from tokenmill.executors.driver import run_recipe
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.ledger import JobFolder, Source, input_files
-from tokenmill.executors.local import LocalExecutor
 from tokenmill.executors.run_state import recipe_status
 
 

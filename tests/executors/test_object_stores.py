@@ -12,10 +12,10 @@ from run_folders import outputs
 
 from tokenmill import storage
 from tokenmill.executors import attempt as attempts
-from tokenmill.executors.driver import run_recipe
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.local import LocalExecutor
 from tokenmill.executors.run_state import folders_of
 from tokenmill.operations.gc import gc, totals
 

@@ -8,14 +8,14 @@ from entries import make_recipe
 
 from tokenmill import recipes, storage
 from tokenmill.errors import InputError, TokenmillError
-from tokenmill.executors.driver import run_recipe
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.backends.processes import ProcessesExecutor
+from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.ledger import JobFolder, input_files
-from tokenmill.executors.local import LocalExecutor
-from tokenmill.executors.preview import preview_recipe
-from tokenmill.executors.processes import ProcessesExecutor
 from tokenmill.executors.run_state import folders_of, read_run, recipe_status
 from tokenmill.operations.gc import gc
 from tokenmill.operations.verify import Damage, repair, verify

@@ -8,12 +8,12 @@ from ledgers import launch, make_run
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError, StorageError
-from tokenmill.executors.driver import run_recipe
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.backends.processes import ProcessesExecutor
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.job import Job, Recipe, Resources, Shard, Sharding
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.local import LocalExecutor
 from tokenmill.executors.plan import InputFile, cut, dump_plan, load_header, load_plan, make_plan
-from tokenmill.executors.processes import ProcessesExecutor
 from tokenmill.executors.run_state import recipe_status
 
 FILES = {

@@ -39,7 +39,7 @@ from tokenmill.inference.endpoint import (
     TextScore,
     TextScoreRequest,
 )
-from tokenmill.inference.sampling import SamplingConfig
+from tokenmill.inference.generation.sampling import SamplingConfig
 
 KEY = "sk-0123456789abcdef"
 

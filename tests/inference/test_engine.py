@@ -14,12 +14,12 @@ from trained import TrainedModel, pieces_of
 from tokenmill import values as config_values
 from tokenmill.config import build
 from tokenmill.errors import ConfigError, IdentityError, InputError
-from tokenmill.inference import decoding
 from tokenmill.inference.configs import EngineConfig, GenerateConfig
-from tokenmill.inference.decoding import Prompt, StoppingCriteria
 from tokenmill.inference.engine import Engine, load_engine, resolve_engine
+from tokenmill.inference.generation import decoding
+from tokenmill.inference.generation.decoding import Prompt, StoppingCriteria
+from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.requests import ScoreRequest
-from tokenmill.inference.sampling import SamplingConfig
 from tokenmill.inference.writing import run
 from tokenmill.kernels.attention import packed_sequences
 from tokenmill.models.layer_configs import MambaConfig

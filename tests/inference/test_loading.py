@@ -10,11 +10,11 @@ from trained import TrainedModel
 
 from tokenmill.errors import InputError
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.drafts import ModelDraft, load_draft
+from tokenmill.inference.generation.paged_model import PagedModel, SequenceInput
 from tokenmill.inference.loading import load_model
-from tokenmill.inference.paged_model import PagedModel, SequenceInput
-from tokenmill.models.convert import hf_files
-from tokenmill.models.gguf_writer import write_gguf
+from tokenmill.inference.speculative.drafts import ModelDraft, load_draft
+from tokenmill.models.gguf.writer import write_gguf
+from tokenmill.models.huggingface.convert import hf_files
 from tokenmill.models.parameters import exact_names
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer

@@ -6,13 +6,13 @@ import pytest
 import torch
 import transformers
 
-from tokenmill.inference.batching import Batcher, TextRequest
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.decoding import Prompt
-from tokenmill.inference.drafts import ModelDraft, NgramDraft
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.sampling import SamplingConfig
-from tokenmill.models.convert import HfModel
+from tokenmill.inference.generation.batching import Batcher, TextRequest
+from tokenmill.inference.generation.decoding import Prompt
+from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.speculative.drafts import ModelDraft, NgramDraft
+from tokenmill.models.huggingface.convert import HfModel
 from tokenmill.models.transformer import Transformer
 
 ORIGINAL, NUM_NEW = 40, 24

@@ -10,7 +10,7 @@ from tokenmill.inference import memory_check
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.loading import load_model
-from tokenmill.inference.quantised import kept_bytes
+from tokenmill.inference.quantization.quantised import kept_bytes
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 

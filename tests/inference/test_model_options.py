@@ -7,10 +7,10 @@ import pytest
 import torch
 
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.decoding import Prompt
 from tokenmill.inference.engine import Engine
+from tokenmill.inference.generation.decoding import Prompt
+from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.requests import ScoreRequest
-from tokenmill.inference.sampling import SamplingConfig
 from tokenmill.models.layer_configs import LatentConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 import torch
 
+from tokenmill.inference.generation.paged_cache import PagedSpan
 from tokenmill.inference.gpu.attention import PassIndices
-from tokenmill.inference.paged_cache import PagedSpan
 from tokenmill.kernels import paged_flash
 from tokenmill.kernels.attention import ScoreOptions, attention_reference
 

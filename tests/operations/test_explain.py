@@ -14,12 +14,12 @@ from run_folders import attempts
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError
-from tokenmill.executors.driver import run_recipe
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.backends.processes import ProcessesExecutor
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.leases import start_time
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.local import LocalExecutor
-from tokenmill.executors.processes import ProcessesExecutor
-from tokenmill.executors.slurm import SlurmExecutor
 from tokenmill.operations.explain import Explanation, explain, reason_in_words
 from tokenmill.operations.verify import repair, verify
 

@@ -14,11 +14,11 @@ from run_folders import outputs
 
 from tokenmill import storage
 from tokenmill.errors import IdentityError, StorageError, SubmissionError
-from tokenmill.executors.driver import run_recipe
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.backends.processes import ProcessesExecutor
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.leases import start_time
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.local import LocalExecutor
-from tokenmill.executors.processes import ProcessesExecutor
 from tokenmill.executors.run_state import folders_of
 from tokenmill.operations.gc import gc, totals
 from tokenmill.operations.verify import repair, verify

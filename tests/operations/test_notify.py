@@ -9,8 +9,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from tokenmill.errors import ConfigError
+from tokenmill.executors.backends.slurm.site import Mail
 from tokenmill.executors.secrets import Redactor
-from tokenmill.executors.site import Mail
 from tokenmill.operations import notify
 from tokenmill.operations.notify import Notice, channels, send_all
 

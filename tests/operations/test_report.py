@@ -10,10 +10,10 @@ import pytest
 
 from tokenmill import storage
 from tokenmill.errors import InputError, JobError
-from tokenmill.executors.driver import run_recipe
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Job, Recipe, Resources, Sharding
-from tokenmill.executors.local import LocalExecutor
 from tokenmill.executors.secrets import Redactor
 from tokenmill.html import page, svg, units
 from tokenmill.operations import cost, report

@@ -14,15 +14,15 @@ from run_folders import attempts, outputs
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, IdentityError, InputError
-from tokenmill.executors.driver import run_recipe
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.backends.processes import ProcessesExecutor
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.leases import start_time
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.local import LocalExecutor
-from tokenmill.executors.processes import ProcessesExecutor
 from tokenmill.executors.run_state import folders_of
-from tokenmill.executors.slurm import SlurmExecutor
 from tokenmill.operations.gc import gc, totals
 from tokenmill.operations.verify import Damage, repair, verify
 
@@ -265,8 +265,8 @@ def test_repair_leaves_a_living_run_alone(run: Path, monkeypatch: pytest.MonkeyP
 def test_on_an_object_store(
     text_folder: Path, tmp_path: Path, s3_base: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tokenmill.executors.driver._STORE_PAUSE_SECONDS", 0.1)
-    monkeypatch.setattr("tokenmill.executors.driver._PAUSE_FACTOR", 0.0)
+    monkeypatch.setattr("tokenmill.executors.control.driver._STORE_PAUSE_SECONDS", 0.1)
+    monkeypatch.setattr("tokenmill.executors.control.driver._PAUSE_FACTOR", 0.0)
     recipe = make_chain(text_folder, tmp_path / "secret")
     url = storage.join(s3_base, "run")
     run_recipe(recipe, url, LocalExecutor())

@@ -8,8 +8,8 @@ from served import serving
 from trained import TEXTS, write_checkpoints
 
 from tokenmill.config import load_yaml
-from tokenmill.executors.driver import run_recipe
-from tokenmill.executors.local import LocalExecutor
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.recipes import load_recipe
 
 ROOT = Path(__file__).parents[2]

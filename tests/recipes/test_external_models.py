@@ -7,7 +7,7 @@ import pytest
 from tokenmill import recipes
 from tokenmill.errors import ConfigError, InputError
 
-IMPORT = "tokenmill.training.pretrained.run_import"
+IMPORT = "tokenmill.training.checkpointing.pretrained.run_import"
 
 
 @pytest.fixture

@@ -27,16 +27,18 @@ ENTRIES = [
 ]
 NEEDED = {
     "alignment.comparison.run": {"models": {"a": ("first",)}},
-    "alignment.rollouts.run": {"trainer": "policy", "definition": {}},
+    "alignment.reinforcement.rollouts.run": {"trainer": "policy", "definition": {}},
     "tokens.megatron.run_import": {"vocab_size": 9, "end_id": 0, "tokenizer_sha256": ""},
     "data.dataset_folder.run_folder": {"folder": "x"},
     "inference.writing.run": {"prompts": ("a",)},
     "training.sweep.run": {"lines": {"a": ("first",)}},
-    "evaluation.compare.run": {"variants": {"a": ("first",), "b": ("second",)}},
+    "evaluation.analysis.compare.run": {"variants": {"a": ("first",), "b": ("second",)}},
     "evaluation.follow.run": {"folder": "train", "last_step": 1},
-    "evaluation.publish.run": {"folder": "x"},
-    "evaluation.weights.run": {"formats": {}},
-    "evaluation.voting.run": {"endpoint": EndpointConfig(base_url="http://localhost/v1", model="judge")},
+    "evaluation.analysis.publish.run": {"folder": "x"},
+    "evaluation.analysis.weights.run": {"formats": {}},
+    "evaluation.analysis.voting.run": {
+        "endpoint": EndpointConfig(base_url="http://localhost/v1", model="judge")
+    },
 }
 """Values of configs that have no default."""
 

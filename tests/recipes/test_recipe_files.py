@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from tokenmill import recipes, storage
-from tokenmill.executors.driver import run_recipe
-from tokenmill.executors.local import LocalExecutor
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.operations.report import collect
 
 ROOT = Path(__file__).parents[2]

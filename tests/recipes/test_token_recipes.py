@@ -9,8 +9,8 @@ import pytest
 import yaml
 
 from tokenmill import recipes, storage
-from tokenmill.executors.driver import run_recipe
-from tokenmill.executors.local import LocalExecutor
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.operations.report import collect
 from tokenmill.tokens.shards import TokenDataset, TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer

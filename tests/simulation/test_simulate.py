@@ -14,10 +14,10 @@ from tokenmill import config
 from tokenmill.cli import app
 from tokenmill.cli.simulation import load_scenario
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.driver import Driver, run_recipe
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.control.driver import Driver, run_recipe
 from tokenmill.executors.job import Job, Recipe, Resources
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.local import LocalExecutor
 from tokenmill.simulation import simulate as simulation
 from tokenmill.simulation.compare import simulate_variants
 from tokenmill.simulation.measured import with_measured

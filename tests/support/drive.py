@@ -7,11 +7,11 @@ from pathlib import Path
 
 from entries import lab_site, make_recipe
 
-from tokenmill.executors.driver import run_recipe
+from tokenmill.executors.backends.mpi.executor import MpiExecutor
+from tokenmill.executors.backends.processes import ProcessesExecutor
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.mpi import MpiExecutor
-from tokenmill.executors.processes import ProcessesExecutor
-from tokenmill.executors.slurm import SlurmExecutor
 
 if __name__ == "__main__":
     executors: dict[str, Callable[[], Executor]] = {

@@ -14,7 +14,7 @@ from tokenmill.executors.job import Piece, TaskStopped
 from tokenmill.tokens.shards import ShardWriter
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training import trainer
-from tokenmill.training.lr_schedule import ScheduleConfig
+from tokenmill.training.schedules.lr import ScheduleConfig
 from tokenmill.training.trainer_config import TrainerConfig
 
 TRAINER = TrainerConfig(

@@ -7,7 +7,7 @@ from lib.parity_runs import MODELS, Case, make_learner
 
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
-from tokenmill.training.checkpointer import Checkpointer, RunIdentity, SavePolicy
+from tokenmill.training.checkpointing.checkpointer import Checkpointer, RunIdentity, SavePolicy
 
 IDENTITY = RunIdentity(model={}, config={}, tokenizer_sha256="ab")
 

@@ -17,11 +17,11 @@ from tokenmill.parallel.data_parallel import GradientBuckets
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import divide
-from tokenmill.training.checkpointer import Checkpointer, RunIdentity, SavePolicy
-from tokenmill.training.clipping import clip_scale, gradient_norm
-from tokenmill.training.optimizer import AdamW
-from tokenmill.training.optimizer_config import OptimizerConfig
-from tokenmill.training.saving import local_tensors
+from tokenmill.training.checkpointing.checkpointer import Checkpointer, RunIdentity, SavePolicy
+from tokenmill.training.checkpointing.saving import local_tensors
+from tokenmill.training.optimization.clipping import clip_scale, gradient_norm
+from tokenmill.training.optimization.optimizer import AdamW
+from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 
 IDENTITY = RunIdentity(model={"width": 7}, config={"seed": 1}, tokenizer_sha256="ab")
 ROWS = 12

@@ -7,12 +7,12 @@ from unittest import mock
 import torch
 
 from tokenmill.checkpoint import open_folder
-from tokenmill.inference.batching import Batcher, TextRequest
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.decoding import Generated, Prompt
 from tokenmill.inference.engine import Engine, Score
+from tokenmill.inference.generation.batching import Batcher, TextRequest
+from tokenmill.inference.generation.decoding import Generated, Prompt
+from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.requests import ScoreRequest
-from tokenmill.inference.sampling import SamplingConfig
 from tokenmill.parallel.collectives import World
 
 SHARED = tuple(range(3, 23))
@@ -59,6 +59,6 @@ def by_gang(world: World, folder: str, values: dict[str, Any]) -> Any:
     config = EngineConfig(dtype="float64", batch_tokens=64, **values)
     engine = Engine.from_checkpoint(open_folder(str(Path(folder))), config, world)
     found = answers(engine)
-    with mock.patch("tokenmill.inference.paged_model.GPU_TYPES", ("cpu",)):
+    with mock.patch("tokenmill.inference.generation.paged_model.GPU_TYPES", ("cpu",)):
         assert grown(engine) == found[2], "the decoder and the sampler of GPUs give other tokens"
     return found

@@ -15,13 +15,13 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.tokens.shards import ShardWriter, open_shards
-from tokenmill.training.guard import GuardConfig
 from tokenmill.training.learner import Learner
 from tokenmill.training.loader import Loader, TokenStream
-from tokenmill.training.lr_schedule import LearningRateSchedule, ScheduleConfig
-from tokenmill.training.optimizer_config import OptimizerConfig
+from tokenmill.training.optimization.guard import GuardConfig
+from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.parallel_model import ParallelModel
+from tokenmill.training.schedules.lr import LearningRateSchedule, ScheduleConfig
 from tokenmill.training.trainer import run
 from tokenmill.training.trainer_config import TrainerConfig
 

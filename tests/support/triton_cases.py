@@ -4,8 +4,8 @@ A program: it prints one JSON object, case -> list of rows [what, error, torch's
 it needs TRITON_INTERPRET=1. The interpreter cuts numbers off where bfloat16 rounds them, so the short dtype
 that it is measured in is float16; in bfloat16 it only has to come near.
 
-    TRITON_INTERPRET=1 python tests/kernels/triton_cases.py
-    python tests/kernels/triton_cases.py --device cuda
+    TRITON_INTERPRET=1 python tests/support/triton_cases.py
+    python tests/support/triton_cases.py --device cuda
 """
 
 import argparse
@@ -26,8 +26,8 @@ from torch import Tensor
 from torch.nn import functional
 
 from tokenmill import kernels
+from tokenmill.inference.generation.paged_cache import PagedSpan
 from tokenmill.inference.gpu.attention import PassIndices
-from tokenmill.inference.paged_cache import PagedSpan
 from tokenmill.kernels.adamw import AdamWConstants, Tensors, Update, update_reference, update_triton
 from tokenmill.kernels.attention import (
     ScoreOptions,

@@ -29,7 +29,7 @@ from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.tokens.shards import ShardWriter, open_shards
 from tokenmill.training.loader import Loader, TokenStream
-from tokenmill.training.optimizer_config import OptimizerConfig
+from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.trainer_config import TrainerConfig
 
 CPU = torch.device("cpu")

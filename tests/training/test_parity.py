@@ -11,7 +11,7 @@ from lib import parity_runs
 from lib.parity_runs import EIGHT_RANKS, FOUR_RANKS, MODELS, SIX_RANKS, TWO_RANKS, Case, Trace
 from lib.ranks import pool, succeeded
 
-from tokenmill.models.families import read_config
+from tokenmill.models.huggingface.families import read_config
 from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig
 from tokenmill.models.transformer_config import TransformerConfig
 

@@ -16,9 +16,9 @@ from training_runs import Inputs, files, metrics, one, steps, two
 from tokenmill import checkpoint
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.tokens.shards import open_shards
-from tokenmill.training.lr_schedule import ScheduleConfig
-from tokenmill.training.mup import mup_rules
-from tokenmill.training.optimizer_config import ParameterRule
+from tokenmill.training.optimization.mup import mup_rules
+from tokenmill.training.optimization.optimizer_config import ParameterRule
+from tokenmill.training.schedules.lr import ScheduleConfig
 from tokenmill.training.trainer import run
 from tokenmill.training.trainer_config import TrainerConfig
 

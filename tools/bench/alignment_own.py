@@ -13,7 +13,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lib.alignment_jobs import VOWELS, files, metrics_of, run_job, write_rows
 
-from tokenmill.alignment import loop, reference
+from tokenmill.alignment import loop
+from tokenmill.alignment.preferences import reference
 
 JOBS = {"sft": ("sft", "conversations"), "dpo": ("dpo", "preferences"), "rloo": ("on_policy", "prompts")}
 
@@ -34,7 +35,10 @@ def measure(job: Mapping[str, Any]) -> dict[str, float]:
     folder, (module, kind) = Path(job["folder"]), JOBS[job["method"]]
     plain = [{name: value[0]["content"] for name, value in row.items()} for row in job["rows"]]
     inputs = run_job(
-        "tokenmill.training.pretrained.run_import", {}, folder / "import", model=files(Path(job["model"]))
+        "tokenmill.training.checkpointing.pretrained.run_import",
+        {},
+        folder / "import",
+        model=files(Path(job["model"])),
     )
     rows = write_rows(folder / "rows.jsonl", plain)
     inputs |= run_job("prepare", {"kind": kind, "heldout_share": 0}, folder / "examples", rows=rows, **inputs)

@@ -7,10 +7,10 @@ import torch
 from bench.data_frame import Stopwatch
 
 from tokenmill.executors.estimate import Hardware
-from tokenmill.inference.batching import Batcher, TextRequest
 from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.generation.batching import Batcher, TextRequest
 from tokenmill.inference.loading import load_model
-from tokenmill.inference.quantised import kept_bytes
+from tokenmill.inference.quantization.quantised import kept_bytes
 from tokenmill.training.planning.calibration import measure_hardware
 
 NUM_PROMPT, NUM_NEW, NUM_TEXTS = 512, 64, 16

@@ -21,18 +21,18 @@ from bench.train_peer import (
 from lib.program import Row, new_row
 from torch import Tensor
 
-from tokenmill.kernels.memory import keep_freed_memory
+from tokenmill.kernels.cpu.memory import keep_freed_memory
 from tokenmill.models.presets import preset
 from tokenmill.models.rope import all_tables
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.data_parallel import GradientBuckets
 from tokenmill.parallel.layout import Layout, Placement
-from tokenmill.training.clipping import clip_scale, gradient_norm
 from tokenmill.training.compute_settings import compute_settings
-from tokenmill.training.metrics import peak_flops, peak_memory_bytes
-from tokenmill.training.optimizer import AdamW
-from tokenmill.training.optimizer_config import OptimizerConfig
+from tokenmill.training.monitoring.metrics import peak_flops, peak_memory_bytes
+from tokenmill.training.optimization.clipping import clip_scale, gradient_norm
+from tokenmill.training.optimization.optimizer import AdamW
+from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.trainer_config import MatmulPrecision
 
 MIN_TOKENS_PER_SECOND = 50_000.0

@@ -18,9 +18,9 @@ from tokenmill.models.mamba import Mamba
 from tokenmill.models.parameters import initialise
 from tokenmill.models.transformer import MLP, Transformer
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.training.mup import mup_rules
-from tokenmill.training.optimizer import AdamW
-from tokenmill.training.optimizer_config import OptimizerConfig
+from tokenmill.training.optimization.mup import mup_rules
+from tokenmill.training.optimization.optimizer import AdamW
+from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 
 BASE, HEAD_DIM = 64, 16
 KINDS: tuple[type[nn.Module], ...] = (Attention, Mamba, MLP, Experts)

@@ -95,7 +95,9 @@ class Study:
         if self.model.path:
             inputs = {"documents": "documents", "tokenizer": "import.tokenizer"}
             return {
-                "import": job_spec("tokenmill.training.pretrained.run_import", {"model": "model"}),
+                "import": job_spec(
+                    "tokenmill.training.checkpointing.pretrained.run_import", {"model": "model"}
+                ),
                 "tokens": job_spec("tokenmill.data.tokenize.run", inputs, {"heldout_share": 0.1}),
             }
         schedule = {"shape": "constant", "peak_learning_rate": 3e-3, "warmup_steps": 10}

@@ -22,8 +22,8 @@ from lib.program import ROOT, Row, new_row
 from lib.runs import job_spec, run_cli
 
 from tokenmill.kernels import attention
-from tokenmill.models.convert import HfModel
-from tokenmill.models.gguf import GgufModel
+from tokenmill.models.gguf.reader import GgufModel
+from tokenmill.models.huggingface.convert import HfModel
 from tokenmill.models.transformer import Transformer
 from tokenmill.tokens.tokenizer import train
 
@@ -161,8 +161,12 @@ def export_all(folder: Path) -> None:
     for name in FAMILIES:
         ports = {port: f"import-{name}.{port}" for port in ("checkpoint", "tokenizer")}
         config = {"dtype": "float32"}
-        jobs[f"import-{name}"] = job_spec("tokenmill.training.pretrained.run_import", {"model": name})
-        jobs[f"export-{name}"] = job_spec("tokenmill.training.pretrained.run_export", ports, config)
+        jobs[f"import-{name}"] = job_spec(
+            "tokenmill.training.checkpointing.pretrained.run_import", {"model": name}
+        )
+        jobs[f"export-{name}"] = job_spec(
+            "tokenmill.training.checkpointing.pretrained.run_export", ports, config
+        )
     inputs = {name: str(folder / "theirs" / name / "safetensors") for name in FAMILIES}
     (folder / "recipe.yaml").write_text(yaml.safe_dump({"name": "families", "inputs": inputs, "jobs": jobs}))
     run_cli("run", folder / "recipe.yaml", "--executor", "local", "--run-dir", folder / "run", "--quiet")

@@ -15,8 +15,8 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
 from tokenmill.training.loader import Batch
-from tokenmill.training.optimizer import AdamW
-from tokenmill.training.optimizer_config import OptimizerConfig
+from tokenmill.training.optimization.optimizer import AdamW
+from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.planning.memory import TrainingLayout, chunk_activations

@@ -13,10 +13,10 @@ from unittest.mock import patch
 from lib.runs import wait_until
 
 from tokenmill.executors.job import Task
-from tokenmill.inference import batch
-from tokenmill.inference.batch_answers import Answers
-from tokenmill.inference.batch_config import BatchConfig
-from tokenmill.inference.batching import Batcher, SequenceState, TextRequest
+from tokenmill.inference.batch import job as batch
+from tokenmill.inference.batch.answers import Answers
+from tokenmill.inference.batch.config import BatchConfig
+from tokenmill.inference.generation.batching import Batcher, SequenceState, TextRequest
 
 MAX_SECONDS = 900.0
 """Timeout of the pause."""

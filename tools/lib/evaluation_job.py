@@ -21,8 +21,8 @@ from tokenmill.checkpoint import Box, State, write_index, write_shard
 from tokenmill.evaluation.tasks.items import Item, Problem, read_lines
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.suites import PromptingConfig
-from tokenmill.models.convert import hf_files
-from tokenmill.models.gguf import GgufModel
+from tokenmill.models.gguf.reader import GgufModel
+from tokenmill.models.huggingface.convert import hf_files
 from tokenmill.tokens.gguf_tokenizer import tokenizer_files
 
 HERE = Path(__file__).resolve().parent

@@ -31,7 +31,7 @@ from tokenmill.alignment import loop, model, session, sft
 from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.examples import SPLITS, Answer, Example, Kind, open_output
 from tokenmill.alignment.planning.fit import choose, setup_of, usable_bytes
-from tokenmill.alignment.sampling import SampleRequest
+from tokenmill.alignment.reinforcement.sampling import SampleRequest
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import SCORE, Role, merged_weights
 from tokenmill.cli.estimates import check_estimates, fit_recipe

@@ -21,12 +21,12 @@ from tokenmill.evaluation.evaluate_config import EvaluateConfig, GenerativeConfi
 from tokenmill.executors.job import Job, Piece, Shard, Sharding, Task
 from tokenmill.inference import requests
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.decoding import Prompt
 from tokenmill.inference.engine import Engine
+from tokenmill.inference.generation.decoding import Prompt
+from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.requests import ScoreRequest
-from tokenmill.inference.sampling import SamplingConfig
 from tokenmill.inference.stored_weights import load_part
-from tokenmill.models.convert import shapes_of
+from tokenmill.models.huggingface.convert import shapes_of
 from tokenmill.models.layer_configs import MambaConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer

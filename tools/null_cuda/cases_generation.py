@@ -14,14 +14,14 @@ from null_cuda.device import counting
 from null_cuda.one_rank import world_of
 
 from tokenmill.errors import ConfigError
-from tokenmill.inference.batching import Batcher, Draft, SequenceState, TextRequest
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.drafts import ModelDraft, NgramDraft
 from tokenmill.inference.engine import Engine
+from tokenmill.inference.generation.batching import Batcher, Draft, SequenceState, TextRequest
+from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.gpu.cache import token_bytes
 from tokenmill.inference.gpu.sizes import pass_tokens, step_bytes
-from tokenmill.inference.medusa import MedusaDraft, MedusaHeads
-from tokenmill.inference.sampling import SamplingConfig
+from tokenmill.inference.speculative.drafts import ModelDraft, NgramDraft
+from tokenmill.inference.speculative.medusa import MedusaDraft, MedusaHeads
 from tokenmill.kernels.jit import triton_kernels
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer

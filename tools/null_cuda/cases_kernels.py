@@ -17,8 +17,8 @@ from torch import Tensor
 from triton.runtime.autotuner import Autotuner
 from triton.runtime.jit import JITFunction
 
+from tokenmill.inference.generation.paged_cache import PagedSpan
 from tokenmill.inference.gpu.attention import PassIndices
-from tokenmill.inference.paged_cache import PagedSpan
 from tokenmill.kernels import adamw, attention, cross_entropy, flash, grouped_mm, norm, rope, ssd, swiglu
 from tokenmill.kernels.packed_products import KINDS, pack, product_triton, unpacked_triton
 from tokenmill.kernels.paged_flash import paged_attention_triton

@@ -26,16 +26,18 @@ from tokenmill.checkpoint import Box, State
 from tokenmill.data.readers import read_documents
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Job, Piece, Shard, Task, TaskStopped
-from tokenmill.inference import batch, gptq, medusa_training
-from tokenmill.inference.batch_config import BatchConfig
-from tokenmill.inference.batching import Batcher, TextRequest
+from tokenmill.inference.batch import job as batch
+from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, resolve_engine
+from tokenmill.inference.generation.batching import Batcher, TextRequest
+from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.loading import checkpoint_engine
-from tokenmill.inference.sampling import SamplingConfig
+from tokenmill.inference.quantization import gptq
+from tokenmill.inference.speculative import medusa_training
 from tokenmill.kernels.jit import triton_kernels
 from tokenmill.kernels.packed_products import KINDS, pack, product, unpacked
-from tokenmill.models.convert import hf_files, shapes_of
+from tokenmill.models.huggingface.convert import hf_files, shapes_of
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig

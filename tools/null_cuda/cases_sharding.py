@@ -21,7 +21,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.training.auto_options import resolve_auto
-from tokenmill.training.checkpointer import RunIdentity
+from tokenmill.training.checkpointing.checkpointer import RunIdentity
 from tokenmill.training.learner import build_learner
 from tokenmill.training.loader import Batch
 from tokenmill.training.parallel_config import ParallelConfig

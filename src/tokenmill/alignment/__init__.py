@@ -5,12 +5,12 @@
                                 ├─ reward_model ─┐            │
                                 └────────────────┴─ on_policy ┘   (sampling or rollouts, rewards)
 
-Formulas are pure functions in ``preference_losses`` and ``policy_gradients``. Every method trains one kind of
+DPO and reward models: ``preferences``; PPO and GRPO: ``reinforcement``. Every method trains one kind of
 model (``model``, ``microbatches``, ``lora``) in one loop (``loop``), on the ranks of ``training``.
 ``planning`` predicts a job's memory and chooses the options that fit it into its GPUs.
 
 >>> import torch
->>> from tokenmill.alignment.policy_gradients import leave_one_out
+>>> from tokenmill.alignment.reinforcement.policy_gradients import leave_one_out
 >>> leave_one_out(torch.tensor([[1.0, 0.0, 2.0]])).tolist()
 [[0.0, -1.5, 1.5]]
 """

@@ -26,8 +26,13 @@ from tokenmill.errors import FormatError, InputError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.kernels.packed_products import pack, unpacked
-from tokenmill.models.convert import assemble_parameters, fold_mup_factors, join_parameters, shapes_of
-from tokenmill.models.families import tensor_table
+from tokenmill.models.huggingface.convert import (
+    assemble_parameters,
+    fold_mup_factors,
+    join_parameters,
+    shapes_of,
+)
+from tokenmill.models.huggingface.families import tensor_table
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import alone

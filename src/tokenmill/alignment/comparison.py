@@ -20,12 +20,12 @@ from torch import Tensor
 
 from tokenmill import storage
 from tokenmill.alignment.configs import check_ranges
-from tokenmill.alignment.pairs import ScoredSampling
 from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.planning.work import HeldModel, Sampled, Work
-from tokenmill.alignment.preference_losses import agreement
-from tokenmill.alignment.rewards import Rewards, samples_of
-from tokenmill.alignment.sampling import SampleRequest, sample, with_answers
+from tokenmill.alignment.preferences.losses import agreement
+from tokenmill.alignment.preferences.pairs import ScoredSampling
+from tokenmill.alignment.reinforcement.rewards import Rewards, samples_of
+from tokenmill.alignment.reinforcement.sampling import SampleRequest, sample, with_answers
 from tokenmill.alignment.session import Session, open_session
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import InputError

@@ -8,10 +8,10 @@ from typing import Literal
 from tokenmill.alignment.planning.work import PART_EXAMPLES, HeldModel, Work
 from tokenmill.errors import ConfigError
 from tokenmill.executors.ports import Ports
-from tokenmill.training.lr_schedule import Shape
-from tokenmill.training.optimizer_config import OptimizerConfig
+from tokenmill.training.monitoring.trackers import TrackerKind
+from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
-from tokenmill.training.trackers import TrackerKind
+from tokenmill.training.schedules.lr import Shape
 from tokenmill.values import added, changed
 
 INPUTS = ("checkpoint", "tokenizer", "examples")

@@ -27,7 +27,7 @@ from tokenmill.alignment.weights import (
     write_weights,
 )
 from tokenmill.executors.job import TaskStopped
-from tokenmill.training.checkpointer import Checkpointer, RunIdentity, SavePolicy
+from tokenmill.training.checkpointing.checkpointer import Checkpointer, RunIdentity, SavePolicy
 from tokenmill.values import plain
 
 Objective = Callable[[ExampleModel, Sequence[Example]], tuple[Sequence[Example], Loss]]

@@ -16,8 +16,8 @@ from torch.nn import functional
 
 from tokenmill.alignment.configs import LoraConfig
 from tokenmill.checkpoint import Checkpoint
+from tokenmill.kernels.cpu.memory import release_freed_memory
 from tokenmill.kernels.jit import apply
-from tokenmill.kernels.memory import release_freed_memory
 from tokenmill.kernels.packed_products import BLOCK, PackedWeight, pack, unpacked
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import Shape

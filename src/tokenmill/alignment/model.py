@@ -33,8 +33,8 @@ from tokenmill.alignment.planning.fit import CPU_MICROBATCH_TOKENS, GPU_MICROBAT
 from tokenmill.alignment.weights import Role, load_chunk
 from tokenmill.checkpoint import Checkpoint
 from tokenmill.kernels.attention import Spans
+from tokenmill.kernels.cpu.memory import release_freed_memory
 from tokenmill.kernels.log_probabilities import log_probabilities
-from tokenmill.kernels.memory import release_freed_memory
 from tokenmill.models.rope import all_tables
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig

@@ -8,8 +8,8 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.session import Session
-from tokenmill.training.metrics import TimeLeft, finite, peak_memory_bytes
-from tokenmill.training.trackers import open_trackers
+from tokenmill.training.monitoring.metrics import TimeLeft, finite, peak_memory_bytes
+from tokenmill.training.monitoring.trackers import open_trackers
 
 PLOTS = {
     "reward": "Reward",

@@ -7,11 +7,11 @@ from typing import Any
 from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.errors import TrainingError
-from tokenmill.training.clipping import all_names, clip_scale, gradient_norm
-from tokenmill.training.guard import Guard, GuardConfig
-from tokenmill.training.lr_schedule import LearningRateSchedule, learning_rate
-from tokenmill.training.optimizer import AdamW
-from tokenmill.training.saving import LocalTensor, local_tensors
+from tokenmill.training.checkpointing.saving import LocalTensor, local_tensors
+from tokenmill.training.optimization.clipping import all_names, clip_scale, gradient_norm
+from tokenmill.training.optimization.guard import Guard, GuardConfig
+from tokenmill.training.optimization.optimizer import AdamW
+from tokenmill.training.schedules.lr import LearningRateSchedule, learning_rate
 
 
 class Updater:

@@ -19,7 +19,7 @@ from tokenmill.parallel.collectives import Group, barrier, gather_objects
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import Shape, divide
 from tokenmill.parallel.sharded_weights import ShardGroups, gathered_in_turn, shard_parameters
-from tokenmill.training.saving import local_buffers
+from tokenmill.training.checkpointing.saving import local_buffers
 
 SCORE = "model.score.weight"
 """Name of the output layer of a reward model in its checkpoint."""

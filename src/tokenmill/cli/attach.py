@@ -11,9 +11,9 @@ import typer
 
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.queue import Queue
+from tokenmill.executors.backends.slurm.client import run_client
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import find_shard, folders_of
-from tokenmill.executors.slurm_client import run_client
 from tokenmill.operations.attach import (
     follow,
     outcome_of,

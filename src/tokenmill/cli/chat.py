@@ -12,7 +12,7 @@ import typer
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument, ModelLoadOptions, TextOptions, stream_text
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.inference.batching import Batcher, SequenceState
+from tokenmill.inference.generation.batching import Batcher, SequenceState
 from tokenmill.inference.loading import LoadedModel
 
 _HELP = "/reset starts over, /exit or Ctrl-D ends, Ctrl-C stops an answer"

@@ -25,14 +25,14 @@ from tokenmill.doctor.hardware import hardware_text
 from tokenmill.doctor.page import doctor_page
 from tokenmill.doctor.tables import kernel_table, main_tables
 from tokenmill.errors import JobError, SubmissionError
-from tokenmill.executors.driver import run_recipe
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.slurm.limits import ClusterFacts
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.estimate import Hardware
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor, launches_of
 from tokenmill.executors.run_state import JobStatus
-from tokenmill.executors.slurm import SlurmExecutor
-from tokenmill.executors.slurm_limits import ClusterFacts
 from tokenmill.html import units
 from tokenmill.operations.progress import progress
 from tokenmill.operations.tables import print_heading, print_table

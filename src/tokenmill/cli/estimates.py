@@ -13,6 +13,8 @@ from tokenmill import config, recipes, storage
 from tokenmill.cli.command import Output
 from tokenmill.cli.placement import site_of
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.control.preview import JobPreview, preview_recipe
 from tokenmill.executors.estimate import (
     EstimateRequest,
     Hardware,
@@ -25,8 +27,6 @@ from tokenmill.executors.graph import lay_out, source_of
 from tokenmill.executors.job import Job, Recipe, Resources
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.ledger import input_files
-from tokenmill.executors.preview import JobPreview, preview_recipe
-from tokenmill.executors.slurm import SlurmExecutor
 from tokenmill.operations.tables import print_plan, print_table
 
 _MEASURED = "this"

@@ -17,9 +17,9 @@ from tokenmill.cli.command import Output, SetOption, app, command
 from tokenmill.cli.evaluation_results import NamedResults, details_of, no_model, piece_of, results_of
 from tokenmill.config import Values, build, override
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.evaluation import leaderboard as boards
-from tokenmill.evaluation import pairs
-from tokenmill.evaluation.signal import (
+from tokenmill.evaluation.analysis import leaderboard as boards
+from tokenmill.evaluation.analysis import pairs
+from tokenmill.evaluation.analysis.signal import (
     SignalConfig,
     assess_benchmarks,
     best_of,

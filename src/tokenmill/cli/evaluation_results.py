@@ -13,7 +13,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError, InputError, TokenmillError
-from tokenmill.evaluation import leaderboard as boards
+from tokenmill.evaluation.analysis import leaderboard as boards
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import read_details
 from tokenmill.executors.job import Piece
@@ -65,7 +65,8 @@ def _read_result(url: str) -> Mapping[str, Any]:
             "this file holds no results",
             where=url,
             expected="results.json of an evaluation",
-            fix="results of lm-evaluation-harness and lighteval come in by tokenmill.evaluation.history.run",
+            fix="results of lm-evaluation-harness and lighteval come in by "
+            "tokenmill.evaluation.analysis.history.run",
         )
     return result
 

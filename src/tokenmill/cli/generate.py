@@ -18,14 +18,14 @@ import typer
 from tokenmill.cli.command import Output, command
 from tokenmill.data.formats.text_encoding import form_of
 from tokenmill.errors import InputError
-from tokenmill.inference.batching import MAX_ROWS, Batcher, Draft, SequenceState, TextRequest
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.detokenise import TextStream, stop_condition
-from tokenmill.inference.drafts import load_draft
 from tokenmill.inference.engine import DTYPES, resolve_engine
+from tokenmill.inference.generation.batching import MAX_ROWS, Batcher, Draft, SequenceState, TextRequest
+from tokenmill.inference.generation.detokenise import TextStream, stop_condition
+from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.loading import LoadedModel, load_model
-from tokenmill.inference.model_ranks import open_ranks
-from tokenmill.inference.sampling import SamplingConfig
+from tokenmill.inference.ranks.model_ranks import open_ranks
+from tokenmill.inference.speculative.drafts import load_draft
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.devices import describe
 from tokenmill.tokens.prompts import Conversation, prompt_ids

@@ -9,15 +9,15 @@ import typer
 from tokenmill import config, recipes, storage
 from tokenmill.errors import ConfigError
 from tokenmill.executors import secrets
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.backends.mpi.executor import MpiExecutor
+from tokenmill.executors.backends.processes import ProcessesExecutor
+from tokenmill.executors.backends.slurm.client import check_programs
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.backends.torchrun import TorchrunExecutor
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.local import LocalExecutor
-from tokenmill.executors.mpi import MpiExecutor
-from tokenmill.executors.processes import ProcessesExecutor
 from tokenmill.executors.secrets import Redactor
-from tokenmill.executors.site import Site
-from tokenmill.executors.slurm import SlurmExecutor
-from tokenmill.executors.slurm_client import check_programs
-from tokenmill.executors.torchrun import TorchrunExecutor
 from tokenmill.executors.worker import redactor
 from tokenmill.operations.cost import Prices, record_prices
 

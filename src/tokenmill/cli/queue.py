@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from tokenmill import storage
 from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
 from tokenmill.errors import TokenmillError
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.launch import Launch, launches_of
 from tokenmill.executors.run_state import driver_of, folders_of
-from tokenmill.executors.slurm import SlurmExecutor
 
 _MIN_SECONDS = 1.0
 """Minimum time between two polls; a site's ``poll_seconds`` may raise it."""

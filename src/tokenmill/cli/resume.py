@@ -11,7 +11,7 @@ from tokenmill.cli.command import (
 from tokenmill.cli.notifications import NotifyOptions, load_notify_options
 from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
 from tokenmill.cli.run import DriverArguments, drive_run, serve_torchrun_rank, with_secrets
-from tokenmill.executors.controller import check_kind, hand_over
+from tokenmill.executors.control.controller import check_kind, hand_over
 from tokenmill.executors.run_state import read_run
 
 

@@ -1,6 +1,6 @@
 """``tokenmill run``: load the recipe, make the executor, drive the run, print the results.
 
-``resume`` and ``drive`` share everything after loading. The next step is ``executors.driver.run_recipe``.
+``resume`` and ``drive`` share everything after loading. Next comes ``executors.control.driver``.
 """
 
 import contextlib
@@ -30,13 +30,13 @@ from tokenmill.cli.notifications import Notifier, NotifyOptions, save_notify_opt
 from tokenmill.cli.placement import PlacementOptions, make_executor, save_placement, site_of
 from tokenmill.errors import JobError
 from tokenmill.executors import secrets, worker
-from tokenmill.executors.controller import check_kind, hand_over
-from tokenmill.executors.driver import run_recipe
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.torchrun import TorchrunExecutor, serve_if_rank
+from tokenmill.executors.control.controller import check_kind, hand_over
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.run_state import JobStatus
-from tokenmill.executors.slurm import SlurmExecutor
-from tokenmill.executors.torchrun import TorchrunExecutor, serve_if_rank
 from tokenmill.native.ahead import compile_ahead
 from tokenmill.operations import report as reports
 from tokenmill.operations.progress import progress

@@ -19,7 +19,7 @@ from tokenmill.cli.command import Output, SetOption
 from tokenmill.cli.placement import PlacementOptions, make_executor, save_placement
 from tokenmill.cli.run import with_secrets
 from tokenmill.errors import ConfigError, JobError
-from tokenmill.executors.driver import run_recipe
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.run_state import JobStatus, read_run, recipe_status
 from tokenmill.serving.job import ADDRESS_NAME, is_healthy
 

@@ -9,7 +9,7 @@ import yaml
 from tokenmill import recipes, storage, values
 from tokenmill.cli.command import Output, command
 from tokenmill.errors import ConfigError
-from tokenmill.executors.slurm_limits import ClusterFacts
+from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.operations.site_probe import site_text
 
 

@@ -4,10 +4,10 @@ import re
 from dataclasses import dataclass, replace
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors.gpus import visible_gpus
-from tokenmill.executors.site import Site
-from tokenmill.executors.slurm_limits import MEGABYTE, ClusterFacts, Fields
-from tokenmill.executors.slurm_script import flags_of
+from tokenmill.executors.backends.gpus import visible_gpus
+from tokenmill.executors.backends.slurm.limits import MEGABYTE, ClusterFacts, Fields
+from tokenmill.executors.backends.slurm.script import flags_of
+from tokenmill.executors.backends.slurm.site import Site
 
 __all__ = ["GangSize", "gang_size"]
 

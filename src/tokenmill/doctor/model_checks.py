@@ -15,9 +15,9 @@ from numpy.typing import NDArray
 from tokenmill.doctor.journal import CheckJournal, CheckResult, error_of
 from tokenmill.doctor.timing import synchronize
 from tokenmill.doctor.workloads import layouts, parity_training, small_model, speed_training
-from tokenmill.inference.batching import Batcher, SequenceState, TextRequest
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
+from tokenmill.inference.generation.batching import Batcher, SequenceState, TextRequest
 from tokenmill.models.parameters import initialise
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.collectives import World

@@ -17,7 +17,7 @@ from tokenmill import storage
 from tokenmill.doctor.journal import CheckJournal, CheckResult
 from tokenmill.doctor.timing import best_seconds, sustained_rate
 from tokenmill.errors import StorageError
-from tokenmill.executors.gpus import visible_gpus
+from tokenmill.executors.backends.gpus import visible_gpus
 from tokenmill.executors.job import Task
 from tokenmill.executors.worker import variable
 

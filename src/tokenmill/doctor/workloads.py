@@ -5,8 +5,8 @@ from dataclasses import replace
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.training.lr_schedule import ScheduleConfig
 from tokenmill.training.parallel_config import ParallelConfig
+from tokenmill.training.schedules.lr import ScheduleConfig
 from tokenmill.training.trainer_config import TrainerConfig
 
 __all__ = ["layouts", "parity_training", "small_model", "speed_training"]

@@ -2,15 +2,14 @@
 
     tasks ──▶ evaluator ──▶ backend ──▶ scoring, generation ──▶ details ──▶ results
 
-entries      runner (checkpoints or an endpoint), in_training and follow (a running training), weights
+entries      runner (checkpoints or an endpoint), in_training and follow (a running training)
 tasks        benchmark rows and few-shot examples to multiple-choice items and generative problems
 evaluator    the loop over one shard; journal makes it resumable
 backend      the model: a local engine, a gang, or an endpoint (remote)
 scoring      log-likelihoods of choices and texts
 generation   generated answers, graded by answers; code runs in the sandbox
 results      file formats and aggregation, with metrics and uncertainty; step_results for a training
-analysis     entries that read details (pairs, tables, voting, then ratings) or results (compare, signal,
-             leaderboard, publish); history imports results of other harnesses
+analysis/    entries that compare, rank and publish results
 
 >>> from tokenmill.evaluation.metrics import mean
 >>> estimate = mean([1.0] * 102 + [0.0] * 98)

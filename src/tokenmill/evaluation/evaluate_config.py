@@ -7,7 +7,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.evaluation.sandbox import SandboxConfig
 from tokenmill.evaluation.tasks.suites import PromptingConfig
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
-from tokenmill.inference.sampling import SamplingConfig
+from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.values import added
 
 

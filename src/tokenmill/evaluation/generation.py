@@ -14,9 +14,9 @@ from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.sandbox import Sandbox
 from tokenmill.evaluation.scoring import num_shared, question_ids
 from tokenmill.evaluation.tasks.items import Problem
-from tokenmill.inference.decoding import Prompt, StoppingCriteria
-from tokenmill.inference.detokenise import cut_at, new_text, stop_condition
 from tokenmill.inference.engine import Engine
+from tokenmill.inference.generation.decoding import Prompt, StoppingCriteria
+from tokenmill.inference.generation.detokenise import cut_at, new_text, stop_condition
 from tokenmill.tokens.tokenizer import Tokenizer
 
 

@@ -1,24 +1,20 @@
 """Executors: a job is cut into shards, tasks lease shards, and commit records mark them done.
 
-A recipe passes one file per step::
+A recipe passes these steps::
 
     graph       gives every job its identity and folder
     plan        cuts a job's inputs into shards
-    driver      polls the jobs and launches those that can run
-    launch      the interface of the executors: local, processes, mpi, torchrun, slurm
-    worker      one task; works through shards (array) or as one rank (gang)
+    control/    the driver polls the jobs and launches those that can run; the dry run
+    launch      the interface of backends/: local, processes, mpi, torchrun, slurm
+    worker      one task; works through shards (array) or as one rank (gangs/)
     attempt     calls the entry, ``run(config, task)``, and commits its outputs
 
 The other modules, by subject::
 
-    entries     job, ports, estimate, world, secrets
-    run folder  ledger, commits, run_state, latest, driver_lock
+    entries     job, ports, estimate, secrets
+    run folder  ledger, commits, run_state, latest
     inputs      sources, other_runs, changes
-    failures    failures, postmortem, leases, stop; in gangs roll_call, hang, pace
-    SLURM       site, slurm_script, slurm_client, slurm_limits, slurm_states, controller
-    GPUs        gpus, where no scheduler hands them out
-    MPI         mpi_start, mpi_rank, mpi_world
-    dry run     preview
+    failures    failures, leases, stop
 
 >>> from tokenmill.executors.plan import InputFile, cut
 >>> files = [InputFile(url="/in/a.jsonl", name="a.jsonl", num_bytes=250)]

@@ -23,12 +23,12 @@ import tokenmill
 from tokenmill import storage, values
 from tokenmill.errors import ConfigError, GangError, HangError, StorageError, TokenmillError
 from tokenmill.executors.failures import error_class
-from tokenmill.executors.hang import watch_for_hang
+from tokenmill.executors.gangs.hang import watch_for_hang
+from tokenmill.executors.gangs.roll_call import call_roll, check_size, stop_check
+from tokenmill.executors.gangs.world import FileWorld, TaskWorld
 from tokenmill.executors.job import Job, Shard, Task, TaskStopped, cpu_seconds
 from tokenmill.executors.leases import Heartbeat, Overtaken, peak_rss_bytes
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.roll_call import call_roll, check_size, stop_check
-from tokenmill.executors.world import FileWorld, TaskWorld
 from tokenmill.telemetry import Counters, Report
 
 _PEER_SECONDS = 600.0

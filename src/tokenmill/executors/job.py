@@ -20,8 +20,8 @@ from typing import Any, Literal
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError
-from tokenmill.executors.pace import Pace
-from tokenmill.executors.world import TaskWorld
+from tokenmill.executors.gangs.pace import Pace
+from tokenmill.executors.gangs.world import TaskWorld
 from tokenmill.telemetry import Counters, Report
 
 Layout = Literal["array", "gang"]

@@ -19,7 +19,7 @@ from tokenmill.errors import GangError, TokenmillError, VersionError
 from tokenmill.executors import secrets
 from tokenmill.executors.array import work_array
 from tokenmill.executors.attempt import TaskPosition
-from tokenmill.executors.gang import work_gang
+from tokenmill.executors.gangs.gang import work_gang
 from tokenmill.executors.job import Shard
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.stop import Stop

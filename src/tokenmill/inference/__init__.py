@@ -1,26 +1,16 @@
 """Inference: log-likelihood scoring and text generation.
 
-    loading               loading (checkpoint, HF folder or GGUF ─▶ engine) ─▶ stored_weights, quantised;
-                          memory_check, configs
-    several GPUs          model_ranks (rank 0 starts its ranks) ─▶ lockstep (same calls), rank_processes
-    scoring               engine.loglikelihood ─▶ requests ─▶ packed_rows, prefix ─▶ stage (one rank's layers)
-    lists of prompts      generation ─▶ continuous batching; prompts and results: decoding;
-                          fronts: engine.texts (by engine_protocol), stage_decoding
-    continuous batching   batching (scheduler) ─▶ paged_model ─▶ stage, cpu_decoder, compiled_decoder or gpu/;
-                          requests: sequences; sampling of a step: next_tokens;
-                          its KV cache: pages (allocator), paged_cache (tensors, attention),
-                          kv_cache (pages as equally long rows); uploads: copies to the device
-    speculative decoding  speculation (verification), drafts, medusa; all within continuous batching
-    logits to text        sampling, detokenise (stop strings, streaming)
-    remote models         endpoint: scoring and generation through an OpenAI-compatible API
+    loading        checkpoint, HF folder or GGUF ─▶ stored_weights ─▶ engine; memory_check, configs
+    scoring        engine.loglikelihood ─▶ requests ─▶ packed_rows, prefix ─▶ stage (one rank's layers)
+    generation/    continuous batching, KV cache, sampling; its front is engine.texts (by engine_protocol)
+    speculative/   speculative decoding
+    quantization/  weights of four or eight bits
+    gpu/           attention, sampling and CUDA graphs on a GPU; uploads: copies to the device
+    ranks/         tensor parallelism
+    endpoint       scoring and generation through an OpenAI-compatible API
 
-Jobs, each with an entry ``run``:
-
-    batch                 batch_shard ─▶ batch_rows ─▶ batch_backends ─▶ batch_answers; options: batch_config;
-                          a backend is batching with batch_body, or endpoint with batch_server
-    writing               generation from the prompts of a config, implemented in continuations
-    gptq                  quantisation of a checkpoint
-    medusa_training       training of Medusa heads
+Jobs, each with an entry ``run``: batch.job, writing (implemented in continuations), quantization.gptq,
+speculative.medusa_training.
 
 >>> from tokenmill.inference.engine import Engine, EngineConfig
 >>> from tokenmill.inference.requests import ScoreRequest

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from tokenmill.inference.sampling import SamplingConfig
+from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.values import added, changed
 
 

@@ -36,7 +36,7 @@ from tokenmill.errors import ConfigError, EndpointError, InputError
 from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.worker import variable
 from tokenmill.inference.configs import EndpointConfig
-from tokenmill.inference.sampling import SamplingConfig, uniform
+from tokenmill.inference.generation.sampling import SamplingConfig, uniform
 from tokenmill.telemetry import Counters, Number
 
 InputT = TypeVar("InputT")

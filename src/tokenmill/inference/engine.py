@@ -21,10 +21,11 @@ from tokenmill.checkpoint import Checkpoint, State, open_pieces
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.decoding import Generated, Prompt, StoppingCriteria
+from tokenmill.inference.generation.decoding import Generated, Prompt, StoppingCriteria
+from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.packed_rows import PackedScoreRows
 from tokenmill.inference.prefix import PagedPrefix
-from tokenmill.inference.quantised import quantise_layers
+from tokenmill.inference.quantization.quantised import quantise_layers
 from tokenmill.inference.requests import (
     ROW_MULTIPLE,
     Ids,
@@ -34,11 +35,10 @@ from tokenmill.inference.requests import (
     plan,
     row_length,
 )
-from tokenmill.inference.sampling import SamplingConfig
 from tokenmill.inference.stage import Stage, TargetScores, load_stage
 from tokenmill.inference.uploads import upload
+from tokenmill.kernels.cpu.memory import keep_freed_memory
 from tokenmill.kernels.jit import set_triton
-from tokenmill.kernels.memory import keep_freed_memory
 from tokenmill.kernels.packed_products import KINDS
 from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.parameters import set_dtype
@@ -341,7 +341,9 @@ class Engine:
         num_samples: int = 1,
     ) -> Iterator[tuple[int, tuple[Generated, ...]]]:
         """``generation.generate_texts`` with this engine."""
-        from tokenmill.inference.generation import generate_texts  # the scheduler is built on this module
+        from tokenmill.inference.generation.offline import (
+            generate_texts,  # the scheduler is built on this module
+        )
 
         return generate_texts(self, prompts, limits=limits, sampling=sampling, num_samples=num_samples)
 

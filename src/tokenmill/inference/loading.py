@@ -20,8 +20,8 @@ from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import DTYPES, Engine, resolve_engine
 from tokenmill.inference.memory_check import check_memory
 from tokenmill.inference.stored_weights import checkpoint_tensors, load_part, whole_tensors
-from tokenmill.models.convert import CONFIG_NAME, HfModel
-from tokenmill.models.gguf import GgufModel, parts_of
+from tokenmill.models.gguf.reader import GgufModel, parts_of
+from tokenmill.models.huggingface.convert import CONFIG_NAME, HfModel
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh

@@ -30,7 +30,7 @@ from tokenmill.kernels.attention import (
     packed_sequences,
     with_sinks,
 )
-from tokenmill.kernels.one_thread import numba_kernels, rows_of
+from tokenmill.kernels.cpu.one_thread import numba_kernels, rows_of
 
 _MAX_QUERIES = 48
 """Queries of a row per attention block: smaller blocks skip more keys, but make small matrix products."""

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
+from tokenmill.inference.generation.paged_cache import PagedSpan, PageMemory
+from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.inference.gpu.attention import paged_pass
-from tokenmill.inference.paged_cache import PagedSpan, PageMemory
-from tokenmill.inference.pages import PAGE_SIZE
 from tokenmill.inference.stage import Stage
 from tokenmill.inference.uploads import upload
 

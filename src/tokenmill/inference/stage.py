@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from tokenmill.checkpoint import Checkpoint
-from tokenmill.inference.kv_cache import StaticCache
+from tokenmill.inference.generation.kv_cache import StaticCache
 from tokenmill.inference.stored_weights import checkpoint_tensors, load_part
 from tokenmill.models.attention import ForwardContext
 from tokenmill.models.rope import all_tables

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from tokenmill.checkpoint import Checkpoint
 from tokenmill.errors import FormatError
-from tokenmill.inference.quantised import QuantisedLinear, check_quantisable, quantise_layers
+from tokenmill.inference.quantization.quantised import QuantisedLinear, check_quantisable, quantise_layers
 from tokenmill.kernels.packed_products import BLOCK
 from tokenmill.models.parameters import exact_names, fill_buffers, placements, set_dtype
 from tokenmill.models.transformer import Transformer, with_shared_parts

@@ -2,7 +2,7 @@
 
     rope ──► attention ──► flash      norm      swiglu      cross_entropy      grouped_mm      ssd      adamw
              plain tensors and numbers in, tensors out: no configs, no modules, no state
-                  jit: Triton, where it is installed      one_thread: Numba kernels for a CPU
+                  jit: Triton, where it is installed      cpu/: Numba kernels for a CPU
 
 ``attention`` chooses among ``attention_cuda``, ``flash`` and ``attention_tiled``, for the masks of
 ``attention_masks``; ``paged_flash`` reads a paged KV cache. ``random_normal`` draws initial weights.
@@ -10,7 +10,6 @@
 The reference serves CPUs, float64 and torch.compile; Triton kernels serve GPUs. Where Numba is
 installed, single-threaded CPU inference uses Numba kernels for norm, rope and swiglu.
 ``packed_products`` multiplies by quantised weights, on a GPU with the kernels of ``packed_triton``.
-``pass_program`` runs a decoder's whole forward pass with the kernels of ``pass_steps`` and ``tile_code``.
 
 >>> import torch
 >>> from tokenmill.kernels.norm import rms_norm

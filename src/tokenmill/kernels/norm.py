@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 
+from tokenmill.kernels.cpu.one_thread import numba_kernels, rows_of
 from tokenmill.kernels.jit import (
     Value,
     apply,
@@ -20,7 +21,6 @@ from tokenmill.kernels.jit import (
     use_manual_backward,
     use_triton,
 )
-from tokenmill.kernels.one_thread import numba_kernels, rows_of
 
 _MAX_COLUMNS = 16_384  # a row is held in registers
 _PROGRAMS = 512  # of the backward pass: each adds up its rows' gradient of the weight

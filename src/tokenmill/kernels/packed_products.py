@@ -287,12 +287,12 @@ def _threads() -> ThreadPoolExecutor:
 def _helpers(number: int) -> Any:
     """Threads that share products; a process that is forked has none of them, and starts its own."""
     os.register_at_fork(after_in_child=_helpers.cache_clear)
-    return importlib.import_module("tokenmill.kernels.shared_products").Helpers(number)
+    return importlib.import_module("tokenmill.kernels.cpu.shared_products").Helpers(number)
 
 
 @functools.cache
 def _numba_kernels() -> Any:
     try:
-        return importlib.import_module("tokenmill.kernels.numba_packed")
+        return importlib.import_module("tokenmill.kernels.cpu.numba_packed")
     except MissingExtraError:
         return None

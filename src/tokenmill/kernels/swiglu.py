@@ -11,8 +11,8 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 from torch.nn import functional
 
+from tokenmill.kernels.cpu.one_thread import numba_kernels, rows_of
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, tl, use_manual_backward, use_triton
-from tokenmill.kernels.one_thread import numba_kernels, rows_of
 
 _BLOCK = 1024
 

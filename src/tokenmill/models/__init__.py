@@ -5,18 +5,16 @@
     config, no torch   transformer_config, layer_configs, presets, parameter_shapes, dtypes
     decoder            transformer; its layers: attention, latent_attention, mamba, experts, norms, rope
     parameters         parameters (placement, initialisation), module_shapes
-    Hugging Face       convert; config.json: families, family_table, family_options, hf_variants;
-                       weights: tensor_names, weight_files, quantise, dequantise
-    GGUF               gguf (import), gguf_writer (export), gguf_table, gguf_config, gguf_file
+    formats            huggingface/, gguf/
 
 To add a model family:
 
-1. Add a ``Family`` to ``family_table.FAMILIES``, under its ``model_type``. This is all that a combination of
-   existing options needs. Put it last: export takes the first family that fits.
+1. Add a ``Family`` to ``huggingface.family_table.FAMILIES``, under its ``model_type``. This is all that a
+   combination of existing options needs. Put it last: export takes the first family that fits.
 2. If it computes something new, add an option to ``TransformerConfig`` and use it in the layer. List new
    parameters in ``parameter_shapes``; map an option that spans several keys in ``family_options``.
-3. For GGUF, add an ``Architecture`` to ``gguf_table.ARCHITECTURES``.
-4. Compare it with transformers in tests/models/test_convert.py.
+3. For GGUF, add an ``Architecture`` to ``gguf.table.ARCHITECTURES``.
+4. Compare it with transformers in tests/models/huggingface/test_convert.py.
 
 >>> import torch
 >>> from tokenmill.models.presets import preset

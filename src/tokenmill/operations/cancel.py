@@ -15,7 +15,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.config import unknown
 from tokenmill.errors import IdentityError, SubmissionError
-from tokenmill.executors.controller import cancel_controllers, controller_names
+from tokenmill.executors.control.controller import cancel_controllers, controller_names
 from tokenmill.executors.launch import Executor, launches_of
 from tokenmill.executors.leases import HEARTBEATS_PER_LEASE
 from tokenmill.executors.run_state import driver_of, find_shard, folders_of

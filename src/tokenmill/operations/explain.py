@@ -14,11 +14,11 @@ from functools import cached_property
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.launch import Executor, launches_of
 from tokenmill.executors.leases import start_time
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import driver_of, find_shard, folders_of, read_run
-from tokenmill.executors.slurm import SlurmExecutor
 from tokenmill.html.units import duration, moment
 
 _MAX_LISTED = 5

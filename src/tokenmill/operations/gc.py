@@ -19,9 +19,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.executors.control.postmortem import is_classified
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.postmortem import is_classified
 from tokenmill.executors.run_state import driver_of, folders_of
 from tokenmill.operations.idle import live_launches
 

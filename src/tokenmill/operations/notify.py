@@ -29,8 +29,8 @@ from pathlib import Path
 from typing import Any
 
 from tokenmill.errors import ConfigError
+from tokenmill.executors.backends.slurm.site import Mail
 from tokenmill.executors.secrets import Redactor
-from tokenmill.executors.site import Mail
 from tokenmill.html.units import duration, hours, price
 
 _PAUSES_SECONDS = (0.0, 1.0, 4.0, 15.0)

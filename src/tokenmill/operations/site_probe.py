@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from tokenmill.executors.site import Site
-from tokenmill.executors.slurm_limits import ClusterFacts
+from tokenmill.executors.backends.slurm.limits import ClusterFacts
+from tokenmill.executors.backends.slurm.site import Site
 
 _SHARE_OF_SUBMISSIONS = 0.5
 """Share of a user's job limit for one launch; the rest is for downstream jobs."""

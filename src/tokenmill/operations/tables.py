@@ -5,7 +5,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tokenmill.executors.preview import JobPreview
+from tokenmill.executors.control.preview import JobPreview
 from tokenmill.html.units import duration, hours, price, printable
 from tokenmill.operations.job_labels import shards_done, time_left_label
 from tokenmill.operations.watch import JobView

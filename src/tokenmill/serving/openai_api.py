@@ -14,10 +14,10 @@ from fastapi import APIRouter, Request
 from fastapi.responses import JSONResponse, Response, StreamingResponse
 
 from tokenmill.errors import EndpointError, InputError
-from tokenmill.inference.batching import TextRequest, TokenScore
-from tokenmill.inference.detokenise import StopStrings
+from tokenmill.inference.generation.batching import TextRequest, TokenScore
+from tokenmill.inference.generation.detokenise import StopStrings
+from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.loading import LoadedModel
-from tokenmill.inference.sampling import SamplingConfig
 from tokenmill.serving.openai_requests import ChatRequest, CompletionRequest, Options
 from tokenmill.serving.protocol import cancel_on_disconnect
 from tokenmill.serving.scores import CompletionScores, chat_scores

@@ -7,9 +7,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tokenmill.inference.batching import Batcher, TokenScore
-from tokenmill.inference.detokenise import TextStream, new_text
 from tokenmill.inference.engine_protocol import EngineLike
+from tokenmill.inference.generation.batching import Batcher, TokenScore
+from tokenmill.inference.generation.detokenise import TextStream, new_text
 from tokenmill.inference.prefix import PagedPrefix
 from tokenmill.tokens.tokenizer import Tokenizer
 

@@ -20,10 +20,10 @@ from dataclasses import dataclass, replace
 import torch
 
 from tokenmill.errors import EndpointError, TokenmillError
-from tokenmill.inference.batching import Batcher, Draft, SequenceState, TextRequest, TokenScore
-from tokenmill.inference.detokenise import TextStream
+from tokenmill.inference.generation.batching import Batcher, Draft, SequenceState, TextRequest, TokenScore
+from tokenmill.inference.generation.detokenise import TextStream
 from tokenmill.inference.loading import LoadedModel
-from tokenmill.inference.lockstep import LeadingBatcher
+from tokenmill.inference.ranks.lockstep import LeadingBatcher
 from tokenmill.serving.grammars import ConstraintMatcher, Grammars, OutputConstraint
 from tokenmill.serving.scores import score_between_steps
 

@@ -11,9 +11,9 @@ from pydantic import BaseModel, ConfigDict, Field
 
 import tokenmill
 from tokenmill.errors import EndpointError
-from tokenmill.inference.batching import TextRequest
-from tokenmill.inference.detokenise import stop_condition
-from tokenmill.inference.sampling import SamplingConfig
+from tokenmill.inference.generation.batching import TextRequest
+from tokenmill.inference.generation.detokenise import stop_condition
+from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.serving.grammars import OutputConstraint
 from tokenmill.serving.protocol import RequestBody, cancel_on_disconnect
 from tokenmill.serving.service import Service, TextDelta

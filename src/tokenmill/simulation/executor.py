@@ -3,8 +3,8 @@
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
+from tokenmill.executors.backends.slurm.script import chunks_of
 from tokenmill.executors.launch import Launch, record_intent
-from tokenmill.executors.slurm_script import chunks_of
 from tokenmill.simulation.cluster import Cluster
 from tokenmill.simulation.tasks import SimulatedJob
 

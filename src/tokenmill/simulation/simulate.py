@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.errors import InputError
-from tokenmill.executors.driver import Driver
+from tokenmill.executors.control.driver import Driver
 from tokenmill.executors.graph import Node, lay_out, write_run
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.ledger import input_files

@@ -11,10 +11,10 @@ from tokenmill.executors.job import Task
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.devices import DTYPES, choose_dtype, describe, dtype_name
-from tokenmill.training.checkpointer import RunIdentity
+from tokenmill.training.checkpointing.checkpointer import RunIdentity
+from tokenmill.training.checkpointing.previous_run import dtype_of, find_previous_run
 from tokenmill.training.planning.fitting import fitted
 from tokenmill.training.planning.memory import TrainingLayout, memory_of, worst
-from tokenmill.training.previous_run import dtype_of, find_previous_run
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.values import build
 

@@ -8,7 +8,7 @@ from types import MappingProxyType
 import torch
 
 from tokenmill.errors import ConfigError
-from tokenmill.kernels.memory import keep_freed_memory
+from tokenmill.kernels.cpu.memory import keep_freed_memory
 from tokenmill.training.trainer_config import MatmulPrecision
 
 _PRECISIONS: Mapping[MatmulPrecision, str] = MappingProxyType(

@@ -18,17 +18,17 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, all_reduce
 from tokenmill.parallel.data_parallel import finish_step
 from tokenmill.parallel.devices import choose_dtype
-from tokenmill.training.batch_schedule import BatchSchedule
-from tokenmill.training.clipping import all_names, clip_scale, gradient_norm
-from tokenmill.training.guard import Guard, GuardConfig, Verdict
+from tokenmill.training.checkpointing.saving import LocalTensor, local_buffers, local_tensors
 from tokenmill.training.loader import Batch, Loader, Stream
-from tokenmill.training.lr_schedule import LearningRateSchedule, learning_rate
-from tokenmill.training.metrics import StepClock
-from tokenmill.training.mup import optimizer_for
-from tokenmill.training.optimizer import AdamW
-from tokenmill.training.optimizer_config import OptimizerConfig
+from tokenmill.training.monitoring.metrics import StepClock
+from tokenmill.training.optimization.clipping import all_names, clip_scale, gradient_norm
+from tokenmill.training.optimization.guard import Guard, GuardConfig, Verdict
+from tokenmill.training.optimization.mup import optimizer_for
+from tokenmill.training.optimization.optimizer import AdamW
+from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_model import ParallelModel
-from tokenmill.training.saving import LocalTensor, local_buffers, local_tensors
+from tokenmill.training.schedules.batch import BatchSchedule
+from tokenmill.training.schedules.lr import LearningRateSchedule, learning_rate
 from tokenmill.training.trainer_config import TrainerConfig
 
 

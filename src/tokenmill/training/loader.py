@@ -25,7 +25,7 @@ from tokenmill.kernels.cross_entropy import IGNORED
 from tokenmill.tokens.mixture import StagedMixture
 from tokenmill.tokens.packing import pack
 from tokenmill.tokens.shards import TokenSource
-from tokenmill.training.mixture_schedule import Share, mixture_stages
+from tokenmill.training.schedules.mixture import Share, mixture_stages
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -229,7 +229,7 @@ class Loader:
 
     Args:
         streams: name -> stream, all of one seq_len.
-        weights: name -> share of the samples, or its schedule (``mixture_schedule.py``).
+        weights: name -> share of the samples, or its schedule (``schedules.mixture``).
         seed: seed of the run.
         num_workers: prefetching threads; 0 disables prefetching.
         seq_len: tokens per sample, needed for scheduled weights.

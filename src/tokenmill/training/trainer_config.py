@@ -7,13 +7,13 @@ from typing import Any, Literal
 from tokenmill import values
 from tokenmill.errors import ConfigError
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.training.batch_schedule import BatchSchedule
-from tokenmill.training.guard import GuardConfig
-from tokenmill.training.lr_schedule import LearningRateSchedule, ScheduleConfig
-from tokenmill.training.mixture_schedule import Share, mixture_stages
-from tokenmill.training.optimizer_config import OptimizerConfig
+from tokenmill.training.monitoring.trackers import TrackerKind
+from tokenmill.training.optimization.guard import GuardConfig
+from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
-from tokenmill.training.trackers import TrackerKind
+from tokenmill.training.schedules.batch import BatchSchedule
+from tokenmill.training.schedules.lr import LearningRateSchedule, ScheduleConfig
+from tokenmill.training.schedules.mixture import Share, mixture_stages
 from tokenmill.values import added, changed
 
 MatmulPrecision = Literal["exact", "tf32", "bfloat16"]

@@ -18,15 +18,21 @@ from tokenmill.parallel.devices import DTYPES, choose_device
 from tokenmill.telemetry import NoTracker, Tracker
 from tokenmill.tokens.shards import TokenShard, TokenSource, check_tokenizer, open_shards
 from tokenmill.training.auto_options import resolve_auto
-from tokenmill.training.batch_schedule import BatchSchedule
-from tokenmill.training.checkpointer import Checkpointer, RunIdentity, SavePolicy, load_weights, read_metrics
+from tokenmill.training.checkpointing.checkpointer import (
+    Checkpointer,
+    RunIdentity,
+    SavePolicy,
+    load_weights,
+    read_metrics,
+)
+from tokenmill.training.checkpointing.previous_run import find_previous_run
+from tokenmill.training.checkpointing.saving import LocalTensor
 from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.gang import connect
 from tokenmill.training.hook import Hook, HookRunner
 from tokenmill.training.learner import StepResult, build_learner
 from tokenmill.training.loader import Loader, PackedStream, ShortStream, Stream, TokenStream
-from tokenmill.training.lr_schedule import learning_rate
-from tokenmill.training.metrics import (
+from tokenmill.training.monitoring.metrics import (
     TimeLeft,
     add_to_report,
     finite,
@@ -35,11 +41,11 @@ from tokenmill.training.metrics import (
     peak_flops,
     peak_memory_bytes,
 )
+from tokenmill.training.monitoring.profiler import StepProfiler
+from tokenmill.training.monitoring.trackers import open_trackers
 from tokenmill.training.parallel_config import check
-from tokenmill.training.previous_run import find_previous_run
-from tokenmill.training.profiler import StepProfiler
-from tokenmill.training.saving import LocalTensor
-from tokenmill.training.trackers import open_trackers
+from tokenmill.training.schedules.batch import BatchSchedule
+from tokenmill.training.schedules.lr import learning_rate
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.values import plain
 

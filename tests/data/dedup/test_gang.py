@@ -17,14 +17,14 @@ from tokenmill.data.dedup.gang import share_of
 from tokenmill.data.dedup.tables import read_table
 from tokenmill.data.readers import read_documents
 from tokenmill.errors import FormatError
-from tokenmill.executors.driver import run_recipe
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.backends.mpi.executor import MpiExecutor
+from tokenmill.executors.backends.processes import ProcessesExecutor
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.job import Job, Piece, Recipe, Resources, Sharding
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.local import LocalExecutor
-from tokenmill.executors.mpi import MpiExecutor
-from tokenmill.executors.processes import ProcessesExecutor
-from tokenmill.executors.site import Site
-from tokenmill.executors.slurm import SlurmExecutor
 
 Whole = Callable[..., tuple[Piece, ...]]
 ROOM = "tokenmill.data.dedup.minhash"

@@ -9,12 +9,12 @@ import pytest
 import torch
 
 from tokenmill.errors import InputError
-from tokenmill.inference.batching import Batcher, TextRequest
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.drafts import ModelDraft, NgramDraft
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.medusa import MedusaDraft, MedusaHeads
-from tokenmill.inference.sampling import SamplingConfig
+from tokenmill.inference.generation.batching import Batcher, TextRequest
+from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.speculative.drafts import ModelDraft, NgramDraft
+from tokenmill.inference.speculative.medusa import MedusaDraft, MedusaHeads
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.serving.scores import score_between_steps, score_prompt
@@ -83,10 +83,10 @@ def generated(engine, draft=None):
 @pytest.fixture
 def as_on_a_gpu(monkeypatch):
     def switch():
-        monkeypatch.setattr("tokenmill.inference.paged_model.GPU_TYPES", ("cpu",))
+        monkeypatch.setattr("tokenmill.inference.generation.paged_model.GPU_TYPES", ("cpu",))
         monkeypatch.setattr("tokenmill.inference.gpu.attention.MAX_GATHERED_KEYS", 50)
         monkeypatch.setattr("tokenmill.inference.gpu.sampling.MAX_SAMPLED_LOGITS", 2 * VOCAB)
-        monkeypatch.setattr("tokenmill.inference.batching.sample_on_host", None)
+        monkeypatch.setattr("tokenmill.inference.generation.batching.sample_on_host", None)
 
     return switch
 

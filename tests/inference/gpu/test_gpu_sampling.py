@@ -5,9 +5,9 @@ import itertools
 import pytest
 import torch
 
+from tokenmill.inference.generation.sampling import SamplingConfig, choose
+from tokenmill.inference.generation.sequences import TextRequest
 from tokenmill.inference.gpu.sampling import LogitsRow, sample_rows
-from tokenmill.inference.sampling import SamplingConfig, choose
-from tokenmill.inference.sequences import TextRequest
 from tokenmill.parallel.collectives import alone
 
 ONE_RANK = alone(torch.device("cpu"))

@@ -15,7 +15,7 @@ from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import make, simulate
-from tokenmill.training.metrics import PEAK_FLOPS
+from tokenmill.training.monitoring.metrics import PEAK_FLOPS
 from tokenmill.training.parallel_config import ParallelConfig, Recompute
 from tokenmill.training.planning.activations import LocalMicrobatch, block_bytes
 from tokenmill.training.planning.layout_search import (

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from tokenmill.alignment.configs import ModelOptions
 from tokenmill.alignment.planning.memory import Peak, Setup, layout_of, needed_cache_tokens, peaks_of
 from tokenmill.errors import ConfigError
-from tokenmill.inference.pages import PAGE_SIZE
+from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.training.parallel_config import Recompute, ShardingKind
 

@@ -13,9 +13,9 @@ from dataclasses import dataclass, replace
 
 from tokenmill.alignment.microbatches import packing_of
 from tokenmill.alignment.planning.work import HeldModel, Work
-from tokenmill.inference.batching import MAX_ROWS
+from tokenmill.inference.generation.batching import MAX_ROWS
+from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.inference.gpu.sizes import pass_tokens, state_bytes, step_bytes
-from tokenmill.inference.pages import PAGE_SIZE
 from tokenmill.kernels.log_probabilities import CHUNK_VALUES
 from tokenmill.kernels.packed_products import BLOCK
 from tokenmill.models.parameter_shapes import block_pieces

@@ -5,14 +5,14 @@ from typing import Any
 from tokenmill import checkpoint, moved, storage, values
 from tokenmill.alignment.examples import max_tokens_of
 from tokenmill.executors.estimate import InputOrigin
-from tokenmill.models.convert import CONFIG_NAME, HfModel
-from tokenmill.models.gguf import GgufModel
+from tokenmill.models.gguf.reader import GgufModel
+from tokenmill.models.huggingface.convert import CONFIG_NAME, HfModel
 from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.transformer_config import TransformerConfig
 
 __all__ = ["importer_of", "max_tokens_at", "sizes_at"]
 
-_IMPORT = "tokenmill.training.pretrained.run_import"
+_IMPORT = "tokenmill.training.checkpointing.pretrained.run_import"
 _PREPARE = "tokenmill.alignment.prepare.run"
 _TRAINER = "tokenmill.training.trainer.run"
 

@@ -18,7 +18,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.data.dedup.signatures import Ids
-from tokenmill.executors.world import TaskWorld
+from tokenmill.executors.gangs.world import TaskWorld
 from tokenmill.native import compiled
 
 Pairs = npt.NDArray[Any]

@@ -20,9 +20,9 @@ from tokenmill.data.dedup.signing import Hasher, sign_pieces
 from tokenmill.data.dedup.survivors import choose
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig
+from tokenmill.executors.gangs.world import TaskWorld
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.plan import SPLITTABLE
-from tokenmill.executors.world import TaskWorld
 
 INDEX = "index"
 """Name of the input with an index of earlier documents, if the job has one."""

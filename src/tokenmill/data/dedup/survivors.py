@@ -16,7 +16,7 @@ import numpy.typing as npt
 
 from tokenmill.data.dedup.components import Parents, answer, send
 from tokenmill.data.dedup.signatures import Ids, Rows
-from tokenmill.executors.world import TaskWorld
+from tokenmill.executors.gangs.world import TaskWorld
 from tokenmill.native import compiled, compiled_lean
 
 SURVIVES, EARLIER = 1 << 63, 1 << 62

@@ -17,9 +17,9 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from tokenmill.inference.generation.paged_cache import PagedPass, PagedSpan, PageMemory
+from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.inference.gpu.sizes import MAX_GATHERED_KEYS
-from tokenmill.inference.paged_cache import PagedPass, PagedSpan, PageMemory
-from tokenmill.inference.pages import PAGE_SIZE
 from tokenmill.inference.uploads import upload_array
 from tokenmill.kernels.attention import ScoreOptions, attention
 from tokenmill.kernels.attention_masks import PackedSequences, packed_sequences

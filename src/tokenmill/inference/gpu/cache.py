@@ -9,10 +9,10 @@ import torch
 
 from tokenmill.errors import ConfigError
 from tokenmill.inference.engine_protocol import EngineLike
+from tokenmill.inference.generation.paged_cache import PageMemory
+from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.inference.gpu.sizes import state_bytes, step_bytes
-from tokenmill.inference.paged_cache import PageMemory
-from tokenmill.inference.pages import PAGE_SIZE
-from tokenmill.inference.quantised import QuantisedLinear
+from tokenmill.inference.quantization.quantised import QuantisedLinear
 from tokenmill.models.attention import Attention
 from tokenmill.models.latent_attention import LatentAttention
 from tokenmill.parallel.collectives import gather_objects

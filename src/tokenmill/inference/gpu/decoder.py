@@ -13,11 +13,11 @@ import torch
 from torch import Tensor
 
 from tokenmill.inference.engine_protocol import EngineLike
+from tokenmill.inference.generation.paged_cache import PagedSpan, PageMemory
+from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.inference.gpu.attention import GpuPass, PassIndices, is_decode
 from tokenmill.inference.gpu.cache import allocate_cache
 from tokenmill.inference.gpu.graphs import MAX_GRAPH_TOKENS, Graphs, bucket
-from tokenmill.inference.paged_cache import PagedSpan, PageMemory
-from tokenmill.inference.pages import PAGE_SIZE
 from tokenmill.inference.uploads import upload_array
 from tokenmill.kernels.jit import use_triton
 from tokenmill.models.rope import RopeTables, all_tables

@@ -1,6 +1,6 @@
 """Sampling of many rows of logits on their device, each with its own options; one copy to the host.
 
-The rules are those of ``inference.sampling`` and ``inference.speculation``, and so are the uniform numbers,
+The rules are those of ``generation.sampling`` and ``speculative.speculation``, as are the uniform numbers,
 which the host computes. Probabilities are float64. They are added up as integers, which is exact in any
 order, so a row's token does not depend on the other rows or on the kernel that scans them.
 
@@ -16,9 +16,14 @@ import torch
 from torch import Tensor
 
 from tokenmill.errors import InputError
+from tokenmill.inference.generation.sequences import TextRequest, TokenScore
 from tokenmill.inference.gpu.sizes import MAX_SAMPLED_LOGITS
-from tokenmill.inference.sequences import TextRequest, TokenScore
-from tokenmill.inference.speculation import TYPICAL_DELTA, TYPICAL_EPSILON, DraftSample, SeededSampler
+from tokenmill.inference.speculative.speculation import (
+    TYPICAL_DELTA,
+    TYPICAL_EPSILON,
+    DraftSample,
+    SeededSampler,
+)
 from tokenmill.inference.uploads import upload_array
 from tokenmill.parallel.collectives import Group, broadcast
 

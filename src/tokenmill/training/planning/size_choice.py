@@ -20,7 +20,7 @@ from tokenmill.tokens.shards import TokenShard, open_shards
 from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.learner import build_learner
 from tokenmill.training.loader import Loader, TokenStream
-from tokenmill.training.lr_schedule import ScheduleConfig
+from tokenmill.training.schedules.lr import ScheduleConfig
 from tokenmill.training.sizing_config import SizingConfig
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.values import plain

@@ -8,9 +8,9 @@ from tokenmill.executors.estimate import EstimateRequest
 from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.shards import open_shards
-from tokenmill.training.batch_schedule import BatchSchedule
-from tokenmill.training.mixture_schedule import Share
 from tokenmill.training.parallel_config import ParallelConfig
+from tokenmill.training.schedules.batch import BatchSchedule
+from tokenmill.training.schedules.mixture import Share
 
 MEASURED = "this"
 """Hardware name that means: measure the machine on which the plan is made."""

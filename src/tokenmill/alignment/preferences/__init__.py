@@ -1,0 +1,5 @@
+"""Learning from preferences.
+
+pairs (made of a model's answers) ─┬─ reference ─▶ dpo; formulas: losses
+└─ reward_model
+"""

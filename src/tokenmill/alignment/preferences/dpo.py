@@ -1,0 +1,144 @@
+"""Learning from preferences without a reward model: DPO and its relatives.
+
+    checkpoint, tokenizer, examples ──run──▶ checkpoint, adapter, metrics
+
+The examples come from ``reference`` with the reference's log-probabilities, so one model is held here.
+"""
+
+import functools
+import statistics
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from torch import Tensor
+
+from tokenmill.alignment.configs import TuningConfig, check_ranges
+from tokenmill.alignment.examples import Answer, Example, Kind
+from tokenmill.alignment.loop import Offline, train
+from tokenmill.alignment.model import ExampleModel, Loss, Terms
+from tokenmill.alignment.planning.estimate import estimate_alignment
+from tokenmill.alignment.planning.work import Work
+from tokenmill.alignment.preferences.losses import LOSSES, LossOptions, Side, agreement, kto
+from tokenmill.alignment.session import open_session
+from tokenmill.alignment.weights import Role
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.estimate import estimator
+from tokenmill.executors.job import Task
+from tokenmill.executors.ports import ports
+
+
+@dataclass(frozen=True, kw_only=True)
+class DpoConfig(TuningConfig):
+    """Config of ``run``."""
+
+    loss: Literal["sigmoid", "hinge", "ipo", "ipo_sum", "robust", "apo_zero", "kto", "orpo", "simpo"] = (
+        "sigmoid"
+    )
+    """The loss; kto needs labelled examples, orpo and simpo need no reference."""
+    beta: float = 0.1
+    """β: the larger, the nearer the model stays to the reference; simpo needs about 2."""
+    label_smoothing: float = 0.0
+    """Share of labels that are taken to be wrong, for sigmoid, robust and simpo."""
+    simpo_gamma: float = 0.5
+    """Margin of simpo."""
+    sft_weight: float = 0.0
+    """Weight of the chosen answers' negative log-likelihood beside a loss of pairs; orpo adds 1."""
+    desirable_weight: float = 1.0
+    """For kto: weight of a desirable answer beside an undesirable one."""
+    learning_rate: float = 1e-6
+    """Rate after the warm-up."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_ranges(self, positive=("beta", "desirable_weight"), not_negative=("sft_weight", "simpo_gamma"))
+        if self.label_smoothing and not (
+            0 < self.label_smoothing < 0.5 and self.loss in ("sigmoid", "robust", "simpo")
+        ):
+            raise ConfigError(
+                "label smoothing without a meaning",
+                where="label_smoothing",
+                expected="0 to less than 0.5, with the loss sigmoid, robust or simpo",
+                got=f"{self.label_smoothing} with {self.loss}",
+            )
+
+    def work(self, inputs: Collection[str]) -> Work:
+        """Models and batches of a job with these inputs."""
+        work = super().work(inputs)
+        if self.loss == "kto":  # it scores the mismatched answers of a batch first
+            return replace(work, num_scored=max(work.num_scored, self.batch_size))
+        return replace(work, num_answers=2)
+
+
+def objective(
+    config: DpoConfig, model: ExampleModel, batch: Sequence[Example]
+) -> tuple[Sequence[Example], Loss]:
+    """Mean loss of a batch; raises InputError if it needs a reference that the examples lack."""
+    if config.loss == "kto":
+        return _unpaired(config, model, batch)
+    constants = LossOptions(config.beta, config.label_smoothing, config.simpo_gamma)
+    read = [_with_prompt_scored(example) for example in batch] if config.loss == "orpo" else batch
+    sft_weight = (config.sft_weight + (config.loss == "orpo")) / sum(
+        each.answers[0].num_scored for each in read
+    )
+
+    def loss(number: int, logprobs: Sequence[Tensor]) -> Terms:
+        answers = batch[number].answers
+        if config.loss in ("orpo", "simpo"):
+            chosen, rejected = Side(logprobs[0][-len(answers[0].ids) :]), Side(logprobs[1])
+            margin = config.beta * (chosen.logprobs.mean() - rejected.logprobs.mean())
+        else:
+            chosen, rejected = map(_side, logprobs, answers)
+            margin = config.beta * (chosen.ratio - rejected.ratio)
+        own = LOSSES[config.loss](chosen, rejected, constants) / len(batch)
+        return {
+            "loss": own - sft_weight * logprobs[0].sum(),
+            "accuracy": agreement(margin) / len(batch),
+            "margin": margin / len(batch),
+        }
+
+    return read, loss
+
+
+def _with_prompt_scored(example: Example) -> Example:
+    """The example for ORPO, whose likelihood term covers the prompt too."""
+    (first, *rest), (chosen, rejected) = example.prompt, example.answers
+    mask = [0] * len(rest) + [1] * len(rejected.ids)
+    return Example([first], [Answer([*rest, *chosen.ids]), Answer([*rest, *rejected.ids], mask)])
+
+
+def _unpaired(
+    config: DpoConfig, model: ExampleModel, batch: Sequence[Example]
+) -> tuple[Sequence[Example], Loss]:
+    """KTO, whose KL is the mean log-ratio of the mismatched answers of the whole batch."""
+    mismatched = model.outputs([replace(example, answers=example.answers[1:]) for example in batch])
+    sides = map(_side, mismatched, [example.answers[1] for example in batch])
+    kl = max(0.0, statistics.fmean(float(side.ratio) for side in sides))
+
+    def loss(number: int, logprobs: Sequence[Tensor]) -> Terms:
+        answer, label = _side(logprobs[0], batch[number].answers[0]), batch[number].columns["label"]
+        own = kto(answer, is_desirable=label, kl=kl, beta=config.beta)
+        weight = config.desirable_weight if label else 1.0
+        return {"loss": weight * own / len(batch), "accuracy": agreement(0.5 - own) / len(batch)}
+
+    return [replace(example, answers=example.answers[:1]) for example in batch], loss
+
+
+def _side(logprobs: Tensor, answer: Answer) -> Side:
+    if answer.reference is None:
+        raise InputError(
+            "the examples lack the log-probabilities of a reference model",
+            where="input examples",
+            expected="the port examples of the entry tokenmill.alignment.preferences.reference.run",
+            fix="add that job as in the recipe dpo, or --set jobs.JOB.config.loss=simpo, which needs none",
+        )
+    return Side(logprobs, answer.reference)
+
+
+@estimator(estimate_alignment, before_queue=True)
+@ports(DpoConfig.ports)
+def run(config: DpoConfig, task: Task) -> None:
+    """Entry: learn from preferences, or resume; raises what ``loop.train`` raises."""
+    kind: Kind = "labelled" if config.loss == "kto" else "preferences"
+    with open_session(config, task) as session:
+        train(config, session, Offline(config, session, kind, Role(), functools.partial(objective, config)))

@@ -1,0 +1,80 @@
+"""The job that makes preferences of a model's own answers, ranked by a reward, for DPO.
+
+checkpoint, tokenizer, examples, reward_model ──run──▶ examples, with this model as their reference
+"""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+from tokenmill.alignment.configs import INPUTS, SamplingOptions
+from tokenmill.alignment.examples import SPLITS, Answer, Example
+from tokenmill.alignment.planning.estimate import estimate_alignment
+from tokenmill.alignment.planning.work import PART_EXAMPLES, HeldModel, Sampled, Work
+from tokenmill.alignment.preferences.reference import rewrite, with_reference
+from tokenmill.alignment.reinforcement.rewards import (
+    MODEL_INPUT,
+    ModelReward,
+    Reward,
+    Rewards,
+    inputs_of,
+    models_of,
+)
+from tokenmill.alignment.reinforcement.sampling import SampleRequest, check_sampling, sample, with_answers
+from tokenmill.alignment.session import open_session
+from tokenmill.alignment.weights import Role
+from tokenmill.executors.estimate import estimator
+from tokenmill.executors.job import Task
+from tokenmill.executors.ports import Ports, ports
+
+
+@dataclass(frozen=True, kw_only=True)
+class ScoredSampling(SamplingOptions):
+    """Options of a job that samples answers and scores them."""
+
+    rewards: tuple[Reward, ...] = (ModelReward(),)
+    """Terms of the reward."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_sampling(self.parallel, "divide the model by tp and pp")
+
+    def work(self, inputs: Collection[str]) -> Work:
+        """Models and batches of a job with these inputs."""
+        return Work(
+            models=(HeldModel(label="model"), *models_of(self.rewards)),
+            num_scored=PART_EXAMPLES,
+            num_answers=self.num_samples,
+            max_new_tokens=self.max_new_tokens,
+            sampled=(Sampled(PART_EXAMPLES, self.num_samples),),
+        )
+
+    def ports(self, gives: str, *needs: str) -> Ports:
+        """Inputs and the output of the job."""
+        inputs = (*INPUTS, *inputs_of(self.rewards), *needs)
+        return Ports(needs=inputs, takes=(MODEL_INPUT,), gives=(gives,), packages=("torch",))
+
+
+@estimator(estimate_alignment, before_queue=True)
+@ports(lambda config: config.ports("examples"))
+def run(config: ScoredSampling, task: Task) -> None:
+    """Entry: pair the best and the worst answer of each prompt; prompts with equal rewards give no pair.
+
+    Raises what ``reference.rewrite`` and the rewards raise.
+    """
+    with open_session(config, task) as session:
+        rewards, model = Rewards(config.rewards, session), session.model(Role())
+
+        def paired(prompts: Sequence[Example], name: str) -> list[Example]:
+            request = SampleRequest.of(config, name, prompts, session.tokenizer)
+            sampled = with_answers(prompts, sample(model, request))
+            pairs = [
+                Example(each.prompt, [Answer(each.answers[int(k)].ids) for k in (own.argmax(), own.argmin())])
+                for each, own in zip(sampled, rewards(sampled)[0], strict=True)
+                if own.max() > own.min()
+            ]
+            task.log.info("%d of %d prompts have a better and a worse answer", len(pairs), len(prompts))
+            return with_reference(model, pairs)
+
+        for split in SPLITS:
+            prompts = session.examples(split, "prompts")
+            rewrite(session, prompts, split, "preferences", paired, added_tokens=config.max_new_tokens)

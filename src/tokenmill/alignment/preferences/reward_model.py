@@ -1,0 +1,76 @@
+"""A reward model: a language model whose output layer gives one number at the end of an answer.
+
+checkpoint, tokenizer, examples ──run──▶ reward_model, metrics
+"""
+
+import functools
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+
+from torch import Tensor
+
+from tokenmill.alignment.configs import TuningConfig, check_ranges
+from tokenmill.alignment.examples import Answer, Example
+from tokenmill.alignment.loop import Offline, train
+from tokenmill.alignment.model import ExampleModel, Loss, Terms
+from tokenmill.alignment.planning.estimate import estimate_alignment
+from tokenmill.alignment.planning.work import HeldModel, Work
+from tokenmill.alignment.preferences.losses import agreement, bradley_terry
+from tokenmill.alignment.session import open_session
+from tokenmill.alignment.weights import Role
+from tokenmill.executors.estimate import estimator
+from tokenmill.executors.job import Task
+from tokenmill.executors.ports import ports
+from tokenmill.tokens.special import SpecialTokens
+
+
+@dataclass(frozen=True, kw_only=True)
+class RewardModelConfig(TuningConfig):
+    """Config of ``run``."""
+
+    margin: float = 0.0
+    """Lead that a chosen answer should have, in rows without a column ``margin``."""
+    center_weight: float = 0.01
+    """Weight of (r_chosen + r_rejected)², which keeps rewards around zero (arXiv:2312.09244)."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_ranges(self, not_negative=("margin", "center_weight"))
+
+    def work(self, inputs: Collection[str]) -> Work:
+        """Models and batches of a job with these inputs."""
+        model = HeldModel(label="reward model", learns=True, has_score=True)
+        return replace(super().work(inputs), models=(model,), num_answers=2)
+
+
+def scored_at_end(example: Example, special: SpecialTokens) -> Example:
+    """The example with one output for each answer: behind the end token, which unfinished ones get too."""
+    texts = [each.ids[:-1] if each.ids[-1] in special.stop_ids else each.ids for each in example.answers]
+    answers = [Answer([*ids, special.end_id, special.end_id], [*[0] * len(ids), 0, 1]) for ids in texts]
+    return replace(example, answers=answers)
+
+
+def objective(
+    config: RewardModelConfig, special: SpecialTokens, _: ExampleModel, batch: Sequence[Example]
+) -> tuple[Sequence[Example], Loss]:
+    """Mean loss of Bradley and Terry's model."""
+
+    def loss(number: int, rewards: Sequence[Tensor]) -> Terms:
+        chosen, rejected = rewards[0][0], rewards[1][0]
+        own = bradley_terry(chosen, rejected, batch[number].columns.get("margin", config.margin))
+        return {
+            "loss": (own + config.center_weight * (chosen + rejected).square()) / len(batch),
+            "accuracy": agreement(chosen - rejected) / len(batch),
+            "margin": (chosen - rejected) / len(batch),
+        }
+
+    return [scored_at_end(example, special) for example in batch], loss
+
+
+@estimator(estimate_alignment, before_queue=True)
+@ports(lambda config: replace(config.ports(), gives=("reward_model", "metrics")))
+def run(config: RewardModelConfig, task: Task) -> None:
+    """Entry: train a reward model on preferences, or resume; raises what ``loop.train`` raises."""
+    with open_session(config, task) as session:
+        own = functools.partial(objective, config, session.tokenizer.special)
+        train(config, session, Offline(config, session, "preferences", Role(head="reward"), own))

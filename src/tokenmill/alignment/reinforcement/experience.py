@@ -1,0 +1,100 @@
+"""Sampled answers with their advantages, and their losses: all in which the on-policy methods differ."""
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from tokenmill.alignment.model import Terms
+from tokenmill.alignment.reinforcement import policy_gradients as formulas
+from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
+
+
+@dataclass(frozen=True)
+class Experience:
+    """One sampled answer; tensors have a number for each of its tokens."""
+
+    reward: float
+    old: Tensor
+    """Log-probabilities under the policy that sampled it."""
+    reference: Tensor
+    """The same under the reference."""
+    values: Tensor
+    """Of the value model before its update; zeros if there is none."""
+
+    @property
+    def kl(self) -> Tensor:
+        """The estimate that belongs in a reward."""
+        return formulas.kl_estimate(self.old, self.reference, "k1")
+
+    def rewards(self, beta: float) -> Tensor:
+        """Rewards of the tokens, with the penalty."""
+        return formulas.token_rewards(self.reward, self.kl, beta)
+
+    def token_advantages(self, config: OnPolicyConfig) -> Tensor:
+        """Advantages over the values."""
+        lam = config.gae_lambda if config.method == "ppo" else 1.0
+        return formulas.generalised_advantages(self.rewards(config.beta), self.values, config.gamma, lam)
+
+
+def advantages_of(
+    config: OnPolicyConfig, batch: Sequence[Experience], earlier_mean: float | None
+) -> list[Tensor]:
+    """Advantages of the answers of a step, or of their tokens, given the mean return of earlier steps."""
+    if config.has_values:
+        return formulas.whitened([each.token_advantages(config) for each in batch])
+    beta = 0.0 if config.method == "grpo" else config.beta  # its KL is in the loss
+    returns_pk = torch.stack([each.rewards(beta).sum() for each in batch]).view(-1, config.num_samples)
+    estimates: dict[str, Callable[[Tensor], Tensor]] = {
+        "reinforce": lambda returns: formulas.above_average(returns, earlier_mean),
+        "rloo": formulas.leave_one_out,
+        "raft": formulas.best_of_k,
+        "grpo": formulas.group_relative,
+    }
+    return list(estimates[config.method](returns_pk).flatten())
+
+
+def policy_loss(
+    config: OnPolicyConfig, batch: Sequence[Experience], advantages: Sequence[Tensor]
+) -> Callable[[int, Tensor], Terms]:
+    """Loss of an answer of a minibatch, by its number and log-probabilities: a mean over all actions."""
+    num_tokens = sum(len(each.old) for each in batch)
+    clip = math.inf if config.method == "vanilla_pg" else config.clip
+
+    def loss(number: int, logprobs: Tensor) -> Terms:
+        log_ratio, advantage = (
+            logprobs - _sent(batch[number].old, logprobs),
+            _sent(advantages[number], logprobs),
+        )
+        terms = {"log_ratio": log_ratio.abs().sum() / num_tokens}
+        if config.method == "raft":
+            return terms | {"loss": -advantage * logprobs.sum() / num_tokens}
+        if config.method in ("reinforce", "rloo"):
+            own, is_clipped = formulas.clipped_surrogate(log_ratio.sum(), advantage, clip)
+            return terms | {"loss": own / len(batch), "clipped": is_clipped * len(logprobs) / num_tokens}
+        own, is_clipped = formulas.clipped_surrogate(log_ratio, advantage, clip)
+        if config.method == "grpo":
+            reference = _sent(batch[number].reference, logprobs)
+            own = own + config.beta * formulas.kl_loss(logprobs, reference, log_ratio, config.kl_loss)
+        return terms | {"loss": own.sum() / num_tokens, "clipped": is_clipped.sum() / num_tokens}
+
+    return loss
+
+
+def _sent(values: Tensor, like: Tensor) -> Tensor:
+    """Values of the host beside a tensor; a blocking copy would wait for the whole forward pass."""
+    return values.to(like, non_blocking=True)
+
+
+def value_loss(config: OnPolicyConfig, batch: Sequence[Experience]) -> Callable[[int, Tensor], Terms]:
+    """Loss of the value model, as ``policy_loss``."""
+    num_tokens = sum(len(each.old) for each in batch)
+
+    def loss(number: int, values: Tensor) -> Terms:
+        old = _sent(batch[number].values, values)
+        returns = old + _sent(batch[number].token_advantages(config), values)
+        return {"loss": formulas.value_loss(values, old, returns, config.value_clip).sum() / num_tokens}
+
+    return loss

@@ -1,0 +1,280 @@
+"""Sampling by an array job beside the trainer. They meet in files, so either may be preempted at any time.
+
+    TRAINER/progress/rollouts/
+      policies/step-000006/     weights after step 6
+      requests/000008.json      prompts of step 8, and the version of the policy that answers them
+      answers/000008/3.jsonl    a part of the answers; kept, for a trainer that resumes before this step
+      end.json                  the trainer is done, or has failed
+
+Step s learns from the policy after step s - 1 - max_staleness, not from whichever is newest. So the result
+does not depend on how fast the tasks are, on their number, or on which of them die.
+"""
+
+import contextlib
+import math
+import time
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, dataclass, replace
+from typing import Any, Self
+
+from tokenmill import checkpoint, storage, values
+from tokenmill.alignment.configs import INPUTS, ModelOptions
+from tokenmill.alignment.examples import Example
+from tokenmill.alignment.loop import write_model
+from tokenmill.alignment.model import ExampleModel
+from tokenmill.alignment.planning.estimate import estimate_alignment
+from tokenmill.alignment.planning.work import HeldModel, Sampled, Work
+from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
+from tokenmill.alignment.reinforcement.rewards import MODEL_INPUT
+from tokenmill.alignment.reinforcement.sampling import SampleRequest, sample_part
+from tokenmill.alignment.session import Session
+from tokenmill.errors import GangError, InputError, JobError, TokenmillError
+from tokenmill.executors.estimate import EstimateRequest, JobEstimate, estimator, problem_text
+from tokenmill.executors.job import Task, TaskStopped
+from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.run_state import folders_of
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.engine import Engine, threads
+from tokenmill.kernels.jit import triton_kernels
+from tokenmill.parallel.devices import choose_device, choose_dtype, describe, dtype_name
+
+_FAILED_SECONDS = 120.0
+"""Time that a trainer which has failed gets for its next attempt."""
+
+
+def _pause(waited_seconds: float) -> None:
+    """Sleep between two polls; a shared file system does not like to be asked often."""
+    time.sleep(min(2.0, 0.02 + waited_seconds / 10))
+
+
+class _Folder:
+    """The files that trainer and array share."""
+
+    def __init__(self, progress_url: str, num_parts: int) -> None:
+        self._url, self.num_parts = storage.join(progress_url, "rollouts"), num_parts
+        self.policies, self.end = storage.join(self._url, "policies"), storage.join(self._url, "end.json")
+
+    def request(self, step: int) -> str:
+        return storage.join(self._url, "requests", f"{step:06d}.json")
+
+    def answers(self, step: int, part: int) -> str:
+        return storage.join(self._url, "answers", f"{step:06d}", f"{part}.jsonl")
+
+    def requested(self) -> list[int]:
+        """Steps whose answers the trainer has not read."""
+        return [
+            int(name.partition(".")[0]) for name in storage.list_names(storage.join(self._url, "requests"))
+        ]
+
+    def missing(self, step: int) -> list[int]:
+        """Parts of a step that have no answers."""
+        there = set(storage.list_names(self.answers(step, 0).rpartition("/")[0]))
+        return [part for part in range(self.num_parts) if f"{part}.jsonl" not in there]
+
+
+class RolloutQueue:
+    """The trainer's side, a context manager; all ranks call it alike.
+
+    Args:
+        config: the training.
+        session: this rank.
+    """
+
+    def __init__(self, config: OnPolicyConfig, session: Session) -> None:
+        self._options, self._session = config.rollouts, session
+        self._folder = _Folder(session.task.progress_url, config.rollouts.num_parts)
+        self._is_first = session.task.rank == 0 and config.rollouts.num_parts > 0
+
+    def __enter__(self) -> Self:
+        if self._is_first:
+            storage.remove(self._folder.end)
+        return self
+
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        """Let the array end, unless the trainer was only interrupted."""
+        has_failed = isinstance(error, TokenmillError) and not isinstance(error, GangError)
+        if self._is_first and (error is None or has_failed):
+            storage.write_atomic(self._folder.end, storage.dump_json({"has_failed": has_failed}))
+
+    def ask(self, policy: ExampleModel, version: int, requests: Mapping[int, SampleRequest]) -> None:
+        """Publish the policy and the requests of some steps, but for those of an earlier attempt."""
+        folder, url = self._folder, checkpoint.step_folder(self._folder.policies, version)
+        new = self._session.on_first(lambda: [step for step in requests if folder.missing(step)])
+        published = self._session.on_first(lambda: checkpoint.list_steps(folder.policies))
+        if new and version not in published:
+            write_model(self._session, policy, url, version)
+        for step in new if self._is_first else ():
+            storage.publish_once(
+                folder.request(step), storage.dump_json({"version": version, **asdict(requests[step])})
+            )
+
+    def wait(self, step: int) -> tuple[list[Example], int]:
+        """The answers of a step, and the version of the policy that wrote them.
+
+        Raises:
+            JobError: they did not come in time.
+            TaskStopped: the end was announced.
+        """
+        session, started = self._session, time.monotonic()
+        while missing := session.on_first(lambda: self._folder.missing(step)):
+            if session.stop_requested():
+                raise TaskStopped
+            if time.monotonic() - started > self._options.timeout_seconds:
+                raise JobError(
+                    "the array that samples has not answered",
+                    where=f"step {step}",
+                    expected=f"{self._options.num_parts} parts within {self._options.timeout_seconds:g} s",
+                    got=f"{len(missing)} missing",
+                    fix="a job with the entry tokenmill.alignment.reinforcement.rollouts.run must run at "
+                    "the same time; or let the trainer sample: --set jobs.JOB.config.rollouts.num_parts=0",
+                )
+            _pause(time.monotonic() - started)
+        return session.on_first(lambda: self._take(step))
+
+    def _take(self, step: int) -> tuple[list[Example], int]:
+        folder, options = self._folder, self._options
+        parts = [storage.read_bytes(folder.answers(step, part)) for part in range(options.num_parts)]
+        examples = [Example.parse(line) for part in parts for line in part.splitlines()]
+        storage.remove(folder.request(step))
+        for version in checkpoint.list_steps(folder.policies, complete=False):
+            if version < step - options.max_staleness:
+                checkpoint.remove(checkpoint.step_folder(folder.policies, version))
+        return examples, min(example.columns["version"] for example in examples)
+
+
+@dataclass(frozen=True, kw_only=True)
+class RolloutsConfig:
+    """Config of ``run``."""
+
+    trainer: str
+    """Name of the job that trains."""
+    definition: Mapping[str, Any]
+    """``${jobs.TRAINER}``: its options, with which this job runs anew whenever the trainer does."""
+    help_after_seconds: float = 20.0
+    """A task that is idle for so long steals parts from other tasks, which may be dead or queued."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class _TaskOptions(ModelOptions):
+    """A task of the array, for its estimate."""
+
+    part: Sampled
+    max_new_tokens: int
+
+    def work(self, inputs: Collection[str]) -> Work:
+        """The whole policy, which answers a part of a step."""
+        return Work(
+            models=(HeldModel(label="policy"),), max_new_tokens=self.max_new_tokens, sampled=(self.part,)
+        )
+
+
+def _estimate(config: RolloutsConfig, request: EstimateRequest) -> JobEstimate:
+    own = values.build(OnPolicyConfig, config.definition.get("config", {}), "definition.config")
+    if not own.rollouts.num_parts:
+        return JobEstimate(tables=(), values={})
+    part = Sampled(math.ceil(own.batch_size / own.num_samples / own.rollouts.num_parts), own.num_samples)
+    options = _TaskOptions(
+        part=part, max_new_tokens=own.max_new_tokens, dtype=own.dtype, device=own.device, triton=own.triton
+    )
+    found = estimate_alignment(options, request)
+    if found.error is None:
+        return found
+    # its options are the trainer's, and a task cannot divide the model
+    fix = f"let the trainer sample: --set jobs.{config.trainer}.config.rollouts.num_parts=0"
+    found.error.fill(found.error.fix, fix)
+    return replace(found, problem=problem_text(found.error))
+
+
+@estimator(_estimate, before_queue=True)
+@ports(lambda _: Ports(needs=INPUTS, takes=(MODEL_INPUT, "reference"), gives=("parts",), packages=("torch",)))
+def run(config: RolloutsConfig, task: Task) -> None:
+    """Entry: sample for a trainer until it is done; it has the trainer's inputs, and sharding by count.
+
+    Answers are stored in the trainer's folder. The output ``parts`` lists those of this shard.
+
+    Raises:
+        JobError: the trainer has failed, or has asked for nothing for too long.
+        TaskStopped: the end was announced.
+    """
+    training = values.build(OnPolicyConfig, config.definition.get("config", {}), "definition.config")
+    device = choose_device(training.device, task.local_rank)
+    dtype = choose_dtype(training.dtype, device)
+    task.log.info("%s", describe(device, dtype))
+    with task.output(f"parts/{task.shard_name}.json") as file:
+        own = range(task.shard.index, training.rollouts.num_parts, task.num_shards)
+        file.write(storage.dump_json({"trainer": config.trainer, "parts": list(own)}))
+    if not training.rollouts.num_parts:
+        task.log.info("nothing to do: %s samples its own answers", config.trainer)
+        return
+    trainer = folders_of(task.job_url.rstrip("/").rsplit("/", 2)[0], config.trainer)[config.trainer]
+    folder = _Folder(trainer.at("progress"), training.rollouts.num_parts)
+    engine = EngineConfig(device=str(device), dtype=dtype_name(dtype))
+    with threads(training.num_threads), triton_kernels(is_on=training.triton):
+        _Sampler(config, training, task, folder, engine).run()
+
+
+class _Sampler:
+    """One task of the array."""
+
+    def __init__(
+        self,
+        config: RolloutsConfig,
+        training: OnPolicyConfig,
+        task: Task,
+        folder: _Folder,
+        engine: EngineConfig,
+    ) -> None:
+        self._config, self._task, self._folder, self._options = config, task, folder, engine
+        self._timeout_seconds = training.rollouts.timeout_seconds
+        self._engines: dict[int, Engine] = {}
+
+    def run(self) -> None:
+        task, folder = self._task, self._folder
+        worked = changed = time.monotonic()
+        steps: list[int] = []
+        while not self._is_over(time.monotonic() - changed):
+            if task.stop_requested():
+                raise TaskStopped
+            before, steps = steps, folder.requested()
+            changed = changed if steps == before else time.monotonic()
+            missing = [(step, part) for step in steps for part in folder.missing(step)]
+            if own := [each for each in missing if each[1] % task.num_shards == task.shard.index]:
+                self._answer(*own[0])
+                worked = time.monotonic()
+            elif missing and time.monotonic() - worked > self._config.help_after_seconds:
+                self._answer(*missing[task.shard.index % len(missing)])
+            else:
+                _pause(time.monotonic() - changed)
+
+    def _is_over(self, waited_seconds: float) -> bool:
+        has_failed = False
+        with contextlib.suppress(InputError):  # no file: the trainer is still running
+            if not (has_failed := storage.read_json(self._folder.end)["has_failed"]):
+                return True
+        if waited_seconds > min(self._timeout_seconds, _FAILED_SECONDS if has_failed else math.inf):
+            raise JobError(
+                "the trainer has failed" if has_failed else "the trainer asks for no answers",
+                where=f"job {self._config.trainer}",
+                got=f"no request for {waited_seconds:.0f} s",
+                fix="see its log; both jobs must run at the same time, and resume with the same command",
+            )
+        return False
+
+    def _answer(self, step: int, part: int) -> None:
+        folder = self._folder
+        try:
+            request = storage.read_json(folder.request(step))
+            version = request.pop("version")
+            if version not in self._engines:
+                self._engines.clear()
+                source = checkpoint.open_folder(checkpoint.step_folder(folder.policies, version))
+                self._engines[version] = Engine.from_checkpoint(source, self._options)
+        except (TokenmillError, OSError):
+            if part in folder.missing(step):
+                raise
+            return  # another task was faster, and the trainer has removed the files
+        sampled = sample_part(self._engines[version].model, SampleRequest(**request), part, folder.num_parts)
+        lines = [replace(example, columns={"version": version}).line() for example in sampled]
+        if storage.publish_once(folder.answers(step, part), b"".join(lines)):
+            self._task.counters.add("parts")
+        self._task.tell(f"answers for step {step}")

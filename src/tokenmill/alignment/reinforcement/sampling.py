@@ -1,0 +1,131 @@
+"""Answers sampled from a policy, as token ids with their log-probabilities: no text is tokenized again."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Self
+
+import torch
+
+from tokenmill.alignment.configs import SamplingOptions
+from tokenmill.alignment.examples import Answer, Example
+from tokenmill.alignment.model import ExampleModel
+from tokenmill.alignment.weights import merged_weights
+from tokenmill.errors import ConfigError
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.engine import Engine
+from tokenmill.inference.generation.batching import TextRequest
+from tokenmill.inference.generation.offline import sample_requests
+from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.models.dtypes import dtype_name
+from tokenmill.models.parameters import fill_buffers
+from tokenmill.models.transformer import Transformer
+from tokenmill.parallel.collectives import alone, gather_objects
+from tokenmill.parallel.parts import divide
+from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.training.parallel_config import ParallelConfig
+
+
+@dataclass(frozen=True, kw_only=True)
+class SampleRequest:
+    """Answers that are wanted. There is no top-k or top-p: samples must follow the policy."""
+
+    name: str
+    """Seeds the draws, with ``seed`` and the numbers of prompt and answer."""
+    seed: int
+    prompts: Sequence[Sequence[int]]
+    num_samples: int
+    max_new_tokens: int
+    temperature: float
+    stop_ids: Sequence[int]
+
+    @classmethod
+    def of(
+        cls, options: SamplingOptions, name: str, prompts: Sequence[Example], tokenizer: Tokenizer
+    ) -> Self:
+        """The request for some prompts."""
+        return cls(
+            name=name,
+            seed=options.seed,
+            prompts=[each.prompt for each in prompts],
+            num_samples=options.num_samples,
+            max_new_tokens=options.max_new_tokens,
+            temperature=options.temperature,
+            stop_ids=tokenizer.special.stop_ids,
+        )
+
+
+def can_sample(parallel: ParallelConfig) -> bool:
+    """True if ranks that are divided so can sample."""
+    return parallel.ep == parallel.chunks_per_rank == 1
+
+
+def check_sampling(parallel: ParallelConfig, fix: str) -> None:
+    """Refuse ranks that cannot sample; raises ConfigError."""
+    if not can_sample(parallel):
+        raise ConfigError(
+            "expert parallel ranks and interleaved pipelines cannot sample answers",
+            where="parallel",
+            expected="ep 1 and chunks_per_rank 1",
+            got=f"ep {parallel.ep}, chunks_per_rank {parallel.chunks_per_rank}",
+            fix=fix,
+        )
+
+
+def sample_part(
+    model: Transformer, request: SampleRequest, part: int, num_parts: int, *, cache_tokens: int = 0
+) -> list[Example]:
+    """A part of the prompts with their answers, which include the token that ended them.
+
+    ``cache_tokens`` bounds the KV cache, unless one sequence is longer; 0: the engine's default.
+    """
+    numbers = range(*divide(len(request.prompts), num_parts, part))
+    if not numbers:
+        return []
+    requests = [
+        TextRequest(
+            name=f"{request.name}/{number}",
+            ids=tuple(request.prompts[number]),
+            max_new_tokens=request.max_new_tokens,
+            sampling=SamplingConfig(temperature=request.temperature, seed=request.seed),
+            is_over=lambda ids: ids[-1] in request.stop_ids,
+            num_top=0,
+            score_temperature=request.temperature,
+        )
+        for number in numbers
+    ]
+    weight, seq_len = (
+        next(model.parameters()),
+        max(len(each.ids) for each in requests) + request.max_new_tokens,
+    )
+    config = EngineConfig(device=str(weight.device), dtype=dtype_name(weight.dtype), seq_len=seq_len)
+    groups = dict(
+        sample_requests(Engine(model, config), requests, request.num_samples, cache_tokens=cache_tokens)
+    )
+    return [
+        Example(
+            each.ids, [Answer(one.ids, logprobs=[s.logprob for s in one.scores]) for one in groups[index]]
+        )
+        for index, each in enumerate(requests)
+    ]
+
+
+def sample(policy: ExampleModel, request: SampleRequest) -> list[Example]:
+    """All prompts with their answers, on all ranks; data and context parallel ranks divide the prompts.
+
+    The engine reads the memory of the weights that learn. Adapters are merged into a copy for the time.
+    """
+    [chunk], writers = policy.chunks, policy.layout.data
+    layout = replace(policy.layout, cp=alone(policy.device), sequence_parallel=False)
+    with torch.device("meta"):
+        view = Transformer(policy.config, layout, chunk.chunk)
+    if chunk.head is None:
+        view.head = None
+    fill_buffers(view, policy.device)
+    view.load_state_dict({name: values for name, values, _ in merged_weights(chunk)}, assign=True)
+    mine = sample_part(view, request, writers.rank, writers.size, cache_tokens=policy.cache_tokens)
+    return [example for part in gather_objects(mine, writers) for example in part]
+
+
+def with_answers(prompts: Sequence[Example], sampled: Sequence[Example]) -> list[Example]:
+    """Prompts with their columns and their sampled answers."""
+    return [replace(prompt, answers=each.answers) for prompt, each in zip(prompts, sampled, strict=True)]

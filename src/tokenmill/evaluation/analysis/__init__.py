@@ -1,0 +1,6 @@
+"""Analysis of evaluations.
+
+from details   pairs, tables, voting, then ratings
+from results   compare, signal, leaderboard, publish
+others         history imports results of other harnesses; weights compares formats of one model
+"""

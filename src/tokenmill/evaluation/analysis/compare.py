@@ -1,0 +1,224 @@
+"""Data ablation: compare trainings that differ only in their data, at equal token counts.
+
+inputs   results of evaluations, one input each; the config groups them by data set
+outputs  comparison/comparison.json; the report shows which data set is ahead, with confidence intervals
+
+Noise is the standard deviation between seeds, pooled over data sets and checkpoints as in ``signal``.
+Checkpoints of one training are correlated, so intervals use Student's t with one degree of freedom per seed
+beyond the first of each data set, however many checkpoints there are. All models see the same items; the
+uncertainty from the choice of items is in the standard errors of the results.
+"""
+
+import math
+import statistics
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.evaluation.analysis.leaderboard import benchmarks_of
+from tokenmill.evaluation.analysis.signal import (
+    LOWER_IS_BETTER,
+    Curves,
+    Results,
+    check_comparable,
+    curves_of,
+    noise_of,
+)
+from tokenmill.evaluation.uncertainty import t_critical_value
+from tokenmill.executors.job import Task
+from tokenmill.executors.ports import Ports, ports
+from tokenmill.telemetry import Report
+from tokenmill.values import unknown
+
+Row = dict[str, Any]
+"""One score of all data sets at one number of tokens."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class CompareConfig:
+    """Config of ``run``.
+
+    Raises:
+        ConfigError: fewer than two data sets, or none of them is the baseline.
+    """
+
+    variants: Mapping[str, tuple[str, ...]]
+    """Name of a data set -> inputs with its results: of all seeds, and at all steps."""
+    baseline: str = ""
+    """The data set that the others are compared with; empty: the first by name."""
+    confidence: float = 0.95
+    """Confidence level of the intervals."""
+
+    def __post_init__(self) -> None:
+        if len(self.variants) < 2:
+            raise ConfigError(
+                "a comparison takes two data sets or more",
+                where="variants",
+                got=", ".join(self.variants) or "none",
+            )
+        if self.baseline and self.baseline not in self.variants:
+            raise unknown("data set", self.baseline, self.variants, "baseline")
+
+
+def ports_of_comparison(config: CompareConfig) -> Ports:
+    """Inputs and outputs of ``run``."""
+    needs = tuple(name for names in config.variants.values() for name in names)
+    return Ports(needs=needs, gives=("comparison",))
+
+
+@ports(ports_of_comparison)
+def run(config: CompareConfig, task: Task) -> None:
+    """Entry: compare the data sets.
+
+    Raises:
+        IdentityError: results are of different items or prompts.
+        InputError: an input has no results, or the data sets share no token count.
+    """
+    by_variant: dict[str, list[Results]] = {}
+    for variant in sorted(config.variants, key=lambda name: (name != config.baseline, name)):
+        for name in config.variants[variant]:
+            pieces = task.inputs(name)
+            if not pieces:
+                raise InputError("a variant has no results", where=f"variants.{variant}", got=name)
+            by_variant.setdefault(variant, []).extend(storage.read_json(piece.url) for piece in pieces)
+    rows = compare_results(by_variant, config.confidence)
+    with task.output("comparison/comparison.json") as file:
+        file.write(storage.dump_json(rows, indent=1))
+    results = next(iter(by_variant.values()))
+    draw(rows, headline_metrics(results[0]), task.report)
+
+
+def compare_results(results: Mapping[str, Sequence[Results]], confidence: float = 0.95) -> list[Row]:
+    """Every score of every data set, at each token count that all of them share.
+
+    Args:
+        results: data set -> contents of ``results.json``; seeds in any order.
+        confidence: confidence level of the intervals.
+
+    Returns:
+        Rows with ``task``, ``metric``, ``tokens``, ``means`` and ``seeds`` by data set, and
+        ``against_first``: for every other data set its ``difference`` to the first, an ``interval``, None
+        without a second seed, and which is ``ahead``, None if not significant. Results without tokens
+        are compared by steps, and the rows have ``step``.
+
+    Raises:
+        IdentityError: results are of different items or prompts.
+        InputError: the data sets share no token count.
+    """
+    all_results = [result for group in results.values() for result in group]
+    check_comparable(all_results)
+    has_tokens = all(result["model"].get("consumed_tokens") for result in all_results)
+    unit, key = ("tokens", "consumed_tokens") if has_tokens else ("step", "step")
+    trainings = {name: _by_seed(group, key) for name, group in results.items()}
+    points = {
+        name: {point for steps in seeds.values() for point in steps} for name, seeds in trainings.items()
+    }
+    shared = sorted(set.intersection(*points.values()))
+    if not shared:
+        raise InputError(
+            f"no checkpoints of all data sets at the same {unit}",
+            where="variants",
+            got="; ".join(
+                f"{name}: {', '.join(map(str, sorted(values)))}" for name, values in points.items()
+            ),
+            fix="evaluate checkpoints that were trained on equally many tokens",
+        )
+    return [
+        {"task": name, "metric": metric, unit: point, **row}
+        for (name, metric), (curves, _) in curves_of(trainings).items()
+        if len(curves) == len(results)
+        for point, row in _rows(curves, shared, metric in LOWER_IS_BETTER, confidence)
+    ]
+
+
+def _by_seed(results: Iterable[Results], key: str) -> dict[str, dict[int, Results]]:
+    """Seed number -> tokens or step -> result; seeds are numbered in order of appearance."""
+    seeds: dict[str, dict[int, Results]] = {}
+    seen = Counter[int]()
+    for result in results:
+        point = int(result["model"][key] or 0)
+        seeds.setdefault(str(seen[point]), {})[point] = result
+        seen[point] += 1
+    return seeds
+
+
+def _rows(
+    curves: Curves, points: Iterable[int], lower_is_better: bool, confidence: float
+) -> Iterator[tuple[int, Row]]:
+    """Tokens or step, and row, of one score wherever all data sets have it."""
+    noise = noise_of(curves)
+    dof = sum(len(seeds) - 1 for seeds in curves.values())
+    scale = noise * t_critical_value(confidence, dof) if noise else None
+    for point in points:
+        values = {
+            name: [steps[point] for steps in seeds.values() if point in steps]
+            for name, seeds in curves.items()
+        }
+        if not all(values.values()):
+            continue
+        first, *others = values
+        against = {}
+        for name in others:
+            difference = statistics.fmean(values[name]) - statistics.fmean(values[first])
+            better = name if (difference > 0) != lower_is_better else first
+            margin = (
+                None if scale is None else scale * math.sqrt(1 / len(values[first]) + 1 / len(values[name]))
+            )
+            against[name] = {
+                "difference": difference,
+                "interval": None if margin is None else [difference - margin, difference + margin],
+                "ahead": better if margin is not None and abs(difference) > margin else None,
+            }
+        means = {name: statistics.fmean(scores) for name, scores in values.items()}
+        seeds = {name: len(scores) for name, scores in values.items()}
+        yield point, {"means": means, "seeds": seeds, "against_first": against}
+
+
+def headline_metrics(result: Results) -> Iterator[tuple[str, str]]:
+    """(benchmark, metric) pairs to report: the primary metric, and bits per byte."""
+    for name in benchmarks_of(result):
+        entry = {**result["tasks"], **result["groups"]}[name]
+        first_task = result["tasks"][entry["members"][0]] if "members" in entry else entry
+        for metric in (first_task.get("metric"), "bits_per_byte"):
+            if metric in entry["metrics"]:
+                yield name, metric
+
+
+def draw(rows: Sequence[Row], shown: Iterable[tuple[str, str]], report: Report) -> None:
+    """Report final scores against the first data set, and curves, for each (benchmark, metric) shown."""
+    unit = "tokens" if "tokens" in rows[0] else "step"
+    by_score: dict[tuple[str, str], list[Row]] = {}
+    for row in rows:
+        by_score.setdefault((row["task"], row["metric"]), []).append(row)
+    curves = [by_score[score] for score in shown if score in by_score]
+    first, *others = rows[0]["means"]
+    for other in others:
+        ahead = Counter(curve[-1]["against_first"][other]["ahead"] for curve in curves)
+        report.table(
+            f"{other} against {first} at {rows[-1][unit]:,} {unit}: ahead in {ahead[other]}, "
+            f"behind in {ahead[first]}, no significant difference in {ahead[None]}",
+            columns=["benchmark", "metric", first, other, "difference", "interval", "ahead"],
+            rows=[_cells(curve[-1], first, other) for curve in curves],
+        )
+    for curve in curves:
+        if len(curve) > 1:
+            title = f"{curve[0]['task']}, {curve[0]['metric'].replace('_', ' ')}"
+            lines = {name: [[row[unit], row["means"][name]] for row in curve] for name in (first, *others)}
+            report.series(title, x_label=unit, y_label=title, lines=lines)
+
+
+def _cells(row: Row, first: str, other: str) -> list[Any]:
+    versus = row["against_first"][other]
+    ends = versus["interval"]
+    return [
+        row["task"],
+        row["metric"].replace("_", " "),
+        round(row["means"][first], 4),
+        round(row["means"][other], 4),
+        f"{versus['difference']:+.4f}",
+        "one seed" if ends is None else " to ".join(f"{end:+.4f}" for end in ends),
+        versus["ahead"] or "–",
+    ]

@@ -1,0 +1,302 @@
+"""Leaderboard: one HTML page that ranks models, with sortable columns.
+
+inputs   results of evaluations, one input for each model; the config gives the names. Without it every file
+         of the input ``results`` is a model
+outputs  leaderboard/index.html and leaderboard/leaderboard.json
+
+The mean covers the benchmarks that all models have. A model's rank is a range that ends before the first
+significantly worse model, so models without a significant difference share ranks.
+"""
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from html import escape
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.evaluation.analysis.signal import LOWER_IS_BETTER, check_comparable
+from tokenmill.evaluation.metrics import Estimate, mean_of
+from tokenmill.evaluation.uncertainty import interval
+from tokenmill.executors.job import Task
+from tokenmill.executors.ports import Ports, ports
+from tokenmill.html.page import page_section, whole_page
+
+Scores = Mapping[str, Estimate]
+"""Benchmark -> score of a model."""
+
+_SCRIPT = """<script>
+for (const button of document.querySelectorAll("th button")) button.onclick = () => {
+  const head = button.parentElement, table = head.closest("table"), place = head.cellIndex
+  const down = head.getAttribute("aria-sort") !== "descending"
+  for (const other of head.parentElement.cells) other.removeAttribute("aria-sort")
+  head.setAttribute("aria-sort", down ? "descending" : "ascending")
+  const key = row => row.cells[place].dataset.value
+  const order = (a, b) => isNaN(key(a)) || isNaN(key(b)) ? key(a).localeCompare(key(b)) : key(a) - key(b)
+  table.tBodies[0].append(...[...table.tBodies[0].rows].sort((a, b) => down ? order(b, a) : order(a, b)))
+}
+</script>"""
+_STYLE = """<style>
+th button { font: inherit; color: inherit; background: none; border: 0; padding: 0; cursor: pointer }
+th[aria-sort] button { color: var(--ink); font-weight: 600 }
+th[aria-sort=descending] button::after { content: " ▾" }
+th[aria-sort=ascending] button::after { content: " ▴" }
+th button { text-align: left } td { white-space: nowrap }
+td svg { display: inline-block; vertical-align: middle; max-width: none; height: 14px }
+</style>"""
+_WIDTH, _HEIGHT = 150, 14
+_DEFAULT_METRIC = "accuracy_per_character"
+"""Primary metric of custom tasks that name none."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class LeaderboardConfig:
+    """Config of ``run``."""
+
+    models: Mapping[str, str] = field(default_factory=dict)
+    """Name of a model -> input with its results; empty: every file of the input ``results`` is one."""
+    metric: str = ""
+    """Metric to rank by; higher must be better. Empty: each benchmark's primary metric."""
+    title: str = "Leaderboard"
+    """Page title."""
+    confidence: float = 0.95
+    """Confidence level of the intervals."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class LeaderboardEntry:
+    """One model on the leaderboard."""
+
+    name: str
+    first: int
+    """Best plausible rank."""
+    last: int
+    """Worst plausible rank."""
+    mean: Estimate
+    """Mean over the benchmarks that all models have."""
+    scores: Scores
+
+
+@ports(lambda config: Ports(needs=tuple(config.models.values()) or ("results",), gives=("leaderboard",)))
+def run(config: LeaderboardConfig, task: Task) -> None:
+    """Entry: rank the models.
+
+    Raises:
+        ConfigError: no result has the metric.
+        IdentityError: results are of different items or prompts.
+        InputError: a model has no results, or the models share no benchmark.
+    """
+    results = {name: _read(task, source, name) for name, source in config.models.items()}
+    for piece in task.inputs("results") if not config.models else ():
+        result = storage.read_json(piece.url)
+        results[model_of(result)] = result
+    board = board_of(results, config)
+    with task.output("leaderboard/leaderboard.json") as file:
+        file.write(storage.dump_json(plain(board), indent=1))
+    with task.output("leaderboard/index.html") as file:
+        file.write(page(board, config).encode())
+    columns, cells = table_of(board)
+    task.report.table(config.title, columns=columns, rows=cells)
+
+
+def _read(task: Task, source: str, name: str) -> Mapping[str, Any]:
+    pieces = task.inputs(source)
+    if len(pieces) != 1:
+        raise InputError(
+            "a model needs one file of results",
+            where=f"models.{name}",
+            expected="results.json of one evaluation",
+            got=f"{len(pieces)} files in {source}",
+        )
+    result: Mapping[str, Any] = storage.read_json(pieces[0].url)
+    return result
+
+
+def model_of(result: Mapping[str, Any]) -> str:
+    """Display name of the model of a result.
+
+    >>> names = [("step-000500", 500), ("", 500), ("llama", None)]
+    >>> [model_of({"model": {"name": name, "step": step}}) for name, step in names]
+    ['step-000500', 'step 500', 'llama']
+    """
+    name, step = result["model"]["name"], result["model"]["step"]
+    if step and not re.search(rf"step-0*{step}$", name):
+        name = f"{name} step {step}".strip()
+    return name or "model"
+
+
+def board_of(results: Mapping[str, Mapping[str, Any]], config: LeaderboardConfig) -> list[LeaderboardEntry]:
+    """Leaderboard, best first, from model name -> content of its ``results.json``.
+
+    Raises:
+        ConfigError: no result has the metric.
+        IdentityError: results are of different items or prompts.
+        InputError: the models share no benchmark.
+    """
+    check_comparable(list(results.values()))
+    return rank_models({name: scores_of(result, config.metric) for name, result in results.items()}, config)
+
+
+def plain(board: Iterable[LeaderboardEntry]) -> list[dict[str, Any]]:
+    """The leaderboard as JSON values."""
+    return [
+        {
+            "model": entry.name,
+            "places": [entry.first, entry.last],
+            "mean": entry.mean.value,
+            "stderr": entry.mean.stderr,
+            "scores": {name: [score.value, score.stderr] for name, score in entry.scores.items()},
+        }
+        for entry in board
+    ]
+
+
+def table_of(board: Sequence[LeaderboardEntry]) -> tuple[list[str], list[list[str]]]:
+    """Columns and cells for display, in percent."""
+    benchmarks = sorted({name for entry in board for name in entry.scores})
+    cells = [
+        [
+            _rank_range(entry),
+            entry.name,
+            _percent(entry.mean),
+            *(_percent(entry.scores[name]) if name in entry.scores else "–" for name in benchmarks),
+        ]
+        for entry in board
+    ]
+    return ["place", "model", "mean", *(name.replace("_", " ") for name in benchmarks)], cells
+
+
+def _rank_range(entry: LeaderboardEntry) -> str:
+    return str(entry.first) if entry.first == entry.last else f"{entry.first}–{entry.last}"
+
+
+def scores_of(result: Mapping[str, Any], metric: str = "") -> dict[str, Estimate]:
+    """Benchmark -> score by a metric, or by its primary metric.
+
+    A benchmark that is split into tasks counts as their group.
+    """
+    entries = {**result["tasks"], **result["groups"]}
+    return {
+        name: Estimate(value=score["value"], stderr=score["stderr"])
+        for name in benchmarks_of(result)
+        if (score := entries[name]["metrics"].get(metric) if metric else primary_score(entries[name]))
+        is not None
+    }
+
+
+def benchmarks_of(result: Mapping[str, Any]) -> list[str]:
+    """Names of whole benchmarks and texts, without subtasks and without groups of several benchmarks."""
+    entries = {**result["tasks"], **result["groups"]}
+    subtasks = {member for group in result["groups"].values() for member in group["members"] if ":" in member}
+    return [
+        name
+        for name, entry in entries.items()
+        if name not in subtasks and ("members" not in entry or _is_benchmark(entry))
+    ]
+
+
+def primary_score(found: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    """Primary score of a task or group; None for texts, where lower is better."""
+    if found.get("kind") == "text":
+        return None
+    metrics: Mapping[str, Mapping[str, Any]] = found["metrics"]
+    candidates = (score for name, score in metrics.items() if name not in LOWER_IS_BETTER)
+    return found.get("score") or metrics.get(found.get("metric", _DEFAULT_METRIC)) or next(candidates, None)
+
+
+def _is_benchmark(group: Mapping[str, Any]) -> bool:
+    """Whether a group's members are the tasks of one benchmark, not benchmarks."""
+    return all(":" in member for member in group["members"])
+
+
+def rank_models(scores: Mapping[str, Scores], config: LeaderboardConfig) -> list[LeaderboardEntry]:
+    """Leaderboard from scores, best first.
+
+    Raises:
+        ConfigError: no result has the metric.
+        InputError: the models share no benchmark.
+    """
+    if not any(scores.values()):
+        raise ConfigError(
+            "no result has this metric", where="metric", got=config.metric or "the primary metric"
+        )
+    shared = sorted(set.intersection(*(set(row) for row in scores.values())))
+    if not shared:
+        raise InputError("the models share no benchmark", where="models", got=", ".join(scores))
+    means = {name: mean_of([row[benchmark] for benchmark in shared]) for name, row in scores.items()}
+    limits = {name: interval(mean, config.confidence) or (mean.value,) * 2 for name, mean in means.items()}
+    board = [
+        LeaderboardEntry(
+            name=name,
+            first=1 + sum(low > limits[name][1] for low, _ in limits.values()),
+            last=len(scores) - sum(high < limits[name][0] for _, high in limits.values()),
+            mean=means[name],
+            scores=row,
+        )
+        for name, row in scores.items()
+    ]
+    return sorted(board, key=lambda entry: (-entry.mean.value, entry.name))
+
+
+def page(board: Sequence[LeaderboardEntry], config: LeaderboardConfig) -> str:
+    """The HTML page."""
+    benchmarks = sorted({name for entry in board for name in entry.scores})
+    heads = ["place", "model", "mean", "", *(name.replace("_", " ") for name in benchmarks)]
+    limits = [interval(entry.mean, config.confidence) or (entry.mean.value,) * 2 for entry in board]
+    ends = (min(low for low, _ in limits), max(high for _, high in limits))
+    rows = (
+        _row(entry, benchmarks, _whisker(entry.mean.value, limit, ends))
+        for entry, limit in zip(board, limits, strict=True)
+    )
+    head = "".join(f"<th>{f'<button>{escape(name)}</button>' if name else ''}</th>" for name in heads)
+    table = f"<thead><tr>{head}</tr></thead><tbody>{''.join(rows)}</tbody>"
+    note = (
+        f"{config.metric.replace('_', ' ') or 'the primary metric of each benchmark'}, in percent, with "
+        f"standard errors; lines are {config.confidence:.0%} confidence intervals of the mean. "
+        "Models whose places overlap do not differ significantly. Click a column to sort."
+    )
+    body = [
+        _STYLE,
+        f'<header><p class="kicker">tokenmill</p><h1>{escape(config.title)}</h1></header>',
+        page_section(
+            f"{len(board)} models, {len(benchmarks)} benchmarks",
+            f'<p class="quiet">{escape(note)}</p><div class="scroll"><table>{table}</table></div>',
+        ),
+        _SCRIPT,
+    ]
+    return whole_page(config.title, body)
+
+
+def _row(entry: LeaderboardEntry, benchmarks: Iterable[str], whisker: str) -> str:
+    cells = [
+        (str(entry.first), _rank_range(entry)),
+        (entry.name, entry.name),
+        (str(entry.mean.value), _percent(entry.mean)),
+    ]
+    scores = [
+        (str(entry.scores[name].value), _percent(entry.scores[name])) if name in entry.scores else ("-1", "–")
+        for name in benchmarks
+    ]
+    tags = [f'<td data-value="{escape(value)}">{escape(text)}</td>' for value, text in (*cells, *scores)]
+    tags.insert(3, f'<td data-value="{entry.mean.value}">{whisker}</td>')
+    return f"<tr>{''.join(tags)}</tr>"
+
+
+def _whisker(value: float, limit: tuple[float, float], ends: tuple[float, float]) -> str:
+    """The interval as a line, with a dot at the value; all rows share the scale."""
+    span = (ends[1] - ends[0]) or 1.0
+    low, middle, high = (
+        round(6 + (_WIDTH - 12) * (at - ends[0]) / span, 1) for at in (limit[0], value, limit[1])
+    )
+    y = _HEIGHT / 2
+    return (
+        f'<svg width="{_WIDTH}" height="{_HEIGHT}" aria-hidden="true">'
+        f'<line class="curve c0" x1="{low}" x2="{high}" y1="{y}" y2="{y}"/>'
+        f'<circle class="dot c0" cx="{middle}" cy="{y}" r="4"/></svg>'
+    )
+
+
+def _percent(score: Estimate) -> str:
+    error = "" if score.stderr is None else f" ± {100 * score.stderr:.1f}"
+    return f"{100 * score.value:.1f}{error}"

@@ -1,0 +1,115 @@
+"""Publish results to a folder, such as a dataset on the Hugging Face Hub, and to trackers.
+
+inputs   ``results``, a file for every model; optionally ``tables`` of ``tables.run``
+outputs  ``published/files.json``: what was copied where
+
+The folder gets ``results/…``, ``tables/…`` and, last, a README.md: a dataset card with the scores, which
+declares the tables to the Hub and the ``datasets`` library.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import yaml
+
+from tokenmill import storage
+from tokenmill.data.dataset_folder import copy_checked
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.evaluation.analysis.leaderboard import model_of
+from tokenmill.evaluation.analysis.signal import training_of
+from tokenmill.evaluation.step_results import scores_of
+from tokenmill.executors.job import Piece, Task
+from tokenmill.executors.ports import Ports, ports
+from tokenmill.training.monitoring.trackers import TrackerKind, open_trackers
+
+_FORMAT = "tokenmill.results"
+
+
+@dataclass(frozen=True, kw_only=True)
+class PublishConfig:
+    """Destinations of the results.
+
+    Raises:
+        ConfigError: there is none.
+    """
+
+    folder: str = ""
+    """Path or URL of a folder, ``hf://datasets/OWNER/REPOSITORY`` included; empty: nothing is copied."""
+    trackers: tuple[TrackerKind, ...] = ()
+    """Trackers that log each step: tensorboard, wandb, trackio. TensorBoard's files are in the job's
+    ``progress/``."""
+    project: str = ""
+    """Project name for online trackers; empty: the job's name."""
+
+    def __post_init__(self) -> None:
+        if not (self.folder or self.trackers):
+            raise ConfigError(
+                "results have no destination", where="folder, trackers", expected="one of them, or both"
+            )
+
+
+@ports(lambda _: Ports(needs=("results",), takes=("tables",), gives=("published",)))
+def run(config: PublishConfig, task: Task) -> None:
+    """Entry: copy results and log them to trackers; sharding whole.
+
+    Raises:
+        ConfigError: TensorBoard cannot write to the job's folder.
+        InputError: an input holds no results.
+        MissingExtraError: the package of a tracker is not installed.
+        StorageError: a file could not be written, or differs from what was written.
+    """
+    results = [_read(piece) for piece in task.inputs("results")]
+    if config.trackers:
+        tracker = open_trackers(config.trackers, task.progress_url, project=config.project or task.job.name)
+        try:
+            for step, scores in sorted(curves(results).items()):
+                tracker.log(scores, step=step)
+        finally:
+            tracker.close()
+    copied = []
+    if config.folder:
+        pieces = [*task.inputs("results"), *task.inputs("tables")]
+        for piece in pieces:
+            digest = copy_checked(piece, storage.join(config.folder, piece.name))
+            copied.append({"path": piece.name, "bytes": piece.num_bytes, "sha256": digest})
+        names = [piece.name for piece in task.inputs("tables")]
+        storage.write_atomic(storage.join(config.folder, "README.md"), card(results, names))
+    with task.output("published/files.json") as file:
+        file.write(storage.dump_json({"folder": config.folder, "files": copied}))
+
+
+def _read(piece: Piece) -> Mapping[str, Any]:
+    result = storage.read_json(piece.url)
+    if not isinstance(result, dict) or result.get("format") != _FORMAT:
+        raise InputError("this file holds no results", where=piece.name, expected="results.json")
+    return result
+
+
+def curves(results: Sequence[Mapping[str, Any]]) -> dict[int, dict[str, float]]:
+    """Step -> name -> score; with several trainings, names are prefixed with data set and seed."""
+    trainings = [training_of(result["model"]["name"]) for result in results]
+    by_step: dict[int, dict[str, float]] = {}
+    for result, (data_set, seed) in zip(results, trainings, strict=True):
+        prefix = f"{data_set}/{seed}/" if len(set(trainings)) > 1 else ""
+        scores = {f"{prefix}{name}": value for name, value in scores_of(result).items()}
+        by_step.setdefault(int(result["model"]["step"] or 0), {}).update(scores)
+    return by_step
+
+
+def card(results: Sequence[Mapping[str, Any]], tables: Sequence[str]) -> bytes:
+    """README.md with the paths of the tables, and each model's primary score per benchmark."""
+    head = {
+        "configs": [
+            {"config_name": name.rpartition("/")[2].partition(".")[0], "data_files": name} for name in tables
+        ]
+    }
+    scores = {model_of(result): scores_of(result) for result in results}
+    names = sorted({name for row in scores.values() for name in row})
+    lines = [["model", *names], ["---"] * (len(names) + 1)]
+    for model, row in scores.items():
+        lines.append([model, *(f"{row[name]:.4f}" if name in row else "–" for name in names)])
+    table = "".join(f"| {' | '.join(line)} |\n" for line in lines)
+    front_matter = f"---\n{yaml.safe_dump(head, sort_keys=False)}---\n\n" if tables else ""
+    notes = "Primary metric of each benchmark, usually accuracy; bits per byte for texts.\n"
+    return f"{front_matter}{table}\n{notes}".encode()

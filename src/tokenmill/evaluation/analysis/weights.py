@@ -1,0 +1,204 @@
+"""One model in several formats of weights: size, perplexity, benchmark scores and speed of each.
+
+inputs   checkpoints, GGUF files or folders of Hugging Face, named by the config; held-out tokens;
+         for scores also rows of multiple-choice benchmarks, and the tokenizer
+outputs  weights/weights.json
+"""
+
+import itertools
+import math
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+
+from tokenmill import storage
+from tokenmill.checkpoint import INDEX_NAME, open_pieces
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.evaluation.metrics import NORMALISATIONS, Estimate, choice_scores, correct, mean, perplexity
+from tokenmill.evaluation.scoring import score_items
+from tokenmill.evaluation.tasks.items import Item
+from tokenmill.evaluation.tasks.manager import TaskManager
+from tokenmill.executors.job import Piece, Task
+from tokenmill.executors.ports import Ports, ports
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.engine import Engine, task_engine, threads
+from tokenmill.inference.generation.batching import Batcher, TextRequest
+from tokenmill.inference.loading import load_model
+from tokenmill.inference.quantization.quantised import kept_bytes
+from tokenmill.inference.requests import Ids, ScoreRequest
+from tokenmill.tokens.files import load_tokenizer
+from tokenmill.tokens.shards import open_shards
+from tokenmill.values import added
+
+_WARM_UP_TOKENS = 4
+"""Tokens generated before timing starts."""
+_PROMPT_TOKENS = 8
+
+
+@dataclass(frozen=True, kw_only=True)
+class WeightsVariant:
+    """A format of the weights."""
+
+    input: str = "checkpoint"
+    """Input with the model."""
+    weights: str = ""
+    """Quantization of the weights in the engine: int8, int4 or nf4; empty: dequantized."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class WeightsConfig:
+    """Config of ``run``."""
+
+    formats: Mapping[str, WeightsVariant]
+    """Name of a row -> format."""
+    max_documents: int = 100
+    """Evaluate the first N held-out documents."""
+    max_tokens: int = 512
+    """Evaluate the first N tokens of each."""
+    max_items: int = added(200)
+    """Evaluate the first N items of each benchmark file; 0: all."""
+    num_new_tokens: int = 32
+    """Tokens generated to measure single-sequence speed."""
+    engine: EngineConfig = field(default_factory=EngineConfig)
+    """Options of the engine."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class WeightsResult:
+    """Measurements of a format."""
+
+    num_bytes: int
+    """File size of a quantized model; for a checkpoint, the size of the weights in memory."""
+    perplexity: Estimate
+    tokens_per_second: float
+    """Generation speed of a single sequence."""
+    scores: Mapping[str, Estimate] = field(default_factory=dict)
+    """Benchmark -> accuracy."""
+
+
+def _inputs(config: WeightsConfig) -> Ports:
+    return Ports(
+        needs=(*dict.fromkeys(each.input for each in config.formats.values()), "heldout"),
+        takes=("items", "tokenizer"),
+        gives=("weights",),
+        packages=("torch",),
+    )
+
+
+@ports(_inputs)
+def run(config: WeightsConfig, task: Task) -> None:
+    """Compare formats; inputs as the config names them, and ``heldout``.
+
+    Raises:
+        ConfigError: there is no format, or the model cannot be quantized that way.
+        InputError: there is no held-out document of two tokens.
+    """
+    if not config.formats or config.num_new_tokens < 1:
+        raise ConfigError("nothing to compare", where="formats", expected="a format, and a new token or more")
+    config = replace(config, engine=task_engine(config.engine, task))
+    texts, benchmarks = _texts(config, task), _Benchmarks(config, task)
+    rows: dict[str, WeightsResult] = {}
+    with threads(config.engine.num_threads):
+        for name, each in config.formats.items():
+            rows[name] = _measure(config, each, task.inputs(each.input), texts, benchmarks)
+            task.tell(f"{name}: perplexity {rows[name].perplexity.value:.3f}")
+    with task.output("weights/weights.json") as file:
+        file.write(storage.dump_json({name: asdict(row) for name, row in rows.items()}, indent=1))
+    _report(dict(sorted(rows.items(), key=lambda each: -each[1].num_bytes)), task)
+
+
+def _report(rows: Mapping[str, WeightsResult], task: Task) -> None:
+    """Add a table and a plot; formats whose names agree up to the first comma form one line."""
+    cells, lines = [], dict[str, list[tuple[float, float]]]()
+    best = min(row.perplexity.value for row in rows.values())
+    for name, row in rows.items():
+        size, value = row.num_bytes / 1e6, row.perplexity.value
+        scores = (f"{score.value:.3f}" for score in row.scores.values())
+        cells.append((name, f"{size:,.1f}", f"{value:.3f}", *scores, f"{row.tokens_per_second:.1f}"))
+        lines.setdefault(name.partition(",")[0], []).append((size, math.log(value / best)))
+    names = next(iter(rows.values())).scores
+    task.report.table("Weights", columns=("format", "MB", "perplexity", *names, "tokens/s"), rows=cells)
+    task.report.series("Loss by size", x_label="MB", y_label="nats per token above the best", lines=lines)
+
+
+class _Benchmarks:
+    """Items of the input ``items``, prompted as in the default suite."""
+
+    def __init__(self, config: WeightsConfig, task: Task) -> None:
+        self._manager, self._items = TaskManager("", {}, {}, (), ()), dict[str, list[Item]]()
+        for piece in task.inputs("items"):
+            for item in itertools.islice(self._manager.read(piece), config.max_items or None):
+                if not isinstance(item, Item):
+                    raise InputError(
+                        "a generative benchmark is not supported here",
+                        where=piece.name,
+                        expected="multiple choice",
+                        fix="leave it out here, and use tokenmill run evaluate",
+                    )
+                self._items.setdefault(item.task.partition(":")[0], []).append(item)
+        if self._items:
+            self._tokenizer = load_tokenizer(task.inputs("tokenizer"), where="tokenizer")
+
+    def scores(self, engine: Engine) -> dict[str, Estimate]:
+        """Accuracy by benchmark, normalised as its own metric is."""
+        accuracies = {}
+        for name, items in self._items.items():
+            norm = self._manager.metric_of(name).removeprefix("accuracy_")
+            norm = norm if norm in NORMALISATIONS else NORMALISATIONS[0]
+            records = score_items(engine, self._tokenizer, items)
+            accuracies[name] = mean([correct(choice_scores(record), norm) for record in records])
+        return accuracies
+
+
+def _texts(config: WeightsConfig, task: Task) -> list[Ids]:
+    """First tokens of held-out documents."""
+    shards = open_shards([piece.url for piece in task.inputs("heldout") if piece.start == 0])
+    documents = (shard.document(index)[:-1] for shard in shards for index in range(len(shard)))
+    texts = [tuple(ids[: config.max_tokens].tolist()) for ids in documents if len(ids) > 1]
+    if not texts:
+        raise InputError(
+            "no held-out document of two tokens or more", where="heldout", fix="give more documents"
+        )
+    return texts[: config.max_documents]
+
+
+def _measure(
+    config: WeightsConfig,
+    spec: WeightsVariant,
+    pieces: Sequence[Piece],
+    texts: Sequence[Ids],
+    benchmarks: _Benchmarks,
+) -> WeightsResult:
+    engine = _engine(pieces, replace(config.engine, weights=spec.weights))
+    texts = [ids[: engine.seq_len] for ids in texts]
+    requests = [ScoreRequest(context=ids[:1], continuations=(ids[1:],)) for ids in texts]
+    logprobs = [score.logprob for (score,) in engine.loglikelihood(requests)]
+    files = {piece.url: piece.num_bytes for piece in pieces}
+    is_checkpoint = any(piece.name.endswith(INDEX_NAME) for piece in pieces)  # which may hold an optimizer
+    return WeightsResult(
+        num_bytes=kept_bytes(engine.model) if spec.weights or is_checkpoint else sum(files.values()),
+        perplexity=perplexity(logprobs, [len(ids) - 1 for ids in texts]),
+        tokens_per_second=_speed(engine, texts[0][:_PROMPT_TOKENS], config.num_new_tokens),
+        scores=benchmarks.scores(engine),
+    )
+
+
+def _engine(pieces: Sequence[Piece], config: EngineConfig) -> Engine:
+    """The model of an input: a checkpoint, a GGUF file or a folder."""
+    urls = {piece.name.rpartition("/")[2]: piece.url for piece in pieces}
+    if INDEX_NAME in urls:
+        return Engine.from_checkpoint(open_pieces(pieces), config)
+    files = [url for name, url in urls.items() if name.endswith(".gguf")]
+    return load_model((files or [pieces[0].url.rpartition("/")[0]])[0], config).engine
+
+
+def _speed(engine: Engine, prompt: Ids, num_tokens: int) -> float:
+    """Tokens per second of one text."""
+    batcher = Batcher(engine)
+    text = batcher.add(TextRequest(name="speed", ids=prompt, max_new_tokens=num_tokens + _WARM_UP_TOKENS))
+    while len(text.ids) < _WARM_UP_TOKENS:
+        batcher.step()
+    start = time.perf_counter()
+    while not text.finish_reason:
+        batcher.step()
+    return num_tokens / (time.perf_counter() - start)

@@ -1,0 +1,42 @@
+"""Tasks inside the driver's own process, one after the other: for debugging and for small runs."""
+
+import time
+
+from tokenmill.executors.attempt import TaskPosition
+from tokenmill.executors.backends.gpus import GpuPool
+from tokenmill.executors.backends.processes import end_processes, has_failed, start_tasks
+from tokenmill.executors.job import Job
+from tokenmill.executors.launch import BlockingExecutor, Launch, record_intent
+from tokenmill.executors.stop import Stop
+from tokenmill.executors.worker import install_secrets, work
+
+
+class LocalExecutor(BlockingExecutor):
+    """One task in this process; only gangs of several ranks get their own processes."""
+
+    name = "local"
+
+    def room(self, job: Job, num_tasks: int) -> int:
+        """As ``SharesGpus.room``; one job runs at a time, so all GPUs are free."""
+        return GpuPool().room(job, num_tasks)
+
+    def launch(self, launch: Launch) -> None:
+        """Work on the job until no shard is left."""
+        record_intent(launch, self.name)
+        if launch.folder.job.layout == "gang" and launch.num_tasks > 1:
+            _run_ranks(launch)
+        else:
+            install_secrets(launch.folder, streams=False)
+            work(launch.folder, TaskPosition(launch=launch.token, in_driver=True), Stop())
+
+
+def _run_ranks(launch: Launch) -> None:
+    """Start the ranks of a gang and wait; one that fails ends the others."""
+    processes = start_tasks(launch)
+    try:
+        while any(process.is_alive() for process in processes):
+            if has_failed(processes):
+                end_processes(processes, grace_seconds=1.0)
+            time.sleep(LocalExecutor.poll_seconds)
+    finally:
+        end_processes(processes)

@@ -1,0 +1,4 @@
+"""The MPI back end.
+
+executor ─▶ start (the launcher's command) ─▶ rank (one process) ─▶ world (collectives)
+"""

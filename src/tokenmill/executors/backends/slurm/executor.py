@@ -1,0 +1,294 @@
+"""Tasks as SLURM jobs: arrays of independent tasks, or one job of many ranks for a gang.
+
+Nothing is pickled: a batch script (``script``) runs ``python -m tokenmill.executors.worker`` on a job
+folder, and is submitted by ``client``.
+
+SLURM's answers are hints. Launches are found by the token in the job's name, never by id alone, because a
+restarted controller may forget jobs and reuse their ids.
+"""
+
+import logging
+import re
+import shutil
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import cached_property
+
+from tokenmill import storage
+from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
+from tokenmill.executors.backends.slurm import limits
+from tokenmill.executors.backends.slurm.client import OWN_JOBS, cancel_jobs, run_client, submit, warn_once
+from tokenmill.executors.backends.slurm.limits import ClusterFacts
+from tokenmill.executors.backends.slurm.script import (
+    NAME_PREFIX,
+    LaunchChunk,
+    batch_script,
+    chunks_of,
+    job_name,
+    parts_of,
+)
+from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.backends.slurm.states import ends_of, obstacle_of, ran_out_of_memory
+from tokenmill.executors.job import Resources
+from tokenmill.executors.launch import Launch, Obstacle, record_intent
+from tokenmill.executors.ledger import JobFolder
+
+_DEFAULT_ARRAY_SIZE = 1001
+"""Default of MaxArraySize, from slurm.conf(5)."""
+_log = logging.getLogger("tokenmill.slurm")
+
+
+class SlurmExecutor:
+    """Tasks as SLURM jobs.
+
+    Args:
+        site: the cluster.
+        only_look: for dry runs: assume SLURM's defaults if the cluster does not answer.
+    """
+
+    name = "slurm"
+    queues = True
+
+    def __init__(self, site: Site, *, only_look: bool = False) -> None:
+        self.site, self._dry_run = site, only_look
+        self.poll_seconds = site.poll_seconds
+        self.settle_seconds = site.settle_seconds
+        self._cluster = ClusterFacts()
+        self._deferred: set[str] = set()
+        self._queue: dict[str, list[list[str]]] = {}
+
+    @cached_property
+    def fitted_site(self) -> Site:
+        """The site, with the flags that its cluster needs."""
+        return limits.without_unknown_memory(self.site, self._cluster)
+
+    @property
+    def controller_seconds(self) -> int:
+        """Time limit of a driver that is a job, within that of the partition."""
+        wanted = Resources(time_seconds=1, max_time_seconds=self.site.controller_seconds)
+        return self.bounded(wanted).max_time_seconds
+
+    def bounded(self, resources: Resources) -> Resources:
+        """As ``Scheduler.bounded``."""
+        return limits.bounded(resources, self.site, self._cluster)
+
+    def obstacle(self, launch: Launch) -> Obstacle | None:
+        """As ``Scheduler.obstacle``."""
+        return obstacle_of(self._queue.get(launch.token, []))
+
+    def _fitted(self, launch: Launch) -> Launch:
+        return replace(launch, resources=limits.fitted(launch.asked, self.site, self._cluster))
+
+    @cached_property
+    def max_array_size(self) -> int:
+        """Tasks in the largest array: the site's value, or the cluster's own; 0: there are no arrays.
+
+        Raises:
+            SubmissionError: the cluster does not report it.
+        """
+        return self._array_limit[0]
+
+    def limits(self) -> list[str]:
+        """Limits on submissions, each with its source."""
+        size, source = self._array_limit
+        return [
+            f"at most {self.site.max_tasks:,} tasks in a launch of a job: max_tasks of site {self.site.name}",
+            f"at most {size:,} tasks in an array: {source}",
+        ]
+
+    @cached_property
+    def _array_limit(self) -> tuple[int, str]:
+        if self.site.max_array_size:
+            return self.site.max_array_size, f"max_array_size of site {self.site.name}"
+        try:
+            return _query_array_size(self._cluster, self.site.name)
+        except SubmissionError as error:
+            if not self._dry_run:
+                raise
+            return _DEFAULT_ARRAY_SIZE, f"assumed, SLURM's default MaxArraySize ({error.what})"
+
+    def num_tasks(self, wanted: int) -> int:
+        """At most the site's limit."""
+        return min(wanted, self.site.max_tasks)
+
+    def free_slots(self) -> int:
+        """As many as the site allows: SLURM queues what cannot start."""
+        return self.site.max_tasks
+
+    def scripts(self, launch: Launch) -> list[tuple[LaunchChunk, str]]:
+        """Every chunk with its batch script."""
+        chunks = chunks_of(launch, self.max_array_size)
+        return [(chunk, self.script(launch, chunk)) for chunk in chunks]
+
+    def script(self, launch: Launch, chunk: LaunchChunk, previous: str = "") -> str:
+        """The batch script of a chunk; without the id of the segment before it, it holds that one's name."""
+        parent_ids = [job_id for parent in launch.after for job_id in self.awaited_ids(parent)]
+        if chunk.segment and not previous:
+            previous = f"ID_OF_{job_name(launch, replace(chunk, number=chunk.number - 1))}"
+        return batch_script(self._fitted(launch), chunk, self.fitted_site, parent_ids, previous)
+
+    def preview(self, launch: Launch) -> list[str]:
+        """The batch scripts, exactly as they would be submitted (parents' ids are known only then)."""
+        return [script for _, script in self.scripts(launch)]
+
+    def launch(self, launch: Launch) -> None:
+        """Submit every chunk, or as many tasks as the queue takes: any task can do any shard.
+
+        A job that waits for parents is queued whole, or deferred until they have left the queue.
+
+        Raises:
+            QueueFullError: nothing of the launch is queued for now.
+            SubmissionError: SLURM refused; chunks already submitted are cancelled.
+        """
+        check_folder(launch.folder)
+        if launch.after and launch.folder.url in self._deferred:
+            raise QueueFullError("the job is queued when its parents are complete", where=launch.folder.url)
+        chunks, job_id = chunks_of(launch, self.max_array_size), ""
+        record_intent(self._fitted(launch), self.name)
+        for chunk in chunks:
+            try:
+                job_id = self._submit(launch, chunk, job_id if chunk.segment else "")
+            except QueueFullError:
+                if job_id and not launch.after:
+                    return
+                self._withdraw(launch)
+                raise
+            except SubmissionError as error:
+                self.cancel([launch])
+                if launch.after and "dependency" in str(error).lower():
+                    # a dependency ended or was purged since the last poll; the next poll decides
+                    _log.warning("job %s is not queued now: %s", launch.folder.job.name, error.got)
+                    return
+                raise
+
+    def _withdraw(self, launch: Launch) -> None:
+        """Take back a launch for which the queue has no room, so that it does not count as a failed one."""
+        self._deferred.add(launch.folder.url)
+        if self.job_ids(launch):
+            self.cancel([launch])
+        else:
+            shutil.rmtree(storage.local_path(launch.url))
+
+    def _submit(self, launch: Launch, chunk: LaunchChunk, previous: str) -> str:
+        """Submit a chunk, halved until the queue takes it, and record its id."""
+        job, name = launch.folder.job, job_name(launch, chunk)
+        path = str(storage.local_path(storage.join(launch.url, f"chunk{chunk.number}.sbatch")))
+        storage.write_atomic(path, self.script(launch, chunk, previous).encode())
+        try:
+            job_id = submit(name, path, job.name)
+        except QueueFullError as error:
+            warn_once(f"job {job.name} gets fewer tasks, or waits for room in the queue: {error.got}")
+            if job.layout == "gang" or chunk.num_tasks == 1 or launch.after:
+                raise
+            return self._submit(launch, replace(chunk, num_tasks=chunk.num_tasks // 2), previous)
+        receipt = {"job_id": job_id, "num_tasks": chunk.num_tasks, "name": name}
+        storage.write_atomic(
+            storage.join(launch.url, f"receipt{chunk.number}.json"), storage.dump_json(receipt)
+        )
+        return job_id
+
+    def awaited_ids(self, launch: Launch) -> list[str]:
+        """Ids of the chunks that must succeed before a child may start; of a gang's segments the last."""
+        ids = self.job_ids(launch)
+        return ids[-1:] if launch.folder.job.layout == "gang" else ids
+
+    def job_ids(self, launch: Launch) -> list[str]:
+        """Ids of the chunks of a launch, as far as they were submitted."""
+        names = [name for name in storage.list_names(launch.url) if name.startswith("receipt")]
+        names.sort(key=lambda name: int(re.sub(r"\D", "", name)))
+        return [storage.read_json(storage.join(launch.url, name))["job_id"] for name in names]
+
+    def live(self, launches: Sequence[Launch]) -> set[str] | None:
+        """Launches that ``squeue`` still knows; None while it does not answer."""
+        if not launches:
+            return set()
+        try:
+            answer = run_client([*OWN_JOBS, "--format=%j|%T|%r|%P"])
+        except SubmissionError:
+            return None
+        self._queue = defaultdict(list)
+        for line in answer.splitlines():
+            name, *facts = [*line.strip().split("|"), "", "", ""][:4]
+            if name.startswith(NAME_PREFIX + "-"):
+                self._queue[name.split("-")[-2]].append(facts)
+        return {launch.token for launch in launches if launch.token in self._queue}
+
+    def tasks_left(self, launch: Launch) -> set[int] | None:
+        """Array tasks that ``squeue`` still knows; None for a gang, and while it does not answer."""
+        if launch.folder.job.layout == "gang":
+            return None
+        first = {
+            job_name(launch, chunk): chunk.first_task for chunk in chunks_of(launch, self.max_array_size)
+        }
+        command = [*OWN_JOBS, "--array", f"--name={','.join(first)}", "--format=%j|%K"]
+        try:
+            answer = run_client(command)
+        except SubmissionError:
+            return None
+        pairs = [line.strip().replace("|N/A", "|0").split("|") for line in answer.splitlines() if "|" in line]
+        return {first[name] + int(index) for name, index in pairs if name in first and index.isdigit()}
+
+    def pending(self, launches: Sequence[Launch]) -> dict[tuple[str, str], int] | None:
+        """Tasks that are queued, by launch and SLURM's reason; None while ``squeue`` does not answer."""
+        try:
+            command = [*OWN_JOBS, "--array", "--states=PENDING", "--format=%j|%r"]
+            answer = run_client(command)
+        except SubmissionError:
+            return None
+        tokens = {launch.token for launch in launches}
+        counts: Counter[tuple[str, str]] = Counter()
+        for line in answer.splitlines():
+            name, _, reason = line.strip().partition("|")
+            if name.startswith(NAME_PREFIX + "-") and name.split("-")[-2] in tokens:
+                counts[name.split("-")[-2], reason] += 1
+        return dict(counts)
+
+    def ends(self, launch: Launch) -> dict[str, str]:
+        """Failures of the tasks of a launch, by sacct if it answers, and by a gang's logs."""
+        ids = self.job_ids(launch)
+        command = ["sacct", "--noheader", "--parsable2", "--starttime=now-30days"]
+        command += ["--format=JobID,JobName%200,State,ExitCode", f"--jobs={','.join(ids)}"]
+        try:
+            answer = run_client(command) if ids else ""
+        except SubmissionError:
+            answer = ""
+        classes = ends_of(answer.splitlines(), launch.token)
+        if launch.folder.job.layout == "gang":
+            for log in filter(ran_out_of_memory, storage.local_path(launch.url).glob("chunk*.[0-9]*.out")):
+                leader = int(log.name.split(".")[1])
+                classes |= {str(leader + part): "oom" for part in range(len(parts_of(launch.asked)))}
+        return classes
+
+    def nudge(self, launches: Sequence[Launch]) -> None:
+        """Do nothing: tasks poll by themselves, and killing them would fail dependent jobs."""
+
+    def cancel(self, launches: Sequence[Launch]) -> None:
+        """Cancel by name: it holds the token, so no other job can be hit."""
+        names = [
+            job_name(launch, chunk) for launch in launches for chunk in chunks_of(launch, self.max_array_size)
+        ]
+        if names:
+            cancel_jobs(names)
+
+
+def _query_array_size(cluster: ClusterFacts, site: str) -> tuple[int, str]:
+    limit = cluster.array_size()
+    if limit is None:
+        raise SubmissionError(
+            "the cluster does not report its MaxArraySize",
+            where="scontrol show config",
+            fix=f"set max_array_size in site {site}",
+        )
+    return limit[0], f"{limit[1]} of the cluster"
+
+
+def check_folder(folder: JobFolder) -> None:
+    """Raise ``ConfigError`` for a run folder that is not a path, which scripts and SLURM's logs need."""
+    if not storage.is_local(folder.url):
+        raise ConfigError(
+            "the slurm executor needs a run folder on a shared file system",
+            where=f"job {folder.job.name}",
+            got=folder.url,
+            fix="use a path; inputs may stay on s3://",
+        )

@@ -1,0 +1,217 @@
+"""Limits of a SLURM cluster, and a job's resources fitted to them.
+
+Limits come from ``scontrol``, ``sinfo`` and ``sacctmgr``; whatever they do not report is unlimited. See
+slurm.conf(5), sacctmgr(1), and SLURM's page "Resource Limits".
+"""
+
+import functools
+import getpass
+import math
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+
+from tokenmill.errors import SubmissionError
+from tokenmill.executors.backends.slurm.client import run_client
+from tokenmill.executors.backends.slurm.script import MEMORY, flags_of, part_flags, parts_of
+from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.failures import memory_cap, time_cap
+from tokenmill.executors.job import GangPart, Resources
+
+MEGABYTE = 1 << 20
+Fields = dict[str, str]
+
+
+@dataclass(frozen=True, kw_only=True)
+class PartitionLimits:
+    """Maximum resources of one task in a partition."""
+
+    seconds: float = math.inf
+    memory_bytes: float = math.inf
+    memory_per_cpu_bytes: float = math.inf
+
+    @property
+    def has_memory(self) -> bool:
+        """False if nodes have the default RealMemory of 1, so that any request for memory is refused."""
+        return self.memory_bytes > MEGABYTE
+
+
+def seconds_of(text: str) -> float:
+    """Seconds of a time limit in any of SLURM's forms.
+
+    >>> [seconds_of(text) for text in ("30", "1:30", "02:00:00", "1-12", "UNLIMITED")]
+    [1800, 90, 7200, 129600, inf]
+    """
+    if not (match := re.fullmatch(r"(?:(\d+)-)?(\d+(?::\d+){0,2})", text)):
+        return math.inf
+    numbers = [int(number) for number in match[2].split(":")]
+    units = (3600, 60, 1) if match[1] or len(numbers) == 3 else (60, 1)
+    seconds = sum(number * unit for number, unit in zip(numbers, units, strict=False))
+    return 86_400 * int(match[1] or 0) + seconds or math.inf
+
+
+def _number(text: str) -> float:
+    """A limit; 0 and words such as UNLIMITED mean none."""
+    return int(text) or math.inf if text.isdigit() else math.inf
+
+
+def _lines(*command: str) -> list[str]:
+    try:
+        return run_client(command).splitlines()
+    except SubmissionError:  # no accounting, no such program, or private data
+        return []
+
+
+def _rows(names: str, lines: Iterable[str]) -> list[Fields]:
+    keys = names.split(",")
+    return [
+        dict(zip(keys, line.split("|"), strict=True)) for line in lines if line.count("|") == len(keys) - 1
+    ]
+
+
+class ClusterFacts:
+    """Cached queries of a cluster's configuration."""
+
+    @functools.cached_property
+    def config(self) -> Fields:
+        """``scontrol show config``; raises SubmissionError if the cluster does not answer."""
+        return dict(
+            re.findall(r"^(\w+) *= *(.*?) *$", run_client(["scontrol", "show", "config"]), re.MULTILINE)
+        )
+
+    @functools.cached_property
+    def partitions(self) -> dict[str, Fields]:
+        """Name -> settings, hidden partitions included."""
+        lines = _lines("scontrol", "--all", "--oneliner", "show", "partition")
+        rows = [dict(re.findall(r"(\w+)=(\S*)", line)) for line in lines]
+        return {each["PartitionName"]: each for each in rows if "PartitionName" in each}
+
+    @functools.cached_property
+    def nodes(self) -> list[Fields]:
+        """Node types: partition, cpus, memory in MiB, gres."""
+        lines = _lines("sinfo", "--all", "--exact", "--noheader", "--format=%R|%c|%m|%G")
+        return _rows("partition,cpus,memory,gres", lines)
+
+    @functools.cached_property
+    def associations(self) -> list[Fields]:
+        """Accounts of this user, with their limits."""
+        return self._sacctmgr(
+            "account,partition,qos,defaultqos,maxsubmit,maxwall", "assoc", f"user={getpass.getuser()}"
+        )
+
+    @functools.cached_property
+    def qualities(self) -> dict[str, Fields]:
+        """Name of a QOS -> its limits."""
+        return {each["name"]: each for each in self._sacctmgr("name,maxsubmitpu,maxwall", "qos")}
+
+    def _sacctmgr(self, names: str, *what: str) -> list[Fields]:
+        if self.config.get("AccountingStorageEnforce", "none") == "none":
+            return []
+        return _rows(names, _lines("sacctmgr", "--noheader", "--parsable2", "show", *what, f"format={names}"))
+
+    @property
+    def default_partition(self) -> str:
+        """Its name; empty if there is none."""
+        return next((name for name, each in self.partitions.items() if each.get("Default") == "YES"), "")
+
+    def array_size(self) -> tuple[int, str] | None:
+        """Tasks of the largest array, 0 if there are no arrays, and the setting that limits it."""
+        if not self.config.get("MaxArraySize", "").isdigit():
+            return None
+        tasks = re.findall(r"max_array_tasks=(\d+)", self.config.get("SchedulerParameters", ""))
+        size = int(self.config["MaxArraySize"])
+        return min([(size, "MaxArraySize"), *((int(n), "max_array_tasks") for n in tasks)])
+
+    def policy(self, partition: str, account: str, qos: str) -> tuple[float, float]:
+        """Limits on job time and queued jobs: by the partition's QOS, the job's, or the association."""
+        own = [each for each in self.associations if account in ("", each["account"])]
+        association = next((each for each in own if each["partition"] in ("", partition)), {})
+        names = (
+            self.partitions.get(partition, {}).get("QoS", ""),
+            qos or association.get("defaultqos") or "normal",
+        )
+        rules = [*(self.qualities.get(name, {}) for name in names), association]
+        seconds = next(filter(None, (rule.get("maxwall") for rule in rules)), "")
+        jobs = next(filter(None, (rule.get("maxsubmitpu", rule.get("maxsubmit")) for rule in rules)), "")
+        return seconds_of(seconds), _number(jobs)
+
+    def limits(self, partitions: str, account: str = "", qos: str = "") -> PartitionLimits:
+        """Limits in the default partition, or in the most generous of a comma-separated list."""
+        names = [
+            name for name in (partitions or self.default_partition).split(",") if name in self.partitions
+        ]
+        limits = [self._limits(name, account, qos) for name in names] or [PartitionLimits()]
+        return PartitionLimits(
+            seconds=max(each.seconds for each in limits),
+            memory_bytes=max(each.memory_bytes for each in limits),
+            memory_per_cpu_bytes=min(each.memory_per_cpu_bytes for each in limits),
+        )
+
+    def _limits(self, name: str, account: str, qos: str) -> PartitionLimits:
+        partition, keys = self.partitions[name], ("MaxMemPerCPU", "MaxMemPerNode")
+        source = partition if any(partition.get(key, "").isdigit() for key in keys) else self.config
+        per_cpu, per_node = (_number(source.get(key, "")) for key in keys)
+        nodes = [each for each in self.nodes if each["partition"] == name]
+        sizes = (min(_number(each["memory"]), per_cpu * _number(each["cpus"])) for each in nodes)
+        return PartitionLimits(
+            seconds=min(seconds_of(partition.get("MaxTime", "")), self.policy(name, account, qos)[0]),
+            memory_bytes=MEGABYTE * min(per_node, max(sizes, default=math.inf)),
+            memory_per_cpu_bytes=MEGABYTE * per_cpu,
+        )
+
+
+def _limits(part: GangPart, site: Site, cluster: ClusterFacts) -> PartitionLimits:
+    flags = part_flags({"account": site.account, "qos": site.qos}, part, site)
+    return cluster.limits(*(str(flags.get(name, "")) for name in ("partition", "account", "qos")))
+
+
+def _sets_memory(part: GangPart, site: Site) -> bool:
+    return bool(MEMORY & flags_of(site, has_gpus=part.gpus > 0).keys())
+
+
+def _with_site_time(resources: Resources, site: Site) -> Resources:
+    seconds = seconds_of(str(site.flags.get("time", "")))
+    if seconds == math.inf:
+        return resources
+    return replace(resources, time_seconds=int(seconds), max_time_seconds=int(seconds))
+
+
+def bounded(resources: Resources, site: Site, cluster: ClusterFacts) -> Resources:
+    """The resources, with their growth after failures capped at the site's limits.
+
+    The first request stays as it is: a QOS or a reservation may allow more than the partition's limits.
+    """
+    resources = _with_site_time(resources, site)
+    seconds, memory = float(time_cap(resources)), float(memory_cap(resources))
+    for part in parts_of(resources):
+        limits = _limits(part, site, cluster)
+        cap = 0.0 if _sets_memory(part, site) else limits.memory_bytes
+        seconds = min(seconds, limits.seconds)
+        memory = min(memory, cap * (resources.memory_bytes / max(1, part.memory_bytes)))
+    return replace(
+        resources,
+        max_time_seconds=max(resources.time_seconds, int(seconds)),
+        max_memory_bytes=max(resources.memory_bytes, int(memory)),
+    )
+
+
+def fitted(resources: Resources, site: Site, cluster: ClusterFacts) -> Resources:
+    """The resources as they are requested.
+
+    Beyond MaxMemPerCPU SLURM would add CPUs to the job by itself, but not to the step of a gang, whose ranks
+    would then get only a share of their memory.
+    """
+
+    def with_cpus(part: GangPart) -> GangPart:
+        needed = math.ceil(part.memory_bytes / _limits(part, site, cluster).memory_per_cpu_bytes)
+        return part if _sets_memory(part, site) else replace(part, cpus=max(part.cpus, needed))
+
+    parts, resources = tuple(map(with_cpus, parts_of(resources))), _with_site_time(resources, site)
+    return replace(resources, parts=parts) if resources.parts else replace(resources, cpus=parts[0].cpus)
+
+
+def without_unknown_memory(site: Site, cluster: ClusterFacts) -> Site:
+    """The site, asking for no memory if its nodes are configured without any."""
+    if _limits(GangPart(ranks=1), site, cluster).has_memory:
+        return site
+    return replace(site, flags={"mem": "", **site.flags})

@@ -1,0 +1,277 @@
+"""Batch scripts: pure functions of a launch and a site, whose flags override ours. See sbatch(1).
+
+A gang with several parts is one heterogeneous job, with consecutive ranks::
+
+    #SBATCH ...part 0...        srun --het-group=0 --ntasks=1 ... worker
+    #SBATCH hetjob               :   --het-group=1 --ntasks=4 ... worker
+    #SBATCH ...part 1...
+"""
+
+import re
+import shlex
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.job import GangPart, Resources
+from tokenmill.executors.launch import Launch
+
+NAME_PREFIX = "tokenmill"
+_JOB_WIDE = ("comment", "dependency", "export", "job-name", "kill-on-invalid-dep", "open-mode", "output")
+"""Flags of the first component that apply to the whole heterogeneous job."""
+ALLOWED = ("PATH", "HOME", "USER", "LANG", "LC_ALL", "SHELL", "TMPDIR")
+"""Variables that every job may see; a site allows more. Never ALL: secrets would enter SLURM's database."""
+MEMORY = frozenset({"mem", "mem-per-cpu", "mem-per-gpu"})
+_GPUS = frozenset({"gpus", "gpus-per-task", "gpus-per-node", "gpus-per-socket"})
+_ALTERNATIVES = (MEMORY, _GPUS, {"cpus-per-task", "cpus-per-gpu"}, {"requeue", "no-requeue"})
+"""Groups of mutually exclusive flags."""
+_LISTS = ("exclude", "dependency")
+_MODULES = 'test -r "$MODULESHOME/init/bash" && . "$MODULESHOME/init/bash"'
+"""Defines the shell function ``module``, for Lmod and Environment Modules alike."""
+_PROFILE = "type module >/dev/null 2>&1 || { own_path=$PATH; . /etc/profile; PATH=$own_path:$PATH; }"
+_LOADS = re.compile(r"(^|[\s;&|(])(module|ml)\s")
+_READS = re.compile(r"(^|[\s;&|(])(source|\.)\s")
+Flags = dict[str, str | bool]
+
+
+@dataclass(frozen=True, kw_only=True)
+class LaunchChunk:
+    """One ``sbatch`` call of a launch."""
+
+    number: int
+    """Number of the chunk in its launch."""
+    first_task: int
+    """Number of its first task in the launch."""
+    num_tasks: int
+    """Array tasks (array), or ranks (gang)."""
+    segment: int = 0
+    """Index in a gang's chain of submissions."""
+    is_single: bool = False
+    """One task as a plain job, on a cluster without arrays."""
+
+
+def chunks_of(launch: Launch, max_array_size: int) -> list[LaunchChunk]:
+    """Cut a launch into arrays of at most ``max_array_size`` tasks with indices from 0, or into segments."""
+    if launch.folder.job.layout == "gang":
+        segments = range(launch.folder.job.resources.segments)
+        return [LaunchChunk(number=k, first_task=0, num_tasks=launch.num_tasks, segment=k) for k in segments]
+    if not max_array_size:
+        return [
+            LaunchChunk(number=k, first_task=k, num_tasks=1, is_single=True) for k in range(launch.num_tasks)
+        ]
+    starts = range(0, launch.num_tasks, max_array_size)
+    return [
+        LaunchChunk(number=number, first_task=start, num_tasks=min(max_array_size, launch.num_tasks - start))
+        for number, start in enumerate(starts)
+    ]
+
+
+def job_name(launch: Launch, chunk: LaunchChunk) -> str:
+    """Name of a chunk at the scheduler: holds the launch's token."""
+    return f"{NAME_PREFIX}-{launch.folder.job.name}-{launch.token}-c{chunk.number}"
+
+
+def batch_script(
+    launch: Launch, chunk: LaunchChunk, site: Site, parent_ids: Sequence[str], previous: str = ""
+) -> str:
+    """The batch script of a chunk: a pure function of its arguments.
+
+    Args:
+        launch: what to start.
+        chunk: which tasks of it.
+        site: the cluster.
+        parent_ids: ids of all arrays of all parents; the chunk waits until every one has succeeded.
+        previous: id of the gang's segment before this one, which must have ended, in any state.
+    """
+    gang = launch.folder.job.layout == "gang"
+    first, *others = parts_of(launch.asked)
+    minutes = max(1, -(-launch.asked.time_seconds // 60))
+    flags = _flags(launch, chunk, site, parent_ids, previous)
+    own = part_flags({**flags, "time": str(minutes)}, first if gang else replace(first, ranks=1), site)
+    header: Flags = {name: flags[name] for name in ("open-mode", "output", "signal")}  # sites cannot unset
+    header["job-name"] = job_name(launch, chunk)
+    if not gang:
+        header["nodes"] = "1"
+    if not gang and not chunk.is_single:
+        header["array"] = f"0-{chunk.num_tasks - 1}%{chunk.num_tasks}"
+    lines = ["#!/bin/bash", "", "# Parameters"]
+    lines += [header_line(*flag) for flag in sorted((header | own).items())]
+    if setup := setup_lines(site):
+        lines += ["", "# setup", *setup]
+    # the variable lets entries use submitit.JobEnvironment
+    lines += ["", "# command", "export SUBMITIT_EXECUTOR=slurm", _command(launch, chunk, site, gang), ""]
+    return with_components("\n".join(lines), flags, [first, *others], site, minutes)
+
+
+def _flags(
+    launch: Launch, chunk: LaunchChunk, site: Site, parent_ids: Sequence[str], previous: str
+) -> dict[str, Any]:
+    gang = launch.folder.job.layout == "gang"
+    output = f"chunk{chunk.number}.{'%j' if gang or chunk.is_single else '%A_%a'}.out"
+    flags: dict[str, Any] = {
+        "comment": f"{NAME_PREFIX}:{launch.token}",
+        "export": exported(site),
+        "open-mode": "append",
+        "output": f"{escaped(launch.url)}/{output}",
+        # the batch shell of an array task becomes the worker; a gang's srun passes step signals on
+        "signal": f"{'' if gang else 'B:'}USR1@{site.signal_seconds}",
+        # Either SLURM or the driver restarts, never both. SLURM requeues a gang after preemption or node
+        # failure, so it keeps its place in the queue; the driver relaunches a gang that exited by itself,
+        # and all lost shards of an array.
+        "requeue" if gang else "no-requeue": True,
+        "account": site.account,
+        "qos": site.qos,
+        "exclude": ",".join(launch.exclude),
+    }
+    # a segment waits for the parents as well: the one before it may never have run
+    waits = [f"afterany:{previous}"] if previous else []
+    if parent_ids:
+        waits.append("afterok:" + ":".join(parent_ids))
+        flags["kill-on-invalid-dep"] = "yes"  # else a child of a failed parent waits for ever
+    flags["dependency"] = ",".join(waits)
+    return flags
+
+
+def escaped(path: str) -> str:
+    """A path with SLURM's filename patterns escaped."""
+    return path.replace("\\", "\\\\").replace("%", "%%")
+
+
+def _command(launch: Launch, chunk: LaunchChunk, site: Site, gang: bool) -> str:
+    words = [
+        *(site.python or sys.executable, "-u", "-m", "tokenmill.executors.worker"),
+        *("--job-folder", launch.folder.url, "--launch", launch.token),
+        *("--first-task", str(chunk.first_task), "--num-tasks", str(launch.num_tasks)),
+        *("--signal-seconds", str(site.signal_seconds)),
+    ]
+    if not gang:
+        return "exec " + shlex.join(words)
+    words += ["--segment", str(chunk.segment)]
+    parts = parts_of(launch.asked)
+    return "\n".join([*gpu_lines(parts, site), "exec " + shlex.join(srun_words(parts, site, words))])
+
+
+def parts_of(resources: Resources) -> tuple[GangPart, ...]:
+    """The parts of a gang; one if all ranks are alike."""
+    if resources.parts:
+        return resources.parts
+    ranks = max(1, resources.tasks)
+    return (
+        GangPart(ranks=ranks, cpus=resources.cpus, gpus=resources.gpus, memory_bytes=resources.memory_bytes),
+    )
+
+
+def size_flags(part: GangPart, site: Site) -> dict[str, str]:
+    """Flags for a part's task count, partition and constraint."""
+    return {
+        "ntasks": str(part.ranks),
+        "partition": site.gpu_partition if part.gpus and site.gpu_partition else site.partition,
+        "constraint": part.constraint or site.constraint,
+    }
+
+
+def memory_per_cpu(part: GangPart) -> str:
+    """Value of ``--mem-per-cpu``."""
+    return f"{max(1, part.memory_bytes // max(1, part.cpus) // 2**20)}M"
+
+
+def part_flags(common: Mapping[str, str | bool], part: GangPart, site: Site) -> Flags:
+    """All flags of a part: its size and the job's common flags, overridden by the site's."""
+    cpus = str(flags_of(site, has_gpus=part.gpus > 0).get("cpus-per-task", ""))
+    size = {
+        "cpus-per-task": str(part.cpus),
+        "mem-per-cpu": memory_per_cpu(replace(part, cpus=int(cpus)) if cpus.isdigit() else part),
+        "gpus-per-task": f"{site.gpu_type}:{part.gpus}".lstrip(":") if part.gpus else "",
+    }
+    return with_site({**common, **size_flags(part, site), **size}, site, has_gpus=part.gpus > 0)
+
+
+def with_components(
+    script: str, flags: Mapping[str, str], parts: Sequence[GangPart], site: Site, minutes: int
+) -> str:
+    """Add the other parts as components to the script of the first; ``flags`` are those of the whole job."""
+    if len(parts) == 1:
+        return script
+    lines = script.splitlines(keepends=True)
+    end = max(number for number, line in enumerate(lines) if line.startswith("#SBATCH")) + 1
+    added: list[str] = []
+    for part in parts[1:]:
+        own = part_flags({**flags, "time": str(minutes)}, part, site)
+        added.append("#SBATCH hetjob\n")
+        added += [f"{header_line(key, own[key])}\n" for key in sorted(own) if key not in _JOB_WIDE]
+    return "".join([*lines[:end], *added, *lines[end:]])
+
+
+def gpu_lines(parts: Sequence[GangPart], site: Site) -> list[str]:
+    """Shell lines after which the ranks of a gang see all GPUs of the job on their node.
+
+    srun inherits --gpus-per-task and binds each rank to its GPU, from which NCCL cannot reach the others
+    (NVIDIA/nccl#1066). With --gpu-bind=none, SLURM 22.05 leaves CUDA_VISIBLE_DEVICES unset, so that ranks
+    may take GPUs of other jobs.
+    """
+    asked = " ".join([*flags_of(site, has_gpus=True), *site.srun_args])
+    if "gpu-bind" in asked or "tres-bind" in asked or not any(part.gpus for part in parts):
+        return []
+    return ["unset ${!SLURM_GPUS_PER_TASK*} ${!SLURM_TRES_PER_TASK*} ${!SLURM_TRES_BIND*}"]
+
+
+def srun_words(parts: Sequence[GangPart], site: Site, worker: Sequence[str]) -> list[str]:
+    """The ``srun`` command that starts ``worker`` on all ranks of a gang as one step."""
+    # the batch shell holds the allowed variables and the site's; srun alone would drop the latter
+    words = ["srun"]
+    for number, part in enumerate(parts):
+        group = [f"--het-group={number}"] if len(parts) > 1 else []
+        flags = ["--export=ALL", "--kill-on-bad-exit=1", *group]  # no component takes them from another
+        asked = part_flags({}, part, site)
+        size = [f"--ntasks={part.ranks}"]
+        if "cpus-per-task" in asked:  # srun 22.05 does not take it from the job
+            size.append(f"--cpus-per-task={asked['cpus-per-task']}")
+        words += [*([":"] if number else []), *flags, *size, *site.srun_args, *worker]
+    return words
+
+
+def flags_of(site: Site, *, has_gpus: bool) -> Flags:
+    """The site's flags for a job; those about GPUs stay out of a partition for CPUs."""
+    flags = {name.replace("_", "-"): value for name, value in site.flags.items()}
+    if has_gpus or site.gpu_partition in ("", site.partition):
+        return flags
+    return {name: value for name, value in flags.items() if "gpu" not in _canonical_name(name, value)}
+
+
+def _canonical_name(name: str, value: str | bool) -> str:
+    return "gpus" if name in ("gres", "tres-per-task") and "gpu" in str(value) else name
+
+
+def with_site(ours: Mapping[str, str | bool], site: Site, *, has_gpus: bool) -> Flags:
+    """Our flags with the site's in place of those that mean the same; an empty value removes a flag."""
+    theirs = flags_of(site, has_gpus=has_gpus)
+    named = {_canonical_name(name, value) for name, value in theirs.items()}
+    replaced = {name for names in _ALTERNATIVES if names & named for name in names}
+    flags = {name: value for name, value in ours.items() if name not in replaced} | theirs
+    flags |= {name: f"{ours[name]},{theirs[name]}" for name in _LISTS if ours.get(name) and theirs.get(name)}
+    return {name: value for name, value in flags.items() if value}
+
+
+def header_line(name: str, value: object) -> str:
+    """A flag as a line of a batch script."""
+    return f"#SBATCH --{name}" if value is True else f"#SBATCH --{name}={shlex.quote(str(value))}"
+
+
+def _uses_modules(site: Site) -> bool:
+    """True if the setup loads modules, or reads a file that may."""
+    return any(_LOADS.search(line) or _READS.search(line) for line in site.setup)
+
+
+def exported(site: Site) -> str:
+    """Value of ``--export``."""
+    modules = ("MODULESHOME", "MODULEPATH") if _uses_modules(site) else ()
+    return ",".join(dict.fromkeys((*ALLOWED, *modules, *site.environment)))
+
+
+def setup_lines(site: Site) -> list[str]:
+    """Shell lines before the command."""
+    exports = [f"export {name}={shlex.quote(value)}" for name, value in sorted(site.variables.items())]
+    modules = [_MODULES] * _uses_modules(site) + [_PROFILE] * any(map(_LOADS.search, site.setup))
+    return [*modules, *site.setup, *exports]

@@ -1,0 +1,7 @@
+"""Control of a run: what is launched, when, and again after which failure.
+
+driver       polls the jobs and launches those that can run; driver_lock allows one per run
+controller   a driver as a SLURM job
+postmortem   why a launch ended, and the resources of the next
+preview      the dry run
+"""

@@ -1,0 +1,161 @@
+"""Controllers: drivers that run as SLURM jobs, so that the user need not stay logged in.
+
+    process   the driver runs where it was started (default)
+    job       the driver is a SLURM job; shortly before its time limit it submits its successor and ends
+    gate      no driver runs: a short job waits until all queued jobs have ended, reads the records, and
+              submits the remaining work and the next gate, unless the run is complete or has failed
+
+Either kind applies the same rule to the same records as a driver in a terminal, which may be started at any
+time as well: the driver lock admits only one.
+"""
+
+import os
+import shlex
+import sys
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from tokenmill import storage
+from tokenmill.config import unknown
+from tokenmill.errors import ConfigError, QueueFullError
+from tokenmill.executors.backends.slurm.client import cancel_jobs, submit, warn_once
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.slurm.script import (
+    NAME_PREFIX,
+    Flags,
+    escaped,
+    exported,
+    header_line,
+    setup_lines,
+    with_site,
+)
+from tokenmill.executors.launch import Executor, launches_of
+from tokenmill.executors.run_state import folders_of
+
+KINDS = ("process", "job", "gate")
+NOTICE_SECONDS = 120
+"""Notice before the time limit: enough to submit the successor while the scheduler is slow."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Controller:
+    """A driver that runs as a job."""
+
+    run_url: str
+    kind: str
+    """job or gate."""
+    token: str
+    """Unique name: eight hexadecimal digits."""
+
+    @property
+    def name(self) -> str:
+        """Name at the scheduler."""
+        return f"{NAME_PREFIX}-{self.kind}-{self.token}-c0"
+
+    @property
+    def url(self) -> str:
+        """Folder of its records."""
+        return storage.join(self.run_url, "controllers", self.token)
+
+
+def controller_script(controller: Controller, executor: SlurmExecutor, after: Sequence[str]) -> str:
+    """Batch script of a controller that starts once the job ids ``after`` have ended, in any state."""
+    site = executor.fitted_site
+    flags: Flags = {
+        "job-name": controller.name,
+        "comment": f"{NAME_PREFIX}:{controller.token}",
+        "output": f"{escaped(controller.url)}/%j.out",
+        "open-mode": "append",
+        "time": str(max(1, executor.controller_seconds // 60)),
+        "ntasks": "1",
+        "cpus-per-task": "1",
+        "mem": "1000M",
+        "export": exported(site),
+        "signal": f"B:USR1@{NOTICE_SECONDS}",
+        "partition": site.partition,
+        "account": site.account,
+        "qos": site.qos,
+        "dependency": f"afterany:{':'.join(after)}" if after else "",
+        "requeue": True,  # restart the driver if its node fails
+    }
+    header = [header_line(*flag) for flag in with_site(flags, site, has_gpus=False).items()]
+    words = [site.python or sys.executable, "-u", "-m", "tokenmill.cli", "drive", controller.run_url]
+    lines = ["#!/bin/bash", *header, *setup_lines(site)]
+    return "\n".join([*lines, "exec " + shlex.join([*words, "--controller", controller.kind]), ""])
+
+
+def start_controller(run_url: str, kind: str, executor: SlurmExecutor, after: Sequence[str] = ()) -> str:
+    """Submit a controller for an existing run, to start after the job ids ``after``; returns its job id.
+
+    Raises:
+        ConfigError: the folder is out of reach of compute nodes.
+        SubmissionError: SLURM refused.
+    """
+    if not storage.is_local(run_url):
+        raise ConfigError("a controller needs a run folder on a shared file system", got=run_url)
+    controller = Controller(run_url=storage.absolute(run_url), kind=kind, token=os.urandom(4).hex())
+    path = storage.join(controller.url, "controller.sbatch")
+    intent = {"kind": kind, "name": controller.name, "after": list(after)}
+    storage.write_atomic(storage.join(controller.url, "intent.json"), storage.dump_json(intent))
+    storage.write_atomic(path, controller_script(controller, executor, after).encode())
+    job_id = ""
+    while not job_id:
+        try:
+            job_id = submit(controller.name, str(storage.local_path(path)), f"{kind} controller")
+        except QueueFullError as error:
+            warn_once(f"the controller waits for room in the queue: {error.got}")
+            time.sleep(executor.poll_seconds)
+    receipt = {"job_id": job_id, "name": controller.name}
+    storage.write_atomic(storage.join(controller.url, "receipt.json"), storage.dump_json(receipt))
+    return job_id
+
+
+def check_kind(kind: str, executor: Executor) -> None:
+    """Validate ``--controller``.
+
+    Raises:
+        ConfigError: the kind is unknown, or the executor does not support it.
+    """
+    if kind not in KINDS:
+        raise unknown("controller", kind, KINDS, "--controller")
+    if kind != "process" and not isinstance(executor, SlurmExecutor):
+        raise ConfigError(
+            "only on SLURM can a job drive a run",
+            where=f"--controller {kind}",
+            got=f"--executor {executor.name}",
+        )
+
+
+def hand_over(run_url: str, kind: str, executor: Executor) -> str:
+    """Submit the next controller of a run; returns its job id, or nothing if the run is complete.
+
+    Raises:
+        SubmissionError: SLURM refused, or does not answer.
+    """
+    assert isinstance(executor, SlurmExecutor), "check_kind has refused others"
+    folders = [folder for folder in folders_of(run_url).values() if folder.manifest() is None]
+    if not folders:
+        return ""
+    launches = [launch for folder in folders for launch in launches_of(folder)]
+    live = executor.live(launches)
+    waited = [launch for launch in launches if live is None or launch.token in live]
+    ids = [job_id for launch in waited for job_id in executor.job_ids(launch)] if kind == "gate" else []
+    return start_controller(run_url, kind, executor, ids)
+
+
+def controller_names(run_url: str) -> list[str]:
+    """Names of all controllers that were ever submitted for a run."""
+    folder = storage.join(run_url, "controllers")
+    urls = [storage.join(folder, token, "intent.json") for token in storage.list_names(folder)]
+    return [str(storage.read_json(url)["name"]) for url in urls if storage.exists(url)]
+
+
+def cancel_controllers(run_url: str) -> None:
+    """Cancel the controllers of a run, if it has any.
+
+    Raises:
+        SubmissionError: the scheduler does not answer.
+    """
+    if names := controller_names(run_url):
+        cancel_jobs(names)

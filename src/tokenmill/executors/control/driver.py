@@ -1,0 +1,511 @@
+"""The driver: one rule, applied to every job at every tick until nothing is left to do.
+
+    a job with a manifest          is complete
+    a job with a live launch       is left alone
+    a job with quarantined shards  has failed, and its children wait
+    any other job                  is launched, if its parents are complete or can be waited for
+
+Resuming applies the same rule to the existing run folder. With an executor that queues, children are
+submitted at once and wait at the scheduler for all arrays of their parents; if the driver dies, the queue
+continues without it, since workers make plans and manifests themselves.
+"""
+
+import functools
+import logging
+import random
+import shlex
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from tokenmill import storage
+from tokenmill.errors import ConfigError, JobError, QueueFullError, SubmissionError
+from tokenmill.executors.backends.gpus import SharesGpus
+from tokenmill.executors.changes import is_outdated, renew_plan, warn_of_changes
+from tokenmill.executors.control.driver_lock import DriverLock, lock_run
+from tokenmill.executors.control.postmortem import (
+    classify_losses,
+    hosts_to_avoid,
+    is_classified,
+    losses,
+    next_resources,
+)
+from tokenmill.executors.graph import Node, lay_out, refuse_foreign, write_run
+from tokenmill.executors.job import Recipe, Resources
+from tokenmill.executors.latest import refresh_latest, show_latest
+from tokenmill.executors.launch import Executor, Launch, Obstacle, Scheduler, launches_of, new_token
+from tokenmill.executors.leases import LaunchMonitor
+from tokenmill.executors.plan import remaining
+from tokenmill.executors.run_state import JobStatus, job_status
+
+_log = logging.getLogger("tokenmill.driver")
+_MAX_IDLE_LAUNCHES = 3
+"""Launches in a row of a job in which no task began an attempt."""
+_MAX_BACKOFF_SECONDS = 300.0
+_OBSTACLE_POLLS = 3
+"""Polls in a row that must show the same obstacle: SLURM revises its reasons."""
+_FULL_QUEUE_POLLS = 4
+"""Polls between two tries at a full queue."""
+_FOLD_SECONDS = 30.0
+_LEFTOVER_SECONDS = 5.0
+_MAX_PAUSE_SECONDS = 30.0
+_PAUSE_FACTOR = 3.0
+"""Ratio of the pause to the duration of a poll, which is a hundred requests on an object store."""
+_STORE_PAUSE_SECONDS = 2.0
+"""Minimum pause for runs on an object store, where every poll costs money."""
+
+
+def run_recipe(
+    recipe: Recipe,
+    run_url: str,
+    executor: Executor,
+    *,
+    retry_failed: bool = False,
+    on_change: Callable[[Sequence[JobStatus]], None] = lambda statuses: None,
+    detach: bool = False,
+    relay: Callable[[], bool] | None = None,
+) -> list[JobStatus]:
+    """Run or resume a recipe.
+
+    Args:
+        recipe: the graph of jobs.
+        run_url: folder of the run.
+        executor: starts tasks.
+        retry_failed: release shards from quarantine first.
+        on_change: called with the state of all jobs after every tick.
+        detach: submit what can be queued and return; only for executors that queue.
+        relay: given if this driver succeeds another one, whose launches then count; once it returns true,
+            the driver returns and leaves queued jobs in place.
+
+    Raises:
+        JobError: a job failed.
+        SubmissionError: the scheduler will not run a job; the others have continued.
+        IdentityError: the folder holds something else.
+    """
+    run_url = storage.absolute(run_url)
+    if detach and not executor.queues:
+        raise ConfigError("only the slurm executor can be left alone", got=f"--detach with {executor.name}")
+    nodes = lay_out(recipe, run_url)
+    refuse_foreign(recipe, run_url)
+    with lock_run(run_url) as lock:
+        _prepare(recipe, run_url, nodes, retry_failed=retry_failed, is_successor=relay is not None)
+        complete = refresh_latest(run_url)
+        driver = Driver(nodes, executor, lock)
+        _drive(driver, on_change, (lambda: driver.is_queued) if detach else relay)
+        for name in nodes.keys() - complete:  # attempts that have just ended may have left files
+            show_latest(nodes[name].folder.url)
+    folder = shlex.quote(run_url)
+    # a controller that detaches must still submit its successor, which retries the job
+    if (refusals := driver.refusals()) and len(refusals) == len(driver.failures()):
+        if relay is None or not driver.is_queued:
+            raise refusals[0]
+    elif not (detach and driver.is_queued) and (failures := driver.failures()):
+        raise JobError(
+            "the run is not complete",
+            where=run_url,
+            got="\n".join(failures).replace("\n", "\n       "),
+            fix="the command of this run again, with the --set above"
+            if any("--set" in text for text in failures)
+            else f"tokenmill logs {folder} --failed; then tokenmill resume {folder}",
+        )
+    return driver.statuses()
+
+
+def _prepare(
+    recipe: Recipe, run_url: str, nodes: Mapping[str, Node], *, retry_failed: bool, is_successor: bool
+) -> None:
+    """Record the run, and clear the cancellations and failures that no longer apply."""
+    new_tolerance = {
+        name
+        for name, node in nodes.items()
+        if storage.exists(node.folder.at("job.yaml")) and node.folder.job.tolerance != node.job.tolerance
+    }
+    write_run(recipe, run_url, nodes)
+    for name, node in nodes.items():
+        if not is_successor:
+            storage.remove(node.folder.at("cancelled.json"))
+            node.folder.reset_idle_launches()
+            warn_of_changes(node.folder)
+        if retry_failed or name in new_tolerance or is_outdated(node.folder):  # outdated: inputs were fixed
+            node.folder.release()
+
+
+def _drive(
+    driver: "Driver",
+    on_change: Callable[[Sequence[JobStatus]], None],
+    should_detach: Callable[[], bool] | None,
+) -> None:
+    is_local = all(storage.is_local(node.folder.url) for node in driver.nodes.values())
+    min_pause = max(driver.executor.poll_seconds, 0.0 if is_local else _STORE_PAUSE_SECONDS)
+    try:
+        began = time.monotonic()
+        while driver.tick():
+            on_change(driver.statuses())
+            if should_detach is not None and should_detach():
+                return
+            poll_seconds = time.monotonic() - began - driver.launch_seconds
+            time.sleep(max(min_pause, min(_MAX_PAUSE_SECONDS, _PAUSE_FACTOR * poll_seconds)))
+            began, driver.launch_seconds = time.monotonic(), 0.0
+        if not driver.executor.queues:
+            driver.end_leftovers()
+    except BaseException:
+        if not driver.executor.queues:  # a queue continues without its driver; processes do not
+            driver.cancel()
+        raise
+    finally:
+        on_change(driver.statuses())
+
+
+@dataclass(kw_only=True)
+class _JobProgress:
+    """The driver's state of a job between ticks; all of it can be rebuilt from the job's folder."""
+
+    launches: list[Launch]
+    classified: set[str] = field(default_factory=set)
+    """Launches whose attempts all have an outcome."""
+    gone_since: dict[str, float] = field(default_factory=dict)
+    """Launch -> time at which it was first missing, by this driver's monotonic clock."""
+    presumed_dead: set[str] = field(default_factory=set)
+    """Launches that the scheduler still lists but whose tasks send no heartbeats."""
+    complete_since: float = 0.0
+    not_before: float = 0.0
+    """No launch before this moment, by this driver's monotonic clock."""
+    lost: bool = False
+    """Too many launches made no attempt, or the scheduler will not run the job."""
+    refusal: SubmissionError | None = None
+    """The scheduler's reason for that."""
+    obstacles: dict[str, tuple[Obstacle | None, int]] = field(default_factory=dict)
+    """Launch -> its obstacle, and the polls in a row that have shown it."""
+
+
+class Driver:
+    """Applies the rule to a run until nothing is left to do.
+
+    Args:
+        nodes: jobs in order of the graph.
+        executor: starts tasks.
+        reign: this driver's lock on the run.
+        clock: monotonic seconds; a simulation passes its own.
+
+    Attributes:
+        launch_seconds: time in launches since the last pause; includes the work of a blocking executor.
+        is_queued: whether, after a tick, there is work left and all of it is running or queued.
+    """
+
+    def __init__(
+        self,
+        nodes: Mapping[str, Node],
+        executor: Executor,
+        reign: DriverLock | None = None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.nodes = nodes
+        self.executor = executor
+        self._scheduler = executor if isinstance(executor, Scheduler) else None
+        self._gpus = executor if isinstance(executor, SharesGpus) else None
+        self._lock = reign or DriverLock()
+        self._progress = {
+            name: _JobProgress(launches=launches_of(node.folder)) for name, node in nodes.items()
+        }
+        self._complete: dict[str, JobStatus] = {}
+        self._scheduler_silent = False
+        self.is_queued = False
+        self.launch_seconds = 0.0
+        self._clock = clock
+        self._monitor = LaunchMonitor(clock)
+        self._folded = self._clock()
+
+    def tick(self) -> bool:
+        """Apply the rule once to every job; False when nothing is left to do.
+
+        Raises:
+            IdentityError: another driver has taken over.
+        """
+        live = self.executor.live(self._launches())
+        if live is None:  # nothing is known, so nothing is decided
+            if not self._scheduler_silent:
+                _log.warning(
+                    "the scheduler does not answer; waiting until it does. If it will not come back, end "
+                    "this driver and resume with --executor processes"
+                )
+            self._scheduler_silent = True
+            return True
+        self._scheduler_silent = False
+        busy = [name for name in self.nodes if self._advance(name, live)]
+        launched = [any(launch.token in live for launch in self._progress[name].launches) for name in busy]
+        self.is_queued = bool(busy) and all(launched)
+        return bool(busy)
+
+    def _launches(self) -> list[Launch]:
+        return [launch for progress in self._progress.values() for launch in progress.launches]
+
+    def _advance(self, name: str, live: set[str]) -> bool:
+        """Apply the rule to one job; True if there is more to do for it."""
+        node, progress = self.nodes[name], self._progress[name]
+        running = [launch for launch in progress.launches if launch.token in live]
+        if self._is_complete(name):
+            self._stop_surplus(progress, running)
+            return False
+        if node.folder.is_cancelled() or any(self._has_failed(parent) for parent in node.parents):
+            self.executor.cancel(running)
+            return False
+        running = [launch for launch in running if self._is_alive(progress, launch)]
+        for launch in running:
+            self._clear_obstacle(progress, launch)
+        if running or not self._are_settled(progress, live):
+            return True
+        self._classify_losses(node, progress, live)
+        if not self._should_launch(node, progress) or not self._parents_allow(node, live):
+            return False
+        # without a free slot, or during a pause, there is more to do
+        is_pause = self.executor.free_slots() <= 0 or self._clock() < progress.not_before
+        return is_pause or self._launch(node, live)
+
+    def _is_complete(self, name: str) -> bool:
+        if name not in self._complete:
+            folder = self.nodes[name].folder
+            if self._clock() > self._folded + _FOLD_SECONDS:
+                self._folded = self._clock()
+                folder.fold_commits()
+            if folder.publish_manifest():  # removing thousands of files may take long: gc folds the rest
+                self._complete[name] = job_status(folder)
+        return name in self._complete
+
+    def _stop_surplus(self, progress: _JobProgress, running: Sequence[Launch]) -> None:
+        """Stop the tasks of a complete job, which can only be duplicating work."""
+        if not running:
+            return
+        progress.complete_since = progress.complete_since or self._clock()
+        self.executor.nudge(running)
+        lease_seconds = running[0].asked.lease_seconds
+        if self._clock() > progress.complete_since + lease_seconds:  # they are unresponsive
+            self.executor.cancel(running)
+
+    def _has_failed(self, name: str) -> bool:
+        """True if the job or one of its ancestors cannot continue."""
+        node = self.nodes[name]
+        if self._progress[name].lost or node.folder.is_cancelled() or node.folder.quarantined():
+            return True
+        return any(self._has_failed(parent) for parent in node.parents if parent not in self._complete)
+
+    def _is_alive(self, progress: _JobProgress, launch: Launch) -> bool:
+        """False if all heartbeats of a launch have expired and no task is still pending."""
+        if launch.token in progress.presumed_dead:
+            return False
+        folder, lease_seconds = launch.folder, launch.asked.lease_seconds
+        left = functools.partial(self.executor.tasks_left, launch)
+        if self._monitor.is_alive(folder, launch.token, launch.num_tasks, lease_seconds, left):
+            return True
+        _log.warning("no task of launch %s sends heartbeats: its shards are given to another", launch.token)
+        progress.presumed_dead.add(launch.token)
+        self.executor.cancel([launch])
+        return False
+
+    def _clear_obstacle(self, progress: _JobProgress, launch: Launch) -> None:
+        """Cancel a launch that the scheduler holds or can never start; warn if the user has to act."""
+        obstacle = self._scheduler.obstacle(launch) if self._scheduler else None
+        before, count = progress.obstacles.get(launch.token, (None, 0))
+        count = count + 1 if obstacle == before else 1
+        progress.obstacles[launch.token] = obstacle, count
+        if obstacle is None or count != _OBSTACLE_POLLS:
+            return
+        name, asked = launch.folder.job.name, launch.asked
+        if obstacle.action == "wait":
+            _log.warning("job %s waits, perhaps until you or an administrator act: %s", name, obstacle.reason)
+            return
+        self.executor.cancel([launch])
+        if obstacle.action == "relaunch":
+            _log.warning("job %s is held (%s), and is submitted again", name, obstacle.reason)
+            return
+        error = SubmissionError(
+            "the job can never start",
+            where=f"job {name}, with time_seconds={asked.time_seconds}, memory_bytes={asked.memory_bytes}, "
+            f"cpus={asked.cpus}, gpus={asked.gpus}",
+            got=obstacle.reason,
+            fix=f"ask for less: --set jobs.{name}.resources.KEY=VALUE; or name another partition in the site",
+        )
+        _refuse(name, progress, error)
+
+    def _are_settled(self, progress: _JobProgress, live: set[str]) -> bool:
+        """Whether all ended launches have been out of the queue for ``settle_seconds``."""
+        now = self._clock()
+        known = live - progress.presumed_dead
+        for launch in progress.launches:
+            if launch.token in known or launch.token in progress.classified:
+                progress.gone_since.pop(launch.token, None)
+            else:
+                progress.gone_since.setdefault(launch.token, now)
+        settle = self.executor.settle_seconds
+        return all(now - since >= settle for since in progress.gone_since.values())
+
+    def _classify_losses(self, node: Node, progress: _JobProgress, live: set[str]) -> None:
+        """Classify the attempts of ended launches that recorded no outcome."""
+        for launch in progress.launches:
+            if launch.token in progress.classified or launch.token in live - progress.presumed_dead:
+                continue
+            if not is_classified(node.folder, launch.token):
+                lost = classify_losses(
+                    node.folder, launch.token, self.executor.ends(launch), self._bounded(node)
+                )
+                if lost:
+                    counts = ", ".join(f"{count} {kind}" for kind, count in sorted(lost.items()))
+                    _log.warning("job %s, launch %s: attempts lost: %s", node.job.name, launch.token, counts)
+            progress.classified.add(launch.token)
+
+    def _should_launch(self, node: Node, progress: _JobProgress) -> bool:
+        """Whether to launch; with quarantined shards, only while launches make progress on the others.
+
+        If a launch only quarantined shards, the next would do the same.
+        """
+        if progress.lost or not node.folder.quarantined():
+            return not progress.lost
+        if not progress.launches or not self._remaining(node):
+            return False
+        newest = progress.launches[-1].token
+        return losses(node.folder, newest) > 0 or len(node.folder.done()) > node.folder.intent(newest)["done"]
+
+    def _parents_allow(self, node: Node, live: set[str]) -> bool:
+        for parent in node.parents:
+            if parent in self._complete:
+                continue
+            launched = any(launch.token in live for launch in self._progress[parent].launches)
+            if not (self.executor.queues and launched):
+                return False
+        return True
+
+    def _launch(self, node: Node, live: set[str]) -> bool:
+        """Launch a job, unless its shards turn out to be done; False if the job is given up."""
+        progress = self._progress[node.job.name]
+        if self._has_inputs(node):
+            renew_plan(node.folder)
+            node.folder.ensure_plan()
+            if self._is_complete(node.job.name):
+                return True
+        idle = node.folder.num_idle_launches()
+        if idle >= _MAX_IDLE_LAUNCHES:
+            progress.lost = True
+            return False
+        self._lock.check()
+        launch = self._next_launch(node, live)
+        began = time.monotonic()
+        try:
+            if self._gpus:
+                launch = replace(launch, num_tasks=self._gpus.room(node.job, launch.num_tasks))
+            if not launch.num_tasks:  # it waits for GPUs
+                return True
+            self.executor.launch(launch)
+        except QueueFullError:
+            progress.not_before = self._clock() + _FULL_QUEUE_POLLS * self.executor.poll_seconds
+            return True
+        except SubmissionError as error:
+            _refuse(node.job.name, progress, error)
+            return False
+        self.launch_seconds += time.monotonic() - began
+        live.add(launch.token)
+        progress.launches.append(launch)
+        progress.not_before = self._clock() + _backoff(idle, self.executor.poll_seconds)
+        return True
+
+    def _next_launch(self, node: Node, live: set[str]) -> Launch:
+        # a complete parent may still have surplus tasks or segments in the queue
+        awaited = [name for name in node.parents if name not in self._complete]
+        parents = [launch for name in awaited for launch in self._progress[name].launches]
+        again = bool(self._progress[node.job.name].launches)
+        return Launch(
+            token=new_token(),
+            folder=node.folder,
+            num_tasks=self._num_tasks(node),
+            after=tuple(parent for parent in parents if parent.token in live),
+            resources=next_resources(node.folder, self._remaining(node), self._bounded(node))
+            if again
+            else None,
+            exclude=hosts_to_avoid(node.folder) if again else (),
+            epoch=self._lock.epoch,
+        )
+
+    def _has_inputs(self, node: Node) -> bool:
+        return all(parent in self._complete for parent in node.parents)
+
+    def _num_tasks(self, node: Node) -> int:
+        if node.job.layout == "gang":
+            return max(1, node.job.resources.tasks)
+        if self._has_inputs(node):
+            left = len(self._remaining(node))
+        else:  # the plan is made when the parents are complete; tasks without a shard end at once
+            counted = node.job.sharding.count if node.job.sharding.mode == "count" else 1
+            left = node.folder.num_shards() or node.job.resources.tasks or counted
+        return max(1, self.executor.num_tasks(node.job.resources.tasks_for(left)))
+
+    def _remaining(self, node: Node) -> list[int]:
+        """Remaining shards; none before there is a plan."""
+        folder = node.folder
+        if folder.num_shards() is None:
+            return []
+        left = remaining(folder.plan(), done=folder.done(), quarantined=set(folder.quarantined()))
+        return [shard.index for shard in left]
+
+    def _bounded(self, node: Node) -> Resources | None:
+        return self._scheduler.bounded(node.job.resources) if self._scheduler else None
+
+    def statuses(self) -> list[JobStatus]:
+        """State of every job."""
+        statuses: list[JobStatus] = []
+        for name, node in self.nodes.items():
+            status = self._complete.get(name) or job_status(node.folder)
+            if status.state == "complete":
+                self._complete[name] = status
+            statuses.append(status)
+        return statuses
+
+    def end_leftovers(self) -> None:
+        """Stop surplus tasks: overtaken ones, and unresponsive processes."""
+        launches = self._launches()
+        deadline = self._clock() + _LEFTOVER_SECONDS
+        while (live := self.executor.live(launches)) and self._clock() < deadline:
+            self.executor.nudge([launch for launch in launches if launch.token in live])
+            time.sleep(self.executor.poll_seconds)
+        self.executor.cancel([launch for launch in launches if launch.token in (live or set())])
+
+    def cancel(self) -> None:
+        """Cancel all launches of the run."""
+        self.executor.cancel(self._launches())
+
+    def failures(self) -> list[str]:
+        """One line per job that cannot continue by itself."""
+        lines = []
+        for name, progress in self._progress.items():
+            status = job_status(self.nodes[name].folder)
+            if status.failed:
+                reason = f"{status.failed} of {status.num_shards} shards failed: {status.message}"
+                if self.nodes[name].job.layout == "gang":  # it has one shard
+                    reason = status.message.removeprefix("shard 0: ")
+                lines.append(f"{name}: {reason}")
+            elif progress.refusal:
+                lines.append(f"{name}: {progress.refusal}")
+            elif progress.lost:
+                last = progress.launches[-1]
+                reason = last.folder.output_tail(last.token) or "nothing was printed"
+                lines.append(
+                    f"{name}: {_MAX_IDLE_LAUNCHES} launches in a row ended before a task began to work; "
+                    f"see {last.url}: {reason}"
+                )
+            elif self.nodes[name].folder.is_cancelled() and status.state != "complete":
+                lines.append(f"{name}: cancelled")
+        return lines
+
+    def refusals(self) -> list[SubmissionError]:
+        """Reasons for which the scheduler will not run some jobs."""
+        return [progress.refusal for progress in self._progress.values() if progress.refusal]
+
+
+def _refuse(name: str, progress: _JobProgress, error: SubmissionError) -> None:
+    """Give up one job and its children; the others continue."""
+    progress.lost, progress.refusal = True, error
+    _log.warning("job %s: %s: %s", name, error.what, error.got)
+
+
+def _backoff(idle: int, poll_seconds: float) -> float:
+    """Seconds before a relaunch after ``idle`` launches without an attempt: exponential, with jitter."""
+    if not idle:
+        return 0.0
+    return float(min(_MAX_BACKOFF_SECONDS, poll_seconds * 2.0**idle) * random.uniform(0.5, 1.5))

@@ -1,0 +1,239 @@
+"""Hang watchdog of a gang: logs the stack of every rank, names the rank at fault, and ends the attempt.
+
+    rank 0   counts its progress events (Task.tell, outputs), and writes the count when it has grown
+    rank r   polls that count, and times its own activities (Task.doing)
+
+The gang hangs if a nonzero count stalls for too long, or an activity takes many times the median of its kind.
+The rank that detects it raises the alarm; every rank then publishes its current line. Ranks that wait in a
+collective are not the cause; the others are, above all one that does not answer.
+
+The watchdog is a thread, since the rank itself may be stuck. If native code holds the GIL, faulthandler's own
+thread writes the stacks. Time during which the process was suspended does not count.
+"""
+
+import contextlib
+import faulthandler
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.errors import HangError
+from tokenmill.executors.gangs.pace import TimedActivity
+from tokenmill.executors.job import Task
+
+_MAX_POLL_SECONDS = 5.0
+_SILENT_POLLS = 4
+"""Missed polls after which faulthandler dumps the stacks."""
+_WAITS = ("collectives.py", "world.py", "mpi_world.py", "roll_call.py", "saving.py")
+"""Files in which ranks wait for each other."""
+_DEPTH = 3
+"""Number of innermost frames that are searched for such a file."""
+_HELPERS = ("checkpoint",)
+"""Names of threads that do a part of the entry's work."""
+
+
+@contextlib.contextmanager
+def watch_for_hang(
+    task: Task, end: Callable[[HangError], None], stacks: Path | None = None
+) -> Iterator[None]:
+    """Watch a rank of a gang while the block runs.
+
+    Args:
+        task: the rank; ``Resources.hang_seconds`` and ``Task.pace`` set the timeouts.
+        end: records the error and ends this process.
+        stacks: file for faulthandler's dumps; None: standard error.
+    """
+    over = threading.Event()
+    with stacks.open("a") if stacks else contextlib.nullcontext(2) as file:
+        watch = _Watchdog(task, end, over, file if isinstance(file, int) else file.fileno())
+        thread = threading.Thread(target=watch.run, name="hang-watch", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            over.set()
+            thread.join()
+
+
+@dataclass(frozen=True, kw_only=True)
+class RankLocation:
+    """Current code location of a rank."""
+
+    place: str
+    """File, line and function."""
+    waits: bool
+    """Whether it waits for other ranks in a collective."""
+
+    @classmethod
+    def of(cls, frame: FrameType | None) -> "RankLocation":
+        """Location of a thread, from its innermost frame."""
+        if frame is None:
+            return cls(place="no line of Python", waits=False)
+        place = f"{_file(frame)}:{frame.f_lineno} in {frame.f_code.co_name}"
+        waits, seen = False, frame
+        for _ in range(_DEPTH):
+            folder = Path(seen.f_code.co_filename).parent.name
+            waits = waits or _file(seen) in _WAITS or folder == "distributed"
+            seen = seen.f_back or seen
+        return cls(place=place, waits=waits)
+
+    @classmethod
+    def of_process(cls) -> "RankLocation":
+        """Location of the main thread, or of the helper thread that it waits for."""
+        frames, main = sys._current_frames(), threading.main_thread()
+        frame = frames.get(main.ident or 0)
+        if frame is None or _file(frame) != "threading.py":
+            return cls.of(frame)
+        others = [
+            cls.of(frames.get(thread.ident or 0))
+            for thread in threading.enumerate()
+            if thread not in (main, threading.current_thread()) and thread.name in _HELPERS
+        ]
+        return next(
+            (location for location in others if not location.waits), next(iter(others), cls.of(frame))
+        )
+
+
+def _file(frame: FrameType) -> str:
+    return Path(frame.f_code.co_filename).name
+
+
+def culprits(stands: Mapping[int, RankLocation], world_size: int) -> list[int]:
+    """Ranks that others wait for: those that do not answer, else those that do not wait; all if all wait.
+
+    >>> stuck = RankLocation(place="loader.py:1", waits=False)
+    >>> waits = RankLocation(place="collectives.py:9", waits=True)
+    >>> culprits({0: waits, 1: stuck}, 2), culprits({0: waits, 2: stuck}, 3)
+    ([1], [1])
+    >>> culprits({0: waits, 1: waits}, 2)
+    [0, 1]
+    """
+    silent = [rank for rank in range(world_size) if rank not in stands]
+    return silent or [rank for rank, location in stands.items() if not location.waits] or sorted(stands)
+
+
+def describe(stands: Mapping[int, RankLocation], named: Sequence[int]) -> str:
+    """Locations of the ranks in one line, the ``named`` culprits first and equal ones grouped."""
+    lines: dict[str, list[int]] = {}
+    for rank in [*named, *(rank for rank in sorted(stands) if rank not in named)]:
+        location = stands.get(rank)
+        text = "does not answer: stopped, gone, or stuck where no Python runs"
+        if location is not None:
+            text = ("waits for others" if location.waits else "is") + f" at {location.place}"
+        lines.setdefault(text, []).append(rank)
+    return "; ".join(f"rank {', '.join(map(str, ranks))} {text}" for text, ranks in lines.items())
+
+
+class _Watchdog:
+    def __init__(
+        self, task: Task, end: Callable[[HangError], None], over: threading.Event, descriptor: int
+    ) -> None:
+        self.task, self.end, self.over, self.descriptor = task, end, over, descriptor
+        self.seconds = task.job.resources.hang_seconds
+        self.url = storage.join(task.exchange_url, "signs.json")
+        self.seen: TimedActivity | None = None
+        self.worked = 0.0
+
+    @property
+    def poll_seconds(self) -> float:
+        pace = self.task.pace
+        limits = [self.seconds or float("inf"), pace.least_seconds if pace.factor else float("inf")]
+        return min(_MAX_POLL_SECONDS, min(limits) / 5)
+
+    def run(self) -> None:
+        last, silent, before = -1, 0.0, time.monotonic()
+        while not self.over.wait(poll := self.poll_seconds):
+            if not (self.seconds or self.task.pace.factor):
+                continue
+            faulthandler.dump_traceback_later(_SILENT_POLLS * poll, file=self.descriptor)
+            passed = min(time.monotonic() - before, 2 * poll)  # more: the process was suspended meanwhile
+            before = time.monotonic()
+            signs = self.signs(last) if self.seconds else 0
+            silent = silent + passed if signs == last and signs else 0.0  # startup has its own deadlines
+            last = signs
+            reason = self.is_late(passed)
+            if self.seconds and silent > self.seconds:
+                reason = f"no progress for {self.seconds:g} s"
+            if reason or self.task.published("alarm"):
+                self.give_up(reason)
+                break
+        faulthandler.cancel_dump_traceback_later()
+
+    def signs(self, last: int) -> int:
+        """Progress count of rank 0."""
+        if self.task.rank:
+            return int(storage.read_json(self.url)["signs"]) if storage.exists(self.url) else 0
+        if self.task.signs != last:
+            storage.write_atomic(self.url, storage.dump_json({"signs": self.task.signs}))
+        return self.task.signs
+
+    def is_late(self, passed: float) -> str:
+        """Message if the current activity is overdue, else empty."""
+        now, pace = self.task.pace.now, self.task.pace
+        self.worked = self.worked + passed if now is self.seen else 0.0
+        self.seen = now
+        if now is None or self.worked <= (allowed := pace.allowed_seconds(now)):
+            return ""
+        usual = pace.median_seconds(now.kind)
+        return f"{now.name} takes longer than {allowed:.3g} s, the median before is {usual:.3g} s"
+
+    def give_up(self, reason: str) -> None:
+        """Publish this rank's location, agree on the culprits, and end the attempt."""
+        task = self.task
+        leads = bool(reason) and task.publish("alarm", {"rank": task.rank, "reason": reason})
+        alarm = task.published("alarm") or {}
+        with tempfile.TemporaryFile("w+") as file:
+            faulthandler.dump_traceback(file, all_threads=True)
+            file.seek(0)
+            task.log.error("%s; stacks of all threads:\n%s", alarm["reason"], file.read())
+        task.publish(f"stands-{task.rank}", vars(RankLocation.of_process()))
+        if leads:
+            locations = self.gather_locations()
+            named = culprits(locations, task.world_size)
+            task.publish("verdict", {"named": named, "got": f"{reason}; {describe(locations, named)}"})
+        verdict = self.verdict() or {"named": [], "got": f"rank {alarm['rank']}: {alarm['reason']}"}
+        if not self.over.is_set():
+            named = verdict["named"]
+            task.findings["hangs"] = named if len(named) < task.world_size else []
+            self.end(hang_error(task, verdict["got"], named))
+
+    def gather_locations(self) -> dict[int, RankLocation]:
+        """Locations of the ranks that answer in time."""
+        deadline = time.monotonic() + 3 * self.poll_seconds
+        names = {rank: f"stands-{rank}" for rank in range(self.task.world_size)}
+        while time.monotonic() < deadline:
+            present = storage.list_names(self.task.exchange_url)
+            if all(f"{name}.json" in present for name in names.values()):
+                break
+            time.sleep(self.poll_seconds / 10)
+        replies = {rank: self.task.published(name) for rank, name in names.items()}
+        return {rank: RankLocation(**reply) for rank, reply in replies.items() if reply}
+
+    def verdict(self) -> dict[str, Any] | None:
+        """Verdict of the rank that raised the alarm; None on timeout."""
+        deadline = time.monotonic() + 5 * self.poll_seconds
+        while (verdict := self.task.published("verdict")) is None and time.monotonic() < deadline:
+            time.sleep(self.poll_seconds / 10)
+        time.sleep(self.poll_seconds)  # the first rank that ends takes the others with it
+        return verdict
+
+
+def hang_error(task: Task, got: str, named: Sequence[int]) -> HangError:
+    """The error that every rank records."""
+    numbers = ", ".join(map(str, named))
+    fault = f": rank {numbers} of {task.world_size} is at fault" if 0 < len(named) < task.world_size else ""
+    return HangError(
+        f"the gang hangs{fault}",
+        where=f"job {task.job.name}, attempt {task.attempt}",
+        expected="signs of progress",
+        got=got,
+        fix="read the stacks of all ranks in the logs of this attempt; if so much time is right: "
+        f"--set jobs.{task.job.name}.resources.hang_seconds=SECONDS",
+    )

@@ -1,0 +1,6 @@
+"""The batch inference job.
+
+    job, config ─▶ shard ─▶ rows ─▶ backends ─▶ answers
+
+A backend is continuous batching with ``body``, or an endpoint with ``server``.
+"""

@@ -1,0 +1,227 @@
+"""Backends of the batch job: a model in this process, or a served one.
+
+Both pull requests as capacity frees up and yield answers in completion order, so no row waits for another.
+"""
+
+import atexit
+import contextlib
+import functools
+from collections.abc import Callable, Iterator
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from dataclasses import replace
+from itertools import islice
+from typing import Protocol
+
+from tokenmill.checkpoint import open_pieces
+from tokenmill.errors import ConfigError, FormatError, InputError, TokenmillError
+from tokenmill.executors.job import Piece, Task, TaskStopped
+from tokenmill.inference.batch.body import response, text_request
+from tokenmill.inference.batch.config import BatchConfig
+from tokenmill.inference.batch.rows import Answer, BatchRequest, failure
+from tokenmill.inference.batch.server import Server, serving
+from tokenmill.inference.configs import EndpointConfig, EngineConfig
+from tokenmill.inference.endpoint import Endpoint
+from tokenmill.inference.engine import Engine, task_engine, threads
+from tokenmill.inference.generation.batching import Batcher, SequenceState
+from tokenmill.inference.loading import LoadedModel, checkpoint_engine
+from tokenmill.inference.ranks.model_ranks import ModelRanks, open_ranks
+from tokenmill.parallel.collectives import World
+from tokenmill.telemetry import Counters
+from tokenmill.tokens.files import load_tokenizer
+from tokenmill.tokens.tokenizer import Tokenizer
+
+AnswerStream = Iterator[tuple[BatchRequest, Answer]]
+_CHECK_SECONDS = 2.0
+
+
+class BatchBackend(Protocol):
+    """Model that answers batch requests."""
+
+    def answers(self, asked: Iterator[BatchRequest]) -> AnswerStream:
+        """Yield requests with their answers as they complete; pull only as many as can run at once."""
+
+
+@contextlib.contextmanager
+def open_backend(config: BatchConfig, task: Task) -> Iterator[BatchBackend]:
+    """Open the backend of a task.
+
+    Raises:
+        ConfigError: there is both a checkpoint and an endpoint, or neither; the job is a gang, or has too
+            few GPUs or too little memory.
+        GangError: a tensor parallel rank is lost.
+        IdentityError: the tokenizer is not the model's.
+        EndpointError: the server that is started does not answer.
+    """
+    _check(config, task)
+    if config.endpoint is None:
+        with (
+            threads(config.engine.num_threads),
+            _KEPT.ranks(task, task_engine(config.engine, task)) as ranks,
+            ranks.batcher(max_rows=config.max_rows) as batcher,
+        ):
+            check = functools.partial(_check_running, task)
+            yield EngineBackend(ranks.model.engine, ranks.model.tokenizer, config, check, batcher)
+        return
+    with serving(config.server, config.endpoint.base_url) as (url, server):
+        served = EndpointBackend(
+            replace(config.endpoint, base_url=url), functools.partial(_check_running, task, server)
+        )
+        with contextlib.closing(served):
+            yield served
+        task.counters.merge(served.counters)
+
+
+class _KeptModel:
+    """The model of this process's last shard, with its ranks: loading may take as long as a shard."""
+
+    def __init__(self) -> None:
+        self._stack = contextlib.ExitStack()
+        self._kept: dict[object, ModelRanks] = {}
+        atexit.register(self._close)
+
+    @contextlib.contextmanager
+    def ranks(self, task: Task, config: EngineConfig) -> Iterator[ModelRanks]:
+        """The model of a task; it is closed after an error, and after the job's last shard."""
+        key = task.inputs("checkpoint"), task.inputs("tokenizer"), config
+        if key not in self._kept:
+            self._close()
+        with self._stack:
+            if key not in self._kept:
+                self._stack.callback(self._kept.clear)
+                load = functools.partial(_load, *key[:2])
+                self._kept[key] = self._stack.enter_context(open_ranks(load, config))
+            yield self._kept[key]
+            if task.shard.index + 1 < task.num_shards:
+                self._stack = self._stack.pop_all()
+
+    def _close(self) -> None:
+        self._stack.close()
+
+
+_KEPT = _KeptModel()
+
+
+def _load(
+    checkpoint: tuple[Piece, ...], vocabulary: tuple[Piece, ...], config: EngineConfig, world: World | None
+) -> tuple[LoadedModel, None]:
+    tokenizer = load_tokenizer(vocabulary, where="tokenizer")
+    engine = checkpoint_engine(open_pieces(checkpoint), config, world, where="inputs.checkpoint", is_job=True)
+    engine.check_tokenizer(tokenizer)
+    return LoadedModel(engine=engine, tokenizer=tokenizer, name=""), None
+
+
+def _check_running(task: Task, server: Server | None = None) -> None:
+    """Raise if the task was asked to stop, or its server has exited."""
+    if task.stop_requested():
+        raise TaskStopped
+    if server:
+        server.check()
+
+
+def _check(config: BatchConfig, task: Task) -> None:
+    if (config.endpoint is None) != bool(task.inputs("checkpoint")):
+        raise ConfigError(
+            "there must be one model to ask",
+            where="inputs.checkpoint, config.endpoint",
+            expected="a checkpoint or an endpoint",
+            got="neither" if config.endpoint is None else "both",
+        )
+    name, tp, gpus = task.job.name, config.engine.tp, task.job.resources.gpus
+    if task.world_size > 1 or config.engine.pp > 1:
+        raise ConfigError(
+            "rows are answered by tasks of an array, each of which starts its own tensor parallel ranks",
+            where=f"job {name}, layout",
+            expected="layout: array, and engine.pp 1",
+            fix=f"for N GPUs, --set jobs.{name}.config.engine.tp=N --set jobs.{name}.resources.gpus=N",
+        )
+    if config.endpoint is not None and tp > 1:
+        raise ConfigError(
+            "tensor parallel ranks are for a checkpoint, not for a served model",
+            where="engine.tp",
+            fix="leave it out; the server's own options divide its model",
+        )
+    if config.endpoint is None and gpus > tp:
+        task.log.warning("only %d of %d GPUs work: --set jobs.%s.config.engine.tp=%d", tp, gpus, name, gpus)
+
+
+class EngineBackend:
+    """Model in this process, with continuous batching.
+
+    ``check`` is called every step and raises to abort. Without a ``batcher`` of the engine, one is made.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        tokenizer: Tokenizer,
+        config: BatchConfig,
+        check: Callable[[], None],
+        batcher: Batcher | None = None,
+    ) -> None:
+        self._engine, self._tokenizer, self._config, self._check = engine, tokenizer, config, check
+        self._batcher = batcher
+
+    def answers(self, asked: Iterator[BatchRequest]) -> AnswerStream:
+        """As ``BatchBackend``."""
+        batcher = self._batcher or Batcher(self._engine, max_rows=self._config.max_rows)
+        running: dict[SequenceState, BatchRequest] = {}
+        while True:
+            while len(running) < self._config.max_rows and (request := next(asked, None)) is not None:
+                try:
+                    running[batcher.add(text_request(request, self._tokenizer, self._config))] = request
+                except (ConfigError, FormatError, InputError) as error:
+                    yield request, _refused(error)
+            if not running:
+                return
+            self._check()
+            for sequence in batcher.step():
+                if sequence.finish_reason:
+                    request = running.pop(sequence)
+                    yield request, {"response": response(request, sequence, self._tokenizer, self._config)}
+
+
+class EndpointBackend:
+    """Model behind an OpenAI-compatible API, with concurrent requests; ``check`` as in ``EngineBackend``."""
+
+    def __init__(self, config: EndpointConfig, check: Callable[[], None]) -> None:
+        self._endpoints = {api: Endpoint(replace(config, api=api)) for api in ("completions", "chat")}
+        self._pool, self._check = ThreadPoolExecutor(config.num_connections), check
+        self._num_connections = config.num_connections
+
+    @property
+    def counters(self) -> Counters:
+        """Requests, retries and tokens; see ``Endpoint``."""
+        total = Counters()
+        for endpoint in self._endpoints.values():
+            total.merge(endpoint.counters)
+        return total
+
+    def close(self) -> None:
+        """Close the connections and abandon running requests."""
+        for endpoint in self._endpoints.values():
+            endpoint.give_up()
+            endpoint.close()
+        self._pool.shutdown(wait=False, cancel_futures=True)
+
+    def answers(self, asked: Iterator[BatchRequest]) -> AnswerStream:
+        """As ``BatchBackend``."""
+        running: dict[Future[Answer], BatchRequest] = {}
+        while True:
+            for request in islice(asked, self._num_connections - len(running)):
+                running[self._pool.submit(self._request, request)] = request
+            if not running:
+                return
+            done, _ = wait(running, timeout=_CHECK_SECONDS, return_when=FIRST_COMPLETED)
+            self._check()
+            for future in done:
+                yield running.pop(future), future.result()
+
+    def _request(self, request: BatchRequest) -> Answer:
+        try:
+            return {"response": self._endpoints[request.api].answer(request.name, request.body)}
+        except InputError as error:  # the server rejects only this row
+            return _refused(error)
+
+
+def _refused(error: TokenmillError) -> Answer:
+    return failure("refused", " ".join(str(error).split()))

@@ -1,0 +1,68 @@
+"""Config of the batch inference job."""
+
+from dataclasses import dataclass, field, replace
+from typing import Literal
+
+from tokenmill.data.readers import ReaderConfig
+from tokenmill.data.writers import WriterConfig
+from tokenmill.errors import ConfigError
+from tokenmill.inference.batch.server import ServerConfig
+from tokenmill.inference.configs import EndpointConfig, EngineConfig
+from tokenmill.inference.generation.sampling import SamplingConfig
+
+
+@dataclass(frozen=True, kw_only=True)
+class BatchConfig:
+    """Config of ``run``."""
+
+    reader: ReaderConfig = field(default_factory=ReaderConfig)
+    """Reader options; ``input`` defaults to ``documents``."""
+    format: Literal["documents", "openai"] = "documents"
+    """documents: rows of any readable format, answered by the prompt below; openai: requests of a batch file
+    (``custom_id``, ``method``, ``url``, ``body``), whose results are such a file as well."""
+    prompt: str = "{text}"
+    """The prompt. ``{text}``, ``{id}``, ``{url}`` and ``{NAME}`` of the metadata are fields of the row."""
+    as_chat: bool = False
+    """Send prompts as user messages through the model's chat template, instead of completing them.
+    Always true if ``endpoint.api`` is chat."""
+    system: str = ""
+    """System message before the prompt, with ``as_chat``."""
+    column: str = "answer"
+    """Output column: a name in the metadata, beside NAME_finish_reason and NAME_num_tokens; or
+    ``text``, which replaces the document's text and moves the old one to ``input_text``."""
+    max_new_tokens: int = 512
+    """Maximum tokens per answer. Requests of a batch file may override this, ``stops`` and ``sampling``."""
+    stops: tuple[str, ...] = ()
+    """Stop strings, not included in the answer; the model's end tokens always stop it."""
+    sampling: SamplingConfig = field(default_factory=SamplingConfig)
+    """Sampling options. Samples depend on the seed and the row's id."""
+    max_rows: int = 64
+    """Concurrent rows with a checkpoint; for a served model see ``endpoint.num_connections``."""
+    engine: EngineConfig = field(default_factory=EngineConfig)
+    """Engine options, for a checkpoint."""
+    endpoint: EndpointConfig | None = None
+    """A served model in place of a checkpoint."""
+    server: ServerConfig | None = None
+    """Server that each task starts for the endpoint."""
+    writer: WriterConfig = field(default_factory=WriterConfig)
+    """Writer options; rows without an answer go to the rejected port, with the reason."""
+
+    def __post_init__(self) -> None:
+        """Fill in defaults and validate before the model is loaded; raises ConfigError."""
+        reader = replace(self.reader, input=self.reader.input or "documents")
+        object.__setattr__(self, "reader", reader)
+        if self.endpoint and self.endpoint.api == "chat":
+            object.__setattr__(self, "as_chat", True)
+        self.sampling.check()
+        for name, value in (("max_new_tokens", self.max_new_tokens), ("max_rows", self.max_rows)):
+            if value < 1:
+                raise ConfigError("nothing to generate", where=name, expected="1 or more", got=str(value))
+        if self.system and not self.as_chat:
+            raise ConfigError("a system message needs a conversation", where="system", fix="as_chat: true")
+        if self.server and not (self.endpoint and "{port}" in self.endpoint.base_url):
+            raise ConfigError(
+                "the address of the server that is started is not known",
+                where="endpoint.base_url",
+                expected='"http://127.0.0.1:{port}/v1"',
+                got=self.endpoint.base_url if self.endpoint else "no endpoint",
+            )

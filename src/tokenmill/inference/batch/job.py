@@ -1,0 +1,41 @@
+"""Batch inference job over any number of rows: documents, tables, or an OpenAI batch file.
+
+    documents, JSON lines, Parquet ──▶ prompts ──▶ model of a checkpoint ──▶ documents
+    batch file of OpenAI's API ──────▶ requests ─┘ or a served one       └─▶ results, a batch file
+
+Every answer is saved as it arrives (``answers``), so a killed attempt loses only the rows in flight.
+"""
+
+from tokenmill.executors.job import Task
+from tokenmill.executors.ports import Ports, ports
+from tokenmill.inference.batch.config import BatchConfig
+
+_MODEL_INPUTS = ("checkpoint", "tokenizer")
+
+
+def _ports(config: BatchConfig) -> Ports:
+    is_local = config.endpoint is None
+    writer = config.writer
+    return Ports(
+        needs=(config.reader.input, *(_MODEL_INPUTS if is_local else ())),
+        gives=("results",) if config.format == "openai" else (writer.port, writer.rejected_port),
+        reasons=dict.fromkeys(_MODEL_INPUTS, "name a model's, or set jobs.JOB.config.endpoint"),
+        packages=("torch",) if is_local else (),
+    )
+
+
+@ports(_ports)
+def run(config: BatchConfig, task: Task) -> None:
+    """Entry: generate an answer for each row of the shard.
+
+    Inputs: the rows, ``documents`` by default; ``checkpoint`` and ``tokenizer``, unless there is an endpoint.
+
+    Raises:
+        ConfigError: a value is invalid; the served model refuses the key or its name.
+        IdentityError: the tokenizer is not the model's.
+        InputError: more rows have no answer than the job tolerates.
+        EndpointError: the served model does not answer.
+    """
+    from tokenmill.inference.batch.shard import write  # deferred: torch takes seconds to import
+
+    write(config, task)

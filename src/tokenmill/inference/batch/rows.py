@@ -1,0 +1,184 @@
+"""Rows of the batch job: documents or batch file lines to requests, and answers to outputs.
+
+Both become OpenAI requests, so that the two backends take one format. Source: OpenAI's API reference, "Batch"
+and "Create chat completion".
+"""
+
+import hashlib
+import json
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.data.document import Document
+from tokenmill.data.formats.account import Account
+from tokenmill.data.formats.reading import find_text
+from tokenmill.data.pipeline import pieces_of
+from tokenmill.data.readers import read_documents
+from tokenmill.errors import ConfigError
+from tokenmill.executors.job import Task
+from tokenmill.inference.batch.config import BatchConfig
+from tokenmill.inference.endpoint import MAX_STOPS, sampling_fields
+
+Answer = Mapping[str, Any]
+"""``response``, an OpenAI response body; or, for a failure, a one-word ``reason`` and the ``error``."""
+_FIELD = re.compile(r"\{([A-Za-z_][\w.-]*)\}")
+_APIS = {"/v1/completions": "completions", "/v1/chat/completions": "chat"}
+
+
+@dataclass(frozen=True, kw_only=True)
+class BatchRequest:
+    """Request for one row."""
+
+    row: int
+    """Index of the row in the shard."""
+    name: str
+    """Identity of the row, which seeds the sampling."""
+    api: str
+    """completions or chat."""
+    body: Mapping[str, Any]
+    """OpenAI request body."""
+
+    @property
+    def digest(self) -> str:
+        """Hash of the request."""
+        return hashlib.sha256(json.dumps([self.api, self.body], sort_keys=True).encode()).hexdigest()[:16]
+
+
+@dataclass(frozen=True, kw_only=True)
+class BatchRow:
+    """Input row with its request."""
+
+    document: Document
+    """The row; of a batch file the text is the ``custom_id``."""
+    asked: BatchRequest | None
+    failure: Answer
+    """Reason why ``asked`` is None."""
+
+
+def failure(reason: str, error: str) -> Answer:
+    """Answer of a failed row; failures are grouped by the one-word ``reason``."""
+    return {"reason": reason, "error": error}
+
+
+def read_rows(config: BatchConfig, task: Task, account: Account) -> Iterator[BatchRow]:
+    """Rows of a shard, in the same order whenever they are read.
+
+    Raises:
+        ConfigError: rows have a column already that the answers would replace.
+        And what ``read_documents`` raises.
+    """
+    is_batch = config.format == "openai"
+    reader = replace(config.reader, text_key="custom_id") if is_batch else config.reader
+    pieces = pieces_of(task, config.reader.input)
+    for number, document in enumerate(read_documents(pieces, reader, account)):
+        try:
+            request = (
+                _line_request(document, number) if is_batch else _document_request(document, number, config)
+            )
+        except _NoRequestError as error:
+            yield BatchRow(document=document, asked=None, failure=failure(*error.args))
+        else:
+            yield BatchRow(document=document, asked=request, failure={})
+
+
+class _NoRequestError(Exception):
+    """A row cannot be made into a request; the arguments are reason and explanation."""
+
+
+def _document_request(document: Document, number: int, config: BatchConfig) -> BatchRequest:
+    if config.column in document.metadata:
+        raise ConfigError(
+            "the answers would replace a column",
+            where=f"column, document {document.id!r}",
+            got=config.column,
+            fix="--set jobs.JOB.config.column=OTHER",
+        )
+    prompt = _render(config.prompt, document, config.reader.text_key)
+    body: dict[str, Any] = {"max_tokens": config.max_new_tokens, "temperature": config.sampling.temperature}
+    if config.as_chat:
+        system = [{"role": "system", "content": config.system}] if config.system else []
+        body["messages"] = [*system, {"role": "user", "content": prompt}]
+    else:
+        body["prompt"] = prompt
+    if config.stops:
+        body["stop"] = list(config.stops[: MAX_STOPS if config.endpoint else None])
+    body |= sampling_fields(config.sampling, document.id)
+    return BatchRequest(
+        row=number, name=document.id, api="chat" if config.as_chat else "completions", body=body
+    )
+
+
+def _render(template: str, document: Document, text_key: str) -> str:
+    """Fill a template with a row's fields; placeholders inside their values are not expanded."""
+    known = {text_key: document.text, "text": document.text, "id": document.id, "url": document.url}
+
+    def value_of(field: re.Match[str]) -> str:
+        value = known.get(field[1]) if field[1] in known else find_text(document.metadata, field[1])
+        if value is None:
+            available = [*known, *(name for name, value in document.metadata.items() if value is not None)]
+            raise _NoRequestError("no_field", f"the row has no {field[1]!r}; it has {', '.join(available)}")
+        return value if isinstance(value, str) else storage.dump_json(value).decode().strip()
+
+    return _FIELD.sub(value_of, template)
+
+
+def _line_request(line: Document, number: int) -> BatchRequest:
+    body, api = line.metadata.get("body"), _APIS.get(line.url)
+    if api is None or line.metadata.get("method", "POST") != "POST":
+        got = f"{line.metadata.get('method')} {line.url}"
+        raise _NoRequestError("no_request", f"{got!r}, expected POST to {' or '.join(_APIS)}")
+    if not isinstance(body, dict):
+        raise _NoRequestError("no_request", "a line without a body")
+    return BatchRequest(row=number, name=line.text, api=api, body=body)
+
+
+def reject_empty(answer: Answer) -> Answer:
+    """The answer, or a failure if it holds no text."""
+    if "reason" in answer:
+        return answer
+    text, finish_reason = answer_text(answer)
+    choices = answer["response"].get("choices") or [{}]
+    if text.strip() or (choices[0].get("message") or {}).get("tool_calls"):
+        return answer
+    return failure("empty", f"the model generated no text; finish_reason: {finish_reason or 'none'}")
+
+
+def answer_text(answer: Answer) -> tuple[str, str]:
+    """Text and finish reason of an answer."""
+    choice = (answer["response"].get("choices") or [{}])[0]
+    message = choice.get("message") or choice
+    return message.get("text") or message.get("content") or "", choice.get("finish_reason") or ""
+
+
+def with_answer(document: Document, answer: Answer, config: BatchConfig) -> Document:
+    """The row's document with the columns of its answer."""
+    text, finish_reason = answer_text(answer)
+    column = config.column
+    columns: dict[str, Any] = {
+        f"{column}_finish_reason": finish_reason,
+        f"{column}_num_tokens": (answer["response"].get("usage") or {}).get("completion_tokens"),
+    }
+    if column == "text":
+        return replace(
+            document, text=text, metadata={**document.metadata, "input_text": document.text, **columns}
+        )
+    return replace(document, metadata={**document.metadata, column: text, **columns})
+
+
+def result_line(row: BatchRow, answer: Answer) -> bytes:
+    """A line of a batch file's results."""
+    is_answered = "reason" not in answer
+    name = row.document.text
+    response = {"status_code": 200, "request_id": name, "body": answer.get("response")}
+    error = {"code": answer.get("reason"), "message": answer.get("error")}
+    return storage.dump_json(
+        {
+            "id": f"batch_req_{name}",
+            "custom_id": name,
+            "response": response if is_answered else None,
+            "error": None if is_answered else error,
+        }
+    )

@@ -1,0 +1,159 @@
+"""One shard of the batch job: generate the missing answers in any order, then write rows in input order."""
+
+import contextlib
+import time
+from collections import Counter
+from collections.abc import Generator, Iterator
+from dataclasses import dataclass, field, replace
+
+from tokenmill.data.document import Document
+from tokenmill.data.pipeline import Samples
+from tokenmill.data.readers import Account, account_of, report_reading
+from tokenmill.data.writers import PortWriter
+from tokenmill.errors import InputError
+from tokenmill.executors.job import Task
+from tokenmill.inference.batch.answers import Answers
+from tokenmill.inference.batch.backends import open_backend
+from tokenmill.inference.batch.config import BatchConfig
+from tokenmill.inference.batch.rows import (
+    Answer,
+    BatchRequest,
+    BatchRow,
+    read_rows,
+    reject_empty,
+    result_line,
+    with_answer,
+)
+
+_LOG_SECONDS = 30.0
+
+
+def write(config: BatchConfig, task: Task) -> None:
+    """Write the output of the job; raises what the entry ``batch.run`` raises."""
+    with Answers(task) as answers:
+        tally = _generate(config, task, answers)
+        tally.check(task)
+        rows = ((row, _answer(row, answers)) for row in read_rows(config, task, Account()))
+        if config.format == "openai":
+            with task.output(f"results/{task.shard_name}.jsonl") as file:
+                file.writelines(result_line(row, answer) for row, answer in rows)
+        else:
+            _write_documents(rows, config, task)
+    tally.report(task)
+
+
+@dataclass(kw_only=True)
+class _Tally:
+    """Counts of rows by outcome."""
+
+    num_rows: int = 0
+    num_known: int = 0
+    """Rows that an earlier attempt had answered."""
+    failures: Counter[str] = field(default_factory=Counter)
+    """Rows without an answer, by reason."""
+    examples: dict[str, str] = field(default_factory=dict)
+    """Reason -> one of the rows and what happened."""
+
+    def add(self, name: str, answer: Answer) -> None:
+        """Count a row if it has no answer."""
+        if "reason" in answer:
+            self.failures[answer["reason"]] += 1
+            self.examples.setdefault(answer["reason"], f"{name}: {answer['error']}")
+
+    def check(self, task: Task) -> None:
+        """Log the failures; raises InputError if there are more than the job tolerates."""
+        share = task.job.tolerance.broken_share
+        for reason, example in self.examples.items():
+            task.log.warning("%d rows have no answer, %s: %s", self.failures[reason], reason, example)
+        if self.failures.total() > share * self.num_rows:
+            [(reason, _)] = self.failures.most_common(1)
+            raise InputError(
+                "too many rows have no answer",
+                where=f"job {task.job.name}, shard {task.shard.index}",
+                expected=f"at most {share:.3g} of {self.num_rows:,} rows",
+                got=", ".join(f"{count:,} {reason}" for reason, count in self.failures.most_common())
+                + f"; {self.examples[reason]}",
+                fix=f"fix the rows or the config; or continue without them, finished answers are saved: "
+                f"--set jobs.{task.job.name}.tolerance.broken_share=1",
+            )
+
+    def report(self, task: Task) -> None:
+        """Report the counters of a pipeline block, and a chart of failures."""
+        task.counters.add("batch/documents_in", self.num_rows)
+        task.counters.add("batch/documents_out", self.num_rows - self.failures.total())
+        for reason, count in sorted(self.failures.items()):
+            task.counters.add(f"batch/dropped/{reason}", count)
+        if self.failures:
+            rows = sorted(self.failures.items())
+            task.report.bars("Why rows have no answer", unit="rows", rows=rows, by_value=True)
+
+
+def _generate(config: BatchConfig, task: Task, answers: Answers) -> _Tally:
+    """Answer all rows that no earlier attempt has answered."""
+    tally, account = _Tally(), account_of(task)
+    pending = _pending_requests(read_rows(config, task, account), answers, tally)
+    num_answered, logged_at = 0, time.monotonic()
+    with open_backend(config, task) as model, contextlib.closing(pending):
+        for request, answer in model.answers(pending):
+            answers.add(request.row, request.digest, answer)
+            num_answered += 1
+            tally.add(request.name, reject_empty(answer))
+            if time.monotonic() - logged_at >= _LOG_SECONDS:
+                task.log.info("%d rows answered", num_answered)
+                logged_at = time.monotonic()
+    task.log.info("%d rows answered, %d were known before", num_answered, tally.num_known)
+    report_reading(task, account)
+    return tally
+
+
+def _pending_requests(
+    rows: Iterator[BatchRow], answers: Answers, tally: _Tally
+) -> Generator[BatchRequest, None, None]:
+    """Requests without a saved answer."""
+    for row in rows:
+        tally.num_rows += 1
+        if row.asked is None:
+            tally.add(row.document.id, row.failure)
+        elif (known := answers.get(row.asked.row, row.asked.digest)) is None:
+            yield row.asked
+        else:
+            tally.num_known += 1
+            tally.add(row.asked.name, reject_empty(known))
+
+
+def _answer(row: BatchRow, answers: Answers) -> Answer:
+    if row.asked is None:
+        return row.failure
+    answer = answers.get(row.asked.row, row.asked.digest)
+    assert answer is not None, "the input has changed while it was read"
+    return reject_empty(answer)
+
+
+def _write_documents(rows: Iterator[tuple[BatchRow, Answer]], config: BatchConfig, task: Task) -> None:
+    """Documents with their answers, and rejected ones with the reason."""
+    samples, writer = Samples(), config.writer
+    with contextlib.ExitStack() as stack:
+        kept = stack.enter_context(PortWriter(task, writer.port, writer))
+        rejected = None
+        if writer.rejected_port:
+            port = PortWriter(task, writer.rejected_port, replace(writer, format="documents"))
+            rejected = stack.enter_context(port)
+        for row, answer in rows:
+            if "reason" not in answer:
+                document = with_answer(row.document, answer, config)
+                kept.write(document)
+                samples.keep(_report_sample(document, config))
+                task.counters.add("batch/tokens", document.metadata[f"{config.column}_num_tokens"] or 0)
+                continue
+            row.document.metadata |= {"rejected_by": "batch", **answer}
+            samples.reject(row.document, "batch", answer["reason"])
+            if rejected is not None:
+                rejected.write(row.document)
+    task.report.texts("Answers", items=samples.kept)
+    task.report.texts("Rows without an answer", items=samples.rejected)
+
+
+def _report_sample(document: Document, config: BatchConfig) -> Document:
+    """The answer as a document of its own, for the report."""
+    text = document.text if config.column == "text" else document.metadata[config.column]
+    return Document(id=document.id, text=text, url=document.url)

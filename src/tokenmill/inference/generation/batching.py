@@ -1,0 +1,418 @@
+"""Continuous batching: sequences join and leave at any step, and each forward pass serves all running ones.
+
+    waiting ──pages free──▶ chunked prefill ──▶ decode, one token per step ──▶ finished
+       ▲                                                  │
+       └──── preempted: older sequences need its pages ◀──┘
+
+A sequence depends only on its request: sampling is seeded by its name and token index, and no sequence
+attends to another. Draft tokens (see ``speculation``) are verified in the same pass. With LongRoPE a sequence
+is recomputed when it outgrows the model's original length.
+"""
+
+import contextlib
+from collections import deque
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Protocol, Self
+
+import torch
+from torch import Tensor
+
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.inference.engine_protocol import EngineLike
+from tokenmill.inference.generation.next_tokens import SequenceStep, sample_on_device, sample_on_host
+from tokenmill.inference.generation.paged_model import PagedModel, SequenceInput, uses_gpu
+from tokenmill.inference.generation.pages import PAGE_SIZE, Pages
+from tokenmill.inference.generation.sequences import SequenceState, TextRequest, TokenScore
+from tokenmill.inference.gpu.cache import fitting_tokens
+from tokenmill.inference.gpu.sizes import pass_tokens
+from tokenmill.inference.prefix import PagedPrefix
+from tokenmill.inference.speculative.speculation import DraftTokens
+
+__all__ = [
+    "MAX_ROWS",
+    "Batcher",
+    "Draft",
+    "ScheduledSequence",
+    "SequenceState",
+    "TextRequest",
+    "TokenScore",
+    "check_speculation",
+]
+
+MAX_ROWS = 256
+"""Default limit on running sequences."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ScheduledSequence:
+    """Sequence scheduled for the next forward pass."""
+
+    text: SequenceState
+    end: int
+    """Its tokens in the KV cache after the pass, without draft tokens."""
+    num_guesses: int = 0
+    """Maximum draft tokens after them."""
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the sequence gets a new token."""
+        return self.end == self.text.num_tokens
+
+    def model_input(self, guesses: DraftTokens) -> SequenceInput:
+        """Scheduled tokens, followed by the draft tokens."""
+        sequence = self.text
+        return SequenceInput(
+            pages=sequence.pages,
+            start=sequence.num_read,
+            ids=[*sequence.part(sequence.num_read, self.end), *guesses.ids],
+            num_scored=len(guesses.ids) + 1 if self.is_complete else 0,
+            parents=guesses.parents,
+            text_len=sequence.num_tokens,
+        )
+
+
+class Draft(Protocol):
+    """Proposer of draft tokens for speculative decoding.
+
+    Attributes:
+        num_tokens: maximum draft tokens per step.
+        switch_len: optional; that of a draft model's ``TransformerConfig``.
+        engine: optional; a draft model, whose KV cache shares the GPU's memory.
+        close: optional; a method that frees that cache.
+    """
+
+    num_tokens: int
+
+    def begin(self, num_pages: int, vocab_size: int) -> None:
+        """Prepare for the target model's number of pages and vocabulary."""
+
+    def guess(self, planned: Sequence[ScheduledSequence]) -> list[DraftTokens]:
+        """Draft tokens for each sequence; none for those that get no new token."""
+
+
+def check_speculation(engine: EngineLike) -> None:
+    """Raise ConfigError for a model that cannot roll back a rejected draft token."""
+    if engine.model.config.mamba is not None:
+        raise ConfigError(
+            "speculative decoding with Mamba-2, whose state cannot be rolled back",
+            where="--draft",
+            expected="a model and a draft whose blocks all attend",
+            fix="leave out --draft",
+        )
+
+
+class Batcher:
+    """Continuous batching scheduler of one model; as a context manager it closes itself.
+
+    On a GPU, with ``cache_tokens: 0``, the KV cache takes the free memory. The ranks of a model each have a
+    batcher, and make the same calls in the same order. Weights must not change or move while it is open.
+
+    Args:
+        max_rows: maximum running sequences.
+        draft: proposer for speculative decoding; None: one token per sequence and step.
+        cache_range: minimum and maximum tokens of the KV cache, 0 for no bound; the minimum wins.
+
+    Raises:
+        ConfigError: there is a draft for a model with Mamba-2, or the KV cache does not fit into the GPU.
+
+    Attributes:
+        batch_tokens: maximum positions of one forward pass.
+        cache_tokens: capacity of the KV cache.
+        max_tokens: maximum length of a sequence, prompt included.
+        num_preempted: preemptions, each of which costs a new prefill.
+        num_steps: sampling steps, summed over sequences.
+        num_guessed: accepted draft tokens.
+    """
+
+    def __init__(
+        self,
+        engine: EngineLike,
+        *,
+        max_rows: int = MAX_ROWS,
+        draft: Draft | None = None,
+        cache_range: tuple[int, int] | None = None,
+    ) -> None:
+        if draft is not None:
+            check_speculation(engine)
+        self._caches_prefixes = engine.model.config.mamba is None  # pages hold no Mamba state
+        self.engine, self._max_rows, self._draft = engine, max_rows, draft
+        self.num_preempted = self.num_steps = self.num_guessed = 0
+        self.batch_tokens, self._is_closed = engine.batch_tokens, False
+        if engine.stage.device.type == "cuda" and not engine.config.batch_tokens:
+            self.batch_tokens = pass_tokens(engine.model.config, engine.stage.dtype.itemsize)
+        with self._on_device():
+            num_pages = -(-self._cache_size(*(cache_range or (0, 0))) // PAGE_SIZE)
+            self._pages, self._model = Pages(num_pages), PagedModel(engine, num_pages)
+            if draft is not None:
+                draft.begin(num_pages, engine.vocab_size)
+        self.cache_tokens = num_pages * PAGE_SIZE
+        self.max_tokens = min(engine.seq_len, self.cache_tokens)
+        self._switches = sorted({engine.model.config.switch_len, getattr(draft, "switch_len", 0)} - {0})
+        self._waiting: deque[SequenceState] = deque()
+        self._running: list[SequenceState] = []
+
+    def _cache_size(self, minimum: int, maximum: int) -> int:
+        """Tokens of the KV cache."""
+        engine, draft = self.engine, self._draft
+        size = engine.cache_tokens
+        if engine.stage.device.type == "cuda" and not engine.config.cache_tokens:
+            size = fitting_tokens(
+                [each for each in (engine, getattr(draft, "engine", None)) if each is not None],
+                num_tokens=self.batch_tokens,
+                num_rows=self._max_rows,
+                num_drafts=draft.num_tokens if draft else 0,
+                minimum=minimum,
+            )
+        return max(min(size, maximum or size), minimum)
+
+    def _on_device(self) -> contextlib.AbstractContextManager[object]:
+        """Make the model's GPU the current one, which is a setting of each thread."""
+        device = self.engine.stage.device
+        return torch.cuda.device(device) if device.type == "cuda" else contextlib.nullcontext()
+
+    def close(self) -> None:
+        """Cancel all sequences, and free KV caches and CUDA graphs; on ranks, before they disconnect."""
+        for sequence in (*self._running, *self._waiting):
+            sequence.finish_reason, sequence.pages, sequence.state = "cancelled", [], None
+        self._running, self._waiting, self._is_closed = [], deque(), True
+        self._model.close()
+        if close_draft := getattr(self._draft, "close", None):
+            close_draft()
+        if self.engine.stage.device.type == "cuda":
+            torch.cuda.empty_cache()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    @property
+    def num_waiting(self) -> int:
+        """Sequences that are not yet admitted, or preempted."""
+        return len(self._waiting)
+
+    @property
+    def num_growing(self) -> int:
+        """Sequences in prefill or decode."""
+        return len(self._running)
+
+    def check(self, request: TextRequest) -> None:
+        """Validate a request.
+
+        Raises:
+            ConfigError: a value of the sampling is invalid.
+            InputError: the prompt is empty, too long, or holds an id outside the vocabulary.
+        """
+        request.sampling.check()
+        self.engine.check_prompt(request.name, request.ids)
+        if len(request.ids) >= self.max_tokens:
+            raise InputError(
+                "a prompt does not fit into the KV cache",
+                where=request.name,
+                expected=f"at most {self.max_tokens - 1} tokens",
+                got=f"{len(request.ids)} tokens",
+                fix="shorten the prompt, or raise cache_tokens",
+            )
+        if request.max_new_tokens < 1:
+            raise InputError("no new token is asked for", where="max_new_tokens", expected="1 or more")
+
+    def add(self, request: TextRequest) -> SequenceState:
+        """Queue a request for the next calls of ``step``; raises what ``check`` raises."""
+        self.check(request)
+        sequence = SequenceState(request)
+        self.add_text(sequence)
+        return sequence
+
+    def add_text(self, text: SequenceState) -> None:
+        """Queue a sequence whose request was already checked."""
+        if self._is_closed:
+            raise InputError("the batcher is closed", where=text.request.name, fix="make a new Batcher")
+        self._waiting.append(text)
+
+    def cancel(self, text: SequenceState) -> None:
+        """Abort a sequence."""
+        if not text.finish_reason:
+            text.finish_reason = "cancelled"
+            self._remove(text)
+            if text in self._waiting:
+                self._waiting.remove(text)
+
+    @contextlib.contextmanager
+    def scratch(self, num_tokens: int) -> Iterator[PagedPrefix]:
+        """Room to prefill one sequence between two steps, for example to score it.
+
+        A GPU has no memory for a second KV cache, so there it borrows pages, and may preempt sequences.
+        """
+        num_pages, pages = -(-num_tokens // PAGE_SIZE), list[int]()
+        borrows = uses_gpu(self.engine) and num_tokens <= self.cache_tokens
+        while borrows and len(pages) < num_pages:
+            if (page := self._pages.take()) is None:
+                self._preempt(self._running[-1])
+            else:
+                pages.append(page)
+        try:
+            with self._on_device(), torch.inference_mode():
+                borrowed = (self._model.settled_memory(), pages) if borrows else None
+                yield PagedPrefix(self.engine.stage, num_tokens, borrowed)
+        finally:
+            self._pages.release(pages)
+            self._model.forget(pages)
+
+    @torch.inference_mode()
+    def step(self) -> list[SequenceState]:
+        """Run one forward pass; returns the sequences that got new tokens or finished."""
+        scheduled = self._schedule()
+        if not scheduled:
+            return []
+        with self._on_device():
+            guesses = [DraftTokens()] * len(scheduled)
+            if self._draft is not None:
+                scheduled = [self._reserve_draft_slots(each, self._draft.num_tokens) for each in scheduled]
+                guesses = self._draft.guess(scheduled)
+            pairs = list(zip(scheduled, guesses, strict=True))
+            output = self._model.forward([each.model_input(draft) for each, draft in pairs])
+            complete = [(each.text, draft) for each, draft in pairs if each.is_complete]
+            self._sample(SequenceStep.of(complete, self.max_tokens), *output)
+        for each in scheduled:
+            sequence = each.text
+            sequence.num_read = max(sequence.num_read, each.end)
+            if self._caches_prefixes:
+                sequence.name_pages(self._pages)
+            if sequence.finish_reason:
+                self._remove(sequence)
+        return [sequence for sequence, _ in complete]
+
+    def _sample(self, steps: Sequence[SequenceStep], logits_rv: Tensor, states_rh: Tensor) -> None:
+        """Sample the sequences' next tokens, verifying their draft tokens."""
+        if uses_gpu(self.engine):
+            sample_on_device(steps, logits_rv, self.engine.model.layout.model)
+        else:
+            sample_on_host(steps, logits_rv)
+        states = states_rh.unbind()
+        for each in steps:
+            each.sequence.state = states[each.first_row + each.path[-1]]
+            self._model.keep(each.sequence.pages, each.end, each.path[1:])
+            each.sequence.num_read = each.sequence.num_tokens - 1  # accepted drafts are cached
+            self.num_steps += 1
+            self.num_guessed += len(each.path) - 1
+
+    def _schedule(self) -> list[ScheduledSequence]:
+        """Schedule all decodes, then fill the remaining token budget with prefill chunks."""
+        for row in [row for row in self._running if row.num_switches != self._num_switches(row)]:
+            self._preempt(row)
+        decoding = [row for row in self._running if row.num_left == 1]
+        scheduled = [
+            ScheduledSequence(text=sequence, end=sequence.num_tokens)
+            for sequence in decoding
+            if sequence in self._running and self._reserve_page(sequence)
+        ]
+        num_decoded = len(scheduled) * (1 + (self._draft.num_tokens if self._draft else 0))
+        budget = max(self.batch_tokens - num_decoded, PAGE_SIZE)
+        self._admit()
+        pauses = {} if self._caches_prefixes else self._fork_prompts()
+        for sequence in [row for row in self._running if row.num_left > 1]:
+            length = min(pauses.get(sequence, sequence.num_tokens) - sequence.num_read, budget)
+            if length:
+                scheduled.append(ScheduledSequence(text=sequence, end=sequence.num_read + length))
+                budget -= length
+        return scheduled
+
+    def _fork_prompts(self) -> dict[SequenceState, int]:
+        """Prefill equal prompts once without a prefix cache; returns the positions at which prefills pause.
+
+        The first sequence of a prompt pauses before its last token, and the others then copy its cache.
+        """
+        firsts, pauses = dict[tuple[int, ...], SequenceState](), dict[SequenceState, int]()
+        for sequence in [row for row in self._running if not row.ids and row.num_tokens > 1]:
+            first = firsts.setdefault(sequence.request.ids, sequence)
+            if first is sequence or sequence.num_read:
+                continue
+            if first.num_left == 1:
+                self._model.fork(first.pages, sequence.pages, first.num_read)
+                sequence.num_read = first.num_read
+            else:
+                pauses[first], pauses[sequence] = first.num_tokens - 1, 0
+        return pauses
+
+    def _reserve_draft_slots(self, scheduled: ScheduledSequence, limit: int) -> ScheduledSequence:
+        """Allow as many draft tokens as the length limits and the free pages do."""
+        sequence = scheduled.text
+        if not scheduled.is_complete:
+            return scheduled
+        limit = min(
+            limit,
+            sequence.request.max_new_tokens - len(sequence.ids) - 1,
+            self.max_tokens - sequence.num_tokens - 1,
+        )
+        for switch in self._switches[sequence.num_switches :]:  # tokens beyond it need other RoPE factors
+            limit = min(limit, switch - sequence.num_tokens)
+        while (
+            len(sequence.pages) * PAGE_SIZE < sequence.num_tokens + limit
+            and (page := self._pages.take()) is not None
+        ):
+            sequence.pages.append(page)
+        return replace(
+            scheduled, num_guesses=min(limit, len(sequence.pages) * PAGE_SIZE - sequence.num_tokens)
+        )
+
+    def _reserve_page(self, sequence: SequenceState) -> bool:
+        """Allocate a page if needed, preempting the newest sequences; False if this one was preempted."""
+        while len(sequence.pages) * PAGE_SIZE < sequence.num_tokens:
+            page = self._pages.take()
+            if page is not None:
+                sequence.pages.append(page)
+                continue
+            last = self._running[-1]
+            self._preempt(last)
+            if last is sequence:
+                return False
+        return True
+
+    def _preempt(self, sequence: SequenceState) -> None:
+        """Free a sequence's pages and put it at the front of the queue."""
+        self._remove(sequence)
+        sequence.begin([], num_known=0)
+        self._waiting.appendleft(sequence)
+        self.num_preempted += 1
+
+    def _num_switches(self, sequence: SequenceState) -> int:
+        """Number of LongRoPE switch lengths that a sequence exceeds."""
+        return sum(sequence.num_tokens > switch for switch in self._switches)
+
+    def _admit(self) -> None:
+        """Admit waiting sequences in order, while there are pages for their prompts.
+
+        A sequence whose prefix another one is still computing keeps its place, and a row, meanwhile.
+        """
+        if not self._waiting:
+            return
+        in_flight = {key for row in self._running for key in row.keys[row.num_read // PAGE_SIZE :]}
+        skipped: list[SequenceState] = []
+        while self._waiting and len(self._running) + len(skipped) < self._max_rows:
+            sequence = self._waiting[0]
+            sequence.num_switches = self._num_switches(sequence)
+            if self._caches_prefixes:
+                sequence.hash_pages()
+            cached = self._pages.find(sequence.keys)
+            if len(cached) < len(sequence.keys) and sequence.keys[len(cached)] in in_flight:
+                self._pages.release(cached)
+                skipped.append(self._waiting.popleft())
+                continue
+            num_new = -(-sequence.num_tokens // PAGE_SIZE) - len(cached)
+            if num_new > self._pages.num_free:
+                self._pages.release(cached)
+                break
+            taken = [self._pages.take() for _ in range(num_new)]
+            sequence.begin([*cached, *(page for page in taken if page is not None)], num_known=len(cached))
+            in_flight.update(sequence.keys[len(cached) :])
+            self._running.append(self._waiting.popleft())
+        self._waiting.extendleft(reversed(skipped))
+
+    def _remove(self, sequence: SequenceState) -> None:
+        """Take a sequence out of the batch and free its pages."""
+        self._pages.release(sequence.pages)
+        self._model.forget(sequence.pages)
+        sequence.pages = []
+        self._running = [row for row in self._running if row is not sequence]

@@ -1,0 +1,114 @@
+"""Decoding on a CPU by one graph of ``torch.compile``; a GPU has ``gpu.graphs`` instead.
+
+A pass gives each of B sequences one token, which attends to K slots. The graph is compiled once, for any B
+and K. Padding repeats the last sequence, which writes the same keys to the same slot.
+
+Shapes: N heads, KVH KV heads, D head_dim, H hidden_size, V vocab_size.
+"""
+
+import functools
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from tokenmill.errors import ConfigError
+from tokenmill.inference.generation.paged_cache import PagedSpan, PageMemory
+from tokenmill.kernels.attention import ScoreOptions, attention
+from tokenmill.kernels.jit import power_of_two
+from tokenmill.models.rope import all_tables
+from tokenmill.models.transformer import Transformer
+
+MIN_SEQUENCES, MIN_SLOTS = 2, 64
+"""Smallest shapes; torch would compile a graph of its own for a size of one."""
+
+
+class CompiledDecoder:
+    """Decode step of one token per sequence; compiled on construction, while ``memory`` is still unused.
+
+    Raises:
+        ConfigError: the model cannot be one graph, or the compiler fails.
+    """
+
+    def __init__(self, model: Transformer, memory: PageMemory) -> None:
+        config = model.config
+        if config.experts or config.mamba or model.layout.model.size > 1:
+            raise ConfigError(
+                "compiled decoding of a model with experts, with Mamba-2 or on several ranks",
+                where="compile",
+                expected="a dense model on one rank",
+                fix="leave out the option compile",
+            )
+        self._model, self._memory, self._device = model, memory, model.embed.weight.device
+        like = model.embed.weight.new_empty(0, config.num_kv_heads, config.head_dim)
+        for layer in range(config.num_layers):
+            memory.of(layer, like, like)
+        self._graph = torch.compile(self._forward, fullgraph=True)
+        try:
+            self.read([0], [PagedSpan(pages=[0], start=0, end=1)], [1])
+        except torch._dynamo.exc.BackendCompilerFailed as error:
+            raise ConfigError(
+                "torch cannot compile the model here",
+                where="compile",
+                got=str(error).partition("\n\n")[0],
+                fix="install a compiler (Debian: apt-get install g++ python3-dev), or leave out the option",
+            ) from error
+
+    @torch.inference_mode()
+    def read(
+        self, ids: Sequence[int], parts: Sequence[PagedSpan], text_lens: Sequence[int]
+    ) -> tuple[Tensor, Tensor]:
+        """Logits [B, V] and hidden states [B, H], given each sequence's new token, span and length."""
+        rows = [min(row, len(ids) - 1) for row in range(max(power_of_two(len(ids)), MIN_SEQUENCES))]
+        slots_bk = np.empty(
+            (len(ids), max(power_of_two(max(part.end for part in parts)), MIN_SLOTS)), np.int64
+        )
+        for row, part in zip(slots_bk, parts, strict=True):
+            [seen] = part.seen
+            row[: len(seen)], row[len(seen) :] = seen, seen[-1]  # an unused slot may hold NaNs
+        tokens_b3 = np.array([ids, [part.start for part in parts], text_lens]).T
+        inputs = [
+            torch.tensor(np.ascontiguousarray(each[rows]), device=self._device)
+            for each in (tokens_b3, slots_bk)
+        ]
+        torch._dynamo.mark_dynamic(inputs[0], 0)
+        torch._dynamo.mark_dynamic(inputs[1], (0, 1))
+        logits_bv, states_bh = self._graph(*inputs)
+        return logits_bv[: len(ids)], states_bh[: len(ids)]
+
+    def _forward(self, tokens_b3: Tensor, slots_bk: Tensor) -> tuple[Tensor, Tensor]:
+        model = self._model
+        ids_b1, positions_b1, lengths_b1 = torch.split(tokens_b3, 1, dim=1)
+        distance_bk = positions_b1 - torch.arange(slots_bk.shape[1], device=self._device)
+        masks = distance_bk >= 0, (distance_bk >= 0) & (distance_bk < model.config.sliding_window)
+        states_bh = model(
+            ids_b1,
+            positions=positions_b1,
+            attend=tuple(functools.partial(_attend, mask[:, None, None]) for mask in masks),
+            cache=_Cache(self._memory, slots_bk),
+            rope=all_tables(model.config, positions_b1, model.embed.weight.dtype, lengths_b1),
+        )[:, 0]
+        logits_bv = model.logits(states_bh)
+        return logits_bv.to(torch.promote_types(logits_bv.dtype, torch.float32)), states_bh
+
+
+class _Cache:
+    """Slots [B, K] of a pass; the last one of each sequence is that of its new token."""
+
+    def __init__(self, memory: PageMemory, slots_bk: Tensor) -> None:
+        self._memory, self._slots_bk = memory, slots_bk
+
+    def update(self, layer: int, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
+        self._memory.write(layer, self._slots_bk[:, -1], key.transpose(0, 2), value.transpose(0, 2))
+        return self._memory.read(layer, self._slots_bk)
+
+
+def _attend(
+    mask: Tensor, query: Tensor, key: Tensor, value: Tensor, options: ScoreOptions | None = None
+) -> Tensor:
+    """Attention of queries [B, N, 1, D]; heads that share keys count as queries of one head."""
+    if options is not None:
+        return attention(query, key, value, mask, options)
+    grouped = query.reshape(query.shape[0], key.shape[1], -1, query.shape[3])
+    return attention(grouped, key, value, mask).reshape(query.shape)

@@ -1,0 +1,140 @@
+"""The paged KV cache as a batch of equally long rows, for programs that call a model themselves.
+
+Shapes: B rows, N query heads, KVH KV heads, D head_dim, S new tokens, K tokens held so far.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import Self
+
+import torch
+from torch import Tensor
+
+from tokenmill.errors import InputError
+from tokenmill.inference.generation.paged_cache import PageMemory
+from tokenmill.inference.generation.pages import PAGE_SIZE
+from tokenmill.inference.packed_rows import merge_attention
+from tokenmill.kernels.attention import ScoreOptions, attention_with_lse
+from tokenmill.models.mamba import MambaState
+
+
+class StaticCache:
+    """Rows that advance together, each in consecutive pages.
+
+    Args:
+        layers: layers of the model, or of the part that this rank has, in order.
+        max_len: tokens a row can hold.
+
+    Attributes:
+        length: tokens that every row holds once the last layer has been updated.
+    """
+
+    def __init__(self, layers: Iterable[int], max_len: int) -> None:
+        self.max_len, self.length, self._layers = max_len, 0, list(layers)
+        self._rows: dict[int, list[Tensor]] = {}
+        self._states: dict[int, MambaState] = {}
+
+    def states(self, layer: int, num_positions: int) -> list[tuple[int, MambaState]]:
+        """State of a layer of Mamba-2, in the place of ``update``; rows must not be padded."""
+        if layer == self._layers[-1]:
+            self.length += num_positions
+        return [(num_positions, self._states.setdefault(layer, {}))]
+
+    def update(self, layer: int, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
+        """Append keys and values [B, KVH, S, D] to a layer; returns views of all of them, [B, KVH, K, D].
+
+        Layers are updated in order, each once per forward pass.
+
+        Raises:
+            InputError: the rows are full.
+        """
+        end = self.length + key.shape[2]
+        if end > self.max_len:
+            raise InputError("the key-value cache is full", expected=f"at most {self.max_len}", got=str(end))
+        held = self._write(layer, self.length, key, value)
+        if layer == self._layers[-1]:
+            self.length = end
+        return held
+
+    def _write(self, layer: int, start: int, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
+        if layer not in self._rows:
+            memory = PageMemory(len(key) * -(-self.max_len // PAGE_SIZE))
+            slots = memory.of(layer, key[0].transpose(0, 1), value[0].transpose(0, 1))
+            self._rows[layer] = [
+                torch.unflatten(each[: len(key) * self.max_len], 0, (len(key), -1)).transpose(1, 2)
+                for each in slots
+            ]
+        keys, values = (rows[:, :, : start + key.shape[2]] for rows in self._rows[layer])
+        keys[:, :, start:], values[:, :, start:] = key, value
+        return keys, values
+
+    def held(self, layer: int) -> tuple[Tensor, Tensor]:
+        """Cached keys and values [B, KVH, K, D] of a layer that has been updated."""
+        keys, values = self._rows[layer]
+        return keys[:, :, : self.length], values[:, :, : self.length]
+
+    def replace(self, rows: Sequence[int], new: Self) -> None:
+        """Overwrite some rows with those of another cache of the same length."""
+        for layer in self._rows:
+            for own, other in zip(self.held(layer), new.held(layer), strict=True):
+                own[list(rows)] = other
+
+    def fork(self, rows: Sequence[int]) -> Self:
+        """Copy of the cache whose row ``i`` continues row ``rows[i]``."""
+        fork = type(self)(self._layers, self.max_len)
+        fork.length = self.length
+        for layer in self._rows:
+            fork._write(layer, 0, *(held[list(rows)] for held in self.held(layer)))
+        for layer, state in self._states.items():
+            fork._states[layer] = {name: value[list(rows)] for name, value in state.items()}
+        return fork
+
+    @classmethod
+    def joined(cls, parts: Sequence[Self]) -> Self:
+        """Concatenate the rows of caches of equal size and length."""
+        if len(parts) == 1:
+            return parts[0]
+        whole = cls(parts[0]._layers, parts[0].max_len)
+        whole.length = parts[0].length
+        for layer in parts[0]._rows:
+            whole._write(layer, 0, *map(torch.cat, zip(*(part.held(layer) for part in parts), strict=True)))
+        return whole
+
+
+class Branches:
+    """Cascade attention: rows that continue one prefix, whose keys and values are stored once.
+
+    A row attends to the prefix and to its own tokens separately, and the results are merged by their
+    log-sum-exp. The queries of all rows meet the prefix's keys in one matrix product.
+
+    Args:
+        prefix: KV cache of the prefix, one row.
+        own: KV cache of the rows' own tokens; None for a single forward pass.
+        mask: [B, 1, S, K] bool, which of a row's own tokens a query may attend to, each to one at least;
+            None: causal.
+    """
+
+    def __init__(
+        self, prefix: StaticCache, own: StaticCache | None = None, mask: Tensor | None = None
+    ) -> None:
+        self._prefix, self._own, self._mask = prefix, own, mask
+        self._layer = 0
+
+    def update(self, layer: int, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
+        """Keys and values of the rows' own tokens [B, KVH, K, D]."""
+        self._layer = layer
+        return (key, value) if self._own is None else self._own.update(layer, key, value)
+
+    def attend(
+        self, query: Tensor, key: Tensor, value: Tensor, options: ScoreOptions | None = None
+    ) -> Tensor:
+        """Attention [B, N, S, D] over the prefix and the rows' own keys, in the layer updated last."""
+        soft_cap = options.soft_cap if options else 0.0
+        rows, heads, length, head_dim = query.shape
+        together = query.transpose(0, 1).reshape(1, heads, rows * length, head_dim)
+        prefix, prefix_lse = attention_with_lse(together, *self._prefix.held(self._layer), soft_cap=soft_cap)
+        prefix = prefix.view(heads, rows, length, head_dim).transpose(0, 1)
+        prefix_lse = prefix_lse.view(heads, rows, length).transpose(0, 1)
+        own = attention_with_lse(
+            query, key, value, causal=self._mask is None, mask=self._mask, soft_cap=soft_cap
+        )
+        return merge_attention((prefix, prefix_lse), own, options)

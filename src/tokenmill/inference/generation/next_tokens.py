@@ -1,0 +1,138 @@
+"""New tokens of the sequences of a step, from their logits: row by row on a CPU, all at once on a GPU."""
+
+import itertools
+from collections.abc import Mapping, Sequence
+from typing import Self
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from tokenmill.errors import InputError
+from tokenmill.inference.generation.paged_cache import depths
+from tokenmill.inference.generation.sampling import Array, distribution
+from tokenmill.inference.generation.sequences import SequenceState, TokenScore
+from tokenmill.inference.gpu.sampling import LogitsRow, sample_rows
+from tokenmill.inference.speculative.speculation import DraftTokens, SeededSampler, greedy_tokens, new_tokens
+from tokenmill.parallel.collectives import Group
+
+__all__ = ["SequenceStep", "sample_on_device", "sample_on_host"]
+
+
+class SequenceStep:
+    """Progress of a sequence through its draft tokens, if any; nodes are numbered as in ``speculation``.
+
+    Attributes:
+        first_row: row of node 0 in the logits; the other nodes follow.
+        end: tokens of the sequence before the step.
+        path: nodes whose logits gave a token.
+        node: the next one; None at the end.
+    """
+
+    def __init__(
+        self, sequence: SequenceState, guesses: DraftTokens, first_row: int, max_tokens: int
+    ) -> None:
+        self.sequence, self.guesses, self.first_row = sequence, guesses, first_row
+        self.end, self._max_tokens = sequence.num_tokens, max_tokens
+        self.path: list[int] = []
+        self.node: int | None = 0
+
+    @classmethod
+    def of(cls, pairs: Sequence[tuple[SequenceState, DraftTokens]], max_tokens: int) -> list[Self]:
+        """One for each sequence with its draft tokens, in the order of the logits."""
+        starts = itertools.accumulate((len(guesses.ids) + 1 for _, guesses in pairs), initial=0)
+        return [cls(*pair, start, max_tokens) for pair, start in zip(pairs, starts, strict=False)]
+
+    def append(self, token: int, score: TokenScore | None) -> None:
+        """Append the token of the current node, and move to the draft token that matches it."""
+        assert self.node is not None
+        self.path.append(self.node)
+        self.sequence.append(token, score, self._max_tokens)
+        is_over = self.sequence.finish_reason or not self.guesses.ids
+        self.node = None if is_over else self.guesses.after(self.node).get(token)
+
+
+def sample_on_host(steps: Sequence[SequenceStep], logits_rv: Tensor) -> None:
+    """Append each sequence's tokens, sampled with numpy."""
+    for each in steps:
+        _sample_sequence(each, logits_rv)
+
+
+def _sample_sequence(each: SequenceStep, logits_rv: Tensor) -> None:
+    sequence, request, sampling = each.sequence, each.sequence.request, each.sequence.request.sampling
+
+    def logits_of(node: int) -> Array:
+        row = logits_rv[each.first_row + node].cpu()
+        # a conversion by torch would wake its other threads
+        logits_v = (row if row.dtype == torch.float32 else row.double()).numpy()
+        mask = request.allowed(sequence.ids) if request.allowed else None
+        return logits_v if mask is None else np.where(mask, logits_v, -np.inf)
+
+    if sampling.temperature:
+        draws = SeededSampler(seed=sampling.seed, name=request.name)
+        tokens = new_tokens(
+            lambda at: distribution(logits_of(at), sampling), each.guesses, len(sequence.ids), draws
+        )
+    else:
+        tokens = greedy_tokens(logits_of, each.guesses)
+    for node, token in tokens:
+        score = None
+        if request.num_top is not None:
+            logits_v = logits_rv[each.first_row + node].cpu().double()
+            logprobs = (logits_v / request.score_temperature).log_softmax(dim=-1)
+            values, ids = logprobs.topk(request.num_top)
+            top = tuple(zip(ids.tolist(), values.tolist(), strict=True))
+            score = TokenScore(logprob=float(logprobs[token]), top=top)
+        each.append(token, score)
+        if each.node is None:
+            break
+
+
+def sample_on_device(steps: Sequence[SequenceStep], logits_rv: Tensor, group: Group) -> None:
+    """Append each sequence's tokens, sampled where the logits are; all ranks of ``group`` get the same.
+
+    All nodes are sampled at once, and the host then follows the matching draft tokens. Only a sequence with
+    both draft tokens and masks needs further rounds, because a mask depends on the tokens before it.
+
+    Raises:
+        InputError: the logits of a token are not finite.
+    """
+    while steps:
+        rows = [row for each in steps for row in _rows(each)]
+        sampled = dict(zip((row.index for row in rows), sample_rows(logits_rv, rows, group), strict=True))
+        for each in steps:
+            _follow(each, sampled)
+        steps = [each for each in steps if each.node is not None]
+
+
+def _rows(each: SequenceStep) -> list[LogitsRow]:
+    """The nodes of a sequence that can be sampled now."""
+    assert each.node is not None
+    sequence, request, guesses = each.sequence, each.sequence.request, each.guesses
+    ahead = {each.node: 0}
+    if guesses.ids and not request.allowed:
+        ahead |= enumerate(depths(guesses.parents or range(len(guesses.ids))), start=1)
+    return [
+        LogitsRow(
+            index=each.first_row + node,
+            request=request,
+            step=len(sequence.ids) + depth,
+            mask=request.allowed(sequence.ids) if request.allowed else None,
+            drawn=guesses.drawn[node] if guesses.drawn else None,
+            typical=tuple(guesses.after(node)) if guesses.is_typical else (),
+        )
+        for node, depth in ahead.items()
+    ]
+
+
+def _follow(each: SequenceStep, sampled: Mapping[int, tuple[int, TokenScore | None]]) -> None:
+    """Append tokens as long as their nodes have been sampled."""
+    while each.node is not None and each.first_row + each.node in sampled:
+        token, score = sampled[each.first_row + each.node]
+        if token < 0:
+            raise InputError(
+                "the model gives logits that are not finite, or the mask allows no token",
+                where=each.sequence.request.name,
+                fix="use an earlier checkpoint if training has diverged, or try --dtype float32",
+            )
+        each.append(token, score)

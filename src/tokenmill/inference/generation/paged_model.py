@@ -1,0 +1,176 @@
+"""Model runner of continuous batching: one forward pass over many sequences with a paged KV cache."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from tokenmill.inference.engine_protocol import EngineLike
+from tokenmill.inference.generation.compiled_decoder import CompiledDecoder
+from tokenmill.inference.generation.cpu_decoder import CpuDecoder, cpu_decoder
+from tokenmill.inference.generation.paged_cache import PagedPass, PagedSpan, PageMemory
+from tokenmill.inference.generation.pages import PAGE_SIZE
+from tokenmill.inference.gpu.decoder import GpuDecoder
+
+MAX_TEXTS, MAX_GUESSES = 32, 8
+"""Former limits of the plain decoder, kept for programs that import them."""
+GPU_TYPES = ("cuda",)
+"""Types of devices that decode by the package ``gpu``."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SequenceInput:
+    """Input of one sequence to a forward pass."""
+
+    pages: Sequence[int]
+    """Pages of the sequence, those of the new tokens included."""
+    start: int
+    """Tokens already in the KV cache."""
+    ids: Sequence[int]
+    """New tokens."""
+    num_scored: int
+    """Number of trailing tokens whose logits are needed."""
+    parents: Sequence[int] = ()
+    """As for ``PagedSpan``: the last tokens may be a tree."""
+    text_len: int = 0
+    """Length of the sequence, for LongRoPE."""
+
+    @property
+    def part(self) -> PagedSpan:
+        """Positions of the new tokens."""
+        return PagedSpan(
+            pages=self.pages, start=self.start, end=self.start + len(self.ids), parents=self.parents
+        )
+
+
+class SequenceOutput(NamedTuple):
+    """Output for the scored tokens of one sequence."""
+
+    logits: Tensor
+    """[S, V]."""
+    states: Tensor
+    """Hidden states [S, H]."""
+
+
+def uses_gpu(engine: EngineLike) -> bool:
+    """Whether an engine decodes and samples by the package ``gpu``."""
+    return engine.stage.device.type in GPU_TYPES
+
+
+class PagedModel:
+    """Engine with its own paged KV cache."""
+
+    def __init__(self, engine: EngineLike, num_pages: int) -> None:
+        self.engine, self._memory = engine, PageMemory(num_pages + uses_gpu(engine))
+        self._gpu = GpuDecoder(engine, self._memory) if uses_gpu(engine) else None
+        self._compiled: CompiledDecoder | None = None
+        self._cpu: CpuDecoder | None = None
+        if self._gpu is None and engine.config.compile:
+            self._compiled = CompiledDecoder(engine.model, self._memory)
+        elif self._gpu is None:
+            self._cpu = cpu_decoder(engine.model, self._memory, num_pages * PAGE_SIZE)
+        self._sources: list[int] = []
+        self._targets: list[int] = []
+
+    def read(self, readings: Sequence[SequenceInput]) -> list[SequenceOutput]:
+        """Run a forward pass; returns each sequence's output."""
+        lengths = [each.num_scored for each in readings]
+        logits, states = (torch.split(each, lengths) for each in self.forward(readings))
+        return [SequenceOutput(*pair) for pair in zip(logits, states, strict=True)]
+
+    def forward(self, inputs: Sequence[SequenceInput]) -> SequenceOutput:
+        """As ``read``, with the outputs of all sequences concatenated."""
+        self.settled_memory()
+        ids = [token for sequence in inputs for token in sequence.ids]
+        parts, lengths = [each.part for each in inputs], [each.text_len for each in inputs]
+        if self._gpu is not None:
+            return self._outputs(self._gpu.states(ids, parts, lengths, _scored_indices(inputs)), inputs)
+        if self._cpu is not None:
+            states_rh = torch.from_numpy(self._cpu.states(ids, parts, lengths, _scored_indices(inputs)))
+            return SequenceOutput(self._cpu.logits(states_rh), states_rh.to(self.engine.stage.dtype))
+        if self._compiled is not None and all(len(each.ids) == each.num_scored == 1 for each in inputs):
+            return SequenceOutput(*self._compiled.read(ids, parts, lengths))
+        order = sorted(range(len(inputs)), key=lambda index: len(inputs[index].ids))
+        output = self._forward_eager([inputs[index] for index in order])
+        owners = [index for index in order for _ in range(inputs[index].num_scored)]
+        rows = sorted(range(len(owners)), key=owners.__getitem__)
+        return output if owners == sorted(owners) else SequenceOutput(*(each[rows] for each in output))
+
+    def settled_memory(self) -> PageMemory:
+        """The KV cache, after the moves that ``keep`` has put off."""
+        if self._sources:
+            self._memory.move(self._sources, self._targets)
+            self._sources, self._targets = [], []
+        return self._memory
+
+    def forget(self, pages: Sequence[int]) -> None:
+        """Free the states of Mamba-2 of a sequence that gives up its pages."""
+        if pages:
+            self._memory.states.pop(pages[0], None)
+
+    def fork(self, source: Sequence[int], target: Sequence[int], length: int) -> None:
+        """Copy a sequence of ``length`` tokens, with its states of Mamba-2, from some pages to others."""
+        spans = (PagedSpan(pages=pages, start=0, end=length) for pages in (source, target))
+        self._memory.move(*(span.slots for span in spans))
+        states = self._memory.states.get(source[0], {})  # a pass replaces their tensors, so these are shared
+        self._memory.states[target[0]] = {layer: dict(state) for layer, state in states.items()}
+
+    def keep(self, pages: Sequence[int], start: int, kept: Sequence[int]) -> None:
+        """Compact the accepted path of a draft tree that begins at ``start``; nodes are numbered from 1.
+
+        The next pass begins by moving the slots of all sequences at once.
+        """
+        if list(kept) != list(range(1, len(kept) + 1)):
+            end = start + max(kept)
+            slots = PagedSpan(pages=pages, start=start, end=end).slots_between(start, end).tolist()
+            self._sources += [slots[number - 1] for number in kept]
+            self._targets += slots[: len(kept)]
+
+    def close(self) -> None:
+        """Free the KV cache and the CUDA graphs."""
+        self._gpu = self._compiled = self._cpu = None
+        self._memory.clear()
+
+    def _outputs(self, states_rh: Tensor | None, inputs: Sequence[SequenceInput]) -> SequenceOutput:
+        """Outputs on every rank, from the hidden states that only the last stage has."""
+        stage = self.engine.stage
+        sizes = sum(each.num_scored for each in inputs), self.engine.model.config.hidden_size
+        logits_type = torch.promote_types(stage.dtype, torch.float32)
+        if states_rh is not None and sizes[0]:
+            logits_rv = stage.logits(states_rh)
+        else:
+            states_rh = torch.empty(sizes, dtype=stage.dtype, device=stage.device)
+            logits_rv = states_rh.new_empty(sizes[0], self.engine.vocab_size, dtype=logits_type)
+        if not sizes[0]:
+            return SequenceOutput(logits_rv, states_rh)
+        return SequenceOutput(stage.broadcast(logits_rv, logits_rv), stage.broadcast(states_rh, states_rh))
+
+    def _forward_eager(self, inputs: Sequence[SequenceInput]) -> SequenceOutput:
+        """As ``forward``; sequences with one new token must come first."""
+        engine, device = self.engine, self.engine.stage.device
+        parts, wanted = [sequence.part for sequence in inputs], _scored_indices(inputs)
+        ids = [token for sequence in inputs for token in sequence.ids]
+        positions = [position for part in parts for position in part.places]
+        call = PagedPass(self._memory, parts, device, engine.model.config.sliding_window)
+        options: dict[str, Any] = {"cache": call, "attend": (call.attend, call.attend_window)}
+        if engine.model.config.switch_len:
+            lengths = [sequence.text_len for sequence in inputs for _ in sequence.ids]
+            options["lengths"] = torch.tensor([lengths], device=device)
+        hidden_bsh = engine.stage.hidden(
+            torch.tensor([ids], device=device),
+            positions=torch.tensor([positions], device=device),
+            wanted=torch.tensor(wanted or [len(ids) - 1], device=device),
+            **options,
+        )
+        return self._outputs(None if hidden_bsh is None else hidden_bsh[0, : len(wanted)], inputs)
+
+
+def _scored_indices(inputs: Sequence[SequenceInput]) -> list[int]:
+    """Indices, among all new tokens, of those whose logits are needed."""
+    wanted, total = list[int](), 0
+    for sequence in inputs:
+        total += len(sequence.ids)
+        wanted += range(total - sequence.num_scored, total)
+    return wanted

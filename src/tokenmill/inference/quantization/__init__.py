@@ -1,0 +1,1 @@
+"""Quantization of weights: at run time (``quantised``), or of a checkpoint by the job ``gptq``."""

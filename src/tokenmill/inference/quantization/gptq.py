@@ -1,0 +1,264 @@
+"""Job that quantises a model's weights with GPTQ.
+
+checkpoint, tokens ──run──▶ checkpoint
+
+Each block is calibrated on the outputs of the quantised blocks before it. Only that block is in memory.
+Finished blocks are saved, and a resumed job continues after them.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import numpy as np
+import safetensors.torch
+import torch
+from torch import Tensor, nn
+
+from tokenmill import checkpoint, storage
+from tokenmill.checkpoint import Box, Checkpoint
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.job import Task, TaskStopped
+from tokenmill.executors.ports import Ports, ports
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.engine import task_engine, threads
+from tokenmill.inference.loading import lone_world
+from tokenmill.inference.quantization.quantised import linear_layers
+from tokenmill.inference.stored_weights import checkpoint_tensors, load_part
+from tokenmill.kernels.gptq import gptq, nearest
+from tokenmill.models.attention import ForwardContext
+from tokenmill.models.huggingface.quantise import check_packable
+from tokenmill.models.transformer import Transformer
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.collectives import World
+from tokenmill.parallel.parts import Chunk
+from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear
+from tokenmill.tokens.shards import TokenShard, open_shards
+
+SCALES = "gptq."
+"""Prefix of the scales in a checkpoint; the weight's name follows."""
+_MIN_BITS, _MAX_BITS = 2, 8
+_MAX_GROUP = 128
+_BATCH_SIZE = 8
+"""Sequences that pass through a block together."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class GptqConfig:
+    """Config of ``run``."""
+
+    bits: int = 4
+    """Bits of a weight, 2 to 8."""
+    group_size: int = 0
+    """Weights of a row that share a scale; divides the widths of all matrices. 0: at most 128 that do."""
+    num_sequences: int = 128
+    """Calibration sequences."""
+    seq_len: int = 512
+    """Tokens of a sequence."""
+    act_order: bool = True
+    """Begin with the columns whose inputs are largest."""
+    damping: float = 0.01
+    """Fraction of the Hessian's mean diagonal that is added to its diagonal."""
+    rounding: str = "gptq"
+    """``nearest``: round every weight by itself, to see what GPTQ gains."""
+    engine: EngineConfig = field(default_factory=EngineConfig)
+    """Device and threads. GPTQ always computes in float32, which holds the rounded weights exactly."""
+
+
+@ports(lambda _: Ports(needs=("checkpoint", "tokens"), gives=("checkpoint",), packages=("torch",)))
+def run(config: GptqConfig, task: Task) -> None:
+    """Quantise the matrices of all blocks: ``checkpoint/``, with scales beside the rounded weights.
+
+    Inputs: ``checkpoint``, ``tokens``. ``training.checkpointing.pretrained.run_export`` packs the result.
+
+    Raises:
+        ConfigError: a value is invalid, or the groups do not divide the matrices.
+        FormatError: the model has experts or Mamba-2.
+        InputError: there are too few tokens.
+        TaskStopped: a stop was requested; finished blocks are saved.
+    """
+    world = lone_world(task_engine(replace(config.engine, dtype="float32"), task))
+    source = checkpoint.open_pieces(task.inputs("checkpoint"))
+    with torch.device("meta"):
+        model = Transformer(TransformerConfig(**source.state.model))
+    check_packable(model.config)
+    widths = {layer.weight.shape[1] for _, _, layer in linear_layers(model)}
+    config = _resolve(config, math.gcd(*widths))
+    sha256 = source.state.extra.get("tokenizer_sha256", "")
+    shards = open_shards([piece.url for piece in task.inputs("tokens")], tokenizer_sha256=sha256)
+    with threads(config.engine.num_threads), torch.inference_mode():
+        _Quantiser(config, task, source, model, world).run(_sequences(shards, config))
+
+
+def _resolve(config: GptqConfig, width: int) -> GptqConfig:
+    """Validate the config and choose a default group size; ``width`` is the gcd of all input widths."""
+    if not config.group_size:
+        config = replace(config, group_size=math.gcd(width, _MAX_GROUP))
+    checks = {
+        "bits": (_MIN_BITS <= config.bits <= _MAX_BITS, f"{_MIN_BITS} to {_MAX_BITS}"),
+        "group_size": (
+            config.group_size > 0 and not width % config.group_size,
+            f"a divisor of {width}",
+        ),
+        "num_sequences": (config.num_sequences > 0, "1 or more"),
+        "seq_len": (config.seq_len > 0, "1 or more"),
+        "damping": (config.damping >= 0, "0 or more"),
+        "rounding": (config.rounding in ("gptq", "nearest"), "gptq or nearest"),
+    }
+    for name, (is_valid, expected) in checks.items():
+        if not is_valid:
+            got = str(getattr(config, name))
+            raise ConfigError("a value that GPTQ cannot use", where=name, expected=expected, got=got)
+    return config
+
+
+def _sequences(shards: Sequence[TokenShard], config: GptqConfig) -> Tensor:
+    """Calibration ids [sequences, S], spread evenly over the tokens."""
+    length = config.seq_len
+    starts = [(shard, start) for shard in shards for start in range(0, shard.num_tokens - length + 1, length)]
+    if not starts:
+        raise InputError(
+            "no sequence to calibrate with",
+            expected=f"a shard of {length} tokens",
+            got=f"{sum(shard.num_tokens for shard in shards)} tokens in {len(shards)} shards",
+            fix="give more documents, or a smaller seq_len",
+        )
+    count = min(config.num_sequences, len(starts))
+    chosen = [starts[number * len(starts) // count] for number in range(count)]
+    return torch.from_numpy(
+        np.stack([shard.read(start, start + length).astype(np.int64) for shard, start in chosen])
+    )
+
+
+class _HessianRecorder(nn.Module):
+    """A linear layer that adds up 2 x xᵀ of its inputs."""
+
+    def __init__(self, layer: ColumnLinear | RowLinear) -> None:
+        super().__init__()
+        self.layer, self.num_inputs = layer, 0
+        width = layer.weight.shape[1]
+        self.total = torch.zeros(width, width, device=layer.weight.device)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        rows = inputs.flatten(0, -2)
+        self.total.addmm_(rows.t(), rows, alpha=2)
+        self.num_inputs += len(rows)
+        outputs: Tensor = self.layer(inputs)
+        return outputs
+
+
+class _Quantiser:
+    """Block-by-block quantisation of a checkpoint, whose ``model`` is on the meta device."""
+
+    def __init__(
+        self, config: GptqConfig, task: Task, source: Checkpoint, model: Transformer, world: World
+    ) -> None:
+        self._config, self._task, self._source, self._model, self._world = config, task, source, model, world
+        self._folder = storage.join(task.progress_url, "rounded")
+        self._calls: list[ForwardContext] = []
+
+    def run(self, ids_bs: Tensor) -> None:
+        """Quantise all blocks and publish the checkpoint."""
+        task, model = self._task, self._model
+        states, entries, rows = self._first_inputs(ids_bs), [], []
+        for number, layer in enumerate(model.layers):
+            block = self._load(number).layers[layer]
+            url = storage.join(self._folder, f"block-{number:05d}.json")
+            if storage.exists(url):
+                entry = storage.read_json(url)
+                self._restore(entry, f"layers.{layer}.", block)
+            else:
+                entry = self._quantise_block(number, f"layers.{layer}.", block, states)
+                storage.write_atomic(url, storage.dump_json(entry))
+            entries.append(entry["shard"])
+            rows.append((layer, *(f"{share:.3%}" for share in entry["errors"])))
+            task.tell(f"block {number + 1} of {len(model.layers)}, error {rows[-1][1]}")
+            for index, part in enumerate(states):
+                states[index] = block(part, self._calls[0])
+            del block
+            if task.stop_requested() and number + 1 < len(model.layers):
+                raise TaskStopped
+        task.report.table("GPTQ", columns=("block", "error", "rounded to the nearest"), rows=rows)
+        self._publish(entries)
+
+    def _load(self, number: int, *, has_embedding: bool = False) -> Transformer:
+        """The part of the model that has one block."""
+        chunk = Chunk(first_layer=number, end_layer=number + 1, has_embedding=has_embedding, has_head=False)
+        tensors = checkpoint_tensors(self._source)
+        return load_part(self._model.config, tensors, self._world, torch.float32, chunk=chunk)
+
+    def _first_inputs(self, ids_bs: Tensor) -> list[Tensor]:
+        """Inputs of the first block, in batches, captured from the model's forward pass."""
+        inputs: list[Tensor] = []
+
+        def keep(_: nn.Module, x_bsh: Tensor, call: ForwardContext) -> Tensor:
+            inputs.append(x_bsh)
+            self._calls.append(call)
+            return x_bsh
+
+        first = self._load(0, has_embedding=True)
+        for part in torch.split(ids_bs, _BATCH_SIZE):
+            first(part.to(self._world.device), through=keep)
+        return inputs
+
+    def _quantise_block(
+        self, number: int, prefix: str, block: nn.Module, states: Sequence[Tensor]
+    ) -> dict[str, Any]:
+        """Quantise and save a block; returns its index entry and relative output errors."""
+        layers = linear_layers(block)
+        recorders = [_HessianRecorder(layer) for _, _, layer in layers]
+        for (parent, name, _), recorder in zip(layers, recorders, strict=True):
+            setattr(parent, name, recorder)
+        for part in states:
+            block(part, self._calls[0])
+        for parent, name, layer in layers:
+            setattr(parent, name, layer)
+        names = {id(value): name for name, value in block.named_parameters()}
+        scales, errors = {}, np.zeros(3)
+        for (_, _, layer), recorder in zip(layers, recorders, strict=True):
+            key = f"{SCALES}{prefix}{names[id(layer.weight)]}"
+            scales[key], squares = self._quantise_weight(layer.weight, recorder.total / recorder.num_inputs)
+            errors += squares
+        values = {f"model.{prefix}{name}": value for name, value in block.state_dict().items()} | scales
+        boxes = {name: Box.whole(value) for name, value in values.items()}
+        shard = checkpoint.write_shard(self._folder, number, boxes)
+        return {"shard": shard, "errors": (errors[:2] / errors[2]).tolist()}
+
+    def _quantise_weight(self, weight: Tensor, hessian: Tensor) -> tuple[Tensor, tuple[float, float, float]]:
+        """Quantise a weight in place.
+
+        Returns:
+            Its scales, and the squared norms of GPTQ's output error, round-to-nearest's, and the outputs.
+        """
+        config = self._config
+        options = {"bits": config.bits, "group_size": config.group_size}
+        result = gptq(weight, hessian, **options, by_size=config.act_order, damping=config.damping)
+
+        def square(change: Tensor) -> float:
+            return float((change @ hessian * change).sum())
+
+        plain = nearest(weight, result.scales, config.bits)
+        squares = square(result.weight - weight), square(plain - weight), square(weight)
+        weight.copy_(plain if config.rounding == "nearest" else result.weight)
+        return result.scales, squares
+
+    def _restore(self, entry: Mapping[str, Any], prefix: str, block: nn.Module) -> None:
+        """Give a block the weights that an earlier attempt has saved."""
+        saved = safetensors.torch.load(storage.read_bytes(storage.join(self._folder, entry["shard"]["file"])))
+        for name, value in block.state_dict().items():
+            value.copy_(saved[f"model.{prefix}{name}"])
+
+    def _publish(self, entries: list[dict[str, Any]]) -> None:
+        """Save the tensors outside the blocks and the index, and adopt all files as outputs."""
+        source, config, shards = self._source, self._config, [*entries]
+        for key in (f"model.{name}" for name in self._model.state_dict() if not name.startswith("layers.")):
+            # a file for each, so that the host holds one at a time
+            shards.append(
+                checkpoint.write_shard(self._folder, len(shards), {key: Box.whole(source.read(key).float())})
+            )
+        extra = {**source.state.extra, "gptq": {"bits": config.bits, "group_size": config.group_size}}
+        checkpoint.write_index(self._folder, replace(source.state, extra=extra), shards)
+        saved = checkpoint.open_folder(self._folder)
+        for name, url in saved.files.items():
+            self._task.adopt(url, f"checkpoint/{name}", sha256=saved.sha256_of(name))

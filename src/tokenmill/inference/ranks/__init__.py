@@ -1,0 +1,4 @@
+"""Inference on tensor parallel ranks.
+
+model_ranks (rank 0 starts the others) ─▶ rank_processes; lockstep makes the same calls on all
+"""

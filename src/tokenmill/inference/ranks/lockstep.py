@@ -1,0 +1,203 @@
+"""Continuous batching on tensor parallel ranks: every rank has a ``Batcher``, and all get the same calls.
+
+    rank 0    add, cancel ──▶ one message a step ──▶ step ◀─┐ collectives of the model
+    others                          └──▶ add, cancel, step ◀─┘
+
+Scheduling is a function of these calls alone. Each rank searches for stop strings itself; rank 0 alone runs
+grammars, and sends their masks. A digest of every step shows if ranks ever disagree.
+"""
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, TypeVar
+
+import numpy as np
+import numpy.typing as npt
+
+from tokenmill.errors import GangError
+from tokenmill.inference.engine import Engine
+from tokenmill.inference.generation.batching import Batcher, Draft, SequenceState, TextRequest
+from tokenmill.inference.generation.detokenise import StopStrings
+from tokenmill.inference.loading import LoadedModel
+from tokenmill.inference.ranks.rank_processes import LeaderLink, RankProcesses
+
+__all__ = ["LeadingBatcher", "follow", "naming_lost_rank"]
+
+T = TypeVar("T")
+_Mask = npt.NDArray[np.bool_] | None
+_NOTICE_SECONDS = 5.0
+"""A collective may fail before the rank's process has ended."""
+
+
+@dataclass(frozen=True)
+class _Add:
+    number: int
+    request: TextRequest
+    """Without its functions."""
+    stops: tuple[tuple[str, ...], tuple[int, ...]]
+    """Strings and ids of its ``StopStrings``."""
+    is_masked: bool
+
+
+@dataclass(frozen=True)
+class _Cancel:
+    number: int
+
+
+@dataclass(frozen=True)
+class _Step:
+    digest: int
+    """Of the step before."""
+
+
+@dataclass(frozen=True)
+class _Call:
+    function: Callable[..., object]
+    arguments: tuple[Any, ...]
+
+
+@contextlib.contextmanager
+def naming_lost_rank(ranks: RankProcesses) -> Iterator[None]:
+    """Raise the error that names a lost rank, in place of what its loss causes in a block."""
+    try:
+        yield
+    except (GangError, RuntimeError) as error:
+        ranks.check(_NOTICE_SECONDS if isinstance(error, GangError) else 0.0)
+        raise
+    ranks.check()  # an aborted collective raises nothing, and leaves wrong values
+
+
+class LeadingBatcher(Batcher):
+    """Batcher of rank 0, whose calls the other ranks repeat in ``follow``.
+
+    A request's ``is_over`` must be ``StopStrings``. After any error in ``step`` or ``call`` the
+    ranks are out of step for good, and both raise that error again.
+
+    Attributes:
+        ranks: the other ranks.
+        failure: that error; None while all is well.
+    """
+
+    def __init__(self, engine: Engine, ranks: RankProcesses, *, max_rows: int, draft: Draft | None) -> None:
+        self.ranks = ranks
+        self.failure: BaseException | None = None
+        self._numbers: dict[SequenceState, int] = {}
+        self._unsent: list[_Add | _Cancel] = []
+        self._num_added = self._digest = 0
+        super().__init__(engine, max_rows=max_rows, draft=draft)
+
+    def add_text(self, text: SequenceState) -> None:
+        """As ``Batcher.add_text``."""
+        request = text.request
+        assert request.is_over is None or isinstance(request.is_over, StopStrings)
+        self._numbers[text] = self._num_added = self._num_added + 1
+        stops = (request.is_over.stops, request.is_over.last_ids) if request.is_over else ((), ())
+        plain = replace(request, is_over=None, allowed=None)
+        self._unsent.append(_Add(self._num_added, plain, stops, is_masked=request.allowed is not None))
+        if request.allowed is not None:
+            text.request = replace(request, allowed=self._sending(request.allowed))
+        super().add_text(text)
+
+    def _sending(self, allowed: Callable[[Sequence[int]], _Mask]) -> Callable[[Sequence[int]], _Mask]:
+        def mask_of(ids: Sequence[int]) -> _Mask:
+            mask = allowed(ids)
+            self.ranks.send(None if mask is None else (len(mask), np.packbits(mask).tobytes()))
+            return mask
+
+        return mask_of
+
+    def cancel(self, text: SequenceState) -> None:
+        """As ``Batcher.cancel``."""
+        if text in self._numbers:
+            self._unsent.append(_Cancel(self._numbers.pop(text)))
+        super().cancel(text)
+
+    def step(self) -> list[SequenceState]:
+        """As ``Batcher.step``, on all ranks; raises GangError if one is lost."""
+        with self._together(_Step(self._digest)):
+            changed = super().step()
+        self._digest = _digest(changed, self._numbers)
+        for sequence in changed:
+            if sequence.finish_reason:
+                del self._numbers[sequence]
+        return changed
+
+    def call(self, function: Callable[..., T], *arguments: Any) -> T:
+        """``function(batcher, *arguments)`` on all ranks, for a module's function; raises as ``step``."""
+        with self._together(_Call(function, arguments)):
+            return function(self, *arguments)
+
+    @contextlib.contextmanager
+    def _together(self, action: _Step | _Call) -> Iterator[None]:
+        if self.failure is not None:
+            raise self.failure
+        try:
+            self.ranks.check()
+            self.ranks.send([*self._unsent, action])
+            self._unsent = []
+            with naming_lost_rank(self.ranks):
+                yield
+        except BaseException as error:
+            self.failure = error
+            raise
+
+
+def follow(batcher: Batcher, model: LoadedModel, link: LeaderLink) -> None:
+    """Repeat the calls of rank 0's ``LeadingBatcher`` until it sends None.
+
+    Raises:
+        GangError: this rank has generated other tokens than rank 0.
+    """
+    follower = _Follower(batcher, model, link)
+    while (actions := link.receive()) is not None:
+        for action in actions:
+            follower.repeat(action)
+
+
+class _Follower:
+    def __init__(self, batcher: Batcher, model: LoadedModel, link: LeaderLink) -> None:
+        self._batcher, self._model, self._link = batcher, model, link
+        self._sequences: dict[int, SequenceState] = {}
+        self._numbers: dict[SequenceState, int] = {}
+        self._digest = 0
+
+    def repeat(self, action: _Add | _Cancel | _Step | _Call) -> None:
+        if isinstance(action, _Add):
+            is_over = StopStrings(self._model.tokenizer, *action.stops)
+            allowed = self._receive_mask if action.is_masked else None
+            sequence = SequenceState(replace(action.request, is_over=is_over, allowed=allowed))
+            self._sequences[action.number], self._numbers[sequence] = sequence, action.number
+            self._batcher.add_text(sequence)
+        elif isinstance(action, _Cancel):
+            sequence = self._sequences.pop(action.number)
+            del self._numbers[sequence]
+            self._batcher.cancel(sequence)
+        elif isinstance(action, _Call):
+            action.function(self._batcher, *action.arguments)
+        else:
+            self._step(action.digest)
+
+    def _step(self, digest: int) -> None:
+        if digest != self._digest:
+            raise GangError(
+                "this rank has generated other tokens than rank 0",
+                where=f"rank {self._link.rank}",
+                fix="tokenmill doctor tests this machine's GPUs",
+            )
+        changed = self._batcher.step()
+        self._digest = _digest(changed, self._numbers)
+        for sequence in changed:
+            if sequence.finish_reason:
+                del self._sequences[self._numbers.pop(sequence)]
+
+    def _receive_mask(self, _: Sequence[int]) -> _Mask:
+        if (message := self._link.receive()) is None:
+            return None
+        size, bits = message
+        return np.unpackbits(np.frombuffer(bits, np.uint8), count=size).view(np.bool_)
+
+
+def _digest(changed: Sequence[SequenceState], numbers: Mapping[SequenceState, int]) -> int:
+    """Hash of a step's result; of integers alone, whose hashes are the same in every process."""
+    return hash(tuple((numbers[one], len(one.ids), *one.ids[-1:], len(one.finish_reason)) for one in changed))

@@ -1,0 +1,152 @@
+"""A model on ``tp`` ranks of this machine, one GPU each; the calling process is rank 0 and starts the others.
+
+    with open_ranks(load, config) as ranks, ranks.batcher(max_rows=64) as batcher:
+        batcher.add(request); batcher.step()
+
+With ``tp`` 1 it starts nothing. Ranks enter a collective only after a message of rank 0, so loading and idle
+time never run into a collective's timeout.
+"""
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+
+import torch
+
+from tokenmill.errors import ConfigError
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.engine import resolve_engine
+from tokenmill.inference.generation.batching import Batcher, Draft
+from tokenmill.inference.loading import LoadedModel
+from tokenmill.inference.ranks.lockstep import LeadingBatcher, follow, naming_lost_rank
+from tokenmill.inference.ranks.rank_processes import LeaderLink, RankProcesses
+from tokenmill.parallel.collectives import Store, World
+from tokenmill.parallel.mesh import Mesh
+
+__all__ = ["ModelLoader", "ModelRanks", "open_ranks"]
+
+ModelLoader = Callable[[EngineConfig, World | None], tuple[LoadedModel, Draft | None]]
+"""Loads a rank's part of a model, and the draft. Every rank calls it, so it must be picklable."""
+_HOST = "127.0.0.1"
+_TIMEOUT_SECONDS = 600.0
+"""Of a collective; a rank may compile kernels while the others wait."""
+
+
+@dataclass(frozen=True)
+class ModelRanks:
+    """Rank 0's part of a model, its draft, and the other ranks, if there are any."""
+
+    model: LoadedModel
+    draft: Draft | None
+    others: RankProcesses | None = None
+
+    @contextlib.contextmanager
+    def batcher(self, *, max_rows: int) -> Iterator[Batcher]:
+        """A new batcher on all ranks, which frees its KV cache after the block.
+
+        Raises:
+            GangError: a rank is lost.
+        """
+        if self.others is None:
+            with Batcher(self.model.engine, max_rows=max_rows, draft=self.draft) as batcher:
+                yield batcher
+            return
+        self.others.send(max_rows)
+        with naming_lost_rank(self.others):
+            leader = LeadingBatcher(self.model.engine, self.others, max_rows=max_rows, draft=self.draft)
+        with leader:
+            yield leader
+            if leader.failure is not None:
+                raise leader.failure
+            self.others.send(None)
+
+
+@contextlib.contextmanager
+def open_ranks(load: ModelLoader, config: EngineConfig) -> Iterator[ModelRanks]:
+    """Load a model on ``config.tp`` ranks, which end with the block; after an error they are killed.
+
+    Raises:
+        ConfigError: there are too few GPUs, or the model cannot be divided; what ``load`` raises.
+        GangError: a rank has failed or is lost.
+    """
+    config = resolve_engine(config)
+    if config.tp == 1:
+        yield ModelRanks(*load(config, None))
+        return
+    _check_gpus(config)
+    others, is_orderly = RankProcesses(config.tp), False
+    try:
+        store = _store(config, port=0)
+        others.send(functools.partial(_run_rank, load, config, store.port))
+        others.meet()
+        with naming_lost_rank(others):
+            world = _world(config, 0, store)
+        with world, _aborting(world, others), naming_lost_rank(others):
+            ranks = ModelRanks(*load(config, world), others)
+            others.meet()
+            yield ranks
+            others.check()
+            others.expect_end()
+            others.send(None)
+        is_orderly = True
+    finally:
+        others.close(at_once=not is_orderly)
+
+
+@contextlib.contextmanager
+def _aborting(world: World, others: RankProcesses) -> Iterator[None]:
+    """Abort the collectives when a rank is lost or the block fails; they would wait for the timeout."""
+    others.on_loss(lambda _: world.abort())
+    try:
+        yield
+    except BaseException:
+        others.close(at_once=True)  # first, so that what follows is not taken for the cause
+        world.abort()
+        raise
+
+
+def _run_rank(load: ModelLoader, config: EngineConfig, port: int, link: LeaderLink) -> None:
+    """Life of a rank other than 0. After an error it leaves no block, which could wait for the others."""
+    device = torch.device(config.device)
+    if device.type == "cuda":
+        config = resolve_engine(replace(config, device=f"cuda:{device.index + link.rank}"))
+    torch.set_num_threads(max(config.num_threads, 1))
+    link.meet()
+    world = _world(config, link.rank, _store(config, port))
+    model, draft = load(config, world)
+    link.meet()
+    while (max_rows := link.receive()) is not None:
+        batcher = Batcher(model.engine, max_rows=max_rows, draft=draft)
+        follow(batcher, model, link)
+        batcher.close()
+    world.__exit__(None)
+
+
+def _store(config: EngineConfig, port: int) -> Store:
+    """The rendezvous; port 0 opens it."""
+    return Store(
+        host=_HOST,
+        port=port,
+        world_size=config.tp,
+        is_server=not port,
+        timeout_seconds=_TIMEOUT_SECONDS,
+        is_private=True,
+    )
+
+
+def _world(config: EngineConfig, rank: int, store: Store) -> World:
+    mesh, device = Mesh(tp=config.tp), torch.device(config.device)
+    return World(rank=rank, mesh=mesh, device=device, store=store, timeout_seconds=_TIMEOUT_SECONDS)
+
+
+def _check_gpus(config: EngineConfig) -> None:
+    device = torch.device(config.device)
+    if device.type == "cuda" and (count := torch.cuda.device_count() - device.index) < config.tp:
+        raise ConfigError(
+            "too few GPUs for the tensor parallel ranks",
+            where="--tp, engine.tp",
+            expected=f"{config.tp} GPUs on this machine, one for each rank",
+            got=f"{count} from {device} on",
+            fix=f"a smaller tp; in a job, --set jobs.JOB.resources.gpus={config.tp}",
+        )

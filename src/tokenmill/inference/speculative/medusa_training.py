@@ -1,0 +1,235 @@
+"""Job that trains Medusa heads on a frozen model (arXiv:2401.10774, section 2.2.1).
+
+checkpoint, tokens ──run──▶ heads
+"""
+
+import functools
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from tokenmill import checkpoint, storage
+from tokenmill.checkpoint import Box, State
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.job import Task, TaskStopped
+from tokenmill.executors.ports import Ports, ports
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.engine import Engine, task_engine, threads
+from tokenmill.inference.loading import checkpoint_engine
+from tokenmill.inference.speculative.medusa import PREFIX, MedusaHeads
+from tokenmill.kernels.adamw import AdamWConstants, Tensors, update_together
+from tokenmill.tokens.shards import TokenShard, open_shards
+
+_LOSS_DECAY = 0.8
+"""Weight of a head's loss relative to the previous head's."""
+_BETA1, _BETA2 = 0.9, 0.999
+_MOMENTS = ("means", "squares")
+
+
+@dataclass(frozen=True, kw_only=True)
+class MedusaConfig:
+    """Config of ``run``."""
+
+    num_heads: int = 3
+    """Number of heads; each predicts one token further ahead."""
+    num_steps: int = 1000
+    """Optimizer steps."""
+    batch_size: int = 8
+    """Sequences of a step."""
+    seq_len: int = 512
+    """Tokens of a sequence."""
+    learning_rate: float = 1e-3
+    """Initial learning rate of Adam; it decays linearly to zero."""
+    save_every_steps: int = 50
+    """Steps between checkpoints."""
+    seed: int = 0
+    """Seed of the order of sequences."""
+    engine: EngineConfig = field(default_factory=EngineConfig)
+    """Device, dtype and threads of the frozen model; the heads always learn in float32."""
+
+
+@ports(lambda _: Ports(needs=("checkpoint", "tokens"), gives=("heads",), packages=("torch",)))
+def run(config: MedusaConfig, task: Task) -> None:
+    """Train heads, or resume their training: ``heads/``, a checkpoint of only the heads.
+
+    Inputs: ``checkpoint``, ``tokens``.
+
+    Raises:
+        ConfigError: a size is invalid, or the tokens are of another tokenizer than the model's.
+        InputError: there are too few tokens.
+        TaskStopped: a stop was requested; the heads are saved.
+    """
+    for name in ("num_heads", "num_steps", "batch_size", "save_every_steps"):
+        if getattr(config, name) < 1:
+            raise ConfigError("a size is too small", where=name, expected="1 or more")
+    if config.engine.weights:
+        raise ConfigError(
+            "heads cannot learn through a quantised output layer",
+            where="engine.weights",
+            got=config.engine.weights,
+            fix="leave it out; the heads then serve the quantised model too",
+        )
+    options, source = task_engine(config.engine, task), checkpoint.open_pieces(task.inputs("checkpoint"))
+    engine = checkpoint_engine(source, options, None, where="inputs.checkpoint", is_job=True)
+    sha256 = engine.state.extra.get("tokenizer_sha256", "") if engine.state else ""
+    shards = open_shards([piece.url for piece in task.inputs("tokens")], tokenizer_sha256=sha256)
+    training = _Training(config, task, engine, _Sequences(shards, config))
+    with threads(config.engine.num_threads):
+        training.run()
+
+
+class _Sequences:
+    """Sequences of all shards in an order that depends on the seed alone."""
+
+    def __init__(self, shards: Sequence[TokenShard], config: MedusaConfig) -> None:
+        self._config, length = config, config.seq_len
+        self._all = [
+            (shard, start) for shard in shards for start in range(0, shard.num_tokens - length + 1, length)
+        ]
+        if not self._all or length < config.num_heads + 2:
+            raise InputError(
+                "no sequence to learn from",
+                expected=f"a shard of {length} tokens, and seq_len {config.num_heads + 2} or more",
+                got=f"{sum(shard.num_tokens for shard in shards)} tokens in {len(shards)} shards",
+                fix="give more documents, or a smaller seq_len",
+            )
+        self._order = functools.lru_cache(maxsize=2)(self._order_of)
+
+    def _order_of(self, epoch: int) -> list[int]:
+        order = np.random.default_rng([self._config.seed, epoch]).permutation(len(self._all))
+        return [int(index) for index in order]
+
+    def batch(self, step: int) -> Tensor:
+        """Ids [B, S] of a step."""
+        size, rows = self._config.batch_size, []
+        for number in range(step * size, (step + 1) * size):
+            shard, start = self._all[self._order(number // len(self._all))[number % len(self._all)]]
+            rows.append(shard.read(start, start + self._config.seq_len).astype(np.int64))
+        return torch.from_numpy(np.stack(rows))
+
+
+class _Training:
+    """Heads, their optimizer and their checkpoints."""
+
+    def __init__(self, config: MedusaConfig, task: Task, engine: Engine, sequences: _Sequences) -> None:
+        self._config, self._task, self._model, self._sequences = config, task, engine.model, sequences
+        self._device = engine.stage.device
+        self._heads = MedusaHeads(config.num_heads, engine.model.config.hidden_size).to(self._device)
+        self._parameters = dict(self._heads.named_parameters())
+        self._moments = {
+            kind: {name: torch.zeros_like(value) for name, value in self._parameters.items()}
+            for kind in _MOMENTS
+        }
+        self._folder = storage.join(task.progress_url, "heads")
+
+    def run(self) -> None:
+        """Train, save and publish the heads."""
+        config, task = self._config, self._task
+        step = self._restore()
+        while step < config.num_steps:
+            loss = self._train_step(step)
+            step += 1
+            is_stopped = task.stop_requested()
+            if step % config.save_every_steps == 0 or step == config.num_steps or is_stopped:
+                shares = ", ".join(f"{share:.0%}" for share in self._accuracy(step))
+                task.log.info("step %d: loss %.3f, accuracy by head: %s", step, loss, shares)
+                task.tell(f"step {step} of {config.num_steps}, loss {loss:.3f}, accuracy {shares}")
+                self._save(step)
+            if is_stopped and step < config.num_steps:
+                raise TaskStopped
+        saved = checkpoint.open_folder(checkpoint.step_folder(self._folder, step))
+        for name, url in saved.files.items():
+            task.adopt(url, f"heads/{name}", sha256=saved.sha256_of(name))
+        columns = ("head", "tokens ahead", "accuracy")
+        rows = [(head, head + 1, f"{share:.1%}") for head, share in enumerate(self._accuracy(step), start=1)]
+        task.report.table("Medusa heads", columns=columns, rows=rows)
+
+    def _states(self, ids_bs: Tensor) -> Tensor:
+        """States [N, B, S, H] of all heads."""
+        with torch.no_grad():
+            own_bsh: Tensor = self._model(ids_bs)
+        states_nth: Tensor = self._heads(own_bsh.flatten(0, 1).float())
+        return states_nth.to(own_bsh.dtype).view(-1, *own_bsh.shape)
+
+    def _train_step(self, step: int) -> float:
+        """One step; returns the loss of a token, averaged over heads."""
+        ids_bs = self._sequences.batch(step).to(self._device)
+        states_nbsh = self._states(ids_bs)
+        total = torch.zeros((), device=self._device)
+        weights = [_LOSS_DECAY**offset for offset in range(len(states_nbsh))]
+        for offset, (states_bsh, weight) in enumerate(zip(states_nbsh, weights, strict=True), start=2):
+            labels_bs = ids_bs[:, offset:]
+            loss = self._model.loss(states_bsh[:, :-offset].contiguous(), labels_bs.contiguous())
+            total = total + loss * (weight / labels_bs.numel() / sum(weights))
+        values = [*self._parameters.values()]
+        gradients = torch.autograd.grad(total, values)
+        means, squares = ([*self._moments[kind].values()] for kind in _MOMENTS)
+        update_together(
+            Tensors(
+                masters=[value.detach() for value in values],
+                means=means,
+                squares=squares,
+                gradients=[*gradients],
+            ),
+            _constants(step, self._config),
+        )
+        return float(total.detach())
+
+    @torch.no_grad()
+    def _accuracy(self, step: int) -> list[float]:
+        """Top-1 accuracy of each head on the next sequence."""
+        ids_1s = self._sequences.batch(step)[:1].to(self._device)
+        states_n1sh = self._states(ids_1s)
+        return [
+            float(
+                (self._model.logits(states[:, :-offset]).argmax(dim=-1) == ids_1s[:, offset:]).double().mean()
+            )
+            for offset, states in enumerate(states_n1sh, start=2)
+        ]
+
+    def _save(self, step: int) -> None:
+        """Save the heads and, before the last step, the optimizer state."""
+        tensors = {f"{PREFIX}{name}": value.detach() for name, value in self._parameters.items()}
+        if step < self._config.num_steps:
+            for kind, values in self._moments.items():
+                tensors |= {f"{kind}.{name}": value for name, value in values.items()}
+        folder = checkpoint.step_folder(self._folder, step)
+        tokens = self._config.batch_size * self._config.seq_len
+        sizes = {"num_heads": self._config.num_heads, "hidden_size": self._model.config.hidden_size}
+        boxes = {name: Box.whole(value.cpu()) for name, value in tensors.items()}
+        state = State(step=step, consumed_tokens=step * tokens, model=sizes, extra={})
+        checkpoint.write_index(folder, state, [checkpoint.write_shard(folder, 0, boxes)])
+        for other in checkpoint.list_steps(self._folder):
+            if other != step:
+                checkpoint.remove(checkpoint.step_folder(self._folder, other))
+
+    def _restore(self) -> int:
+        """Load the last checkpoint; returns its step."""
+        steps = checkpoint.list_steps(self._folder)
+        if not steps:
+            return 0
+        saved = checkpoint.open_folder(checkpoint.step_folder(self._folder, steps[-1]))
+        self._heads.load_state_dict(saved.tensors(PREFIX))
+        if steps[-1] < self._config.num_steps:
+            for kind, values in self._moments.items():
+                for name, value in values.items():
+                    value.copy_(saved.read(f"{kind}.{name}"))
+        self._task.log.info("resuming from step %d", steps[-1])
+        return steps[-1]
+
+
+def _constants(step: int, config: MedusaConfig) -> AdamWConstants:
+    """Adam hyperparameters of a step."""
+    return AdamWConstants(
+        beta1=_BETA1,
+        beta2=_BETA2,
+        eps=1e-8,
+        decay=0.0,
+        learning_rate=config.learning_rate * (1 - step / config.num_steps),
+        scale=1.0,
+        mean_bias=1 - _BETA1 ** (step + 1),
+        square_bias=1 - _BETA2 ** (step + 1),
+    )

@@ -1,0 +1,123 @@
+"""Speculative decoding: a draft proposes tokens, and the target model verifies them in one pass.
+
+    … t          the sequence, whose last token is not yet in the KV cache
+        a b c    draft tokens; the model runs on t a b c and gives a distribution after each
+    a b d        new tokens: after b the model chose d, so c is rejected
+
+A token is sampled as without a draft, and a draft token is accepted if it matches. If draft tokens were
+sampled from a distribution q, and the target's is p, x is accepted with probability min(1, p(x) / q(x)), and
+otherwise resampled from max(p - q, 0) (arXiv:2211.17192, section 2.3; arXiv:2302.01318, algorithm 2). Either
+way the tokens follow p.
+
+Draft tokens may form a tree, of which one path is accepted. Node 0 is the sequence's last token, node n the
+n-th draft token.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from tokenmill.inference.generation.sampling import Array, draw, uniform
+
+TYPICAL_EPSILON, TYPICAL_DELTA = 0.09, 0.3
+"""Constants of typical acceptance, as in Medusa's reference code."""
+Choose = Callable[[int, str, Array], int]
+"""Samples an index, given the step, the purpose of the sample and a distribution."""
+
+
+class DraftSample(NamedTuple):
+    """Draft token with the distribution [V] it was sampled from."""
+
+    token: int
+    distribution: Any
+    """An array, or a tensor where sampling runs on a GPU."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class DraftTokens:
+    """Draft tokens of one sequence."""
+
+    ids: tuple[int, ...] = ()
+    parents: tuple[int, ...] = ()
+    """Parent node of each token; empty for a chain."""
+    drawn: tuple[DraftSample, ...] = ()
+    """For a sampled chain, each token's sample and one more; else empty."""
+    is_typical: bool = False
+    """Typical acceptance: accept any likely enough token, which changes the output distribution."""
+
+    def after(self, place: int) -> dict[int, int]:
+        """Children of a node: token -> node."""
+        parents = self.parents or range(len(self.ids))
+        pairs = enumerate(zip(self.ids, parents, strict=True), start=1)
+        return {token: number for number, (token, parent) in pairs if parent == place}
+
+
+@dataclass(frozen=True, kw_only=True)
+class SeededSampler:
+    """Stateless sampler, keyed by a request's seed and name."""
+
+    seed: int
+    name: str
+
+    def __call__(self, step: int, purpose: str, probabilities: Array) -> int:
+        """Sample an index; an empty purpose uses the same random number as plain decoding."""
+        return draw(probabilities, self.uniform(step, purpose))
+
+    def uniform(self, step: int, purpose: str) -> float:
+        """The uniform number of a sample."""
+        return uniform(self.seed, f"{self.name}\0{purpose}" if purpose else self.name, step)
+
+
+def new_tokens(
+    model_of: Callable[[int], Array], guesses: DraftTokens, first: int, choose: Choose
+) -> Iterator[tuple[int, int]]:
+    """Yield at least one new token, each as (node that it follows, token).
+
+    Args:
+        model_of: node -> target distribution [V], after temperature, top-k and top-p.
+        guesses: draft tokens.
+        first: number of tokens generated so far.
+        choose: sampler.
+    """
+    node: int | None = 0
+    step = first
+    while node is not None:
+        target, children = model_of(node), guesses.after(node)
+        typical = _typical(target, children) if guesses.is_typical else None
+        drawn = guesses.drawn[node] if guesses.drawn else None
+        token = _next_token(target, drawn, step, choose) if typical is None else typical
+        yield node, token
+        node, step = children.get(token), step + 1
+
+
+def greedy_tokens(logits_of: Callable[[int], Array], guesses: DraftTokens) -> Iterator[tuple[int, int]]:
+    """``new_tokens`` at temperature 0, directly from logits."""
+    node: int | None = 0
+    while node is not None:
+        token = int(logits_of(node).argmax())
+        yield node, token
+        node = guesses.after(node).get(token)
+
+
+def _typical(target: Array, guesses: Iterable[int]) -> int | None:
+    """The likeliest draft token x, if p(x) > min(ε, δ e^-H(p)) (arXiv:2401.10774, section 2.3.1)."""
+    best = max(guesses, key=lambda token: target[token], default=None)
+    possible = target[target > 0]
+    entropy = -float((possible * np.log(possible)).sum())
+    limit = min(TYPICAL_EPSILON, TYPICAL_DELTA * math.exp(-entropy))
+    return best if best is not None and target[best] > limit else None
+
+
+def _next_token(target: Array, drawn: DraftSample | None, step: int, choose: Choose) -> int:
+    """Rejection sampling: a token of the target distribution, the draft's as often as possible."""
+    if drawn is None:
+        return choose(step, "", target)
+    token, draft = drawn
+    acceptance = min(target[token] / draft[token], 1.0)
+    residual = np.maximum(target - draft, 0.0)
+    if choose(step, "keep", np.array([1.0 - acceptance, acceptance])) or not residual.any():
+        return token
+    return choose(step, "", residual)

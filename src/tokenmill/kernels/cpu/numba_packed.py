@@ -1,0 +1,127 @@
+"""Numba kernels for matrix products with packed weights.
+
+A row of the weight is unpacked into the CPU's cache and multiplied by all inputs. Only ``packed_products``
+imports this module: it needs Numba, which takes a while to load.
+"""
+
+from typing import NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from tokenmill.kernels.cpu.vector_code import LANES, dot_int4, dot_int8, dots
+from tokenmill.native import compiled_numeric
+
+Floats = npt.NDArray[np.float32]
+INT8, INT4, NF4 = range(3)
+BLOCK, HALF = 64, 32
+_ZERO, _LOW, _FOUR = np.float32(0), np.uint8(15), np.uint8(4)
+
+
+class PackedArrays(NamedTuple):
+    """The arrays of a ``packed_products.PackedWeight`` [N, K]."""
+
+    kind: int
+    values: npt.NDArray[np.uint8]
+    scales: Floats
+    lows: Floats
+    pairs: Floats
+    """[256, 2]: the two values of a byte of NF4."""
+
+
+@compiled_numeric
+def unpack_row(packed: PackedArrays, row: int, weight: Floats) -> None:
+    """One row of a weight, whose length is a multiple of a block."""
+    values, scales, lows, pairs = packed.values, packed.scales, packed.lows, packed.pairs
+    for block in range(scales.shape[1]):
+        scale, start = scales[row, block], block * BLOCK
+        if packed.kind == INT8:
+            for place in range(BLOCK):
+                weight[start + place] = np.float32(np.int8(values[row, start + place])) * scale
+        elif packed.kind == INT4:
+            low = lows[row, block]
+            for place in range(HALF):
+                both = values[row, block * HALF + place]
+                weight[start + place] = np.float32(np.uint8(both & _LOW)) * scale + low
+                weight[start + HALF + place] = np.float32(np.uint8(both >> _FOUR)) * scale + low
+        else:
+            for place in range(HALF):
+                both = values[row, block * HALF + place]
+                first, second = pairs[both, 0], pairs[both, 1]
+                weight[start + 2 * place] = first
+                weight[start + 2 * place + 1] = second
+            for place in range(BLOCK):
+                weight[start + place] *= scale
+
+
+@compiled_numeric
+def unpack(packed: PackedArrays, first: int, weights: Floats) -> None:
+    """Rows of a weight from one on, [rows, K padded to blocks]."""
+    for row in range(weights.shape[0]):
+        unpack_row(packed, first + row, weights[row])
+
+
+@compiled_numeric
+def multiply(
+    packed: PackedArrays, inputs: Floats, outputs: Floats, pair: Floats, first: int, end: int
+) -> None:
+    """Inputs [T, K] by some rows of a weight, into those columns of the outputs [T, N].
+
+    ``pair`` is memory for two rows; the last of an odd number is made twice.
+    """
+    is_one = inputs.shape[0] == 1 and inputs.shape[1] % BLOCK == 0
+    if is_one and packed.kind == INT8:
+        _one_by_int8(packed, inputs[0], outputs[0], first, end)
+        return
+    if is_one and packed.kind == INT4:
+        _one_by_int4(packed, inputs[0], outputs[0], pair[0], first, end)
+        return
+    for row in range(first, end, 2):
+        other = min(row + 1, end - 1)
+        unpack_row(packed, row, pair[0])
+        unpack_row(packed, other, pair[1])
+        _multiply_two(pair, inputs, outputs, row, other)
+
+
+@compiled_numeric
+def _one_by_int8(packed: PackedArrays, x: Floats, outputs: Floats, first: int, end: int) -> None:
+    """One input of whole blocks [K] by rows that need not be unpacked for it."""
+    num_blocks = packed.scales.shape[1]
+    for row in range(first, end):
+        outputs[row] = dot_int8(packed.values[row], packed.scales[row], x, num_blocks)
+
+
+@compiled_numeric
+def _one_by_int4(
+    packed: PackedArrays, x: Floats, outputs: Floats, sums: Floats, first: int, end: int
+) -> None:
+    """As ``_one_by_int8``; ``sums`` is memory for the sum of each block of the input."""
+    num_blocks, lows = packed.scales.shape[1], packed.lows
+    for block in range(num_blocks):
+        sums[block] = _ZERO
+        for place in range(BLOCK):
+            sums[block] += x[block * BLOCK + place]
+    for row in range(first, end):
+        total = dot_int4(packed.values[row], packed.scales[row], x, num_blocks)
+        for block in range(num_blocks):
+            total += lows[row, block] * sums[block]
+        outputs[row] = total
+
+
+@compiled_numeric
+def _multiply_two(pair: Floats, inputs: Floats, outputs: Floats, row: int, other: int) -> None:
+    """Inputs by two rows that are unpacked, four at a time; the last four may overlap those before."""
+    one, two = pair[0], pair[1]
+    num_inputs, width = inputs.shape
+    num_steps = width // LANES
+    for start in range(0, num_inputs, 4):
+        t0 = min(start, max(num_inputs - 4, 0))
+        t1, t2, t3 = min(t0 + 1, num_inputs - 1), min(t0 + 2, num_inputs - 1), min(t0 + 3, num_inputs - 1)
+        found = dots((one, two), (inputs[t0], inputs[t1], inputs[t2], inputs[t3]), num_steps)
+        outputs[t0, row], outputs[t1, row], outputs[t2, row], outputs[t3, row] = found[:4]
+        outputs[t0, other], outputs[t1, other], outputs[t2, other], outputs[t3, other] = found[4:]
+    for t in range(num_inputs if width % LANES else 0):
+        for k in range(num_steps * LANES, width):
+            outputs[t, row] += one[k] * inputs[t, k]
+            if other != row:
+                outputs[t, other] += two[k] * inputs[t, k]

@@ -1,0 +1,164 @@
+"""Products with packed weights that several threads share, a few rows at a time.
+
+A product takes some ten microseconds, less than the interpreter needs to start a thread. So helping threads
+wait for work in a Numba kernel, where they poll a shared array, the board:
+
+    post a product ──► ticket: its number, unclaimed parts ──► take one, compute, count it as done
+
+The posting thread takes parts as well, all of them if no other helps: on a busy machine a thread that does
+not run delays nothing but the part that it has. Helpers that find no work for a while sleep until they are
+woken.
+"""
+
+import threading
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from tokenmill.kernels.cpu.atomics import add, load, matrix_at, nanoseconds, replace, sched_yield, store
+from tokenmill.kernels.cpu.numba_packed import BLOCK, Floats, PackedArrays, multiply
+from tokenmill.native import compiled_numeric
+
+MAX_WIDTH = 1 << 17
+"""Longest row of a weight, for helpers have memory for two."""
+_TICKET, _DONE, _AWAKE, _JOB, _CLOCK = 0, 8, 16, 24, 48
+"""Indices into the board, on cache lines of their own."""
+_LEFT = (1 << 32) - 1
+_PART_PRODUCTS = 1 << 16
+"""Multiplications in a part: a few microseconds."""
+_SPINS, _YIELDS = 2_000, 5_000
+"""Polls of a helper while it spins, and while it yields in between: about 2 ms."""
+_MAX_WAIT = 300_000
+"""Nanoseconds for another thread's last part: no part takes as long, unless its thread has no processor."""
+_MIN_PAUSE, _MAX_PAUSE = 100, 3_200
+"""Products that are then computed alone: half a token of a small model, and more if it happens again soon."""
+Board = npt.NDArray[np.int64]
+
+
+@compiled_numeric
+def take_parts(board: Board, pair: Floats) -> int:
+    """Compute parts of the posted product until none is left; returns their number."""
+    num_taken, bytes_ = 0, pair.view(np.uint8)
+    while True:
+        ticket = load(board, _TICKET)
+        part = (ticket & _LEFT) - 1
+        if part < 0:
+            return num_taken
+        if not replace(board, _TICKET, ticket, ticket - 1):
+            continue
+        # nothing of the job changes before this part is done
+        kind, num_rows, num_blocks, row_bytes, num_lows, num_inputs, width, step = board[_JOB : _JOB + 8]
+        places = board[_JOB + 8 : _JOB + 14]
+        packed = PackedArrays(
+            kind,
+            matrix_at(places[0], num_rows, row_bytes, bytes_),
+            matrix_at(places[1], num_rows, num_blocks, pair),
+            matrix_at(places[2], num_rows, num_lows, pair),
+            matrix_at(places[3], 256, 2, pair),
+        )
+        inputs = matrix_at(places[4], num_inputs, width, pair)
+        outputs = matrix_at(places[5], num_inputs, num_rows, pair)
+        first = part * step
+        multiply(packed, inputs, outputs, pair, first, min(first + step, num_rows))
+        add(board, _DONE, 1)
+        num_taken += 1
+
+
+@compiled_numeric
+def share(board: Board, packed: PackedArrays, inputs: Floats, outputs: Floats, pair: Floats) -> int:
+    """Post a product, take parts of it, and wait for the others.
+
+    Returns:
+        How many threads were awake to help; -1 if one had a part for long without a processor.
+    """
+    num_rows, row_bytes = packed.values.shape
+    num_inputs, width = inputs.shape
+    step = max(_PART_PRODUCTS // (num_inputs * width), 1)
+    step += step % 2  # rows are multiplied by twos
+    num_parts = (num_rows + step - 1) // step
+    job = board[_JOB : _JOB + 14]
+    job[0], job[1], job[2], job[3] = packed.kind, num_rows, packed.scales.shape[1], row_bytes
+    job[4], job[5], job[6], job[7] = packed.lows.shape[1], num_inputs, width, step
+    job[8], job[9] = packed.values.ctypes.data, packed.scales.ctypes.data
+    job[10], job[11] = packed.lows.ctypes.data, packed.pairs.ctypes.data
+    job[12], job[13] = inputs.ctypes.data, outputs.ctypes.data
+    store(board, _DONE, 0)
+    number = (load(board, _TICKET) >> 32) + 1
+    store(board, _TICKET, (number & _LEFT >> 1) << 32 | num_parts)
+    take_parts(board, pair)
+    started = nanoseconds(board, _CLOCK)
+    num_polls = 0
+    while load(board, _DONE) < num_parts:
+        num_polls += 1
+        if num_polls > _SPINS:
+            sched_yield()
+    if nanoseconds(board, _CLOCK) - started > _MAX_WAIT:
+        return -1
+    num_awake: int = load(board, _AWAKE)
+    return num_awake
+
+
+@compiled_numeric
+def help_out(board: Board, pair: Floats) -> None:
+    """Take parts of what is posted, until nothing has been for a while."""
+    add(board, _AWAKE, 1)
+    num_polls = 0
+    while num_polls < _SPINS + _YIELDS:
+        num_polls += 1
+        if load(board, _TICKET) & _LEFT:
+            take_parts(board, pair)
+            num_polls = 0
+        elif num_polls > _SPINS:
+            sched_yield()
+    add(board, _AWAKE, -1)
+
+
+class Helpers:
+    """Threads that take parts of products.
+
+    Args:
+        number: how many, beside those that ask for products.
+    """
+
+    def __init__(self, number: int) -> None:
+        self._board = np.zeros(64, np.int64)
+        self._pair = _pair()
+        self._is_taken = threading.Lock()
+        self._num_alone, self._pause = 0, _MIN_PAUSE
+        self._calls = [threading.Event() for _ in range(number)]
+        for call in self._calls:
+            threading.Thread(target=self._serve, args=[call], name="products", daemon=True).start()
+
+    def multiply(self, packed: PackedArrays, inputs: Floats, outputs: Floats) -> bool:
+        """Inputs [T, K] by a weight into outputs [T, N].
+
+        Returns:
+            False if nothing was done: another product is under way, or other programs need the processors.
+        """
+        if self._num_alone:
+            self._num_alone -= 1
+            return False
+        if packed.scales.shape[1] * BLOCK > MAX_WIDTH or not self._is_taken.acquire(blocking=False):
+            return False
+        try:
+            num_awake = share(self._board, packed, inputs, outputs, self._pair)
+            self._pause = max(self._pause - 1, _MIN_PAUSE)
+            if num_awake < 0:
+                self._num_alone, self._pause = self._pause, min(2 * self._pause, _MAX_PAUSE)
+            elif num_awake < len(self._calls):
+                for call in self._calls:
+                    call.set()
+        finally:
+            self._is_taken.release()
+        return True
+
+    def _serve(self, call: threading.Event) -> None:
+        pair = _pair()
+        while call.wait():
+            call.clear()
+            help_out(self._board, pair)
+
+
+def _pair() -> Any:
+    return np.empty((2, MAX_WIDTH), np.float32)

@@ -1,0 +1,4 @@
+"""Import and export of GGUF, the format of llama.cpp.
+
+file (parser) ─▶ config, table (architectures, tensor names) ─▶ reader; writer is the way back
+"""

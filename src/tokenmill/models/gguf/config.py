@@ -1,0 +1,359 @@
+"""Model config from GGUF metadata (ggml repository, docs/gguf.md).
+
+Every key under the architecture's prefix must be understood: an ignored one may change what the model
+computes. Biases, and the RoPE scaling of Llama 3.1 and later (``rope_freqs.weight``), follow from the
+tensors.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import torch
+
+from tokenmill.errors import FormatError
+from tokenmill.models.gguf.table import ARCHITECTURES, Architecture
+from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig, MambaConfig
+from tokenmill.models.rope import rotary_frequencies, rotary_magnitude
+from tokenmill.models.transformer_config import TransformerConfig
+
+FACTORS = "rope_freqs.weight"
+"""Tensor with a divisor for each rotary frequency."""
+LONGROPE_FACTORS = ("rope_factors_short.weight", "rope_factors_long.weight")
+"""The same for LongRoPE, for short sequences and for long ones."""
+_NO_EFFECT = frozenset(("context_length", "vocab_size", "tensor_data_layout", "rope.scaling.finetuned"))
+_NEUTRAL: Mapping[str, Any] = {
+    "attention.causal": True,
+    "expert_used_count": 0,
+    "expert_group_count": 0,
+    "use_parallel_residual": False,
+    "rope.scaling.yarn_ext_factor": 1.0,
+}
+"""Values that change nothing."""
+_MAX_ORIGINAL_SEQ_LEN = 1 << 20
+_SIGMOID = 2
+"""Value of ``expert_gating_func``."""
+
+
+class Metadata:
+    """Metadata under the prefix of a GGUF file's ``architecture``; tracks which keys were read.
+
+    Raises:
+        FormatError: the architecture is unknown.
+    """
+
+    def __init__(self, values: Mapping[str, Any], *, where: str) -> None:
+        self._values, self._where = values, where
+        self._read: set[str] = set()
+        self.architecture = str(self._required("general.architecture"))
+        if self.architecture not in ARCHITECTURES:
+            raise FormatError(
+                "a GGUF model of an unknown architecture",
+                where=where,
+                expected=", ".join(ARCHITECTURES),
+                got=self.architecture,
+            )
+
+    def _required(self, key: str) -> Any:
+        if key not in self._values:
+            raise FormatError("a GGUF file lacks a value", where=self._where, expected=key)
+        return self._values[key]
+
+    def number(self, key: str, default: float | None = None) -> float:
+        """A number; without a default the file must have it.
+
+        Raises:
+            FormatError: the file lacks it, or has a list, one number for each block.
+        """
+        name = f"{self.architecture}.{key}"
+        self._read.add(name)
+        value = self._required(name) if default is None else self._values.get(name, default)
+        if not isinstance(value, (int, float)):
+            raise FormatError(
+                "per-block values are not supported",
+                where=f"{self._where}, {name}",
+                expected="a number",
+                got=str(value)[:100],
+            )
+        return value
+
+    def word(self, key: str, default: str) -> str:
+        """A string."""
+        name = f"{self.architecture}.{key}"
+        self._read.add(name)
+        return str(self._values.get(name, default))
+
+    def has(self, key: str) -> bool:
+        """Whether the file has a key."""
+        return f"{self.architecture}.{key}" in self._values
+
+    def items(self, key: str) -> list[Any] | None:
+        """A list, one item for each block; None: the file has none."""
+        name = f"{self.architecture}.{key}"
+        if not isinstance(self._values.get(name), list):
+            return None
+        self._read.add(name)
+        return list(self._values[name])
+
+    def check_all_read(self) -> None:
+        """Raise FormatError if a key that was not read may change what the model computes."""
+        prefix = f"{self.architecture}."
+        for name, value in self._values.items():
+            key = name.removeprefix(prefix)
+            if not name.startswith(prefix) or name in self._read or key in _NO_EFFECT:
+                continue
+            if key in _NEUTRAL and value == _NEUTRAL[key]:
+                continue
+            raise FormatError(
+                "unsupported GGUF option",
+                where=f"{self._where}, {name}",
+                expected=str(_NEUTRAL.get(key, "no such value")),
+                got=str(value)[:100],
+            )
+
+
+def read_sizes(metadata: Metadata, shapes: Mapping[str, tuple[int, ...]], *, where: str) -> TransformerConfig:
+    """Model config from metadata and tensor shapes, without the RoPE factors, which are tensors.
+
+    Raises:
+        FormatError: a value is missing or not supported.
+    """
+    architecture = ARCHITECTURES[metadata.architecture]
+    if "token_embd.weight" not in shapes:
+        raise FormatError("a GGUF file lacks a tensor", where=where, expected="token_embd.weight")
+    values: dict[str, Any] = {
+        "vocab_size": shapes["token_embd.weight"][0],
+        "hidden_size": int(metadata.number("embedding_length")),
+        "num_layers": int(metadata.number("block_count")),
+        "norm_eps": shortest_decimal(metadata.number("attention.layer_norm_rms_epsilon")),
+        "tied_embeddings": "output.weight" not in shapes,
+        "intermediate_size": int(metadata.number("feed_forward_length")),
+    }
+    if metadata.architecture == "mamba2":
+        values |= _mamba(metadata)
+    else:
+        values |= _heads(metadata, shapes, values["hidden_size"], where)
+        values |= _blocks(metadata, architecture, values["num_layers"])
+        values |= _experts(metadata, architecture, values["intermediate_size"])
+        values |= _scaling(metadata, where, has_factors=LONGROPE_FACTORS[1] in shapes)
+        values |= _factors(architecture, values)
+    for key, name in architecture.keys.items():
+        if metadata.has(key):
+            values[name] = shortest_decimal(metadata.number(key))
+    config = TransformerConfig(**{**values, **architecture.options})
+    metadata.check_all_read()
+    return config
+
+
+def _heads(
+    metadata: Metadata, shapes: Mapping[str, tuple[int, ...]], hidden_size: int, where: str
+) -> dict[str, Any]:
+    """Attention sizes, and the biases that the tensors show."""
+    architecture = ARCHITECTURES[metadata.architecture]
+    num_heads = int(metadata.number("attention.head_count"))
+    num_kv_heads = int(metadata.number("attention.head_count_kv", num_heads))
+    head_dim = int(metadata.number("attention.key_length", hidden_size // num_heads))
+    value_dim = int(metadata.number("attention.value_length", head_dim))
+    if rank := int(metadata.number("attention.kv_lora_rank")) if architecture.has_latent else 0:
+        head_dim = int(metadata.number("attention.key_length_mla", head_dim))
+        value_dim = int(metadata.number("attention.value_length_mla", value_dim))
+    rope_dim = int(metadata.number("rope.dimension_count", head_dim))
+    for key, width in (("attention.value_length", value_dim), ("rope.dimension_count", rope_dim)):
+        if width != head_dim and not (rank or (architecture.rotates_part and key.startswith("rope"))):
+            raise FormatError(
+                "heads of several widths are not supported",
+                where=f"{where}, {key}",
+                expected=str(head_dim),
+                got=str(width),
+            )
+    if rank:
+        latent = LatentConfig(
+            rank=rank, value_dim=value_dim, query_rank=int(metadata.number("attention.q_lora_rank", 0))
+        )
+        mscale = shortest_decimal(metadata.number("rope.scaling.yarn_log_multiplier", 0) / 0.1)
+        heads = {
+            "num_heads": num_heads,
+            "num_kv_heads": num_heads,
+            "head_dim": head_dim,
+            "rope_dim": rope_dim,
+        }
+        return {**heads, "latent": latent, "rope_score_mscale": mscale}
+    return {
+        "num_heads": num_heads,
+        "num_kv_heads": num_kv_heads,
+        "head_dim": head_dim,
+        "rope_dim": 0 if rope_dim == head_dim else rope_dim,
+        "qkv_bias": any(f"blk.0.{name}.bias" in shapes for name in ("attn_q", "attn_qkv")),
+        "output_bias": "blk.0.attn_output.bias" in shapes,
+        "mlp_bias": "blk.0.ffn_up.bias" in shapes,
+    }
+
+
+def _blocks(metadata: Metadata, architecture: Architecture, num_layers: int) -> dict[str, Any]:
+    """RoPE bases, blocks without RoPE, and blocks with a sliding window."""
+    theta = float(metadata.number("rope.freq_base", 10_000.0))
+    layers = range(1, num_layers + 1)
+    options: dict[str, Any] = {"rope_theta": theta}
+    if every := architecture.still_every:
+        rotates = metadata.items("attention.rope_pattern") or [layer % every for layer in layers]
+        options["no_rope_layers"] = tuple(layer for layer in range(num_layers) if not rotates[layer])
+    window = int(metadata.number("attention.sliding_window", 0))
+    default_theta = architecture.window_theta
+    window_theta = float(
+        metadata.number("rope.freq_base_swa", theta if default_theta is None else default_theta)
+    )
+    if not window:
+        return options
+    options["sliding_window"] = window
+    if every := architecture.window_every:
+        slides = metadata.items("attention.sliding_window_pattern") or [layer % every for layer in layers]
+        options["full_layers"] = tuple(layer for layer in range(num_layers) if not slides[layer])
+    return options | {"window_rope_theta": window_theta}
+
+
+def _experts(metadata: Metadata, architecture: Architecture, intermediate_size: int) -> dict[str, Any]:
+    """The mixture of experts, if there is one."""
+    count = int(metadata.number("expert_count", 0))
+    if not count:
+        return {}
+    width = int(metadata.number("expert_feed_forward_length", intermediate_size))
+    experts = ExpertsConfig(
+        num_experts=count,
+        num_active=int(metadata.number("expert_used_count")),
+        intermediate_size=width,
+        shared_intermediate_size=int(metadata.number("expert_shared_count", 0)) * width,
+        score="sigmoid" if metadata.number("expert_gating_func", 1) == _SIGMOID else "softmax",
+        normalise_gates=bool(metadata.number("expert_weights_norm", not architecture.has_latent)),
+        gate_scale=shortest_decimal(metadata.number("expert_weights_scale", 1)) or 1.0,
+        num_groups=int(metadata.number("expert_group_count", 1)) or 1,
+        num_active_groups=int(metadata.number("expert_group_used_count", 1)) or 1,
+        **architecture.experts,
+    )
+    return {"experts": experts, "num_dense_layers": int(metadata.number("leading_dense_block_count", 0))}
+
+
+def _factors(architecture: Architecture, values: Mapping[str, Any]) -> dict[str, float]:
+    """Factors that llama.cpp takes from the sizes."""
+    if not architecture.has_root_factors:
+        return {}
+    options = {"embedding_factor": math.sqrt(values["hidden_size"])}
+    if values["num_layers"] == architecture.num_layers_of_largest:
+        options["attention_scale"] = (values["hidden_size"] // values["num_heads"]) ** -0.5
+    return options
+
+
+def _mamba(metadata: Metadata) -> dict[str, Any]:
+    """Sizes of Mamba-2, whose blocks have neither attention nor an MLP."""
+    inner, heads = int(metadata.number("ssm.inner_size")), int(metadata.number("ssm.time_step_rank"))
+    mamba = MambaConfig(
+        num_heads=heads,
+        head_dim=inner // heads,
+        state_size=int(metadata.number("ssm.state_size")),
+        num_groups=int(metadata.number("ssm.group_count")),
+        conv_size=int(metadata.number("ssm.conv_kernel")),
+    )
+    metadata.number("attention.head_count", 0)
+    return {"mamba": mamba, "num_heads": heads, "num_kv_heads": heads, "head_dim": 64}
+
+
+def _scaling(metadata: Metadata, where: str, *, has_factors: bool) -> dict[str, Any]:
+    """RoPE scaling options; a factor without a type is linear, as in llama.cpp."""
+    factor = metadata.number("rope.scaling.factor", metadata.number("rope.scale_linear", 0))
+    rope_type = metadata.word("rope.scaling.type", "linear")
+    original = metadata.number("rope.scaling.original_context_length", metadata.number("context_length"))
+    attn_factor = metadata.number("rope.scaling.attn_factor", 1)
+    truncates = metadata.number("rope.scaling.yarn_truncate", metadata.architecture != "gpt-oss")
+    turns = [
+        metadata.number(f"rope.scaling.yarn_beta_{end}", value) for end, value in (("slow", 1), ("fast", 32))
+    ]
+    if has_factors:  # see with_longrope
+        return {}
+    if rope_type not in ("none", "linear", "yarn"):
+        raise FormatError(
+            "unsupported RoPE scaling",
+            where=f"{where}, rope.scaling.type",
+            expected="none, linear, yarn",
+            got=rope_type,
+        )
+    if rope_type == "none" or factor in (0, 1):
+        return {}
+    if rope_type == "linear":
+        return {"rope_scaling": rope_type, "rope_factor": shortest_decimal(factor)}
+    magnitude = 0.0 if attn_factor == 1 else attn_factor * (0.1 * math.log(factor) + 1)
+    if metadata.architecture == "mistral3":
+        if mscale := metadata.number("rope.scaling.yarn_log_multiplier", 0):
+            magnitude = attn_factor * (0.1 * math.log(factor) + 1) / (0.1 * mscale * math.log(factor) + 1)
+    elif metadata.has("rope.scaling.yarn_log_multiplier"):  # DeepSeek-V3 scales attention scores instead
+        magnitude = 1.0
+    return {
+        "rope_scaling": rope_type,
+        "rope_factor": shortest_decimal(factor),
+        "rope_original_seq_len": int(original),
+        "rope_min_turns": float(turns[0]),
+        "rope_max_turns": float(turns[1]),
+        "rope_magnitude": magnitude,
+        "rope_truncate": bool(truncates),
+    }
+
+
+def with_factors(
+    config: TransformerConfig, factors: "np.ndarray[Any, Any]", *, where: str
+) -> TransformerConfig:
+    """Config with the Llama 3 RoPE scaling that reproduces ``rope_freqs.weight``.
+
+    llama.cpp's converter stores the factors but not the original sequence length, so powers of two are tried.
+
+    Raises:
+        FormatError: no such RoPE scaling gives them.
+    """
+    if np.all(factors == 1):
+        return config
+    plain = rotary_frequencies(config, torch.float64, torch.device("cpu")).numpy()
+    length = 1024
+    while config.rope_scaling == "none" and factors.shape == plain.shape and length <= _MAX_ORIGINAL_SEQ_LEN:
+        scaled = replace(
+            config,
+            rope_scaling="llama3",
+            rope_factor=shortest_decimal(float(factors.max())),
+            rope_original_seq_len=length,
+        )
+        frequencies = rotary_frequencies(scaled, torch.float64, torch.device("cpu")).numpy()
+        if np.allclose(plain / frequencies, factors, rtol=1e-4):
+            return scaled
+        length *= 2
+    raise FormatError(
+        "RoPE factors that are not those of Llama 3",
+        where=f"{where}, {FACTORS}",
+        expected=f"{len(plain)} factors from 1 up, as its low_freq_factor 1 and high_freq_factor 4 give them",
+        got=", ".join(f"{value:g}" for value in factors.flatten()[:8]),
+    )
+
+
+def with_longrope(
+    config: TransformerConfig, metadata: Metadata, factors: "Sequence[np.ndarray[Any, Any]]"
+) -> TransformerConfig:
+    """Config with LongRoPE, given the tensors ``LONGROPE_FACTORS``.
+
+    Raises:
+        ConfigError: there is not one factor per rotary pair.
+    """
+    original = int(metadata.number("rope.scaling.original_context_length"))
+    short, long = (tuple(map(shortest_decimal, each.flatten().tolist())) for each in factors)
+    scaled = replace(
+        config,
+        rope_scaling="longrope",
+        rope_factor=metadata.number("context_length") / original,
+        rope_original_seq_len=original,
+        rope_short_factors=short,
+        rope_long_factors=long,
+    )
+    magnitude = metadata.number("rope.scaling.attn_factor", 1)
+    is_default = math.isclose(magnitude, rotary_magnitude(scaled), rel_tol=1e-6)
+    return scaled if is_default else replace(scaled, rope_magnitude=shortest_decimal(magnitude))
+
+
+def shortest_decimal(value: float) -> float:
+    """Shortest decimal that rounds to the same float32: 9.999999747378752e-06 is 1e-05."""
+    return float(np.format_float_positional(np.float32(value), unique=True))

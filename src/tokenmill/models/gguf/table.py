@@ -1,0 +1,257 @@
+"""Table of the supported llama.cpp architectures and their tensor names.
+
+An entry holds what llama.cpp hard-codes rather than reads from the metadata. Sources: the folders src/models
+and conversion of llama.cpp.
+"""
+
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from types import MappingProxyType
+from typing import Any
+
+from torch import Tensor
+
+from tokenmill.errors import FormatError
+from tokenmill.models.huggingface.family_table import Family, Names
+from tokenmill.models.huggingface.tensor_names import TensorPart, row_order
+from tokenmill.models.parameter_shapes import block_pieces
+from tokenmill.models.transformer_config import TransformerConfig
+
+_HALVES = Family(architecture="")
+_PAIRS = Family(architecture="", rotates_neighbours=True)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Architecture:
+    """Mapping between one llama.cpp architecture and tokenmill."""
+
+    options: Mapping[str, Any] = field(default_factory=lambda: MappingProxyType({}))
+    """``TransformerConfig`` fields that are fixed for the architecture."""
+    keys: Mapping[str, str] = field(default_factory=lambda: MappingProxyType({}))
+    """Metadata key -> the ``TransformerConfig`` field it sets."""
+    names: Names = field(default_factory=lambda: MappingProxyType({}))
+    """Overrides of the common names: GGUF module of a block -> the tokenmill modules it concatenates."""
+    experts: Mapping[str, Any] = field(default_factory=lambda: MappingProxyType({}))
+    """Fields of ``ExpertsConfig`` that have one value in all its models."""
+    order: Family = _HALVES
+    """A family with the same order of dims in a head."""
+    rotates_part: bool = False
+    """RoPE may cover only part of a head."""
+    has_longrope: bool = False
+    has_latent: bool = False
+    """Multi-head latent attention."""
+    shifts_norms: bool = False
+    """Files hold the weights of norms plus one."""
+    window_every: int = 0
+    """With a sliding window, every n-th block has full attention."""
+    window_theta: float | None = 0.0
+    """Unscaled RoPE base of sliding-window blocks; 0: RoPE as in other blocks; None: their base, unscaled."""
+    still_every: int = 0
+    """Every n-th block has no RoPE."""
+    has_root_factors: bool = False
+    """The embedding is multiplied by √hidden_size."""
+    num_layers_of_largest: int = 0
+    """Blocks of its largest model, whose scores are divided by √(hidden_size / num_heads)."""
+
+
+_FUSED_MLP = {"ffn_gate": (), "ffn_up": ("mlp.gate", "mlp.up")}
+_GEMMA = {"norms": "both", "norm_adds_one": True, "activation": "gelu_tanh"}
+_CAPS = {"attn_logit_softcapping": "attention_soft_cap", "final_logit_softcapping": "logit_soft_cap"}
+ARCHITECTURES: Mapping[str, Architecture] = MappingProxyType(
+    {
+        "llama": Architecture(order=_PAIRS),
+        "qwen2": Architecture(),
+        "qwen3": Architecture(options={"qk_norm": "head"}),
+        "qwen3moe": Architecture(options={"qk_norm": "head"}),
+        "smollm3": Architecture(order=_PAIRS, still_every=4),
+        "granite": Architecture(
+            order=_PAIRS,
+            keys={
+                "attention.scale": "attention_scale",
+                "embedding_scale": "embedding_factor",
+                "residual_scale": "residual_factor",
+                "logit_scale": "logit_divisor",
+            },
+        ),
+        "olmo2": Architecture(
+            options={"norms": "after", "qk_norm": "all"}, window_every=4, window_theta=None
+        ),
+        "phi3": Architecture(
+            rotates_part=True,
+            has_longrope=True,
+            names={
+                "attn_q": (),
+                "attn_k": (),
+                "attn_v": (),
+                "attn_qkv": ("attention.query", "attention.key", "attention.value"),
+                **_FUSED_MLP,
+            },
+        ),
+        "glm4": Architecture(options={"norms": "both"}, order=_PAIRS, rotates_part=True, names=_FUSED_MLP),
+        "gemma2": Architecture(
+            options=_GEMMA,
+            keys=_CAPS,
+            shifts_norms=True,
+            window_every=2,
+            has_root_factors=True,
+            num_layers_of_largest=46,
+        ),
+        "gemma3": Architecture(
+            options={**_GEMMA, "qk_norm": "head"},
+            keys=_CAPS,
+            shifts_norms=True,
+            window_every=6,
+            window_theta=10_000.0,
+            has_root_factors=True,
+            num_layers_of_largest=62,
+        ),
+        "gpt-oss": Architecture(
+            options={"attention_sinks": True},
+            names={"post_attention_norm": ("mlp_norm",), "ffn_norm": ()},
+            experts={"has_biases": True, "swiglu_limit": 7.0},
+            window_every=2,
+        ),
+        "deepseek2": Architecture(order=_PAIRS, rotates_part=True, has_latent=True),
+        "mamba2": Architecture(),
+        "mistral3": Architecture(order=_PAIRS, keys={"attention.temperature_scale": "query_growth"}),
+    }
+)
+"""Architectures by ``general.architecture``."""
+
+_ENDS = {"token_embd.weight": "embed.weight", "output_norm.weight": "norm.weight"}
+_MODULES: Names = {
+    "attn_norm": ("attention_norm",),
+    "attn_q": ("attention.query",),
+    "attn_k": ("attention.key",),
+    "attn_v": ("attention.value",),
+    "attn_output": ("attention.output",),
+    "attn_q_norm": ("attention.query_norm",),
+    "attn_k_norm": ("attention.key_norm",),
+    "post_attention_norm": ("attention_end_norm",),
+    "attn_q_a": ("attention.query_down",),
+    "attn_q_a_norm": ("attention.query_down_norm",),
+    "attn_q_b": ("attention.query_up",),
+    "attn_kv_a_mqa": ("attention.latent",),
+    "attn_kv_a_norm": ("attention.latent_norm",),
+    "attn_kv_b": ("attention.key_value",),
+    "ffn_norm": ("mlp_norm",),
+    "ffn_gate": ("mlp.gate",),
+    "ffn_up": ("mlp.up",),
+    "ffn_down": ("mlp.down",),
+    "post_ffw_norm": ("mlp_end_norm",),
+    "ffn_gate_shexp": ("mlp.shared.gate",),
+    "ffn_up_shexp": ("mlp.shared.up",),
+    "ssm_in": tuple(f"mamba.{name}" for name in ("z", "x", "b", "c", "dt")),
+    "ssm_conv1d": tuple(f"mamba.conv_{name}" for name in "xbc"),
+    "ssm_out": ("mamba.output",),
+}
+_TENSORS = {
+    "attn_sinks.weight": "attention.sinks",
+    "ffn_gate_inp.weight": "mlp.router.weight",
+    "ffn_gate_inp.bias": "mlp.router.score_bias",
+    "exp_probs_b.bias": "mlp.router.bias",
+    **{f"ffn_{name}_exps.weight": f"mlp.{name}" for name in ("gate", "up", "down")},
+    **{f"ffn_{name}_exps.bias": f"mlp.{name}_bias" for name in ("gate", "up", "down")},
+    "ffn_down_shexp.weight": "mlp.shared.down",
+    "ssm_a": "mamba.a_log",
+    "ssm_d": "mamba.d",
+    "ssm_dt.bias": "mamba.dt_bias",
+    "ssm_norm.weight": "mamba.norm",
+}
+KEYS_AND_VALUES = "attn_kv_b.weight"
+"""Tensor that newer files split into ``attn_k_b.weight`` (transposed) and ``attn_v_b.weight``."""
+
+
+def tensor_table(config: TransformerConfig, architecture: Architecture) -> dict[str, tuple[TensorPart, ...]]:
+    """GGUF tensor name -> the parameters it holds, in order."""
+    table: dict[str, tuple[TensorPart, ...]] = {
+        stored: (TensorPart(name=parameter),) for stored, parameter in _ENDS.items()
+    }
+    if not config.tied_embeddings:
+        table["output.weight"] = (TensorPart(name="head.weight"),)
+    for layer in range(config.num_layers):
+        for stored, parts in _block(config, architecture, layer):
+            table[f"blk.{layer}.{stored}"] = tuple(
+                TensorPart(name=f"layers.{layer}.{name}", order=row_order(name, config, architecture.order))
+                for name in parts
+            )
+    return table
+
+
+def _block(
+    config: TransformerConfig, architecture: Architecture, layer: int
+) -> Iterator[tuple[str, tuple[str, ...]]]:
+    """GGUF names and parameter names of all tensors of a block."""
+    known = {piece.name for piece in block_pieces(config, layer, tp=1, ep=1)}
+    if config.experts is not None and config.has_experts(layer) and config.experts.score == "sigmoid":
+        known.add("mlp.router.bias")
+    names = {**_MODULES, **architecture.names}
+    if config.mamba is not None:
+        names["attn_norm"] = ("mamba_norm",)
+    for module, modules in names.items():
+        for suffix in ("weight", "bias"):
+            if modules and f"{modules[0]}.{suffix}" in known:
+                yield f"{module}.{suffix}", tuple(f"{name}.{suffix}" for name in modules)
+    for stored, name in _TENSORS.items():
+        if name in known:
+            yield stored, (name,)
+
+
+def from_file(name: str, value: Tensor, architecture: Architecture) -> Tensor:
+    """Convert a stored tensor to tokenmill's convention, except for the row order."""
+    if architecture.shifts_norms and name.endswith("norm.weight"):
+        return value - 1
+    if name.endswith(".ssm_a"):
+        return (-value).log().flatten()
+    if name.endswith((".ssm_d", ".ssm_norm.weight")):
+        return value.flatten()
+    return value[:, None] if name.endswith(".ssm_conv1d.weight") else value
+
+
+def to_file(
+    name: str, value: Tensor, architecture: Architecture, config: TransformerConfig
+) -> Iterator[tuple[str, Tensor]]:
+    """Inverse of ``from_file``; yields name and value, and two of them for ``KEYS_AND_VALUES``."""
+    if architecture.shifts_norms and name.endswith("norm.weight"):
+        value = value + 1
+    elif name.endswith((".ssm_a", ".ssm_d")):
+        value = (-value.exp() if name.endswith("a") else value)[:, None]
+    elif name.endswith(".ssm_norm.weight") and config.mamba is not None:
+        value = value.view(config.mamba.num_groups, -1)
+    elif name.endswith(".ssm_conv1d.weight"):
+        value = value[:, 0]
+    elif name.endswith(KEYS_AND_VALUES) and config.latent is not None:
+        heads, width = value.view(config.num_heads, -1, value.shape[-1]), config.latent.value_dim
+        keys, values = heads[:, :-width], heads[:, -width:]
+        yield name.replace("_kv_b", "_k_b"), keys.transpose(1, 2)
+        yield name.replace("_kv_b", "_v_b"), values
+        return
+    yield name, value
+
+
+def gguf_name(name: str) -> str:
+    """Name of a tokenmill parameter in GGUF files of Llama and Qwen.
+
+    >>> gguf_name("layers.3.attention.query.weight"), gguf_name("embed.weight")
+    ('blk.3.attn_q.weight', 'token_embd.weight')
+
+    Raises:
+        FormatError: there is none.
+    """
+    for stored, native in {**_ENDS, "output.weight": "head.weight"}.items():
+        if name == native:
+            return stored
+    match = re.fullmatch(r"layers\.(\d+)\.(.+)\.(weight|bias)", name)
+    modules = [stored for stored, native in _MODULES.items() if match and native == (match[2],)]
+    if not match or not modules:
+        raise FormatError("a parameter has no GGUF name", where=name)
+    return f"blk.{match[1]}.{modules[0]}.{match[3]}"
+
+
+def to_pairs(name: str, weight: Tensor, config: TransformerConfig) -> Tensor:
+    """Reorder the rows of the GGUF tensor ``name`` for interleaved RoPE, as files of Llama store them."""
+    num_heads = {"attn_q": config.num_heads, "attn_k": config.num_kv_heads}.get(name.split(".")[-2])
+    if num_heads is None:
+        return weight
+    return weight.reshape(num_heads, 2, -1, *weight.shape[1:]).transpose(1, 2).reshape(weight.shape)

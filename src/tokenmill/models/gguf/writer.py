@@ -1,0 +1,311 @@
+"""Export to GGUF, the format of llama.cpp (ggml repository, docs/gguf.md).
+
+The metadata are first read back by ``config``: if they lose an option of the model, no file is written.
+Tensors are then streamed, so the model need not fit into memory.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from math import prod
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from tokenmill.errors import ConfigError, FormatError
+from tokenmill.models.gguf.config import FACTORS, LONGROPE_FACTORS, Metadata, read_sizes
+from tokenmill.models.gguf.file import library
+from tokenmill.models.gguf.table import ARCHITECTURES, Architecture, tensor_table, to_file
+from tokenmill.models.huggingface.convert import fold_mup_factors, join_parameters, shapes_of
+from tokenmill.models.huggingface.families import without_training
+from tokenmill.models.layer_configs import ExpertsConfig, MambaConfig
+from tokenmill.models.rope import rotary_frequencies, rotary_magnitude
+from tokenmill.models.transformer_config import TransformerConfig
+
+PACKED = ("q8_0", "q5_0", "q4_1", "q4_0")
+"""Quantised block formats; bits per weight: 8.5, 5.5, 5 and 4.5."""
+_FORMATS = {
+    torch.float32: ("F32", 0),
+    torch.float16: ("F16", 1),
+    torch.bfloat16: ("BF16", 32),
+    "q4_0": ("Q4_0", 2),
+    "q4_1": ("Q4_1", 3),
+    "q8_0": ("Q8_0", 7),
+    "q5_0": ("Q5_0", 8),
+}
+"""Dtype or block format of the matrices -> its name in GGML and ``general.file_type``."""
+_EXACT = ("_norm.weight", "ffn_gate_inp.weight", "ssm_conv1d.weight")
+"""Suffixes of matrices that llama.cpp keeps in float32."""
+
+
+def write_gguf(
+    path: Path,
+    config: TransformerConfig,
+    read: Callable[[str], Tensor],
+    *,
+    seq_len: int,
+    dtype: torch.dtype | str,
+    vocabulary: Mapping[str, Any],
+) -> None:
+    """Write a model as one file.
+
+    Args:
+        path: the file, which must not exist.
+        config: model config.
+        read: returns a parameter by name.
+        seq_len: training sequence length.
+        dtype: of the matrices, or one of ``PACKED``; vectors stay in float32. As in llama.cpp, the output
+            layer keeps at least eight bits, and matrices whose rows are not whole blocks use float16.
+        vocabulary: metadata of the tokenizer, see ``tokens.gguf_vocabulary``.
+
+    Raises:
+        FormatError: no supported architecture has all options of the model.
+        MissingExtraError: the package gguf is not installed.
+    """
+    gguf = library()
+    read = fold_mup_factors(config, read)
+    config = _without_unused_window(without_training(config), seq_len)
+    factors = _rope_factors(config)
+    described = _without_rope_scaling(config) if factors else config  # the factors carry the scaling
+    name, metadata = _pick_architecture(described, seq_len, has_longrope=config.rope_scaling == "longrope")
+    metadata |= _longrope_metadata(config, name)
+    architecture = ARCHITECTURES[name]
+    table, shapes = tensor_table(config, architecture), _shapes(config, architecture)
+
+    writer = gguf.GGUFWriter(None, name)
+    writer.add_file_type(_FORMATS[dtype][1])
+    if dtype in PACKED:
+        writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
+    for key, value in {**metadata, **vocabulary}.items():
+        _add(writer, key, value)
+    types = _tensor_types(shapes, dtype, gguf)
+    for tensor, value in factors.items():
+        writer.add_tensor_info(tensor, value.shape, value.dtype, value.nbytes)
+    for name, shape in shapes.items():
+        block, num_bytes = gguf.GGML_QUANT_SIZES[types[name]]
+        item = np.dtype(np.float32)  # ignored, because raw_dtype is given
+        writer.add_tensor_info(name, shape, item, prod(shape) // block * num_bytes, raw_dtype=types[name])
+    writer.write_header_to_file(path)
+    writer.write_kv_data_to_file()
+    writer.write_ti_data_to_file()
+    for value in factors.values():
+        writer.write_tensor_data(value)
+    for stored, parts in table.items():
+        for name, value in to_file(stored, join_parameters(parts, read).float(), architecture, config):
+            writer.write_tensor_data(gguf.quants.quantize(value.contiguous().numpy(), types[name]))
+    writer.close()
+
+
+def _shapes(config: TransformerConfig, architecture: Architecture) -> dict[str, tuple[int, ...]]:
+    """Name -> shape of every tensor of the file."""
+    shapes = shapes_of(config)
+
+    def read(name: str) -> Tensor:
+        return torch.empty(shapes[name], device="meta")
+
+    table = tensor_table(config, architecture)
+    return {
+        name: tuple(value.shape)
+        for stored, parts in table.items()
+        for name, value in to_file(stored, join_parameters(parts, read), architecture, config)
+    }
+
+
+def _tensor_types(
+    shapes: Mapping[str, tuple[int, ...]], dtype: torch.dtype | str, gguf: Any
+) -> dict[str, Any]:
+    """Name -> format of every tensor, one of GGMLQuantizationType."""
+    types, wanted = gguf.GGMLQuantizationType, gguf.GGMLQuantizationType[_FORMATS[dtype][0]]
+    head = "output.weight" if "output.weight" in shapes else "token_embd.weight"
+
+    def kind(name: str, shape: tuple[int, ...]) -> Any:
+        if len(shape) < 2 or not name.endswith(".weight") or name.endswith(_EXACT):
+            return types.F32
+        chosen = types.Q8_0 if name == head and dtype in PACKED else wanted
+        return types.F16 if shape[-1] % gguf.GGML_QUANT_SIZES[chosen][0] else chosen
+
+    return {name: kind(name, shape) for name, shape in shapes.items()}
+
+
+def _pick_architecture(
+    config: TransformerConfig, seq_len: int, *, has_longrope: bool
+) -> tuple[str, dict[str, Any]]:
+    """Name and metadata of the first architecture that preserves all options of a model."""
+    lost: dict[str, list[str]] = {}
+    for name, architecture in ARCHITECTURES.items():
+        if (name == "mamba2") != (config.mamba is not None) or has_longrope > architecture.has_longrope:
+            continue
+        metadata = _metadata(config, name, seq_len)
+        try:
+            restored = read_sizes(
+                Metadata(metadata, where="GGUF"), _shapes(config, architecture), where="GGUF"
+            )
+        except (ConfigError, FormatError):
+            continue
+        restored = without_training(restored)
+        lost[name] = [key for key, value in vars(config).items() if vars(restored)[key] != value]
+        if not lost[name]:
+            return name, metadata
+    nearest = min(lost.values(), key=len, default=[])
+    raise FormatError(
+        "GGUF cannot express the options of this model",
+        where="format",
+        expected=f"the options of one of {', '.join(ARCHITECTURES)}",
+        got=", ".join(f"{name} {vars(config)[name]}" for name in nearest) or "others",
+        fix="export it as a folder, and convert that with llama.cpp's convert_hf_to_gguf.py",
+    )
+
+
+def _metadata(config: TransformerConfig, name: str, seq_len: int) -> dict[str, Any]:
+    architecture = ARCHITECTURES[name]
+    values: dict[str, Any] = {
+        "context_length": seq_len,
+        "embedding_length": config.hidden_size,
+        "block_count": config.num_layers,
+        "feed_forward_length": config.intermediate_size,
+        "vocab_size": config.vocab_size,
+        "attention.layer_norm_rms_epsilon": config.norm_eps,
+        **(
+            _attention_metadata(config, architecture)
+            if config.mamba is None
+            else _mamba_metadata(config.mamba)
+        ),
+        **{key: getattr(config, field) for key, field in architecture.keys.items()},
+    }
+    if config.experts is not None:
+        values |= _experts_metadata(config.experts, config.num_dense_layers)
+    if config.rope_scaling in ("linear", "yarn"):
+        values |= {"rope.scaling.type": config.rope_scaling, "rope.scaling.factor": config.rope_factor}
+    if config.rope_scaling == "yarn":
+        values |= {
+            "rope.scaling.original_context_length": config.rope_original_seq_len,
+            "rope.scaling.yarn_beta_slow": config.rope_min_turns,
+            "rope.scaling.yarn_beta_fast": config.rope_max_turns,
+        }
+    if config.query_growth and config.rope_magnitude == 1:
+        values["rope.scaling.yarn_log_multiplier"] = 1.0
+    return {"general.architecture": name, **{f"{name}.{key}": value for key, value in values.items()}}
+
+
+def _attention_metadata(config: TransformerConfig, architecture: Architecture) -> dict[str, Any]:
+    values: dict[str, Any] = {
+        "attention.head_count": config.num_heads,
+        "attention.head_count_kv": config.num_kv_heads,
+        "attention.key_length": config.head_dim,
+        "attention.value_length": config.head_dim,
+        "rope.dimension_count": config.rope_dim or config.head_dim,
+        "rope.freq_base": config.rope_theta,
+    }
+    if config.sliding_window and architecture.window_every:  # other architectures have none
+        layers = range(config.num_layers)
+        values["attention.sliding_window"] = config.sliding_window
+        values["attention.sliding_window_pattern"] = [config.window(layer) > 0 for layer in layers]
+        if config.window_rope_theta:
+            values["rope.freq_base_swa"] = config.window_rope_theta
+    if (latent := config.latent) is None:
+        return values
+    values |= {  # llama.cpp attends to the latent vectors directly, as one KV head
+        "attention.head_count_kv": 1,
+        "attention.kv_lora_rank": latent.rank,
+        "attention.key_length": latent.rank + config.rope_dim,
+        "attention.value_length": latent.rank,
+        "attention.key_length_mla": config.head_dim,
+        "attention.value_length_mla": latent.value_dim,
+    }
+    if latent.query_rank:
+        values["attention.q_lora_rank"] = latent.query_rank
+    if config.rope_score_mscale:
+        values["rope.scaling.yarn_log_multiplier"] = 0.1 * config.rope_score_mscale
+    return values
+
+
+def _experts_metadata(experts: ExpertsConfig, num_dense_layers: int) -> dict[str, Any]:
+    values: dict[str, Any] = {
+        "expert_count": experts.num_experts,
+        "expert_used_count": experts.num_active,
+        "expert_feed_forward_length": experts.intermediate_size,
+    }
+    if experts.score == "sigmoid":
+        values |= {
+            "expert_gating_func": 2,
+            "expert_shared_count": experts.shared_intermediate_size // experts.intermediate_size,
+            "expert_weights_scale": experts.gate_scale,
+            "expert_weights_norm": experts.normalise_gates,
+            "expert_group_count": experts.num_groups,
+            "expert_group_used_count": experts.num_active_groups,
+            "leading_dense_block_count": num_dense_layers,
+        }
+    return values
+
+
+def _mamba_metadata(mamba: MambaConfig) -> dict[str, Any]:
+    return {
+        "attention.head_count": 0,
+        "ssm.conv_kernel": mamba.conv_size,
+        "ssm.inner_size": mamba.inner_size,
+        "ssm.state_size": mamba.state_size,
+        "ssm.time_step_rank": mamba.num_heads,
+        "ssm.group_count": mamba.num_groups,
+    }
+
+
+def _without_unused_window(config: TransformerConfig, seq_len: int) -> TransformerConfig:
+    """Drop a window that covers every sequence, as Phi-3's: llama.cpp has no window for all blocks."""
+    longest = max(seq_len, round(config.rope_factor * config.switch_len))
+    is_unused = config.sliding_window >= longest and not config.full_layers
+    return replace(config, sliding_window=0, window_rope_theta=0.0) if is_unused else config
+
+
+def _longrope_metadata(config: TransformerConfig, name: str) -> dict[str, Any]:
+    """Metadata beside the factors of LongRoPE."""
+    if config.rope_scaling != "longrope":
+        return {}
+    return {
+        f"{name}.context_length": round(config.rope_factor * config.rope_original_seq_len),
+        f"{name}.rope.scaling.type": "longrope",
+        f"{name}.rope.scaling.original_context_length": config.rope_original_seq_len,
+        f"{name}.rope.scaling.attn_factor": rotary_magnitude(config),
+    }
+
+
+def _rope_factors(config: TransformerConfig) -> "dict[str, np.ndarray[Any, Any]]":
+    """Divisors of the RoPE frequencies, by which GGUF stores Llama 3 scaling and LongRoPE."""
+    if config.rope_scaling == "longrope":
+        lists = config.rope_short_factors, config.rope_long_factors
+        return {name: np.array(each, np.float32) for name, each in zip(LONGROPE_FACTORS, lists, strict=True)}
+    if config.rope_scaling != "llama3":
+        return {}
+    device = torch.device("cpu")
+    plain = rotary_frequencies(_without_rope_scaling(config), torch.float64, device)
+    return {FACTORS: (plain / rotary_frequencies(config, torch.float64, device)).float().numpy()}
+
+
+def _without_rope_scaling(config: TransformerConfig) -> TransformerConfig:
+    return replace(
+        config,
+        rope_scaling="none",
+        rope_factor=1.0,
+        rope_original_seq_len=0,
+        rope_magnitude=0.0,
+        rope_short_factors=(),
+        rope_long_factors=(),
+    )
+
+
+def _add(writer: Any, key: str, value: Any) -> None:
+    """Add a value with the GGUF type that llama.cpp expects for its Python type."""
+    if key == "general.architecture":  # the writer has it
+        return
+    for kind, add in (
+        (bool, writer.add_bool),
+        (int, writer.add_uint32),
+        (float, writer.add_float32),
+        (str, writer.add_string),
+        (list, writer.add_array),
+    ):
+        if isinstance(value, kind):
+            add(key, value)
+            return
+    raise TypeError(f"{key}: {type(value).__name__}")

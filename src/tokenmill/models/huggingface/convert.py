@@ -1,0 +1,326 @@
+"""Import and export of Hugging Face (HF) model folders, on the CPU.
+
+``families.tensor_table`` maps each HF tensor to tokenmill parameters. Import splits and stacks by that table,
+export concatenates. Both work tensor by tensor, so a model need not fit into memory twice.
+"""
+
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+import safetensors
+import safetensors.torch
+import torch
+from torch import Tensor
+
+from tokenmill import storage
+from tokenmill.errors import FormatError
+from tokenmill.models.huggingface.dequantise import DequantisedWeights
+from tokenmill.models.huggingface.families import read_config, tensor_table, write_config
+from tokenmill.models.huggingface.quantise import QuantisedFormat, check_packable, is_packed
+from tokenmill.models.huggingface.tensor_names import TensorPart
+from tokenmill.models.huggingface.variants import (
+    StateSpacesWeights,
+    TextModelWeights,
+    as_transformers,
+    has_text_part,
+    is_state_spaces,
+)
+from tokenmill.models.huggingface.weight_files import INDEX_NAME, ONE_FILE, WeightFiles, WeightSource
+from tokenmill.models.parameters import exact_names
+from tokenmill.models.transformer import Transformer
+from tokenmill.models.transformer_config import TransformerConfig
+
+CONFIG_NAME = "config.json"
+_INV_FREQ = "rotary_emb.inv_freq"
+"""Suffix of the RoPE frequencies that old files store, although they follow from the config."""
+_DTYPE_NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16", torch.float16: "float16"}
+
+
+class HfModel:
+    """Model in a Hugging Face folder: local, in an object store or on the Hub.
+
+    Raises:
+        InputError: a file is missing.
+        FormatError: the family is not known, or a file is damaged.
+
+    Attributes:
+        config: model config.
+        seq_len: training sequence length.
+    """
+
+    def __init__(self, folder_url: str) -> None:
+        self._url = folder_url
+        where = storage.join(folder_url, CONFIG_NAME)
+        content = _read_json(where)
+        weights: WeightSource
+        if is_state_spaces(content):
+            content = as_transformers(content, where=where)
+            weights = StateSpacesWeights(WeightFiles(folder_url))
+        elif has_text_part(content):
+            part = TextModelWeights(WeightFiles(folder_url), content)
+            content, weights = part.content, part
+        else:
+            weights = WeightFiles(folder_url)
+        self.config, self.seq_len = read_config(content, where=where)
+        if options := content.get("quantization_config"):
+            weights = DequantisedWeights(weights, options, where=folder_url)
+        self._weights = weights
+        first = self.config.num_layers  # multi-token prediction blocks follow the regular ones
+        mtp_layers = range(first, first + int(content.get("num_nextn_predict_layers") or 0))
+        unused = tuple(f"model.layers.{layer}." for layer in mtp_layers)
+        self._names = {
+            name for name in weights.names if not name.endswith(_INV_FREQ) and not name.startswith(unused)
+        }
+
+    def tensors(self) -> Iterator[tuple[str, Tensor]]:
+        """Name -> weight in the dtype of the file, one after another.
+
+        Raises:
+            FormatError: tensors are missing or unexpected, or have the wrong shape.
+        """
+        table, shapes = tensor_table(self.config), shapes_of(self.config)
+        if self.config.tied_embeddings:
+            self._check_tied_head(next(iter(table)))  # the embedding is the first
+        check_names(self._names, table, where=self._url)
+        yield from assemble_parameters(table, shapes, self._weights.read, where=self._url)
+
+    def _check_tied_head(self, embedding: str) -> None:
+        """Skip a stored copy of a tied output layer, provided it equals the embedding."""
+        head = "lm_head.weight"
+        if head not in self._names or embedding not in self._names:
+            return
+        if not torch.equal(self._weights.read(head), self._weights.read(embedding)):
+            raise FormatError(
+                "the embeddings are tied, but the stored output layer differs",
+                where=f"{self._url}, {head}",
+                expected=f"the values of {embedding}",
+                got="different values",
+                fix=f"to use it set tie_word_embeddings to false in {CONFIG_NAME}; else remove it",
+            )
+        self._names.remove(head)
+
+
+def assemble_parameters(
+    table: Mapping[str, tuple[TensorPart, ...]],
+    shapes: Mapping[str, tuple[int, ...]],
+    read: Callable[[str], Tensor],
+    *,
+    where: str,
+) -> Iterator[tuple[str, Tensor]]:
+    """Yield tokenmill parameters from the tensors of a file.
+
+    Args:
+        table: stored tensor -> the parameters it holds.
+        shapes: parameter -> shape.
+        read: returns a stored tensor by name.
+        where: the model, for messages.
+
+    Raises:
+        FormatError: a tensor has the wrong shape.
+    """
+    stacked: dict[str, list[Tensor]] = {}
+    for stored_name, parts in table.items():
+        pieces = _split(read(stored_name), parts, shapes, where=f"{where}, {stored_name}")
+        for part, piece in zip(parts, pieces, strict=True):
+            if part.expert is None:
+                yield part.name, piece
+                continue
+            stacked.setdefault(part.name, []).append(piece)
+            if len(stacked[part.name]) == shapes[part.name][0]:
+                yield part.name, torch.stack(stacked.pop(part.name))
+
+
+def _split(
+    value: Tensor, parts: tuple[TensorPart, ...], shapes: Mapping[str, tuple[int, ...]], *, where: str
+) -> tuple[Tensor, ...]:
+    """Split a stored tensor into tokenmill parameters."""
+    part_shapes = [_part_shape(part, shapes) for part in parts]
+    expected = (sum(shape[0] for shape in part_shapes), *part_shapes[0][1:])
+    if parts[0].is_stacked:
+        first, *others = part_shapes[0]
+        expected = (first, *reversed(others[1:]), others[0] * len(parts))
+    if tuple(value.shape) != expected:
+        raise FormatError(
+            "a tensor's shape does not match the config",
+            where=where,
+            expected=str(expected),
+            got=str(tuple(value.shape)),
+        )
+    if parts[0].is_stacked:
+        interleaved = (value[..., start :: len(parts)] for start in range(len(parts)))
+        return tuple(
+            (piece.transpose(1, 2) if piece.ndim > 2 else piece).contiguous() for piece in interleaved
+        )
+    pieces = torch.split(value, [shape[0] for shape in part_shapes])
+    return tuple(_permute_heads(piece, part.order) for piece, part in zip(pieces, parts, strict=True))
+
+
+def check_names(found: Iterable[str], wanted: Iterable[str], *, where: str) -> None:
+    """Raise FormatError if tensors are missing or unexpected."""
+    missing, unknown = sorted(set(wanted) - set(found)), sorted(set(found) - set(wanted))
+    for problem, names in (("lacks tensors", missing), ("has tensors of unknown use", unknown)):
+        if names:
+            raise FormatError(
+                f"a model {problem}",
+                where=where,
+                got=", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else ""),
+            )
+
+
+def shapes_of(config: TransformerConfig) -> dict[str, tuple[int, ...]]:
+    """Name -> shape of every parameter and persistent buffer."""
+    with torch.device("meta"):
+        model = Transformer(config)
+    return {name: tuple(value.shape) for name, value in model.state_dict().items()}
+
+
+def exact_names_of(config: TransformerConfig) -> set[str]:
+    """Names of the tensors that stay in at least float32."""
+    with torch.device("meta"):
+        return exact_names(Transformer(config))
+
+
+def hf_files(
+    config: TransformerConfig,
+    read: Callable[[str], Tensor],
+    *,
+    seq_len: int,
+    dtype: torch.dtype,
+    file_bytes: int = 5_000_000_000,
+    packing: QuantisedFormat | None = None,
+) -> Iterator[tuple[str, bytes]]:
+    """Files of a Hugging Face folder, the index and the config last.
+
+    Args:
+        config: model config.
+        read: returns a parameter by name.
+        seq_len: training sequence length.
+        dtype: of the tensors in the files.
+        file_bytes: maximum tensor bytes per file, before quantisation.
+        packing: quantises the weights of linear layers; None: they are stored in ``dtype``.
+
+    Yields:
+        File name and content.
+
+    Raises:
+        FormatError: no family has this model's options, or the dtype is not supported.
+    """
+    if dtype not in _DTYPE_NAMES:
+        raise FormatError(
+            "unsupported export dtype",
+            where="dtype",
+            expected=", ".join(_DTYPE_NAMES.values()),
+            got=str(dtype),
+        )
+    read = fold_mup_factors(config, read)
+    content = write_config(config, seq_len=seq_len, dtype=_DTYPE_NAMES[dtype])
+    if packing is not None:
+        check_packable(config)
+        content["quantization_config"] = dict(packing.options)
+    table, shapes = tensor_table(config), shapes_of(config)
+    groups = _file_groups(table, shapes, dtype.itemsize, file_bytes)
+    weight_map: dict[str, str] = {}
+    total = 0
+    for number, names in enumerate(groups, start=1):
+        file = ONE_FILE if len(groups) == 1 else f"model-{number:05d}-of-{len(groups):05d}.safetensors"
+        tensors: dict[str, Tensor] = {}
+        for name in names:
+            value = join_parameters(table[name], read)
+            if packing is not None and is_packed(name, value.shape):
+                tensors |= packing.pack(name, value)
+            else:
+                tensors[name] = value.to(dtype).contiguous()
+        total += sum(value.nbytes for value in tensors.values())
+        weight_map |= dict.fromkeys(tensors, file)
+        yield file, safetensors.torch.save(tensors, metadata={"format": "pt"})
+    if len(groups) > 1:
+        index = {"metadata": {"total_size": total}, "weight_map": dict(sorted(weight_map.items()))}
+        yield INDEX_NAME, _dump(index)
+    yield CONFIG_NAME, _dump(content)
+
+
+def fold_mup_factors(config: TransformerConfig, read: Callable[[str], Tensor]) -> Callable[[str], Tensor]:
+    """Wrap ``read`` to fold the muP factors into the weights: other libraries have no such factors."""
+    if config.mup_base_hidden_size and config.norm_adds_one:
+        raise FormatError(
+            "norms whose weights cannot hold the factors of muP",
+            where="norm_adds_one",
+            expected="false with mup_base_hidden_size",
+            got="true",
+        )
+    scaled_query = "query" if config.qk_norm == "none" else "query_norm"  # a norm would cancel the factor
+    factors = {
+        r"^norm\.weight$": 1 / config.width_factor,
+        r"\.router\.weight$": 1 / config.width_factor,
+        rf"\.attention\.{scaled_query}\.(weight|bias)$": config.mup_score_factor,
+    }
+
+    def scaled(name: str) -> Tensor:
+        factor = next((value for pattern, value in factors.items() if re.search(pattern, name)), 1.0)
+        return read(name) if factor == 1 else read(name) * factor
+
+    return scaled
+
+
+def _file_groups(
+    table: Mapping[str, tuple[TensorPart, ...]],
+    shapes: Mapping[str, tuple[int, ...]],
+    itemsize: int,
+    limit: int,
+) -> list[list[str]]:
+    groups: list[list[str]] = [[]]
+    group_bytes = 0
+    for name, parts in table.items():
+        size = _num_values(parts, shapes) * itemsize
+        if groups[-1] and group_bytes + size > limit:
+            groups.append([])
+            group_bytes = 0
+        groups[-1].append(name)
+        group_bytes += size
+    return groups
+
+
+def _num_values(parts: tuple[TensorPart, ...], shapes: Mapping[str, tuple[int, ...]]) -> int:
+    return sum(torch.Size(_part_shape(part, shapes)).numel() for part in parts)
+
+
+def _part_shape(part: TensorPart, shapes: Mapping[str, tuple[int, ...]]) -> tuple[int, ...]:
+    return shapes[part.name] if part.expert is None else shapes[part.name][1:]
+
+
+def join_parameters(parts: tuple[TensorPart, ...], read: Callable[[str], Tensor]) -> Tensor:
+    """Build a stored tensor from tokenmill parameters."""
+    if parts[0].is_stacked:
+        values = [read(part.name) for part in parts]
+        values = [value.transpose(1, 2) if value.ndim > 2 else value for value in values]
+        return torch.stack(values, dim=-1).flatten(-2)
+    pieces = []
+    for part in parts:
+        value = read(part.name) if part.expert is None else read(part.name)[part.expert]
+        inverse = None if part.order is None else sorted(range(len(part.order)), key=part.order.__getitem__)
+        pieces.append(_permute_heads(value, inverse))
+    return pieces[0] if len(pieces) == 1 else torch.cat(pieces)
+
+
+def _permute_heads(value: Tensor, order: Sequence[int] | None) -> Tensor:
+    """Permute the rows within each head."""
+    if order is None:
+        return value
+    heads = value.view(-1, len(order), *value.shape[1:])
+    return heads[:, list(order)].view(value.shape)
+
+
+def _read_json(url: str) -> dict[str, Any]:
+    try:
+        content = json.loads(storage.read_bytes(url))
+    except ValueError as error:
+        raise FormatError("invalid JSON", where=url, got=str(error)) from error
+    if not isinstance(content, dict):
+        raise FormatError("not a JSON object", where=url, got=type(content).__name__)
+    return content
+
+
+def _dump(content: Mapping[str, Any]) -> bytes:
+    return (json.dumps(content, indent=2) + "\n").encode()

@@ -1,0 +1,271 @@
+"""Dequantisation of Hugging Face weights as they are read.
+
+``quantization_config`` in a ``config.json`` names the method; tensors beside the packed one hold scales, zero
+points and the like. Each method here is a row of ``METHODS``: which tensors make up one weight, and how.
+
+Sources of the formats: GPTQModel (nn_modules/qlinear), AutoAWQ (utils/packing_utils.py), bitsandbytes
+(functional.py, QuantState), compressed-tensors (compressors), transformers (quantizers).
+"""
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from types import MappingProxyType
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from tokenmill.errors import FormatError
+from tokenmill.models.huggingface.weight_files import WeightSource
+
+Parts = Mapping[str, Tensor]
+"""Suffix of a name -> tensor."""
+Options = Mapping[str, Any]
+"""Content of ``quantization_config``."""
+_ACTIVATION_SCALES = (".input_scale", ".activation_scale", ".k_scale", ".v_scale")
+"""Suffixes of activation scales, which are ignored."""
+_WORD_BITS = 32
+_MIN_BITS, _MAX_BITS = 2, 8
+"""Bit widths of GPTQ."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Method:
+    """Storage format of a quantised weight."""
+
+    mark: str
+    """Suffix of a tensor that every packed weight has, and no other."""
+    others: tuple[str, ...]
+    """Suffixes of the further tensors that it may have."""
+    unpack: Callable[[Parts, Options], Tensor]
+    """Returns the weight in float32."""
+    weight: str = ".weight"
+    """Suffix of the weight's own name."""
+
+
+class DequantisedWeights:
+    """Dequantising view of weights, under the ``names`` that they have in an unquantised model.
+
+    Raises:
+        FormatError: the quantisation method is unknown.
+    """
+
+    def __init__(self, weights: WeightSource, options: Options, *, where: str) -> None:
+        self._weights, self._options, self._where = weights, options, where
+        name = str(options.get("quant_method"))
+        if name not in METHODS:
+            raise FormatError(
+                "unknown quantisation method",
+                where=f"{where}, quantization_config.quant_method",
+                expected=", ".join(METHODS),
+                got=name,
+                fix="take the model with its weights in bfloat16",
+            )
+        known = set(weights.names)
+        self._packed: dict[str, tuple[_Method, dict[str, str]]] = {}
+        for method in METHODS[name]:
+            for mark in [each for each in weights.names if each.endswith(method.mark)]:
+                module = mark.removesuffix(method.mark)
+                parts = {suffix: f"{module}{suffix}" for suffix in (method.mark, *method.others)}
+                parts = {suffix: part for suffix, part in parts.items() if part in known}
+                self._packed.setdefault(f"{module}{method.weight}", (method, parts))
+        taken = {part for _, parts in self._packed.values() for part in parts.values()}
+        plain = [
+            each for each in weights.names if each not in taken and not each.endswith(_ACTIVATION_SCALES)
+        ]
+        self.names = [*plain, *self._packed]
+
+    def read(self, name: str) -> Tensor:
+        """A tensor, in float32 if it was quantised; raises FormatError if unsupported or damaged."""
+        if name not in self._packed:
+            return self._weights.read(name)
+        method, parts = self._packed[name]
+        try:
+            return method.unpack(
+                {end: self._weights.read(part) for end, part in parts.items()}, self._options
+            )
+        except (LookupError, RuntimeError, ValueError) as error:
+            missing = f"no tensor or option {error}" if isinstance(error, KeyError) else str(error)
+            raise FormatError(
+                "a weight that cannot be unpacked", where=f"{self._where}, {name}", got=missing[:300]
+            ) from error
+
+
+# One scale for a part of the weight
+
+
+def _scaled(parts: Parts, options: Options) -> Tensor:
+    """Eight-bit values with a scale per tensor, row or block."""
+    values = parts[".weight"].float()
+    scale = parts[".weight_scale_inv" if ".weight_scale_inv" in parts else ".weight_scale"].float()
+    if ".weight_zero_point" in parts:
+        values = values - _broadcast(parts[".weight_zero_point"].float(), values.shape, _block_size(options))
+    return values * _broadcast(scale, values.shape, _block_size(options))
+
+
+def _block_size(options: Options) -> Sequence[int]:
+    """Rows and columns that share a scale; empty: it is not by blocks."""
+    groups = [group.get("weights") or {} for group in options.get("config_groups", {}).values()]
+    size = options.get("weight_block_size") or next((group.get("block_structure") for group in groups), None)
+    return tuple(map(int, size)) if size else ()
+
+
+def _broadcast(scale: Tensor, shape: torch.Size, block: Sequence[int]) -> Tensor:
+    """Expand scales so that they broadcast over the values."""
+    if scale.numel() == 1:
+        return scale.reshape(1, 1)
+    if scale.shape[0] == shape[0]:
+        return scale.reshape(shape[0], -1)
+    rows = scale.repeat_interleave(block[0], 0)[: shape[0]]
+    return rows.repeat_interleave(block[1], 1)[:, : shape[1]]
+
+
+# Several values in a word of 32 bits
+
+
+def _unpack_words(packed: Tensor, bits: int, axis: int) -> Tensor:
+    """Values of words, the lowest bits first, laid out along an axis."""
+    if _WORD_BITS % bits:
+        raise ValueError(f"values of {bits} bits")
+    shifts = torch.arange(0, _WORD_BITS, bits, dtype=torch.int32)
+    shape = [1, 1, 1]
+    shape[axis + 1] = -1
+    values = (packed.unsqueeze(axis + 1) >> shifts.reshape(shape)) & ((1 << bits) - 1)
+    return values.flatten(axis, axis + 1)
+
+
+def _unpack_stream(packed: Tensor, bits: int) -> Tensor:
+    """As ``_unpack_words`` along the first axis, of values that may begin in one word and end in the next."""
+    offsets = torch.arange(len(packed) * _WORD_BITS // bits) * bits
+    words = torch.cat([packed, packed[:1]]).long() & 0xFFFFFFFF  # nothing is read from the last
+    first, shifts = offsets // _WORD_BITS, (offsets % _WORD_BITS).view(-1, *[1] * (packed.ndim - 1))
+    return (words[first] | words[first + 1] << _WORD_BITS) >> shifts & ((1 << bits) - 1)
+
+
+def _gptq(parts: Parts, options: Options) -> Tensor:
+    bits = int(options["bits"])
+    if not _MIN_BITS <= bits <= _MAX_BITS:
+        raise ValueError(f"values of {bits} bits")
+    values, scales = _unpack_stream(parts[".qweight"], bits), parts[".scales"].float()
+    zeros = _unpack_stream(parts[".qzeros"].t(), bits).t()[:, : scales.shape[1]]
+    if options.get("checkpoint_format", "gptq") == "gptq":
+        zeros = zeros + 1  # version 1 of the format stores zero - 1
+    groups = parts.get(".g_idx")
+    if groups is None:
+        groups = torch.arange(len(values)) // (len(values) // len(scales))
+    groups = groups.long()
+    return ((values - zeros[groups]) * scales[groups]).T.contiguous()
+
+
+_AWQ_ORDER = (0, 4, 1, 5, 2, 6, 3, 7)
+
+
+def _awq(parts: Parts, options: Options) -> Tensor:
+    bits = int(options.get("bits", options.get("w_bit", 4)))
+    if bits != 4 or str(options.get("version", "gemm")).lower() != "gemm":
+        raise ValueError(f"version {options.get('version')} with {bits} bits; only gemm with 4 is supported")
+    scales = parts[".scales"].float()
+
+    def in_order(packed: Tensor) -> Tensor:
+        values = _unpack_words(packed, bits, 1)
+        return values.view(len(values), -1, 8)[:, :, list(_AWQ_ORDER)].reshape(values.shape)
+
+    values, zeros = in_order(parts[".qweight"]), in_order(parts[".qzeros"])
+    size = len(values) // len(scales)
+    return ((values - zeros.repeat_interleave(size, 0)) * scales.repeat_interleave(size, 0)).T.contiguous()
+
+
+def _compressed(parts: Parts, options: Options) -> Tensor:
+    """Signed values in words along the rows, with a scale for each group of columns."""
+    widths = {int((group.get("weights") or {})["num_bits"]) for group in options["config_groups"].values()}
+    if len(widths) != 1 or ".weight_g_idx" in parts:
+        raise ValueError(f"columns out of order, or several widths: {sorted(widths)} bits")
+    bits = widths.pop()
+    num_rows, num_columns = parts[".weight_shape"].tolist()
+    values = _unpack_words(parts[".weight_packed"], bits, 1)[:, :num_columns] - (1 << (bits - 1))
+    scales = parts[".weight_scale"].float()
+    size = -(-num_columns // scales.shape[1])
+    if ".weight_zero_point" in parts:
+        zeros = _unpack_words(parts[".weight_zero_point"], bits, 0)[:num_rows] - (1 << (bits - 1))
+        values = values - zeros.repeat_interleave(size, 1)[:, :num_columns]
+    return values * scales.repeat_interleave(size, 1)[:, :num_columns]
+
+
+# bitsandbytes
+
+_STATE = ".weight.quant_state.bitsandbytes__"
+_MAX_INT8 = 127
+
+
+def _four_bits(parts: Parts, _: Options) -> Tensor:
+    """NF4 or FP4: indices into a table of 16 values, high nibble first, scaled per block."""
+    [raw_state] = [value for name, value in parts.items() if name.startswith(_STATE)]
+    state = json.loads(bytes(raw_state.tolist()))
+    packed = parts[".weight"].flatten().view(torch.uint8)
+    codes = torch.stack([packed >> 4, packed & 15], dim=1).flatten()
+    scales = parts[".weight.absmax"]
+    if ".weight.nested_absmax" in parts:  # double quantisation
+        outer = parts[".weight.nested_absmax"].repeat_interleave(int(state["nested_blocksize"]))
+        table = parts[".weight.nested_quant_map"]
+        scales = table[scales.long()] * outer[: len(scales)] + float(state["nested_offset"])
+    spread = scales.float().repeat_interleave(int(state["blocksize"]))[: len(codes)]
+    values = parts[".weight.quant_map"].float()[codes.long()] * spread
+    shape = torch.Size(state["shape"])
+    return values[: shape.numel()].view(shape)
+
+
+def _rows_of_int8(parts: Parts, _: Options) -> Tensor:
+    return parts[".weight"].float() * (parts[".SCB"].float() / _MAX_INT8)[:, None]
+
+
+# MXFP4 (OCP Microscaling Formats, version 1.0, section 5.2), as gpt-oss has its experts
+
+_FP4 = (0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0)
+
+
+def _mxfp4(parts: Parts, _: Options) -> Tensor:
+    """Blocks [E, rows, blocks, 16] of 32 values, two in a byte, the low half first, with an exponent each."""
+    packed, exponents = parts["_blocks"], parts["_scales"].int() - 127
+    table = torch.tensor([*_FP4, *(-value for value in _FP4)])
+    values = table[torch.stack([packed & 15, packed >> 4], dim=-1).flatten(-2).long()]
+    matrices = torch.ldexp(values, exponents[..., None]).flatten(-2)
+    return matrices.transpose(1, 2).contiguous()
+
+
+_SCALED = (".weight", ".weight_zero_point")
+METHODS: Mapping[str, tuple[_Method, ...]] = MappingProxyType(
+    {
+        "fp8": (
+            _Method(mark=".weight_scale_inv", others=_SCALED, unpack=_scaled),
+            _Method(mark=".weight_scale", others=_SCALED, unpack=_scaled),
+        ),
+        "compressed-tensors": (
+            _Method(
+                mark=".weight_packed",
+                others=(".weight_scale", ".weight_shape", ".weight_zero_point", ".weight_g_idx"),
+                unpack=_compressed,
+            ),
+            _Method(mark=".weight_scale", others=_SCALED, unpack=_scaled),
+        ),
+        "gptq": (_Method(mark=".qweight", others=(".qzeros", ".scales", ".g_idx"), unpack=_gptq),),
+        "awq": (_Method(mark=".qweight", others=(".qzeros", ".scales"), unpack=_awq),),
+        "mxfp4": (_Method(mark="_blocks", others=("_scales",), unpack=_mxfp4, weight=""),),
+        "bitsandbytes": (
+            _Method(
+                mark=".weight.absmax",
+                others=(
+                    ".weight",
+                    ".weight.quant_map",
+                    ".weight.nested_absmax",
+                    ".weight.nested_quant_map",
+                    f"{_STATE}nf4",
+                    f"{_STATE}fp4",
+                ),
+                unpack=_four_bits,
+            ),
+            _Method(mark=".SCB", others=(".weight", ".weight_format"), unpack=_rows_of_int8),
+        ),
+    }
+)
+"""``quant_method`` of a config -> its storage formats."""

@@ -1,0 +1,234 @@
+"""Conversion between a Hugging Face (HF) ``config.json`` and ``TransformerConfig``.
+
+    config.json ──► family_table: names and values ──► TransformerConfig
+                    family_options: RoPE, windows, experts
+
+An unsupported value is rejected if it would change what the model computes.
+"""
+
+import functools
+import math
+from collections.abc import Mapping
+from dataclasses import MISSING, fields, replace
+from typing import Any
+
+from tokenmill.errors import ConfigError, FormatError
+from tokenmill.models.huggingface import tensor_names
+from tokenmill.models.huggingface.family_options import (
+    read_experts,
+    read_factors,
+    read_latent,
+    read_layers,
+    read_rope,
+    write_experts,
+    write_factors,
+    write_latent,
+    write_layers,
+    write_rope,
+    write_window_rope,
+)
+from tokenmill.models.huggingface.family_table import FAMILIES, SIZES, Family
+from tokenmill.models.huggingface.tensor_names import TensorPart
+from tokenmill.models.layer_configs import MambaConfig
+from tokenmill.models.transformer_config import TransformerConfig
+
+_MAMBA_NEUTRAL = {"hidden_act": "silu", "use_bias": False, "use_conv_bias": True}
+_NULL_IS_OFF = ("attn_logit_softcapping", "final_logit_softcapping")
+"""Keys for which null means off, while a missing key means the family's default."""
+_MAMBA_SEQ_LEN = 2048
+"""Training sequence length of the published Mamba-2 models, which their configs omit."""
+
+
+def read_config(theirs: Mapping[str, Any], *, where: str) -> tuple[TransformerConfig, int]:
+    """Model config and training sequence length of an HF config.
+
+    Args:
+        theirs: content of a ``config.json``.
+        where: its name, for messages.
+
+    Raises:
+        FormatError: the family is unknown, or a value is missing or not supported.
+    """
+    name = theirs.get("model_type")
+    if name not in FAMILIES:
+        raise FormatError(
+            "a model of an unknown family", where=where, expected=", ".join(FAMILIES), got=str(name)
+        )
+    family = FAMILIES[str(name)]
+    theirs = {key: 0.0 if value is None and key in _NULL_IS_OFF else value for key, value in theirs.items()}
+    theirs = {**family.defaults, **{key: value for key, value in theirs.items() if value is not None}}
+    for key, value in (_MAMBA_NEUTRAL if name == "mamba2" else family.neutral).items():
+        if theirs.get(key, value) != value:
+            raise FormatError(
+                "unsupported model option",
+                where=f"{where}, {key}",
+                expected=str(value),
+                got=str(theirs[key]),
+            )
+    try:
+        if name == "mamba2":
+            return _read_mamba(theirs, where), int(theirs.get("max_position_embeddings", _MAMBA_SEQ_LEN))
+        return _read_attention(theirs, family, where), int(theirs["max_position_embeddings"])
+    except KeyError as error:
+        raise FormatError("a config lacks a value", where=where, expected=str(error.args[0])) from error
+
+
+def _read_attention(hf_config: Mapping[str, Any], family: Family, where: str) -> TransformerConfig:
+    num_heads = int(hf_config["num_attention_heads"])
+    defaults = {
+        "num_key_value_heads": num_heads,
+        "head_dim": int(hf_config["hidden_size"]) // num_heads,
+        "tie_word_embeddings": False,
+    }
+    hf_config = {**defaults, **hf_config}
+    options = {name: hf_config[key] for key, names in SIZES.items() for name in names}
+    for key, names in family.keys.items():
+        options |= dict.fromkeys(names, hf_config[key]) if key in hf_config else {}
+    return TransformerConfig(
+        **{
+            **options,
+            **family.options,
+            **read_rope(hf_config, family, where),
+            **read_layers(hf_config, family, where),
+            **read_experts(hf_config, family, where),
+            **read_factors(hf_config, family),
+            **read_latent(hf_config, family),
+        }
+    )
+
+
+def _read_mamba(hf_config: Mapping[str, Any], where: str) -> TransformerConfig:
+    low, high = hf_config.get("time_step_limit", (0.0, math.inf))
+    high = math.inf if isinstance(high, Mapping) else high  # infinity, as newer files have it
+    if (low, high) != (0.0, math.inf):
+        raise FormatError(
+            "time step limits of Mamba are not supported",
+            where=f"{where}, time_step_limit",
+            expected="0 and infinity",
+            got=f"{low} and {high}",
+        )
+    mamba = MambaConfig(
+        num_heads=int(hf_config["num_heads"]),
+        head_dim=int(hf_config["head_dim"]),
+        state_size=int(hf_config["state_size"]),
+        num_groups=int(hf_config["n_groups"]),
+        conv_size=int(hf_config["conv_kernel"]),
+        min_dt=float(hf_config["time_step_min"]),
+        max_dt=float(hf_config["time_step_max"]),
+    )
+    return TransformerConfig(
+        vocab_size=int(hf_config["vocab_size"]),
+        hidden_size=int(hf_config["hidden_size"]),
+        num_layers=int(hf_config["num_hidden_layers"]),
+        num_heads=mamba.num_heads,  # no block attends: any numbers would do
+        num_kv_heads=mamba.num_heads,
+        head_dim=64,
+        intermediate_size=0,
+        norm_eps=float(hf_config["layer_norm_epsilon"]),
+        tied_embeddings=bool(hf_config.get("tie_word_embeddings", False)),
+        mamba=mamba,
+    )
+
+
+def write_config(config: TransformerConfig, *, seq_len: int, dtype: str) -> dict[str, Any]:
+    """Content of ``config.json`` in the family that ``family_of`` picks; raises what that raises."""
+    return _write(config, family_of(config), seq_len=seq_len, dtype=dtype)
+
+
+def _write(config: TransformerConfig, name: str, *, seq_len: int, dtype: str) -> dict[str, Any]:
+    """Content of ``config.json`` in a family, without the options that it cannot express."""
+    hf_config: dict[str, Any] = {
+        "architectures": [FAMILIES[name].architecture],
+        "model_type": name,
+        "dtype": dtype,
+        "torch_dtype": dtype,  # for transformers before 4.56
+        "vocab_size": config.vocab_size,
+        "hidden_size": config.hidden_size,
+        "num_hidden_layers": config.num_layers,
+        **FAMILIES[name].neutral,
+        "max_position_embeddings": seq_len,
+        "tie_word_embeddings": config.tied_embeddings,
+        "pad_token_id": None,  # a family's default may be outside the vocabulary
+    }
+    return hf_config | (
+        _write_mamba(config) if name == "mamba2" else _write_attention(config, FAMILIES[name])
+    )
+
+
+def _write_attention(config: TransformerConfig, family: Family) -> dict[str, Any]:
+    keys, rope_dim = {**SIZES, **family.keys}, config.rope_dim or config.head_dim
+    rope = write_rope(config)
+    values = {key: getattr(config, names[0]) for key, names in keys.items()}
+    return {
+        **{key: None if key in _NULL_IS_OFF and not value else value for key, value in values.items()},
+        **(write_window_rope(config, rope) if family.has_window_theta else rope),
+        **write_factors(config, family),
+        **({"partial_rotary_factor": rope_dim / config.head_dim} if family.rotates_part else {}),
+        **write_layers(config, family),
+        **write_experts(config, family),
+        **write_latent(config, family),
+    }
+
+
+def _write_mamba(config: TransformerConfig) -> dict[str, Any]:
+    mamba = config.mamba
+    assert mamba is not None
+    return {
+        "num_heads": mamba.num_heads,
+        "head_dim": mamba.head_dim,
+        "state_size": mamba.state_size,
+        "n_groups": mamba.num_groups,
+        "conv_kernel": mamba.conv_size,
+        "expand": mamba.inner_size // config.hidden_size,
+        "time_step_min": mamba.min_dt,
+        "time_step_max": mamba.max_dt,
+        "layer_norm_epsilon": config.norm_eps,
+        "use_bias": False,
+        "use_conv_bias": True,
+    }
+
+
+@functools.lru_cache(maxsize=64)
+def family_of(config: TransformerConfig) -> str:
+    """First family whose ``config.json`` preserves all options of a model in a round trip.
+
+    Raises:
+        FormatError: no family has these options together.
+    """
+    wanted = without_training(config)
+    for name in FAMILIES:
+        if (name == "mamba2") != (config.mamba is not None):
+            continue
+        try:
+            restored, _ = read_config(_write(config, name, seq_len=1, dtype=""), where=name)
+        except (ConfigError, FormatError):  # the family cannot express it
+            continue
+        if without_training(restored) == wanted:
+            return name
+    defaults = {field.name: field.default for field in fields(config) if field.default is not MISSING}
+    differing = [name for name, value in defaults.items() if getattr(config, name) != value]
+    raise FormatError(
+        "no family of models has these options together",
+        where="config.json",
+        expected=f"the options of one of {', '.join(FAMILIES)}",
+        got=", ".join(f"{name} {getattr(config, name)}" for name in differing),
+    )
+
+
+def without_training(config: TransformerConfig) -> TransformerConfig:
+    """Normalise a config for comparison: reset training-only options and unused sizes."""
+    config = replace(config, mup_base_hidden_size=0, mup_base_head_dim=0)
+    if config.experts is not None:
+        experts = replace(config.experts, balance_loss=0.0, z_loss=0.0)
+        if config.latent is not None:  # only this family stores the router bias
+            experts = replace(experts, bias_rate=0.0)
+        width = config.intermediate_size if config.num_dense_layers else experts.intermediate_size
+        config = replace(config, experts=experts, intermediate_size=width)
+    if config.mamba is not None and not config.attention_layers:
+        config = replace(config, num_heads=1, num_kv_heads=1, head_dim=2, rope_theta=1.0)
+    return config
+
+
+def tensor_table(config: TransformerConfig) -> dict[str, tuple[TensorPart, ...]]:
+    """HF tensor name -> the parameters it holds, in order."""
+    return tensor_names.tensor_table(config, FAMILIES[family_of(config)])

@@ -1,0 +1,370 @@
+"""Options that span several keys of ``config.json``: RoPE, sliding windows, latent attention, experts.
+
+Each ``write_*`` is the inverse of its ``read_*``; ``families.family_of`` relies on the round trip. The
+parameter ``theirs`` is the content of ``config.json``.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from tokenmill.errors import FormatError
+from tokenmill.models.huggingface.family_table import Family
+from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig
+from tokenmill.models.transformer_config import TransformerConfig
+
+_ROPE_KEYS = frozenset(
+    (
+        "rope_type",
+        "type",
+        "rope_theta",
+        "partial_rotary_factor",
+        "factor",
+        "original_max_position_embeddings",
+        "low_freq_factor",
+        "high_freq_factor",
+        "beta_slow",
+        "beta_fast",
+        "attention_factor",
+        "mscale",
+        "mscale_all_dim",
+        "truncate",
+        "finetuned",
+        "short_factor",
+        "long_factor",
+        "short_mscale",
+        "long_mscale",
+    )
+)
+
+
+def read_rope(theirs: Mapping[str, Any], family: Family, where: str) -> dict[str, Any]:
+    """RoPE options, from ``rope_parameters`` or the older ``rope_scaling``.
+
+    Raises:
+        FormatError: the RoPE scaling is not supported.
+    """
+    rope = dict(theirs.get("rope_parameters") or theirs.get("rope_scaling") or {})
+    extra = {}
+    if family.has_query_growth:
+        extra = {"query_growth": float(rope.pop("llama_4_scaling_beta", None) or 0)}
+        rope.pop("max_position_embeddings", None)  # a copy that nothing reads
+    if family.has_window_theta:
+        local_theta = theirs.get("rope_local_base_freq", theirs["rope_theta"])
+        window_rope = {"rope_theta": local_theta, **(rope.pop("sliding_attention", None) or {})}
+        extra = {"window_rope_theta": float(window_rope.pop("rope_theta"))}
+        rope = dict(rope.pop("full_attention", None) or rope)
+        if window_rope.get("rope_type", "default") != "default":
+            raise FormatError(
+                "RoPE scaling in sliding-window blocks is not supported",
+                where=f"{where}, sliding_attention",
+                expected="default",
+                got=str(window_rope["rope_type"]),
+            )
+    rope_type = rope.get("rope_type", rope.get("type", "default"))
+    if rope_type in family.old_longrope:
+        rope_type = "longrope"
+    if rope_type not in family.scalings:
+        raise FormatError(
+            "unsupported RoPE scaling",
+            where=f"{where}, rope_type",
+            expected=", ".join(family.scalings),
+            got=str(rope_type),
+        )
+    unknown = sorted(name for name, value in rope.items() if name not in _ROPE_KEYS and value is not None)
+    if unknown:
+        raise FormatError(
+            "unsupported RoPE option",
+            where=f"{where}, {unknown[0]}",
+            got=str(rope[unknown[0]]),
+        )
+    theta = float(rope.get("rope_theta", theirs.get("rope_theta", 10_000.0)))
+    part, scaling = _read_rope_dim(theirs, rope, family, where), _read_scaling(theirs, rope, rope_type)
+    return {"rope_theta": theta, **extra, **part, **scaling}
+
+
+def write_rope(config: TransformerConfig) -> dict[str, Any]:
+    """RoPE keys in both spellings: ``rope_parameters`` is that of transformers 5."""
+    theta = {"rope_theta": config.rope_theta}
+    if config.rope_scaling == "none":
+        return {**theta, "rope_scaling": None, "rope_parameters": {**theta, "rope_type": "default"}}
+    if config.rope_scaling == "longrope":
+        return write_longrope(config)
+    rope: dict[str, Any] = {"rope_type": config.rope_scaling, "factor": config.rope_factor}
+    if config.rope_scaling != "linear":
+        rope["original_max_position_embeddings"] = config.rope_original_seq_len
+    if config.rope_scaling == "llama3":
+        rope |= {"low_freq_factor": config.rope_min_turns, "high_freq_factor": config.rope_max_turns}
+    if config.rope_scaling == "yarn":
+        rope |= {"beta_slow": config.rope_min_turns, "beta_fast": config.rope_max_turns}
+        rope |= {"attention_factor": config.rope_magnitude} if config.rope_magnitude else {}
+        rope |= {} if config.rope_truncate else {"truncate": False}
+        rope |= {"mscale_all_dim": config.rope_score_mscale} if config.rope_score_mscale else {}
+        if config.query_growth:  # llama.cpp's converter takes the magnitude from mscale_all_dim alone
+            mscale = float(config.rope_magnitude == 1)
+            rope |= {"llama_4_scaling_beta": config.query_growth, "mscale": 1.0, "mscale_all_dim": mscale}
+    return {**theta, "rope_scaling": rope, "rope_parameters": {**theta, **rope}}
+
+
+def write_window_rope(config: TransformerConfig, rope: Mapping[str, Any]) -> dict[str, Any]:
+    """RoPE keys of a family with ``has_window_theta``, given those of its full-attention blocks."""
+    theta = config.window_rope_theta or config.rope_theta
+    window_rope = {"rope_type": "default", "rope_theta": theta}
+    both = {"full_attention": rope["rope_parameters"], "sliding_attention": window_rope}
+    return {**rope, "rope_local_base_freq": theta, "rope_parameters": both}
+
+
+def read_factors(theirs: Mapping[str, Any], family: Family) -> dict[str, Any]:
+    """Embedding and attention scales that follow from sizes."""
+    if not family.has_root_factors:
+        return {}
+    size, head_dim = theirs["query_pre_attn_scalar"], theirs["head_dim"]
+    return {
+        "embedding_factor": math.sqrt(theirs["hidden_size"]),
+        "attention_scale": 0.0 if size == head_dim else size**-0.5,
+    }
+
+
+def write_factors(config: TransformerConfig, family: Family) -> dict[str, Any]:
+    """Keys that ``read_factors`` reads."""
+    if not family.has_root_factors:
+        return {}
+    size = round(config.attention_scale**-2) if config.attention_scale else config.head_dim
+    return {"query_pre_attn_scalar": size}
+
+
+def read_latent(theirs: Mapping[str, Any], family: Family) -> dict[str, Any]:
+    """Latent attention options, if the family has them."""
+    if not family.has_latent:
+        return {}
+    rope = theirs.get("rope_parameters") or theirs.get("rope_scaling") or {}
+    rope_dim = int(theirs["qk_rope_head_dim"])
+    latent = LatentConfig(
+        rank=int(theirs["kv_lora_rank"]),
+        value_dim=int(theirs["v_head_dim"]),
+        query_rank=int(theirs.get("q_lora_rank", 0)),
+    )
+    return {
+        "latent": latent,
+        "num_kv_heads": int(theirs["num_attention_heads"]),
+        "head_dim": int(theirs["qk_nope_head_dim"]) + rope_dim,
+        "rope_dim": rope_dim,
+        "rope_score_mscale": float(rope.get("mscale_all_dim") or 0),
+    }
+
+
+def write_latent(config: TransformerConfig, family: Family) -> dict[str, Any]:
+    """Keys that ``read_latent`` reads."""
+    if not family.has_latent or config.latent is None:
+        return {}
+    return {
+        "kv_lora_rank": config.latent.rank,
+        "q_lora_rank": config.latent.query_rank or None,
+        "qk_rope_head_dim": config.rope_dim,
+        "qk_nope_head_dim": config.head_dim - config.rope_dim,
+        "v_head_dim": config.latent.value_dim,
+        "head_dim": config.rope_dim,  # as transformers has it
+        "num_nextn_predict_layers": 0,
+    }
+
+
+def _read_rope_dim(
+    hf_config: Mapping[str, Any], rope: Mapping[str, Any], family: Family, where: str
+) -> dict[str, Any]:
+    fraction = float(rope.get("partial_rotary_factor") or hf_config.get("partial_rotary_factor") or 1.0)
+    if fraction == 1:
+        return {}
+    if not family.rotates_part:
+        raise FormatError(
+            "unsupported model option",
+            where=f"{where}, partial_rotary_factor",
+            expected="1.0",
+            got=str(fraction),
+        )
+    head_dim = hf_config.get("head_dim") or int(hf_config["hidden_size"]) // int(
+        hf_config["num_attention_heads"]
+    )
+    return {"rope_dim": int(head_dim * fraction)}
+
+
+def _read_scaling(hf_config: Mapping[str, Any], rope: Mapping[str, Any], rope_type: str) -> dict[str, Any]:
+    if rope_type == "default":
+        return {}
+    if rope_type == "longrope":
+        return _read_longrope(hf_config, rope)
+    options: dict[str, Any] = {"rope_scaling": rope_type, "rope_factor": float(rope["factor"])}
+    if rope_type != "linear":
+        original = rope.get("original_max_position_embeddings", hf_config["max_position_embeddings"])
+        options["rope_original_seq_len"] = int(original)
+    if rope_type == "llama3":
+        options |= {
+            "rope_min_turns": float(rope["low_freq_factor"]),
+            "rope_max_turns": float(rope["high_freq_factor"]),
+        }
+    if rope_type == "yarn":
+        options |= {
+            "rope_min_turns": float(rope.get("beta_slow") or 1),
+            "rope_max_turns": float(rope.get("beta_fast") or 32),
+            "rope_magnitude": _magnitude(rope),
+            "rope_truncate": bool(rope.get("truncate", True)),
+        }
+    return options
+
+
+def _read_longrope(hf_config: Mapping[str, Any], rope: Mapping[str, Any]) -> dict[str, Any]:
+    """LongRoPE options; the top-level original length overrides the one among the RoPE keys."""
+    name = "original_max_position_embeddings"
+    original = int(hf_config[name] if name in hf_config else rope[name])
+    scales = {float(rope[key]) for key in ("short_mscale", "long_mscale") if rope.get(key)}
+    if len(scales) > 1:
+        raise FormatError(
+            "a RoPE magnitude that depends on the sequence length is not supported",
+            where="short_mscale, long_mscale",
+            expected="the same number twice",
+            got=", ".join(map(str, sorted(scales))),
+        )
+    return {
+        "rope_scaling": "longrope",
+        "rope_factor": float(rope.get("factor") or hf_config["max_position_embeddings"] / original),
+        "rope_original_seq_len": original,
+        "rope_short_factors": tuple(map(float, rope["short_factor"])),
+        "rope_long_factors": tuple(map(float, rope["long_factor"])),
+        "rope_magnitude": float(rope.get("attention_factor") or max(scales, default=0.0)),
+    }
+
+
+def write_longrope(config: TransformerConfig) -> dict[str, Any]:
+    """LongRoPE keys; transformers 4 accepts no others and derives the factor from the two lengths."""
+    lists = {"short_factor": list(config.rope_short_factors), "long_factor": list(config.rope_long_factors)}
+    magnitude = {"attention_factor": config.rope_magnitude} if config.rope_magnitude else {}
+    original = {"original_max_position_embeddings": config.rope_original_seq_len}
+    rope = {"rope_theta": config.rope_theta, "rope_type": "longrope", **original, **lists, **magnitude}
+    return {
+        "rope_theta": config.rope_theta,
+        "max_position_embeddings": round(config.rope_factor * config.rope_original_seq_len),
+        **original,
+        "rope_scaling": {"type": "longrope", **lists, **magnitude},
+        "rope_parameters": rope,
+    }
+
+
+def _magnitude(rope: Mapping[str, Any]) -> float:
+    """YaRN's scale of cosines and sines; 0: the default."""
+    explicit, mscales = (
+        rope.get("attention_factor"),
+        [rope.get(name) for name in ("mscale", "mscale_all_dim")],
+    )
+    if explicit or not all(mscales):
+        return float(explicit or 0)
+    logarithm = 0.1 * math.log(max(float(rope["factor"]), 1.0))
+    scale, scale_all = (float(value) * logarithm + 1 for value in mscales if value)
+    return scale / scale_all
+
+
+def read_layers(theirs: Mapping[str, Any], family: Family, where: str) -> dict[str, Any]:
+    """Blocks without RoPE, and blocks with a sliding window.
+
+    Raises:
+        FormatError: a layer type is not supported.
+    """
+    num_layers = int(theirs["num_hidden_layers"])
+    options: dict[str, Any] = {}
+    if family.skips_rotation:
+        interval = int(theirs.get("no_rope_layer_interval") or 4)
+        rotates = theirs.get("no_rope_layers") or [(layer + 1) % interval for layer in range(num_layers)]
+        options["no_rope_layers"] = tuple(layer for layer in range(num_layers) if not rotates[layer])
+    window = int(theirs.get("sliding_window") or 0)
+    if family.window == "none" or (family.has_window_switch and not theirs.get("use_sliding_window", False)):
+        window = 0
+    if not window or family.window == "all":
+        return {**options, "sliding_window": window}
+    layer_types = theirs.get("layer_types") or _default_layer_types(
+        theirs, num_layers, options.get("no_rope_layers")
+    )
+    unknown = sorted(set(layer_types) - {"full_attention", "sliding_attention"})
+    if unknown or len(layer_types) < num_layers:
+        raise FormatError(
+            "unsupported layer types",
+            where=f"{where}, layer_types",
+            expected=f"full_attention or sliding_attention, {num_layers} times",
+            got=", ".join(unknown or layer_types),
+        )
+    full = tuple(layer for layer in range(num_layers) if layer_types[layer] == "full_attention")
+    if len(full) == num_layers:
+        return {**options, "sliding_window": 0}
+    return {**options, "sliding_window": window, "full_layers": full}
+
+
+def _default_layer_types(
+    hf_config: Mapping[str, Any], num_layers: int, no_rope_layers: tuple[int, ...] | None
+) -> Sequence[str]:
+    """Default ``layer_types``: full attention in Qwen's first blocks and in SmolLM3's blocks with RoPE."""
+    if pattern := hf_config.get("sliding_window_pattern"):
+        return [
+            "sliding_attention" if layer % pattern else "full_attention" for layer in range(1, num_layers + 1)
+        ]
+    first = int(hf_config.get("max_window_layers", 28))
+    has_window = range(first, num_layers) if no_rope_layers is None else no_rope_layers
+    return ["sliding_attention" if layer in has_window else "full_attention" for layer in range(num_layers)]
+
+
+def write_layers(config: TransformerConfig, family: Family) -> dict[str, Any]:
+    """Keys that ``read_layers`` reads; ``max_window_layers`` is for readers that know no ``layer_types``."""
+    hf_config: dict[str, Any] = {}
+    layers = range(config.num_layers)
+    if family.skips_rotation:
+        hf_config["no_rope_layers"] = [int(layer not in config.no_rope_layers) for layer in layers]
+    if family.window == "none":
+        return hf_config
+    hf_config["sliding_window"] = config.sliding_window or None
+    if family.has_window_switch:
+        hf_config["use_sliding_window"] = config.sliding_window > 0
+    if family.window == "by_layer":
+        if family.has_window_switch:
+            first = next((layer for layer in layers if config.window(layer)), len(layers))
+            hf_config["max_window_layers"] = first
+        hf_config["layer_types"] = [
+            "sliding_attention" if config.window(layer) else "full_attention" for layer in layers
+        ]
+    return hf_config
+
+
+def read_experts(theirs: Mapping[str, Any], family: Family, where: str) -> dict[str, Any]:
+    """The mixture of experts, if the family has one.
+
+    Raises:
+        FormatError: blocks without experts are not just the first ones.
+    """
+    if family.experts is None:
+        return {}
+    names, values = family.experts, {}
+    for field, keys in names.keys.items():
+        known = [key for key in keys if key in theirs] or keys
+        values[field] = theirs[known[0]]
+    if names.shared_count:
+        values["shared_intermediate_size"] = int(theirs[names.shared_count]) * values["intermediate_size"]
+    dense = (
+        list(range(int(theirs[names.dense_count]))) if names.dense_count else theirs.get("mlp_only_layers")
+    )
+    dense = list(dense or ())
+    if dense != list(range(len(dense))):
+        raise FormatError(
+            "dense blocks after MoE blocks are not supported",
+            where=f"{where}, mlp_only_layers",
+            expected="the first blocks",
+            got=str(dense),
+        )
+    return {"experts": ExpertsConfig(**values, **names.options), "num_dense_layers": len(dense)}
+
+
+def write_experts(config: TransformerConfig, family: Family) -> dict[str, Any]:
+    """Keys that ``read_experts`` reads."""
+    if config.experts is None or family.experts is None:
+        return {}
+    names, experts = family.experts, config.experts
+    hf_config = {keys[0]: vars(experts)[field] for field, keys in names.keys.items()}
+    if names.shared_count:
+        hf_config[names.shared_count] = experts.shared_intermediate_size // experts.intermediate_size
+    if names.dense_count:
+        return hf_config | {names.dense_count: config.num_dense_layers}
+    return hf_config | {"mlp_only_layers": list(range(config.num_dense_layers))}

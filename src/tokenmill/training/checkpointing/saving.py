@@ -1,0 +1,213 @@
+"""Building blocks of the checkpointer: a rank's tensors, their assignment to writers, background writing.
+
+chunks, optimizer ──► local tensors ──► one writer per replica group ──► copy to host ──► background thread
+"""
+
+import contextlib
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from torch import Tensor, nn
+
+from tokenmill import checkpoint, storage
+from tokenmill.checkpoint import Box
+from tokenmill.errors import StorageError
+from tokenmill.models.experts import Router
+from tokenmill.parallel.collectives import Group
+from tokenmill.parallel.data_parallel import GradientBuckets
+from tokenmill.parallel.layout import Layout, Placement
+from tokenmill.training.optimization.optimizer import AdamW
+
+
+@dataclass(frozen=True, kw_only=True)
+class LocalTensor:
+    """One rank's part of a checkpoint tensor."""
+
+    name: str
+    """Name in the checkpoint; two tensors of a rank may have one name, if they are copies."""
+    values: Tensor
+    """This rank's box; restoring overwrites it."""
+    placement: Placement
+    """Position of the box in the global tensor."""
+    replicas: Group
+    """Ranks with the same box, this one included, of which one writes it."""
+
+
+def local_tensors(chunks: Iterable[GradientBuckets], optimizer: AdamW) -> list[LocalTensor]:
+    """Parameters and optimizer state of one rank, named ``model.…`` and ``optimizer.<kind>.…``."""
+    result, state = [], optimizer.state()
+    for chunk in chunks:
+        for name, rows in chunk.rows.items():
+            values, placement, replicas = chunk.held(name)
+            result.append(
+                LocalTensor(
+                    name=f"model.{rows.stored_name}", values=values, placement=placement, replicas=replicas
+                )
+            )
+            for kind, values in state[name].items():
+                part = LocalTensor(
+                    name=f"optimizer.{kind}.{rows.stored_name}",
+                    values=values.movedim(0, rows.dim),
+                    placement=rows.placement,
+                    replicas=rows.replicas,
+                )
+                result.append(part)
+    return result
+
+
+def local_buffers(chunks: Iterable[nn.Module], layout: Layout) -> list[LocalTensor]:
+    """Router biases of one rank's layers, named ``model.…``; identical on all ranks that hold them."""
+    return [
+        LocalTensor(
+            name=f"model.{name}.bias",
+            values=module.bias,
+            placement=replace(Placement.whole(*module.bias.shape), is_owner=layout.tp.rank == 0),
+            replicas=layout.data,
+        )
+        for chunk in chunks
+        for name, module in chunk.named_modules()
+        if isinstance(module, Router)
+    ]
+
+
+def tensors_to_write(held: Sequence[LocalTensor]) -> list[LocalTensor]:
+    """The tensors that this rank writes, balancing bytes within each replica group.
+
+    All ranks of a group hold the same names, so they agree without communicating.
+    """
+    assigned: list[LocalTensor] = []
+    by_group: dict[tuple[int, ...], list[LocalTensor]] = defaultdict(list)
+    for item in held:
+        if item.placement.is_owner and item.values.numel():
+            by_group[item.replicas.ranks].append(item)
+    for items in by_group.values():
+        loads = [0] * items[0].replicas.size
+        for item in sorted(items, key=lambda item: (-item.values.nbytes, item.name)):
+            writer = loads.index(min(loads))
+            loads[writer] += item.values.nbytes
+            if writer == item.replicas.rank:
+                assigned.append(item)
+    return assigned
+
+
+def boxes_of(held: Iterable[LocalTensor], *, copy: bool) -> dict[str, Box]:
+    """Boxes by name. With ``copy`` they own memory of the host, so that training can continue."""
+    return {
+        item.name: Box(
+            values=item.values.detach().to("cpu", copy=True).contiguous() if copy else item.values.detach(),
+            offset=item.placement.offset,
+            global_shape=item.placement.shape,
+        )
+        for item in held
+    }
+
+
+class BackgroundWriter:
+    """Runs one function at a time in a thread; ``check`` or ``wait`` re-raises its error."""
+
+    def __init__(self) -> None:
+        self._thread: threading.Thread | None = None
+        self._error: BaseException | None = None
+
+    def start(self, work: Callable[[], None]) -> None:
+        """Start a function; the previous one must have been waited for."""
+        assert self._thread is None
+        # a daemon, so that a failing process does not wait for dead ranks
+        self._thread = threading.Thread(target=self._run, args=(work,), name="checkpoint", daemon=True)
+        self._thread.start()
+
+    def check(self) -> None:
+        """Raise the error of finished work, if any, without blocking."""
+        if self._thread is not None and not self._thread.is_alive():
+            self.wait()
+
+    def wait(self) -> None:
+        """Wait for the work; raise its error if there is one."""
+        if self._thread is not None:
+            self._thread.join()
+            self._thread = None
+        error, self._error = self._error, None
+        if error is not None:
+            raise error
+
+    def settle(self, *, timeout_seconds: float) -> None:
+        """Wait a bounded time for running work, without raising its error."""
+        if self._thread is not None:
+            self._thread.join(timeout_seconds)
+
+    def _run(self, work: Callable[[], None]) -> None:
+        try:
+            work()
+        except BaseException as error:  # re-raised in the training thread
+            self._error = error
+
+
+class ShardMarkers:
+    """Marker files through which each rank's writer thread reports its shard to rank 0.
+
+    The threads cannot use collectives, because the training is using them.
+
+    Args:
+        folder_url: the checkpoint's folder.
+        token: identifies this save, so that markers of earlier attempts are ignored.
+        world_size: number of ranks.
+    """
+
+    def __init__(self, folder_url: str, token: int, world_size: int) -> None:
+        self._folder, self._prefix, self._world_size = folder_url, f"written-{token:016x}-", world_size
+
+    def put(self, rank: int, entry: Mapping[str, Any]) -> None:
+        """Mark a rank's shard as written; raises StorageError on failure."""
+        storage.write_atomic(self._url(rank), storage.dump_json(entry), durable=False)
+
+    def collect(self, *, timeout_seconds: float) -> list[dict[str, Any]]:
+        """Wait for the markers of all ranks, remove them, and return their entries in rank order.
+
+        Raises:
+            StorageError: timeout; the message names the missing ranks.
+        """
+        deadline, pause = time.monotonic() + timeout_seconds, 0.005
+        while missing := self._missing():
+            if time.monotonic() > deadline:
+                raise StorageError(
+                    "not all ranks have written their part of a checkpoint",
+                    where=self._folder,
+                    expected=f"markers of {self._world_size} ranks within {timeout_seconds:g} s",
+                    got=f"missing: rank {', '.join(map(str, missing))}",
+                    fix="check the missing ranks' logs; the previous checkpoint is intact",
+                )
+            time.sleep(pause)
+            pause = min(1.0, 1.5 * pause)
+        entries = [dict(storage.read_json(self._url(rank))) for rank in range(self._world_size)]
+        for name in storage.list_names(self._folder):
+            if name.startswith("written-"):
+                storage.remove(storage.join(self._folder, name))
+        return entries
+
+    def _missing(self) -> list[int]:
+        present = set(storage.list_names(self._folder))
+        return [rank for rank in range(self._world_size) if self._name(rank) not in present]
+
+    def _name(self, rank: int) -> str:
+        return f"{self._prefix}{rank:05d}.json"
+
+    def _url(self, rank: int) -> str:
+        return storage.join(self._folder, self._name(rank))
+
+
+def prune(root_url: str, *, keep: int, keep_every_steps: int) -> None:
+    """Remove old checkpoints and the leftovers of interrupted saves.
+
+    Keeps the newest ``keep``, and multiples of ``keep_every_steps`` unless that is 0.
+    """
+    complete = checkpoint.list_steps(root_url)
+    kept = set(complete[-keep:])
+    kept |= {step for step in complete if keep_every_steps and step % keep_every_steps == 0}
+    for step in checkpoint.list_steps(root_url, complete=False):
+        if step not in kept and (not complete or step < complete[-1]):
+            with contextlib.suppress(FileNotFoundError):
+                checkpoint.remove(checkpoint.step_folder(root_url, step))

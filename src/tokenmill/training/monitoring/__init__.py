@@ -1,0 +1,1 @@
+"""What a training reports: metrics (throughput, memory, MFU), trackers, and profiler traces."""

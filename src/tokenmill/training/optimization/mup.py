@@ -1,0 +1,44 @@
+"""Maximal update parametrisation (muP): hyperparameters tuned on a narrow model transfer to a wide one.
+
+    k = hidden_size / mup_base_hidden_size        init std      Adam's rate      forward pass
+    embedding, norms, biases                      unchanged     η
+    hidden matrices, experts                      / √k          η / k
+    output layer, router                          unchanged     η                logits / k
+    attention                                                                    scores / D, times √(base D)
+
+Tensor Programs V (arXiv:2203.03466), table 8 and definition 4.1. This module sets the learning rates; the
+initialisation is in ``models/parameters.py`` and the multipliers are in the model. Weight decay does not
+depend on a matrix's rate. Gradients of hidden matrices shrink like 1 / k, so their eps does too.
+"""
+
+from dataclasses import replace
+
+from tokenmill.models.parameters import OUTSIDE_WIDTH
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.training.optimization.optimizer_config import (
+    VECTORS_DO_NOT_DECAY,
+    OptimizerConfig,
+    ParameterRule,
+)
+
+
+def mup_rules(config: TransformerConfig) -> tuple[ParameterRule, ...]:
+    """Optimizer rules for a model: muP's if it has a base width, else the defaults.
+
+    >>> from tokenmill.models.presets import preset
+    >>> mup_rules(preset("test", 512)) == VECTORS_DO_NOT_DECAY
+    True
+    """
+    if not config.mup_base_hidden_size:
+        return VECTORS_DO_NOT_DECAY
+    factor = 1 / config.width_factor
+    return (
+        ParameterRule(names=OUTSIDE_WIDTH, min_dims=2),
+        ParameterRule(min_dims=2, learning_rate_factor=factor, eps_factor=factor),
+        ParameterRule(weight_decay_factor=0.0),
+    )
+
+
+def optimizer_for(config: OptimizerConfig, model: TransformerConfig) -> OptimizerConfig:
+    """The optimizer config with the model's rules in place of the defaults; custom rules are kept."""
+    return replace(config, rules=mup_rules(model)) if config.rules == VECTORS_DO_NOT_DECAY else config

@@ -1,0 +1,139 @@
+"""AdamW (arXiv:1711.05101, algorithm 2) over the rows of parameters that a rank updates.
+
+It knows no groups: what the rows are, and who gets them afterwards, is ``parallel/data_parallel.py``'s.
+"""
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from tokenmill.errors import ConfigError
+from tokenmill.kernels.adamw import AdamWConstants, Tensors, Update, choose_update
+from tokenmill.training.optimization.optimizer_config import OptimizerConfig, ParameterRule
+
+
+def rule_for(rules: Sequence[ParameterRule], name: str, num_dims: int) -> ParameterRule:
+    """The first rule that fits a parameter.
+
+    Raises:
+        ConfigError: none does.
+    """
+    for rule in rules:
+        if rule.fits(name, num_dims):
+            return rule
+    raise ConfigError(
+        "no parameter rule fits a parameter",
+        where=name,
+        got=f"{num_dims} dims, {len(rules)} rules",
+        fix="end the rules with one for all parameters",
+    )
+
+
+class AdamW:
+    """AdamW over named rows, with state and, for short dtypes, masters in at least float32.
+
+        m = β₁ m + (1-β₁) g      v = β₂ v + (1-β₂) g²
+        w = w - λ η w - η f (m / (1-β₁ᵗ)) / (√(v / (1-β₂ᵗ)) + ε)
+
+    f is the factor of the parameter's rule, t counts the updates done: a step that is skipped does not count.
+
+    Args:
+        values: name -> rows of a parameter that are updated in place.
+        config: constants.
+        rule_names: name -> name under which rules know the parameter, where it is another.
+        update: how; None: ``choose_update``.
+
+    Raises:
+        ConfigError: no rule fits a parameter.
+
+    Attributes:
+        num_updates: updates done.
+    """
+
+    def __init__(
+        self,
+        values: Mapping[str, Tensor],
+        config: OptimizerConfig,
+        *,
+        rule_names: Mapping[str, str] | None = None,
+        update: Update | None = None,
+    ) -> None:
+        self._values = {name: value.detach() for name, value in values.items()}
+        self._config, self._update, self.num_updates = config, update, 0
+        self._masters: dict[str, Tensor] = {}
+        self._means: dict[str, Tensor] = {}
+        self._squares: dict[str, Tensor] = {}
+        self._groups: dict[tuple[ParameterRule, torch.device, torch.dtype], list[str]] = defaultdict(list)
+        for name, value in self._values.items():
+            exact = torch.promote_types(value.dtype, torch.float32)
+            # to() gives the rows themselves if they need no master
+            self._masters[name] = value.to(exact)
+            self._means[name] = torch.zeros_like(self._masters[name])
+            self._squares[name] = torch.zeros_like(self._masters[name])
+            rule = rule_for(config.rules, (rule_names or {}).get(name, name), value.dim())
+            self._groups[rule, value.device, value.dtype].append(name)
+
+    @torch.no_grad()
+    def step(
+        self,
+        gradients: Mapping[str, Tensor],
+        *,
+        learning_rate: float,
+        scale: float = 1.0,
+        weight_decay: float | None = None,
+    ) -> None:
+        """Change the rows.
+
+        Args:
+            gradients: name -> gradient, in the dtype of the state; they are overwritten.
+            learning_rate: η.
+            scale: factor for the gradients.
+            weight_decay: λ, where it changes over a run; None: the config's.
+        """
+        config = self._config
+        decay = learning_rate * (config.weight_decay if weight_decay is None else weight_decay)
+        self.num_updates += 1
+        for (rule, *_), names in self._groups.items():
+            constants = AdamWConstants(
+                beta1=config.beta1,
+                beta2=config.beta2,
+                eps=config.eps * rule.eps_factor,
+                decay=decay * rule.weight_decay_factor,
+                learning_rate=learning_rate * rule.learning_rate_factor,
+                scale=scale,
+                mean_bias=1 - config.beta1**self.num_updates,
+                square_bias=1 - config.beta2**self.num_updates,
+            )
+            tensors = Tensors(
+                masters=[self._masters[name] for name in names],
+                means=[self._means[name] for name in names],
+                squares=[self._squares[name] for name in names],
+                gradients=[gradients[name] for name in names],
+            )
+            (self._update or choose_update(tensors))(tensors, constants)
+            self._shorten(names)
+
+    def refresh(self) -> None:
+        """Take the masters from the rows again, after the rows were loaded and masters were not."""
+        for name, value in self._values.items():
+            self._masters[name].copy_(value)
+
+    def state(self) -> dict[str, dict[str, Tensor]]:
+        """Name -> kind -> tensor; kinds are ``mean``, ``square`` and, for short dtypes, ``master``."""
+        result = {}
+        for name, value in self._values.items():
+            kinds = {"mean": self._means[name], "square": self._squares[name]}
+            if self._masters[name].dtype != value.dtype:
+                kinds["master"] = self._masters[name]
+            result[name] = kinds
+        return result
+
+    def _shorten(self, names: Sequence[str]) -> None:
+        """Round the masters of short parameters into their rows."""
+        short = [name for name in names if self._masters[name].dtype != self._values[name].dtype]
+        if short:
+            torch._foreach_copy_(
+                [self._values[name] for name in short], [self._masters[name] for name in short]
+            )

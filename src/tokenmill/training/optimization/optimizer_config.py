@@ -1,0 +1,99 @@
+"""Optimizer hyperparameters and per-parameter rules. Does not import torch."""
+
+import re
+from dataclasses import dataclass
+
+from tokenmill.errors import ConfigError
+from tokenmill.training.schedules.lr import interpolate
+
+
+@dataclass(frozen=True, kw_only=True)
+class ParameterRule:
+    """Learning rate, weight decay and eps of a group of parameters.
+
+    Raises:
+        ConfigError: a factor is negative, or ``names`` is not a regular expression.
+    """
+
+    names: str = ""
+    """Regular expression that is searched in a parameter's name."""
+    min_dims: int = 1
+    """Minimum number of dims; 2 excludes biases and norm weights."""
+    learning_rate_factor: float = 1.0
+    """Multiplier of the scheduled learning rate."""
+    weight_decay_factor: float = 1.0
+    """Multiplier of the weight decay, which ``learning_rate_factor`` does not affect."""
+    eps_factor: float = 1.0
+    """Multiplier of eps."""
+
+    def __post_init__(self) -> None:
+        for name in ("learning_rate_factor", "weight_decay_factor", "eps_factor"):
+            if not getattr(self, name) >= 0:
+                raise ConfigError(
+                    "a factor of a parameter rule is out of range",
+                    where=name,
+                    expected="a number of at least 0",
+                    got=str(getattr(self, name)),
+                )
+        try:
+            re.compile(self.names)
+        except re.error as error:
+            raise ConfigError(
+                "the names of a parameter rule are not a regular expression", where=self.names, got=str(error)
+            ) from error
+
+    def fits(self, name: str, num_dims: int) -> bool:
+        """Whether the rule matches a parameter."""
+        return num_dims >= self.min_dims and re.search(self.names, name) is not None
+
+
+VECTORS_DO_NOT_DECAY = (ParameterRule(min_dims=2), ParameterRule(weight_decay_factor=0.0))
+"""The default rules: weight decay only for parameters with two or more dims."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class OptimizerConfig:
+    """Hyperparameters of AdamW, the z-loss and gradient clipping.
+
+    Raises:
+        ConfigError: a value is out of range.
+    """
+
+    beta1: float = 0.9
+    """Decay rate of the first moment."""
+    beta2: float = 0.95
+    """Decay rate of the second moment."""
+    eps: float = 1e-8
+    """Added to the square root of the second moment."""
+    weight_decay: float = 0.1
+    """Decoupled weight decay per step, multiplied by the learning rate."""
+    last_weight_decay: float | None = None
+    """Weight decay at the end of the run, reached linearly in consumed tokens; null keeps it constant."""
+    z_loss: float = 0.0
+    """Weight of the squared log-sum-exp of the logits, which keeps it near zero. Included in the training
+    loss, but not in the held-out loss."""
+    max_gradient_norm: float = 1.0
+    """Gradients are clipped to this global norm."""
+    rules: tuple[ParameterRule, ...] = VECTORS_DO_NOT_DECAY
+    """Parameter groups; each parameter takes the first rule that matches."""
+
+    def weight_decay_after(self, consumed_tokens: int, total_tokens: int) -> float:
+        """Weight decay of the step that ends at ``consumed_tokens``."""
+        last = self.weight_decay if self.last_weight_decay is None else self.last_weight_decay
+        return interpolate(self.weight_decay, last, total_tokens, consumed_tokens)
+
+    def __post_init__(self) -> None:
+        checks = {
+            "beta1": 0 <= self.beta1 < 1,
+            "beta2": 0 <= self.beta2 < 1,
+            "eps": self.eps > 0,
+            "weight_decay": self.weight_decay >= 0,
+            "last_weight_decay": self.last_weight_decay is None or self.last_weight_decay >= 0,
+            "z_loss": self.z_loss >= 0,
+            "max_gradient_norm": self.max_gradient_norm > 0,
+        }
+        for name, is_valid in checks.items():
+            if not is_valid:
+                raise ConfigError(
+                    "an optimizer constant is out of range", where=name, got=str(getattr(self, name))
+                )

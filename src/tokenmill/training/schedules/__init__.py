@@ -1,0 +1,1 @@
+"""Schedules of batch size, learning rate and data mixture: pure functions of consumed tokens."""

@@ -1,0 +1,53 @@
+"""Mixture weights that change over a run: pure functions of consumed tokens, and so of the sample.
+
+    "0.7"               70 % of the samples, if the weights add up to one
+    "0:0.9 8B:0.6"      90 %, then 60 % from 8 billion tokens on
+    "0:0 8B:0.4"        unused at first
+
+Stage boundaries are rounded up to whole sequences.
+"""
+
+import re
+from collections.abc import Mapping
+
+from tokenmill.errors import ConfigError
+from tokenmill.training.schedules.batch import parse_tokens
+
+Share = float | str
+"""Weight of an input, or its schedule."""
+
+
+def mixture_stages(shares: Mapping[str, Share], *, seq_len: int) -> list[tuple[int, dict[str, float]]]:
+    """For each stage, its first sample and the weight of every input.
+
+    >>> mixture_stages({"web": "0:0.9 8K:0.6", "maths": "0:0.1 8K:0.4", "code": 0.2}, seq_len=1000)
+    [(0, {'web': 0.9, 'maths': 0.1, 'code': 0.2}), (8, {'web': 0.6, 'maths': 0.4, 'code': 0.2})]
+
+    Raises:
+        ConfigError: a schedule is malformed, does not start at 0, or is out of order.
+    """
+    parsed = {name: _parse(name, share) for name, share in shares.items()}
+    starts = sorted({start for stages in parsed.values() for start, _ in stages})
+    result: dict[int, dict[str, float]] = {}
+    for start in starts:  # a stage shorter than a sequence is overwritten by the next
+        result[-(-start // seq_len)] = {
+            name: [share for first, share in stages if first <= start][-1] for name, stages in parsed.items()
+        }
+    return sorted(result.items())
+
+
+def _parse(name: str, share: Share) -> list[tuple[int, float]]:
+    """First token and share of each stage of an input."""
+    text = str(share)
+    words = text.split() if ":" in text else [f"0:{text}"]
+    matches = [re.fullmatch(r"(\d+(?:\.\d+)?[KMBT]?):(\d*\.?\d+(?:[eE][+-]?\d+)?)", word) for word in words]
+    stages = [(parse_tokens(match[1]), float(match[2])) for match in matches if match]
+    firsts = [first for first, _ in stages]
+    if len(stages) < len(words) or firsts != sorted(set(firsts)) or firsts[:1] != [0]:
+        raise ConfigError(
+            "invalid mixture weight",
+            where=f"mixture.{name}",
+            expected="a number, or tokens:share from 0 on and in order, as in 0:0.9 8B:0.6",
+            got=text,
+        )
+    return stages

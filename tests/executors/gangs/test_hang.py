@@ -1,0 +1,116 @@
+"""The watch over a gang: when work is late, and who is at fault."""
+
+import contextlib
+import ctypes
+import logging
+import threading
+import time
+from pathlib import Path
+
+import pytest
+
+from tokenmill.errors import HangError
+from tokenmill.executors.gangs.hang import RankLocation, culprits, describe, watch_for_hang
+from tokenmill.executors.gangs.pace import MIN_SAMPLES, Pace, TimedActivity
+from tokenmill.executors.job import Job, Resources, Shard, Task
+
+STUCK, WAITS = (
+    RankLocation(place="loader.py:7 in read", waits=False),
+    RankLocation(place="collectives.py:9", waits=True),
+)
+
+
+def task_of(folder: Path, rank: int, world_size: int = 2, *, hang_seconds: float = 0.0) -> Task:
+    job = Job(name="gang", entry="x", layout="gang", resources=Resources(hang_seconds=hang_seconds))
+    shard = Shard(index=0, inputs={})
+    task = Task(job=job, shard=shard, num_shards=1, attempt="a0", job_url=str(folder))
+    task.rank, task.world_size = rank, world_size
+    return task
+
+
+def test_the_median_of_a_kind_says_what_is_late(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = 0.0
+    monkeypatch.setattr(time, "monotonic", lambda: now)
+    pace, work = Pace(), TimedActivity("step", "step 9")
+    assert pace.allowed_seconds(work) == float("inf"), "nothing was expected"
+    pace.expect(factor=10, least_seconds=3)
+    for seconds in (9.0, *[2.0] * (MIN_SAMPLES - 1)):
+        assert pace.allowed_seconds(work) == float("inf"), "too few pieces"
+        with pace.doing("step", "a step"):
+            now += seconds
+    assert pace.allowed_seconds(work) == 20
+    assert pace.allowed_seconds(TimedActivity("save", "a save")) == float("inf")
+    pace.expect(factor=10, least_seconds=300)
+    assert pace.allowed_seconds(work) == 300
+
+
+def test_work_that_fails_counts_for_nothing_and_the_outer_continues() -> None:
+    pace = Pace()
+    with pace.doing("run", "a run"):
+        outer = pace.now
+        with contextlib.suppress(ValueError), pace.doing("step", "a step"):
+            assert pace.now is not None
+            assert pace.now.name == "a step"
+            raise ValueError
+        assert pace.now is outer
+    assert pace.now is None
+    assert pace.median_seconds("step") == float("inf")
+
+
+@pytest.mark.parametrize(
+    ("stands", "named"),
+    [
+        ({0: WAITS, 1: STUCK, 2: WAITS}, [1]),
+        ({0: WAITS, 2: WAITS}, [1]),
+        ({0: STUCK, 2: WAITS}, [1]),  # what does not answer at all comes first
+        ({0: WAITS, 1: WAITS, 2: WAITS}, [0, 1, 2]),
+    ],
+)
+def test_the_rank_at_fault(stands: dict[int, RankLocation], named: list[int]) -> None:
+    assert culprits(stands, 3) == named
+
+
+def test_alike_ranks_share_a_line() -> None:
+    reported = describe({0: WAITS, 2: WAITS, 3: STUCK}, [1])
+    assert reported.startswith("rank 1 does not answer")
+    assert reported.endswith(
+        "rank 0, 2 waits for others at collectives.py:9; rank 3 is at loader.py:7 in read"
+    )
+
+
+def test_a_rank_without_the_interpreter_leaves_its_stacks_and_is_named(tmp_path: Path) -> None:
+    """A rank that is stuck in C with the interpreter's lock cannot say anything itself."""
+    stacks, ended = tmp_path / "log", threading.Event()
+    task = task_of(tmp_path, 1)
+    task.pace.expect(factor=1, least_seconds=0.5)
+    with watch_for_hang(task, lambda error: ended.set(), stacks):
+        time.sleep(0.3)  # the watch polls
+        ctypes.PyDLL(None).usleep(900_000)
+    assert "most recent call first" in stacks.read_text()
+    assert not ended.is_set()
+
+
+def test_the_watch_names_the_rank_that_does_not_answer(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    errors: list[HangError] = []
+    task, ended = task_of(tmp_path, 0), threading.Event()
+
+    def end(error: HangError) -> None:
+        errors.append(error)
+        ended.set()
+
+    task.pace.expect(factor=2, least_seconds=0.3)
+    with caplog.at_level(logging.ERROR, "tokenmill.task"), watch_for_hang(task, end, tmp_path / "log"):
+        for _ in range(MIN_SAMPLES):
+            with task.doing("step", "a step"):
+                pass
+        with task.doing("step", "step 6"):
+            assert ended.wait(30)
+    assert "stacks of all threads" in caplog.text
+    assert "test_the_watch_names" in caplog.text
+    assert "rank 1 of 2 is at fault" in errors[0].what
+    assert "step 6 takes longer than 0.3 s" in errors[0].got
+    assert "rank 1 does not answer" in errors[0].got
+    assert task.findings["hangs"] == [1]
+    assert task.signs == MIN_SAMPLES + 1

@@ -1,0 +1,238 @@
+"""Rows answered by a model: every row once, the same text in any company, and no answer asked for twice."""
+
+import json
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from served import serving
+from trained import TrainedModel, pieces_of
+
+from tokenmill.data.readers import read_documents
+from tokenmill.errors import ConfigError, EndpointError, GangError, InputError, TokenmillError
+from tokenmill.executors.job import Task, TaskStopped, Tolerance
+from tokenmill.executors.ports import ports_of
+from tokenmill.inference.batch import job as batch
+from tokenmill.inference.batch.config import BatchConfig
+from tokenmill.inference.batch.server import ServerConfig
+from tokenmill.inference.configs import EndpointConfig, EngineConfig
+from tokenmill.inference.generation.batching import Batcher, SequenceState, TextRequest
+from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.ranks.rank_processes import RankProcesses
+
+PROGRAM = Path(__file__).parents[2] / "support" / "batch_program.py"
+DRAWN = SamplingConfig(temperature=1.0, seed=4)
+ROWS = [{"id": f"r{n}", "text": f"the cat {n}", "who": "a child" if n % 3 else "the dog"} for n in range(30)]
+MakeTask = Callable[..., Task]
+
+
+@pytest.fixture
+def task_of(trained_model: TrainedModel, tmp_path: Path) -> MakeTask:
+    """Attempt at a job that answers rows."""
+
+    def make(rows: list[dict[str, Any]], *, name: str = "job", attempt: str = "a0", own: bool = True) -> Task:
+        path = tmp_path / f"{name}-{attempt}.jsonl"
+        path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+        task = trained_model.task(tmp_path / name, documents=pieces_of(path))
+        task.attempt = attempt
+        if not own:
+            task.shard = replace(task.shard, inputs={"documents": task.inputs("documents")})
+        return task
+
+    return make
+
+
+def written(task: Task, port: str = "documents") -> dict[str, Any]:
+    """Documents of a port by their identity."""
+    paths = [Path(task.job_url, out["path"]) for out in task.outputs if out["name"].partition("/")[0] == port]
+    return {document.id: document for document in read_documents(pieces_of(*paths))}
+
+
+def config_of(**values: Any) -> BatchConfig:
+    return BatchConfig(**{"prompt": "{text} and {who}", "max_new_tokens": 6, "sampling": DRAWN, **values})
+
+
+def test_every_row_has_its_answer_whatever_runs_beside_it(task_of: MakeTask) -> None:
+    many, alone = task_of(ROWS, name="many"), task_of(ROWS[7:8], name="alone")
+    batch.run(config_of(max_rows=16), many)
+    batch.run(config_of(max_rows=1), alone)
+    found = written(many)
+    assert list(found) == [row["id"] for row in ROWS]
+    assert found["r7"].metadata == written(alone)["r7"].metadata
+    assert found["r7"].text == "the cat 7"
+    assert found["r7"].metadata["answer_finish_reason"] in ("length", "stop")
+    assert 0 < found["r7"].metadata["answer_num_tokens"] <= 6
+    assert len({one.metadata["answer"] for one in found.values()}) > 20  # drawn by the rows' identities
+    assert many.counters.values["batch/documents_out"] == 30
+
+
+def test_a_killed_attempt_leaves_only_what_was_in_flight(
+    task_of: MakeTask, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config, asked = config_of(max_rows=4, column="text"), list[str]()
+    begin = Batcher.add
+
+    def noted(batcher: Batcher, request: TextRequest) -> SequenceState:
+        asked.append(request.name)
+        return begin(batcher, request)
+
+    monkeypatch.setattr(Batcher, "add", noted)
+    first, second = task_of(ROWS), task_of(ROWS, attempt="a1")
+    polls: Iterator[bool] = iter([False] * 11 + [True])
+    first.stop_requested = lambda: next(polls)
+    with pytest.raises(TaskStopped):
+        batch.run(config, first)
+    assert not first.outputs
+    [kept] = Path(first.progress_url, "written/00000").iterdir()
+    kept.write_bytes(kept.read_bytes()[:-5])  # the last line was cut off
+    batch.run(config, second)
+    assert len(asked) <= len(ROWS) + config.max_rows + 1
+    whole = task_of(ROWS, name="whole")
+    batch.run(config, whole)
+    assert written(second) == written(whole)
+    assert written(second)["r1"].metadata["input_text"] == "the cat 1"
+
+
+def test_rows_without_an_answer_have_a_reason(task_of: MakeTask) -> None:
+    rows = [*ROWS, {"id": "x", "text": "no one"}, {"id": "y", "text": "long " * 90, "who": "a cat"}]
+    task = task_of(rows)
+    with pytest.raises(InputError, match=r"1 no_field, 1 refused(?s:.*)tolerance.broken_share=1"):
+        batch.run(config_of(), task)
+    assert not task.outputs
+    task = task_of(rows, attempt="a1")
+    task.job = replace(task.job, tolerance=Tolerance(broken_share=0.1))
+    batch.run(config_of(), task)
+    rejected = written(task, "rejected")
+    assert len(written(task)) == 30
+    assert {name: one.metadata["reason"] for name, one in rejected.items()} == {
+        "x": "no_field",
+        "y": "refused",
+    }
+    assert "no 'who'" in rejected["x"].metadata["error"]
+    assert "at most 63 tokens" in rejected["y"].metadata["error"]
+
+
+def test_rows_after_a_refused_one_are_answered(task_of):
+    task = task_of([{"id": "y", "text": "long " * 90, "who": "a cat"}, *ROWS[:2]])
+    task.job = replace(task.job, tolerance=Tolerance(broken_share=1))
+    batch.run(config_of(max_rows=1), task)
+    assert (list(written(task)), list(written(task, "rejected"))) == (["r0", "r1"], ["y"])
+
+
+def line(name: str, url: str = "/v1/completions", **body: Any) -> dict[str, Any]:
+    return {"custom_id": name, "method": "POST", "url": url, "body": body}
+
+
+def test_a_batch_file_gives_a_batch_file(task_of: MakeTask) -> None:
+    lines = [
+        line("a", prompt="the cat", max_tokens=3, temperature=None, stop=["zzz"]),
+        line("b", prompt="the cat", max_tokens=3, logprobs=5),
+        line("c", "/v1/chat/completions", messages=[{"role": "user", "content": "hi"}]),
+        line("d", "/v1/embeddings", input="hi"),
+        line("e", prompt="the cat", temperature="hot"),
+    ]
+    task = task_of(lines)
+    task.job = replace(task.job, tolerance=Tolerance(broken_share=1))
+    batch.run(BatchConfig(format="openai"), task)
+    results = [
+        json.loads(each) for each in Path(task.job_url, task.outputs[0]["path"]).read_bytes().splitlines()
+    ]
+    assert [result["custom_id"] for result in results] == list("abcde")
+    body = results[0]["response"]["body"]
+    assert body["usage"]["completion_tokens"] == 3
+    assert body["choices"][0]["text"]
+    for result, word in zip(results[1:], ["logprobs", "chat template", "/v1/embeddings", "hot"], strict=True):
+        assert result["response"] is None
+        assert word in result["error"]["message"]
+
+
+def test_a_served_model_answers(task_of: MakeTask) -> None:
+    with serving() as server:
+        server.faults = [lambda handler: handler.answer(400, {"error": "too long"})]
+        endpoint = EndpointConfig(base_url=server.url, model="m", num_connections=3)
+        task = task_of(ROWS, own=False)
+        task.job = replace(task.job, tolerance=Tolerance(broken_share=0.1))
+        batch.run(config_of(endpoint=endpoint), task)
+        assert len(server.clients) <= 3
+    assert (len(written(task)), len(written(task, "rejected"))) == (29, 1)
+    assert {asked["model"] for asked in server.received} == {"m"}
+    assert len({asked["seed"] for asked in server.received}) == 30
+    assert task.counters.values["endpoint/requests"] == 30
+    assert ports_of(batch.run, config_of(endpoint=endpoint)).needs == ("documents",)  # type: ignore[union-attr] # it says
+
+
+def test_a_job_starts_its_server(task_of: MakeTask) -> None:
+    endpoint = EndpointConfig(
+        base_url="http://127.0.0.1:{port}/v1", model="m", api="chat", num_connections=2, num_retries=0
+    )
+
+    def config(mode: str) -> BatchConfig:
+        server = ServerConfig(command=f"'{sys.executable}' '{PROGRAM}' {{port}} {mode}", start_seconds=30)
+        return config_of(endpoint=endpoint, server=server, system="Be brief.")
+
+    task = task_of(ROWS, own=False)
+    batch.run(config(""), task)
+    assert written(task)["r3"].metadata["answer"] == "to the cat 3 and the dog"
+    with pytest.raises(EndpointError, match=r"ended before it answered(?s:.*)no GPU here"):
+        batch.run(config("fails"), task_of(ROWS, own=False, attempt="a1", name="other"))
+    with pytest.raises(EndpointError, match=r"does not answer|has ended while it was needed"):
+        batch.run(config("dies"), task_of(ROWS, own=False, attempt="a2", name="other"))
+    assert list(Path(task.job_url).parent.glob("other/progress/written/00000/a2-*"))
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"system": "x"}, "needs a conversation"),
+        ({"max_rows": 0}, "nothing to generate"),
+        ({"server": ServerConfig(command="x")}, "address of the server"),
+        ({"sampling": SamplingConfig(top_p=2.0)}, "out of its range|out of range"),
+    ],
+)
+def test_values_that_do_not_fit_are_refused(values: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        BatchConfig(**values)
+
+
+def test_answers_replace_no_column_and_a_model_is_needed(task_of: MakeTask) -> None:
+    for config, task in [
+        (config_of(column="who"), task_of(ROWS)),
+        (config_of(), task_of(ROWS, own=False)),
+    ]:
+        with pytest.raises(TokenmillError, match=r"replace a column|one model to ask"):
+            batch.run(config, task)
+
+
+def test_two_ranks_answer_as_one_and_serve_the_next_shard(task_of: MakeTask, monkeypatch) -> None:
+    started, start = [], RankProcesses._start
+    monkeypatch.setattr(RankProcesses, "_start", lambda *given: started.append(start(*given)) or started[-1])
+    one = task_of(ROWS, name="one")
+    batch.run(config_of(max_rows=8, engine=EngineConfig(dtype="float64")), one)
+    found = {}
+    for index, rows in enumerate((ROWS[:20], ROWS[20:])):
+        task = task_of(rows, name="two", attempt=f"a{index}")
+        task.shard, task.num_shards = replace(task.shard, index=index), 2
+        batch.run(config_of(max_rows=8, engine=EngineConfig(dtype="float64", tp=2)), task)
+        found |= written(task)
+    assert {id: row.metadata for id, row in found.items()} == {
+        id: row.metadata for id, row in written(one).items()
+    }
+    assert [process.returncode for process, *_ in started] == [0]
+
+
+@pytest.mark.slow
+def test_a_lost_rank_ends_the_attempt_and_the_next_resumes(task_of: MakeTask, monkeypatch) -> None:
+    started, start = [], RankProcesses._start
+    monkeypatch.setattr(RankProcesses, "_start", lambda *given: started.append(start(*given)) or started[-1])
+    config = config_of(max_rows=4, engine=EngineConfig(tp=2))
+    first, second, polls = task_of(ROWS), task_of(ROWS, attempt="a1"), iter([False] * 15 + [True])
+    first.stop_requested = lambda: next(polls, False) and started[0][0].kill()
+    with pytest.raises(GangError, match=r"rank 1 of 2(.|\n)*SIGKILL"):
+        batch.run(config, first)
+    [kept] = Path(first.progress_url, "written/00000").iterdir()
+    assert 4 <= len(kept.read_bytes().splitlines()) < len(ROWS)
+    batch.run(config, second)
+    assert list(written(second)) == [row["id"] for row in ROWS]

@@ -1,0 +1,120 @@
+"""The Numba decoder against torch's modules."""
+
+import pytest
+import torch
+
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.engine import Engine, threads
+from tokenmill.inference.generation.paged_model import PagedModel, SequenceInput
+from tokenmill.models.transformer import Transformer
+from tokenmill.models.transformer_config import TransformerConfig
+
+SIZES = {
+    "vocab_size": 80,
+    "hidden_size": 24,
+    "num_layers": 2,
+    "num_heads": 6,
+    "num_kv_heads": 2,
+    "head_dim": 8,
+    "intermediate_size": 40,
+}
+
+
+def engine(weights="", **options: object) -> Engine:
+    model = Transformer(TransformerConfig(**SIZES | options))
+    torch.manual_seed(0)
+    for parameter in model.parameters():
+        torch.nn.init.uniform_(parameter, -0.5, 0.5)
+    return Engine(model, EngineConfig(seq_len=128, dtype="float32", weights=weights))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"qk_norm": "head", "head_dim": 80},
+        {"qk_norm": "all", "weights": "nf4"},
+        {"weights": "int4"},
+        {"qkv_bias": True, "tied_embeddings": False, "rope_dim": 4},
+        {"rope_scaling": "llama3", "rope_factor": 4.0, "rope_original_seq_len": 32},
+        {
+            "rope_scaling": "longrope",
+            "rope_original_seq_len": 32,
+            "rope_short_factors": (1.0,) * 4,
+            "rope_long_factors": (1.5,) * 4,
+        },
+    ],
+)
+@torch.inference_mode()
+def test_same_scores(options: dict[str, object]) -> None:
+    found = []
+    ids = torch.randint(80, (60,), generator=torch.Generator().manual_seed(1)).tolist()
+    for is_plain in (True, False):
+        model = PagedModel(engine(**options), num_pages=8)
+        assert model._cpu is not None
+        if not is_plain:
+            model._cpu = None
+        long = SequenceInput(pages=[5, 2, 7], start=0, ids=ids[:30], num_scored=0, text_len=35)
+        short = SequenceInput(pages=[4], start=0, ids=ids[30:33], num_scored=1)
+        scores = model.read([long, short])
+        guessed = SequenceInput(pages=[5, 2, 7], start=30, ids=ids[40:45], num_scored=4, text_len=35)
+        following = SequenceInput(pages=[4], start=3, ids=ids[33:34], num_scored=1)
+        scores += model.read([guessed, following])
+        tree = SequenceInput(pages=[4], start=4, ids=ids[50:56], num_scored=6, parents=[0, 0, 1, 2, 4])
+        scores += model.read([tree])
+        found.append(torch.cat([each.logits for each in scores]))
+    assert found[0].shape == (12, 80)
+    # inputs are rounded: for int4 to bytes, for the int8 output layer of any packed model to 16 bits
+    tolerance = {None: 1e-5, "nf4": 2e-4, "int4": 2e-2}[options.get("weights")]
+    torch.testing.assert_close(found[0], found[1], rtol=1e-5, atol=tolerance)
+
+
+@pytest.mark.parametrize(
+    "options", [{"sliding_window": 8}, {"norms": "after"}, {"rope_score_mscale": 1.0, "rope_factor": 2.0}]
+)
+def test_other_models_are_left_to_torch(options: dict[str, object]) -> None:
+    assert PagedModel(engine(**options), num_pages=8)._cpu is None
+
+
+@pytest.mark.parametrize("weights", ["", "int8", "int4", "nf4"])
+def test_scores_do_not_depend_on_the_pass_in_any_bit(weights):
+    model = PagedModel(engine(weights, hidden_size=64, head_dim=64), num_pages=16)
+    ids = torch.randint(80, (90,), generator=torch.Generator().manual_seed(1)).tolist()
+    alone = [
+        model.read([SequenceInput(pages=range(6), start=place, ids=[token], num_scored=1)])[0].logits
+        for place, token in enumerate(ids)
+    ]
+    other = SequenceInput(pages=[15], start=0, ids=ids[:7], num_scored=1)
+    with threads(3):
+        _, whole = model.read([other, SequenceInput(pages=range(12, 6, -1), start=0, ids=ids, num_scored=90)])
+    assert torch.equal(torch.cat(alone), whole.logits)
+
+
+@pytest.mark.parametrize("weights", ["", "int4"])
+def test_bfloat16_gives_the_logits_of_float32_for_the_same_weights(weights):
+    logits = []
+    for dtype in ("float32", "bfloat16"):
+        rounded = engine(hidden_size=64, qkv_bias=True, qk_norm="head").model.bfloat16()
+        model = PagedModel(Engine(rounded, EngineConfig(dtype=dtype, weights=weights)), num_pages=1)
+        outputs = model.read([SequenceInput(pages=[0], start=0, ids=range(7), num_scored=7)])
+        outputs += model.read([SequenceInput(pages=[0], start=7, ids=[79], num_scored=1)])
+        assert outputs[0].states.dtype == getattr(torch, dtype)  # as Medusa's heads expect
+        logits.append(torch.cat([each.logits for each in outputs]))
+    assert torch.equal(*logits)
+
+
+def test_passes_without_scored_tokens_fill_the_cache():
+    model, ids = PagedModel(engine(), num_pages=10), range(80)
+    [last] = model.read([SequenceInput(pages=range(5), start=0, ids=ids, num_scored=1)])
+    [every] = model.read([SequenceInput(pages=range(5, 10), start=0, ids=ids, num_scored=80)])
+    assert torch.equal(last.logits, every.logits[-1:])
+
+
+def test_tokens_given_one_by_one():
+    model = PagedModel(engine(), num_pages=2)
+    states = model._cpu.read([3, 4], [0, 1], [[1], [1]], [2, 2])
+    assert torch.equal(
+        states, model.read([SequenceInput(pages=[0], start=0, ids=[3, 4], num_scored=2)])[0].states
+    )
+    with pytest.raises(IndexError, match="outside the memory"):
+        model._cpu.read([3], [0], [[2]], [1])

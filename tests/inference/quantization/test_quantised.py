@@ -1,0 +1,62 @@
+"""Models with packed weights answer nearly as the models that they were."""
+
+from dataclasses import replace
+
+import pytest
+import torch
+
+from tokenmill.errors import ConfigError
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.engine import Engine
+from tokenmill.inference.quantization.quantised import QuantisedLinear
+from tokenmill.inference.stored_weights import quantised_model
+from tokenmill.kernels.packed_products import unpacked
+from tokenmill.models.layer_configs import LatentConfig
+from tokenmill.models.presets import preset
+from tokenmill.models.transformer import Transformer
+
+PLAIN = preset("test", 97)
+LATENT = {
+    "num_kv_heads": PLAIN.num_heads,
+    "rope_dim": 4,
+    "latent": LatentConfig(rank=12, value_dim=6, query_rank=10),
+}
+
+
+def random_model(**options: object) -> Transformer:
+    model = Transformer(replace(PLAIN, **options))
+    for number, parameter in enumerate(model.parameters()):
+        torch.nn.init.normal_(parameter, 0.1, 0.3, generator=torch.Generator().manual_seed(number))
+    return model
+
+
+@pytest.mark.parametrize("options", [{"tied_embeddings": False, "qkv_bias": True}, LATENT])
+def test_a_packed_model_is_that_of_its_rounded_weights(options: dict[str, object]) -> None:
+    packed = Engine(random_model(**options), EngineConfig(weights="int4")).model
+    rounded = random_model(**options).eval()
+    layers = {name: each for name, each in packed.named_modules() if isinstance(each, QuantisedLinear)}
+    with torch.no_grad():
+        for name, layer in layers.items():
+            weight = rounded.embed.weight if name == "head" and rounded.head is None else None
+            if weight is None:
+                rounded.get_submodule(name).weight.copy_(unpacked(layer.packed))
+    assert len(layers) >= 6 * PLAIN.num_layers
+    ids = torch.arange(30)[None]
+    with torch.inference_mode():
+        torch.testing.assert_close(packed(ids), rounded(ids), rtol=0, atol=1e-4)
+        scores, wanted = packed.logits(rounded(ids)), rounded.logits(rounded(ids))
+    assert (scores - wanted).abs().max() < 0.02 * wanted.abs().max()  # eight bits
+
+
+def test_what_cannot_be_packed() -> None:
+    with pytest.raises(ConfigError, match="int8, int4, nf4"):
+        Engine(random_model(), EngineConfig(weights="int3"))
+
+
+@pytest.mark.parametrize("options", [{"tied_embeddings": False, "qkv_bias": True}, LATENT])
+@torch.inference_mode()
+def test_packing_while_loading_gives_the_same_model(options):
+    whole, config = random_model(**options), EngineConfig(weights="int4")
+    early = Engine(quantised_model(whole.config, whole.state_dict().items(), "int4"), config).model
+    late, ids = Engine(whole, config).model, torch.arange(30)[None]
+    assert torch.equal(early.logits(early(ids)), late.logits(late(ids)))

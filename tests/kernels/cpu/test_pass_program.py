@@ -1,0 +1,81 @@
+"""Programs of Numba kernels against torch."""
+
+import numpy as np
+import pytest
+import torch
+
+from tokenmill.inference.engine import threads
+from tokenmill.kernels.cpu import paged_attention
+from tokenmill.kernels.cpu.pass_program import Program
+from tokenmill.kernels.cpu.pass_steps import _softmax
+from tokenmill.kernels.packed_products import KINDS, pack, unpacked
+
+
+def in_bytes(integers):
+    """Reference of ``tile_code.round_to_bytes``."""
+    num_tokens, width = integers.shape
+    groups = torch.nn.functional.pad(integers, (0, -width % 64)).view(num_tokens, -1, 2, 16, 2)
+    factors = (groups.abs().amax((2, 4), keepdim=True) * (1 / 127)).floor() + 1
+    return ((groups / factors).round() * factors).flatten(1)[:, :width]
+
+
+@pytest.mark.parametrize("kind", ["float32", "bfloat16", *KINDS])
+@pytest.mark.parametrize(("num_rows", "width"), [(1, 3), (12, 64), (31, 100), (200, 1600), (13, 771)])
+def test_products_are_the_same_for_any_tokens_and_threads(kind, num_rows, width):
+    torch.manual_seed(0)
+    inputs, weight, bias = torch.randn(9, width), torch.randn(num_rows, width), torch.randn(num_rows)
+    kept = pack(weight, kind) if kind in KINDS else weight.to(getattr(torch, kind))
+    inputs[3] = 0
+    seen = inputs
+    if kind.startswith("int"):
+        scales = inputs.abs().amax(1, keepdim=True) / 32767
+        integers = (inputs / scales).round().nan_to_num()
+        seen = (in_bytes(integers) if kind == "int4" else integers).double() * scales
+        assert (seen - inputs).norm() < 0.004 * inputs.norm()
+    wanted = seen.double() @ (unpacked(kept) if kind in KINDS else kept).double().t() + bias
+    program, outputs = Program(), torch.empty(9, num_rows)
+    program.multiply(inputs, kept, outputs, bias)
+    program.run(9)
+    whole = outputs.clone()
+    torch.testing.assert_close(whole.double(), wanted, rtol=0, atol=1e-4)
+    for num_tokens, num_threads in ((1, 1), (1, 3), (2, 2), (3, 1), (5, 3)):
+        outputs.zero_()
+        with threads(num_threads):
+            program.run(num_tokens)
+        assert torch.equal(outputs[:num_tokens], whole[:num_tokens])
+        assert not outputs[num_tokens:].any()
+
+
+def test_a_step_waits_for_the_steps_before():
+    shift = torch.eye(256).roll(1, 0)
+    program, one, two = Program(), torch.arange(512.0).view(2, 256), torch.empty(2, 256)
+    wanted = one.roll(20 * 50, 1)
+    for _ in range(25):
+        program.multiply(one, shift, two)
+        program.multiply(two, shift, one)
+    with threads(3):
+        for _ in range(20):
+            program.run(2)
+    assert torch.equal(one, wanted)
+
+
+@pytest.mark.parametrize(("num_heads", "width"), [(6, 72), (4, 64), (6, 64), (14, 128)])
+def test_attention_equals_the_plain_loops(num_heads, width):
+    torch.manual_seed(0)
+    heads, memory = [torch.randn(1, n, width) for n in (num_heads, 2, 2)], torch.randn(2, 50, 2, width)
+    turns, slots, last = torch.rand(1, 2, width // 2).numpy(), torch.randperm(50)[:43].numpy(), np.array([42])
+    copies, kept = tuple(each.numpy().copy() for each in heads), tuple(memory.numpy().copy())
+    wanted, found, program = torch.empty(1, num_heads, width), torch.empty(1, num_heads * width), Program()
+    paged_attention.keep(copies, (turns[:, 0], turns[:, 1]), np.array([0]), slots[last], kept)
+    paged_attention.attend(copies[0], kept, slots[None], last, 1, np.empty(43, np.float32), wanted.numpy())
+    program.attend([each.flatten(1) for each in heads], memory, found)
+    program.run(1, [slots], turns)
+    torch.testing.assert_close(found, wanted.flatten(1))
+
+
+@pytest.mark.parametrize("shift", [-900.0, 0.0, 900.0])
+def test_softmax_finds_the_maximum_of_any_sign(shift):
+    scores = 30 * torch.randn(77) + shift
+    expected = scores.softmax(0)
+    _softmax(scores.numpy())
+    torch.testing.assert_close(scores, expected)

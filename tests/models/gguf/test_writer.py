@@ -1,0 +1,187 @@
+"""GGUF files that are written here say all of a model, and are read as what they were."""
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import gguf
+import gguf.quants
+import pytest
+import torch
+
+from tokenmill.errors import FormatError
+from tokenmill.models.gguf.reader import GgufModel
+from tokenmill.models.gguf.writer import PACKED, write_gguf
+from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig, MambaConfig
+from tokenmill.models.presets import preset
+from tokenmill.models.transformer import Transformer
+from tokenmill.tokens.gguf_tokenizer import tokenizer_files
+from tokenmill.tokens.gguf_vocabulary import vocabulary
+from tokenmill.tokens.tokenizer import Tokenizer, TrainOptions, train
+
+PLAIN = preset("test", 300)
+LLAMA3 = {"rope_scaling": "llama3", "rope_factor": 8.0, "rope_original_seq_len": 8192, "head_dim": 32}
+YARN = {"rope_scaling": "yarn", "rope_factor": 4.0, "rope_original_seq_len": 64, "rope_max_turns": 32.0}
+TEXTS = ["In 2024 there were 1234567 of them.\n", "  don't WON'T\t größer 東京 🚀 ", "<|endoftext|>", ""]
+
+
+def write(path: Path, model: Transformer, **options: Any) -> None:
+    options = {"seq_len": 77, "dtype": torch.float32, "vocabulary": {}, **options}
+    write_gguf(path, model.config, model.state_dict().__getitem__, **options)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"tied_embeddings": False, "rope_theta": 5e5},
+        {"rope_scaling": "linear", "rope_factor": 2.0},
+        LLAMA3,
+        YARN,
+        {"qkv_bias": True},
+        {"qk_norm": "head", "norm_eps": 1e-6},
+    ],
+)
+def test_models_come_back(tmp_path: Path, options: dict[str, Any]) -> None:
+    model = Transformer(replace(PLAIN, **options))
+    write(tmp_path / "m.gguf", model)
+    found = GgufModel(str(tmp_path / "m.gguf"))
+    assert (found.config, found.seq_len) == (model.config, 77)
+    tensors = dict(found.tensors())
+    assert tensors.keys() == dict(model.named_parameters()).keys()
+    assert all(torch.equal(tensors[name], value) for name, value in model.named_parameters())
+
+
+EXPERTS = ExpertsConfig(num_experts=4, num_active=2, intermediate_size=PLAIN.intermediate_size)
+WINDOW = {"sliding_window": 8, "full_layers": (1,)}
+GEMMA = {
+    **WINDOW,
+    "norms": "both",
+    "norm_adds_one": True,
+    "activation": "gelu_tanh",
+    "embedding_factor": PLAIN.hidden_size**0.5,
+}
+RELATIVES: dict[str, dict[str, Any]] = {
+    "llama": {"experts": EXPERTS},
+    "qwen3": {"experts": replace(EXPERTS, intermediate_size=24), "qk_norm": "head", "intermediate_size": 24},
+    "smollm3": {"num_layers": 4, "no_rope_layers": (3,)},
+    "granite": {"attention_scale": 0.3, "embedding_factor": 12.0, "logit_divisor": 3.0, "qkv_bias": True},
+    "olmo2": {"norms": "after", "qk_norm": "all", **WINDOW, "window_rope_theta": 10_000.0},
+    "phi3": {"rope_dim": 4},
+    "phi3 with longrope": {
+        "rope_dim": 4,
+        "rope_scaling": "longrope",
+        "rope_factor": 7.0,
+        "rope_original_seq_len": 11,
+        "rope_short_factors": (1.0, 1.25),
+        "rope_long_factors": (1.1, 6.0),
+        "rope_magnitude": 1.3,
+    },
+    "glm4": {"rope_dim": 4, "norms": "both", "qkv_bias": True},
+    "gemma2": {**GEMMA, "attention_soft_cap": 50.0, "logit_soft_cap": 30.0},
+    "gemma3": {**GEMMA, "qk_norm": "head", "window_rope_theta": 20.0},
+    "gpt-oss": {
+        **WINDOW,
+        "attention_sinks": True,
+        "qkv_bias": True,
+        "output_bias": True,
+        "experts": replace(EXPERTS, has_biases=True, swiglu_limit=7.0),
+    },
+    "mamba2": {
+        "mamba": MambaConfig(num_heads=8, head_dim=8, state_size=16, num_groups=2),
+        "intermediate_size": 0,
+        "num_heads": 8,
+        "num_kv_heads": 8,
+        "head_dim": 64,
+    },
+    "deepseek2": {
+        **YARN,
+        "num_kv_heads": PLAIN.num_heads,
+        "rope_dim": 4,
+        "rope_score_mscale": 1.0,
+        "rope_magnitude": 1.0,
+        "num_dense_layers": 1,
+        "latent": LatentConfig(rank=12, value_dim=6, query_rank=10),
+        "experts": replace(
+            EXPERTS, score="sigmoid", shared_intermediate_size=PLAIN.intermediate_size, gate_scale=2.5
+        ),
+    },
+    "mistral3": {**YARN, "rope_magnitude": 1.0, "query_growth": 0.1},
+}
+
+
+@pytest.mark.parametrize("name", RELATIVES)
+def test_relatives_come_back(tmp_path: Path, name: str) -> None:
+    model = Transformer(replace(PLAIN, **RELATIVES[name]))
+    for place, value in enumerate(model.state_dict().values()):
+        torch.nn.init.normal_(value, generator=torch.Generator().manual_seed(place))
+    write(tmp_path / "m.gguf", model)
+    found = GgufModel(str(tmp_path / "m.gguf"))
+    assert found.metadata["general.architecture"] == name.removesuffix(" with longrope")
+    assert (found.config, found.seq_len) == (model.config, 77)
+    tensors, wanted = dict(found.tensors()), model.state_dict()
+    assert tensors.keys() == {key for key in wanted if not key.endswith("router.bias") or name == "deepseek2"}
+    for key, value in tensors.items():
+        atol = 1e-6 if name.startswith(("gemma", "mamba")) else 0  # which files hold as other numbers
+        torch.testing.assert_close(value, wanted[key], rtol=0, atol=atol)
+
+
+def test_matrices_may_be_short(tmp_path: Path) -> None:
+    model = Transformer(PLAIN)
+    for dtype in (torch.bfloat16, torch.float16):
+        path = tmp_path / f"{dtype}.gguf"
+        write(path, model, dtype=dtype)
+        for name, value in GgufModel(str(path)).tensors():
+            wanted = model.get_parameter(name)
+            assert torch.equal(value, wanted.to(dtype).float() if wanted.ndim > 1 else wanted), name
+
+
+@pytest.mark.parametrize("dtype", PACKED)
+@pytest.mark.parametrize("tied_embeddings", [True, False])
+def test_matrices_of_few_bits(tmp_path: Path, dtype: str, tied_embeddings: bool) -> None:
+    """The blocks are those of the package gguf, and every tensor has the format that llama.cpp gives it."""
+    options = {"hidden_size": 64, "intermediate_size": 80, "tied_embeddings": tied_embeddings}
+    model = Transformer(replace(PLAIN, **options))
+    write(tmp_path / "m.gguf", model, dtype=dtype)
+    reader = gguf.GGUFReader(tmp_path / "m.gguf")
+    tensors = {tensor.name: tensor for tensor in reader.tensors}
+    scores = "token_embd.weight" if tied_embeddings else "output.weight"
+    wanted = {
+        "blk.0.attn_norm.weight": "F32",
+        "blk.1.ffn_down.weight": "F16",
+        scores: "Q8_0",
+    }  # 80 = 2.5 · 32
+    for name in (*wanted, "blk.0.ffn_up.weight", "blk.1.attn_v.weight", "token_embd.weight"):
+        assert tensors[name].tensor_type.name == wanted.get(name, dtype.upper()), name
+    weight = model.get_parameter("layers.1.attention.value.weight").detach().numpy()
+    packed = gguf.quants.quantize(weight, gguf.GGMLQuantizationType[dtype.upper()])
+    assert tensors["blk.1.attn_v.weight"].data.tobytes() == packed.tobytes()
+    for name, value in GgufModel(str(tmp_path / "m.gguf")).tensors():
+        expected = model.get_parameter(name)
+        assert (value - expected).abs().max() <= expected.abs().max() / 7, name
+
+
+@pytest.mark.parametrize("options", [{"sliding_window": 8}, {"no_rope_layers": (0,)}, {"qk_norm": "all"}])
+def test_options_that_it_cannot_say(tmp_path: Path, options: dict[str, Any]) -> None:
+    with pytest.raises(FormatError, match=rf"(?s){next(iter(options))}|has no GGUF name"):
+        write(tmp_path / "m.gguf", Transformer(replace(PLAIN, **options)))
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(("digits", "rule"), [("single", "qwen2"), ("triples", "smaug-bpe")])
+def test_tokenizers_come_back(digits: Any, rule: str) -> None:
+    options = TrainOptions(vocab_size=290, digits=digits)
+    made = train(TEXTS * 20, options=options)
+    metadata = vocabulary(made, 300, where="tokenizer")
+    assert metadata["tokenizer.ggml.pre"] == rule
+    assert len(metadata["tokenizer.ggml.tokens"]) == 300
+    files = tokenizer_files(metadata, where="m.gguf")
+    found = Tokenizer(files["tokenizer.json"], files=files)
+    assert (found.end_id, found.special.stop_ids) == (made.end_id, made.special.stop_ids)
+    assert [found.encode(text) for text in TEXTS] == [made.encode(text) for text in TEXTS]
+
+
+def test_a_tokenizer_that_llama_cpp_lacks() -> None:
+    made = train(TEXTS, options=TrainOptions(vocab_size=290, digits="whole"))
+    with pytest.raises(FormatError, match=r"llama\.cpp does not have[^$]*digits: single"):
+        vocabulary(made, 300, where="tokenizer")

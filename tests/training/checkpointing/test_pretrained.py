@@ -1,0 +1,247 @@
+"""Import and export of external models."""
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+
+from tokenmill import checkpoint
+from tokenmill.errors import ConfigError, FormatError, InputError
+from tokenmill.executors.job import Job, Piece, Shard, Task
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.loading import load_model
+from tokenmill.models.huggingface.convert import HfModel, hf_files
+from tokenmill.models.layer_configs import MambaConfig
+from tokenmill.models.presets import preset
+from tokenmill.models.transformer import Transformer
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.tokens.tokenizer import Tokenizer, train
+from tokenmill.training.checkpointing import pretrained
+from tokenmill.training.checkpointing.pretrained import (
+    ModelExportConfig,
+    ModelImportConfig,
+    run_export,
+    run_import,
+)
+
+MODEL = preset("test", 96)
+PORTS = ("checkpoint", "tokenizer")
+
+
+def write_model(folder: Path, config: TransformerConfig = MODEL) -> Transformer:
+    model = Transformer(config)
+    folder.mkdir()
+    parameters = dict(model.named_parameters())
+    for name, data in hf_files(
+        config, lambda name: parameters[name].detach(), seq_len=77, dtype=torch.float32
+    ):
+        (folder / name).write_bytes(data)
+    return model
+
+
+def task_for(folder: str, inputs: Mapping[str, Sequence[str]]) -> Task:
+    pieces = {
+        name: tuple(
+            Piece(
+                url=url,
+                name=f"port/{Path(url).name}",
+                file_index=index,
+                start=0,
+                end=Path(url).stat().st_size,
+                num_bytes=Path(url).stat().st_size,
+            )
+            for index, url in enumerate(urls)
+        )
+        for name, urls in inputs.items()
+    }
+    return Task(
+        job=Job(name="job", entry="x.y"),
+        shard=Shard(index=0, inputs=pieces),
+        num_shards=1,
+        attempt="a0",
+        job_url=folder,
+    )
+
+
+def files(folder: Path) -> list[str]:
+    return sorted(str(path) for path in folder.iterdir())
+
+
+def outputs(task: Task) -> dict[str, Path]:
+    return {found["name"]: Path(task.job_url) / found["path"] for found in task.outputs}
+
+
+@pytest.mark.parametrize("shard_bytes", [2_000_000_000, 10_000])
+def test_there_and_back(tmp_path: Path, shard_bytes: int) -> None:
+    model = write_model(tmp_path / "theirs")
+    tokenizer = train(["the cat sat"], vocab_size=300, special_tokens=("<s>", "</s>")).data
+    (tmp_path / "theirs" / "tokenizer.json").write_bytes(tokenizer)
+    (tmp_path / "theirs" / "tokenizer_config.json").write_text('{"eos_token": "</s>", "chat_template": "x"}')
+    task = task_for(str(tmp_path / "import"), {"model": files(tmp_path / "theirs")})
+    run_import(ModelImportConfig(shard_bytes=shard_bytes), task)
+    made = outputs(task)
+    assert made["tokenizer/tokenizer.json"].read_bytes() == tokenizer
+    opened = checkpoint.open_folder(str(made["checkpoint/index.json"].parent))
+    assert opened.state.extra["config"]["seq_len"] == 77
+    assert len(opened.state.extra["tokenizer_sha256"]) == 64
+    assert (len(opened.files) > 3) == (shard_bytes < 100_000)
+    opened.verify()
+    for name, parameter in model.named_parameters():
+        assert torch.equal(opened.read(f"model.{name}"), parameter), name
+
+    inputs = {
+        "checkpoint": [str(path) for name, path in made.items() if name.startswith("checkpoint/")],
+        "tokenizer": [str(path) for name, path in made.items() if name.startswith("tokenizer/")],
+    }
+    task = task_for(str(tmp_path / "export"), inputs)
+    run_export(ModelExportConfig(dtype="float32"), task)
+    folder = outputs(task)["model/config.json"].parent
+    assert sorted(path.name for path in folder.iterdir()) == [
+        "README.md",
+        "config.json",
+        "generation_config.json",
+        "model.safetensors",
+        "tokenizer.json",
+        "tokenizer_config.json",
+    ]
+    for name in ("config.json", "generation_config.json"):
+        assert json.loads((folder / name).read_text())["eos_token_id"] == 1, name
+    assert json.loads((folder / "tokenizer_config.json").read_text())["chat_template"] == "x"
+    back = HfModel(str(folder))
+    assert (back.config, back.seq_len) == (MODEL, 77)
+    assert all(torch.equal(value, model.get_parameter(name)) for name, value in back.tensors())
+
+
+def test_a_folder_may_have_the_file_of_sentencepiece_alone(tmp_path: Path) -> None:
+    sentencepiece = pytest.importorskip("sentencepiece")
+    write_model(tmp_path / "theirs", replace(MODEL, vocab_size=300))
+    sentencepiece.SentencePieceTrainer.train(
+        sentence_iterator=iter(["the cat sat on the mat"]),
+        model_prefix=str(tmp_path / "theirs" / "tokenizer"),
+        model_type="bpe",
+        vocab_size=280,
+        byte_fallback=True,
+        minloglevel=2,
+    )
+    pieces = sentencepiece.SentencePieceProcessor(model_file=str(tmp_path / "theirs" / "tokenizer.model"))
+    task = task_for(str(tmp_path / "import"), {"model": files(tmp_path / "theirs")})
+    run_import(ModelImportConfig(), task)
+    made = outputs(task)
+    tokenizer = Tokenizer.load(str(made["tokenizer/tokenizer.json"]))
+    assert tokenizer.encode("the cat sat.") == pieces.encode("the cat sat.")
+    loaded = load_model(str(tmp_path / "theirs"), EngineConfig())
+    assert loaded.tokenizer.sha256 == tokenizer.sha256
+
+
+def test_transformers_reads_an_export_as_it_is(tmp_path: Path) -> None:
+    transformers = pytest.importorskip("transformers")
+    options = {"rope_theta": 5e5, "rope_scaling": "linear", "rope_factor": 2.0}
+    write_model(tmp_path / "theirs", replace(MODEL, vocab_size=300, **options))
+    tokenizer = train(["the cat sat"], vocab_size=300)
+    (tmp_path / "theirs" / "tokenizer.json").write_bytes(tokenizer.data)
+    task = task_for(str(tmp_path / "import"), {"model": files(tmp_path / "theirs")})
+    run_import(ModelImportConfig(), task)
+    made = outputs(task)
+    ports = {port: [str(path) for name, path in made.items() if name.startswith(port)] for port in PORTS}
+    task = task_for(str(tmp_path / "export"), ports)
+    run_export(ModelExportConfig(), task)
+    folder = outputs(task)["model/config.json"].parent
+    model = transformers.AutoModelForCausalLM.from_pretrained(folder)
+    assert model.generation_config.eos_token_id == tokenizer.end_id
+    read = transformers.AutoTokenizer.from_pretrained(folder)
+    assert read("the cat sat.")["input_ids"] == tokenizer.encode("the cat sat.")
+    assert read.eos_token == "<|endoftext|>"
+    config = json.loads((folder / "config.json").read_text())
+    older = {"rope_type": "linear", "factor": 2.0}  # transformers 4, vLLM and llama.cpp read these
+    assert (config["rope_theta"], config["rope_scaling"]) == (5e5, older)
+    assert config["rope_parameters"] == {"rope_theta": 5e5, **older}
+
+
+def test_a_gguf_file_goes_out_and_comes_in(tmp_path: Path) -> None:
+    model = write_model(tmp_path / "theirs", replace(MODEL, vocab_size=300))
+    (tmp_path / "theirs" / "tokenizer.json").write_bytes(train(["the cat sat"], vocab_size=300).data)
+    task = task_for(str(tmp_path / "import"), {"model": files(tmp_path / "theirs")})
+    run_import(ModelImportConfig(), task)
+    ports = {
+        port: [str(path) for name, path in outputs(task).items() if name.startswith(port)] for port in PORTS
+    }
+    for _ in range(2):  # a second attempt replaces what the first one left
+        task = task_for(str(tmp_path / "export"), ports)
+        run_export(ModelExportConfig(format="gguf", dtype="float32"), task)
+    [path] = outputs(task).values()
+    assert path.name == "model.gguf"
+    task = task_for(str(tmp_path / "again"), {"model": [str(path)]})
+    run_import(ModelImportConfig(), task)
+    made = outputs(task)
+    opened = checkpoint.open_folder(str(made["checkpoint/index.json"].parent))
+    assert all(torch.equal(opened.read(f"model.{name}"), value) for name, value in model.named_parameters())
+    with pytest.raises(InputError, match="needs the tokenizer"):
+        run_export(
+            ModelExportConfig(format="gguf"),
+            task_for(str(tmp_path / "x"), {"checkpoint": ports["checkpoint"]}),
+        )
+    with pytest.raises(ConfigError, match=r"only GGUF files support[^$]*config\.format=gguf"):
+        run_export(ModelExportConfig(dtype="q4_0"), task_for(str(tmp_path / "y"), ports))
+
+
+def test_a_tokenizer_beside_a_gguf_file_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    held = SimpleNamespace(metadata={"tokenizer.ggml.model": "gpt2", "tokenizer.ggml.pre": "unknown"})
+    monkeypatch.setattr(pretrained, "GgufModel", lambda _: held)
+    (tmp_path / "a.gguf").write_text("x")
+    own = train(["the cat sat"], vocab_size=300)
+    (tmp_path / "tokenizer.json").write_bytes(own.data)
+    names = ["a.gguf", "tokenizer.json"]
+    task = task_for(str(tmp_path / "import"), {"model": [str(tmp_path / name) for name in names]})
+    model, tokenizer = pretrained._open(task)
+    assert (model, tokenizer.sha256) == (held, own.sha256)
+    task = task_for(str(tmp_path / "import"), {"model": [str(tmp_path / "a.gguf")]})
+    with pytest.raises(FormatError, match=r"unknown rule(.|\n)*tokenizer\.json"):
+        pretrained._open(task)
+
+
+def test_an_import_begins_anew_after_it_was_cut_off(tmp_path: Path) -> None:
+    write_model(tmp_path / "theirs")
+    for _ in range(2):
+        task = task_for(str(tmp_path / "import"), {"model": files(tmp_path / "theirs")})
+        run_import(ModelImportConfig(dtype="bfloat16"), task)
+    opened = checkpoint.open_folder(str(outputs(task)["checkpoint/index.json"].parent))
+    assert opened.read("model.norm.weight").dtype == torch.bfloat16
+
+
+def test_what_must_be_exact_stays_so(tmp_path: Path) -> None:
+    mamba = MambaConfig(num_heads=8, head_dim=8, state_size=4)
+    model = write_model(tmp_path / "theirs", replace(MODEL, mamba=mamba, intermediate_size=0))
+    task = task_for(str(tmp_path / "import"), {"model": files(tmp_path / "theirs")})
+    run_import(ModelImportConfig(dtype="bfloat16"), task)
+    opened = checkpoint.open_folder(str(outputs(task)["checkpoint/index.json"].parent))
+    assert opened.read("model.layers.0.mamba.z.weight").dtype == torch.bfloat16
+    for name in ("a_log", "d", "dt_bias"):
+        whole = f"layers.1.mamba.{name}"
+        assert torch.equal(opened.read(f"model.{whole}"), model.get_parameter(whole)), name
+
+
+@pytest.mark.parametrize("names", [[], ["notes.txt"], ["a.gguf", "b.gguf"]])
+def test_inputs_that_are_no_model(tmp_path: Path, names: list[str]) -> None:
+    for name in names:
+        (tmp_path / name).write_text("x")
+    task = task_for(str(tmp_path / "import"), {"model": [str(tmp_path / name) for name in names]})
+    with pytest.raises(InputError, match=r"no model in the input(.|\n)*config\.json, or one model \*\.gguf"):
+        run_import(ModelImportConfig(), task)
+
+
+def test_a_damaged_gguf_file_is_named(tmp_path: Path) -> None:
+    (tmp_path / "a.gguf").write_text("x" * 100)
+    task = task_for(str(tmp_path / "import"), {"model": [str(tmp_path / "a.gguf")]})
+    with pytest.raises(FormatError, match=r"not a GGUF file(.|\n)*a\.gguf"):
+        run_import(ModelImportConfig(), task)
+
+
+def test_export_needs_a_checkpoint(tmp_path: Path) -> None:
+    task: Any = task_for(str(tmp_path / "export"), {"checkpoint": []})
+    with pytest.raises(InputError, match="no checkpoint in this input"):
+        run_export(ModelExportConfig(), task)

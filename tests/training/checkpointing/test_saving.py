@@ -1,0 +1,336 @@
+"""Checkpoints of any layout: who writes what, writing beside the training, death and full disks."""
+
+import multiprocessing
+import os
+import random
+import signal
+import threading
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from lib.ranks import pool, succeeded
+from saving_programs import IDENTITY, WHOLE, Part, Small, Way, alone, continue_run, dies_while_saving, limited
+from torch import Tensor
+
+from tokenmill import checkpoint, storage
+from tokenmill.checkpoint import State
+from tokenmill.errors import FormatError, IdentityError, StorageError
+from tokenmill.parallel.layout import Layout
+from tokenmill.parallel.mesh import Mesh
+from tokenmill.training.checkpointing.checkpointer import RunIdentity, load
+from tokenmill.training.checkpointing.saving import (
+    BackgroundWriter,
+    ShardMarkers,
+    boxes_of,
+    prune,
+    tensors_to_write,
+)
+
+STATE = State(step=1, consumed_tokens=1, model={}, extra={})
+
+
+def random_mesh(draw: random.Random) -> tuple[Mesh, bool]:
+    """Sizes of a grid of up to 36 ranks, and whether optimizer states are divided."""
+    dp, cp, tp, pp = (draw.randint(1, most) for most in (3, 2, 3, 2))
+    ep = draw.choice([size for size in (1, 2, 3) if dp * cp % size == 0])
+    return Mesh(dp=dp, cp=cp, tp=tp, pp=pp, ep=ep), draw.random() < 0.5
+
+
+def write(folder: Path, layout: tuple[Mesh, bool], parts: list[Part]) -> None:
+    shards = [
+        checkpoint.write_shard(str(folder), rank, boxes_of(tensors_to_write(part.held), copy=False))
+        for rank, part in enumerate(parts)
+    ]
+    checkpoint.write_index(str(folder), STATE, shards)  # refuses holes and overlaps
+
+
+def ranks_of(layout: tuple[Mesh, bool], *, fill: bool) -> list[Part]:
+    mesh, shard = layout
+    return [Part(rank, mesh, shard=shard, fill=fill) for rank in range(mesh.world_size)]
+
+
+def files(folder: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in folder.iterdir()}
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_any_layout_writes_and_any_other_reads(tmp_path: Path, seed: int) -> None:
+    draw = random.Random(seed)
+    first, second = random_mesh(draw), random_mesh(draw)
+    write(tmp_path / "a", first, ranks_of(first, fill=True))
+    opened = checkpoint.open_folder(str(tmp_path / "a"))
+    assert len(opened.names) == 3 * (len(WHOLE) - 1), "the tied head is stored with the embedding"
+    others = ranks_of(second, fill=False)
+    assert all(part.wrong() for part in others), "zeros must not pass for the values"
+    for part in others:
+        load(opened, part.held)
+        assert part.wrong() == []
+    write(tmp_path / "b", second, others)
+    back = ranks_of(first, fill=False)
+    for part in back:
+        load(checkpoint.open_folder(str(tmp_path / "b")), part.held)
+        assert part.wrong() == []
+    write(tmp_path / "c", first, back)
+    assert files(tmp_path / "a") == files(tmp_path / "c")
+
+
+def test_replicas_are_written_in_equal_shares() -> None:
+    for shard, share in ((False, 1.05), (True, 1.25)):  # rows of small tensors do not divide
+        parts = ranks_of((Mesh(dp=4), shard), fill=True)
+        loads = [sum(item.values.nbytes for item in tensors_to_write(part.held)) for part in parts]
+        assert max(loads) - min(loads) <= max(item.values.nbytes for item in parts[0].held)
+        assert max(loads) <= share * min(loads)
+
+
+def test_a_checkpoint_of_another_model_names_the_tensor(tmp_path: Path) -> None:
+    parts = ranks_of((Mesh(), False), fill=True)
+    write(tmp_path, (Mesh(), False), parts)
+    opened = checkpoint.open_folder(str(tmp_path))
+    other = Small(Layout.alone(), shard=False, dtype=torch.float64, url=str(tmp_path))
+    held = [item for item in parts[0].held if item.name == "model.norm"]
+    wider = [type(item)(**{**vars(item), "placement": other.buckets.placements["bias"]}) for item in held]
+    with pytest.raises(
+        FormatError, match=r"other sizes(.|\n)*model\.norm\n  expected: \(5,\)\n  got: \(6,\)"
+    ):
+        load(opened, wider)
+    with pytest.raises(FormatError, match=r"no such tensor(.|\n)*model\.first"):
+        load(opened, [type(item)(**{**vars(item), "name": "model.first"}) for item in held])
+
+
+WAYS = {"one": (1, False), "dp2": (2, False), "dp2 zero1": (2, True)}
+
+
+def run(size: int, folder: Path, way: Way) -> list[Any]:
+    """``continue_run`` on one or two ranks."""
+    if size == 1:
+        return [alone(str(folder), way)]
+    return succeeded(pool(2).run(continue_run, str(folder), way))
+
+
+def newest(folder: Path) -> dict[str, Tensor]:
+    step = checkpoint.list_steps(str(folder))[-1]
+    return checkpoint.open_folder(checkpoint.step_folder(str(folder), step)).tensors("")
+
+
+def same(first: dict[str, Tensor], second: dict[str, Tensor]) -> bool:
+    assert list(first) == list(second)
+    return all(torch.equal(value, second[name]) for name, value in first.items())
+
+
+@pytest.mark.parametrize("dtype", ["float64", "float32", "bfloat16"])
+def test_divided_optimizer_states_give_the_same_bits(tmp_path: Path, dtype: str) -> None:
+    results = {
+        shard: run(2, tmp_path / str(shard), Way(shard=shard, dtype=dtype, num_steps=20))
+        for shard in (False, True)
+    }
+    (values, norms), *_ = results[False]
+    assert min(norms) > 0.5, "every step must be clipped for the norm to matter"
+    for rank_values, rank_norms in (*results[False], *results[True]):
+        assert rank_norms == norms
+        assert all(torch.equal(value, values[name]) for name, value in rank_values.items())
+    assert same(newest(tmp_path / "False"), newest(tmp_path / "True"))
+    has_masters = any(".master." in name for name in newest(tmp_path / "True"))
+    assert has_masters == (dtype == "bfloat16")
+
+
+@pytest.mark.parametrize("first", WAYS)
+@pytest.mark.parametrize("second", WAYS)
+def test_a_run_continues_in_another_layout(tmp_path: Path, first: str, second: str) -> None:
+    for name, num_steps in ((first, 4), (second, 0), (first, 0)):
+        size, shard = WAYS[name]
+        before = newest(tmp_path) if num_steps == 0 else None
+        run(size, tmp_path, Way(shard=shard, num_steps=num_steps))
+        if before is not None:
+            assert same(before, newest(tmp_path)), "A -> B -> A must leave every bit"
+    size, shard = WAYS[second]
+    resumed = run(size, tmp_path, Way(shard=shard, num_steps=4))
+    straight, _ = alone(str(tmp_path / "straight"), Way(num_steps=8))
+    for values, _ in resumed:
+        for name, value in straight.items():
+            torch.testing.assert_close(values[name], value, rtol=1e-10, atol=1e-12)
+
+
+def test_a_branch_of_another_run(tmp_path: Path) -> None:
+    trunk, straight = (
+        Small(Layout.alone(), shard=False, dtype=torch.float64, url=str(tmp_path / name))
+        for name in ("trunk", "straight")
+    )
+    trunk.learn(3)
+    trunk.save()
+    trunk.progress.finish()
+    other = replace(IDENTITY, config={"seed": 1, "cool_down": True})
+    branch = small(tmp_path / "branch", other)
+    assert not branch.restore()
+    branch.branch(str(tmp_path / "trunk"))
+    branch.learn(2)
+    straight.learn(5)
+    assert all(torch.equal(value, branch.parameters()[name]) for name, value in straight.parameters().items())
+    branch.save()
+    branch.progress.finish()
+    assert small(tmp_path / "branch", other).restore(), "later attempts go on with the branch itself"
+    for what in ("model", "tokenizer"):
+        changes: Any = {"model": {"model": {"width": 8}}, "tokenizer": {"tokenizer_sha256": "cd"}}[what]
+        with pytest.raises(IdentityError, match=f"another {what}"):
+            small(tmp_path / "x", replace(IDENTITY, **changes)).branch(str(tmp_path / "trunk"))
+    file = tmp_path / "trunk" / "step-000003" / "shard-00000.safetensors"
+    data = bytearray(file.read_bytes())
+    data[-1] ^= 1
+    file.write_bytes(data)
+    with pytest.raises(FormatError, match=r"begin with a damaged(.|\n)*shard-00000\.safetensors"):
+        small(tmp_path / "x", other).branch(str(tmp_path / "trunk"))
+
+
+def small(folder: Path, identity: RunIdentity) -> Small:
+    return Small(Layout.alone(), shard=False, dtype=torch.float64, url=str(folder), identity=identity)
+
+
+def test_writing_beside_the_training_gives_the_same_bytes(tmp_path: Path) -> None:
+    for in_background in (False, True):
+        folder = tmp_path / str(in_background)
+        run(2, folder, Way(shard=True, num_steps=3, in_background=in_background))
+    assert files(tmp_path / "False" / "step-000003") == files(tmp_path / "True" / "step-000003")
+    assert sorted(files(tmp_path / "True" / "step-000003")) == [
+        "index.json",
+        "shard-00000.safetensors",
+        "shard-00001.safetensors",
+    ]
+
+
+@pytest.mark.parametrize("where", ["write_shard", "write_index"])
+def test_killed_while_saving(tmp_path: Path, where: str) -> None:
+    reached = tmp_path / "reached"
+    folder = tmp_path / "progress"
+    child = multiprocessing.get_context("spawn").Process(
+        target=dies_while_saving, args=(str(folder), where, str(reached))
+    )
+    child.start()
+    deadline = time.monotonic() + 60
+    while not reached.exists():
+        assert time.monotonic() < deadline
+        assert child.is_alive()
+        time.sleep(0.02)
+    assert child.pid is not None
+    os.kill(child.pid, signal.SIGKILL)
+    child.join()
+    assert (folder / "step-000003" / "shard-00000.safetensors").exists(), "it must have begun"
+    assert checkpoint.list_steps(str(folder)) == [2]
+    straight = Small(Layout.alone(), shard=False, dtype=torch.float32, url=str(tmp_path / "straight"))
+    straight.learn(3)
+    subject = Small(Layout.alone(), shard=False, dtype=torch.float32, url=str(folder))
+    assert subject.restore()
+    assert subject.done == 2
+    subject.learn(1)
+    assert all(
+        torch.equal(value, subject.parameters()[name]) for name, value in straight.parameters().items()
+    )
+    subject.save()
+    subject.progress.finish()
+    assert checkpoint.list_steps(str(folder)) == [2, 3]
+
+
+def test_a_disk_that_is_full(tmp_path: Path) -> None:
+    reported = tmp_path / "told"
+    folder = tmp_path / "progress"
+    child = multiprocessing.get_context("spawn").Process(target=limited, args=(str(folder), str(reported)))
+    child.start()
+    child.join(60)
+    assert (
+        "could not write a file" in reported.read_text() or "could not close a file" in reported.read_text()
+    )
+    assert "shard-00000.safetensors" in reported.read_text()
+    assert checkpoint.list_steps(str(folder)) == [2]
+    subject = Small(Layout.alone(), shard=False, dtype=torch.float32, url=str(folder))
+    assert subject.restore()
+    assert subject.done == 2
+
+
+def test_an_error_of_the_thread_shows_at_every_occasion(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    subject = Small(Layout.alone(), shard=False, dtype=torch.float32, url=str(tmp_path))
+
+    def full(*_: Any, **__: Any) -> Any:
+        raise StorageError("could not write a file", fix="free space, then run again")
+
+    for occasion in ("save", "finish"):
+        subject.learn(1)
+        with monkeypatch.context() as patch:
+            patch.setattr(storage, "create", full)
+            subject.save()
+            with pytest.raises(StorageError, match="free space"):
+                getattr(subject if occasion == "save" else subject.progress, occasion)()
+    subject.learn(1)
+    subject.save()
+    subject.progress.finish()
+    assert checkpoint.list_steps(str(tmp_path)) == [3]
+
+
+def test_one_piece_of_work_at_a_time() -> None:
+    subject = BackgroundWriter()
+    subject.check()
+    done: list[int] = []
+    subject.start(lambda: done.append(1))
+    with pytest.raises(AssertionError):
+        subject.start(lambda: done.append(2))
+    subject.wait()
+    subject.start(lambda: done.append(3))
+    subject.wait()
+    assert done == [1, 3]
+
+
+def test_a_save_under_way_may_end_after_an_error_of_the_training(tmp_path: Path) -> None:
+    subject = small(tmp_path, IDENTITY)
+    original, go = storage.create, threading.Event()
+
+    def slow(url: str) -> Any:
+        go.wait(30)
+        return original(url)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(storage, "create", slow)
+        subject.learn(1)
+        subject.save()
+        subject.progress.close(timeout_seconds=0.01)
+        assert checkpoint.list_steps(str(tmp_path)) == []
+        go.set()
+        subject.progress.close()
+    assert checkpoint.list_steps(str(tmp_path)) == [1]
+    subject.progress.close()
+
+
+def test_marks_of_another_save_do_not_count(tmp_path: Path) -> None:
+    folder = str(tmp_path)
+    ShardMarkers(folder, 1, 2).put(0, {"file": "old"})
+    marks = ShardMarkers(folder, 2, 2)
+    marks.put(1, {"file": "b"})
+    with pytest.raises(StorageError, match=r"not all ranks(.|\n)*within 0\.05 s\n  got: missing: rank 0\n"):
+        marks.collect(timeout_seconds=0.05)
+    marks.put(0, {"file": "a"})
+    assert marks.collect(timeout_seconds=5) == [{"file": "a"}, {"file": "b"}]
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_which_checkpoints_stay(tmp_path: Path) -> None:
+    for step in range(1, 11):
+        folder = tmp_path / f"step-{step:06d}"
+        folder.mkdir()
+        (folder / "shard-00000.safetensors").touch()
+        if step not in (6, 10):  # a save that never ended, and one under way
+            (folder / "index.json").touch()
+    prune(str(tmp_path), keep=2, keep_every_steps=4)
+    assert checkpoint.list_steps(str(tmp_path)) == [4, 8, 9]
+    assert checkpoint.list_steps(str(tmp_path), complete=False) == [4, 8, 9, 10]
+    prune(str(tmp_path), keep=1, keep_every_steps=0)
+    assert checkpoint.list_steps(str(tmp_path), complete=False) == [9, 10]
+
+
+def test_a_checkpoint_lacks_options_of_later_releases() -> None:
+    extra = {"config": {}, "tokenizer_sha256": ""}
+    state = State(step=1, consumed_tokens=1, model={"num_heads": 4}, extra=extra)
+    for rope_dim, found in ((0, {}), (2, {"model.rope_dim": (2, 0)})):
+        model = {"num_heads": 4, "rope_dim": rope_dim, "full_layers": ()}
+        assert RunIdentity(model=model, config={}, tokenizer_sha256="").differences(state) == found

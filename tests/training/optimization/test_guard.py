@@ -1,0 +1,156 @@
+"""Bad steps: skipped, rolled back, or the end of the run; alone and within a run."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+from training_programs import changed
+from training_runs import Inputs, metrics, one, steps
+
+from tokenmill import checkpoint
+from tokenmill.errors import ConfigError, TrainingError
+from tokenmill.training.loader import Loader
+from tokenmill.training.optimization.clipping import gradient_norm
+from tokenmill.training.optimization.guard import Guard, GuardConfig
+
+NAN, INF = float("nan"), float("inf")
+
+
+def judge(subject: Guard, step: int, loss: float, norm: float = 1.0) -> str:
+    return subject.judge(step=step, loss=loss, norm=norm, ranks=[3] if loss != loss else [])
+
+
+def test_steps_that_are_not_finite_are_skipped_up_to_a_limit() -> None:
+    subject = Guard(GuardConfig(max_skipped_steps=2))
+    reported = [judge(subject, 1, 1.0), judge(subject, 2, NAN), judge(subject, 3, 1.0, INF)]
+    assert reported == ["take", "skip", "skip"]
+    assert [judge(subject, 4, 1.0), judge(subject, 5, NAN), judge(subject, 6, INF)] == [
+        "take",
+        "skip",
+        "skip",
+    ]
+    assert subject.num_skipped == 4
+    with pytest.raises(
+        TrainingError, match=r"the loss is not finite\n  where: step 7, rank 3\n(.|\n)*3 such"
+    ):
+        judge(subject, 7, NAN)
+
+
+def test_a_gradient_that_is_not_finite_belongs_to_all_ranks() -> None:
+    with pytest.raises(TrainingError, match=r"the gradient is not finite\n  where: step 1, all ranks"):
+        judge(Guard(GuardConfig(max_skipped_steps=0)), 1, 1.0, NAN)
+
+
+def test_a_spike_is_far_above_the_median_of_a_full_window() -> None:
+    subject = Guard(GuardConfig(spike_factor=2.0, spike_window_steps=4, max_roll_backs=1))
+    assert [judge(subject, step, 9.0 if step == 2 else 1.0) for step in range(1, 5)] == ["take"] * 4
+    assert judge(subject, 5, 2.0) == "take"
+    assert judge(subject, 6, 2.1) == "take", "the median of 9, 1, 1, 2 is 1.5"
+    assert judge(subject, 7, 3.9) == "roll_back"
+    assert judge(subject, 8, 1.0) == "take"
+    with pytest.raises(TrainingError, match=r"keeps spiking\n  where: step 9(.|\n)*after 1 rollbacks"):
+        judge(subject, 9, 10.0)
+
+
+def test_without_a_factor_no_loss_is_a_spike() -> None:
+    subject = Guard(GuardConfig(spike_window_steps=1))
+    assert [judge(subject, step, 10.0**step) for step in range(1, 9)] == ["take"] * 8
+    assert subject.counters()["losses"] == []
+
+
+def test_a_guard_that_continues_judges_as_before() -> None:
+    config = GuardConfig(max_skipped_steps=2, spike_factor=2.0, spike_window_steps=3)
+    first, second = Guard(config), Guard(config)
+    for step, loss in enumerate((1.0, 1.1, 1.2, NAN, NAN), 1):
+        judge(first, step, loss)
+    second.restore(first.counters())
+    assert second.counters() == first.counters()
+    assert judge(second, 6, 5.0) == "roll_back"
+    second.restore(first.counters())
+    with pytest.raises(TrainingError):
+        judge(second, 6, NAN)
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("max_skipped_steps", -1), ("spike_factor", 1.0), ("spike_window_steps", 0), ("max_roll_backs", -1)],
+)
+def test_numbers_out_of_range(name: str, value: Any) -> None:
+    with pytest.raises(ConfigError, match=rf"where: {name}"):
+        GuardConfig(**{name: value})
+
+
+def spoil(monkeypatch: pytest.MonkeyPatch, spoilt: dict[int, float]) -> None:
+    """Make the norm of some calls another."""
+    calls = iter(range(1, 1000))
+
+    def norm(*arguments: Any) -> float:
+        found = gradient_norm(*arguments)
+        return spoilt.get(next(calls), found)
+
+    monkeypatch.setattr("tokenmill.training.learner.gradient_norm", norm)
+
+
+def test_a_run_passes_over_a_bad_step(
+    tmp_path: Path, inputs: Inputs, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    spoil(monkeypatch, {3: NAN})
+    outcome = one(tmp_path, inputs)
+    assert "step 3 skipped: loss or gradient is not finite" in caplog.text
+    records = metrics(outcome, tmp_path)
+    assert [record["gradient_norm"] is None for record in records] == [
+        False,
+        False,
+        True,
+        False,
+        False,
+        False,
+    ]
+    counters = checkpoint.open_folder(str(tmp_path / "progress/step-000006")).state.extra["counters"]
+    assert counters["num_updates"] == 5
+    assert counters["guard"]["num_skipped"] == 1
+
+
+def test_a_run_ends_when_all_its_steps_are_bad(
+    tmp_path: Path, inputs: Inputs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    spoil(monkeypatch, dict.fromkeys(range(3, 99), INF))
+    with pytest.raises(TrainingError, match=r"the gradient is not finite\n  where: step 5"):
+        one(tmp_path, inputs, changed(guard=GuardConfig(max_skipped_steps=2)))
+    assert steps(tmp_path) == [2, 4]
+
+
+@pytest.mark.parametrize(("spike", "back"), [(5, 4), (1, 0)])
+def test_a_spike_goes_back_to_a_checkpoint_and_past_its_data(
+    tmp_path: Path,
+    inputs: Inputs,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    spike: int,
+    back: int,
+) -> None:
+    judged: list[int] = []
+    asked: list[int] = []
+    judge_step, batch = Guard.judge, Loader.batch
+
+    def judging(self: Guard, **values: Any) -> Any:
+        judged.append(values["step"])
+        return "roll_back" if judged == list(range(1, spike + 1)) else judge_step(self, **values)
+
+    def batching(self: Loader, indices: Sequence[int]) -> Any:
+        asked.extend(indices)
+        return batch(self, indices)
+
+    monkeypatch.setattr(Guard, "judge", judging)
+    monkeypatch.setattr(Loader, "batch", batching)
+    outcome = one(tmp_path, inputs)
+    assert f"step {spike}: loss" in caplog.text
+    assert ("back to step 4" if back else "skipped, as there is no checkpoint yet") in caplog.text
+    assert judged == ([1, 2, 3, 4, 5, 5, 6] if back else [1, 2, 3, 4, 5, 6])
+    assert asked == list(range(8 * len(judged))), "every step takes new samples"
+    records = metrics(outcome, tmp_path)
+    assert [record["step"] for record in records] == ([1, 2, 3, 4, 5, 6] if back else [2, 3, 4, 5, 6])
+    counters = checkpoint.open_folder(str(tmp_path / "progress/step-000006")).state.extra["counters"]
+    assert counters["skipped_samples"] == (8 if back else 0)
+    assert counters["num_updates"] == len(judged) - 1
