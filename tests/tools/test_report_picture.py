@@ -1,0 +1,42 @@
+"""tools/report_picture: the part of a report that it shows, and its errors. No browser is started."""
+
+import pytest
+
+from tokenmill.html.page import page_section, whole_page
+
+PAGE = whole_page(
+    "report",
+    [
+        '<header><h1>mine</h1><dl class="facts"><dt>run folder</dt><dd>/home/me/run</dd></dl></header>',
+        page_section("Results", "scores"),
+        page_section("Jobs", "the graph"),
+        '<section id="job-train"><h2>train <span>complete</span></h2>the curves</section>',
+    ],
+)
+
+
+@pytest.fixture(scope="module")
+def program(load_program):
+    return load_program("report_picture")
+
+
+def test_an_excerpt_has_the_named_sections_and_no_path(program):
+    text = program.excerpt(PAGE, ["train", "Jobs"])
+    assert text.index("<h1>mine") < text.index("the curves") < text.index("the graph")
+    assert "scores" not in text
+    assert "/home/me" not in text
+
+
+def test_an_unknown_section_is_refused(program):
+    with pytest.raises(SystemExit, match="no section 'Loss'; choose from: Results, Jobs, train"):
+        program.excerpt(PAGE, ["Loss"])
+
+
+def test_a_missing_report_or_browser_is_named(program, tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    arguments = [str(tmp_path), "--output", str(tmp_path / "a.png"), "--sections", "Jobs"]
+    with pytest.raises(SystemExit, match="fix: tokenmill report"):
+        program.main(arguments)
+    (tmp_path / "report.html").write_text(PAGE)
+    with pytest.raises(SystemExit, match="chromium is not on PATH"):
+        program.main(arguments)
