@@ -234,6 +234,8 @@ def test_links_lead_somewhere() -> None:
                 continue
             name, _, part = target.partition("#")
             path = ((ROOT / page).parent / name).resolve() if name else ROOT / page
+            if path.suffix == ".png" and path.exists():
+                continue
             headings = (
                 re.findall(r"^#+ (.*)$", path.read_text("utf-8"), re.MULTILINE) if path.exists() else []
             )
