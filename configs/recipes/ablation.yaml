@@ -1,5 +1,7 @@
-# Data ablation: small models on two sets of documents, two seeds each, evaluated during training (as in FineWeb, arXiv
-# 2406.17557, section 3.1). All share the tokenizer, items and held-out text. The learning rate is constant after
+# Evaluation: Data ablation of two datasets, with benchmark curves
+#
+# Small models are trained on two sets of documents, two seeds each, and evaluated during training (as in FineWeb,
+# arXiv 2406.17557, section 3.1). All share the tokenizer, items and held-out text. The learning rate is constant after
 # warm-up, so every checkpoint equals a training of that length. The last jobs report which set is ahead, and which
 # benchmarks give signal at this size.
 name: ablation

@@ -1,11 +1,13 @@
-# The eight methods of "Back to Basics" (Ahmadian et al. 2024, arXiv 2402.14740, table 1), from one SFT model and one
-# reward, with two seeds each (docs/reinforcement-learning.md).
+# Alignment: Eight RLHF methods compared, among them PPO, RLOO and DPO
+#
+# The methods of "Back to Basics" (Ahmadian et al. 2024, arXiv 2402.14740, table 1), from one SFT model and one reward
+# model, with two seeds each (docs/reinforcement-learning.md). Steps, batch size, learning rate and beta are the paper's
+# for Anthropic's HH data. Every on-policy method samples the same number of completions.
 #
 #     tokenmill run back-to-basics --run-dir runs/basics --set inputs.model=MODEL \
 #         --set inputs.conversations=ROWS --set inputs.preferences=ROWS
 #
-# Options written in the job rloo4 apply to all: --set jobs.rloo4.config.num_steps=100. Steps, batches, learning rate
-# and beta are the paper's for Anthropic's HH data. Every on-policy method samples the same number of answers.
+# Options written in the job rloo4 apply to all: --set jobs.rloo4.config.num_steps=100
 name: back-to-basics
 
 inputs:

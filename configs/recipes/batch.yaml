@@ -1,9 +1,12 @@
-# Batch inference over the rows of any documents: JSON lines, CSV, Parquet, text files.
+# Inference: Offline batch inference over a dataset
+#
+# Generates a completion for every row of any documents: JSON lines, CSV, Parquet, text files.
 #
 #     tokenmill run batch --run-dir RUN --set inputs.documents=ROWS --set inputs.model=FOLDER_OR_GGUF \
 #         --set "jobs.answer.config.prompt=Explain {text} to a child."
 #
-# On GPUs: --set jobs.answer.resources.gpus=N, and for N above 1 --set jobs.answer.config.engine.tp=N
+# - On GPUs: --set jobs.answer.resources.gpus=N
+# - Tensor parallelism, for N above 1: --set jobs.answer.config.engine.tp=N
 name: batch
 
 inputs:

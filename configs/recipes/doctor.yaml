@@ -1,8 +1,9 @@
-# The checks of a new cluster. The command fills in ranks and GPUs, runs it, and judges what the ranks recorded:
+# Cluster: Health checks of nodes, kernels and interconnect
+#
+# The command doctor fills in ranks and GPUs, runs this recipe, and diagnoses what the ranks recorded. The job is not
+# retried, since a failure is a result.
 #
 #     tokenmill doctor --site NAME --nodes 4
-#
-# It is tried once, since a failure is a result.
 name: doctor
 inputs: {}
 

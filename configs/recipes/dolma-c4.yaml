@@ -1,11 +1,17 @@
+# Data: Dolma's web pipeline, and C4 from the same crawl
+#
 # The web half of Dolma: Common Crawl cleaned with CCNet's steps, Gopher's rules and C4's punctuation rule (job
-# documents), and C4 made of the same pages by its own rules (job c4). Soldaini et al. 2024, "Dolma", arXiv 2402.00159,
-# section 5: 5.1 acquisition, 5.2 quality, 5.3 content, 5.4 deduplication; order as in 5.5: CCNet, URLs, documents,
-# quality, content, paragraphs. Values that the paper leaves out are those of the configurations of its version 1.5
-# (github.com/allenai/dolma, configs/dolma-v1_5: mixing/cc-head, doc_dedupe, para_dedupe). CCNet: Wenzek et al. 2020,
-# arXiv 1911.00359. C4: Raffel et al. 2020, JMLR 21(140), section 2.2. Dolma's content filters are two fastText models
-# of toxic text, which take out sentences that score above 0.4; without those models that step is left out here: add a
-# classifier with yours, or toxic_words with your list, to the job content.
+# documents), and C4 made of the same pages by its own rules (job c4).
+#
+# Soldaini et al. 2024, "Dolma", arXiv 2402.00159, section 5: 5.1 acquisition, 5.2 quality, 5.3 content, 5.4
+# deduplication; order as in 5.5: CCNet, URLs, documents, quality, content, paragraphs. Values that the paper leaves out
+# are those of the configurations of its version 1.5 (github.com/allenai/dolma, configs/dolma-v1_5: mixing/cc-head,
+# doc_dedupe, para_dedupe). CCNet: Wenzek et al. 2020, arXiv 1911.00359. C4: Raffel et al. 2020, JMLR 21(140), section
+# 2.2.
+#
+# Dolma's content filters are two fastText toxicity classifiers, which remove sentences that score above 0.4. Without
+# those models that step is left out here: add a classifier with your model, or toxic_words with your list, to the job
+# content.
 name: dolma-c4
 
 inputs:

@@ -1,10 +1,12 @@
-# Direct preference optimisation (Rafailov et al. 2023, arXiv 2305.18290) and its relatives (docs/alignment.md).
+# Alignment: Direct preference optimization (DPO), KTO and variants
+#
+# Trains a model on preference pairs (Rafailov et al. 2023, arXiv 2305.18290; docs/alignment.md).
 #
 #     tokenmill run dpo --run-dir runs/dpo --set inputs.preferences=ROWS \
 #         --set inputs.model=runs/sft:sft.checkpoint --set inputs.tokenizer=runs/sft:examples.tokenizer
 #
-# On GPUs: --set 'jobs.dpo.resources={tasks: 8, gpus: 1}'
-# KTO: --set jobs.dpo.config.loss=kto --set jobs.examples.config.kind=labelled
+# - On GPUs: --set 'jobs.dpo.resources={tasks: 8, gpus: 1}'
+# - KTO: --set jobs.dpo.config.loss=kto --set jobs.examples.config.kind=labelled
 name: dpo
 
 inputs:

@@ -1,4 +1,6 @@
-# Checkpoints of one or more trainings, or one model, on benchmarks: scores, curves over steps, a ranking.
+# Evaluation: Benchmark scores of checkpoints or a model
+#
+# Evaluates the checkpoints of one or more training runs, or one model: scores, curves over steps, a ranking.
 #
 #     tokenmill run evaluate --run-dir RUN --set inputs.checkpoints=TRAINING:train.checkpoints \
 #         --set inputs.tokenizer=TRAINING:tokenizer.tokenizer --set inputs.items=benchmarks/
@@ -10,8 +12,8 @@
 name: evaluate
 
 inputs:
-  checkpoints: null  # folders with an index.json: one, a glob, a list
-  tokenizer: null    # tokenizer.json of the model
+  checkpoints: null  # folders with an index.json (one, a glob, a list), or one Hugging Face or GGUF model
+  tokenizer: null    # only for checkpoints: their tokenizer.json
   items: null        # rows of benchmarks or prepared items, JSON lines: a folder, a glob, a list
   shots: []          # few-shot rows, named like the item files
   tasks: []          # definitions of custom tasks and suites, as in configs/evaluation

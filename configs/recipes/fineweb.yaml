@@ -1,7 +1,10 @@
-# FineWeb: from crawl archives to clean, deduplicated documents and token shards.
-# Penedo et al. 2024, "The FineWeb Datasets", arXiv 2406.17557, sections 3.2 to 3.7, with the thresholds of the
-# published pipeline (datatrove, examples/fineweb.py). Its example no longer asks for English; the paper does, so this
-# does. Shard sizes are for a sample of some tens of megabytes. For a crawl set target_bytes of the first job to
+# Data: FineWeb's extraction, filters, MinHash and tokenization
+#
+# From WARC files to clean, deduplicated documents and token shards. Penedo et al. 2024, "The FineWeb Datasets",
+# arXiv 2406.17557, sections 3.2 to 3.7, with the thresholds of the published pipeline (datatrove, examples/fineweb.py).
+# That example no longer filters for English; the paper does, and so does this recipe.
+#
+# Shard sizes are for a sample of some tens of megabytes. For a whole crawl set target_bytes of the first job to
 # 500_000_000, of the others to 2_000_000_000, and count of the buckets to some hundreds.
 name: fineweb
 
@@ -11,7 +14,7 @@ inputs:
   # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
   # the University of Toulouse, unpacked: --set inputs.url_lists=blacklists
   url_lists: configs/data/url_lists
-  # Optional, JSON lines: documents that share an n-gram with an item are dropped. FineWeb does not do this.
+  # For decontamination, JSON lines: documents that share an n-gram with an item are dropped. FineWeb does not do this.
   evaluation_sets: []
 
 jobs:

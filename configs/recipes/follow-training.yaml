@@ -1,10 +1,12 @@
-# Evaluates the checkpoints of a running training as they appear.
+# Evaluation: Evaluation of checkpoints as a training writes them
+#
+# Evaluates in a separate job, beside a running training. Results appear in this job's progress/results while it runs.
 #
 #     tokenmill run follow-training --run-dir RUN --set jobs.follow.config.folder=/TRAINING/jobs/train-ID/progress \
 #         --set inputs.tokenizer=/TRAINING:tokenizer.tokenizer --set inputs.items=benchmarks/
 #
 # /TRAINING is the absolute path of the training's run folder. Give the training keep_checkpoints_every_steps, or it may
-# delete a checkpoint before it is evaluated. Results appear in this job's progress/results while it runs.
+# delete a checkpoint before it is evaluated.
 name: follow-training
 
 inputs:

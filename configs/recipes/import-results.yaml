@@ -1,4 +1,6 @@
-# Imports results of lm-evaluation-harness or lighteval, ranks the models, and publishes the scores with a dataset card.
+# Evaluation: Leaderboard of lm-evaluation-harness or lighteval results
+#
+# Imports the results, ranks the models, and publishes the scores with a dataset card.
 #
 #     tokenmill run import-results --run-dir RUN --set "inputs.results=output/*/results_*.json" \
 #         --set jobs.publish.config.folder=hf://datasets/OWNER/NAME

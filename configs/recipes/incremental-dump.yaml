@@ -1,7 +1,10 @@
-# Incremental deduplication: a new dump is compared with the output of an earlier one, which never changes.
-# Two runs in one, so that it runs on a sample. In practice the first dump's jobs are a run of last month: give its
-# index (jobs/first_index-*/data/index) as a recipe input and keep the jobs of the second dump.
-# Order of one dump as in FineWeb (arXiv 2406.17557, section 3); comparison across dumps as in RefinedWeb
+# Data: Incremental deduplication of a new crawl dump
+#
+# A new dump is deduplicated against the output of an earlier one, which never changes. This is two runs in one, so that
+# it runs on a sample. In practice the first dump's jobs are a run of last month: give its index
+# (jobs/first_index-*/data/index) as a recipe input and keep the jobs of the second dump.
+#
+# Order within a dump as in FineWeb (arXiv 2406.17557, section 3); deduplication across dumps as in RefinedWeb
 # (arXiv 2306.01116, section 3.3), which removes what earlier parts kept.
 name: incremental-dump
 

@@ -1,3 +1,5 @@
+# Evaluation: Pairwise comparison of two models with an LLM judge
+#
 # Compares two evaluated models: paired score differences, votes of an LLM judge (arXiv 2306.05685), and ratings.
 #
 #     tokenmill run judge --run-dir RUN --set inputs.first=A:evaluate.details --set inputs.second=B:evaluate.details \

@@ -1,6 +1,8 @@
-# A Llama of 1.24 billion parameters on one node of eight GPUs: the shape of Llama 3.2 1B (its config.json). Learning
-# rate and batch follow OLMo 2 (arXiv 2501.00656; the 1B of its repository): 4e-4, cosine, 2,000 warm-up steps, two
-# million tokens per step. 12,000 steps are 25 billion tokens, twenty per parameter (arXiv 2203.15556).
+# Training: Llama 1.2B pretraining on 8 GPUs
+#
+# 1.24 billion parameters on one node, with the architecture of Llama 3.2 1B (its config.json). Learning rate and batch
+# size follow OLMo 2 (arXiv 2501.00656; the 1B of its repository): 4e-4, cosine decay, 2,000 warm-up steps, two million
+# tokens per step. 12,000 steps are 25 billion tokens, twenty per parameter (arXiv 2203.15556).
 name: llama-1.2b
 
 inputs:

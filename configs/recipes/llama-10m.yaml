@@ -1,5 +1,7 @@
-# A Llama of ten million parameters on a CPU, from documents: tokenizer, token shards, training on two ranks.
-# Data parallel over 2 ranks; --set jobs.train.config.parallel.tp=2 or pp=2 computes the same.
+# Training: Llama 10M pretraining on a CPU, from documents
+#
+# Trains a tokenizer, writes token shards, and trains the model with data parallelism over two ranks. Tensor or pipeline
+# parallelism computes the same: --set jobs.train.config.parallel.tp=2 or pp=2
 name: llama-10m
 
 inputs:

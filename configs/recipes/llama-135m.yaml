@@ -1,6 +1,8 @@
-# A Llama of 135 million parameters on one node of eight GPUs: the shape of SmolLM2-135M and its warmup-stable-decay
-# schedule, with a peak of 3e-3 and 20 % decay (arXiv 2502.02737). A million tokens per step and 2,000 warm-up steps are
-# our choice. 20,000 steps are 21 billion tokens, of its 2,000 billion: set num_steps for more.
+# Training: Llama 135M pretraining on 8 GPUs
+#
+# One node, with the architecture of SmolLM2-135M and its warmup-stable-decay schedule: a peak learning rate of 3e-3 and
+# 20 % decay (arXiv 2502.02737). A million tokens per step and 2,000 warm-up steps are our choice. 20,000 steps are 21
+# billion tokens, of its 2,000 billion: set num_steps for more.
 name: llama-135m
 
 inputs:

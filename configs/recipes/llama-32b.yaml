@@ -1,7 +1,9 @@
-# A Llama of 32 billion parameters on eight nodes of eight GPUs, without tensor or pipeline parallelism: the trainer
-# chooses the sharding and recomputation that fit, and `tokenmill plan` shows them. Batches of eight million tokens and
-# the peak learning rate are those of Olmo 3 32B; warm-up and decay are our choice. 80,000 steps are 670 billion tokens,
-# twenty per parameter (arXiv 2203.15556). On more nodes, add `parallel: {shard_group_size: 64}`.
+# Training: Llama 32B on 64 GPUs, with sharded data parallelism
+#
+# Pretraining on eight nodes, without tensor or pipeline parallelism: the trainer chooses the sharding and activation
+# recomputation that fit, and `tokenmill plan` shows them. Batches of eight million tokens and the peak learning rate
+# are those of Olmo 3 32B; warm-up and decay are our choice. 80,000 steps are 670 billion tokens, twenty per parameter
+# (arXiv 2203.15556). On more nodes, add `parallel: {shard_group_size: 64}`.
 name: llama-32b
 
 inputs:

@@ -1,8 +1,10 @@
-# A Llama of 70 billion parameters on 64 nodes of eight GPUs: shape and peak learning rate of Llama 3 70B (arXiv
-# 2407.21783, table 3); 8,000 warm-up steps and sequences of 8,192 tokens as for the largest model in section 3.4.1. The
-# point where the batch grows from four to eight million tokens, and the decay to 10 %, are our choice. Tensor parallel
-# within a node, pipeline parallel over four nodes with four interleaved chunks each (arXiv 2104.04473); the output
-# layer costs the last stage about one layer.
+# Training: Llama 70B on 512 GPUs: tensor and pipeline parallelism
+#
+# Pretraining on 64 nodes, with the architecture and peak learning rate of Llama 3 70B (arXiv 2407.21783, table 3);
+# 8,000 warm-up steps and sequences of 8,192 tokens as for the largest model in section 3.4.1. The point where the batch
+# size grows from four to eight million tokens, and the decay to 10 %, are our choice. Tensor parallel within a node,
+# pipeline parallel over four nodes with four interleaved chunks each (arXiv 2104.04473); the output layer costs the
+# last stage about one layer.
 name: llama-70b
 
 inputs:

@@ -1,7 +1,9 @@
-# A Llama of 8 billion parameters on eight nodes of eight GPUs: shape and peak learning rate of Llama 3 8B (arXiv
-# 2407.21783, table 3); 8,000 warm-up steps and sequences of 8,192 tokens as for the largest model in section 3.4.1.
-# Four million tokens per step and the decay to 10 % are our choice. Tensor parallel over pairs of GPUs. 38,000 steps
-# are 160 billion tokens, twenty per parameter (arXiv 2203.15556). `tokenmill plan` shows what else fits.
+# Training: Llama 8B on 64 GPUs, with tensor parallelism
+#
+# Pretraining on eight nodes, with the architecture and peak learning rate of Llama 3 8B (arXiv 2407.21783, table 3);
+# 8,000 warm-up steps and sequences of 8,192 tokens as for the largest model in section 3.4.1. Four million tokens per
+# step and the decay to 10 % are our choice. Tensor parallel over pairs of GPUs. 38,000 steps are 160 billion tokens,
+# twenty per parameter (arXiv 2203.15556). `tokenmill plan` shows which other layouts fit.
 name: llama-8b
 
 inputs:

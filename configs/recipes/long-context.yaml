@@ -1,4 +1,6 @@
-# Context extension of a model trained on short sequences: context parallelism over four ranks (zigzag ring attention,
+# Training: Context extension to 32K tokens with context parallelism
+#
+# Continues a model that was trained on short sequences: context parallelism over four ranks (zigzag ring attention,
 # arXiv 2310.01889), a larger RoPE base (arXiv 2309.16039, section 2), and activation recomputation. For one node of
 # eight GPUs: 32,768 tokens per sequence, half a million per step.
 name: long-context

@@ -1,5 +1,7 @@
-# Mamba-2 (arXiv 2405.21060) instead of attention, in a size for CPUs.
-# On a GPU: --set jobs.train.config.preset=mamba2-130m, with longer sequences and larger batches.
+# Training: Mamba-2 state space model, in a size for CPUs
+#
+# Mamba-2 layers (arXiv 2405.21060) instead of attention. On a GPU: --set jobs.train.config.preset=mamba2-130m with
+# longer sequences and larger batches.
 name: mamba-2
 
 inputs:

@@ -1,17 +1,19 @@
-# Trains Medusa heads for speculative decoding, so that a model generates several tokens per forward pass.
-# Cai et al. 2024, "Medusa", arXiv 2401.10774: the model is frozen (Medusa-1, section 2.2.1).
+# Inference: Training of Medusa heads for speculative decoding
+#
+# The heads propose draft tokens, so that a model generates several tokens per forward pass. Cai et al. 2024, "Medusa",
+# arXiv 2401.10774: the model is frozen (Medusa-1, section 2.2.1). The heads predict best on text like their training
+# data: for a chat model use its own answers.
 #
 #     tokenmill run medusa --run-dir runs/heads --set inputs.checkpoint=MODEL --set "inputs.documents=texts/*.jsonl"
 #     tokenmill generate MODEL --draft runs/heads "Once upon a time"
 #
-# MODEL: a checkpoint, RUN:train.checkpoint, a Hugging Face folder or a GGUF file. The heads predict best on text like
-# their training data: for a chat model use its own answers. On a GPU: --set jobs.heads.resources.gpus=1
+# On a GPU: --set jobs.heads.resources.gpus=1
 name: medusa
 
 inputs:
-  checkpoint: null
+  checkpoint: null  # a checkpoint, RUN:train.checkpoint, a Hugging Face folder or a GGUF file
   tokenizer: null  # of a checkpoint: RUN:tokenizer.tokenizer; external models have their own
-  documents: null
+  documents: null  # training text for the heads
 
 jobs:
   tokens:

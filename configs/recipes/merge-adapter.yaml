@@ -1,9 +1,11 @@
-# Adds a LoRA adapter in PEFT's format to a model's weights (docs/alignment.md).
+# Alignment: Merging of a LoRA or QLoRA adapter into the base model
+#
+# Adds an adapter in PEFT's format to a model's weights (docs/alignment.md).
 #
 #     tokenmill run merge-adapter --run-dir runs/merged --set inputs.model=MODEL --set inputs.adapter=FOLDER
 #     tokenmill chat runs/merged
 #
-# An adapter of QLoRA: --set jobs.merge.config.nf4=true
+# A QLoRA adapter: --set jobs.merge.config.nf4=true
 name: merge-adapter
 
 inputs:

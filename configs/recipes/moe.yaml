@@ -1,5 +1,7 @@
-# Mixture of experts: eight per block, top-2 routing (as Mixtral, arXiv 2401.04088), expert parallel over two ranks.
-# On GPUs: --set jobs.train.config.preset=mixtral-8x, and set tasks and ep to a divisor of the number of experts.
+# Training: Mixture of experts (MoE) with expert parallelism
+#
+# Eight experts per layer, top-2 routing (as Mixtral, arXiv 2401.04088), expert parallel over two ranks. On GPUs:
+# --set jobs.train.config.preset=mixtral-8x and set tasks and ep to a divisor of the number of experts.
 name: moe
 
 inputs:

@@ -1,6 +1,8 @@
-# The learning rate of a wide model, found on a narrow one: muP (arXiv 2203.03466). Five rates at width 128, and the
-# same five at width 256, where the best should be the same. tools/compare/coordinate_check shows why. The job sweep
-# plots the held-out losses; a rate is changed by --set jobs.wide-3.config.schedule.peak_learning_rate=…
+# Training: Learning rate sweep and transfer over widths with muP
+#
+# Finds the learning rate of a wide model on a narrow one (arXiv 2203.03466). Five learning rates at width 128, and the
+# same five at width 256, where the best should be the same; tools/compare/coordinate_check shows why. The job sweep
+# plots the held-out losses. To change a learning rate: --set jobs.wide-3.config.schedule.peak_learning_rate=…
 name: mup-sweep
 
 inputs:

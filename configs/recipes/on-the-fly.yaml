@@ -1,6 +1,8 @@
-# Training on documents that are encoded when they are read: no token shards, the same samples in the same order.
-# The index holds the length of each document in tokens, 20 bytes a document. Documents are cut only where they
-# are longer than a sequence (best-fit packing: arXiv 2404.10830).
+# Training: Pretraining with on-the-fly tokenization
+#
+# Documents are tokenized when they are read: no token shards, the same samples in the same order. The index holds the
+# length of each document in tokens, 20 bytes a document. Documents are cut only where they are longer than a sequence
+# (best-fit packing: arXiv 2404.10830).
 name: on-the-fly
 
 inputs:

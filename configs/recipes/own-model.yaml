@@ -1,16 +1,19 @@
-# Trains a small language model on your own documents; all sizes follow from the documents and the machine:
+# End to end: A small language model from your own documents
 #
-#   tokenmill run own-model --run-dir runs/mine --set "inputs.documents=my-texts/*.jsonl"
+# Cleans the documents, then trains a tokenizer and a model; all sizes follow from the documents and the machine.
+# Documents are JSON lines, CSV, Parquet, plain text, Markdown, HTML pages or WARC files, in any language. A few dozen
+# letters are enough to see it work; a model that writes well takes some thousand pages. Training takes ten minutes at
+# most, whatever the machine.
 #
-# Documents are JSON lines, CSV, Parquet, plain text, Markdown, HTML pages or WARC files, in any language; texts of
-# JSON lines and tables are read from the key `text`; for another one: --set jobs.clean.config.reader.text_key=content.
-# A few dozen letters are enough to see it work; a model that writes well takes some thousand pages.
-# The training takes ten minutes at most, whatever the machine: --set jobs.size.config.minutes=60 for a better model.
+#     tokenmill run own-model --run-dir runs/mine --set "inputs.documents=my-texts/*.jsonl"
+#
+# - A better model: --set jobs.size.config.minutes=60
+# - Texts under another key or column than `text`: --set jobs.clean.config.reader.text_key=content
 name: own-model
 
 inputs:
   documents: null  # a path, a glob or a list
-  items: []        # optional: multiple choice items, JSON lines
+  items: []        # multiple choice items, JSON lines
 
 jobs:
   # Drops only documents that are mostly repetition. Languages are annotated and counted; to keep one alone:

@@ -1,9 +1,12 @@
-# Buckets pages by their perplexity under a language model of good text, as in CCNet.
-# Wenzek et al. 2020, "CCNet", arXiv 1911.00359, sections 3.3 and 4: 5-grams with modified Kneser-Ney smoothing, trained
-# on Wikipedia, and pages split into head, middle and tail. CCNet's thresholds are the terciles of its own crawl; those
-# here suit a model of a few hundred documents, which gives all other text a high perplexity: check the metadata of the
-# job scored, then set yours. CCNet tokenizes with SentencePiece; we use words unless sentencepiece_path is set. Needs
-# KenLM's programs: tools/build_kenlm.
+# Data: Perplexity filtering with KenLM, as in CCNet
+#
+# Buckets pages by their perplexity under a language model of high-quality text. Wenzek et al. 2020, "CCNet",
+# arXiv 1911.00359, sections 3.3 and 4: 5-grams with modified Kneser-Ney smoothing, trained on Wikipedia, and pages
+# split into head, middle and tail.
+#
+# CCNet's thresholds are the terciles of its own crawl; those here suit a model of a few hundred documents, which gives
+# all other text a high perplexity: check the metadata of the job scored, then set yours. CCNet tokenizes with
+# SentencePiece; we use words unless sentencepiece_path is set. Needs KenLM's programs: tools/build_kenlm.
 name: perplexity
 
 inputs:

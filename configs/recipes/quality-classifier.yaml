@@ -1,8 +1,12 @@
-# Quality classifier: trained on curated documents against raw pages, then used to filter pages.
-# Brown et al. 2020, "Language Models are Few-Shot Learners", arXiv 2005.14165, appendix A: curated text against raw
-# pages, and a page stays if a draw from Pareto (alpha 9) exceeds 1 - score, so that some of low score stay. Model as in
-# DataComp-LM (Li et al. 2024, arXiv 2406.11794, section 4.4): fastText with pairs of words; it keeps the best tenth
-# instead: in the job chosen take {kind: classifier, keep: [{label: good, min_score: ...}]} for the draw.
+# Data: Quality filtering with a fastText classifier
+#
+# Trains a classifier on curated documents against raw pages, then filters pages with it. Brown et al. 2020, "Language
+# Models are Few-Shot Learners", arXiv 2005.14165, appendix A: a page is kept if a sample of a Pareto distribution
+# (alpha 9) exceeds 1 - score, so that some pages of low score are kept.
+#
+# The model is that of DataComp-LM (Li et al. 2024, arXiv 2406.11794, section 4.4): fastText with word bigrams. That
+# work keeps the best tenth instead: in the job chosen, replace the sampling by {kind: classifier, keep: [{label: good,
+# min_score: ...}]}.
 name: quality-classifier
 
 inputs:

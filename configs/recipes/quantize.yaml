@@ -1,15 +1,16 @@
+# Inference: Quantization to 8, 5, 4 and 3 bits, with GPTQ, compared
+#
 # One model with weights of 32, 8, 5, 4 and 3 bits: size, perplexity, benchmark scores and speed, in a table and a plot.
+# GPTQ calibrates on 90 % of the documents; the rest is held out. Each quantized model is the output of the job named
+# after it.
 #
 #     tokenmill run quantize --run-dir runs/bits --set inputs.checkpoint=MODEL --set "inputs.documents=texts/*.jsonl"
-#
-# MODEL: a checkpoint, RUN:train.checkpoint, a Hugging Face folder or a GGUF file. GPTQ calibrates on 90 % of the
-# documents; the rest is held out. Each quantized model is the output of the job named after it.
 name: quantize
 
 inputs:
-  checkpoint: null
+  checkpoint: null  # a checkpoint, RUN:train.checkpoint, a Hugging Face folder or a GGUF file
   tokenizer: null  # of a checkpoint: RUN:tokenizer.tokenizer; external models have their own
-  documents: null
+  documents: null  # text for calibration and perplexity
   items: []  # rows of multiple-choice benchmarks, as for the recipe evaluate
 
 jobs:

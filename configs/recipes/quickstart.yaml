@@ -1,5 +1,7 @@
-# From raw web pages to an evaluated language model, small enough for two cores and ten minutes.
-# tools/quickstart makes the inputs and runs it. Filters and their order are FineWeb's (arXiv 2406.17557).
+# End to end: From raw web pages to an evaluated language model
+#
+# Small enough for two cores and ten minutes. In a checkout, tools/quickstart makes the inputs and runs it. Filters and
+# their order are FineWeb's (arXiv 2406.17557).
 name: quickstart
 
 inputs:

@@ -1,9 +1,11 @@
-# RefinedWeb: the pipeline of macrodata refinement.
-# Penedo et al. 2023, "The RefinedWeb Dataset for Falcon LLM", arXiv 2306.01116, section 3, figure 2 and appendix G.
-# Shard sizes are for a sample, as in fineweb.yaml. Taken from works that quote the paper, not from it: 5-grams, 20
-# hashes of 450 buckets (G.3.1; section 3.3 of the paper says 20 buckets of 450), corrected lines of at most ten words
-# and of at most 5 % of a document, at least 20 characters left by the cuts. Its 5-grams are of GPT-2's tokens, ours of
-# words.
+# Data: RefinedWeb's filters, MinHash and exact substring dedup
+#
+# The pipeline of macrodata refinement: Penedo et al. 2023, "The RefinedWeb Dataset for Falcon LLM", arXiv 2306.01116,
+# section 3, figure 2 and appendix G. Shard sizes are for a sample, as in the recipe fineweb.
+#
+# Taken from works that quote the paper, not from it: 5-grams, 20 hashes of 450 buckets (G.3.1; section 3.3 of the paper
+# says 20 buckets of 450), corrected lines of at most ten words and of at most 5 % of a document, at least 20 characters
+# left by the cuts. Its 5-grams are of GPT-2's tokens, ours of words.
 name: refinedweb
 
 inputs:

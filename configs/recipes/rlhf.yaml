@@ -1,11 +1,12 @@
-# Learning from human feedback (Ouyang et al. 2022, arXiv 2203.02155): SFT, a reward model, then RLOO or PPO
-# (docs/reinforcement-learning.md).
+# Alignment: RLHF: SFT, a reward model, then RLOO or PPO
+#
+# Reinforcement learning from human feedback (Ouyang et al. 2022, arXiv 2203.02155; docs/reinforcement-learning.md).
 #
 #     tokenmill run rlhf --run-dir runs/rlhf --set inputs.model=MODEL \
 #         --set inputs.conversations=ROWS --set inputs.preferences=ROWS
 #
-# PPO: --set jobs.policy.config.method=ppo
-# Sampling by 8 array tasks: --set jobs.policy.config.rollouts.num_parts=8 --set jobs.rollouts.sharding.count=8
+# - PPO: --set jobs.policy.config.method=ppo
+# - Rollouts by 8 array tasks: --set jobs.policy.config.rollouts.num_parts=8 --set jobs.rollouts.sharding.count=8
 name: rlhf
 
 inputs:

@@ -1,10 +1,11 @@
-# A served model on a cluster. The command fills in the model and submits it:
+# Inference: OpenAI-compatible server as a SLURM job
+#
+# The command serve fills in the model and submits this recipe. SLURM restarts the server after preemption or the loss
+# of its node; after the time limit, or an error, the next segment takes over.
 #
 #     tokenmill serve MODEL --executor slurm --site NAME --set jobs.serve.resources.gpus=1
-#     tokenmill serve MODEL --executor slurm --site NAME --tp 8    # one task with 8 GPUs, which starts its ranks
 #
-# SLURM starts the server again after preemption or the loss of its node; after the time limit, or an error, the
-# next segment takes over.
+# Tensor parallelism: --tp 8 instead of --set gives one task with 8 GPUs, which starts its ranks.
 name: serve
 inputs: {}
 

@@ -1,11 +1,13 @@
-# Supervised fine-tuning: a model learns to answer from conversations (docs/alignment.md).
+# Alignment: Supervised fine-tuning (SFT), in full or with LoRA
+#
+# Instruction tuning on conversations (docs/alignment.md).
 #
 #     tokenmill run sft --run-dir runs/sft --set inputs.model=MODEL --set inputs.conversations=ROWS
 #     tokenmill chat runs/sft
 #
-# A model without a chat template: --set jobs.examples.config.chat_template=plain
-# On GPUs: --set 'jobs.sft.resources={tasks: 8, gpus: 1}'
-# LoRA: --set jobs.sft.config.lora.rank=16 --set jobs.sft.config.learning_rate=2e-4
+# - A model without a chat template: --set jobs.examples.config.chat_template=plain
+# - On GPUs: --set 'jobs.sft.resources={tasks: 8, gpus: 1}'
+# - LoRA: --set jobs.sft.config.lora.rank=16 --set jobs.sft.config.learning_rate=2e-4
 name: sft
 
 inputs:

@@ -1,8 +1,11 @@
-# nanoGPT's recipe for a CPU (github.com/karpathy/nanoGPT, config/train_shakespeare_char.py and the README's flags):
-# 4 layers, 4 heads, width 128, 64 characters, 12 sequences a step, 2,000 steps, no dropout; held-out loss 1.88.
-# The model is ours: rotary positions, and a gated layer of three eighths of the weights, which learns faster and
-# more. Tokens are bytes: with no more than 257 ids the tokenizer has no merges. tools/compare/shakespeare splits the text as
-# nanoGPT does and runs this.
+# Training: nanoGPT's character-level Shakespeare, on a CPU
+#
+# The settings of github.com/karpathy/nanoGPT (config/train_shakespeare_char.py and the README's flags): 4 layers, 4
+# heads, width 128, a context of 64 characters, batch size 12, 2,000 steps, no dropout; held-out loss 1.88.
+#
+# The model is ours: RoPE, and a gated MLP of three eighths of the weights, which learns faster and more. Tokens are
+# bytes: with no more than 257 ids the tokenizer has no merges. tools/compare/shakespeare splits the text as nanoGPT
+# does and runs this.
 name: shakespeare
 
 inputs:

@@ -1,14 +1,17 @@
-# Code as in The Stack v2 and StarCoder 2: language, licence, basic filters, near-duplicates, personal data.
+# Data: The Stack v2's code filters, near-dedup and PII redaction
+#
 # Lozhkov et al. 2024, "StarCoder 2 and The Stack v2", arXiv 2402.19173, sections 2.1 (languages, licences, basic and
-# language-specific filters) and 3 (near-duplicates, personal data, decontamination), read in a copy of its text. Left
-# out: malware (the paper runs ClamAV), opt-outs, and what go-enry calls generated beyond the marks in
+# language-specific filters) and 3 (near-deduplication, PII, decontamination), read in a copy of its text.
+#
+# Left out: malware (the paper runs ClamAV), opt-outs, and what go-enry calls generated beyond the marks in
 # data/filters/code_quality.py.
 name: stack-v2
 
 inputs:
   code: null  # JSON lines with a text and under other keys its path, licence and, if known, language
-  # Optional, JSON lines: files that share an n-gram with an item are dropped. Section 3.3 uses docstrings and solutions
-  # of HumanEval and MBPP, docstrings of APPS, questions of GSM8K and prompts of DS-1000, and ignores white space.
+  # For decontamination, JSON lines: files that share an n-gram with an item are dropped. Section 3.3 uses docstrings
+  # and solutions of HumanEval and MBPP, docstrings of APPS, questions of GSM8K and prompts of DS-1000, and ignores
+  # white space.
   evaluation_sets: []
 
 jobs:

@@ -1,6 +1,8 @@
-# Prompts for synthetic text from seed documents: topics, then a prompt for some pairs of audience and format.
-# After Cosmopedia (Ben Allal et al. 2024, huggingface.co/blog/cosmopedia): web samples in topic clusters, conditioned
-# on audience and format. The generation is an inference job over the prompts, which are documents.
+# Data: Prompts for synthetic data, from seed documents
+#
+# Clusters the documents by topic, then writes a prompt for some pairs of audience and format. After Cosmopedia (Ben
+# Allal et al. 2024, huggingface.co/blog/cosmopedia): web samples in topic clusters, conditioned on audience and format.
+# The prompts are documents, for a batch inference job.
 name: synthetic-prompts
 
 inputs:

@@ -1,10 +1,12 @@
-# Synthetic text for pretraining, from seed documents to token shards. After Cosmopedia (Ben Allal et al. 2024,
-# huggingface.co/blog/cosmopedia, github.com/huggingface/cosmopedia): web samples in topic clusters, prompts by audience
-# and format, generation at temperature 0.6, MinHash, 10-grams of benchmarks.
+# Data: Synthetic pretraining data, as in Cosmopedia
+#
+# From seed documents to token shards. After Ben Allal et al. 2024 (huggingface.co/blog/cosmopedia,
+# github.com/huggingface/cosmopedia): web samples in topic clusters, prompts by audience and format, sampling at
+# temperature 0.6, MinHash deduplication, decontamination by 10-grams of benchmarks.
 #
 #     tokenmill run synthetic --run-dir RUN --set inputs.seeds=DOCUMENTS --set inputs.model=FOLDER_OR_GGUF
 #
-# For a model that is served, copy this file and give the job generate an endpoint: see docs/generating-data.md.
+# For a served model, copy this recipe and give the job generate an endpoint: see docs/generating-data.md.
 name: synthetic
 
 inputs:

@@ -1,6 +1,8 @@
-# Clean documents to token shards of one size, shuffled, and to Megatron's files.
-# Documents are shuffled within each shard, then chunks of a million tokens over all shards: the order depends on
-# the seed alone, not on the number of tasks.
+# Data: Tokenization to shuffled shards and Megatron's format
+#
+# From clean documents to token shards of one size, and to Megatron's .bin and .idx files. Documents are shuffled within
+# each shard, then chunks of a million tokens over all shards: the order depends on the seed alone, not on the number of
+# tasks.
 name: tokens
 
 inputs:

@@ -1,8 +1,9 @@
-# Trains a small Llama and evaluates its weights every 200 steps: benchmark curves without keeping checkpoints.
+# Evaluation: Benchmark curves during the training of a small Llama
+#
+# Evaluates the weights every 200 steps, without keeping checkpoints. Training pauses during evaluation, so use few
+# items. The recipe follow-training evaluates in a separate job.
 #
 #     tokenmill run train-and-evaluate --run-dir RUN --set "inputs.documents=texts/*.jsonl" --set inputs.items=benchmarks/
-#
-# Training pauses during evaluation, so use few items. The recipe follow-training evaluates in a separate job.
 name: train-and-evaluate
 
 inputs:

@@ -1,4 +1,6 @@
-# Learning from answers that a program can check, with GRPO (Shao et al. 2024, arXiv 2402.03300;
+# Alignment: GRPO with verifiable rewards (RLVR)
+#
+# Reinforcement learning on answers that a program can check (Shao et al. 2024, arXiv 2402.03300;
 # docs/reinforcement-learning.md).
 #
 #     tokenmill run verifiable-rewards --run-dir runs/maths --set inputs.model=MODEL --set inputs.problems=ROWS

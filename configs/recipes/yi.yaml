@@ -1,12 +1,14 @@
-# Web text as for Yi: heuristics, learned filters, filters by clusters, deduplication at three levels.
+# Data: Yi's heuristic, learned and cluster filters, and dedup
+#
 # Young et al. 2024, "Yi: Open Foundation Models by 01.AI", arXiv 2403.04652, section 2.1 and figure 1, which give the
-# order and the kinds of filters and no thresholds: language, metrics of the text, repetition, corrections, perplexity,
-# quality, paragraphs, MinHash, exact substrings, safety, topics (read in notes that retell the paper, page by page).
-# The thresholds here are those of the works that it follows: Gopher (arXiv 2112.11446, appendix A.1), CCNet (arXiv
-# 1911.00359) and RefinedWeb (arXiv 2306.01116). Of its learned filters the quality scorer is here, trained in the run.
-# Perplexity needs a language model: train one with the recipe perplexity, then add {kind: perplexity, model_path: ...,
-# max_perplexity: ...} before the classifier of the job learned. The scorers of coherence and of safety are models of
-# the paper's own.
+# order and the kinds of filters and no thresholds: language, text metrics, repetition, corrections, perplexity,
+# quality, deduplication of paragraphs, by MinHash and of exact substrings, safety, topics (read in notes that summarize
+# the paper, page by page). The thresholds here are those of the works that it follows: Gopher (arXiv 2112.11446,
+# appendix A.1), CCNet (arXiv 1911.00359) and RefinedWeb (arXiv 2306.01116).
+#
+# Of its learned filters the quality scorer is here, trained in the run. Perplexity needs a language model: train one
+# with the recipe perplexity, then add {kind: perplexity, model_path: ..., max_perplexity: ...} before the classifier of
+# the job learned. The coherence and safety scorers are the paper's own models.
 name: yi
 
 inputs:
