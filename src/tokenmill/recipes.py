@@ -3,6 +3,7 @@
     configs/recipes/quickstart.yaml ─┐
     --set inputs.crawl=PATH ─────────┴─ load_recipe ─> Recipe(jobs with complete, typed configs)
     slurm/<site>.yaml ───────────────── load_site ───> Site
+    configs/recipes/quickstart.yaml ─── load_outline ─> Recipe(inputs and jobs as written; nothing imported)
 
 Only this module sees every package: it imports the entry of each job and builds the entry's config, so that a
 typo in the last job stops the run before the first one starts.
@@ -31,8 +32,20 @@ from tokenmill.executors.ports import Ports, check_port, ports_of
 from tokenmill.executors.site import Site
 from tokenmill.external_models import with_imports
 
+__all__ = [
+    "check_packages",
+    "find",
+    "find_recipe",
+    "list_recipes",
+    "load_outline",
+    "load_recipe",
+    "load_site",
+    "recipe_of_run",
+]
+
 _HOME = (Path(tokenmill.__file__).parent / "configs").resolve().parent
 """Holds ``configs`` and ``slurm``: the checkout, reached through symlinks, or the installed package."""
+_RECIPES = "configs/recipes"
 _RECIPE_KEYS = ("name", "inputs", "jobs", "secrets")
 _JOB_OUTPUT_PREFIX = "input:"
 """Prefix of a path that another job of the recipe will write."""
@@ -77,23 +90,19 @@ def load_recipe(path: str, overrides: Sequence[str] = (), *, need_inputs: bool =
         InputError: a recipe input is missing or empty.
         MissingExtraError: an entry needs a package that is not installed.
     """
-    url = find("recipe", path, "configs/recipes")
-    values = config.load_yaml(url)
+    values = config.load_yaml(find_recipe(path))
     _check_overrides(values.mapping, overrides)
     optional = _optional_inputs(values.mapping)
     values = config.override(values, overrides)
-    recipe = config.build(_RecipeValues, values.mapping, values.place)
-    if not recipe.jobs:
-        raise ConfigError("a recipe without jobs", where=url, expected="jobs: {name: {entry: ...}}")
-    all_jobs, all_inputs = with_imports(
-        _resolve_job_references(recipe.jobs, recipe.jobs, values.place.at("jobs")), recipe.inputs
-    )
+    recipe = _recipe_values(values)
+    all_jobs, all_inputs = with_imports(recipe.jobs, recipe.inputs)
     recipe = dataclasses.replace(recipe, jobs=all_jobs, inputs=all_inputs)
     jobs = {
         name: _resolve_inputs(job, recipe.inputs, values.place.at("jobs", name))
         for name, job in recipe.jobs.items()
     }
-    checked = {name: _job(name, job, values.place.at("jobs", name)) for name, job in jobs.items()}
+    places = {name: values.place.at("jobs", name) for name in jobs}
+    checked = {name: _with_config(_job(name, jobs[name], place), place) for name, place in places.items()}
     _check_names(checked, recipe.inputs)
     finder = _InputFinder(need_inputs, values.place)
     inputs = {
@@ -109,6 +118,44 @@ def load_recipe(path: str, overrides: Sequence[str] = (), *, need_inputs: bool =
     return Recipe(
         name=recipe.name, inputs=inputs, jobs=ordered, secrets=recipe.secrets, results=finder.results
     )
+
+
+def load_outline(values: config.Values) -> Recipe:
+    """Graph of a recipe file as it is written: no entry is imported and no input searched, so it cannot run.
+
+    Its inputs are the file's defaults; required and optional ones have no paths.
+
+    Raises:
+        ConfigError: the file or the graph is wrong.
+    """
+    recipe = _recipe_values(values)
+    jobs = tuple(_job(name, job, values.place.at("jobs", name)) for name, job in recipe.jobs.items())
+    inputs = {
+        name: (paths,) if isinstance(paths, str) else paths or () for name, paths in recipe.inputs.items()
+    }
+    return Recipe(name=recipe.name, inputs=inputs, jobs=jobs, secrets=recipe.secrets)
+
+
+def list_recipes() -> dict[str, str]:
+    """Name -> file of the shipped recipes, and of those in ``configs/recipes`` of the working directory."""
+    return _named_files(_RECIPES)
+
+
+def find_recipe(name: str) -> str:
+    """URL of a recipe given by path or by name.
+
+    Raises:
+        ConfigError: there is none.
+    """
+    try:
+        return find("recipe", name, _RECIPES)
+    except ConfigError as error:
+        advice = error.fix
+        if _is_path(name):
+            near = config.nearest(Path(name).stem, list_recipes())
+            advice = f"{advice}, or {near}" if near else f"{advice};"
+        fix = f"{advice} `tokenmill recipes` lists the shipped recipes".lstrip()
+        raise ConfigError(error.what, where=error.where, expected=error.expected, fix=fix) from None
 
 
 def recipe_of_run(values: Mapping[str, Any], where: str) -> Recipe:
@@ -155,16 +202,40 @@ def find(what: str, name: str, folder: str) -> str:
     Raises:
         ConfigError: there is none.
     """
-    if name.endswith((".yaml", ".yml")) or "/" in name:
+    if _is_path(name):
         if not storage.exists(name):
             raise ConfigError(f"no such {what}", where=storage.absolute(name), fix="check the path")
         return name
-    folders = list(dict.fromkeys(path.absolute() for path in (Path(folder), _HOME / folder)))
-    for parent in folders:
+    for parent in _folders(folder):
         if (parent / f"{name}.yaml").is_file():
             return str(parent / f"{name}.yaml")
-    known = {path.stem for parent in folders for path in parent.glob("*.yaml")}
-    raise config.unknown(what, name, known, " and ".join(map(str, folders)))
+    raise config.unknown(what, name, _named_files(folder), " and ".join(map(str, _folders(folder))))
+
+
+def _is_path(name: str) -> bool:
+    return name.endswith((".yaml", ".yml")) or "/" in name
+
+
+def _folders(folder: str) -> list[Path]:
+    """A folder of the working directory, then that of the installation."""
+    return list(dict.fromkeys(path.absolute() for path in (Path(folder), _HOME / folder)))
+
+
+def _named_files(folder: str) -> dict[str, str]:
+    """Name -> file that ``find`` gives for it, sorted by name."""
+    files = [path for parent in reversed(_folders(folder)) for path in parent.glob("*.yaml")]
+    return dict(sorted({path.stem: str(path) for path in files if path.is_file()}.items()))
+
+
+def _recipe_values(values: config.Values) -> _RecipeValues:
+    """Values of a recipe file, with the references between jobs resolved."""
+    recipe = config.build(_RecipeValues, values.mapping, values.place)
+    if not recipe.jobs:
+        raise ConfigError(
+            "a recipe without jobs", where=values.place.source, expected="jobs: {name: {entry: ...}}"
+        )
+    jobs = _resolve_job_references(recipe.jobs, recipe.jobs, values.place.at("jobs"))
+    return dataclasses.replace(recipe, jobs=jobs)
 
 
 def _check_overrides(mapping: Mapping[str, Any], overrides: Sequence[str]) -> None:
@@ -233,13 +304,13 @@ def _resolve_inputs(value: Any, inputs: Mapping[str, object], place: Place) -> A
     return _absolute(str(path)) if path is not None else value
 
 
-def _job(name: str, mapping: Mapping[str, Any], place: Place) -> _CheckedJob:
+def _job(name: str, mapping: Mapping[str, Any], place: Place) -> Job:
     """A job of a recipe file; its name is the key above it."""
     if "name" in mapping:
         raise config.unknown(
             "key", "name", {item.name for item in dataclasses.fields(Job)} - {"name"}, place.at("name")
         )
-    return _with_config(config.build(Job, {**mapping, "name": name}, place), place)
+    return config.build(Job, {**mapping, "name": name}, place)
 
 
 def _with_config(job: Job, place: Place) -> _CheckedJob:

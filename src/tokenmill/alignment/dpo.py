@@ -130,7 +130,8 @@ def _side(logprobs: Tensor, answer: Answer) -> Side:
             "the examples lack the log-probabilities of a reference model",
             where="input examples",
             expected="the port examples of a job with the entry tokenmill.alignment.reference.run",
-            fix="add that job as in the recipe dpo, or --set jobs.JOB.config.loss=simpo, which needs none",
+            fix="add that job as in `tokenmill recipes dpo`, or --set jobs.JOB.config.loss=simpo, which "
+            "needs none",
         )
     return Side(logprobs, answer.reference)
 

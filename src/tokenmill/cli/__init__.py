@@ -28,6 +28,7 @@ from tokenmill.values import missing_package
 __all__ = ["app", "main"]
 
 COMMANDS = {
+    "recipes": "list the recipes, or show the inputs and jobs of one; --copy",
     "plan": "show what would be done; nothing is written or submitted",
     "run": "run a recipe, or continue a run",
     "status": "show the progress of a run; --watch",

@@ -103,7 +103,9 @@ def show_errors(debug: bool) -> Iterator[None]:
         raise typer.Exit(1) from None
 
 
-RecipeArgument = Annotated[str, typer.Argument(help="A recipe file, or the name of one in configs/recipes.")]
+RecipeArgument = Annotated[
+    str, typer.Argument(help="A recipe file, or a name that `tokenmill recipes` lists.")
+]
 RunArgument = Annotated[str, typer.Argument(help="Folder of the run.")]
 RunOption = Annotated[str, typer.Option("--run-dir", help="Folder of the run; new, or to continue.")]
 DetachOption = Annotated[bool, typer.Option("--detach", help="Submit to SLURM and return.")]

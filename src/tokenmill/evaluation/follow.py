@@ -94,7 +94,7 @@ def run(config: FollowConfig, task: Task) -> None:
             where=f"job {task.job.name}",
             expected="layout array, sharding {mode: whole}",
             got=f"{task.world_size} ranks, {task.num_shards} shards",
-            fix="evaluate the checkpoints of a large model after training: recipe evaluate",
+            fix="evaluate the checkpoints of a large model after training: see `tokenmill recipes evaluate`",
         )
     evaluation = config.evaluation  # validated now, not when the first checkpoint appears
     task_engine(evaluation.engine, task)

@@ -61,7 +61,8 @@ def read_run(run_url: str) -> dict[str, Any]:
             "no run in this folder",
             where=run_url,
             expected="run.json",
-            fix="check the path, or start one with tokenmill run RECIPE --run-dir FOLDER",
+            fix="check the path, or start one with tokenmill run RECIPE --run-dir FOLDER; "
+            "`tokenmill recipes` lists the recipes",
         )
     return dict(storage.read_json(url))
 

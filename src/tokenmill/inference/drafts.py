@@ -49,7 +49,7 @@ def load_draft(name: str, num_tokens: int, model: LoadedModel, *, is_typical: bo
         raise ConfigError(
             "typical acceptance needs Medusa heads",
             where="--draft",
-            expected="the run of a recipe medusa",
+            expected="a run of the recipe medusa; see `tokenmill recipes medusa`",
             got=name or "nothing",
         )
     if name == NGRAM:

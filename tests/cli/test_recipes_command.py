@@ -1,0 +1,204 @@
+"""tokenmill recipes: the list, one recipe, and copies."""
+
+import json
+import os
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from typer.main import get_command
+from typer.testing import CliRunner, Result
+
+from tokenmill import recipes
+from tokenmill.cli import app
+from tokenmill.cli.recipes import STAGES
+from tokenmill.executors.graph import lay_out
+
+FOLDER = Path(__file__).parents[2] / "configs/recipes"
+SHIPPED = sorted(path.stem for path in FOLDER.glob("*.yaml"))
+OWN = """\
+name: own
+inputs:
+  pages: null  # [bold]WARC[/] files, the user's
+  # Above
+  # the key.
+  lists: "a #1"  # And beside it.
+  extra: []
+jobs:
+  last: {entry: not.installed.run, inputs: {documents: first.documents}, after: [other]}
+  first: {entry: not.installed.run, inputs: {source: pages}}
+  other: {entry: "${jobs.first.entry}"}
+"""
+
+
+@pytest.fixture(autouse=True)
+def in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COLUMNS", "80")
+
+
+def invoke(*words: str) -> Result:
+    return CliRunner().invoke(app, ["recipes", *words])
+
+
+def shown(*words: str) -> Any:
+    result = invoke(*words, "--json")
+    assert result.exit_code == 0, result.output
+    return json.loads(result.stdout)
+
+
+def refusal(*words: str) -> str:
+    result = invoke(*words)
+    assert (result.exit_code, result.stdout) == (1, "")
+    assert "unexpected" not in result.stderr
+    return result.stderr
+
+
+def test_every_shipped_recipe_has_a_stage_and_a_summary_on_one_line() -> None:
+    rows = shown()
+    assert sorted(row["name"] for row in rows) == SHIPPED
+    wrong = [row["name"] for row in rows if not (row["stage"] and row["summary"])]
+    assert wrong == [], f"begin the file with `# STAGE: Summary`; stages: {STAGES}"
+    assert invoke("--quiet").stdout.split() == [row["name"] for row in rows]
+    lines = invoke().stdout.splitlines()
+    assert [line for line in lines if line in STAGES] == list(STAGES)
+    assert [line.split(maxsplit=1) for line in lines if line.startswith(" ")] == [
+        [row["name"], row["summary"]] for row in rows
+    ]
+    assert max(map(len, lines)) <= 80
+
+
+@pytest.mark.parametrize("name", SHIPPED)
+def test_the_command_line_of_a_recipe_is_understood(name: str) -> None:
+    about = shown(name)
+    assert all(item["description"] for item in about["inputs"])
+    _, subcommand, *words = shlex.split(about["command"])
+    printed = invoke(name).stdout.partition("\nRun\n")[2].replace("\\\n", "").splitlines()[0]
+    assert shlex.split(printed) == shlex.split(about["command"])
+    group: Any = get_command(app)
+    given = group.get_command(None, subcommand).make_context(subcommand, words).params
+    if subcommand == "run":
+        assert given["recipe"] == name
+        keys = {text.partition("=")[0] for text in given["overrides"]}
+        assert keys >= {f"inputs.{item['name']}" for item in about["inputs"] if item["required"]}
+
+
+@pytest.mark.parametrize("name", SHIPPED)
+def test_a_copy_has_the_same_jobs_and_identities_in_any_folder(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def planned(recipe: str) -> dict[str, Any]:
+        loaded = recipes.load_recipe(recipe, inputs, need_inputs=False)
+        return {key: (node.job, node.identity, node.parents) for key, node in lay_out(loaded, "/run").items()}
+
+    about = shown(name, "--copy", "new folder/mine.yaml")
+    copy = tmp_path / "new folder/mine.yaml"
+    assert os.listdir(copy.parent) == [copy.name]
+    assert about["command"].startswith("tokenmill run 'new folder/mine.yaml' --run-dir ")
+    example = (f"tokenmill run {name} ", "tokenmill run 'new folder/mine.yaml' ")
+    assert copy.read_text("utf-8") == (FOLDER / f"{name}.yaml").read_text("utf-8").replace(*example)
+    inputs = [f"inputs.{item['name']}={tmp_path}/input" for item in about["inputs"] if not item["default"]]
+    original = planned(name)
+    monkeypatch.chdir(copy.parent)
+    assert planned("mine.yaml") == original
+    assert [(job["name"], job["entry"], tuple(job["after"])) for job in about["jobs"]] == [
+        (key, job.entry, parents) for key, (job, _, parents) in original.items()
+    ]
+
+
+def test_a_tokenizer_is_optional_where_a_model_may_bring_it() -> None:
+    def required(name: str) -> list[str]:
+        return [item["name"] for item in shown(name)["inputs"] if item["required"]]
+
+    assert required("sft") == ["model", "conversations"]
+    assert required("on-the-fly") == ["documents", "tokenizer"]
+
+
+def test_a_file_without_a_header_and_with_entries_that_are_not_installed() -> None:
+    Path("own.yaml").write_text(OWN)
+    assert invoke("own.yaml").stdout == (
+        f"own\n{Path('own.yaml').absolute()}\n"
+        "\nInputs\n"
+        "  pages  required  [bold]WARC[/] files, the user's\n"
+        "  lists  optional  Above the key. And beside it. (default: a #1)\n"
+        "  extra  optional\n"
+        "\nJobs\n"
+        "  job    entry              after\n"
+        "  first  not.installed.run  -\n"
+        "  other  not.installed.run  -\n"
+        "  last   not.installed.run  first, other\n"
+        "\nRun\n"
+        "  tokenmill run own.yaml --run-dir runs/own --set inputs.pages=PATH\n"
+    )
+    assert invoke("own.yaml", "--quiet").stdout == shown("own.yaml")["command"] + "\n"
+
+
+@pytest.mark.parametrize(
+    ("header", "expected"),
+    [
+        ("# data: Mine\n# One\n# two.\n#\n# - a\n# - b\n", ("Data", "Mine", ["One two.", "- a", "- b"])),
+        ("---\n\n#####\n# TODO: a long\n# line\n#\n# More.\n", ("", "TODO: a long line", ["More."])),
+        ("#\n", ("", "", [])),
+        ("#     tokenmill run sft --run-dir first\n", ("", "", ["    tokenmill run sft --run-dir first"])),
+    ],
+)
+def test_headers(header: str, expected: tuple[str, str, list[str]]) -> None:
+    Path("own.yaml").write_text(header + OWN)
+    about = shown("own.yaml")
+    assert (about["stage"], about["summary"], about["description"]) == expected
+    assert about["command"].startswith("tokenmill run own.yaml ")
+    assert invoke("own.yaml").exit_code == 0
+
+
+def test_recipes_of_the_working_directory_are_listed_as_they_would_run() -> None:
+    folder = Path("configs/recipes")
+    folder.mkdir(parents=True)
+    (folder / "sft.yaml").write_text("# [red]Mine\x1b[2J\n" + OWN)
+    (folder / "latin.yaml").write_bytes(b"# caf\xe9\n")
+    rows = [(row["name"], row["stage"]) for row in shown()]
+    assert (len(rows), rows[-2:]) == (len(SHIPPED) + 1, [("latin", ""), ("sft", "")])
+    others = invoke().stdout.partition("\nOther\n")[2]
+    assert others.split()[:6] == ["latin", "not", "UTF-8", "text", "sft", "[red]Mine[2J"]
+
+
+def test_unknown_recipes_get_the_nearest_names_and_the_command() -> None:
+    assert "did you mean 'fineweb'" in refusal("finweb")
+    assert "check the path, or did you mean 'sft'? `tokenmill recipes` lists" in refusal("sft.yaml")
+    assert "check the path; `tokenmill recipes` lists" in refusal("qqq.yaml")
+    assert (
+        "fix: `tokenmill recipes` lists" in CliRunner().invoke(app, ["run", "qqq", "--run-dir", "r"]).stderr
+    )
+
+
+def test_refused_copies_write_nothing(tmp_path: Path) -> None:
+    Path("mine.yaml").write_text("edited")
+    assert "exists already" in refusal("sft", "--copy", "mine.yaml")
+    assert "fix: --copy new.yaml" in refusal("sft", "--copy", "new")
+    assert "fix: --copy ./sft.yaml" in refusal("sft", "--copy", ".")
+    assert "could not write the copy" in refusal("sft", "--copy", "mine.yaml/new.yaml")
+    assert "--copy needs a recipe" in refusal("--copy", "new.yaml")
+    assert "a mapping is needed" in refusal("mine.yaml", "--copy", "new.yaml")
+    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {"mine.yaml": "edited"}
+
+
+def test_a_full_disk_leaves_no_part_of_a_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(descriptor: int) -> None:
+        raise OSError(28, "No space left on device")
+
+    monkeypatch.setattr(os, "fsync", fail)
+    assert "No space left" in refusal("sft", "--copy", "mine.yaml")
+    assert os.listdir(tmp_path) == []
+
+
+def test_a_copy_into_the_home_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert invoke("sft", "--copy=~/mine.yaml", "--quiet").stdout == f"{tmp_path}/mine.yaml\n"
+
+
+def test_no_entry_and_no_large_package_is_imported() -> None:
+    code = "import sys; from tokenmill import cli; sys.argv[1:] = ['recipes', 'rlhf']\ntry: cli.main()\n"
+    code += "finally: print({'numpy', 'torch', 'submitit', 'tokenmill.alignment'} & sys.modules.keys())"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True).endswith("\nset()\n")
