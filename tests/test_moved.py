@@ -41,6 +41,14 @@ assert (verify.__module__, units.__spec__.name) == ("tokenmill.cli.verify", "tok
     subprocess.run([sys.executable, "-W", "error", "-c", program], check=True)
 
 
+def test_old_names_are_added_to_a_stated_all():
+    stated = "tokenmill.executors.job"
+    assert "\n__all__ = [" in Path(importlib.import_module(stated).__file__).read_text()
+    names = {}
+    exec(f"from {stated} import *", names)
+    assert {"Job", "identity_of"} <= names.keys()
+
+
 def test_unknown_names_still_fail():
     assert not hasattr(importlib.import_module("tokenmill.executors.reign"), "Nothing")
     with pytest.raises(ModuleNotFoundError):

@@ -23,6 +23,26 @@ A message says what happened, where, what was expected against what was found, a
 
 from typing import Any
 
+__all__ = [
+    "ConfigError",
+    "EndpointError",
+    "FormatError",
+    "GangError",
+    "HangError",
+    "IdentityError",
+    "InputError",
+    "JobError",
+    "MissingExtraError",
+    "QueueFullError",
+    "StartError",
+    "StorageError",
+    "SubmissionError",
+    "TokenmillError",
+    "TrainingError",
+    "VersionError",
+    "WorldError",
+]
+
 
 class TokenmillError(Exception):
     """An error whose message a user can act on.

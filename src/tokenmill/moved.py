@@ -84,6 +84,9 @@ class _Loader(SourceFileLoader):
             return
         if self.path:
             super().exec_module(module)
+        if "__all__" in vars(module):  # ``import *`` keeps giving the names that have left
+            old_names = filter(str.isidentifier, NAMES[self.name])
+            vars(module)["__all__"] = [*vars(module)["__all__"], *old_names]
         vars(module)["__getattr__"] = names_of(self.name)
         for old, (_, new) in NAMES[self.name].items():
             if "." in old:

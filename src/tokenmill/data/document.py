@@ -24,6 +24,23 @@ import zstandard
 
 from tokenmill.errors import FormatError, VersionError
 
+__all__ = [
+    "EXTENSION",
+    "FRAME_BYTES",
+    "VERSION",
+    "ByteSink",
+    "Document",
+    "DocumentWriter",
+    "Frame",
+    "batched",
+    "first_key",
+    "is_documents_file",
+    "read_frame",
+    "read_frames",
+    "read_lines",
+    "to_line",
+]
+
 EXTENSION = ".jsonl.zst"
 VERSION = 1
 FRAME_BYTES = 1 << 20

@@ -34,7 +34,7 @@ from tokenmill.data.formats.warc import read_warc
 from tokenmill.errors import FormatError, InputError
 from tokenmill.executors.job import Piece, Task
 
-__all__ = ["Account", "ReaderConfig", "account_of", "read_documents", "report_reading"]
+__all__ = ["Account", "Read", "ReaderConfig", "account_of", "format_of", "read_documents", "report_reading"]
 
 _MAX_LOGGED = 100
 Read = Callable[[BinaryIO, ReadContext], Iterator[Document]]

@@ -38,6 +38,8 @@ from tokenmill.executors.postmortem import (
 )
 from tokenmill.executors.run_state import JobStatus, job_status
 
+__all__ = ["Driver", "run_recipe"]
+
 _log = logging.getLogger("tokenmill.driver")
 _MAX_IDLE_LAUNCHES = 3
 """Launches in a row of a job in which no task began an attempt."""

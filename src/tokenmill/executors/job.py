@@ -24,6 +24,23 @@ from tokenmill.executors.pace import Pace
 from tokenmill.executors.world import TaskWorld
 from tokenmill.telemetry import Counters, Report
 
+__all__ = [
+    "GangPart",
+    "Job",
+    "Layout",
+    "Piece",
+    "Recipe",
+    "Resources",
+    "Result",
+    "Shard",
+    "Sharding",
+    "Task",
+    "TaskOutput",
+    "TaskStopped",
+    "Tolerance",
+    "cpu_seconds",
+]
+
 Layout = Literal["array", "gang"]
 
 

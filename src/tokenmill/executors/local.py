@@ -10,6 +10,8 @@ from tokenmill.executors.processes import end_processes, has_failed, start_tasks
 from tokenmill.executors.stop import Stop
 from tokenmill.executors.worker import install_secrets, work
 
+__all__ = ["LocalExecutor"]
+
 
 class LocalExecutor(BlockingExecutor):
     """One task in this process; only gangs of several ranks get their own processes."""

@@ -37,6 +37,8 @@ from tokenmill.executors.mpi_start import (
 )
 from tokenmill.executors.worker import VISIBLE_GPUS, allocated_tasks, variables
 
+__all__ = ["MpiExecutor"]
+
 _GRACE_SECONDS = 10.0
 
 

@@ -14,6 +14,8 @@ from typing import Any, TypeVar
 from tokenmill.errors import ConfigError
 from tokenmill.values import Place, nearest, unknown
 
+__all__ = ["ONLY", "Describe", "Function", "Ports", "check_port", "ports", "ports_of"]
+
 ONLY = ""
 """Placeholder for the one input that has no other use, whatever its name."""
 Describe = Callable[[Any], "Ports"]

@@ -34,6 +34,8 @@ from tokenmill.executors.worker import (
     work,
 )
 
+__all__ = ["ProcessesExecutor", "end_processes", "has_failed", "process_main", "start_tasks"]
+
 _GRACE_SECONDS = 10.0
 _LOST_SECONDS = 1.0
 """Grace period for the peers of a rank that failed: they can only wait for it."""

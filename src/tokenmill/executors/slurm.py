@@ -34,6 +34,8 @@ from tokenmill.executors.slurm_script import (
 )
 from tokenmill.executors.slurm_states import ends_of, obstacle_of, ran_out_of_memory
 
+__all__ = ["NAME_PREFIX", "SlurmExecutor", "batch_script", "check_folder", "chunks_of", "job_name"]
+
 _DEFAULT_ARRAY_SIZE = 1001
 """Default of MaxArraySize, from slurm.conf(5)."""
 _log = logging.getLogger("tokenmill.slurm")

@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 from tokenmill.inference.sampling import SamplingConfig
 from tokenmill.values import added, changed
 
+__all__ = ["EndpointConfig", "EngineConfig", "GenerateConfig"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class EngineConfig:

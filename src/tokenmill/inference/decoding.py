@@ -4,6 +4,8 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+__all__ = ["Generated", "Prompt", "StopCondition", "StoppingCriteria"]
+
 StopCondition = Callable[[Sequence[int]], bool]
 """Stop condition on a sequence's generated ids."""
 

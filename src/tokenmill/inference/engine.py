@@ -48,6 +48,18 @@ from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.tokens.tokenizer import Tokenizer
 
+__all__ = [
+    "DTYPES",
+    "Engine",
+    "EngineConfig",
+    "Score",
+    "check_engine",
+    "load_engine",
+    "resolve_engine",
+    "task_engine",
+    "threads",
+]
+
 DTYPES = devices.DTYPES
 _UNKNOWN_SEQ_LEN = 2048
 """Context length of a model whose training length is unknown."""

@@ -30,6 +30,8 @@ from tokenmill.tokens.gguf_tokenizer import tokenizer_files
 from tokenmill.tokens.special import TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 
+__all__ = ["LoadedModel", "checkpoint_engine", "folder_of", "load_model", "lone_world"]
+
 _RESULT = re.compile(r"(.+):([\w-]+)\.([\w-]+)")
 _RUN = re.compile(r"(.+)/(?:jobs|latest)/[\w-]+/.+")
 _RUN_FILE = "run.json"

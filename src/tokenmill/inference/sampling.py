@@ -17,6 +17,8 @@ import numpy.typing as npt
 
 from tokenmill.errors import ConfigError
 
+__all__ = ["Array", "SamplingConfig", "choose", "distribution", "draw", "uniform"]
+
 Array = npt.NDArray[np.float64]
 
 

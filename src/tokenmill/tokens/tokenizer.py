@@ -21,7 +21,7 @@ from tokenmill.tokens.engine import Encoded, FastEngine, is_fast_safe
 from tokenmill.tokens.interruptible import interruptible
 from tokenmill.tokens.special import END_TOKEN, companions, read_special
 
-__all__ = ["END_TOKEN", "MAX_TRAINED_WORD", "Tokenizer", "TrainOptions", "train"]
+__all__ = ["END_TOKEN", "MAX_TRAINED_WORD", "Tokenizer", "TrainOptions", "tokenizers_package", "train"]
 
 # Qwen2's pre-tokenizer: a word takes at most one leading symbol; the rule for digits is a parameter.
 _WORDS = (

@@ -8,6 +8,8 @@ from tokenmill.data.document import Document
 from tokenmill.errors import TokenmillError
 from tokenmill.telemetry import Counters
 
+__all__ = ["Block", "Filter", "OnDrop", "Tally"]
+
 OnDrop = Callable[[Document, str, str], None]
 
 

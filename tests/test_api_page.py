@@ -1,0 +1,39 @@
+"""docs/api.md: its examples run and print what it shows, and its names are offered."""
+
+import importlib
+import pkgutil
+import re
+from pathlib import Path
+
+import pytest
+
+PAGE = (Path(__file__).parents[1] / "docs/api.md").read_text("utf-8")
+PROGRAM = "\n".join(re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL))
+TABLE = re.findall(r"(?m)^\|.*\| `(tokenmill[\w.]+)` \| (.*) \|$", PAGE)
+IMPORTS = re.findall(r"(?m)^from (tokenmill[\w.]+) import (.*)$", PROGRAM)
+
+
+def test_the_examples_print_what_the_page_shows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    exec(compile(PROGRAM, "examples of docs/api.md", "exec"), {"__name__": "examples"})
+    shown = re.findall(r"(?m)^print\(.*\)  # (.*)$", PROGRAM)
+    assert len(shown) > 5
+    assert capsys.readouterr().out.splitlines() == shown
+
+
+def test_every_dotted_name_imports() -> None:
+    names = set(re.findall(r"\btokenmill(?:\.\w+)+", PAGE))
+    assert len(names) > 15
+    for name in names:
+        pkgutil.resolve_name(name)
+
+
+def test_every_name_is_offered_by_its_module() -> None:
+    assert len(TABLE) > 15
+    listed = [(module, re.findall(r"`(\w+)`", cell)) for module, cell in TABLE]
+    for name, names in [*listed, *((module, names.split(", ")) for module, names in IMPORTS)]:
+        module = importlib.import_module(name)
+        assert module.__name__ == name, "the page names a module that has moved"
+        assert set(names) <= set(vars(module)["__all__"]), name
