@@ -8,7 +8,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.errors import ConfigError
 
-__all__ = ["Regex", "RegexConfig"]
+__all__ = ["Regex", "RegexConfig", "check_reason", "compile_pattern"]
 
 
 @dataclass(frozen=True, kw_only=True)
