@@ -37,6 +37,8 @@ from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.executors.worker import VISIBLE_GPUS, allocated_tasks, variables
 
+__all__ = ["MpiExecutor"]
+
 _GRACE_SECONDS = 10.0
 
 

@@ -34,6 +34,8 @@ from tokenmill.executors.job import Resources
 from tokenmill.executors.launch import Launch, Obstacle, record_intent
 from tokenmill.executors.ledger import JobFolder
 
+__all__ = ["NAME_PREFIX", "SlurmExecutor", "batch_script", "check_folder", "chunks_of", "job_name"]
+
 _DEFAULT_ARRAY_SIZE = 1001
 """Default of MaxArraySize, from slurm.conf(5)."""
 _log = logging.getLogger("tokenmill.slurm")
