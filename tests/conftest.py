@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import gc
 import importlib
 import json
 import os
@@ -10,7 +11,7 @@ import subprocess
 import sys
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,8 @@ collect_ignore = ["support"]
 
 # a shell starts what it puts in the background with Ctrl-C ignored, and tests' programs would inherit that
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+gc.set_threshold(50_000)  # collecting tests creates millions of objects and no garbage
 
 FAKE_PROGRAMS = Path(__file__).parent / "fake_slurm" / "bin"
 
@@ -103,6 +106,25 @@ def fake_slurm(
     assert fake.stop(), "the fake scheduler did not end"
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
+    """Mark the cases of a test as slow that its ``slow_except`` does not name."""
+    made = yield
+    cases = made if isinstance(made, list) else []
+    if cases and (mark := cases[0].get_closest_marker("slow_except")):
+        ids = [case.callspec.id for case in cases]
+        assert set(mark.args) <= set(ids), f"{cases[0].originalname}: slow_except{mark.args}, but has {ids}"
+        for case in cases:
+            if case.callspec.id not in mark.args:
+                case.add_marker(pytest.mark.slow)
+    return made
+
+
+def pytest_collection_finish() -> None:
+    """Keep the garbage collector away from all that was imported."""
+    gc.freeze()
+
+
 @pytest.hookimpl(trylast=True)  # after -m and -k
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Deselect tests on a fake cluster that also run on a real one."""
@@ -172,7 +194,7 @@ def s3_servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[s
         yield server_of
 
 
-@pytest.fixture(params=["seaweed", "rclone"])
+@pytest.fixture(params=["seaweed", pytest.param("rclone", marks=pytest.mark.slow)])
 def s3_proxy(
     request: pytest.FixtureRequest,
     s3_servers: Callable[[str], Any],

@@ -3,8 +3,6 @@
 import subprocess
 import sys
 
-import pytest
-
 PACKAGES = ("kernels", "parallel", "models", "training", "inference")
 BASE = (
     "submitit",
@@ -16,6 +14,8 @@ BASE = (
     "zstandard",
     "yaml",
     "tokenizers",
+    "gigatoken",
+    "fastwarc",
     "triton",
     "numba",
 )
@@ -23,7 +23,7 @@ BASE = (
 NEEDS_MORE = {"tokenmill.training.on_the_fly": "orjson"}
 NEEDS_MORE |= dict.fromkeys(
     (
-        f"tokenmill.kernels.{n}"
+        f"tokenmill.kernels.cpu.{n}"
         for n in (
             *("atomics", "numba_ops", "numba_packed", "paged_attention", "shared_products"),
             *("pass_program", "pass_steps", "tile_code", "vector_code"),
@@ -34,7 +34,7 @@ NEEDS_MORE |= dict.fromkeys(
 NEEDS_MORE |= dict.fromkeys(
     (
         "tokenmill.inference.batch.job",
-        *(f"tokenmill.inference.batch_{n}" for n in ("body", "config", "backends", "rows", "shard")),
+        *(f"tokenmill.inference.batch.{n}" for n in ("body", "config", "backends", "rows", "shard")),
     ),
     "orjson",
 )
@@ -44,22 +44,22 @@ PROGRAM = """
 import importlib, pkgutil, sys
 sys.modules |= dict.fromkeys({base!r})
 from tokenmill.errors import MissingExtraError
-room = importlib.import_module("tokenmill.{room}")
-count = 1
-for found in pkgutil.walk_packages(room.__path__, room.__name__ + "."):
-    try:
-        importlib.import_module(found.name)
-        count += 1
-    except (ImportError, MissingExtraError) as error:
-        if {needs_more!r}.get(found.name) not in str(error).split():
-            raise
-print(count)
+for name in {packages!r}:
+    package = importlib.import_module("tokenmill." + name)
+    for found in pkgutil.walk_packages(package.__path__, package.__name__ + "."):
+        try:
+            importlib.import_module(found.name)
+            print(found.name)
+        except (ImportError, MissingExtraError) as error:
+            if {needs_more!r}.get(found.name) not in str(error).split():
+                raise
 """
 
 
-@pytest.mark.parametrize("room", PACKAGES)
-def test_packages_import_without_the_base_install(room: str) -> None:
-    program = PROGRAM.format(base=BASE, room=room, needs_more=NEEDS_MORE)
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+def test_packages_import_without_the_base_install() -> None:
+    program = PROGRAM.format(base=BASE, packages=PACKAGES, needs_more=NEEDS_MORE)
+    command = [sys.executable, "-W", "error", "-c", program]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert int(done.stdout) > 1
+    assert {name.split(".")[1] for name in done.stdout.split()} == set(PACKAGES)
+    assert {"tokenmill.inference.engine", "tokenmill.training.training_loop"} <= set(done.stdout.split())

@@ -92,6 +92,7 @@ def same(expected, ranks):
         assert other[name] == pytest.approx(one[name], abs=1e-10), name
 
 
+@pytest.mark.slow_except("dpo", "rloo")
 @pytest.mark.parametrize("method", ["sft", "qlora", "dpo", "kto", "reward model", "rloo", "ppo"])
 def test_gradients_equal_those_of_one_process(method, small, tmp_path):
     compare(method, small[METHODS[method][1]], tmp_path, LAYOUTS, microbatches=(1, 25))
@@ -100,6 +101,7 @@ def test_gradients_equal_those_of_one_process(method, small, tmp_path):
 ZERO2, FSDP = {"sharding": "gradients"}, {"sharding": "parameters"}
 
 
+@pytest.mark.slow_except("sft-layouts0", "qlora-layouts2")
 @pytest.mark.parametrize(
     ("method", "layouts"),
     [
@@ -125,6 +127,7 @@ def test_sharding_with_replicas_and_other_axes(method, small, tmp_path):
     compare(method, small[METHODS[method][1]], tmp_path, layouts, num_ranks=4)
 
 
+@pytest.mark.slow_except("experts-qlora-layouts1", "deep-dpo-layouts3")
 @pytest.mark.parametrize(
     ("model", "method", "layouts"),
     [

@@ -53,6 +53,7 @@ def test_preferences_are_learnt(method, small, tmp_path):
         assert first["loss"] == pytest.approx(0.693147, abs=1e-5)
 
 
+@pytest.mark.slow_except("grpo", "ppo")
 @pytest.mark.parametrize("method", ["rloo", "reinforce", "raft", "vanilla_pg", "ppo", "grpo"])
 def test_the_reward_rises(method, small, tmp_path):
     options = {"num_steps": 16, "batch_size": 24, "max_new_tokens": 2, "beta": 0.001, "temperature": 0.8}
@@ -90,6 +91,7 @@ def test_a_stop_saves_and_the_next_attempt_ends_alike(small, tmp_path):
     assert [each["step"] for each in metrics_of(resumed)] == [1, 2, 3]
 
 
+@pytest.mark.slow
 def test_kills_at_every_stage():
     command = [sys.executable, ROOT / "tools/faults/alignment", "--methods", "qlora", "dpo", "ppo"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

@@ -51,15 +51,14 @@ def test_short_pages_have_every_sentence_once(extractor: Name) -> None:
 
 
 @pytest.mark.parametrize("extractor", get_args(Name))
-@pytest.mark.parametrize(
-    "html", ["", " ", "<html></html>", "\ufffd\ufffd", "<!-- only -->", "<?xml version='1.0'?>"]
-)
-def test_pages_without_text(extractor: Name, html: str) -> None:
-    document = Document(id="a", text=html)
-    reason = Extract(ExtractConfig(extractor=extractor)).judge(document)
-    assert reason == "no_text" or (reason is None and html == "\ufffd\ufffd")
-    if reason:
-        assert document.text == ""
+def test_pages_without_text(extractor: Name) -> None:
+    block = Extract(ExtractConfig(extractor=extractor))
+    for html in ("", " ", "<html></html>", "\ufffd\ufffd", "<!-- only -->", "<?xml version='1.0'?>"):
+        document = Document(id="a", text=html)
+        reason = block.judge(document)
+        assert reason == "no_text" or (reason is None and html == "\ufffd\ufffd"), html
+        if reason:
+            assert document.text == ""
 
 
 def test_a_text_does_not_depend_on_earlier_pages() -> None:
@@ -91,6 +90,7 @@ ODD_PAGES = (
 )
 
 
+@pytest.mark.slow_except("trafilatura", "article")
 @pytest.mark.parametrize("extractor", get_args(Name))
 def test_bad_pages_are_recorded_and_odd_ones_survived(extractor: Name) -> None:
     block = Extract(ExtractConfig(extractor=extractor))
@@ -151,6 +151,7 @@ def test_the_text_is_trafilaturas_own() -> None:
             assert document.text == (own or "").strip().encode("utf-8", "replace").decode()
 
 
+@pytest.mark.slow
 def test_the_text_of_real_pages_is_trafilaturas_own(
     shared_data: Path, whole: Callable[..., tuple[Piece, ...]]
 ) -> None:

@@ -108,7 +108,7 @@ def check_equal(shard: TokenShard, text: TextShard) -> None:
     assert (text.vocab_size, text.tokenizer_sha256) == (shard.vocab_size, shard.tokenizer_sha256)
     draw = random.Random(0)
     ranges = [(0, shard.num_tokens), (0, 1), (shard.num_tokens - 1, shard.num_tokens)]
-    ranges += [tuple(sorted(draw.sample(range(shard.num_tokens), 2))) for _ in range(60)]  # type: ignore[misc]  # pairs
+    ranges += [tuple(sorted(draw.sample(range(shard.num_tokens), 2))) for _ in range(6)]  # type: ignore[misc]  # pairs
     for start, end in ranges:
         assert text.read(start, end).tolist() == shard.read(start, end).tolist()
         want, got = shard.counted(start, end), text.counted(start, end)

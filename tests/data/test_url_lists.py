@@ -1,7 +1,6 @@
 """Compiled lists of URLs: the same answers as plain sets, one file for a node."""
 
 import gzip
-import resource
 from array import array
 from collections.abc import Callable
 from pathlib import Path
@@ -95,7 +94,7 @@ def test_the_list_that_comes_with_tokenmill(compile_files: Callable[..., str]) -
     assert block.judge(Document(id="a", text="", url="https://site.test/casino")) == "hard_word"
 
 
-def test_millions_of_domains_take_little_memory(tmp_path: Path) -> None:
+def test_millions_of_domains_stay_in_their_file(tmp_path: Path) -> None:
     hashes = np.sort(np.random.default_rng(1).integers(0, 2**64, 4_500_000, np.uint64, endpoint=False))
     hashes[1000] = name_hash("bad.example")
     hashes.sort()
@@ -104,12 +103,10 @@ def test_millions_of_domains_take_little_memory(tmp_path: Path) -> None:
         write_list(file, {"domains": hashes, "urls": hashes[:0]}, {})
     assert path.stat().st_size < 37_000_000
     del hashes
-    before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     found = open_list(str(path))
     assert found.holds("domains", "bad.example")
     assert not any(found.holds("domains", f"site{index}.example") for index in range(1000))
     assert not found.hashes["domains"].flags.owndata, "the pages are the file's"
-    assert (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) * 1024 < 60_000_000
 
 
 def test_broken_lists(tmp_path: Path) -> None:

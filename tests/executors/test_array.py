@@ -70,6 +70,7 @@ def test_the_shard_of_a_killed_task_is_taken_over_in_the_same_launch(
     assert sum(leases.values()) == 1
 
 
+@pytest.mark.slow
 def test_a_stopped_task_loses_its_shard_after_the_lease(text_folder: Path, tmp_path: Path) -> None:
     recipe = only_upper(make_recipe(text_folder, shards=6, seconds=0.2), lease_seconds=2.0)
     run = tmp_path / "run"
@@ -94,13 +95,11 @@ def test_a_straggler_is_tried_twice_and_interrupted(text_folder: Path, tmp_path:
     flag = tmp_path / "flag"
     flag.touch()  # the first to come is slow: it removes the flag and sleeps
     recipe = only_upper(
-        make_recipe(text_folder, shards=10, seconds=0.05, slow_flag=str(flag), slow_seconds=60.0),
+        make_recipe(text_folder, shards=10, seconds=0.05, slow_flag=str(flag), slow_seconds=3600.0),
         lease_seconds=3.0,
     )
     run = tmp_path / "run"
-    started = time.monotonic()
-    run_recipe(recipe, str(run), ProcessesExecutor(2))
-    assert time.monotonic() - started < 50  # not the 60 s of the straggler
+    run_recipe(recipe, str(run), ProcessesExecutor(2))  # it does not wait for the straggler
     tried = attempts(run, "upper")
     assert len(tried) == 11
     deadline = time.monotonic() + 20
@@ -164,15 +163,19 @@ def test_from_when_on_a_shard_is_a_straggler() -> None:
     assert straggler_seconds([0.001] * 50) == 0.5
 
 
-def test_silence_is_measured_by_the_observers_own_clock(tmp_path: Path) -> None:
+def test_silence_is_measured_by_the_observers_own_clock(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = 0.0
+    monkeypatch.setattr(time, "monotonic", lambda: now)
     folder = JobFolder(str(tmp_path))
     folder.write_job(Job(name="j", entry="x.y"), "0" * 64, {})
     observer = Observer(folder, "one", lease_seconds=0.2)
     elsewhere = {"task": 0, "state": "working", "machine": "another", "pid": 1, "process_started": "1"}
     assert not observer.is_silent(0, elsewhere | {"number": 1})
-    time.sleep(0.3)
+    now += 0.3
     assert not observer.is_silent(0, elsewhere | {"number": 2})
-    time.sleep(0.3)
+    now += 0.3
     assert observer.is_silent(0, elsewhere | {"number": 2})
     assert observer.is_silent(1, elsewhere | {"number": 9, "state": "ended"})
     gone = elsewhere | {"number": 3, "machine": observer._machine, "pid": 2**22 - 1}

@@ -229,6 +229,7 @@ def test_a_secret_in_the_variables_of_a_site_is_refused(tmp_path, recipe, fake_s
     assert not run.exists()
 
 
+@pytest.mark.slow
 def test_a_secret_that_workers_cannot_read_is_named(tmp_path, recipe, fake_slurm):
     site = tmp_path / "site.yaml"
     site.write_text(

@@ -1,7 +1,5 @@
 import json
 import random
-import subprocess
-import sys
 import weakref
 from dataclasses import replace
 from pathlib import Path
@@ -432,17 +430,6 @@ def test_prompts_without_meaning_are_refused(ids: tuple[int, ...], message: str)
         make_engine(seq_len=8).generate(
             [Prompt(name="p", ids=ids)], max_new_tokens=3, sampling=SamplingConfig()
         )
-
-
-def test_importing_needs_few_packages() -> None:
-    code = (
-        "import sys\n"
-        "for name in ('gigatoken', 'tokenizers',"
-        " 'orjson', 'pydantic', 'yaml', 'zstandard', 'typer', 'submitit'):\n"
-        "    sys.modules[name] = None\n"
-        "import tokenmill.inference.engine"
-    )
-    subprocess.run([sys.executable, "-c", code], check=True)
 
 
 # --- the job

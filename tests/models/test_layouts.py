@@ -123,6 +123,7 @@ def check_copies(name: str, first: dict[str, Any], second: dict[str, Any]) -> No
         assert not torch.allclose(first["partial"], first["want"], rtol=1e-3), name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["tied", "shared_key_head"])
 def test_copies_stay_equal_over_twenty_steps(case: str) -> None:
     results = succeeded(pool(2).run(trained, CASES[case], True, 20, mesh=TP2))

@@ -5,11 +5,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 import tokenmill
 
 SOURCE = Path(tokenmill.__file__).parents[1]
 KERNELS = """
 import os
+import pytest
 from tokenmill import native
 from tokenmill.native import compiling
 
@@ -88,6 +91,7 @@ def test_a_child_compiles_what_is_missing_once(tmp_path: Path) -> None:
     assert reported(tmp_path, STORY.format(argument=1.5)) == "25.0 1 1 0"
 
 
+@pytest.mark.slow
 def test_processes_at_once_compile_once(tmp_path: Path) -> None:
     command = program(tmp_path, STORY.format(argument=1))
     running = [

@@ -93,6 +93,7 @@ def run(folder: Path, text: str, **environment: str) -> subprocess.CompletedProc
     )
 
 
+@pytest.mark.slow_except("call", "pickle", "threads")
 @pytest.mark.parametrize("first", FIRST)
 def test_first_call_makes_all_kernels(modules: Path, first: str) -> None:
     done = run(modules, START + FIRST[first] + AFTER + FIRST["partial"])

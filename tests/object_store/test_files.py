@@ -65,6 +65,7 @@ def test_a_file_that_changes_is_refused(s3_proxy: Any, s3_url: str) -> None:
         reader.read(10)
 
 
+@pytest.mark.slow_except("seaweed-0-reset", "seaweed-0-replayed", "seaweed-1-refused", "seaweed-1-dropped")
 @pytest.mark.parametrize("fault", ["reset", "refused", "dropped", "replayed"])
 @pytest.mark.parametrize("before", [0, 1])
 def test_every_step_of_an_upload_may_fail(s3_proxy: Any, s3_url: str, fault: str, before: int) -> None:

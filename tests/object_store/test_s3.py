@@ -66,6 +66,7 @@ def test_an_object_that_is_being_replaced_is_checked_again(
             store.publish(f"{s3_url}/1.json", b"a")
 
 
+@pytest.mark.slow_except("seaweed-faults0")
 @pytest.mark.parametrize(
     "faults", [["reset", "refused"], ["refused", "reset", "reset"], ["replayed", "reset"]]
 )
@@ -126,6 +127,7 @@ def test_races_under_faults_have_a_winner_who_knows(s3_proxy: Any, s3_url: str) 
         assert int(storage.read_bytes(f"{s3_url}/{number}.json")) in winners
 
 
+@pytest.mark.slow
 def test_a_storm_is_survived_at_a_bounded_price(s3_proxy: Any, s3_url: str) -> None:
     def work(folder: str) -> int:
         storage.s3_of.cache_clear()

@@ -262,6 +262,7 @@ def test_repair_leaves_a_living_run_alone(run: Path, monkeypatch: pytest.MonkeyP
     assert folder_of(run, "mark").manifest() is not None
 
 
+@pytest.mark.slow
 def test_on_an_object_store(
     text_folder: Path, tmp_path: Path, s3_base: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -336,6 +337,7 @@ def _dying(function: Callable[..., Any], number: int, calls: list[int]) -> Calla
     return call
 
 
+@pytest.mark.slow
 def test_on_a_fake_cluster(text_folder: Path, tmp_path: Path, fake_slurm: Any) -> None:
     executor: Executor = SlurmExecutor(lab_site())
     recipe = make_recipe(text_folder, shards=6)

@@ -20,6 +20,21 @@ TRAININGS = sorted(
 )
 
 
+@pytest.mark.slow_except(
+    "ablation",
+    "llama-1.2b",
+    "llama-10m",
+    "llama-135m",
+    "llama-8b",
+    "long-context",
+    "mamba-2",
+    "moe",
+    "mup-sweep",
+    "on-the-fly",
+    "own-model",
+    "quickstart",
+    "shakespeare",
+)
 @pytest.mark.parametrize("name", TRAININGS)
 def test_fits(name: str) -> None:
     found = estimate_jobs(recipes.load_recipe(name, need_inputs=False))

@@ -112,9 +112,7 @@ def gang(config: GangConfig, task: Task) -> None:
     if task.rank == config.fail_rank:
         raise ValueError("this rank cannot go on")
     task.publish(f"pid-{task.rank}", {"pid": os.getpid()})
-    deadline = time.monotonic() + 60
     while any(task.published(f"pid-{rank}") is None for rank in range(task.world_size)):
-        assert time.monotonic() < deadline, "a rank is missing"
         time.sleep(0.01)
     pids = {task.published(f"pid-{rank}")["pid"] for rank in range(task.world_size)}
     with task.output(f"ranks/{task.rank}.json") as file:

@@ -11,11 +11,14 @@ that it is measured in is float16; in bfloat16 it only has to come near.
 import argparse
 import contextlib
 import functools
+import gc
+import importlib
 import json
 import math
 import sys
 import traceback
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from unittest import mock
 
 with contextlib.suppress(ImportError):  # first: torch for CPUs does not make tokenmill import it
@@ -477,6 +480,10 @@ def main() -> None:
     parser.add_argument("cases", nargs="*", default=list(CASES))
     given = parser.parse_args()
     torch.set_num_threads(1)
+    gc.freeze()
+    if given.device == "cpu":
+        sys.path.insert(0, str(Path(__file__).parents[2] / "tools"))
+        importlib.import_module("lib.triton_interpreter").speed_up()
     results = run(given.device, given.cases or list(CASES))
     if given.check:
         sys.exit(report(results))

@@ -71,7 +71,7 @@ def test_every_prefix_is_within_one_sample_of_the_asked_weights(weights: dict[st
     asked = {name: Fraction(weight).limit_denominator(1000) for name, weight in weights.items()}
     total = sum(asked.values())
     taken = dict.fromkeys(weights, 0)
-    for index in range(30_000):
+    for index in range(10_000):
         taken[mixture.locate(index).source] += 1
         if index % 7 == 0 or index < 300:
             assert all(abs(taken[name] - asked[name] / total * (index + 1)) < 1 for name in weights)

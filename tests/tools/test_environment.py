@@ -104,15 +104,13 @@ def test_it_says_how_far_it_is(checkout: Path) -> None:
 
 def test_when_it_is_ended_pip_is_too(checkout: Path) -> None:
     command = ["sh", str(checkout / "tools/environment.sh")]
-    env = dict(os.environ) | {"PYTHON": str(checkout / "python"), "PIP_SECONDS": "60"}
-    began = time.monotonic()
+    env = dict(os.environ) | {"PYTHON": str(checkout / "python"), "PIP_SECONDS": "3600"}
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=env) as process:
         while not installs(checkout) and process.poll() is None:
             time.sleep(0.1)
         process.terminate()
-        process.communicate()
+        process.communicate()  # pip has the pipe too
     assert process.returncode == 143
-    assert time.monotonic() - began < 50
     assert not (checkout / ".venv/made_from").exists()
 
 

@@ -116,11 +116,28 @@ def check(model: str, case: Case, num_steps: int) -> None:
         assert len(counts) == case.mesh.dp * case.mesh.cp, "valid labels must differ between ranks"
 
 
+@pytest.mark.slow_except(
+    "llama tied-dp",
+    "llama tied-tp",
+    "llama tied-tp+sp",
+    "llama tied-pp-1f1b",
+    "llama tied-cp-contiguous",
+    "llama tied-cp-zigzag",
+    "llama untied-tp",
+    "llama untied-dp+zero1",
+    "moe-ep",
+    "moe-pp-breadth-first",
+    "moe-zero2",
+    "mamba-pp-afab",
+    "hybrid-fsdp",
+    "hybrid-pp-interleaved",
+)
 @pytest.mark.parametrize(("model", "layout"), CELLS)
 def test_two_ranks(model: str, layout: str) -> None:
     check(model, TWO_RANKS[layout], num_steps=3)
 
 
+@pytest.mark.slow_except("cp-zigzag")
 @pytest.mark.parametrize("layout", ["cp-contiguous", "cp-zigzag"])
 def test_a_sliding_window_over_ranks(layout: str) -> None:
     check("llama, window", TWO_RANKS[layout], num_steps=3)
@@ -133,18 +150,26 @@ def test_longrope_over_ranks() -> None:
     check("llama, longrope", TWO_RANKS["cp-contiguous"], num_steps=1)
 
 
+@pytest.mark.slow_except(
+    "norms after, of all heads-pp-interleaved",
+    "windows, norms of heads, factors-pp-interleaved",
+    "soft caps, sinks, experts with biases-cp-zigzag",
+    "short vectors, groups of experts-pp-interleaved",
+)
 @pytest.mark.parametrize("layout", ["tp+sp", "pp-interleaved", "cp-zigzag"])
 @pytest.mark.parametrize("model", OPTIONS)
 def test_options_of_relatives(model: str, layout: str) -> None:
     check(model, TWO_RANKS[layout], num_steps=2)
 
 
+@pytest.mark.slow_except("gemma3_text-pp-1f1b", "deepseek_v3-tp+sp")
 @pytest.mark.parametrize("layout", ["tp+sp", "pp-1f1b", "cp-zigzag"])
 @pytest.mark.parametrize("family", FAMILIES)
 def test_every_family(family: str, layout: str) -> None:
     check(family, TWO_RANKS[layout], num_steps=1)
 
 
+@pytest.mark.slow_except("dp+zero1")
 @pytest.mark.parametrize("layout", ["dp+zero1", "tp+sp", "pp-interleaved", "cp-zigzag"])
 def test_ten_steps(layout: str) -> None:
     check("llama tied", TWO_RANKS[layout], num_steps=10)

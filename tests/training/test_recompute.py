@@ -43,6 +43,7 @@ def test_bit_by_bit(model: str, kind: Recompute) -> None:
     assert_equal(one_rank(model, kind), one_rank(model, "none"))
 
 
+@pytest.mark.slow_except("ep-selective")
 @pytest.mark.parametrize(
     ("layout", "kind"),
     [

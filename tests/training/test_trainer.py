@@ -2,8 +2,6 @@
 
 import json
 import shutil
-import subprocess
-import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -215,14 +213,3 @@ def test_no_tokens(tmp_path: Path, inputs: Inputs) -> None:
     short = write_tokens(tmp_path / "short.tokens", seed=1, num_documents=1)
     with pytest.raises(InputError, match="too few tokens"):
         run(changed(seq_len=4096), task_for(str(tmp_path), {"tokens": [short]}))
-
-
-def test_import_needs_only_torch_numpy_and_safetensors() -> None:
-    script = """
-import sys
-blocked = "orjson pydantic yaml submitit typer rich tokenizers gigatoken zstandard fastwarc numba"
-for name in blocked.split():
-    sys.modules[name] = None
-import tokenmill.training.training_loop
-"""
-    subprocess.run([sys.executable, "-W", "error", "-c", script], check=True)

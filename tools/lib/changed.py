@@ -1,8 +1,8 @@
 """The test files that a diff can affect, for ``tools/test --changed``. Standard library only.
 
-A file depends on the modules that it imports or names as an entry, and on the other files (recipes, programs,
-pages, golden files) whose name it has in a string. Tests also depend on their ``conftest.py``. One link is cut:
-the pipeline imports every filter, so a filter affects only the files that name it or use the table of all.
+A file depends on the modules that it imports or names as an entry. A test also depends on its ``conftest.py``,
+and on the other files (recipes, programs, pages, golden files) whose name it has in a string. One link is cut:
+the pipeline imports every filter, so a filter affects only the tests that name it or use the table of all.
 """
 
 import re
@@ -21,6 +21,7 @@ _IMPORT = re.compile(r"\n( *)(?:from ([\w.]+) import (\([^)]*\)|.*)|import ([\w.
 _ENTRY = re.compile(r"""["' ](\w+(?:\.\w+)+)["',}\n]""")
 _IMPORTED_BY_NAME = re.compile(r'"(tokenmill\.(?!cli")[\w.]+)"')
 """In the source; the command that a controller or a server starts is tested with them."""
+_KIND = re.compile(r'kind"?(?:: |=)"?(\w+)')
 _STRING = re.compile(r'"([^"\s]+)"')
 
 
@@ -80,7 +81,7 @@ def _users(texts: Mapping[str, str]) -> defaultdict[str, set[str]]:
         if PurePosixPath(name).suffix not in ("", ".py", ".yaml", ".sh"):
             continue
         used = {modules[module] for module in _modules_in(name, text) if module in modules}
-        if not _is_source(name):
+        if name.startswith("tests/") and not name.endswith("conftest.py"):
             used.update(file for word in _words_in(text) for file in by_word[word])
         if _is_test(name):
             used.update(f"{folder}/conftest.py" for folder in PurePosixPath(name).parents)
@@ -92,7 +93,8 @@ def _users(texts: Mapping[str, str]) -> defaultdict[str, set[str]]:
 
 def _add_indirect_users(users: defaultdict[str, set[str]], texts: Mapping[str, str]) -> None:
     """Commands are imported by their names, filters are chosen by their kinds, packages read their data."""
-    tests = {name: text for name, text in texts.items() if _is_test(name)}
+    kinds_of = {name: set(_KIND.findall(text)) for name, text in texts.items() if _is_test(name)}
+    of_all = {name for name in kinds_of if "BLOCKS" in texts[name]}
     for name, text in texts.items():
         if name.startswith(_CLI):
             users[name].add(f"{_CLI}__init__.py")
@@ -100,9 +102,10 @@ def _add_indirect_users(users: defaultdict[str, set[str]], texts: Mapping[str, s
             users[name].add(str(PurePosixPath(name).with_name("__init__.py")))
         kinds = re.findall(r'^ +kind: .* = "(\w+)"', text, re.MULTILINE) if name.startswith(_FILTERS) else []
         if kinds:
-            named = re.compile(rf'\bBLOCKS\b|kind"?(: |=)"?({"|".join(kinds)})\b')
             users[name].discard(_PIPELINE)
-            users[name].update(test for test, words in tests.items() if named.search(words))
+            users[name].update(
+                of_all, (test for test, named in kinds_of.items() if named.intersection(kinds))
+            )
 
 
 def _module_of(name: str) -> str:

@@ -8,7 +8,6 @@ wrong values.
 
 import collections
 import ctypes
-import dataclasses
 import functools
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -16,6 +15,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
+from lib.triton_interpreter import speed_up
 from null_cuda.device import STUB, check_launch
 from null_cuda.fused_attention import FUSED
 from torch import Tensor, distributed
@@ -195,31 +195,15 @@ _gloo_for_nccl = _GlooForNccl()
 
 
 def _interpret_triton() -> None:
-    real, patch, builder = (
-        interpreter.GridExecutor.__call__,
-        interpreter._patch_lang,
-        interpreter.interpreter_builder,
-    )
-    # Two costs without an effect: checks of overflow that only a debug build reports, and patching
-    # triton.language anew at every call within a kernel.
-    builder.options = dataclasses.replace(builder.options, sanitize_overflow=False)
-    patched: dict[str, object] = {}
-
-    def patch_once(function: Any) -> object:
-        if function.__module__ not in patched:
-            patched[function.__module__] = patch(function)
-        return patched[function.__module__]
-
-    def run(*arguments: Any, **options: Any) -> None:
-        patched.clear()  # the last launch has undone its patches
-        real(*arguments, **options)
+    speed_up()
+    run = interpreter.GridExecutor.__call__
 
     def launch(self: Any, *arguments: Any, **options: Any) -> None:
         check_launch(self.fn, self.grid, arguments, options)
         with _plain():
             _enqueue(functools.partial(_interpret, run, self, _on_host((arguments, options))))
 
-    interpreter.GridExecutor.__call__, interpreter._patch_lang = launch, patch_once
+    interpreter.GridExecutor.__call__ = launch
 
 
 def _interpret(real: Callable[..., None], executor: Any, call: Any) -> None:

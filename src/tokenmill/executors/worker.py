@@ -4,6 +4,8 @@ The same code runs in every executor. Only this module reads the environment.
 """
 
 import argparse
+import atexit
+import gc
 import logging
 import os
 import re
@@ -31,6 +33,8 @@ EXIT_STOPPED = 85
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 _GANG_CODES = {"done": EXIT_DONE, "late": EXIT_DONE, "stopped": EXIT_STOPPED, "error": EXIT_FAILED}
 _PARENT_POLL_SECONDS = 0.5
+_YOUNG_OBJECTS = 10_000
+"""New objects between two collections; no more, because garbage in cycles may hold tensors."""
 _log = logging.getLogger("tokenmill.worker")
 
 
@@ -48,6 +52,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         folder = JobFolder(options.job_folder)
         install_secrets(folder)
         log_to_stdout()
+        collect_less_often()
         limit = folder.intent(options.launch).get("time_seconds", folder.job.resources.time_seconds)
         stop = Stop(limit, options.signal_seconds)
         stop.install_handlers()
@@ -86,6 +91,12 @@ def log_to_stdout() -> None:
     _log.propagate = False  # an attempt's log holds the lines of the attempt alone
     # unused fields that cost a third of the time per log line
     logging.logThreads = logging.logProcesses = logging.logMultiprocessing = False
+
+
+def collect_less_often() -> None:
+    """Spare a task's process most garbage collections, which take a third of the time of importing torch."""
+    gc.set_threshold(_YOUNG_OBJECTS)
+    atexit.register(gc.freeze)  # skips the collection at exit
 
 
 def slurm_position(launch: str, first_task: int, num_tasks: int, segment: int = 0) -> TaskPosition:

@@ -123,6 +123,7 @@ def test_files_and_mpi_give_the_same_documents(files: list[Path], tmp_path: Path
     assert not any(gang.parents[1].rglob("round-*")), "the ranks met at files"
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("fake_slurm")
 def test_a_gang_finds_the_same_clusters_where_ranks_meet_at_files(files: list[Path], tmp_path: Path) -> None:
     run_recipe(at_files(tuple(map(str, files))), str(tmp_path / "local"), LocalExecutor())

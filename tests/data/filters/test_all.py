@@ -63,6 +63,7 @@ DOCUMENTS = [
     )
     for index, (name, text) in enumerate({"empty": "", **TEXTS}.items())
 ]
+SHORTENED = [dataclasses.replace(document, text=document.text[:10_000]) for document in DOCUMENTS]
 
 
 FORMS: Mapping[str, Callable[[str], str]] = {
@@ -205,14 +206,14 @@ def test_the_registry_is_the_union() -> None:
 
 
 def test_a_verdict_depends_on_the_document_alone(make: Callable[[], Block]) -> None:
-    reference = judged(make(), DOCUMENTS)
-    assert judged(make(), DOCUMENTS[::-1]) == reference
-    mixed = DOCUMENTS.copy()
+    reference = judged(make(), SHORTENED)
+    assert judged(make(), SHORTENED[::-1]) == reference
+    mixed = SHORTENED.copy()
     random.Random(1).shuffle(mixed)
     block = make()
     assert judged(block, mixed[:9]) | judged(make(), mixed[9:]) == reference
     alone = make()
-    assert judged(alone, [DOCUMENTS[1]]).items() <= reference.items()
+    assert judged(alone, [SHORTENED[1]]).items() <= reference.items()
 
 
 def test_a_text_has_one_verdict_however_it_was_saved(make: Callable[[], Block]) -> None:

@@ -124,6 +124,7 @@ def test_a_damaged_item_of_an_array_costs_itself(
     assert (found, account.broken) == ([row["id"] for row in ROWS if row["id"] != "7"], {"json": 1})
 
 
+@pytest.mark.slow
 def test_a_long_array_is_read_in_little_memory(
     tmp_path: Path, whole: Callable[..., tuple[Piece, ...]]
 ) -> None:

@@ -126,6 +126,7 @@ def test_languages_are_those_of_fasttext(shared_data: Path) -> None:
         assert label == expected or oracle.scores(text)[label] == pytest.approx(expected_score, abs=1e-4)
 
 
+@pytest.mark.slow
 def test_the_cache_changes_nothing(shared_data: Path) -> None:
     file = np.fromfile(shared_data / "lid" / "lid.176.ftz", np.uint8)
     known, fresh = FastTextModel(file), FastTextModel(file)

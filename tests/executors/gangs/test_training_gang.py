@@ -91,6 +91,7 @@ def test_a_signal_saves_and_the_next_launch_continues(case: Case) -> None:
     assert outcomes == ["stopped", "done"]
 
 
+@pytest.mark.slow
 def test_a_rank_killed_in_the_middle_costs_steps_and_no_bit(case: Case) -> None:
     outcomes = case.outcomes(ProcessesExecutor(2), send(signal.SIGKILL, 1))
     assert outcomes[-1] == "done"
@@ -109,7 +110,7 @@ class TestRealSlurm:
 
         assert case.outcomes(SlurmExecutor(lab_site()), notice) == ["stopped", "done"]
 
-    @pytest.mark.slow  # on processes above
+    @pytest.mark.slow
     def test_a_rank_killed_in_the_middle_costs_steps_and_no_bit(self, case: Case) -> None:
         outcomes = case.outcomes(SlurmExecutor(lab_site()), send(signal.SIGKILL, 1))
         assert outcomes[-1] == "done"

@@ -70,6 +70,7 @@ def check_goes_on(folder: Path, model: str, here: Case, there: Case) -> None:
         assert (got[name] - value).abs().max() <= 1e-10 * value.abs().max(), name
 
 
+@pytest.mark.slow_except("dp+zero1-fsdp")
 @pytest.mark.parametrize(("here", "there"), RING)
 def test_there_and_back(tmp_path: Path, here: str, there: str) -> None:
     cases = {"one": ONE, **TWO}
@@ -90,6 +91,7 @@ def check_stop_and_resume(folder: Path, model: str, case: Case, num_steps: int) 
         assert torch.equal(got[name], value), name
 
 
+@pytest.mark.slow_except("pp-interleaved")
 @pytest.mark.parametrize("layout", TWO)
 def test_stop_and_resume_in_every_layout(tmp_path: Path, layout: str) -> None:
     check_stop_and_resume(tmp_path, "hybrid", TWO[layout], STEPS)

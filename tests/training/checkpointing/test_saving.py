@@ -57,6 +57,7 @@ def files(folder: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
+@pytest.mark.slow_except("0", "1", "4", "5", "8", "11")
 @pytest.mark.parametrize("seed", range(12))
 def test_any_layout_writes_and_any_other_reads(tmp_path: Path, seed: int) -> None:
     draw = random.Random(seed)
@@ -137,6 +138,7 @@ def test_divided_optimizer_states_give_the_same_bits(tmp_path: Path, dtype: str)
     assert has_masters == (dtype == "bfloat16")
 
 
+@pytest.mark.slow_except("one-dp2 zero1", "dp2 zero1-one", "dp2-dp2 zero1")
 @pytest.mark.parametrize("first", WAYS)
 @pytest.mark.parametrize("second", WAYS)
 def test_a_run_continues_in_another_layout(tmp_path: Path, first: str, second: str) -> None:
@@ -200,6 +202,7 @@ def test_writing_beside_the_training_gives_the_same_bytes(tmp_path: Path) -> Non
     ]
 
 
+@pytest.mark.slow_except("write_index")
 @pytest.mark.parametrize("where", ["write_shard", "write_index"])
 def test_killed_while_saving(tmp_path: Path, where: str) -> None:
     reached = tmp_path / "reached"
@@ -232,6 +235,7 @@ def test_killed_while_saving(tmp_path: Path, where: str) -> None:
     assert checkpoint.list_steps(str(folder)) == [2, 3]
 
 
+@pytest.mark.slow
 def test_a_disk_that_is_full(tmp_path: Path) -> None:
     reported = tmp_path / "told"
     folder = tmp_path / "progress"

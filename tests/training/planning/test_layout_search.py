@@ -99,11 +99,13 @@ def assert_near(model: str, parallel: ParallelConfig, mesh: Mesh, dtype: str = "
         assert estimated == pytest.approx(measured, rel=0.1)
 
 
+@pytest.mark.slow_except("moe-float32-full", "mamba-bfloat16-none")
 @pytest.mark.parametrize(("model", "dtype", "recompute"), ONE_RANK)
 def test_one_rank_holds_what_is_estimated(model: str, dtype: str, recompute: Recompute) -> None:
     assert_near(model, ParallelConfig(recompute=recompute), Mesh(), dtype)
 
 
+@pytest.mark.slow_except("llama tied-zero2", "llama tied-fsdp", "moe-ep", "llama untied-tp+sp")
 @pytest.mark.parametrize(
     ("model", "layout"),
     [

@@ -26,6 +26,7 @@ from tokenmill.executors.worker import (
     EXIT_DONE,
     EXIT_FAILED,
     EXIT_STOPPED,
+    collect_less_often,
     install_secrets,
     log_to_stdout,
     redirect_output,
@@ -163,6 +164,7 @@ def process_main(job_url: str, place: TaskPosition, output: str, parent: int, gp
         folder = JobFolder(job_url)
         install_secrets(folder)
         log_to_stdout()
+        collect_less_often()
         sys.exit(work(folder, replace(place, scheduler_id=str(os.getpid())), stop))
     except TokenmillError as error:
         print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)

@@ -191,6 +191,7 @@ def test_the_words_of_an_mpiexec_that_fails_are_shown(text_folder: Path, tmp_pat
         run_recipe(make_recipe(text_folder), str(tmp_path / "run"), executor)
 
 
+@pytest.mark.slow_except("2")
 @pytest.mark.usefixtures("mpi")
 @pytest.mark.parametrize("rank", [0, 2])
 def test_a_killed_rank_ends_its_world_and_nothing_is_lost(
@@ -220,6 +221,7 @@ def test_a_killed_rank_ends_its_world_and_nothing_is_lost(
     assert len(records) <= 24 + 3  # at most one attempt per rank was cut off
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("mpi")
 def test_ranks_end_with_their_driver(text_folder: Path, tmp_path: Path) -> None:
     values = {"shards": 12, "seconds": 0.3}

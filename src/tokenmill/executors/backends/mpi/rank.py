@@ -37,6 +37,7 @@ from tokenmill.executors.stop import Stop
 from tokenmill.executors.worker import (
     EXIT_DONE,
     EXIT_FAILED,
+    collect_less_often,
     install_secrets,
     log_to_stdout,
     redirect_output,
@@ -101,6 +102,7 @@ def run_rank(launch: Launch, *, end_with_stdin: bool) -> int:
     _print_to(launch, world.rank)
     install_secrets(launch.folder)
     log_to_stdout()
+    collect_less_often()
     where = f"job {launch.folder.job.name}, launch {launch.token}"
     try:
         world.check(launch.num_tasks, where)
