@@ -1,7 +1,7 @@
 """The test files that a diff can affect, for ``tools/test --changed``. Standard library only.
 
-A file depends on the modules that it imports or names as an entry. A test also depends on its ``conftest.py``,
-and on the other files (recipes, programs, pages, golden files) whose name it has in a string. One link is cut:
+A file depends on the modules that it imports or names as an entry. A test also depends on its conftest.py,
+and on other files (recipes, programs, pages, golden files) whose name it has in a string. One link is cut:
 the pipeline imports every filter, so a filter affects only the tests that name it or use the table of all.
 """
 

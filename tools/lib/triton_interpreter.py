@@ -9,7 +9,7 @@ __all__ = ["speed_up"]
 
 
 def speed_up() -> None:
-    """Drop checks of overflow that only a debug build reports, and patch ``triton.language`` once a launch."""
+    """Drop overflow checks that only a debug build reports, and patch ``triton.language`` once a launch."""
     launch, patch = interpreter.GridExecutor.__call__, interpreter._patch_lang
     builder = interpreter.interpreter_builder
     builder.options = dataclasses.replace(builder.options, sanitize_overflow=False)
