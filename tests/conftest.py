@@ -15,6 +15,7 @@ from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any
 
+import hypothesis
 import pytest
 
 from tokenmill import storage
@@ -24,6 +25,11 @@ collect_ignore = ["support"]
 # a shell starts what it puts in the background with Ctrl-C ignored, and tests' programs would inherit that
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# the same examples in every run, however long they take
+hypothesis.settings.register_profile(
+    "steady", derandomize=True, deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
+hypothesis.settings.load_profile("steady")
 gc.set_threshold(50_000)  # collecting tests creates millions of objects and no garbage
 
 FAKE_PROGRAMS = Path(__file__).parent / "fake_slurm" / "bin"

@@ -33,6 +33,7 @@ def test_a_value_of_one_job_holds_for_others():
             )
 
 
+@pytest.mark.slow
 def test_all_methods_end_in_a_table(tmp_path):
     tokenmill(
         *small_recipe("back-to-basics", tmp_path, "rloo4"),

@@ -163,14 +163,11 @@ def test_from_when_on_a_shard_is_a_straggler() -> None:
     assert straggler_seconds([0.001] * 50) == 0.5
 
 
-def test_silence_is_measured_by_the_observers_own_clock(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_silence_is_measured_by_the_observers_own_clock(tmp_path: Path) -> None:
     now = 0.0
-    monkeypatch.setattr(time, "monotonic", lambda: now)
     folder = JobFolder(str(tmp_path))
     folder.write_job(Job(name="j", entry="x.y"), "0" * 64, {})
-    observer = Observer(folder, "one", lease_seconds=0.2)
+    observer = Observer(folder, "one", lease_seconds=0.2, clock=lambda: now)
     elsewhere = {"task": 0, "state": "working", "machine": "another", "pid": 1, "process_started": "1"}
     assert not observer.is_silent(0, elsewhere | {"number": 1})
     now += 0.3
@@ -215,10 +212,10 @@ def test_how_long_a_shard_is_held_is_measured_by_the_stores_clock(tmp_path: Path
     own = Path(folder.at("heartbeats/one/0.json"))
     for path, moment in ((lease, 1_000.0), (own, 1_040.0)):  # a store whose clock is decades behind
         os.utime(path, (moment, moment))
-    observer = Observer(folder, "one", lease_seconds=60.0)
-    assert observer.held({3})[0].seconds < 1.0
+    observer = Observer(folder, "one", lease_seconds=60.0, clock=lambda: 7.0)
+    assert observer.held({3})[0].seconds == 0.0
     observer.set_clock(0)
-    assert 40.0 <= observer.held({3})[0].seconds < 45.0
+    assert observer.held({3})[0].seconds == 40.0
 
 
 def test_a_heartbeat_interrupts_only_what_may_be_interrupted(tmp_path: Path) -> None:

@@ -193,6 +193,7 @@ def start_driver(folder: Path, run: Path, executor: str, **recipe: object) -> su
     return subprocess.Popen(words)
 
 
+@pytest.mark.slow
 def test_driver_of_processes_killed_then_resumed(text_folder: Path, tmp_path: Path) -> None:
     recipe = make_recipe(text_folder, shards=12, seconds=0.3)
     run_recipe(recipe, str(tmp_path / "reference"), LocalExecutor())
@@ -425,15 +426,19 @@ def test_a_driver_does_not_rest_for_the_work_of_a_launch(
 ) -> None:
     rests: list[float] = []
     monkeypatch.setattr("tokenmill.executors.control.driver.time.sleep", rests.append)
-    monkeypatch.setattr(LocalExecutor, "launch", _slowly(LocalExecutor.launch))
+    monkeypatch.setattr(LocalExecutor, "launch", _slowly(LocalExecutor.launch, monkeypatch))
     run_recipe(make_recipe(text_folder, shards=2), str(tmp_path / "run"), LocalExecutor())
     assert rests
-    assert max(rests) < 9.0  # the driver sleeps three times as long as a poll takes; launches add nothing
+    assert max(rests) < 3600  # the driver sleeps three times as long as a poll takes; launches add nothing
 
 
-def _slowly(launch: Any) -> Any:
+def _slowly(launch: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """A launch that takes an hour by the clock."""
+    monotonic, launches = time.monotonic, []
+    monkeypatch.setattr(time, "monotonic", lambda: monotonic() + 3600.0 * len(launches))
+
     def call(executor: LocalExecutor, what: Launch) -> None:
         launch(executor, what)
-        threading.Event().wait(3.0)
+        launches.append(what)
 
     return call

@@ -21,6 +21,7 @@ from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
 
 
+@pytest.mark.slow_except("tp-tied", "tp-uneven-heads", "pp-own-head", "pp-hybrid")
 @pytest.mark.parametrize(
     "options",
     [

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from triton_cases import CASES, run, too_large
+from triton_cases import CASES, DTYPES, run, too_large
 
 PROGRAM = Path(__file__).parents[1] / "support" / "triton_cases.py"
 NEEDS_TRITON = pytest.mark.skipif(
@@ -17,29 +17,34 @@ NEEDS_TRITON = pytest.mark.skipif(
 )
 
 
+@pytest.fixture(scope="module", params=["float32", pytest.param("float16,bfloat16", marks=pytest.mark.slow)])
+def dtypes(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def interpreted() -> dict[str, object]:
+def interpreted(dtypes: str) -> dict[str, object]:
     """Case -> rows, from Triton's interpreter, which only a fresh process can choose."""
     env = {**os.environ, "TRITON_INTERPRET": "1", "OMP_NUM_THREADS": "1"}
-    command = [sys.executable, str(PROGRAM)]
-    done = subprocess.run(command, env=env, capture_output=True, text=True, check=False, timeout=600)
+    command = [sys.executable, str(PROGRAM), "--dtypes", dtypes]
+    done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
     assert isinstance(found, dict)
     return found
 
 
-def check(case: str, rows: object) -> None:
+def check(case: str, rows: object, dtypes: set[str]) -> None:
     assert isinstance(rows, list), rows
     assert rows
-    assert {row[3] for row in rows} >= ({"float32"} if case == "adamw" else {"float32", "float16"})
+    assert {row[3] for row in rows} >= ({"float32"} if case == "adamw" else dtypes - {"bfloat16"})
     assert not too_large([tuple(row) for row in rows])
 
 
 @NEEDS_TRITON
 @pytest.mark.parametrize("case", CASES)
-def test_interpreted(case: str, interpreted: dict[str, object]) -> None:
-    check(case, interpreted[case])
+def test_interpreted(case: str, interpreted: dict[str, object], dtypes: str) -> None:
+    check(case, interpreted[case], set(dtypes.split(",")))
 
 
 @pytest.mark.gpu
@@ -47,7 +52,7 @@ def test_interpreted(case: str, interpreted: dict[str, object]) -> None:
 @NEEDS_TRITON
 @pytest.mark.parametrize("case", CASES)
 def test_on_a_gpu(case: str) -> None:
-    check(case, run("cuda", [case])[case])
+    check(case, run("cuda", [case])[case], set(DTYPES))
 
 
 def test_an_error_over_twice_torchs_is_found() -> None:

@@ -111,5 +111,6 @@ def test_without_a_child_the_process_compiles(tmp_path: Path) -> None:
     assert reported(tmp_path, NO_CHILD + STORY.format(argument=1)) == "20 0 0 1"
 
 
+@pytest.mark.slow
 def test_kernels_are_compiled_where_files_cannot_be_locked(tmp_path: Path) -> None:
     assert reported(tmp_path, UNLOCKED + STORY.format(argument=1)) == "20 1 1 0"

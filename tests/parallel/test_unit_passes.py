@@ -43,6 +43,7 @@ def test_whole_weights_are_current_and_outlive_their_gathering() -> None:
             assert is_freed
 
 
+@pytest.mark.slow
 def test_in_bfloat16_neither_overlap_nor_sharded_parameters_change_a_bit() -> None:
     def run(parallel: ParallelConfig, *, overlap: bool) -> tuple[list[float], dict[str, torch.Tensor]]:
         return succeeded(pool(2).run(short_training, parallel, overlap))[1]

@@ -31,13 +31,14 @@ def read_outputs(folder, job, port):
 
 
 def test_every_entry_is_in_the_recipe_that_the_docs_name():
+    package = ROOT / "src/tokenmill/evaluation"
     entries = {
-        f"{path.stem}.{name}"
-        for path in (ROOT / "src/tokenmill/evaluation").rglob("*.py")
+        ".".join([*path.relative_to(package).with_suffix("").parts, name])
+        for path in package.rglob("*.py")
         for name in re.findall(r"(?m)^def (run\w*)\(\s*config\b", path.read_text())
     }
     documented = dict(
-        re.findall(r"\| `(\w+\.run\w*)` \| `(.+?)` \|", (ROOT / "docs/evaluation.md").read_text())
+        re.findall(r"\| `([\w.]+\.run\w*)` \| `(.+?)` \|", (ROOT / "docs/evaluation.md").read_text())
     )
     assert "runner.run_merge" in entries
     assert documented.keys() == entries

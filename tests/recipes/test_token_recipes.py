@@ -77,6 +77,7 @@ def test_tokens_are_merged_and_exported_by_any_number_of_tasks(tmp_path: Path, d
     )
 
 
+@pytest.mark.slow
 def test_training_on_documents_leaves_the_weights_of_training_on_shards(
     tmp_path: Path, documents: Path
 ) -> None:

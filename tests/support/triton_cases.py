@@ -58,6 +58,7 @@ from tokenmill.kernels.swiglu import swiglu_reference, swiglu_triton
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 
+DTYPES = ("float32", "float16", "bfloat16")
 Row = tuple[str, float, float, str]
 Function = Callable[..., Tensor | tuple[Tensor, ...]]
 
@@ -65,16 +66,16 @@ Function = Callable[..., Tensor | tuple[Tensor, ...]]
 class Comparison:
     """Runs a kernel and what is written out on the same numbers."""
 
-    def __init__(self, device: str) -> None:
+    def __init__(self, device: str, dtypes: Sequence[str]) -> None:
         self.device = device
         self.rows: list[Row] = []
-        self.dtypes: tuple[torch.dtype, ...] = (torch.float32, torch.float16, torch.bfloat16)
+        self.dtypes: tuple[torch.dtype, ...] = tuple(getattr(torch, name) for name in dtypes)
         self.generator = torch.Generator().manual_seed(0)
 
     def without_bfloat16(self) -> None:
         """Leave a dtype out on a CPU: the interpreter's matrix products take its bits for integers."""
         if self.device == "cpu":
-            self.dtypes = (torch.float32, torch.float16)
+            self.dtypes = tuple(dtype for dtype in self.dtypes if dtype != torch.bfloat16)
 
     def draw(self, *shape: int) -> Tensor:
         """Normal numbers in float64."""
@@ -437,11 +438,11 @@ CASES: dict[str, Callable[[Comparison], None]] = {
 }
 
 
-def run(device: str, names: Sequence[str]) -> dict[str, list[Row] | str]:
+def run(device: str, names: Sequence[str], dtypes: Sequence[str] = DTYPES) -> dict[str, list[Row] | str]:
     """Rows of every case, or the traceback that it ended in."""
     results: dict[str, list[Row] | str] = {}
     for name in names:
-        compare = Comparison(device)
+        compare = Comparison(device, dtypes)
         try:
             CASES[name](compare)
             results[name] = compare.rows
@@ -477,6 +478,7 @@ def main() -> None:
     parser.add_argument(
         "--check", action="store_true", help="say what is too large, exit with the number of cases"
     )
+    parser.add_argument("--dtypes", type=lambda text: text.split(","), default=DTYPES)
     parser.add_argument("cases", nargs="*", default=list(CASES))
     given = parser.parse_args()
     torch.set_num_threads(1)
@@ -484,7 +486,7 @@ def main() -> None:
     if given.device == "cpu":
         sys.path.insert(0, str(Path(__file__).parents[2] / "tools"))
         importlib.import_module("lib.triton_interpreter").speed_up()
-    results = run(given.device, given.cases or list(CASES))
+    results = run(given.device, given.cases or list(CASES), given.dtypes)
     if given.check:
         sys.exit(report(results))
     print(json.dumps(results))

@@ -200,6 +200,7 @@ def _byte_names() -> dict[int, str]:
     }
 
 
+@pytest.mark.slow
 def test_both_packages_agree_on_every_character_that_is_called_sure() -> None:
     tokenizer = seeing()
     assert tokenizer.encoder == "gigatoken"

@@ -109,7 +109,7 @@ for number in range(3):
         assert sorted(path.name for path in folder.iterdir()) == written
 
 
-@pytest.mark.slow  # CI runs the same row on SLURM
+@pytest.mark.slow
 def test_damaged_files_on_processes_end_to_end(tmp_path: Path) -> None:
     words = [sys.executable, str(ROOT / "tools/faults/executors"), "--rows", "11", "--work", str(tmp_path)]
     done = subprocess.run(words, capture_output=True, text=True, check=False)

@@ -18,7 +18,7 @@ def tool(load_program) -> ModuleType:
     return load_program("compare/parity")
 
 
-@pytest.mark.slow  # CI runs the same cells as tests
+@pytest.mark.slow  # training/test_parity.py has the same cells
 def test_one_cell() -> None:
     command = [sys.executable, str(TOOL), "--quick", "--steps", "1", "--only", "llama tied, pp-1f1b"]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)

@@ -126,7 +126,7 @@ def _modules_in(name: str, text: str) -> Iterator[str]:
 
 
 def _words_for(name: str) -> set[str]:
-    """What a string may call a file that is not imported: its name, or the folder of such files."""
+    """Names that a string may give to a file that is not imported: its own, or that of its folder."""
     path = PurePosixPath(name)
     if name.startswith("src/") or _is_test(name) or path.name == "conftest.py":
         return set()

@@ -111,7 +111,7 @@ def dropped(recipe: Recipe, folder: Path, executor: Executor) -> tuple[list[str]
 
 
 @pytest.mark.usefixtures("mpi")
-@pytest.mark.slow  # CI compares a whole recipe on processes and MPI
+@pytest.mark.slow
 def test_files_and_mpi_give_the_same_documents(files: list[Path], tmp_path: Path) -> None:
     paths = tuple(map(str, files))
     wanted = dropped(at_files(paths), tmp_path / "local", LocalExecutor())

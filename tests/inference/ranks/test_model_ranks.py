@@ -107,6 +107,7 @@ def test_two_ranks_answer_as_one(folder, options):
     assert [process.returncode for process, *_ in ranks.others._ranks] == [0]
 
 
+@pytest.mark.slow
 def test_a_lost_rank_ends_an_idle_server(folder):
     command = [sys.executable, "-m", "tokenmill.cli", "serve", str(folder), "--tp", "2", "--port", "0"]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as server:

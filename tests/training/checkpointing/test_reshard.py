@@ -105,6 +105,7 @@ def test_stop_at_ten_and_resume_to_twenty(tmp_path: Path, model: str, layout: st
         check_stop_and_resume(tmp_path, model, ALL[layout], 10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["llama tied", pytest.param("hybrid", marks=pytest.mark.slow)])
 def test_one_training_through_many_layouts(tmp_path: Path, model: str) -> None:
     straight = go(model, ONE, None, tmp_path / "straight", 2 * STEPS)

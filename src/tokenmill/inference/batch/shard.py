@@ -29,7 +29,7 @@ _LOG_SECONDS = 30.0
 
 
 def write(config: BatchConfig, task: Task) -> None:
-    """Write the output of the job; raises what the entry ``batch.run`` raises."""
+    """Write the output of the job; raises what the entry ``job.run`` raises."""
     with Answers(task) as answers:
         tally = _generate(config, task, answers)
         tally.check(task)

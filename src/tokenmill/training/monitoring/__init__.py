@@ -1,1 +1,1 @@
-"""What a training reports: metrics (throughput, memory, MFU), trackers, and profiler traces."""
+"""Monitoring of a training: metrics (throughput, memory, MFU), trackers, and profiler traces."""
