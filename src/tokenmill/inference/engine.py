@@ -3,7 +3,7 @@
     requests ──rows──▶ stage ──▶ scores          (requests, packed_rows, prefix, stage)
 
 A prefix that requests share is prefilled once. In a gang, all ranks of a model make the same calls and get
-the same results. For generation see ``generation`` and ``batching``.
+the same results. For generation see the package ``generation``.
 """
 
 import contextlib

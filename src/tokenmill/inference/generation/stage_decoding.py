@@ -1,4 +1,4 @@
-"""``Decoding``, the released name of generation with a bare stage; a front of ``generation``."""
+"""``Decoding``, the released name of generation with a bare stage; a front of ``offline``."""
 
 from collections.abc import Sequence
 
