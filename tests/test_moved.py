@@ -70,3 +70,11 @@ def test_a_module_that_became_a_folder_keeps_its_entry():
 def test_a_moved_program_starts_by_its_old_name():
     command = [sys.executable, "-m", "tokenmill.executors.mpi_rank", "--help"]
     assert "Work as one rank" in subprocess.run(command, capture_output=True, text=True, check=True).stdout
+
+
+def test_a_moved_entry_within_a_config_keeps_the_identity():
+    def identity(module):
+        config = {"definition": {"entry": f"tokenmill.alignment.{module}.run"}}
+        return identity_of(Job(name="rollouts", entry="a.run", config=config), {})
+
+    assert identity("on_policy") == identity("reinforcement.on_policy") != identity("sft")

@@ -103,13 +103,20 @@ def identity_of(job: Job, input_identities: Mapping[str, str]) -> str:
     ranks = job.resources.tasks if job.layout == "gang" else 0  # a gang's size changes rounding
     value = {
         "entry": moved.first_name(job.entry),
-        "config": job.config,
+        "config": {key: _as_first_released(value) for key, value in job.config.items()},
         "inputs": dict(input_identities),
         "layout": job.layout,
         "ranks": ranks,
         "sharding": vars(job.sharding),
     }
     return hashlib.sha256(storage.dump_json(value)).hexdigest()
+
+
+def _as_first_released(value: object) -> object:
+    """A config's value; if it is the definition of another job, with the first name of that job's entry."""
+    if isinstance(value, Mapping) and isinstance(entry := value.get("entry"), str):
+        return {**value, "entry": moved.first_name(entry)}
+    return value
 
 
 def refuse_foreign(recipe: Recipe, run_url: str) -> None:
