@@ -90,6 +90,24 @@ def test_completions(client: TestClient) -> None:
     assert (last["index"], last["generated_text"]) == (6, one)
 
 
+def test_a_handler_that_wakes_within_a_step_sees_none_of_it(
+    client: TestClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    service = client.app.state.service
+    step = service._batcher.step
+
+    def step_and_wake() -> Any:
+        changed = step()
+        for each in service._clients:
+            each.notify()
+        client.portal.call(asyncio.sleep, 0.01)  # the handlers run meanwhile
+        return changed
+
+    monkeypatch.setattr(service._batcher, "step", step_and_wake)
+    found = events(client, "/", inputs="the cat", parameters={"max_new_tokens": 6}, stream=True)
+    assert [event["index"] for event in found] == [1, 2, 3, 4, 5, 6]
+
+
 def test_log_probabilities_of_a_prompt(client: TestClient) -> None:
     """As ``lm_eval --model local-completions`` asks for them: token ids, echo, and one new token."""
     prompts = [[70, 260, 71, 262], [70, 260]]

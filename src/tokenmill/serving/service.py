@@ -59,8 +59,8 @@ class _Client:
 
     text: SequenceState
     notify: Callable[[], None]
-    finish_reason: str = ""
-    """That of the sequence once its step has succeeded, or error."""
+    progress: tuple[int, str] = (0, "")
+    """Number of tokens and finish reason after the last step; one value, because another thread reads it."""
     error: str = ""
     """Reason why the request has failed."""
 
@@ -200,7 +200,8 @@ class Service:
             while True:
                 await changed.wait()
                 changed.clear()
-                reason, ids = client.finish_reason, tuple(text.ids[num_sent:])
+                num_tokens, reason = client.progress
+                ids = tuple(text.ids[num_sent:num_tokens])
                 scores = tuple(text.scores[num_sent : num_sent + len(ids)])
                 num_sent += len(ids)
                 new = "".join(stream.add(token) for token in ids if token not in stop_ids)
@@ -269,7 +270,8 @@ class Service:
             self.num_tokens = self._batcher.num_steps + self._batcher.num_guessed
             for client in self._clients:
                 if client.text in changed:
-                    client.finish_reason = "error" if client.error else client.text.finish_reason
+                    reason = "error" if client.error else client.text.finish_reason
+                    client.progress = len(client.text.ids), reason
                     client.notify()
             self._clients = [client for client in self._clients if not client.text.finish_reason]
 
@@ -334,7 +336,8 @@ class Service:
         try:
             self._batcher.add_text(client.text)
         except Exception as error:  # the thread must outlive it, or every handler would wait for ever
-            client.error, client.finish_reason, client.text.finish_reason = _reason(error), "error", "error"
+            client.error, client.text.finish_reason = _reason(error), "error"
+            client.progress = 0, "error"
             client.notify()
 
 
