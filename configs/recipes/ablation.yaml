@@ -18,17 +18,17 @@ jobs:
     entry: tokenmill.data.tokenize.run
     inputs: {documents: first, tokenizer: tokenizer}
     config: {heldout_share: 0.0}
-    sharding: {over: documents, target_bytes: 64_000_000}
+    sharding: {over: documents}
   second-tokens:
     entry: tokenmill.data.tokenize.run
     inputs: {documents: second, tokenizer: tokenizer}
     config: {heldout_share: 0.0}
-    sharding: {over: documents, target_bytes: 64_000_000}
+    sharding: {over: documents}
   heldout-tokens:
     entry: tokenmill.data.tokenize.run
     inputs: {documents: heldout, tokenizer: tokenizer}
     config: {heldout_share: 0.0}
-    sharding: {over: documents, target_bytes: 64_000_000}
+    sharding: {over: documents}
 
   first-0:
     entry: tokenmill.training.trainer.run

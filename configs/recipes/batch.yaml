@@ -19,5 +19,5 @@ jobs:
     entry: tokenmill.inference.batch.job.run
     inputs: {documents: documents, checkpoint: model, tokenizer: tokenizer}
     config: {prompt: "{text}", as_chat: true, max_new_tokens: 512}
-    sharding: {over: documents, target_bytes: 1_000_000}
+    sharding: {over: documents}
     resources: {memory_bytes: 4_000_000_000}

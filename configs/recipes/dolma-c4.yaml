@@ -27,24 +27,19 @@ jobs:
       blocks:
         - {kind: extract, extractor: resiliparse}
         - {kind: language, model_path: "${inputs.language_model}", languages: [en], threshold: 0.5}
-    sharding: {target_bytes: 1_200_000}
   line_hashes:
     entry: tokenmill.data.dedup.lines.run_hashes
     inputs: {documents: extract.documents}
     config: &lines {lines: {group_files: 16}}  # CCNet: groups of files that fit the memory, about 1 % of a dump
-    sharding: {target_bytes: 200_000}
-    resources: {tasks: 4}
   line_repeats:
     entry: tokenmill.data.dedup.lines.run_repeats
     inputs: {hashes: line_hashes.hashes}
-    sharding: {mode: count, count: 4}
-    resources: {tasks: 4}
+    sharding: {mode: count}
   paragraphs:
     entry: tokenmill.data.dedup.lines.run_filter
     inputs: {documents: extract.documents, repeats: line_repeats.repeats}
     config: *lines
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}
 
   # Deduplication by URL, then by text: a Bloom filter that each shard passes on to the next. For a crawl it needs 29
   # bits of memory per expected document. Dolma uses one for URLs as well, and expects 30,000,000,000 documents.
@@ -52,13 +47,10 @@ jobs:
     entry: tokenmill.data.dedup.exact.run_hashes
     inputs: {documents: paragraphs.documents}
     config: {by: url}
-    sharding: {target_bytes: 200_000}
-    resources: {tasks: 4}
   url_pairs:
     entry: tokenmill.data.dedup.buckets.run_buckets
     inputs: {signatures: urls.signatures}
-    sharding: {mode: count, count: 2}
-    resources: {tasks: 2}
+    sharding: {mode: count}
   url_clusters:
     entry: tokenmill.data.dedup.clusters.run_clusters
     inputs: {pairs: url_pairs.pairs, signatures: urls.signatures}
@@ -66,23 +58,19 @@ jobs:
   by_url:
     entry: tokenmill.data.dedup.drop.run_filter
     inputs: {documents: paragraphs.documents, clusters: url_clusters.clusters}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}
   contents:
     entry: tokenmill.data.dedup.bloom.run_fill
     inputs: {documents: by_url.documents}
     config:
       bloom: &contents {unit: document, expected_items: 100_000, false_positive_rate: 1.0e-6}
-    sharding: {target_bytes: 300_000}
-    resources: {tasks: 4}
   by_content:
     entry: tokenmill.data.dedup.bloom.run_filter
     inputs: {documents: by_url.documents, filters: contents.filters}
     config:
       bloom: *contents
       filters: filters
-    sharding: {over: documents, target_bytes: 300_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}
 
   # Quality: all of Gopher's rules, as the configuration has them (0.3 for characters of duplicate lines, where Gopher
   # has 0.2, and none for paragraphs); of C4 the rule of punctuation alone (C4 NoPunc), which drops lines.
@@ -106,8 +94,6 @@ jobs:
           curly_bracket: false
           javascript: false
           policies: false
-    sharding: {target_bytes: 100_000}
-    resources: {tasks: 16}
 
   # Content: documents with more than five PII matches are dropped; in the others, placeholders replace them.
   content:
@@ -121,8 +107,6 @@ jobs:
           email_replacements: [" |||EMAIL_ADDRESS||| "]
           address_replacements: [" |||IP_ADDRESS||| "]
           phone_replacements: [" |||PHONE_NUMBER||| "]
-    sharding: {target_bytes: 200_000}
-    resources: {tasks: 4}
 
   # Last, paragraphs (lines) that occur again anywhere, by a Bloom filter; Dolma expects 60,000,000,000 of them.
   last_lines:
@@ -130,16 +114,13 @@ jobs:
     inputs: {documents: content.documents}
     config:
       bloom: &last_lines {unit: lines, expected_items: 1_000_000, false_positive_rate: 1.0e-6}
-    sharding: {target_bytes: 300_000}
-    resources: {tasks: 4}
   documents:
     entry: tokenmill.data.dedup.bloom.run_filter
     inputs: {documents: content.documents, filters: last_lines.filters}
     config:
       bloom: *last_lines
       filters: filters
-    sharding: {over: documents, target_bytes: 300_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}
 
   # C4: its line and page rules, and removal of repeated three-sentence spans except the first. fastText's English at
   # 0.5 replaces langdetect's 0.99, as in Dolma's replication of C4 (configs/c4-replication there). The list of bad
@@ -150,23 +131,17 @@ jobs:
     config:
       blocks:
         - {kind: c4_quality}
-    sharding: {target_bytes: 200_000}
-    resources: {tasks: 4}
   c4_spans:
     entry: tokenmill.data.dedup.sentences.run_spans
     inputs: {documents: c4_pages.documents}
     config: {span_sentences: 3}
-    sharding: {target_bytes: 200_000}
-    resources: {tasks: 4}
   c4_repeats:
     entry: tokenmill.data.dedup.sentences.run_repeats
     inputs: {spans: c4_spans.spans}
-    sharding: {mode: count, count: 4}
-    resources: {tasks: 4}
+    sharding: {mode: count}
   # The minimum numbers of remaining words and sentences are datatrove's; the paper names none.
   c4:
     entry: tokenmill.data.dedup.sentences.run_filter
     inputs: {documents: c4_pages.documents, repeats: c4_repeats.repeats}
     config: {min_words: 50, min_sentences: 3}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}

@@ -19,7 +19,7 @@ jobs:
     entry: tokenmill.alignment.prepare.run
     inputs: {rows: preferences, tokenizer: tokenizer}
     config: {kind: preferences, max_tokens: 1024}
-    sharding: {over: rows, target_bytes: 16_000_000}
+    sharding: {over: rows}
   # Other losses and learning rates in the same run folder reuse its result.
   reference:
     entry: tokenmill.alignment.preferences.reference.run

@@ -26,7 +26,7 @@ jobs:
     config:
       suite: high-signal  # or letters for models of a billion parameters and more, open-llm-leaderboard, blimp
       max_items: 0        # first N of each file; 0: all
-    sharding: {each: checkpoint, over: items, target_bytes: 2_000_000}
+    sharding: {each: checkpoint, over: items}
     resources: {memory_bytes: 4_000_000_000}
   results:
     entry: tokenmill.evaluation.runner.run_merge

@@ -3,9 +3,6 @@
 # From WARC files to clean, deduplicated documents and token shards. Penedo et al. 2024, "The FineWeb Datasets",
 # arXiv 2406.17557, sections 3.2 to 3.7, with the thresholds of the published pipeline (datatrove, examples/fineweb.py).
 # That example no longer filters for English; the paper does, and so does this recipe.
-#
-# Shard sizes are for a sample of some tens of megabytes. For a whole crawl set target_bytes of the first job to
-# 500_000_000, of the others to 2_000_000_000, and count of the buckets to some hundreds.
 name: fineweb
 
 inputs:
@@ -32,7 +29,7 @@ jobs:
         - {kind: url, list_path: "input:lists"}
         - {kind: extract, extractor: trafilatura, favour_precision: true}
         - {kind: language, model_path: "${inputs.language_model}", languages: [en], threshold: 0.65}
-    sharding: {over: source, target_bytes: 1_200_000}
+    sharding: {over: source}
 
   # Section 3.3, 3.5 and 3.6: Gopher, C4 without its rule of terminal punctuation, FineWeb's own rules.
   filter:
@@ -44,21 +41,16 @@ jobs:
         - {kind: gopher_quality}
         - {kind: c4_quality, terminal_punctuation: false}
         - {kind: fineweb_quality}
-    sharding: {target_bytes: 100_000}
-    resources: {tasks: 16}  # a queued job is submitted before its shards are known
 
   # Section 3.4: MinHash of each dump alone, word 5-grams, 14 bands of 8 hashes.
   signatures:
     entry: tokenmill.data.dedup.minhash.run_signatures
     inputs: {documents: filter.documents}
     config: {ngram_words: 5, num_bands: 14, rows_per_band: 8}
-    sharding: {target_bytes: 200_000}
-    resources: {tasks: 4}
   buckets:
     entry: tokenmill.data.dedup.minhash.run_buckets
     inputs: {signatures: signatures.signatures}
-    sharding: {mode: count, count: 4}
-    resources: {tasks: 4}
+    sharding: {mode: count}
   clusters:
     entry: tokenmill.data.dedup.minhash.run_clusters
     inputs: {pairs: buckets.pairs, signatures: signatures.signatures}
@@ -66,8 +58,7 @@ jobs:
   dedup:
     entry: tokenmill.data.dedup.minhash.run_filter
     inputs: {documents: filter.documents, clusters: clusters.clusters}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}
 
   # Section 3.7: e-mail addresses and public IP addresses are replaced last.
   clean:
@@ -76,8 +67,6 @@ jobs:
     config:
       blocks:
         - {kind: pii}
-    sharding: {target_bytes: 200_000}
-    resources: {tasks: 4}
 
   # Decontamination, if evaluation sets are given: n-grams of 12 words (arXiv 2005.14165, appendix C, takes 13).
   items:
@@ -88,16 +77,14 @@ jobs:
   decontaminate:
     entry: tokenmill.data.decontaminate_jobs.run_filter
     inputs: {documents: clean.documents, index: items.index}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}
 
   # Statistics by domain and suffix.
   measures:
     entry: tokenmill.data.stats.collect.run
     inputs: {documents: decontaminate.documents, tokenizer: tokenizer.tokenizer}
     config: {tokenizer_input: tokenizer}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}
   statistics:
     entry: tokenmill.data.stats.collect.run_merge
     inputs: {tallies: measures.tallies}
@@ -113,5 +100,4 @@ jobs:
     entry: tokenmill.data.tokenize.run
     inputs: {documents: decontaminate.documents, tokenizer: tokenizer.tokenizer}
     config: {heldout_share: 0.01}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}

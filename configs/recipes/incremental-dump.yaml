@@ -34,17 +34,14 @@ jobs:
         - {kind: gopher_quality}
         - {kind: c4_quality, terminal_punctuation: false}
         - {kind: fineweb_quality}
-    sharding: {over: source, target_bytes: 1_200_000}
+    sharding: {over: source}
   first_signatures:
     entry: tokenmill.data.dedup.minhash.run_signatures
     inputs: {documents: first_filter.documents}
-    sharding: {target_bytes: 200_000}
-    resources: {tasks: 4}
   first_buckets:
     entry: tokenmill.data.dedup.minhash.run_buckets
     inputs: {signatures: first_signatures.signatures}
-    sharding: {mode: count, count: 4}
-    resources: {tasks: 4}
+    sharding: {mode: count}
   first_clusters:
     entry: tokenmill.data.dedup.minhash.run_clusters
     inputs: {pairs: first_buckets.pairs, signatures: first_signatures.signatures}
@@ -52,30 +49,25 @@ jobs:
   first_documents:
     entry: tokenmill.data.dedup.minhash.run_filter
     inputs: {documents: first_filter.documents, clusters: first_clusters.clusters}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}
   first_index:
     entry: tokenmill.data.dedup.minhash.run_index
     inputs: {signatures: first_signatures.signatures, leaving: first_clusters.leaving}
-    sharding: {mode: count, count: 2}
-    resources: {tasks: 2}
+    sharding: {mode: count}
 
   second_filter:
     entry: tokenmill.data.pipeline.run
     inputs: {source: second, lists: url_list.lists}
     config: *filter
-    sharding: {over: source, target_bytes: 1_200_000}
+    sharding: {over: source}
   second_signatures:
     entry: tokenmill.data.dedup.minhash.run_signatures
     inputs: {documents: second_filter.documents}
-    sharding: {target_bytes: 200_000}
-    resources: {tasks: 4}
   second_buckets:
     entry: tokenmill.data.dedup.minhash.run_buckets
     inputs: {signatures: second_signatures.signatures, index: first_index.index}
     config: {index: index}
-    sharding: {mode: count, count: 4}
-    resources: {tasks: 4}
+    sharding: {mode: count}
   second_clusters:
     entry: tokenmill.data.dedup.minhash.run_clusters
     inputs: {pairs: second_buckets.pairs, signatures: second_signatures.signatures}
@@ -83,12 +75,10 @@ jobs:
   second_documents:
     entry: tokenmill.data.dedup.minhash.run_filter
     inputs: {documents: second_filter.documents, clusters: second_clusters.clusters}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}
   # The index for the dump after this one holds both.
   second_index:
     entry: tokenmill.data.dedup.minhash.run_index
     inputs: {signatures: second_signatures.signatures, leaving: second_clusters.leaving, index: first_index.index}
     config: {index: index}
-    sharding: {mode: count, count: 2}
-    resources: {tasks: 2}
+    sharding: {mode: count}

@@ -19,7 +19,7 @@ jobs:
   tokens:
     entry: tokenmill.data.tokenize.run
     inputs: {documents: documents, tokenizer: tokenizer}
-    sharding: {over: documents, target_bytes: 64_000_000}
+    sharding: {over: documents}
   heads:
     entry: tokenmill.inference.speculative.medusa_training.run
     inputs: {checkpoint: checkpoint, tokens: tokens.train}

@@ -14,8 +14,7 @@ jobs:
     entry: tokenmill.data.text_index.run_index
     inputs: {documents: documents, tokenizer: tokenizer}
     config: {heldout_share: 0.01}
-    sharding: {over: documents, target_bytes: 256_000_000}
-    resources: {tasks: 16}
+    sharding: {over: documents}
   train:
     entry: tokenmill.training.on_the_fly.run
     inputs: {tokens: index.train, heldout: index.heldout, documents: documents, tokenizer: tokenizer}

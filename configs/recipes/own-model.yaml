@@ -33,7 +33,6 @@ jobs:
           max_duplicate_paragraph_characters: 0.5
           top_ngrams: []  # a text of one sentence is mostly its longest n-gram
           duplicate_ngrams: [[5, 0.6], [10, 0.5]]
-    sharding: {target_bytes: 16_000_000}
 
   # MinHash deduplication: keeps one of each group of near-duplicates.
   clusters:
@@ -44,7 +43,7 @@ jobs:
   dedup:
     entry: tokenmill.data.dedup.minhash.run_filter
     inputs: {documents: clean.documents, clusters: clusters.clusters}
-    sharding: {over: documents, target_bytes: 16_000_000}
+    sharding: {over: documents}
 
   # Splits long documents, so that parts of a single book can be held out.
   parts:
@@ -53,7 +52,6 @@ jobs:
     config:
       blocks:
         - {kind: split, max_characters: 20_000}
-    sharding: {target_bytes: 16_000_000}
 
   tokenizer:
     entry: tokenmill.data.tokenize.run_train
@@ -64,7 +62,7 @@ jobs:
     entry: tokenmill.data.tokenize.run
     inputs: {documents: parts.documents, tokenizer: tokenizer.tokenizer}
     config: {heldout_share: 0.1}
-    sharding: {over: documents, target_bytes: 16_000_000}
+    sharding: {over: documents}
 
   # Benchmarks this machine for a few seconds, and chooses model, batch and steps from that and the token count.
   size:

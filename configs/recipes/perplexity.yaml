@@ -31,20 +31,18 @@ jobs:
         - {kind: url, list_path: "input:lists"}
         - {kind: extract, extractor: trafilatura, favour_precision: true}
         - {kind: language, model_path: "${inputs.language_model}", languages: [en], threshold: 0.5}
-    sharding: {over: source, target_bytes: 1_200_000}
+    sharding: {over: source}
   examples:
     entry: tokenmill.data.pipeline.run
     inputs: {source: good}
     config:
       blocks:
         - {kind: language, model_path: "${inputs.language_model}", languages: [en], threshold: 0.5}
-    sharding: {target_bytes: 1_200_000}
   train:
     entry: tokenmill.data.trained.train_kenlm.run
     inputs: {documents: examples.documents}
     config: {order: 5, programs: ""}  # a folder with lmplz and build_binary, or "" for those on PATH
     sharding: {mode: whole}
-    resources: {memory_bytes: 2_000_000_000}
   scored:
     entry: tokenmill.data.pipeline.run
     inputs: {documents: pages.documents, model: train.model}
@@ -52,5 +50,4 @@ jobs:
       reader: {input: documents}
       blocks:
         - {kind: perplexity, model_path: "input:model", head_below: 2000, tail_above: 6000, keep: [head, middle]}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}

@@ -31,7 +31,7 @@ jobs:
         - {kind: url, list_path: "input:lists"}
         - {kind: extract, extractor: trafilatura, favour_precision: true}
         - {kind: language, model_path: "${inputs.language_model}", languages: [en], threshold: 0.65}
-    sharding: {over: source, target_bytes: 1_200_000}
+    sharding: {over: source}
   # Good documents of the same language, so that the classifier does not learn languages.
   examples:
     entry: tokenmill.data.pipeline.run
@@ -39,7 +39,6 @@ jobs:
     config:
       blocks:
         - {kind: language, model_path: "${inputs.language_model}", languages: [en], threshold: 0.65}
-    sharding: {target_bytes: 1_200_000}
   train:
     entry: tokenmill.data.trained.train_classifier.run
     inputs: {good: examples.documents, bad: pages.documents}
@@ -55,5 +54,4 @@ jobs:
       blocks:
         - {kind: classifier, model_path: "input:model"}
         - {kind: stochastic, score_key: classifier.good, rule: pareto, alpha: 9}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}

@@ -18,7 +18,7 @@ jobs:
     entry: tokenmill.data.tokenize.run
     inputs: {documents: documents, tokenizer: tokenizer}
     config: {heldout_share: 0.1}
-    sharding: {over: documents, target_bytes: 64_000_000}
+    sharding: {over: documents}
 
   # GPTQ, arXiv 2210.17323
   round-4:

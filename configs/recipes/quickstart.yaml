@@ -17,7 +17,6 @@ jobs:
       blocks:
         - {kind: extract, favour_precision: true}
         - {kind: language, model_path: "${inputs.language_model}", languages: [en], threshold: 0.65}
-    sharding: {target_bytes: 700_000}
 
   filter:
     entry: tokenmill.data.pipeline.run
@@ -29,20 +28,15 @@ jobs:
         - {kind: gopher_quality, min_alphabetic_ratio: 0.7}
         - {kind: c4_quality, terminal_punctuation: false}
         - {kind: fineweb_quality}
-    sharding: {target_bytes: 500_000}
-    resources: {tasks: 8}  # a queued job is submitted before its shards are known
 
   # MinHash deduplication: four local passes that communicate through files.
   signatures:
     entry: tokenmill.data.dedup.minhash.run_signatures
     inputs: {documents: filter.documents}
-    sharding: {target_bytes: 500_000}
-    resources: {tasks: 2}
   buckets:
     entry: tokenmill.data.dedup.minhash.run_buckets
     inputs: {signatures: signatures.signatures}
-    sharding: {mode: count, count: 2}
-    resources: {tasks: 2}
+    sharding: {mode: count}
   clusters:
     entry: tokenmill.data.dedup.minhash.run_clusters
     inputs: {pairs: buckets.pairs, signatures: signatures.signatures}
@@ -50,8 +44,7 @@ jobs:
   dedup:
     entry: tokenmill.data.dedup.minhash.run_filter
     inputs: {documents: filter.documents, clusters: clusters.clusters}
-    sharding: {over: documents, target_bytes: 500_000}
-    resources: {tasks: 2}
+    sharding: {over: documents}
 
   tokenizer:
     entry: tokenmill.data.tokenize.run_train
@@ -62,8 +55,7 @@ jobs:
     entry: tokenmill.data.tokenize.run
     inputs: {documents: dedup.documents, tokenizer: tokenizer.tokenizer}
     config: {heldout_share: 0.05}
-    sharding: {over: documents, target_bytes: 500_000}
-    resources: {tasks: 2}
+    sharding: {over: documents}
 
   train:
     entry: tokenmill.training.trainer.run

@@ -34,7 +34,7 @@ jobs:
           domains: [wikipedia.org, arxiv.org, stackoverflow.com, reddit.com]
         - {kind: extract, extractor: trafilatura, favour_precision: true}
         - {kind: language, model_path: "${inputs.language_model}", languages: [en], threshold: 0.65}
-    sharding: {over: source, target_bytes: 1_200_000}
+    sharding: {over: source}
 
   # Section 3.2, "filtering": repetition, quality of the document, corrections of lines (at most 5 % of the words).
   filter:
@@ -45,21 +45,16 @@ jobs:
         - {kind: gopher_repetition}
         - {kind: gopher_quality}
         - {kind: web_lines, max_flagged_share: 0.05}
-    sharding: {target_bytes: 100_000}
-    resources: {tasks: 16}
 
   # Section 3.3 and appendix G.3.1: 9,000 hashes of 5-grams in 450 buckets of 20.
   signatures:
     entry: tokenmill.data.dedup.minhash.run_signatures
     inputs: {documents: filter.documents}
     config: {ngram_words: 5, num_bands: 450, rows_per_band: 20}
-    sharding: {target_bytes: 200_000}
-    resources: {tasks: 4}
   buckets:
     entry: tokenmill.data.dedup.minhash.run_buckets
     inputs: {signatures: signatures.signatures}
-    sharding: {mode: count, count: 4}
-    resources: {tasks: 4}
+    sharding: {mode: count}
   clusters:
     entry: tokenmill.data.dedup.minhash.run_clusters
     inputs: {pairs: buckets.pairs, signatures: signatures.signatures}
@@ -67,8 +62,7 @@ jobs:
   fuzzy:
     entry: tokenmill.data.dedup.minhash.run_filter
     inputs: {documents: filter.documents, clusters: clusters.clusters}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}
 
   # Appendix G.3.2: substrings of at least 50 tokens that occur again are cut out, and documents of which fewer than 20
   # characters are left are dropped. The first occurrence stays.
@@ -81,32 +75,26 @@ jobs:
     entry: tokenmill.data.dedup.substrings.run_suffixes
     inputs: {documents: fuzzy.documents, tokenizer: tokenizer.tokenizer}
     config: {unit: tokens, min_length: 50}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}
   repeats:
     entry: tokenmill.data.dedup.substrings.run_repeats
     inputs: {suffixes: suffixes.suffixes}
-    sharding: {mode: count, count: 4}
-    resources: {tasks: 4}
+    sharding: {mode: count}
   exact:
     entry: tokenmill.data.dedup.substrings.run_filter
     inputs: {documents: fuzzy.documents, repeats: repeats.repeats, tokenizer: tokenizer.tokenizer}
     config: {unit: tokens, min_words: 0, min_characters: 20}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}
 
   # Section 3.3, last paragraph: one document of each URL over all parts of the crawl.
   urls:
     entry: tokenmill.data.dedup.exact.run_hashes
     inputs: {documents: exact.documents}
     config: {by: url}
-    sharding: {target_bytes: 200_000}
-    resources: {tasks: 4}
   url_pairs:
     entry: tokenmill.data.dedup.buckets.run_buckets
     inputs: {signatures: urls.signatures}
-    sharding: {mode: count, count: 4}
-    resources: {tasks: 4}
+    sharding: {mode: count}
   url_clusters:
     entry: tokenmill.data.dedup.clusters.run_clusters
     inputs: {pairs: url_pairs.pairs, signatures: urls.signatures}
@@ -114,5 +102,4 @@ jobs:
   documents:
     entry: tokenmill.data.dedup.drop.run_filter
     inputs: {documents: exact.documents, clusters: url_clusters.clusters}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}

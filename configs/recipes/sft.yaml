@@ -20,7 +20,7 @@ jobs:
     entry: tokenmill.alignment.prepare.run
     inputs: {rows: conversations, tokenizer: tokenizer}
     config: {kind: conversations, max_tokens: 2048}
-    sharding: {over: rows, target_bytes: 16_000_000}
+    sharding: {over: rows}
   sft:
     entry: tokenmill.alignment.sft.run
     inputs: {checkpoint: model, tokenizer: examples.tokenizer, examples: examples.examples}

@@ -22,12 +22,12 @@ jobs:
     entry: tokenmill.data.tokenize.run
     inputs: {documents: text, tokenizer: tokenizer.tokenizer}
     config: {heldout_share: 0.0}
-    sharding: {over: documents, target_bytes: 256_000_000}
+    sharding: {over: documents}
   heldout_tokens:
     entry: tokenmill.data.tokenize.run
     inputs: {documents: heldout, tokenizer: tokenizer.tokenizer}
     config: {heldout_share: 0.0}
-    sharding: {over: documents, target_bytes: 256_000_000}
+    sharding: {over: documents}
   train:
     entry: tokenmill.training.trainer.run
     inputs: {tokens: tokens.train, heldout: heldout_tokens.train}

@@ -23,7 +23,6 @@ jobs:
         - {kind: code_language, path_key: path, language_key: lang}
         - {kind: code_licence, licence_key: licence, keep_unknown: true}
         - {kind: code_quality, path_key: path, language_key: lang, generated_marks: true}
-    sharding: {target_bytes: 200_000}
 
   # Section 3.1: MinHash of 5-grams, Jaccard similarity 0.7. Its program (github.com/bigcode-project/bigcode-dataset,
   # near_deduplication) takes 256 hashes and has the bands chosen for the similarity: 25 of 10, as here. The longest
@@ -33,13 +32,10 @@ jobs:
     entry: tokenmill.data.dedup.minhash.run_signatures
     inputs: {documents: filter.documents}
     config: {ngram_words: 5, num_bands: 32, rows_per_band: 8, threshold: 0.7, priority: {by: length}}
-    sharding: {target_bytes: 200_000}
-    resources: {tasks: 4}
   buckets:
     entry: tokenmill.data.dedup.minhash.run_buckets
     inputs: {signatures: signatures.signatures}
-    sharding: {mode: count, count: 4}
-    resources: {tasks: 4}
+    sharding: {mode: count}
   clusters:
     entry: tokenmill.data.dedup.minhash.run_clusters
     inputs: {pairs: buckets.pairs, signatures: signatures.signatures}
@@ -47,8 +43,7 @@ jobs:
   dedup:
     entry: tokenmill.data.dedup.minhash.run_filter
     inputs: {documents: filter.documents, clusters: clusters.clusters}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}
 
   # Section 3.2: placeholders replace keys, e-mail addresses and IP addresses (the paper uses a trained model, which
   # finds names and passwords as well).
@@ -59,8 +54,6 @@ jobs:
       blocks:
         - {kind: secrets, action: replace, replacement: "<KEY>"}
         - {kind: pii, email_replacements: ["<EMAIL>"], address_replacements: ["<IP_ADDRESS>"]}
-    sharding: {target_bytes: 200_000}
-    resources: {tasks: 4}
   items:
     entry: tokenmill.data.decontaminate_jobs.run_index
     inputs: {items: evaluation_sets}
@@ -68,14 +61,12 @@ jobs:
   decontaminate:
     entry: tokenmill.data.decontaminate_jobs.run_filter
     inputs: {documents: redact.documents, index: items.index}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}
   measures:
     entry: tokenmill.data.stats.collect.run
     inputs: {documents: decontaminate.documents}
     config: {groups: [all]}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}
   statistics:
     entry: tokenmill.data.stats.collect.run_merge
     inputs: {tallies: measures.tallies}

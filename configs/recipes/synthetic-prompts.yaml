@@ -20,5 +20,4 @@ jobs:
     entry: tokenmill.data.prompts.run_prompts
     inputs: {documents: seeds, topics: topics.topics}
     config: {prompts_per_seed: 3, extract_characters: 1200}
-    sharding: {over: documents, target_bytes: 4_000_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}

@@ -27,8 +27,7 @@ jobs:
     entry: tokenmill.data.prompts.run_prompts
     inputs: {documents: seeds, topics: topics.topics}
     config: {prompts_per_seed: 3, extract_characters: 1200}
-    sharding: {over: documents, target_bytes: 4_000_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}
 
   # The prompt becomes metadata (input_text), and the answer the text. Our engine has no repetition penalty; repetitive
   # text is dropped below.
@@ -40,8 +39,8 @@ jobs:
       column: text
       max_new_tokens: 2500
       sampling: {temperature: 0.6, top_p: 0.95, top_k: 50, seed: 0}
-    sharding: {over: documents, target_bytes: 1_000_000}
-    resources: {tasks: 4, memory_bytes: 4_000_000_000}
+    sharding: {over: documents}
+    resources: {memory_bytes: 4_000_000_000}
 
   # Drops self-references of the model, and loops. The expressions are this project's choice.
   clean:
@@ -53,7 +52,6 @@ jobs:
           pattern: "(?i)\\bas an? (ai|artificial intelligence|(large )?language model)\\b|\\bI('m| am) sorry, but I\\b"
           reason: model_speaks
         - {kind: gopher_repetition}
-    sharding: {target_bytes: 16_000_000}
   clusters:
     entry: tokenmill.data.dedup.minhash.run_together
     inputs: {documents: clean.documents}
@@ -62,7 +60,7 @@ jobs:
   dedup:
     entry: tokenmill.data.dedup.minhash.run_filter
     inputs: {documents: clean.documents, clusters: clusters.clusters}
-    sharding: {over: documents, target_bytes: 16_000_000}
+    sharding: {over: documents}
   items:
     entry: tokenmill.data.decontaminate_jobs.run_index
     inputs: {items: evaluation_sets}
@@ -71,7 +69,7 @@ jobs:
   decontaminate:
     entry: tokenmill.data.decontaminate_jobs.run_filter
     inputs: {documents: dedup.documents, index: items.index}
-    sharding: {over: documents, target_bytes: 16_000_000}
+    sharding: {over: documents}
 
   tokenizer-of-text:
     entry: tokenmill.data.tokenize.run_train
@@ -82,4 +80,4 @@ jobs:
     entry: tokenmill.data.tokenize.run
     inputs: {documents: decontaminate.documents, tokenizer: tokenizer-of-text.tokenizer}
     config: {heldout_share: 0.01}
-    sharding: {over: documents, target_bytes: 16_000_000}
+    sharding: {over: documents}

@@ -15,21 +15,16 @@ jobs:
     # One token per digit, as in arXiv 2307.09288, section 2.2.
     config: {vocab_size: 32_000, digits: single, max_text_bytes: 1_000_000_000}
     sharding: {mode: whole}
-    resources: {memory_bytes: 16_000_000_000}
   tokens:
     entry: tokenmill.data.tokenize.run
     inputs: {documents: documents, tokenizer: tokenizer.tokenizer}
     config: {heldout_share: 0.001}
-    sharding: {over: documents, target_bytes: 256_000_000}
-    resources: {tasks: 16}
+    sharding: {over: documents}
   merge:
     entry: tokenmill.tokens.merge.run
     inputs: {tokens: tokens.train}
     config: {target_tokens: 500_000_000, chunk_tokens: 1_000_000, seed: 0}
-    sharding: {mode: count, count: 4}
-    resources: {tasks: 4}
+    sharding: {mode: count}
   megatron:
     entry: tokenmill.tokens.megatron.run_export
     inputs: {tokens: merge.tokens}
-    sharding: {target_bytes: 1_000_000_000}
-    resources: {tasks: 4}

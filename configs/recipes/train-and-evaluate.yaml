@@ -20,7 +20,7 @@ jobs:
     entry: tokenmill.data.tokenize.run
     inputs: {documents: documents, tokenizer: tokenizer.tokenizer}
     config: {heldout_share: 0.01}
-    sharding: {over: documents, target_bytes: 64_000_000}
+    sharding: {over: documents}
   train:
     entry: tokenmill.evaluation.in_training.run
     inputs: {tokens: tokens.train, heldout: tokens.heldout, tokenizer: tokenizer.tokenizer, items: items}

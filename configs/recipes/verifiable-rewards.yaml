@@ -18,7 +18,7 @@ jobs:
     entry: tokenmill.alignment.prepare.run
     inputs: {rows: problems, tokenizer: tokenizer}
     config: {kind: prompts, max_tokens: 512, columns: {prompt: question}}
-    sharding: {over: rows, target_bytes: 16_000_000}
+    sharding: {over: rows}
   policy:
     entry: tokenmill.alignment.reinforcement.on_policy.run
     inputs: &inputs {checkpoint: model, tokenizer: examples.tokenizer, examples: examples.examples}

@@ -34,7 +34,7 @@ jobs:
         - {kind: url, list_path: "input:lists"}
         - {kind: extract, extractor: trafilatura, favour_precision: true}
         - {kind: language, model_path: "${inputs.language_model}", languages: [en, zh], threshold: 0.65}
-    sharding: {over: source, target_bytes: 1_200_000}
+    sharding: {over: source}
 
   # Heuristics: garbled text, length and symbols, repetition; then corrections of lines, and personal data is replaced.
   heuristics:
@@ -50,8 +50,6 @@ jobs:
         - {kind: symbol_lines, numbers: true}
         - {kind: web_lines, max_flagged_share: 0.05}
         - {kind: pii}
-    sharding: {target_bytes: 100_000}
-    resources: {tasks: 16}
 
   # Learned: drops pages that a classifier confidently rates as unlike the good documents.
   examples:
@@ -60,7 +58,6 @@ jobs:
     config:
       blocks:
         - {kind: language, model_path: "${inputs.language_model}", languages: [en, zh], threshold: 0.65}
-    sharding: {target_bytes: 1_200_000}
   quality_model:
     entry: tokenmill.data.trained.train_classifier.run
     inputs: {good: examples.documents, bad: heuristics.documents}
@@ -73,35 +70,27 @@ jobs:
       reader: {input: documents}
       blocks:
         - {kind: classifier, model_path: "input:model", remove: [{label: bad, min_score: 0.9}]}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}
 
   # Paragraphs seen before, near-duplicates, then substrings of at least 50 tokens.
   line_hashes:
     entry: tokenmill.data.dedup.lines.run_hashes
     inputs: {documents: learned.documents}
-    sharding: {target_bytes: 200_000}
-    resources: {tasks: 4}
   line_repeats:
     entry: tokenmill.data.dedup.lines.run_repeats
     inputs: {hashes: line_hashes.hashes}
-    sharding: {mode: count, count: 4}
-    resources: {tasks: 4}
+    sharding: {mode: count}
   paragraphs:
     entry: tokenmill.data.dedup.lines.run_filter
     inputs: {documents: learned.documents, repeats: line_repeats.repeats}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}
   signatures:
     entry: tokenmill.data.dedup.minhash.run_signatures
     inputs: {documents: paragraphs.documents}
-    sharding: {target_bytes: 200_000}
-    resources: {tasks: 4}
   buckets:
     entry: tokenmill.data.dedup.minhash.run_buckets
     inputs: {signatures: signatures.signatures}
-    sharding: {mode: count, count: 4}
-    resources: {tasks: 4}
+    sharding: {mode: count}
   minhash_clusters:
     entry: tokenmill.data.dedup.minhash.run_clusters
     inputs: {pairs: buckets.pairs, signatures: signatures.signatures}
@@ -109,8 +98,7 @@ jobs:
   fuzzy:
     entry: tokenmill.data.dedup.minhash.run_filter
     inputs: {documents: paragraphs.documents, clusters: minhash_clusters.clusters}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}
   tokenizer:
     entry: tokenmill.data.tokenize.run_train
     inputs: {documents: fuzzy.documents}
@@ -120,19 +108,16 @@ jobs:
     entry: tokenmill.data.dedup.substrings.run_suffixes
     inputs: {documents: fuzzy.documents, tokenizer: tokenizer.tokenizer}
     config: {unit: tokens, min_length: 50}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}
   repeats:
     entry: tokenmill.data.dedup.substrings.run_repeats
     inputs: {suffixes: suffixes.suffixes}
-    sharding: {mode: count, count: 4}
-    resources: {tasks: 4}
+    sharding: {mode: count}
   exact:
     entry: tokenmill.data.dedup.substrings.run_filter
     inputs: {documents: fuzzy.documents, repeats: repeats.repeats, tokenizer: tokenizer.tokenizer}
     config: {unit: tokens}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}
 
   # Clusters by words; drops clusters whose label indicates advertising.
   topics:
@@ -146,5 +131,4 @@ jobs:
     entry: tokenmill.data.topic_jobs.run_filter
     inputs: {documents: exact.documents, topics: topics.topics}
     config: {left_out_words: [casino, viagra, coupon, jackpot, escort]}
-    sharding: {over: documents, target_bytes: 200_000}
-    resources: {tasks: 4}
+    sharding: {over: documents}

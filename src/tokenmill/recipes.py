@@ -30,6 +30,8 @@ from tokenmill.executors.job import Job, Recipe, Result
 from tokenmill.executors.latest import pinned
 from tokenmill.executors.other_runs import FormatOption, find_result, refuse_mixed, result_named
 from tokenmill.executors.ports import Ports, check_port, ports_of
+from tokenmill.executors.sizes import leave_open
+from tokenmill.executors.workload import workload_of
 from tokenmill.external_models import with_imports
 
 __all__ = [
@@ -102,7 +104,7 @@ def load_recipe(path: str, overrides: Sequence[str] = (), *, need_inputs: bool =
         for name, job in recipe.jobs.items()
     }
     places = {name: values.place.at("jobs", name) for name in jobs}
-    checked = {name: _with_config(_job(name, jobs[name], place), place) for name, place in places.items()}
+    checked = {name: _sized_job(name, jobs[name], place) for name, place in places.items()}
     _check_names(checked, recipe.inputs)
     finder = _InputFinder(need_inputs, values.place)
     inputs = {
@@ -311,6 +313,15 @@ def _job(name: str, mapping: Mapping[str, Any], place: Place) -> Job:
             "key", "name", {item.name for item in dataclasses.fields(Job)} - {"name"}, place.at("name")
         )
     return config.build(Job, {**mapping, "name": name}, place)
+
+
+def _sized_job(name: str, mapping: Mapping[str, Any], place: Place) -> _CheckedJob:
+    """A job with its complete config; the sizes that the recipe leaves open follow from its workload."""
+    checked = _with_config(_job(name, mapping, place), place)
+    function, _ = config.load_entry(checked.job.entry)
+    named = {*(mapping.get("sharding") or ()), *(mapping.get("resources") or ())}
+    job = leave_open(checked.job, checked.job.workload or workload_of(function, checked.config), named)
+    return dataclasses.replace(checked, job=job)
 
 
 def _with_config(job: Job, place: Place) -> _CheckedJob:

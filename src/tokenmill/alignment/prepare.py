@@ -15,6 +15,7 @@ from tokenmill.data.readers import ReaderConfig, account_of, read_documents, rep
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.workload import Workload, workload
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.special import TEMPLATE_NAME, TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -61,6 +62,7 @@ class PrepareConfig:
 
 
 @ports(lambda _: Ports(needs=("rows", "tokenizer"), gives=("examples", "tokenizer"), packages=("jinja2",)))
+@workload(lambda _: Workload(over="rows", max_shard_bytes=16_000_000, outputs={"tokenizer": 0}))
 def run(config: PrepareConfig, task: Task) -> None:
     """Entry: tokenize the shard's rows.
 

@@ -3,18 +3,14 @@
 import contextlib
 import functools
 import sys
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
 from typing import Annotated, Any
 
 import typer
 
 from tokenmill import config, recipes, storage
-from tokenmill.cli.command import Output
-from tokenmill.cli.placement import site_of
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.control.preview import JobPreview, preview_recipe
 from tokenmill.executors.estimate import (
     EstimateRequest,
     Hardware,
@@ -25,9 +21,8 @@ from tokenmill.executors.estimate import (
 )
 from tokenmill.executors.graph import lay_out, source_of
 from tokenmill.executors.job import Job, Recipe, Resources
-from tokenmill.executors.launch import Executor
 from tokenmill.executors.ledger import input_files
-from tokenmill.operations.tables import print_plan, print_table
+from tokenmill.operations.tables import print_table
 
 _MEASURED = "this"
 HardwareOption = Annotated[
@@ -243,42 +238,3 @@ def check_estimates(found: Mapping[str, JobEstimate]) -> None:
 def quiet_estimates(found: Mapping[str, JobEstimate]) -> str:
     """One line per job: its name, and its problem or ``fits``."""
     return "\n".join(f"{name} {predicted.problem or 'fits'}" for name, predicted in found.items())
-
-
-def show_plan(output: Output, recipe: Recipe, run_dir: str, executor: Executor, hardware: str = "") -> None:
-    """Show jobs, shards, core-hours, cost and training estimates.
-
-    Raises:
-        ConfigError: a job cannot run with its parallel layout.
-    """
-    previews = preview_recipe(recipe, run_dir, executor)
-    skipped = {preview.name for preview in previews if preview.state == "complete"}
-    skipped |= {job.name for job in recipe.jobs if "size" in job.inputs}  # another job chooses their model
-    predicted = estimate_jobs(recipe, hardware, skipped)
-    hours = sum(preview.core_hours for preview in previews)
-    site = site_of(executor)
-    cost = hours * site.core_hour_cost + _gpu_hours(recipe, previews) * site.gpu_hour_cost
-    limits = executor.limits() if isinstance(executor, SlurmExecutor) else []
-    jobs = [{**asdict(preview), "shards_per_task": preview.shards_per_task} for preview in previews]
-    value: dict[str, Any] = {"core_hours": hours, "cost": cost, "limits": limits, "jobs": jobs}
-    value["outlooks"] = plain_estimates(predicted)
-    priced = f", {cost:.2f} in cost" if cost else ""
-    last = f"at most {hours:.2f} core-hours{priced} if every task took its time limit, which few do"
-    lines = [*limits, f"{last}; nothing was written or submitted"]
-    quiet = "\n".join(f"{preview.name} {preview.state}" for preview in previews)
-
-    def show() -> None:
-        print_plan(previews, "\n".join(lines))
-        print_estimates(predicted)
-
-    output.show(value, show, quiet)
-    check_estimates(predicted)
-
-
-def _gpu_hours(recipe: Recipe, previews: Sequence[JobPreview]) -> float:
-    resources = {job.name: job.resources for job in recipe.jobs}
-    return sum(
-        preview.tasks * resources[preview.name].gpus * resources[preview.name].time_seconds / 3600
-        for preview in previews
-        if preview.state != "complete"
-    )

@@ -13,9 +13,9 @@ from tokenmill.cli.estimates import (
     plain_estimates,
     print_estimates,
     quiet_estimates,
-    show_plan,
 )
 from tokenmill.cli.placement import PlacementOptions, make_executor
+from tokenmill.cli.plan_view import show_plan
 from tokenmill.cli.simulation import SimulationOptions, show_simulation
 
 

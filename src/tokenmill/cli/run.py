@@ -25,9 +25,10 @@ from tokenmill.cli.command import (
     SetOption,
     command,
 )
-from tokenmill.cli.estimates import HardwareOption, check_estimates, fit_recipe, show_plan
+from tokenmill.cli.estimates import HardwareOption, check_estimates, fit_recipe
 from tokenmill.cli.notifications import Notifier, NotifyOptions, save_notify_options, warn_if_detached
 from tokenmill.cli.placement import PlacementOptions, make_executor, save_placement, site_of
+from tokenmill.cli.plan_view import show_plan
 from tokenmill.errors import JobError
 from tokenmill.executors import secrets, worker
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor

@@ -33,6 +33,7 @@ from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.workload import Workload, workload
 
 EXTENSION = ".ngrams"
 
@@ -245,6 +246,7 @@ def _field(item: Mapping[str, Any], name: str, where: str) -> list[str]:
         gives=(config.writer.port, config.writer.rejected_port),
     )
 )
+@workload(lambda config: Workload(seconds_per_gb=200, outputs={config.writer.rejected_port: 0.001}))
 def run_filter(config: DecontaminateJobConfig, task: Task) -> None:
     """Entry: drop or mask documents that match the index, and report examples.
 

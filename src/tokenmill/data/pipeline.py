@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from tokenmill.data.block_costs import pipeline_workload
 from tokenmill.data.block_inputs import names_of_inputs, with_inputs
 from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig
 from tokenmill.data.document import Document
@@ -46,6 +47,7 @@ from tokenmill.data.writers import PortWriter, WriterConfig
 from tokenmill.errors import ConfigError, InputError, TokenmillError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.workload import workload
 
 BlockConfig = (
     UrlConfig
@@ -134,6 +136,7 @@ class PipelineConfig:
         gives=(config.writer.port, config.writer.rejected_port),
     )
 )
+@workload(lambda config: pipeline_workload(config.blocks, config.reader.input, config.writer))
 def run(config: PipelineConfig, task: Task) -> None:
     """Entry: read the shard's documents, pass them through the blocks, write what is kept and dropped.
 

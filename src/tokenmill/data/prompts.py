@@ -27,6 +27,7 @@ from tokenmill.data.writers import PortWriter
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.workload import Workload, workload
 
 _BATCH, _MAX_SHOWN = 256, 6
 _SENTENCE_ENDS = (". ", "! ", "? ", ".\n", "。")
@@ -145,6 +146,7 @@ class PromptsConfig:
 
 
 @ports(lambda config: Ports(needs=(config.reader.input, config.topics), gives=("documents",)))
+@workload(lambda _: Workload(seconds_per_gb=2000, max_shard_bytes=256_000_000))
 def run_prompts(config: PromptsConfig, task: Task) -> None:
     """Entry: make the prompts of the shard's seeds.
 

@@ -40,6 +40,7 @@ from tokenmill.data.tokenize import (
 from tokenmill.errors import FormatError, InputError, VersionError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.workload import Workload, workload
 from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -78,6 +79,7 @@ class _Index:
 @ports(
     lambda config: Ports(needs=(config.documents_input, config.tokenizer_input), gives=("train", "heldout"))
 )
+@workload(lambda _: Workload(seconds_per_gb=400, max_shard_bytes=256_000_000))
 def run_index(config: TokenizeConfig, task: Task) -> None:
     """Entry: count the ids of the shard's documents; settings and sharding as for token shards.
 

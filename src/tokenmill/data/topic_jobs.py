@@ -22,6 +22,7 @@ from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.workload import Workload, workload
 
 _BATCH = 256
 
@@ -89,6 +90,7 @@ def run_topics(config: TopicsConfig, task: Task) -> None:
         needs=(config.reader.input, config.topics), gives=(config.writer.port, config.writer.rejected_port)
     )
 )
+@workload(lambda config: Workload(seconds_per_gb=1000, outputs={config.writer.rejected_port: 0.1}))
 def run_filter(config: TopicFilterConfig, task: Task) -> None:
     """Entry: annotate documents with their topic, and drop unwanted topics.
 

@@ -22,6 +22,7 @@ from tokenmill.evaluation.tasks.manager import OTHERS
 from tokenmill.evaluation.tasks.suites import SUITES
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.workload import Workload, workload
 from tokenmill.values import nearest
 
 
@@ -48,6 +49,7 @@ def ports_of_evaluation(config: EvaluateConfig) -> Ports:
 
 
 @ports(ports_of_evaluation)
+@workload(lambda _: Workload(max_shard_bytes=2_000_000))
 def run(config: EvaluateConfig, task: Task) -> None:
     """Evaluate a model on items, problems and held-out text.
 

@@ -4,6 +4,7 @@ A recipe passes these steps::
 
     graph       gives every job its identity and folder
     plan        cuts a job's inputs into shards
+    sizes       chooses the size of shards, time and memory, where the recipe names none
     control/    the driver polls the jobs and launches those that can run; the dry run
     launch      the interface of backends/: local, processes, mpi, torchrun, slurm
     worker      one task; works through shards (array) or as one rank (gangs/)
@@ -11,7 +12,7 @@ A recipe passes these steps::
 
 The other modules, by subject::
 
-    entries     job, ports, estimate, secrets
+    entries     job, ports, workload, estimate, secrets
     run folder  ledger, commits, run_state, latest
     inputs      sources, other_runs, changes
     failures    failures, leases, stop

@@ -22,6 +22,7 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError
 from tokenmill.executors.gangs.pace import Pace
 from tokenmill.executors.gangs.world import TaskWorld
+from tokenmill.executors.workload import Workload
 from tokenmill.telemetry import Counters, Report
 
 __all__ = [
@@ -59,9 +60,10 @@ class Sharding:
     over: str = ""
     """Name of the input that is cut (mode pieces); the first input if empty. Other inputs come whole."""
     target_bytes: int = 64_000_000
-    """Target size of a shard in stored bytes (mode pieces)."""
+    """Target size of a shard in stored bytes (mode pieces); 0: it follows from the input and the workload,
+    as it does if a recipe names none and the entry declares its workload."""
     count: int = 1
-    """Number of shards (mode count)."""
+    """Number of shards (mode count); 0: as for ``target_bytes``."""
     split_files: bool = True
     """Cut files larger than target_bytes at record boundaries (mode pieces)."""
     each: str = ""
@@ -70,9 +72,10 @@ class Sharding:
 
     def __post_init__(self) -> None:
         for name, number in (("target_bytes", self.target_bytes), ("count", self.count)):
-            if number < 1:
+            if number < 0:
+                expected = "1 or more, or 0 to follow the input"
                 raise ConfigError(
-                    f"{name} must be positive", where="sharding", expected="1 or more", got=str(number)
+                    f"{name} must be positive", where="sharding", expected=expected, got=str(number)
                 )
         if self.each and self.each == self.over:
             raise ConfigError(
@@ -216,8 +219,16 @@ class Job:
     former_config: Mapping[str, Any] | None = None
     """Set when a recipe is loaded: the config with the defaults of earlier releases; empty if they are the
     same. None in what those releases recorded."""
+    workload: Workload | None = None
+    """Typical cost per byte; the entry's own when a recipe is loaded, unless the recipe gives one."""
+    sized: tuple[str, ...] = ()
+    """Set when a recipe is loaded: the resources that it leaves open, and that follow from the workload."""
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "sized", tuple(self.sized))  # records hold plain values
+        recorded: object = self.workload
+        if isinstance(recorded, Mapping):
+            object.__setattr__(self, "workload", Workload(**recorded))
         for name, is_set in (("parts", self.resources.parts), ("segments", self.resources.segments > 1)):
             if is_set and self.layout != "gang":
                 raise ConfigError(

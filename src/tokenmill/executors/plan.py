@@ -18,6 +18,7 @@ from typing import Any, overload
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
 from tokenmill.executors.job import Job, Piece, Shard
+from tokenmill.executors.sizes import expected_shards, measured_input, target_bytes
 
 SPLITTABLE = (
     ".warc",
@@ -81,15 +82,15 @@ def _parts(job: Job, inputs: Mapping[str, Sequence[InputFile]]) -> list[dict[str
     """For every shard the input that it does not get whole."""
     sharding = job.sharding
     others = [name for name in inputs if name != sharding.each]
+    sizes = {name: sum(file.num_bytes for file in files) for name, files in inputs.items()}
     if sharding.mode == "count":
-        return [{}] * sharding.count
+        return [{}] * (sharding.count or expected_shards(job, sizes.get(measured_input(job), 0)))
     if job.layout == "gang" or sharding.mode == "whole" or not (others or sharding.over):
         return [{}]
     over = sharding.over or others[0]
     _check_input(job, "over", over, inputs)
-    return [
-        {over: part} for part in cut(inputs[over], sharding.target_bytes, split_files=sharding.split_files)
-    ]
+    parts = cut(inputs[over], target_bytes(job, sizes[over]), split_files=sharding.split_files)
+    return [{over: part} for part in parts]
 
 
 def _check_input(job: Job, field: str, name: str, inputs: Mapping[str, Sequence[InputFile]]) -> None:

@@ -8,6 +8,7 @@ Every answer is saved as it arrives (``answers``), so a killed attempt loses onl
 
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.workload import Workload, workload
 from tokenmill.inference.batch.config import BatchConfig
 
 _MODEL_INPUTS = ("checkpoint", "tokenizer")
@@ -25,6 +26,7 @@ def _ports(config: BatchConfig) -> Ports:
 
 
 @ports(_ports)
+@workload(lambda _: Workload(max_shard_bytes=1_000_000))
 def run(config: BatchConfig, task: Task) -> None:
     """Entry: generate an answer for each row of the shard.
 

@@ -1,0 +1,49 @@
+"""Typical cost of a pipeline, from its blocks; it sizes the shards of a job."""
+
+from collections.abc import Sequence
+
+from tokenmill.data.extract import ExtractConfig
+from tokenmill.data.writers import WriterConfig
+from tokenmill.executors.workload import Workload
+
+__all__ = ["pipeline_workload"]
+
+# CPU seconds per GB of compressed input, on one core of a 2 GHz Xeon.
+_READ_AND_WRITE = 60.0
+_EXTRACTORS = {"trafilatura": 1600.0, "resiliparse": 160.0, "article": 320.0, "best": 2100.0}
+_BLOCKS = {
+    "url": 5.0,
+    "sample": 5.0,
+    "split": 5.0,
+    "language": 300.0,
+    "classifier": 400.0,
+    "perplexity": 900.0,
+}
+_OTHER_BLOCK = 100.0
+_TEXT_SHARE = 0.085
+"""Compressed text of a compressed crawl."""
+_KEPT_SHARES = {
+    "language": 0.5,
+    "classifier": 0.5,
+    "gopher_repetition": 0.93,
+    "gopher_quality": 0.93,
+    "c4_quality": 0.93,
+    "fineweb_quality": 0.93,
+}
+"""Share of web text that a block keeps; the others keep nearly all."""
+
+
+def pipeline_workload(blocks: Sequence[object], reader_input: str, writer: WriterConfig) -> Workload:
+    """Workload of reading documents, passing them through the configs of blocks, and writing them."""
+    seconds, kept, rejected = _READ_AND_WRITE, 1.0, 0.0
+    for block in blocks:
+        if isinstance(block, ExtractConfig):
+            seconds += kept * _EXTRACTORS[block.extractor]
+            kept *= _TEXT_SHARE
+            continue
+        kind = str(getattr(block, "kind", ""))
+        seconds += kept * _BLOCKS.get(kind, _OTHER_BLOCK)
+        rejected += kept * (1 - _KEPT_SHARES.get(kind, 1.0))
+        kept *= _KEPT_SHARES.get(kind, 1.0)
+    outputs = {writer.port: kept} | ({writer.rejected_port: rejected} if writer.rejected_port else {})
+    return Workload(over=reader_input, seconds_per_gb=seconds, memory_bytes=1_000_000_000, outputs=outputs)

@@ -1,0 +1,101 @@
+"""Declared cost of an entry per byte of input, from which the planner chooses what a recipe leaves open.
+
+    @workload(lambda config: Workload(seconds_per_gb=300, outputs={"signatures": 0.2}))
+    def run_signatures(config: SignaturesConfig, task: Task) -> None: ...
+
+The size of shards follows from the bytes and the work alone, never from the site, so that all executors write
+the same files. Bytes are stored bytes, compressed as the files are. The figures need be right only within a
+factor of two or three: ``tokenmill plan --pilot`` measures the real ones.
+"""
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+from tokenmill.errors import ConfigError
+
+__all__ = ["Workload", "workload", "workload_of"]
+
+_MIN_SHARD_SECONDS = 2.0
+"""A shorter shard is mostly the start of its task."""
+_MAX_SHARD_SECONDS = 900.0
+"""A preemption loses the shard at work."""
+
+_Function = TypeVar("_Function", bound=Callable[..., None])
+
+
+@dataclass(frozen=True, kw_only=True)
+class Workload:
+    """Typical time, memory and output of an entry."""
+
+    over: str = ""
+    """Input whose bytes the figures refer to; if empty, the one that is cut, or else the first."""
+    seconds_per_gb: float = 0.0
+    """CPU seconds per 10^9 bytes; 0: unknown, and shards have ``max_shard_bytes``."""
+    max_shard_bytes: int = 2_000_000_000
+    """Most bytes that a shard should get; in mode count, its share of the input."""
+    max_shards: int = 200_000
+    """Most shards of a job; it overrules ``max_shard_bytes``."""
+    max_read_bytes: int = 0
+    """Bytes after which a shard reads no more, as one that takes a sample; 0: it reads all."""
+    memory_bytes: int = 500_000_000
+    """Memory of a task, whatever its shard."""
+    memory_per_byte: float = 0.0
+    """Further memory per byte of its shard."""
+    outputs: Mapping[str, float] = field(default_factory=dict)
+    """Port -> bytes written per byte read; 0: the size does not grow with the input; 1 if not listed."""
+    drops_duplicates: bool = False
+    """Whether the share that is kept falls as the input grows, so that a sample overstates it."""
+
+    def __post_init__(self) -> None:
+        least = {"max_shard_bytes": 1, "max_shards": 1}
+        for name, value in vars(self).items():
+            if isinstance(value, int | float) and value < least.get(name, 0):
+                expected = f"{least.get(name, 0)} or more"
+                raise ConfigError("too small", where=f"workload.{name}", expected=expected, got=str(value))
+
+    def read_bytes(self, num_bytes: float) -> float:
+        """Bytes that a shard of this size reads."""
+        return min(num_bytes, self.max_read_bytes or num_bytes)
+
+    def seconds(self, num_bytes: float) -> float:
+        """CPU seconds for so many bytes."""
+        return self.seconds_per_gb * self.read_bytes(num_bytes) / 1e9
+
+    def memory(self, shard_bytes: float) -> int:
+        """Bytes of memory for a shard of this size."""
+        return self.memory_bytes + int(self.memory_per_byte * self.read_bytes(shard_bytes))
+
+    def shard_bytes(self, total_bytes: float) -> int:
+        """Size of a shard for an input of this size.
+
+        Duration and number of shards both grow with the root of the work: a small job still fills some cores,
+        and a large one does not drown in files.
+
+        >>> extraction = Workload(seconds_per_gb=1600)
+        >>> [round(size / extraction.shard_bytes(size)) for size in (1e7, 1e9, 1e11, 1e14)]
+        [8, 80, 800, 177778]
+        """
+        size = float(self.max_shard_bytes)
+        if self.seconds_per_gb:
+            seconds = math.sqrt(self.seconds_per_gb * total_bytes / 1e9) / 2
+            seconds = min(_MAX_SHARD_SECONDS, max(_MIN_SHARD_SECONDS, seconds))
+            size = min(size, seconds / self.seconds_per_gb * 1e9)
+        return math.ceil(max(1, size, total_bytes / self.max_shards))
+
+
+def workload(describe: Callable[[Any], Workload]) -> Callable[[_Function], _Function]:
+    """Decorator that declares an entry's workload as a function of its config."""
+
+    def mark(function: _Function) -> _Function:
+        function.__dict__["workload"] = describe
+        return function
+
+    return mark
+
+
+def workload_of(function: Callable[..., None], config: Any) -> Workload | None:
+    """Workload of an entry under a config; None if it declares none."""
+    describe: Callable[[Any], Workload] | None = getattr(function, "workload", None)
+    return describe(config) if describe is not None else None
