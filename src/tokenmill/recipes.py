@@ -9,26 +9,20 @@ Only this module sees every package: it imports the entry of each job and builds
 typo in the last job stops the run before the first one starts.
 """
 
-import contextlib
 import dataclasses
-import functools
 import importlib.util
 import re
-import shlex
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import tokenmill
 from tokenmill import config, storage, values
 from tokenmill.config import Place
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.site import Site
-from tokenmill.executors.job import Job, Recipe, Result
-from tokenmill.executors.latest import pinned
-from tokenmill.executors.other_runs import FormatOption, find_result, refuse_mixed, result_named
+from tokenmill.executors.inputs.finder import HOME, InputFinder, check_files, input_url
+from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.ports import Ports, check_port, ports_of
 from tokenmill.executors.sizes import leave_open
 from tokenmill.executors.workload import workload_of
@@ -45,12 +39,8 @@ __all__ = [
     "recipe_of_run",
 ]
 
-_HOME = (Path(tokenmill.__file__).parent / "configs").resolve().parent
-"""Holds ``configs`` and ``slurm``: the checkout, reached through symlinks, or the installed package."""
 _RECIPES = "configs/recipes"
 _RECIPE_KEYS = ("name", "inputs", "jobs", "secrets")
-_JOB_OUTPUT_PREFIX = "input:"
-"""Prefix of a path that another job of the recipe will write."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,7 +96,7 @@ def load_recipe(path: str, overrides: Sequence[str] = (), *, need_inputs: bool =
     places = {name: values.place.at("jobs", name) for name in jobs}
     checked = {name: _sized_job(name, jobs[name], place) for name, place in places.items()}
     _check_names(checked, recipe.inputs)
-    finder = _InputFinder(need_inputs, values.place)
+    finder = InputFinder(need_inputs, values.place)
     inputs = {
         name: finder.urls(name, value)
         for name, value in recipe.inputs.items()
@@ -115,7 +105,7 @@ def load_recipe(path: str, overrides: Sequence[str] = (), *, need_inputs: bool =
     inputs |= dict.fromkeys(optional - inputs.keys(), ())
     if need_inputs:
         for item in checked.values():
-            _check_files(item.config, item.place.at("config"))
+            check_files(item.config, item.place.at("config"))
     ordered = tuple(item.job for item in checked.values())
     return Recipe(
         name=recipe.name, inputs=inputs, jobs=ordered, secrets=recipe.secrets, results=finder.results
@@ -220,7 +210,7 @@ def _is_path(name: str) -> bool:
 
 def _folders(folder: str) -> list[Path]:
     """A folder of the working directory, then that of the installation."""
-    return list(dict.fromkeys(path.absolute() for path in (Path(folder), _HOME / folder)))
+    return list(dict.fromkeys(path.absolute() for path in (Path(folder), HOME / folder)))
 
 
 def _named_files(folder: str) -> dict[str, str]:
@@ -303,7 +293,7 @@ def _resolve_inputs(value: Any, inputs: Mapping[str, object], place: Place) -> A
     path = inputs[match[1]]
     if isinstance(path, tuple):
         raise ConfigError("a list where one path is needed", where=str(place), got=value)
-    return _absolute(str(path)) if path is not None else value
+    return input_url(str(path)) if path is not None else value
 
 
 def _job(name: str, mapping: Mapping[str, Any], place: Place) -> Job:
@@ -352,120 +342,3 @@ def _check_names(jobs: Mapping[str, _CheckedJob], inputs: Mapping[str, object]) 
                 raise config.unknown("input", name, job.inputs, place.at("sharding", key))
         if checked.ports is not None:
             checked.ports.check_inputs(list(job.inputs), place)
-
-
-def _check_files(value: Any, place: Place) -> None:
-    """Check that the local files in a config's ``…_path`` fields exist, and call its ``check_files``."""
-    if isinstance(value, Mapping):
-        for key, item in value.items():
-            _check_files(item, place.at(key))
-    if isinstance(value, list | tuple):
-        for index, item in enumerate(value):
-            _check_files(item, place.at(index))
-    if not dataclasses.is_dataclass(value) or isinstance(value, type):
-        return
-    for item in dataclasses.fields(value):
-        inner = getattr(value, item.name)
-        is_path = (
-            item.name.endswith("_path")
-            and isinstance(inner, str)
-            and not inner.startswith(_JOB_OUTPUT_PREFIX)
-        )
-        if is_path and inner and storage.is_local(inner) and not storage.list_files(inner):
-            raise InputError("no such file", where=str(place.at(item.name)), got=inner, fix="check the path")
-        _check_files(inner, place.at(item.name))
-    if (check := getattr(value, "check_files", None)) is not None:
-        check(place)
-
-
-def _absolute(url: str) -> str:
-    """Absolute URL of a recipe input, relative to the working directory or else to the installation."""
-    here = storage.absolute(url)
-    if storage.is_local(url) and not Path(url).is_absolute() and not storage.list_files(here):
-        there = str(_HOME / url)
-        return there if storage.list_files(there) else here
-    return here
-
-
-def _count_extensions(glob: str) -> str:
-    """Counts of file extensions in the folder of a glob, as text; empty without files."""
-    folder, _, _ = glob.rpartition("/")
-    files = storage.list_files(_absolute(folder)) if folder and "*" not in folder else []
-    endings = Counter(Path(file.url).suffix or "no ending" for file in files)
-    return ", ".join(f"{count} {ending}" for ending, count in endings.most_common(6))
-
-
-class _InputFinder:
-    """Resolves the inputs of a recipe, which must exist if ``is_needed``.
-
-    Attributes:
-        results: ``RUN:job.port`` -> result, for the inputs resolved so far.
-    """
-
-    def __init__(self, is_needed: bool, place: Place) -> None:
-        self.results: dict[str, Result] = {}
-        self._is_needed, self._place = is_needed, place
-
-    def urls(self, name: str, value: str | Sequence[str] | None) -> tuple[str, ...]:
-        """Absolute URLs of a recipe input.
-
-        Raises:
-            ConfigError: it is needed and not given.
-            InputError: it is needed and not there, is empty, or mixes results.
-        """
-        where = str(self._place.at("inputs", name))
-        paths = [value] if isinstance(value, str) else value
-        if not self._is_needed:
-            return tuple(self._url_unchecked(text) for text in paths or ["not-given"])
-        if paths is None:
-            raise ConfigError(
-                f"the input {name!r} is not given",
-                where=where,
-                fix=f"--set inputs.{name}=PATH (a file, folder, glob, or the result of a run, RUN:job.port)",
-            )
-        if not paths:
-            raise InputError(
-                f"the input {name!r} is an empty list", where=where, expected="at least one path"
-            )
-
-        def spell(old: str, new: str) -> str:
-            texts = [new if text == old else text for text in paths]
-            listed = new if isinstance(value, str) else f"[{', '.join(texts)}]"
-            return f"--set {shlex.quote(f'inputs.{name}={listed}')}"
-
-        return tuple(self._url(name, text, where, functools.partial(spell, text)) for text in paths)
-
-    def _url_unchecked(self, text: str) -> str:
-        with contextlib.suppress(InputError):
-            return self._url("", text, "", str)
-        return _absolute(text)
-
-    def _url(self, name: str, text: str, where: str, spell: FormatOption) -> str:
-        url = pinned(_absolute(text))
-        files = storage.list_files(url)
-        exists = bool(files) or storage.exists(url)
-        if result := result_named(text, is_path=exists):
-            self.results[storage.absolute(result)] = find_result(result, where, spell)
-            return storage.absolute(result)
-        if not files:
-            if "*" in text and (others := _count_extensions(text)):
-                raise InputError(
-                    f"no file matches the input {name!r}",
-                    where=where,
-                    expected=text,
-                    got=others,
-                    fix=f"{spell(text.rpartition('/')[0])}, which takes all of them",
-                )
-            raise InputError(
-                f"the input {name!r} is {'an empty folder' if exists else 'not there'}",
-                where=where,
-                expected="a folder with at least one file that is not hidden" if exists else "",
-                got=text if exists else url,
-                fix="put files there, or name another path" if exists else "check the path",
-            )
-        if not any(file.num_bytes for file in files):
-            raise InputError(
-                f"the input {name!r} is empty", where=where, got=f"{url}: {len(files)} files, 0 bytes"
-            )
-        refuse_mixed(name, text, [file.url for file in files], where, spell)
-        return url

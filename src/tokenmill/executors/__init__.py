@@ -14,7 +14,7 @@ The other modules, by subject::
 
     entries     job, ports, workload, estimate, secrets
     run folder  ledger, commits, run_state, latest
-    inputs      sources, other_runs, changes
+    inputs      inputs/, sources, other_runs, changes
     failures    failures, leases, stop
 
 >>> from tokenmill.executors.plan import InputFile, cut

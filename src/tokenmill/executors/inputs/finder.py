@@ -1,0 +1,142 @@
+"""Checks of a recipe's inputs when it is loaded, so that a wrong one stops the run before its first job."""
+
+import contextlib
+import dataclasses
+import functools
+import shlex
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import tokenmill
+from tokenmill import storage
+from tokenmill.config import Place
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.job import Result
+from tokenmill.executors.latest import pinned
+from tokenmill.executors.other_runs import FormatOption, find_result, refuse_mixed, result_named
+
+__all__ = ["HOME", "InputFinder", "check_files", "input_url"]
+
+HOME = (Path(tokenmill.__file__).parent / "configs").resolve().parent
+"""Holds ``configs`` and ``slurm``: the checkout, reached through symlinks, or the installed package."""
+_JOB_OUTPUT_PREFIX = "input:"
+"""Prefix of a path that another job of the recipe will write."""
+
+
+def check_files(value: Any, place: Place) -> None:
+    """Check that the local files in a config's ``…_path`` fields exist, and call its ``check_files``."""
+    if isinstance(value, Mapping):
+        for key, item in value.items():
+            check_files(item, place.at(key))
+    if isinstance(value, list | tuple):
+        for index, item in enumerate(value):
+            check_files(item, place.at(index))
+    if not dataclasses.is_dataclass(value) or isinstance(value, type):
+        return
+    for item in dataclasses.fields(value):
+        inner = getattr(value, item.name)
+        is_path = (
+            item.name.endswith("_path")
+            and isinstance(inner, str)
+            and not inner.startswith(_JOB_OUTPUT_PREFIX)
+        )
+        if is_path and inner and storage.is_local(inner) and not storage.list_files(inner):
+            raise InputError("no such file", where=str(place.at(item.name)), got=inner, fix="check the path")
+        check_files(inner, place.at(item.name))
+    if (check := getattr(value, "check_files", None)) is not None:
+        check(place)
+
+
+def input_url(url: str) -> str:
+    """Absolute URL of a recipe input, relative to the working directory or else to the installation."""
+    here = storage.absolute(url)
+    if storage.is_local(url) and not Path(url).isinput_url() and not storage.list_files(here):
+        there = str(HOME / url)
+        return there if storage.list_files(there) else here
+    return here
+
+
+def _count_extensions(glob: str) -> str:
+    """Counts of file extensions in the folder of a glob, as text; empty without files."""
+    folder, _, _ = glob.rpartition("/")
+    files = storage.list_files(input_url(folder)) if folder and "*" not in folder else []
+    endings = Counter(Path(file.url).suffix or "no ending" for file in files)
+    return ", ".join(f"{count} {ending}" for ending, count in endings.most_common(6))
+
+
+class InputFinder:
+    """Resolves the inputs of a recipe, which must exist if ``is_needed``.
+
+    Attributes:
+        results: ``RUN:job.port`` -> result, for the inputs resolved so far.
+    """
+
+    def __init__(self, is_needed: bool, place: Place) -> None:
+        self.results: dict[str, Result] = {}
+        self._is_needed, self._place = is_needed, place
+
+    def urls(self, name: str, value: str | Sequence[str] | None) -> tuple[str, ...]:
+        """Absolute URLs of a recipe input.
+
+        Raises:
+            ConfigError: it is needed and not given.
+            InputError: it is needed and not there, is empty, or mixes results.
+        """
+        where = str(self._place.at("inputs", name))
+        paths = [value] if isinstance(value, str) else value
+        if not self._is_needed:
+            return tuple(self._url_unchecked(text) for text in paths or ["not-given"])
+        if paths is None:
+            raise ConfigError(
+                f"the input {name!r} is not given",
+                where=where,
+                fix=f"--set inputs.{name}=PATH (a file, folder, glob, or the result of a run, RUN:job.port)",
+            )
+        if not paths:
+            raise InputError(
+                f"the input {name!r} is an empty list", where=where, expected="at least one path"
+            )
+
+        def spell(old: str, new: str) -> str:
+            texts = [new if text == old else text for text in paths]
+            listed = new if isinstance(value, str) else f"[{', '.join(texts)}]"
+            return f"--set {shlex.quote(f'inputs.{name}={listed}')}"
+
+        return tuple(self._url(name, text, where, functools.partial(spell, text)) for text in paths)
+
+    def _url_unchecked(self, text: str) -> str:
+        with contextlib.suppress(InputError):
+            return self._url("", text, "", str)
+        return input_url(text)
+
+    def _url(self, name: str, text: str, where: str, spell: FormatOption) -> str:
+        url = pinned(input_url(text))
+        files = storage.list_files(url)
+        exists = bool(files) or storage.exists(url)
+        if result := result_named(text, is_path=exists):
+            self.results[storage.absolute(result)] = find_result(result, where, spell)
+            return storage.absolute(result)
+        if not files:
+            if "*" in text and (others := _count_extensions(text)):
+                raise InputError(
+                    f"no file matches the input {name!r}",
+                    where=where,
+                    expected=text,
+                    got=others,
+                    fix=f"{spell(text.rpartition('/')[0])}, which takes all of them",
+                )
+            raise InputError(
+                f"the input {name!r} is {'an empty folder' if exists else 'not there'}",
+                where=where,
+                expected="a folder with at least one file that is not hidden" if exists else "",
+                got=text if exists else url,
+                fix="put files there, or name another path" if exists else "check the path",
+            )
+        if not any(file.num_bytes for file in files):
+            raise InputError(
+                f"the input {name!r} is empty", where=where, got=f"{url}: {len(files)} files, 0 bytes"
+            )
+        refuse_mixed(name, text, [file.url for file in files], where, spell)
+        return url
