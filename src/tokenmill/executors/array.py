@@ -27,7 +27,7 @@ from tokenmill.executors.stop import Stop
 
 _MAX_FAILURES = 5
 """Failures without a success after which a task suspects its node and leaves the rest to others."""
-_NODE_CLASSES = ("error", "disk")
+_NODE_CLASSES = ("error", "disk", "network")
 """Classes of failures that another node might not see."""
 _RETRY_ELSEWHERE = ("oom", "disk")
 """Classes of failures that this task would only repeat."""

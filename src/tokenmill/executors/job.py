@@ -346,6 +346,8 @@ class Piece:
     """One past the last byte: the piece holds the records that begin in [start, end)."""
     num_bytes: int
     """Size of the whole file in bytes."""
+    version: str = ""
+    """Version of a recipe input's file that the plan was made from; see ``storage.open_input``."""
 
 
 @dataclass(frozen=True, kw_only=True)
