@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, cast
 from tokenmill import paths
 from tokenmill.errors import FormatError, InputError, MissingExtraError, StorageError
 from tokenmill.object_store import FileInfo, Upload
+from tokenmill.object_store.names import FileRange
 
 if TYPE_CHECKING:
     from tokenmill.object_store.s3 import S3Store
@@ -52,6 +53,7 @@ __all__ = [
     "publish_once",
     "read_bytes",
     "read_json",
+    "read_range",
     "read_text",
     "remove",
     "requests",
@@ -189,6 +191,21 @@ def read_text(url: str) -> str:
         return data.decode(encoding)
     except UnicodeDecodeError as error:
         raise FormatError("not UTF-8 text", where=url, got=str(error), fix="save it as UTF-8") from error
+
+
+def read_range(url: str, start: int, count: int) -> FileRange:
+    """Up to ``count`` bytes of a file, one request on S3; a negative ``start`` counts from the end.
+
+    Raises:
+        InputError: the file is missing or not readable.
+    """
+    with _input_errors(url):
+        if store := _s3(url):
+            return store.read_range(url, start, count)
+        with open_input(url) as file:
+            num_bytes = file.seek(0, io.SEEK_END)
+            file.seek(start if start >= 0 else max(0, num_bytes + start))
+            return FileRange(data=file.read(count), num_bytes=num_bytes)
 
 
 def read_json(url: str) -> Any:

@@ -27,3 +27,14 @@ def bucket_and_key(url: str) -> tuple[str, str]:
     """Bucket and key of a URL such as ``s3://bucket/run/job.yaml``."""
     bucket, _, key = url.partition("://")[2].partition("/")
     return bucket, key
+
+
+@dataclass(frozen=True, kw_only=True)
+class FileRange:
+    """Some bytes of a file."""
+
+    data: bytes
+    num_bytes: int
+    """Size of the whole file."""
+    version: str = ""
+    """Changes with the file's content; empty if the store has no such value."""

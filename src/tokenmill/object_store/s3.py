@@ -29,7 +29,7 @@ from fsspec.utils import glob_translate
 from tokenmill.errors import StorageError
 from tokenmill.object_store.client import Client, RefusedError
 from tokenmill.object_store.files import NONCE, SHA256, S3Reader, S3Writer, md5_of
-from tokenmill.object_store.names import FileInfo, Upload, bucket_and_key
+from tokenmill.object_store.names import FileInfo, FileRange, Upload, bucket_and_key
 
 _CONDITION_REFUSED = {400, 405, 501}
 """HTTP statuses of stores without conditional PUTs."""
@@ -95,6 +95,33 @@ class S3Store:
             return bytes(response["Body"])
         with self.open(url) as reader:  # too large for one request
             return reader.readall()
+
+    def read_range(self, url: str, start: int, count: int) -> FileRange:
+        """Up to ``count`` bytes of an object in one request; a negative ``start`` counts from its end.
+
+        Raises:
+            FileNotFoundError: it does not exist.
+            StorageError: the store does not answer, or ignores ranges.
+        """
+        bucket, key = bucket_and_key(url)
+        span = f"bytes={start}" if start < 0 else f"bytes={start}-{start + count - 1}"
+        try:
+            response = self.client.call("get", "get_object", url, Bucket=bucket, Key=key, Range=span)
+        except RefusedError as error:
+            if error.status != 416:  # beyond the end
+                raise
+            return FileRange(data=b"", num_bytes=int((self.head(url) or {}).get("ContentLength", 0)))
+        data, total = bytes(response["Body"]), response.get("ContentRange", "").rpartition("/")[2]
+        if not total and len(data) > _MAX_GET_BYTES:
+            raise StorageError(
+                "the object store ignores byte ranges",
+                where=url,
+                expected=span,
+                got=f"all {len(data)} bytes",
+                fix="copy the files to a shared file system, and name them there",
+            )
+        wanted = (data if total else data[start:])[:count]
+        return FileRange(data=wanted, num_bytes=int(total or len(data)), version=response.get("ETag", ""))
 
     def open(self, url: str) -> S3Reader:
         """An object for seekable reading."""

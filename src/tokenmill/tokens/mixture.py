@@ -132,12 +132,12 @@ def permute(index: int, size: int, key: int) -> int:
             return index
 
 
-def permutation(size: int, key: int) -> NDArray[np.int64]:
-    """[size] ``permute`` of every index."""
+def permutation(size: int, key: int, indices: NDArray[np.int64] | None = None) -> NDArray[np.int64]:
+    """``permute`` of some indices, or of all."""
     half = max(1, ((size - 1).bit_length() + 1) // 2)
     low, shift = np.uint64((1 << half) - 1), np.uint64(half)
-    values = np.arange(size, dtype=np.uint64)
-    pending = np.arange(size)
+    values = np.arange(size, dtype=np.uint64) if indices is None else indices.astype(np.uint64)
+    pending = np.arange(len(values))
     while len(pending):
         left, right = values[pending] >> shift, values[pending] & low
         for round_number in range(_ROUNDS):
