@@ -14,9 +14,11 @@ from tokenmill.cli.estimates import (
     print_estimates,
     quiet_estimates,
 )
+from tokenmill.cli.pilot import run_pilot, show_prediction
 from tokenmill.cli.placement import PlacementOptions, make_executor
 from tokenmill.cli.plan_view import show_plan
 from tokenmill.cli.simulation import SimulationOptions, show_simulation
+from tokenmill.errors import ConfigError
 
 
 @command
@@ -30,8 +32,11 @@ def plan(
     placement: PlacementOptions,
     output: Output,
 ) -> None:
-    """Show jobs, shards, scripts, core-hours and training estimates; write and submit nothing."""
-    if rehearsal.simulate:
+    """Show jobs, shards, scripts, core-hours and training estimates; only --pilot runs anything."""
+    has_pilot = rehearsal.pilot or rehearsal.pilot_share > 0
+    if has_pilot and foresight.only_layouts:
+        raise ConfigError("--only-layouts has no pilot", where="--pilot", fix="leave one of the two out")
+    if rehearsal.simulate and not has_pilot:
         show_simulation(output, recipe, overrides or (), run_dir, rehearsal)
         return
     loaded = recipes.load_recipe(recipe, overrides or (), need_inputs=not foresight.only_layouts)
@@ -45,4 +50,12 @@ def plan(
     for sentence in changed_jobs(loaded, run_dir):
         print(sentence, file=sys.stderr)
     loaded, _ = fit_recipe(loaded, recipe, run_dir, foresight.hardware)
-    show_plan(output, loaded, run_dir, make_executor(placement, only_look=True), foresight.hardware)
+    if not has_pilot:
+        show_plan(output, loaded, run_dir, make_executor(placement, only_look=True), foresight.hardware)
+        return
+    found = run_pilot(loaded, run_dir, rehearsal.pilot_share, placement, output)
+    if rehearsal.simulate:
+        sizes = {name: job.size for name, job in found.jobs.items()}
+        show_simulation(output, recipe, overrides or (), run_dir, rehearsal, sizes)
+    else:
+        show_prediction(output, found, run_dir, placement)

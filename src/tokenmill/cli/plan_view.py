@@ -11,6 +11,7 @@ from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control.preview import JobPreview, preview_recipe
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
+from tokenmill.html import units
 from tokenmill.operations.tables import print_plan
 
 __all__ = ["show_plan"]
@@ -28,28 +29,33 @@ def show_plan(output: Output, recipe: Recipe, run_dir: str, executor: Executor, 
     predicted = estimate_jobs(recipe, hardware, skipped)
     hours = sum(preview.core_hours for preview in previews)
     site = site_of(executor)
-    cost = hours * site.core_hour_cost + _gpu_hours(recipe, previews) * site.gpu_hour_cost
+    cost = hours * site.core_hour_cost + sum(preview.gpu_hours for preview in previews) * site.gpu_hour_cost
     limits = executor.limits() if isinstance(executor, SlurmExecutor) else []
     jobs = [{**asdict(preview), "shards_per_task": preview.shards_per_task} for preview in previews]
     value: dict[str, Any] = {"core_hours": hours, "cost": cost, "limits": limits, "jobs": jobs}
-    value["outlooks"] = plain_estimates(predicted)
+    value |= {"typical_core_hours": _typical_hours(previews), "outlooks": plain_estimates(predicted)}
     priced = f", {cost:.2f} in cost" if cost else ""
-    last = f"at most {hours:.2f} core-hours{priced} if every task took its time limit, which few do"
-    lines = [*limits, f"{last}; nothing was written or submitted"]
+    lines = [
+        *limits,
+        f"the first launches ask for {hours:.2f} core-hours{priced}: tasks times time limit",
+    ]
+    if typical := value["typical_core_hours"]:
+        priced = f", {units.price(typical * site.core_hour_cost)} in cost" if site.core_hour_cost else ""
+        lines.append(
+            f"at typical rates the data jobs need about {units.hours(typical)} core-hours{priced}, in as many "
+            "launches as it takes; `tokenmill plan --pilot` measures yours"
+        )
     quiet = "\n".join(f"{preview.name} {preview.state}" for preview in previews)
 
     def show() -> None:
-        print_plan(previews, "\n".join(lines))
+        print_plan(previews, "\n".join([*lines, "nothing was written or submitted"]))
         print_estimates(predicted)
 
     output.show(value, show, quiet)
     check_estimates(predicted)
 
 
-def _gpu_hours(recipe: Recipe, previews: Sequence[JobPreview]) -> float:
-    resources = {job.name: job.resources for job in recipe.jobs}
-    return sum(
-        preview.tasks * resources[preview.name].gpus * resources[preview.name].time_seconds / 3600
-        for preview in previews
-        if preview.state != "complete"
-    )
+def _typical_hours(previews: Sequence[JobPreview]) -> float:
+    """CPU hours of the jobs to do, by their workloads, to two digits."""
+    seconds = sum(preview.size.seconds for preview in previews if preview.state != "complete")
+    return float(f"{seconds / 3600:.2g}")

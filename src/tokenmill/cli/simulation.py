@@ -1,15 +1,17 @@
 """``plan --simulate``: a run on a simulated cluster."""
 
 import sys
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
 from typing import Annotated
 
 import typer
 
 from tokenmill import config, recipes, storage
 from tokenmill.cli.command import Output
+from tokenmill.executors.control.forecast import JobSize
 from tokenmill.simulation.compare import simulate_variants
+from tokenmill.simulation.expected import expected_sizes, with_sizes
 from tokenmill.simulation.measured import with_measured
 from tokenmill.simulation.page import simulation_page
 from tokenmill.simulation.scenario import Scenario
@@ -19,7 +21,7 @@ from tokenmill.simulation.tables import print_simulation
 
 @dataclass(frozen=True, kw_only=True)
 class SimulationOptions:
-    """Options of ``plan --simulate``."""
+    """Options of ``plan --simulate`` and ``plan --pilot``."""
 
     simulate: Annotated[
         str,
@@ -39,6 +41,23 @@ class SimulationOptions:
     page: Annotated[
         str, typer.Option("--page", metavar="FILE", help="Write the simulation as an HTML page with plots.")
     ] = ""
+    pilot: Annotated[
+        bool,
+        typer.Option(
+            "--pilot",
+            help="Run a sample of the input in RUN_DIR-pilot, by the chosen executor; predict the whole run.",
+        ),
+    ] = False
+    pilot_share: Annotated[
+        float,
+        typer.Option(
+            "--pilot-share",
+            metavar="SHARE",
+            min=0.0,
+            max=1.0,
+            help="A pilot of this share of the input. Default: 0.05, or what takes 15 core-minutes if less.",
+        ),
+    ] = 0.0
 
 
 def load_scenario(name: str, overrides: Sequence[str]) -> Scenario:
@@ -53,16 +72,24 @@ def load_scenario(name: str, overrides: Sequence[str]) -> Scenario:
 
 
 def show_simulation(
-    output: Output, recipe: str, overrides: Sequence[str], run_dir: str, rehearsal: SimulationOptions
+    output: Output,
+    recipe: str,
+    overrides: Sequence[str],
+    run_dir: str,
+    rehearsal: SimulationOptions,
+    measured: Mapping[str, JobSize] | None = None,
 ) -> None:
-    """Simulate the run and its variants, and show the results."""
+    """Simulate the run and its variants, and show the results; ``measured`` are the sizes by a pilot."""
     loaded = recipes.load_recipe(recipe, overrides, need_inputs=False)
     scenario = load_scenario(rehearsal.simulate, rehearsal.assume or ())
     for name in scenario.jobs:
         if name not in (known := [job.name for job in loaded.jobs]):
             raise config.unknown("job", name, known, f"scenario {rehearsal.simulate}: jobs")
+    sizes = expected_sizes(loaded, storage.absolute(run_dir)) | dict(measured or {})
     if scenario.only_named:
         loaded = select_jobs(loaded, scenario.jobs)
+    scenario = replace(scenario, from_workloads=scenario.from_workloads or bool(measured))
+    loaded, scenario = with_sizes(loaded, scenario, sizes)
     if rehearsal.from_run:
         scenario = with_measured(scenario, rehearsal.from_run)
 

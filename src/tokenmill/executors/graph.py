@@ -2,7 +2,7 @@
 
 import hashlib
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 
 import tokenmill
@@ -35,6 +35,8 @@ class Node:
 def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
     """Nodes of a recipe in order of the graph; nothing is written."""
     nodes: dict[str, Node] = {}
+    is_open = any(not (job.sharding.target_bytes and job.sharding.count) for job in recipe.jobs)
+    begun_folders = storage.list_names(storage.join(run_url, "jobs")) if is_open else []
     for job in recipe.in_order():
         sources: dict[str, Source] = {}
         identities: dict[str, str] = {}
@@ -47,7 +49,7 @@ def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
                 # an optional input that was not given has no source
                 sources |= {name: source} if (source := source_of(recipe, reference)) else {}
                 identities[name] = "\n".join(_identities(recipe, reference))
-        begun = _as_begun(job, identities, run_url)
+        begun = _as_begun(_as_cut(job, identities, run_url, begun_folders), identities, run_url)
         identity = identity_of(begun, identities)
         folder = _folder(run_url, job, identity)
         nodes[job.name] = Node(
@@ -58,6 +60,31 @@ def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
 
 def _folder(run_url: str, job: Job, identity: str) -> JobFolder:
     return JobFolder(storage.join(run_url, "jobs", f"{job.name}-{identity[:10]}"))
+
+
+def _as_cut(job: Job, input_identities: Mapping[str, str], run_url: str, folders: Sequence[str]) -> Job:
+    """The job with the sizes of shards that an earlier release began it with, if its recipe names none."""
+    sharding = job.sharding
+    own = _folder(run_url, job, identity_of(job, input_identities)).url.rpartition("/")[2]
+    if (sharding.target_bytes and sharding.count) or own in folders:
+        return job
+    for name in folders:
+        folder = JobFolder(storage.join(run_url, "jobs", name))
+        if name.rpartition("-")[0] != job.name or not storage.exists(folder.at("job.yaml")):
+            continue
+        if folder.job.workload is not None:  # a user set the sizes, which must not outlast their --set
+            continue
+        sizes = {
+            key: getattr(sharding, key) or getattr(folder.job.sharding, key)
+            for key in ("target_bytes", "count")
+        }
+        former = replace(job, sharding=replace(sharding, **sizes), workload=None, sized=())
+        if (
+            identity_of(_as_begun(former, input_identities, run_url), input_identities)
+            == folder.record["identity"]
+        ):
+            return former
+    return job
 
 
 def _as_begun(job: Job, input_identities: Mapping[str, str], run_url: str) -> Job:
@@ -107,7 +134,7 @@ def identity_of(job: Job, input_identities: Mapping[str, str]) -> str:
         "inputs": dict(input_identities),
         "layout": job.layout,
         "ranks": ranks,
-        "sharding": vars(job.sharding),
+        "sharding": {key: value for key, value in vars(job.sharding).items() if key != "sample" or value},
     }
     return hashlib.sha256(storage.dump_json(value)).hexdigest()
 

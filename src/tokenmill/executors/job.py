@@ -69,6 +69,8 @@ class Sharding:
     each: str = ""
     """Name of an input that is processed folder by folder, checkpoints for example: all shards are repeated
     for each folder, and get only that folder's files."""
+    sample: Mapping[str, float] = field(default_factory=dict, hash=False)
+    """Input -> share of its bytes that is read, in evenly spaced parts; ``plan --pilot`` sets it."""
 
     def __post_init__(self) -> None:
         for name, number in (("target_bytes", self.target_bytes), ("count", self.count)):
@@ -77,6 +79,10 @@ class Sharding:
                 raise ConfigError(
                     f"{name} must be positive", where="sharding", expected=expected, got=str(number)
                 )
+        for name, share in self.sample.items():
+            if not 0 < share <= 1:
+                where = f"sharding.sample.{name}"
+                raise ConfigError("not a share", where=where, expected="above 0, at most 1", got=str(share))
         if self.each and self.each == self.over:
             raise ConfigError(
                 "an input cannot be cut by bytes and taken folder by folder",

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
 
 from tokenmill import storage
-from tokenmill.executors.job import Resources
+from tokenmill.executors.job import Recipe, Resources
 from tokenmill.executors.ledger import JobFolder
 
 
@@ -31,6 +31,8 @@ class Launch:
     """Nodes to avoid."""
     epoch: int = 0
     """Epoch of the driver that made the launch."""
+    recipe: Recipe | None = None
+    """The recipe of a dry run, which has recorded none."""
 
     @property
     def asked(self) -> Resources:

@@ -9,6 +9,7 @@ a file boundary are moved onto it.
 parsed on access, since a task needs only a few of perhaps a hundred thousand.
 """
 
+import bisect
 import itertools
 import json
 from collections.abc import Mapping, Sequence, Set
@@ -38,6 +39,7 @@ SPLITTABLE = (
 )
 """Suffixes of files whose readers can begin in the middle; other files are never cut."""
 _SNAP = 0.1
+_SAMPLE_PARTS, _SAMPLE_WINDOWS = 16, 64
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,6 +52,8 @@ class InputFile:
     num_bytes: int
     sha256: str = ""
     """Checksum of its bytes, in hexadecimal; empty for a recipe input."""
+    version: str = ""
+    """Version of a recipe input's file, as in ``storage.FileInfo``; ``num_bytes`` may be an estimate."""
 
 
 def make_plan(job: Job, inputs: Mapping[str, Sequence[InputFile]]) -> list[Shard]:
@@ -67,6 +71,9 @@ def make_plan(job: Job, inputs: Mapping[str, Sequence[InputFile]]) -> list[Shard
                 fix="check the path, or the output port of the job that should have written it",
             )
     whole = _whole(inputs)
+    for name in job.sharding.sample.keys() & inputs.keys():
+        pieces = itertools.chain(*sample(inputs[name], job.sharding.sample[name]))
+        whole[name] = tuple(sorted(pieces, key=lambda piece: (piece.file_index, piece.start)))
     each = job.sharding.each
     if each:
         _check_input(job, "each", each, inputs)
@@ -76,6 +83,13 @@ def make_plan(job: Job, inputs: Mapping[str, Sequence[InputFile]]) -> list[Shard
         Shard(index=index, inputs=whole | part | ({each: folder} if folder else {}))
         for index, (folder, part) in enumerate(itertools.product(folders, parts))
     ]
+
+
+def count_shards(job: Job, inputs: Mapping[str, Sequence[InputFile]]) -> int:
+    """Number of shards, given only the inputs that it depends on; raises as ``make_plan``."""
+    each = job.sharding.each
+    folders = {file.name.rpartition("/")[0] for file in inputs.get(each, ())} if job.layout == "array" else ()
+    return max(1, len(folders)) * len(_parts(job, inputs))
 
 
 def _parts(job: Job, inputs: Mapping[str, Sequence[InputFile]]) -> list[dict[str, tuple[Piece, ...]]]:
@@ -89,7 +103,10 @@ def _parts(job: Job, inputs: Mapping[str, Sequence[InputFile]]) -> list[dict[str
         return [{}]
     over = sharding.over or others[0]
     _check_input(job, "over", over, inputs)
-    parts = cut(inputs[over], target_bytes(job, sizes[over]), split_files=sharding.split_files)
+    if over in sharding.sample:
+        parts = sample(inputs[over], sharding.sample[over])
+    else:
+        parts = cut(inputs[over], target_bytes(job, sizes[over]), split_files=sharding.split_files)
     return [{over: part} for part in parts]
 
 
@@ -142,6 +159,32 @@ def cut(files: Sequence[InputFile], target_bytes: int, *, split_files: bool) -> 
     return [tuple(part) for part in parts if part]
 
 
+def sample(files: Sequence[InputFile], share: float) -> list[tuple[Piece, ...]]:
+    """Parts that together hold a share of the files' bytes; each is an even sample of its own.
+
+    A file that cannot be cut is taken whole if its middle lies in a window; at least one is taken.
+
+    >>> parts = sample([InputFile(url="a", name="a.jsonl", num_bytes=64_000)], 0.1)
+    >>> len(parts), [(piece.start, piece.end) for piece in parts[0]]
+    (16, [(450, 550), (16450, 16550), (32450, 32550), (48450, 48550)])
+    """
+    starts = [0, *itertools.accumulate(file.num_bytes for file in files)]
+    step = starts[-1] / _SAMPLE_WINDOWS
+    parts: list[list[Piece]] = [[] for _ in range(_SAMPLE_PARTS)]
+    for window in range(_SAMPLE_WINDOWS):
+        begin, end = (round((window + (1 + side * share) / 2) * step) for side in (-1, 1))
+        for index in range(bisect.bisect_right(starts, begin) - 1, bisect.bisect_left(starts, end)):
+            file, first, last = files[index], begin - starts[index], end - starts[index]
+            if not file.name.endswith(SPLITTABLE):
+                first, last = 0, file.num_bytes * (first <= file.num_bytes // 2 < last)
+            if (first := max(0, first)) < (last := min(file.num_bytes, last)):
+                parts[window % _SAMPLE_PARTS].append(_piece(index, file, first, last))
+    middle = len(files) // 2
+    return [tuple(part) for part in parts if part] or [
+        (_piece(middle, files[middle], 0, files[middle].num_bytes),)
+    ]
+
+
 def _cuts_inside(file: InputFile, offset: int, ideal: float, split_files: bool) -> list[int]:
     """Byte offsets at which a file is cut, given the bytes before it in the stream."""
     if not file.name.endswith(SPLITTABLE) or not split_files or ideal <= 0:
@@ -155,7 +198,13 @@ def _cuts_inside(file: InputFile, offset: int, ideal: float, split_files: bool) 
 
 def _piece(index: int, file: InputFile, start: int, end: int) -> Piece:
     return Piece(
-        url=file.url, name=file.name, file_index=index, start=start, end=end, num_bytes=file.num_bytes
+        url=file.url,
+        name=file.name,
+        file_index=index,
+        start=start,
+        end=end,
+        num_bytes=file.num_bytes,
+        version=file.version,
     )
 
 
@@ -176,11 +225,9 @@ class Plan(Sequence[Shard]):
 
     def __init__(self, header: Mapping[str, Any], rows: Sequence[bytes]) -> None:
         self._rows = rows
-        self._files = {
-            name: [InputFile(url=url, name=logical, num_bytes=size) for url, logical, size in files]
-            for name, files in header["files"].items()
-        }
-        self._whole = _whole(self._files)
+        self._files: Mapping[str, Sequence[Sequence[Any]]] = header["files"]
+        self._versions: Mapping[str, Sequence[str]] = header.get("versions", {})
+        self._whole: dict[str, tuple[Piece, ...]] = {}
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -198,11 +245,22 @@ class Plan(Sequence[Shard]):
 
     def _shard(self, row: bytes) -> Shard:
         value = _parse(row, "plan.jsonl")
-        pieces = {
-            name: tuple(_piece(index, self._files[name][index], start, end) for index, start, end in parts)
-            for name, parts in value["pieces"].items()
-        }
-        return Shard(index=value["shard"], inputs=self._whole | pieces)
+        pieces = {name: self._pieces(name, value["pieces"].get(name)) for name in self._files}
+        return Shard(index=value["shard"], inputs=pieces)
+
+    def _pieces(self, name: str, parts: Sequence[Sequence[int]] | None) -> tuple[Piece, ...]:
+        """Pieces of an input; those of a whole one are made once, and only if a shard gets it whole."""
+        rows = self._files[name]
+        if parts is None:
+            if name not in self._whole:
+                self._whole[name] = self._pieces(name, [(index, 0, row[2]) for index, row in enumerate(rows)])
+            return self._whole[name]
+        return tuple(_piece(index, self._file(name, index), start, end) for index, start, end in parts)
+
+    def _file(self, name: str, index: int) -> InputFile:
+        url, logical, num_bytes = self._files[name][index]
+        version = self._versions[name][index] if name in self._versions else ""
+        return InputFile(url=url, name=logical, num_bytes=num_bytes, version=version)
 
 
 def dump_plan(
@@ -212,7 +270,9 @@ def dump_plan(
     listing = {
         name: [[file.url, file.name, file.num_bytes] for file in listed] for name, listed in files.items()
     }
-    lines = [storage.dump_json({**header, "num_shards": len(shards), "files": listing})]
+    versions = {name: [file.version for file in listed] for name, listed in files.items()}
+    versions = {name: listed for name, listed in versions.items() if any(listed)}
+    lines = [storage.dump_json({**header, "num_shards": len(shards), "files": listing, "versions": versions})]
     for shard in shards:
         pieces = {
             name: [[piece.file_index, piece.start, piece.end] for piece in parts]

@@ -95,6 +95,12 @@ def print_reading(reading: Sequence[Mapping[str, Any]]) -> None:
                 print(f"  {'':<{width}}  {count:>9,}  {label}: {printable(kind)}")
 
 
+def _shards_label(preview: JobPreview) -> str:
+    if preview.shards is not None:
+        return str(preview.shards)
+    return f"about {preview.size.num_shards}" if preview.size.seconds else "later"
+
+
 def print_plan(previews: Sequence[JobPreview], last: str) -> None:
     """Print the scripts and the table of planned jobs, then ``last``."""
     has_arrays = any(preview.arrays for preview in previews)
@@ -103,7 +109,7 @@ def print_plan(previews: Sequence[JobPreview], last: str) -> None:
             preview.name,
             preview.state,
             ", ".join(preview.parents) or "-",
-            "later" if preview.shards is None else str(preview.shards),
+            _shards_label(preview),
             str(preview.tasks),
             "later" if preview.shards_per_task is None else f"{preview.shards_per_task:.3g}",
             *[", ".join(map(str, preview.arrays)) or "-"] * has_arrays,
@@ -119,5 +125,5 @@ def print_plan(previews: Sequence[JobPreview], last: str) -> None:
             of = f", {number} of {len(preview.scripts)}" if len(preview.scripts) > 1 else ""
             print(f"--- {preview.name}{of}{note}\n{script.rstrip()}\n")
     columns = ["job", "state", "after", "shards", "tasks", "shards a task", *["arrays"] * has_arrays]
-    print_table([*columns, "core-hours", "identity"], rows)
+    print_table([*columns, "core-hours asked", "identity"], rows)
     print(f"\n{last}")

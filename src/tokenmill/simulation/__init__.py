@@ -6,7 +6,7 @@
                     │                                                               │
                  outcome <── usage <───────────────── ledger (in memory) <──────────┘
 
-``scenario`` holds the assumptions, ``measured`` takes them from an earlier run, ``events`` is the clock,
-``cluster`` queues, starts and kills tasks, ``tasks`` follows the worker's rules, ``compare`` runs variants,
-and ``tables`` and ``page`` present the results.
+``scenario`` holds the assumptions, ``expected`` takes them from the input's size and ``measured`` from an
+earlier run, ``events`` is the clock, ``cluster`` queues, starts and kills tasks, ``tasks`` follows the
+worker's rules, ``compare`` runs variants, and ``tables`` and ``page`` present the results.
 """

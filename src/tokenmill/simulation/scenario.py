@@ -173,6 +173,8 @@ class Scenario:
     """The work of jobs of the recipe, by name."""
     only_named: bool = False
     """Simulate only the jobs that ``jobs`` names, as if the others were complete."""
+    from_workloads: bool = False
+    """Take the mean duration of a shard from its bytes and its job's workload, where both are known."""
     speculation: bool = True
     """Whether stragglers get a second attempt."""
     most_seconds: float = 60 * 86400.0

@@ -13,6 +13,7 @@ import numpy.typing as npt
 
 from tokenmill.errors import InputError
 from tokenmill.executors.control.driver import Driver
+from tokenmill.executors.control.forecast import JobSize
 from tokenmill.executors.graph import Node, lay_out, write_run
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.ledger import input_files
@@ -67,6 +68,18 @@ class Moment:
 
 
 @dataclass(frozen=True, kw_only=True)
+class JobSpan:
+    """Width and duration of one job."""
+
+    name: str
+    num_shards: int
+    tasks: int
+    """Tasks of its largest launch."""
+    seconds: float
+    """From the start of its first task to the end of its last."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class Outcome:
     """Result of one simulated run."""
 
@@ -97,6 +110,8 @@ class Outcome:
     """The run over time."""
     failures: Sequence[str] = ()
     """One line per failed job."""
+    jobs: Sequence[JobSpan] = ()
+    """Every job that began."""
     seconds: float = 0.0
     """Seconds that the simulation itself took."""
 
@@ -155,7 +170,10 @@ class _Run:
             nodes[name] = replace(node, folder=folder)
         write_run(recipe, url, nodes)
         self.executor = SimulatedExecutor(cluster, jobs)
-        self.driver = Driver(nodes, self.executor, clock=lambda: self.events.now)
+        expected = {name: JobSize(num_shards=count, is_exact=True) for name, count in sizes.items()}
+        self.driver = Driver(
+            nodes, self.executor, clock=lambda: self.events.now, size_of=expected.__getitem__
+        )
         self.makespan = 0.0
         self.ticks: list[float] = []
         self.moments: list[Moment] = []
@@ -214,6 +232,17 @@ class _Run:
             ),
             moments=self.moments,
             failures=self.driver.failures(),
+            jobs=[self._span(name, folder) for name, folder in self.folders.items() if folder.pulses],
+        )
+
+    def _span(self, name: str, folder: SimulatedFolder) -> JobSpan:
+        tasks = [task for launch in folder.pulses.values() for task in launch.values()]
+        ended = max(self.makespan if task.alive else task.ended_at for task in tasks)
+        return JobSpan(
+            name=name,
+            num_shards=folder.size,
+            tasks=max(task.crew.num_tasks * task.crew.width for task in tasks),
+            seconds=ended - min(task.began_at for task in tasks),
         )
 
 
@@ -268,7 +297,7 @@ def count_shards(recipe: Recipe, scenario: Scenario, known_bytes: Mapping[str, B
         configured = scenario.work(job.name).num_shards
         if job.layout == "gang" or job.sharding.mode == "whole":
             sizes[job.name] = 1
-        elif job.sharding.mode == "count":
+        elif job.sharding.mode == "count" and job.sharding.count:
             sizes[job.name] = job.sharding.count
         elif configured or job.name in known_bytes:
             sizes[job.name] = configured or len(known_bytes[job.name])

@@ -32,6 +32,13 @@ def print_simulation(scenario: Scenario, variants: Sequence[Variant], page: str 
     first = variants[0].outcome
     print_table(["run", scenario.name], summary(first))
     print()
+    if len(first.jobs) > 1:
+        spans = [
+            (job.name, f"{job.num_shards:,}", f"{job.tasks:,}", units.duration(job.seconds))
+            for job in first.jobs
+        ]
+        print_table(["job", "shards", "tasks", "wall time"], spans)
+        print()
     print_table(["core-hours", "", "share"], hours(first))
     print()
     print_table(["controller and file system", ""], load(first))

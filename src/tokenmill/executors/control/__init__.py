@@ -3,5 +3,6 @@
 driver       polls the jobs and launches those that can run; driver_lock allows one per run
 controller   a driver as a SLURM job
 postmortem   why a launch ended, and the resources of the next
+forecast     expected sizes of jobs; widths turns them into tasks, time and memory
 preview      the dry run
 """

@@ -7,7 +7,8 @@
 
 Resuming applies the same rule to the existing run folder. With an executor that queues, children are
 submitted at once and wait at the scheduler for all arrays of their parents; if the driver dies, the queue
-continues without it, since workers make plans and manifests themselves.
+continues without it, since workers make plans and manifests themselves. Such a child is as wide as its
+parents' workloads suggest; if its plan turns out to need more, it is submitted again.
 """
 
 import functools
@@ -23,6 +24,7 @@ from tokenmill.errors import ConfigError, JobError, QueueFullError, SubmissionEr
 from tokenmill.executors.backends.gpus import SharesGpus
 from tokenmill.executors.changes import is_outdated, renew_plan, warn_of_changes
 from tokenmill.executors.control.driver_lock import DriverLock, lock_run
+from tokenmill.executors.control.forecast import Forecast, JobSize
 from tokenmill.executors.control.postmortem import (
     classify_losses,
     hosts_to_avoid,
@@ -30,12 +32,12 @@ from tokenmill.executors.control.postmortem import (
     losses,
     next_resources,
 )
+from tokenmill.executors.control.widths import LaunchSizer
 from tokenmill.executors.graph import Node, lay_out, refuse_foreign, write_run
 from tokenmill.executors.job import Recipe, Resources
 from tokenmill.executors.latest import refresh_latest, show_latest
 from tokenmill.executors.launch import Executor, Launch, Obstacle, Scheduler, launches_of, new_token
 from tokenmill.executors.leases import LaunchMonitor
-from tokenmill.executors.plan import remaining
 from tokenmill.executors.run_state import JobStatus, job_status
 
 __all__ = ["Driver", "run_recipe"]
@@ -169,6 +171,8 @@ class _JobProgress:
     """Launch -> time at which it was first missing, by this driver's monotonic clock."""
     presumed_dead: set[str] = field(default_factory=set)
     """Launches that the scheduler still lists but whose tasks send no heartbeats."""
+    outgrown: set[str] = field(default_factory=set)
+    """Launches that were cancelled for being too small."""
     complete_since: float = 0.0
     not_before: float = 0.0
     """No launch before this moment, by this driver's monotonic clock."""
@@ -188,6 +192,7 @@ class Driver:
         executor: starts tasks.
         reign: this driver's lock on the run.
         clock: monotonic seconds; a simulation passes its own.
+        size_of: job name -> its expected size; a simulation passes its own.
 
     Attributes:
         launch_seconds: time in launches since the last pause; includes the work of a blocking executor.
@@ -200,7 +205,9 @@ class Driver:
         executor: Executor,
         reign: DriverLock | None = None,
         clock: Callable[[], float] = time.monotonic,
+        size_of: Callable[[str], JobSize] | None = None,
     ) -> None:
+        self._sizer = LaunchSizer(nodes, executor, size_of or Forecast(nodes).size)
         self.nodes = nodes
         self.executor = executor
         self._scheduler = executor if isinstance(executor, Scheduler) else None
@@ -254,6 +261,7 @@ class Driver:
         running = [launch for launch in running if self._is_alive(progress, launch)]
         for launch in running:
             self._clear_obstacle(progress, launch)
+            self._widen(node, launch)
         if running or not self._are_settled(progress, live):
             return True
         self._classify_losses(node, progress, live)
@@ -327,6 +335,16 @@ class Driver:
             fix=f"ask for less: --set jobs.{name}.resources.KEY=VALUE; or name another partition in the site",
         )
         _refuse(name, progress, error)
+
+    def _widen(self, node: Node, launch: Launch) -> None:
+        """Cancel a launch that was queued on a guess which the parents' outputs have proved too small."""
+        name, outgrown = node.job.name, self._progress[node.job.name].outgrown
+        if launch.token in outgrown or not self._has_inputs(node):
+            return
+        if need := self._sizer.falls_short(name, launch):
+            _log.warning("job %s is submitted again: its plan needs %s", name, need)
+            outgrown.add(launch.token)
+            self.executor.cancel([launch])
 
     def _are_settled(self, progress: _JobProgress, live: set[str]) -> bool:
         """Whether all ended launches have been out of the queue for ``settle_seconds``."""
@@ -413,10 +431,11 @@ class Driver:
         awaited = [name for name in node.parents if name not in self._complete]
         parents = [launch for name in awaited for launch in self._progress[name].launches]
         again = bool(self._progress[node.job.name].launches)
+        self._sizer.place(node.job.name)
         return Launch(
             token=new_token(),
             folder=node.folder,
-            num_tasks=self._num_tasks(node),
+            num_tasks=self._sizer.num_tasks(node.job.name),
             after=tuple(parent for parent in parents if parent.token in live),
             resources=next_resources(node.folder, self._remaining(node), self._bounded(node))
             if again
@@ -428,26 +447,15 @@ class Driver:
     def _has_inputs(self, node: Node) -> bool:
         return all(parent in self._complete for parent in node.parents)
 
-    def _num_tasks(self, node: Node) -> int:
-        if node.job.layout == "gang":
-            return max(1, node.job.resources.tasks)
-        if self._has_inputs(node):
-            left = len(self._remaining(node))
-        else:  # the plan is made when the parents are complete; tasks without a shard end at once
-            counted = node.job.sharding.count if node.job.sharding.mode == "count" else 1
-            left = node.folder.num_shards() or node.job.resources.tasks or counted
-        return max(1, self.executor.num_tasks(node.job.resources.tasks_for(left)))
-
     def _remaining(self, node: Node) -> list[int]:
         """Remaining shards; none before there is a plan."""
         folder = node.folder
-        if folder.num_shards() is None:
-            return []
-        left = remaining(folder.plan(), done=folder.done(), quarantined=set(folder.quarantined()))
-        return [shard.index for shard in left]
+        return sorted(set(range(folder.num_shards() or 0)) - folder.done() - folder.quarantined().keys())
 
     def _bounded(self, node: Node) -> Resources | None:
-        return self._scheduler.bounded(node.job.resources) if self._scheduler else None
+        return (
+            self._scheduler.bounded(self._sizer.place(node.job.name).resources) if self._scheduler else None
+        )
 
     def statuses(self) -> list[JobStatus]:
         """State of every job."""

@@ -1,15 +1,14 @@
 """The dry run: what would be done, down to the scripts; nothing is written or submitted."""
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 
 from tokenmill import storage
+from tokenmill.executors.control.forecast import Forecast, JobSize, granted_resources, num_tasks_of
 from tokenmill.executors.graph import Node, lay_out
-from tokenmill.executors.job import Recipe, Resources
+from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor, Launch
-from tokenmill.executors.ledger import JobFolder, input_files
-from tokenmill.executors.plan import make_plan
-from tokenmill.executors.sources import Source
+from tokenmill.executors.ledger import JobFolder
 
 PREVIEW_TOKEN = "0" * 8
 """Placeholder for the launch token in scripts."""
@@ -33,11 +32,15 @@ class JobPreview:
     tasks: int
     """Number of tasks, or ranks of a gang."""
     core_hours: float
-    """Upper bound for the launch: tasks x cores x time limit, over all segments."""
+    """Request of the first launch: tasks x cores x time limit, over all segments; more may follow."""
     scripts: tuple[str, ...]
     """Scripts that would be submitted."""
     arrays: tuple[int, ...] = ()
     """Tasks of every array among the scripts."""
+    size: JobSize = field(default_factory=JobSize)
+    """Input, shards and work, as the workloads of the jobs suggest."""
+    gpu_hours: float = 0.0
+    """GPUs of the same request."""
 
     @property
     def shards_per_task(self) -> float | None:
@@ -48,19 +51,18 @@ class JobPreview:
 def preview_recipe(recipe: Recipe, run_url: str, executor: Executor) -> list[JobPreview]:
     """Dry run: what ``run_recipe`` would do; nothing is written or submitted."""
     nodes = lay_out(recipe, storage.absolute(run_url))
-    return [_preview(node, executor) for node in nodes.values()]
+    forecast = Forecast(nodes)
+    return [_preview(recipe, node, forecast.size(name), executor) for name, node in nodes.items()]
 
 
-def _preview(node: Node, executor: Executor) -> JobPreview:
-    job = node.job
+def _preview(recipe: Recipe, node: Node, size: JobSize, executor: Executor) -> JobPreview:
+    job = replace(node.job, resources=granted_resources(node.job, size, executor))
     complete = node.folder.manifest() is not None
-    is_planned = complete or storage.exists(node.folder.at("plan.jsonl"))
-    shards = node.folder.num_shards() if is_planned else _expected_shards(node)
-    wanted = job.resources.tasks_for(shards) if shards else job.resources.tasks or 1
-    tasks = max(1, job.resources.tasks) if job.layout == "gang" else max(1, executor.num_tasks(wanted))
+    tasks = num_tasks_of(job, size.shards_to_queue(job), executor)
+    hours = 0.0 if complete else tasks * job.resources.segments * job.resources.time_seconds / 3600
     folder = JobFolder(node.folder.url)
     folder.job = job  # job.yaml need not exist
-    launch = Launch(token=PREVIEW_TOKEN, folder=folder, num_tasks=tasks)
+    launch = Launch(token=PREVIEW_TOKEN, folder=folder, num_tasks=tasks, recipe=recipe)
     scripts = () if complete else tuple(executor.preview(launch))
     arrays = [match for script in scripts if (match := _ARRAY.search(script))]
     return JobPreview(
@@ -69,31 +71,11 @@ def _preview(node: Node, executor: Executor) -> JobPreview:
         folder=node.folder.url,
         state="complete" if complete else "to do",
         parents=node.parents,
-        shards=shards,
+        shards=size.num_shards if size.is_exact else None,
         tasks=tasks,
-        core_hours=0.0 if complete else _core_hours(job.resources, tasks),
+        core_hours=hours * job.resources.mean_cpus,
+        gpu_hours=hours * job.resources.mean_gpus,
+        size=size,
         scripts=scripts,
         arrays=tuple(int(match[1]) + 1 for match in arrays),
     )
-
-
-def _expected_shards(node: Node) -> int | None:
-    """Number of shards; None if it depends on files of a job that is not complete."""
-    job, sharding = node.job, node.job.sharding
-    files = {
-        name: input_files(source, name) for name, source in node.sources.items() if _is_available(source)
-    }
-    if len(files) == len(node.sources):
-        return len(make_plan(job, files))
-    needed = {sharding.each} if sharding.each and job.layout == "array" else set()
-    if job.layout == "array" and sharding.mode == "pieces":
-        needed.add(sharding.over or next(name for name in node.sources if name != sharding.each))
-    return len(make_plan(job, {name: files[name] for name in needed})) if needed <= files.keys() else None
-
-
-def _is_available(source: Source) -> bool:
-    return not source.folder or JobFolder(source.folder).manifest() is not None
-
-
-def _core_hours(resources: Resources, tasks: int) -> float:
-    return tasks * resources.mean_cpus * resources.segments * resources.time_seconds / 3600

@@ -1,0 +1,146 @@
+"""``plan --pilot``: run a sample through the recipe, and show what it predicts for the whole input."""
+
+import contextlib
+import shlex
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+from tokenmill import recipes, storage
+from tokenmill.cli.command import Output
+from tokenmill.cli.notifications import NotifyOptions
+from tokenmill.cli.placement import PlacementOptions, make_executor, site_of
+from tokenmill.cli.run import DriverArguments, drive_run, with_secrets
+from tokenmill.errors import ConfigError
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.graph import lay_out
+from tokenmill.executors.job import Job, Recipe
+from tokenmill.html import units
+from tokenmill.native.ahead import compile_ahead
+from tokenmill.operations.pilot import measure, pilot_recipe
+from tokenmill.operations.prediction import Prediction, Range, disk_warnings, predict
+from tokenmill.operations.tables import print_table
+
+__all__ = ["pilot_url", "run_pilot", "show_prediction"]
+
+
+def pilot_url(run_dir: str) -> str:
+    """Folder of a run's pilot."""
+    return f"{storage.absolute(run_dir).rstrip('/')}-pilot"
+
+
+def run_pilot(
+    recipe: Recipe, run_dir: str, share: float, placement: PlacementOptions, output: Output
+) -> Prediction:
+    """Run or continue the pilot of a recipe, and predict the whole run.
+
+    Raises:
+        ConfigError: the recipe has no input to sample.
+        JobError: a job of the pilot failed.
+    """
+    if placement.executor == "torchrun":
+        raise ConfigError("a pilot does not run under torchrun", where="--pilot", fix="--executor processes")
+    run_url, url = storage.absolute(run_dir), pilot_url(run_dir)
+    pilot = pilot_recipe(recipe, run_url, share, _is_training)
+    executor = make_executor(placement, url)
+    is_here = not isinstance(executor, SlurmExecutor)
+    if is_here:
+        recipes.check_packages(pilot)
+    # compiling in the background would count as the time of the first shards
+    compile_ahead([(job.entry, job.config) for job in pilot.jobs], is_here=False)
+    work = DriverArguments(recipe=with_secrets(pilot, executor), executor=executor, detach=False)
+    with contextlib.redirect_stdout(sys.stderr):
+        drive_run(work, url, placement, NotifyOptions(), Output(quiet=output.quiet or output.json))
+    return predict(recipe, lay_out(recipe, run_url), measure(pilot, url), executor)
+
+
+def _is_training(job: Job) -> bool:
+    """Whether a job needs GPUs, or is a gang whose time does not follow from the size of its input."""
+    return bool(job.resources.mean_gpus) or (
+        job.layout == "gang" and not job.entry.startswith("tokenmill.data.")
+    )
+
+
+def show_prediction(output: Output, found: Prediction, run_dir: str, placement: PlacementOptions) -> None:
+    """Show a pilot's prediction by job, its totals, and warnings."""
+    price = site_of(make_executor(placement, only_look=True)).core_hour_cost
+    warnings = disk_warnings(storage.absolute(run_dir), found)
+    totals = {
+        "core_hours": found.core_hours,
+        "cost": found.core_hours.times(price),
+        "wall_seconds": found.wall_seconds,
+        "bytes": found.stored_bytes,
+        "peak_bytes_with_release": found.peak_bytes,
+        "files": found.files,
+    }
+    jobs = [
+        {"name": name, "shards": job.size.num_shards, "tasks": job.tasks, **_plain(job.figures)}
+        for name, job in found.jobs.items()
+    ]
+    value = {
+        "pilot": pilot_url(run_dir),
+        **_plain(totals),
+        "jobs": jobs,
+        "left_out": found.left_out,
+        "warnings": warnings,
+    }
+
+    def show() -> None:
+        _print_jobs(found)
+        print()
+        print_table(
+            ["whole run", "expected", "range"], [_row(key, one) for key, one in totals.items() if one.high]
+        )
+        print("\nWall time: all tasks at once, no wait in the queue. A sample shows too few duplicates.")
+        if found.left_out:
+            print(f"Not in the pilot: {', '.join(found.left_out)}; `tokenmill plan` predicts trainings.")
+        print(f"The pilot is a run of its own: tokenmill inspect {shlex.quote(pilot_url(run_dir))}")
+
+    output.show(value, show, quiet=f"{found.core_hours.expected:.6g}")
+    for line in warnings:
+        print(f"warning: {line}", file=sys.stderr)
+
+
+def _plain(ranges: Mapping[str, Range]) -> dict[str, Any]:
+    return {key: one._asdict() for key, one in ranges.items()}
+
+
+def _text(key: str, value: float) -> str:
+    if key == "wall_seconds":
+        return units.duration(value)
+    if "bytes" in key:
+        return units.size(value)
+    return {"core_hours": units.hours, "cost": units.price}.get(key, lambda count: units.si(round(count)))(
+        value
+    )
+
+
+def _label(key: str) -> str:
+    labels = {
+        "wall_seconds": "wall time",
+        "bytes": "disk",
+        "peak_bytes_with_release": "peak disk with --release",
+    }
+    return labels.get(key, key.replace("_", "-"))
+
+
+def _row(key: str, one: Range) -> list[str]:
+    return [_label(key), _text(key, one.expected), f"{_text(key, one.low)} to {_text(key, one.high)}"]
+
+
+def _print_jobs(found: Prediction) -> None:
+    """A row of expected figures for every job, and below it their ranges in percent."""
+    rows = []
+    for name, job in found.jobs.items():
+        figures = job.figures.items()
+        cells = [_text(key, one.expected) if one.expected else "-" for key, one in figures]
+        rows.append([name, f"{job.size.num_shards:,}", f"{job.tasks:,}", *cells])
+        if any(spreads := [_spread(one) for _, one in figures]):
+            rows.append(["", "", "", *spreads])
+    keys = next(iter(found.jobs.values())).figures
+    print_table(["job", "shards", "tasks", *map(_label, keys)], rows)
+
+
+def _spread(one: Range) -> str:
+    low, high = (round(100 * (end / one.expected - 1)) if one.expected else 0 for end in (one.low, one.high))
+    return f"{low:+d}..{high:+d} %" if low or high else ""

@@ -1,0 +1,217 @@
+"""A pilot: the recipe on a small, even sample of its input, and what each job took and wrote there."""
+
+import math
+import statistics
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.control.forecast import Forecast
+from tokenmill.executors.graph import Node, lay_out
+from tokenmill.executors.job import Job, Recipe
+from tokenmill.executors.sizes import measured_input
+from tokenmill.operations.funnel import blocks_of
+
+__all__ = ["Measurement", "measure", "pilot_recipe"]
+
+_SHARE = 0.05
+_MIN_SECONDS, _MAX_SECONDS = 20.0, 900.0
+"""CPU time of a default sample, by the workloads."""
+_MAX_BYTES = 1e9
+_MAX_TASKS = 4
+_SHARDS = 4
+"""Shards of a later job: the first shows the start of a task, the others its pace."""
+_T = (12.7, 4.3, 3.2, 2.8, 2.6, 2.4, 2.4, 2.3, 2.3, 2.2)
+"""Student's t for 95 %, by degrees of freedom from 1."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Measurement:
+    """What one job of a pilot read, took and wrote."""
+
+    input_bytes: float
+    """Stored bytes of its measured input."""
+    num_shards: int
+    start_seconds: float
+    """Time by which the first shard of a task is slower than the others."""
+    seconds_per_byte: float
+    """CPU time."""
+    wait_seconds: float
+    """Time of a shard beyond its CPU time: servers, disks."""
+    is_warm: bool
+    """Whether a task did a second shard; else ``seconds_per_byte`` holds the start too."""
+    time_error: float
+    """Half of the 95 % interval of ``seconds_per_byte``, as a share of it."""
+    yield_error: float
+    """The same for the bytes written."""
+    outputs: Mapping[str, float]
+    """Port -> bytes."""
+    stored: Mapping[str, float]
+    """Port -> bytes that take room; an input file that is passed on takes none."""
+    num_files: int
+    """Files that it stored."""
+    documents: float
+    """Documents that it kept; 0 if it does not count any."""
+    tokens: float
+
+
+def pilot_recipe(recipe: Recipe, run_url: str, share: float, is_left_out: Callable[[Job], bool]) -> Recipe:
+    """The jobs of a recipe that a sample passes through, and those that they need, set to read that sample.
+
+    Args:
+        recipe: the whole recipe.
+        run_url: folder of the whole run, which need not exist.
+        share: of the bytes of every input that a job cuts into shards; 0: a twentieth, but no more than a
+            quarter of a core-hour's worth.
+        is_left_out: whether a job, such as a training, is left out with all that follows it.
+
+    Raises:
+        ConfigError: no job cuts an input of the recipe into shards.
+    """
+    nodes = lay_out(recipe, run_url)
+    forecast = Forecast(nodes)
+    usable: dict[str, Job] = {}
+    for job in recipe.in_order():
+        if not is_left_out(job) and usable.keys() >= set(recipe.parents(job)):
+            usable[job.name] = job
+    roots = {name: source for name, job in usable.items() if recipe.inputs.get(source := _cut_input(job))}
+    if not roots:
+        raise ConfigError(
+            "no job cuts an input of the recipe into shards, so there is nothing to sample",
+            where=f"recipe {recipe.name}, --pilot",
+            fix="leave out --pilot: `tokenmill plan` predicts trainings by itself",
+        )
+    sizes = {name: forecast.size(name) for name in usable}
+    totals = {source: sizes[name].input_bytes for name, source in roots.items()}
+    share = share or _default_share(sum(size.seconds for size in sizes.values()), sum(totals.values()))
+    jobs = []
+    for job in _around(recipe, usable, set(roots)):
+        sample = {key: share for key, source in job.inputs.items() if source in totals}
+        jobs.append(_sampled(job, sample, share * sizes[job.name].input_bytes, is_root=job.name in roots))
+    return replace(recipe, jobs=tuple(jobs))
+
+
+def _cut_input(job: Job) -> str:
+    is_cut = job.layout == "array" and job.sharding.mode == "pieces"
+    return job.inputs.get(measured_input(job), "") if is_cut else ""
+
+
+def _default_share(seconds: float, num_bytes: float) -> float:
+    share = min(_SHARE, _MAX_BYTES / max(1.0, num_bytes))
+    if seconds:
+        share = max(_MIN_SECONDS / seconds, min(share, _MAX_SECONDS / seconds))
+    return float(f"{min(1.0, share):.2g}")  # it is part of the identities, and is shown
+
+
+def _around(recipe: Recipe, usable: Mapping[str, Job], roots: set[str]) -> list[Job]:
+    """The roots, their descendants, and the ancestors of all these."""
+    chosen = set(roots)
+    for name, job in usable.items():
+        chosen |= {name} if chosen & set(recipe.parents(job)) else set()
+    for name, job in reversed(list(usable.items())):
+        chosen |= set(recipe.parents(job)) if name in chosen else set()
+    return [job for name, job in usable.items() if name in chosen]
+
+
+def _sampled(job: Job, sample: Mapping[str, float], num_bytes: float, *, is_root: bool) -> Job:
+    sharding = replace(job.sharding, sample=sample)
+    if job.layout == "gang":
+        return replace(job, sharding=sharding)
+    if sharding.mode == "pieces" and not is_root:
+        sharding = replace(sharding, target_bytes=max(1, math.ceil(num_bytes / _SHARDS)))
+    if sharding.mode == "count" and not sharding.count:
+        sharding = replace(sharding, count=_SHARDS)
+    resources = replace(job.resources, tasks=_MAX_TASKS if is_root else 1, max_shards=0)
+    return replace(job, sharding=sharding, resources=resources)
+
+
+def measure(pilot: Recipe, pilot_url: str) -> dict[str, Measurement]:
+    """Job name -> measurement, for a pilot that is complete.
+
+    Raises:
+        InputError: the sample holds no record.
+    """
+    return {name: _measure(node) for name, node in lay_out(pilot, storage.absolute(pilot_url)).items()}
+
+
+def _measure(node: Node) -> Measurement:
+    folder, job, over = node.folder, node.job, measured_input(node.job)
+    commits, manifest = list(folder.commits()), folder.manifest() or {}
+    sizes = [
+        float(sum(piece.end - piece.start for piece in shard.inputs.get(over, ()))) for shard in folder.plan()
+    ]
+    if job.sharding.mode == "count":  # all shards get all files, and each does its part
+        sizes = [size / len(sizes) for size in sizes]
+    firsts = _first_attempts(folder.attempts())
+    rows = list(zip(commits, sizes, strict=True))
+    warm = [row for row in rows if row[0]["attempt"] not in firsts]
+    timed = warm or rows
+    rate, time_error = _ratio([(commit["cpu_seconds"], size) for commit, size in timed])
+    wait = statistics.fmean(max(0.0, commit["seconds"] - commit["cpu_seconds"]) for commit, _ in timed)
+    extra = [commit["seconds"] - wait - rate * size for commit, size in rows if commit["attempt"] in firsts]
+    written = [(sum(output["bytes"] for output in commit["outputs"]), size) for commit, size in rows]
+    outputs = manifest["outputs"]
+    stored = [output for output in outputs if output["path"].startswith("data/")]
+    if job.sharding.sample.get(over) and manifest["counters"].get("read/documents") == 0:
+        raise InputError(
+            "no record begins in the sample",
+            where=f"pilot of job {job.name}, input {over}",
+            got=f"{sum(sizes):,.0f} bytes; records, or row groups, are larger than its parts",
+            fix=f"--pilot-share {min(1.0, 10 * job.sharding.sample[over]):g}",
+        )
+    return Measurement(
+        input_bytes=sum(sizes),
+        num_shards=len(commits),
+        start_seconds=max(0.0, statistics.fmean(extra or [0.0])),
+        seconds_per_byte=rate,
+        wait_seconds=wait,
+        is_warm=bool(warm),
+        time_error=time_error,
+        yield_error=_ratio(written)[1],
+        outputs=_by_port(outputs),
+        stored=_by_port(stored),
+        num_files=len(stored),
+        documents=_documents(job, manifest),
+        tokens=_counted(manifest, "tokens"),
+    )
+
+
+def _first_attempts(attempts: Sequence[Mapping[str, Any]]) -> set[str]:
+    latest_first = sorted(attempts, key=lambda record: -record["started"])
+    return set({(record["launch"], record["task"]): record["attempt"] for record in latest_first}.values())
+
+
+def _ratio(pairs: Sequence[tuple[float, float]]) -> tuple[float, float]:
+    """Ratio of the sums of pairs, and half of its 95 % interval as a share of it (Cochran 1977, 6.4)."""
+    top, bottom = sum(pair[0] for pair in pairs), sum(pair[1] for pair in pairs)
+    if not top or not bottom or len(pairs) < 2:
+        return top / bottom if bottom else 0.0, 0.0
+    squares = sum((value - top / bottom * size) ** 2 for value, size in pairs)
+    error = math.sqrt(squares * len(pairs) / (len(pairs) - 1)) / top
+    return top / bottom, error * _T[min(len(pairs) - 2, len(_T) - 1)]
+
+
+def _by_port(outputs: Sequence[Mapping[str, Any]]) -> dict[str, float]:
+    sizes: Counter[str] = Counter()
+    for output in outputs:
+        sizes[output["name"].partition("/")[0]] += output["bytes"]
+    return dict(sizes)
+
+
+def _documents(job: Job, manifest: Mapping[str, Any]) -> float:
+    blocks = blocks_of(manifest["counters"], job.config)
+    return float(blocks[-1]["documents"]) if blocks else _counted(manifest, "documents")
+
+
+def _counted(manifest: Mapping[str, Any], unit: str) -> float:
+    """Tokens or documents in the token shards that a job wrote."""
+    ports = {
+        output["name"].partition("/")[0]
+        for output in manifest["outputs"]
+        if output["name"].endswith(".tokens")
+    }
+    names = [f"merge/{unit}", *(f"{port}_{unit}" for port in ports)]
+    return float(sum(manifest["counters"].get(name, 0) for name in names))

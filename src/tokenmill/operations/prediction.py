@@ -1,0 +1,244 @@
+"""The whole run as a pilot predicts it: time, bytes, files, documents and tokens of each job, with ranges."""
+
+import math
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import NamedTuple
+
+from tokenmill import storage
+from tokenmill.executors.control.forecast import Forecast, JobSize, num_tasks_of
+from tokenmill.executors.graph import Node
+from tokenmill.executors.job import Job, Recipe
+from tokenmill.executors.launch import Executor
+from tokenmill.executors.sizes import expected_shards, measured_input
+from tokenmill.executors.workload import Workload
+from tokenmill.html import units
+from tokenmill.operations.pilot import Measurement
+
+__all__ = ["JobPrediction", "Prediction", "Range", "disk_warnings", "predict"]
+
+_MIN_YIELD_ERROR = 0.1
+"""The spread of a sample does not show that small files compress worse."""
+_MIN_TIME_ERROR = 0.2
+"""Nor that nodes differ, and are slower when they are full."""
+_WORKLOAD_ERROR = 3.0
+"""Factor by which a declared workload may be wrong."""
+
+
+class Range(NamedTuple):
+    """A predicted figure."""
+
+    low: float
+    expected: float
+    high: float
+
+    def times(self, other: "Range | float") -> "Range":
+        """Product with a number, or end by end with a range."""
+        factors = other if isinstance(other, Range) else (other,) * 3
+        return Range(*(own * factor for own, factor in zip(self, factors, strict=True)))
+
+
+_ONE = Range(1.0, 1.0, 1.0)
+
+
+def _total(ranges: Sequence[Range]) -> Range:
+    """Sum, end by end: the errors of one sample go together."""
+    return Range(*(sum(one[end] for one in ranges) for end in range(3)))
+
+
+def _within(error: float) -> Range:
+    return Range(1 / (1 + error), 1.0, 1 + error)
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobPrediction:
+    """One job of the whole run."""
+
+    size: JobSize
+    tasks: int
+    core_hours: Range
+    wall_seconds: Range
+    """From its start to its end, if all its tasks run at once."""
+    stored: Mapping[str, Range]
+    """Port -> bytes."""
+    files: Range
+    documents: Range
+    tokens: Range
+    growth: Range
+    """Its output over that of the pilot, for ports that grow with the input."""
+
+    @property
+    def stored_bytes(self) -> Range:
+        """Bytes of all ports."""
+        return _total(list(self.stored.values()))
+
+    @property
+    def figures(self) -> dict[str, Range]:
+        """Its ranges by name."""
+        time = {"core_hours": self.core_hours, "wall_seconds": self.wall_seconds}
+        return time | {
+            "bytes": self.stored_bytes,
+            "files": self.files,
+            "documents": self.documents,
+            "tokens": self.tokens,
+        }
+
+
+@dataclass(frozen=True, kw_only=True)
+class Prediction:
+    """The whole run."""
+
+    jobs: Mapping[str, JobPrediction]
+    left_out: Sequence[str]
+    """Jobs that the pilot did not run."""
+    core_hours: Range
+    wall_seconds: Range
+    """Along the longest chain of jobs, without waits in the queue."""
+    stored_bytes: Range
+    peak_bytes: Range
+    """Most bytes at a time, if intermediate results are released."""
+    files: Range
+
+
+def predict(
+    recipe: Recipe, nodes: Mapping[str, Node], measured: Mapping[str, Measurement], executor: Executor
+) -> Prediction:
+    """Predict the run of a recipe, laid out as ``nodes``, from the measurements of its pilot."""
+    jobs = _predict_jobs(nodes, measured, executor)
+    return Prediction(
+        jobs=jobs,
+        left_out=[name for name in nodes if name not in jobs],
+        core_hours=_total([job.core_hours for job in jobs.values()]),
+        wall_seconds=_wall_seconds(nodes, jobs),
+        stored_bytes=_total([job.stored_bytes for job in jobs.values()]),
+        peak_bytes=_peak_bytes(jobs, {}),
+        files=_total([job.files for job in jobs.values()]),
+    )
+
+
+def _predict_jobs(
+    nodes: Mapping[str, Node], measured: Mapping[str, Measurement], executor: Executor
+) -> dict[str, JobPrediction]:
+    forecast = Forecast(nodes)
+    found: dict[str, JobPrediction] = {}
+    for name, node in nodes.items():
+        if name not in measured:
+            continue
+        job, sample, size = node.job, measured[name], forecast.size(name)
+        parent, _, port = job.inputs.get(measured_input(job), "").partition(".")
+        if parent in found:
+            scale = found[parent].growth if _grows(nodes[parent].job, port) else _ONE
+            spread = _ONE
+        else:
+            scale = _ONE.times(size.input_bytes / sample.input_bytes if sample.input_bytes else 1.0)
+            is_all = math.isclose(scale.expected, 1.0)
+            spread = _ONE if is_all else _within(max(sample.yield_error, _MIN_YIELD_ERROR))
+        num_bytes = scale.expected * sample.input_bytes
+        num_shards = size.num_shards if size.is_exact else expected_shards(job, num_bytes)
+        size = replace(size, input_bytes=num_bytes, num_shards=num_shards)
+        found[name] = _job(job, sample, size, scale, spread, num_tasks_of(job, num_shards, executor))
+    return found
+
+
+def _grows(job: Job, port: str) -> bool:
+    return job.workload is None or job.workload.outputs.get(port, 1.0) > 0
+
+
+def _job(
+    job: Job, sample: Measurement, size: JobSize, scale: Range, spread: Range, tasks: int
+) -> JobPrediction:
+    """Prediction for a job whose input is ``scale`` times the pilot's."""
+    workload = job.workload or Workload()
+    growth = scale.times(spread).times(_duplicates(workload, sample, scale))
+    read = Range(
+        *(size.num_shards * workload.read_bytes(end * sample.input_bytes / size.num_shards) for end in scale)
+    )
+    rate, start = _pace(workload, sample)
+    waits = size.num_shards * sample.wait_seconds
+    # waiting that the bandwidth causes grows with the bytes, not with the shards
+    most_waits = max(waits, scale.high * sample.num_shards * sample.wait_seconds) if sample.is_warm else waits
+    work = _total([read.times(rate), Range(waits, waits, most_waits)])
+    workers = tasks if job.layout == "array" else 1
+    turns = math.ceil(size.num_shards / workers) / size.num_shards
+    cores = job.resources.mean_cpus * tasks / workers
+    files = sample.num_files * size.num_shards / sample.num_shards
+    return JobPrediction(
+        size=replace(size, seconds=work.expected),
+        tasks=tasks,
+        core_hours=_total([work, _ONE.times(start * workers)]).times(cores / 3600),
+        wall_seconds=_total([work.times(turns), _ONE.times(start)]),
+        stored={port: (growth if _grows(job, port) else _ONE).times(n) for port, n in sample.stored.items()},
+        files=(_ONE if size.is_exact else scale.times(1 / scale.expected)).times(files),
+        documents=growth.times(sample.documents),
+        tokens=growth.times(sample.tokens),
+        growth=growth,
+    )
+
+
+def _pace(workload: Workload, sample: Measurement) -> tuple[Range, float]:
+    """Seconds per byte, and seconds of a task's start."""
+    measured = sample.seconds_per_byte
+    if sample.is_warm:
+        return _within(max(sample.time_error, _MIN_TIME_ERROR)).times(measured), sample.start_seconds
+    # one shard is mostly the start of its task, so it only caps the declared rate
+    declared = workload.seconds_per_gb / 1e9 or measured
+    rate = Range(*(min(measured, declared * factor) for factor in (1 / _WORKLOAD_ERROR, 1, _WORKLOAD_ERROR)))
+    return rate, (measured - rate.expected) * sample.input_bytes / sample.num_shards
+
+
+def _duplicates(workload: Workload, sample: Measurement, scale: Range) -> Range:
+    """A sample lacks most partners of its duplicates, so the whole may keep as little as is typical."""
+    if not workload.drops_duplicates or scale.expected <= 1 or not sample.outputs or not workload.outputs:
+        return _ONE
+    kept = max(sample.outputs.values()) / max(1.0, sample.input_bytes)
+    return Range(min(1.0, max(workload.outputs.values()) / kept) if kept else 1.0, 1.0, 1.0)
+
+
+def _wall_seconds(nodes: Mapping[str, Node], jobs: Mapping[str, JobPrediction]) -> Range:
+    ends: dict[str, Range] = {}
+    for name, job in jobs.items():
+        ends[name] = _total([_most([ends[parent] for parent in nodes[name].parents]), job.wall_seconds])
+    return _most(list(ends.values()))
+
+
+def _most(ranges: Sequence[Range]) -> Range:
+    return Range(*(max((one[end] for one in ranges), default=0.0) for end in range(3)))
+
+
+def _peak_bytes(jobs: Mapping[str, JobPrediction], readers: Mapping[tuple[str, str], Sequence[str]]) -> Range:
+    """Most bytes at the end of a job; ``readers`` has the ports that go, and the jobs that they wait for."""
+    held: dict[tuple[str, str], Range] = {}
+    done: set[str] = set()
+    peaks = []
+    for name, job in jobs.items():
+        held |= {(name, port): size for port, size in job.stored.items() if readers.get((name, port), True)}
+        peaks.append(_total(list(held.values())))
+        done.add(name)
+        held = {
+            key: size for key, size in held.items() if key not in readers or not done >= set(readers[key])
+        }
+    return _most(peaks)
+
+
+def disk_warnings(run_url: str, found: Prediction) -> list[str]:
+    """A line each if a run's file system has too few bytes or inodes free; it does not show quotas."""
+    if not storage.is_local(run_url):
+        return []
+    path = Path(storage.local_path(run_url))
+    facts = os.statvfs(next(folder for folder in (path, *path.parents) if folder.exists()))
+    free, needed, peak = facts.f_bavail * facts.f_frsize, found.stored_bytes.high, found.peak_bytes.high
+    lines = []
+    if free < needed:
+        fix = "run it with --release" if peak <= free else "choose another --run-dir, or less input"
+        lines.append(
+            f"too little disk: the run may need {units.size(needed)}, or {units.size(peak)} with --release, "
+            f"and {run_url} has {units.size(free)} free; {fix}"
+        )
+    if facts.f_files and facts.f_favail < found.files.high:
+        lines.append(
+            f"too few inodes: the run may need {found.files.high:,.0f}, and {run_url} has {facts.f_favail:,} "
+            "free; choose another --run-dir, or larger shards: --set jobs.JOB.sharding.target_bytes=BYTES"
+        )
+    return lines

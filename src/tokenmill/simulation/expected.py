@@ -1,0 +1,49 @@
+"""Shards and durations for a simulation, from the size of the input and the jobs' workloads or a pilot."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from tokenmill.errors import InputError
+from tokenmill.executors.control.forecast import Forecast, JobSize
+from tokenmill.executors.graph import lay_out
+from tokenmill.executors.job import Job, Recipe
+from tokenmill.executors.sizes import sized_resources
+from tokenmill.simulation.scenario import Scenario
+
+__all__ = ["expected_sizes", "with_sizes"]
+
+
+def expected_sizes(recipe: Recipe, run_url: str) -> dict[str, JobSize]:
+    """Job name -> size, for jobs with a workload whose inputs exist or follow from some that do."""
+    nodes = lay_out(recipe, run_url)
+    forecast = Forecast(nodes)
+    sizes = {}
+    for name in (name for name, node in nodes.items() if node.job.workload):
+        try:
+            sizes[name] = forecast.size(name)
+        except InputError:  # a simulation needs no input
+            continue
+    return sizes
+
+
+def with_sizes(recipe: Recipe, scenario: Scenario, sizes: Mapping[str, JobSize]) -> tuple[Recipe, Scenario]:
+    """Recipe and scenario with these sizes for the jobs to which the scenario gives no number of shards."""
+    works, jobs = dict(scenario.jobs), []
+    for job in recipe.jobs:
+        size, work = sizes.get(job.name), scenario.work(job.name)
+        if size is None or work.num_shards:
+            jobs.append(job)
+            continue
+        work = replace(work, num_shards=size.num_shards)
+        if scenario.from_workloads and size.seconds:
+            work = replace(
+                work, durations=replace(work.durations, mean_seconds=size.seconds / size.num_shards)
+            )
+        works[job.name] = work
+        jobs.append(_placed(job, size, scenario))
+    return replace(recipe, jobs=tuple(jobs)), replace(scenario, jobs=works)
+
+
+def _placed(job: Job, size: JobSize, scenario: Scenario) -> Job:
+    tasks = min(job.resources.tasks_for(size.num_shards), scenario.machines.max_tasks)
+    return replace(job, resources=sized_resources(job, size.input_bytes, size.num_shards, tasks))
