@@ -243,3 +243,9 @@ def test_golden_file(chain: Chain, tmp_path: Path, whole: Whole) -> None:
             bits |= 1 << place
             place, step = (place + step) % 64, (step + number + 1) % 64
     assert int.from_bytes(data[128:], "little") == bits
+
+
+def test_an_overfull_filter_is_an_error(chain: Chain, files: list[Path], whole: Whole) -> None:
+    """It would remove new text as duplicate."""
+    with pytest.raises(ConfigError, match=r"overfull[\s\S]*20 items[\s\S]*bloom.expected_items=N"):
+        chain.filter([whole(*files)], replace(EXACT, expected_items=20))

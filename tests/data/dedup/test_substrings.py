@@ -2,6 +2,7 @@
 
 import json
 import random
+import resource
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -18,7 +19,7 @@ from tokenmill.data.dedup.substrings import (
     run_repeats,
     run_suffixes,
 )
-from tokenmill.data.dedup.suffixes import Digits, Places, SuffixFile, Units, sort_suffixes
+from tokenmill.data.dedup.suffixes import Digits, Places, SuffixFile, Units, borders, sort_suffixes
 from tokenmill.data.document import Document
 from tokenmill.data.readers import read_documents
 from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
@@ -279,3 +280,21 @@ def test_golden_file(make_task: MakeTask, tmp_path: Path, whole: Whole, port_fil
     broken.write_bytes(b"")
     with pytest.raises(FormatError, match="not a suffix file"):
         SuffixFile(str(broken))
+
+
+def test_many_small_files(
+    make_task: MakeTask, tmp_path: Path, whole: Whole, port_files: PortFiles, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each has fewer suffixes than are between two samples, and holds a descriptor."""
+    task = make_task("suffixes", documents=whole(write(tmp_path / "a.jsonl", ["abcdefghijkl"])))
+    run_suffixes(SuffixesConfig(unit="bytes", min_length=3), task)
+    [path] = port_files(task, "suffixes")
+    [border] = borders([SuffixFile(str(path))] * 400, 2, samples_per_part=20)
+    assert b"def" <= border.tobytes() <= b"ghi"
+    limits: list[tuple[int, int]] = []
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (100, 140))
+    monkeypatch.setattr(resource, "setrlimit", lambda _, pair: limits.append(pair))
+    run_repeats(SubstringsConfig(), make_task("few", suffixes=whole(path, path)))
+    assert limits == [(130, 140)]
+    with pytest.raises(ConfigError, match=r"may open[\s\S]*at most 12 "):
+        run_repeats(SubstringsConfig(), make_task("many", suffixes=whole(*[path] * 13)))

@@ -1,12 +1,22 @@
 import hashlib
 import io
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from tokenmill.data.dedup.tables import TableFile, read_table, sort_rows, write_blocks, write_table
+from tokenmill.data.dedup.tables import (
+    TableFile,
+    read_table,
+    rows_of_files,
+    sort_rows,
+    write_blocks,
+    write_table,
+)
+from tokenmill.data.document import first_key
 from tokenmill.errors import FormatError, InputError, VersionError
+from tokenmill.executors.job import Piece
 
 ROWS = np.array([[1, 9], [3, 7], [3, 8], [2**64 - 1, 0]], np.uint64)
 
@@ -74,3 +84,11 @@ def test_sort_rows() -> None:
     rows = np.array([[3, 1], [1, 5], [3, 0], [1, 5]], np.uint64)
     assert sort_rows(rows).tolist() == [[1, 5], [3, 0], [3, 1]]
     assert sort_rows(np.empty((0, 2), np.uint64)).shape == (0, 2)
+
+
+def test_rows_of_files_with_and_without_neighbours(tmp_path: Path) -> None:
+    path = tmp_path / "a.table"
+    path.write_bytes(stored(np.array([[first_key(index) + 5, index] for index in range(9)], np.uint64)))
+    table = Piece(url=str(path), name="a", file_index=0, start=0, end=1, num_bytes=1)
+    documents = [replace(table, file_index=index) for index in (1, 2, 2, 3, 5, 7, 8)]
+    assert rows_of_files("pairs", 2, [table], documents)[:, 1].tolist() == [1, 2, 3, 5, 7, 8]

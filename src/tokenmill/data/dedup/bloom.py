@@ -2,8 +2,8 @@
 
 A document is dropped if more than a share of its n-grams, or its whole word sequence, occurred in earlier
 documents; or it loses the lines that did. There are no false negatives. False positives occur at the
-configured rate as long as there are no more items than expected. Documents are added in key order, kept or
-not, so the decision on a document depends only on those before it.
+configured rate as long as there are no more items than expected; far more are an error. Documents are added
+in key order, kept or not, so the decision on a document depends only on those before it.
 
 One shard does it in one pass (sharding mode whole)::
 
@@ -37,6 +37,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill import values
+from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.compared import compared_words
 from tokenmill.data.document import ByteSink, Document
 from tokenmill.data.filters.base import Filter
@@ -50,6 +51,7 @@ from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.workload import workload
 from tokenmill.native import compiled
 
 Bits = npt.NDArray[np.uint64]
@@ -58,6 +60,9 @@ _HEADER = struct.Struct("<8sIIQQQQ32s48x")
 _FORMAT = BinaryFormat(name="a Bloom filter", magic=b"TMBLOOM\0", version=VERSION, header=_HEADER)
 _NO_KEY = (1 << 64) - 1
 _MAX_SHOWN, _SHOWN_CHARACTERS = 20, 300
+_BLOCK_WORDS = 1 << 20
+_MAX_RATE, _MAX_RATE_FACTOR = 0.01, 10
+"""A false positive rate above this one, and this many times the configured one, is an error."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -165,8 +170,8 @@ class Bloom:
         """Add all that a stored filter has seen; raises what ``read_header`` raises."""
         header = read_header(url, self.config)
         stored = map_file(url)[_HEADER.size :].view("<u8")
-        for start in range(0, len(stored), 1 << 20):
-            self.bits[start : start + (1 << 20)] |= stored[start : start + (1 << 20)]
+        for start in range(0, len(stored), _BLOCK_WORDS):
+            self.bits[start : start + _BLOCK_WORDS] |= stored[start : start + _BLOCK_WORDS]
         self.num_items += header.num_items
         self.num_joined += header.num_items
 
@@ -175,7 +180,8 @@ class Bloom:
         config = self.config
         counts = (config.num_hashes, config.num_bits, self.num_items, self.first_key, self.last_key)
         sink.write(_HEADER.pack(_FORMAT.magic, VERSION, *counts, config.sha256))
-        sink.write(self.bits.astype("<u8", copy=False).tobytes())
+        for start in range(0, len(self.bits), _BLOCK_WORDS):
+            sink.write(self.bits[start : start + _BLOCK_WORDS].astype("<u8", copy=False).tobytes())
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -276,6 +282,7 @@ def items_of(document: Document, config: BloomConfig) -> Hashes:
 
 
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("filters",)))
+@workload(lambda config: workloads.bloom_fill(config.reader.input, config.bloom.num_bits))
 def run_fill(config: FillConfig, task: Task) -> None:
     """Entry: a filter of the shard's documents."""
     account = account_of(task)
@@ -293,6 +300,16 @@ def _report(task: Task, bloom: Bloom) -> None:
     task.counters.add("bloom/items", bloom.num_items - bloom.num_joined)
     rate = bloom.false_positive_rate()
     task.counters.add("bloom/false_positive_rate_max", rate)
+    if rate > max(_MAX_RATE, _MAX_RATE_FACTOR * bloom.config.false_positive_rate):
+        raise ConfigError(
+            "the Bloom filter is overfull: new text would be removed as duplicate",
+            where=task.job.name,
+            expected=f"{bloom.config.expected_items:,} items, false positive rate "
+            f"{bloom.config.false_positive_rate:.2g}",
+            got=f"{bloom.num_items:,} items or more up to this shard, rate {rate:.2g}",
+            fix="--set jobs.JOB.config.bloom.expected_items=N, in the jobs of both passes, where N is the "
+            "number of documents, lines or n-grams of the whole input",
+        )
     if bloom.num_items > bloom.config.expected_items:
         task.log.warning(
             "the Bloom filter holds %d items, more than the %d expected: its false positive rate is %.2g",
@@ -308,6 +325,7 @@ def _report(task: Task, bloom: Bloom) -> None:
         gives=(config.writer.port, config.writer.rejected_port),
     )
 )
+@workload(lambda config: workloads.bloom_filter(config.reader.input, config.bloom.num_bits, config.writer))
 def run_filter(config: BloomFilterConfig, task: Task) -> None:
     """Entry: documents that were not seen before.
 

@@ -13,6 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill import storage
+from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.components import Pairs, forest
 from tokenmill.data.dedup.signatures import Band, Ids, Rows, SignatureFile, SignatureFiles
 from tokenmill.data.dedup.tables import write_blocks
@@ -20,6 +21,7 @@ from tokenmill.data.pipeline import pieces_of
 from tokenmill.errors import FormatError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.workload import workload
 from tokenmill.native import compiled
 
 _ROW_BYTES = 64
@@ -39,6 +41,7 @@ class BucketsConfig:
 
 
 @ports(lambda config: Ports(needs=(config.signatures, *filter(None, [config.index])), gives=("pairs",)))
+@workload(lambda config: workloads.buckets(config.signatures, config.memory_bytes))
 def run_buckets(config: BucketsConfig, task: Task) -> None:
     """Entry: pairs of documents that agree in a band, for one part of all bands' hashes.
 

@@ -1,21 +1,29 @@
 """Pairs to clusters and survivors; in one process, or as a gang whose ranks own a range of documents each."""
 
+import contextlib
 import functools
-from collections.abc import Iterator, Sequence
+import os
+import tempfile
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 
-from tokenmill import storage
+from tokenmill import storage, values
+from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.components import Pairs, components, send
 from tokenmill.data.dedup.signatures import Ids, SignatureFiles
 from tokenmill.data.dedup.survivors import SURVIVES, Clusters, SortKeyBlocks, choose, rows_of
-from tokenmill.data.dedup.tables import TableFile, write_blocks
+from tokenmill.data.dedup.sweeps import Sweeps, range_documents
+from tokenmill.data.dedup.tables import TableFile, table_writer
 from tokenmill.data.pipeline import pieces_of
+from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.workload import workload
 
 _BLOCK_PAIRS = 1 << 20
+_NUM_POWERS = 64
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,9 +34,17 @@ class ClustersConfig:
     """Name of the input with the pairs."""
     signatures: str = "signatures"
     """Name of the input with the signatures that the pairs were made of."""
+    memory_bytes: int = values.added(500_000_000)
+    """Memory for documents in one task, in bytes: more are clustered range by range, through scratch files.
+    The ranks of a gang hold their whole share."""
+
+    def __post_init__(self) -> None:
+        if self.memory_bytes < 1:
+            raise ConfigError("a size is not positive", where="memory_bytes", got=str(self.memory_bytes))
 
 
 @ports(lambda config: Ports(needs=(config.pairs, config.signatures), gives=("clusters", "leaving")))
+@workload(lambda config: workloads.clusters(config.signatures, config.memory_bytes))
 def run_clusters(config: ClustersConfig, task: Task) -> None:
     """Entry: clusters of all pairs; for one task (sharding whole), or a gang.
 
@@ -36,33 +52,66 @@ def run_clusters(config: ClustersConfig, task: Task) -> None:
 
     Raises:
         InputError: an input is missing.
+        FormatError: the pairs are of other signatures.
+        StorageError: there is no space for scratch files.
     """
     files = SignatureFiles(pieces_of(task, config.signatures))
     world, numbering = task.world, files.numbering
+    pairs, width = pieces_of(task, config.pairs), range_documents(config.memory_bytes)
+    if world.world_size == 1 and numbering.total > width:
+        _cluster_in_ranges(task, files, pairs, width)
+        return
     bounds = [numbering.total * rank // world.world_size for rank in range(world.world_size + 1)]
-    reader = PairsReader(pieces_of(task, config.pairs)[world.rank :: world.world_size])
+    reader = PairsReader(pairs[world.rank :: world.world_size], numbering.total)
     parents = components(world, bounds, reader.blocks(), numbering.dtype)
     facts = functools.partial(files.documents, bounds[world.rank], bounds[world.rank + 1])
     old = to_owners(task, bounds, reader.old(numbering.dtype))
     write_clusters(task, bounds, choose(world, bounds, parents, facts, old), facts)
 
 
+def _cluster_in_ranges(task: Task, files: SignatureFiles, pairs: Sequence[Piece], width: int) -> None:
+    folder = tempfile.gettempdir()
+    if storage.is_local(task.job_url):  # a node's own temporary folder is often small, or in its memory
+        folder = str(storage.local_path(task.job_url))
+        os.makedirs(folder, exist_ok=True)
+    with contextlib.closing(Sweeps(files, width, folder)) as sweeps:
+        sweeps.descend(_read_pairs(pairs, files.numbering.total))
+        task.tell(f"{sweeps.num_members:,} documents are in clusters")
+        ranges = (
+            (first, clusters, functools.partial(files.documents, first, first + len(clusters.labels)))
+            for first, clusters in sweeps.ascend()
+        )
+        _write(task, ranges, sweeps.num_members, sweeps.num_survivors, files.numbering.dtype.itemsize)
+
+
+def _read_pairs(pieces: Sequence[Piece], total: int | None) -> Iterator[Pairs]:
+    """Pairs in blocks; raises FormatError for a document that is not among the ``total``."""
+    for piece in pieces:
+        with storage.open_input(piece.url) as file:
+            for pairs in TableFile(file, "pairs", piece.url).blocks(_BLOCK_PAIRS):
+                if total is not None and int(pairs.max()) >= total:
+                    raise FormatError(
+                        "pairs of other signatures",
+                        where=piece.url,
+                        expected=f"numbers of documents below {total}",
+                        got=str(pairs.max()),
+                        fix="give this job the signatures that the job of the pairs reads",
+                    )
+                yield pairs
+
+
 class PairsReader:
     """Reads pair files block by block, and collects the documents that match an index."""
 
-    def __init__(self, pieces: Sequence[Piece]) -> None:
-        self._pieces = pieces
+    def __init__(self, pieces: Sequence[Piece], total: int | None = None) -> None:
+        self._pieces, self._total = pieces, total
         self._old: list[Ids] = []
 
     def blocks(self) -> Iterator[Pairs]:
         """All pairs."""
-        for piece in self._pieces:
-            with storage.open_input(piece.url) as file:
-                table = TableFile(file, "pairs", piece.url)
-                for start in range(0, table.group_rows, _BLOCK_PAIRS):
-                    pairs = table.read(start, min(start + _BLOCK_PAIRS, table.group_rows))
-                    self._old.append(pairs[pairs[:, 0] == pairs[:, 1], 0])
-                    yield pairs
+        for pairs in _read_pairs(self._pieces, self._total):
+            self._old.append(pairs[pairs[:, 0] == pairs[:, 1], 0])
+            yield pairs
 
     def old(self, dtype: np.dtype[np.uint32] | np.dtype[np.uint64]) -> Ids:
         """Documents that match an index; call it after ``blocks``."""
@@ -79,24 +128,38 @@ def to_owners(task: Task, bounds: Sequence[int], documents: Ids) -> Ids:
 
 def write_clusters(task: Task, bounds: Sequence[int], clusters: Clusters, facts: SortKeyBlocks) -> None:
     """Write and count a rank's part of the outcome."""
-    first, bits = bounds[task.world.rank], 8 * clusters.labels.dtype.itemsize
-    leaving = [np.empty((0, 1), clusters.labels.dtype)]
+    first, last = bounds[task.world.rank], bounds[task.world.rank + 1]
+    survivors = clusters.state[~clusters.earlier, 0]
+    num_survivors = int(np.count_nonzero((survivors >= first) & (survivors < last)))
+    num_members = int(np.count_nonzero(clusters.labels))
+    _write(task, [(first, clusters, facts)], num_members, num_survivors, clusters.labels.dtype.itemsize)
 
-    def blocks() -> Iterator[Pairs]:
-        for documents, rows in rows_of(clusters, facts, first):
-            leaving.append(documents[rows[:, 2] < SURVIVES].reshape(-1, 1))
-            yield rows
 
-    name = f"{task.rank:05d}.table"
-    with task.output(f"clusters/{name}") as output:
-        write_blocks(output, "clusters", blocks(), size=(int(np.count_nonzero(clusters.labels)), 3))
-    num_leaving = sum(map(len, leaving))
-    with task.output(f"leaving/{name}") as output:
-        write_blocks(output, "leaving", leaving, size=(num_leaving, 1), bits=bits)
-    sizes = clusters.own_sizes
-    task.counters.add("clusters/clusters", int((sizes > 1).sum()))
+def _write(
+    task: Task,
+    ranges: Iterable[tuple[int, Clusters, SortKeyBlocks]],
+    num_members: int,
+    num_survivors: int,
+    id_bytes: int,
+) -> None:
+    """Write and count the outcome of ranges of documents, each with its first number."""
+    name, num_leaving = f"{task.rank:05d}.table", num_members - num_survivors
+    by_power, num_earlier = np.zeros(_NUM_POWERS, np.int64), 0
+    with (
+        task.output(f"clusters/{name}") as members,
+        task.output(f"leaving/{name}") as leaving,
+        table_writer(members, "clusters", size=(num_members, 3)) as write_members,
+        table_writer(leaving, "leaving", size=(num_leaving, 1), bits=8 * id_bytes) as write_leaving,
+    ):
+        for first, clusters, facts in ranges:
+            for documents, rows in rows_of(clusters, facts, first):
+                write_members(rows)
+                write_leaving(documents[rows[:, 2] < SURVIVES].reshape(-1, 1))
+            by_power += np.bincount(np.frexp(clusters.own_sizes)[1] - 1, minlength=_NUM_POWERS)
+            num_earlier += int(clusters.own_earlier.sum())
+    task.counters.add("clusters/clusters", int(by_power[1:].sum()))
     task.counters.add("clusters/leaving", num_leaving)
-    task.counters.add("clusters/of_earlier_documents", int(clusters.own_earlier.sum()))
-    counts = [int((sizes >> power == 1).sum()) for power in range(32)]
-    rows = [(f"{2**power} to {2 ** (power + 1) - 1}", count) for power, count in enumerate(counts) if count]
-    task.report.bars("Clusters by number of documents", unit="clusters", rows=rows)
+    task.counters.add("clusters/of_earlier_documents", num_earlier)
+    counts = enumerate(by_power.tolist())
+    bars = [(f"{2**power} to {2 ** (power + 1) - 1}", count) for power, count in counts if count]
+    task.report.bars("Clusters by number of documents", unit="clusters", rows=bars)

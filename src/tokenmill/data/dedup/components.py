@@ -19,7 +19,7 @@ import numpy.typing as npt
 
 from tokenmill.data.dedup.signatures import Ids
 from tokenmill.executors.gangs.world import TaskWorld
-from tokenmill.native import compiled
+from tokenmill.native import compiled, compiled_lean
 
 Pairs = npt.NDArray[Any]
 """[pairs, 2]: numbers of documents that belong together."""
@@ -50,6 +50,54 @@ def flatten(parents: Parents) -> None:
     """Point every document at its root."""
     for index in range(len(parents)):  # a parent is never larger than its child, so it is final when read
         parents[index] = parents[parents[index]]
+
+
+@compiled
+def attach(parents: Parents, first: int, pairs: Pairs) -> Pairs:
+    """``unite`` for the documents from ``first`` on, whose trees may hang from a document below them.
+
+    No document of the pairs is above the range.
+
+    Returns:
+        The pairs that are left to join: (larger, smaller), both below the range.
+    """
+    left_over, count = np.empty_like(pairs), 0
+    for index in range(len(pairs)):
+        low, low_top = _find(parents, first, np.int64(pairs[index, 0]))
+        high, high_top = _find(parents, first, np.int64(pairs[index, 1]))
+        if high < low:
+            low, high, high_top = high, low, low_top
+        if high_top >= first:
+            parents[high_top - first] = low
+        if low < high < first:
+            left_over[count, 0], left_over[count, 1] = high, low
+            count += 1
+    return left_over[:count].copy()
+
+
+@compiled_lean
+def _find(parents: Parents, first: int, document: np.int64) -> tuple[np.int64, np.int64]:
+    """The root of a document's tree or the document below that it hangs from, and the top of the tree."""
+    if document < first:
+        return document, document
+    while True:
+        parent = np.int64(parents[document - first])
+        if parent == document or parent < first:
+            return parent, document
+        grandparent = np.int64(parents[parent - first])
+        if grandparent < first:
+            return grandparent, parent
+        parents[document - first] = grandparent
+        document = grandparent
+
+
+@compiled
+def flatten_range(parents: Parents, first: int) -> None:
+    """``flatten`` after ``attach``: point every document at its root, or at what its tree hangs from."""
+    for index in range(len(parents)):
+        parent = np.int64(parents[index])
+        if parent >= first:
+            parents[index] = parents[parent - first]
 
 
 def forest(pairs: Pairs, total: int) -> Pairs:
@@ -91,9 +139,13 @@ def components(world: TaskWorld, bounds: Sequence[int], blocks: Iterable[Pairs],
         return parents
     first, last = bounds[world.rank], bounds[world.rank + 1]
     parents = np.arange(first, last, dtype=dtype)
-    pairs = np.empty((0, 2), dtype)
+    parts = [np.empty((0, 2), dtype)]
     for block in blocks:
-        pairs = forest(np.concatenate([pairs, block[block[:, 0] != block[:, 1]]]), bounds[-1])
+        parts.append(block[block[:, 0] != block[:, 1]])
+        if sum(map(len, parts)) > 2 * len(parts[0]):  # after every block it would take quadratic time
+            parts = [forest(np.concatenate(parts), bounds[-1])]
+    pairs = forest(np.concatenate(parts), bounds[-1]) if len(parts) > 1 else parts[0]
+    del parts
     while True:
         pairs = _hook(parents, first, np.concatenate(send(world, bounds, pairs[:, 1], pairs)[0]))
         changed = _jump(world, bounds, parents)

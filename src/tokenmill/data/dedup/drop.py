@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from tokenmill.data.dedup import lines
+from tokenmill.data.dedup import lines, workloads
 from tokenmill.data.dedup.signatures import Rows
 from tokenmill.data.dedup.survivors import EARLIER, SIZE, SURVIVES
 from tokenmill.data.dedup.tables import rows_of_files
@@ -15,6 +15,7 @@ from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.writers import WriterConfig
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.workload import workload
 from tokenmill.telemetry import Report
 
 _MAX_PAIRS_SHOWN, _MAX_REMEMBERED, _MAX_DOMAINS = 8, 2000, 50
@@ -37,6 +38,7 @@ class DuplicateFilterConfig:
         needs=(config.reader.input, config.clusters), gives=(config.writer.port, config.writer.rejected_port)
     )
 )
+@workload(lambda config: workloads.removal(config.reader.input, "documents", config.writer))
 def run_filter(config: DuplicateFilterConfig, task: Task) -> None:
     """Entry: keep the documents that are in no cluster or survive theirs, drop the others as duplicates."""
     pieces = pieces_of(task, config.clusters)

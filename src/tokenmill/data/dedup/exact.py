@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 from urllib.parse import urlsplit
 
+from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.gang import INDEX, cluster_in_gang
 from tokenmill.data.dedup.order import PriorityConfig, content_hash, settings_digest
 from tokenmill.data.dedup.signatures import Rows, write_signatures
@@ -25,6 +26,7 @@ from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.words import bytes_of
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.workload import workload
 
 _ESCAPE = re.compile("%[0-9a-fA-F]{2}")
 _UNRESERVED = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-._~")
@@ -89,6 +91,7 @@ class ExactHasher:
 
 
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("signatures",)))
+@workload(lambda config: workloads.exact_hashes(config.reader.input))
 def run_hashes(config: ExactConfig, task: Task) -> None:
     """Entry: hashes of the shard's documents, in the form of signatures."""
     pieces = pieces_of(task, config.reader.input)
@@ -98,6 +101,7 @@ def run_hashes(config: ExactConfig, task: Task) -> None:
 
 
 @ports(lambda config: Ports(needs=(config.reader.input,), takes=(INDEX,), gives=("clusters", "leaving")))
+@workload(lambda config: workloads.together(config.reader.input, 1, 1))
 def run_together(config: ExactConfig, task: Task) -> None:
     """Entry: documents to clusters in the memory of a gang."""
     cluster_in_gang(task, config.reader, ExactHasher(config), config.priority)

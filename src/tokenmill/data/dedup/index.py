@@ -9,19 +9,26 @@ survivors count, so a document that resembles only a dropped one of A is kept. I
 a joint run would keep one of them; here both remain.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
 import numpy as np
+import numpy.typing as npt
 
+from tokenmill import storage
+from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.buckets import check_index, concatenate_bands, index_rows, ranges, rows_of
 from tokenmill.data.dedup.signatures import Band, SignatureFiles, Signatures, write_signatures
-from tokenmill.data.dedup.survivors import Marks
-from tokenmill.data.dedup.tables import read_table
+from tokenmill.data.dedup.tables import TableFile
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Task
+from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.workload import workload
+
+Bits = npt.NDArray[np.uint8]
+_BLOCK_ROWS = 1 << 20
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,6 +54,7 @@ def _ports(config: DedupIndexConfig) -> Ports:
 
 
 @ports(_ports)
+@workload(lambda config: workloads.index(config.signatures or config.index, config.memory_bytes))
 def run_index(config: DedupIndexConfig, task: Task) -> None:
     """Entry: an index, or a part of it if the job has several shards.
 
@@ -60,17 +68,13 @@ def run_index(config: DedupIndexConfig, task: Task) -> None:
         raise ConfigError("nothing to index", where=task.job.name, fix="name signatures or an index")
     source = SignatureFiles(signatures or index)
     check_index(source.settings, index)
-    is_kept = np.empty(0, np.bool_)
-    if signatures:
-        is_kept = np.ones(source.numbering.total, np.bool_)
-        if config.scope == "survivors":
-            for piece in pieces_of(task, config.leaving):
-                is_kept[read_table(piece.url, "leaving")[:, 0].astype(np.int64)] = False
+    leaving = pieces_of(task, config.leaving) if signatures and config.scope == "survivors" else ()
+    dropped = _dropped_bits(leaving, source.numbering.total)
     per_band: list[list[Band]] = [[] for _ in range(source.num_bands)]
     for band, first, last in ranges(source, task.shard.index, task.num_shards, config.memory_bytes):
         parts = [index_rows(index, band, first, last)]
         if signatures:
-            parts.append(_kept_rows(rows_of(source, band, first, last), is_kept))
+            parts.append(_kept_rows(rows_of(source, band, first, last), dropped))
         per_band[band].append(_distinct(parts))
     bands = [concatenate_bands(parts, has_checks=source.has_checks) for parts in per_band]
     none = np.empty((0, 4), np.uint64)
@@ -80,9 +84,19 @@ def run_index(config: DedupIndexConfig, task: Task) -> None:
     task.counters.add("index/hashes", sum(len(band.hashes) for band in bands))
 
 
-def _kept_rows(rows: Band, is_kept: Marks) -> Band:
+def _dropped_bits(leaving: Sequence[Piece], total: int) -> Bits:
+    """A bit for each document, lowest first: whether it is dropped."""
+    bits = np.zeros(-(-total // 8), np.uint8)
+    for piece in leaving:
+        with storage.open_input(piece.url) as file:
+            for block in TableFile(file, "leaving", piece.url).blocks(_BLOCK_ROWS):
+                np.bitwise_or.at(bits, block[:, 0] >> 3, (1 << (block[:, 0] & 7)).astype(np.uint8))
+    return bits
+
+
+def _kept_rows(rows: Band, dropped: Bits) -> Band:
     """Rows of kept documents, without their numbers."""
-    kept = is_kept[rows.numbers]
+    kept = (dropped[rows.numbers >> 3] >> (rows.numbers & 7)) & 1 == 0
     return Band(hashes=rows.hashes[kept], checks=rows.checks[kept], numbers=rows.numbers[:0])
 
 

@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 import numpy as np
 
 from tokenmill import values
+from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.compared import NUMBERS, PLAIN
 from tokenmill.data.dedup.tables import (
     Rows,
@@ -40,6 +41,7 @@ from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.workload import workload
 
 _MAX_SHOWN = 20
 
@@ -110,6 +112,7 @@ class LineFilterConfig:
 
 
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("hashes",)))
+@workload(lambda config: workloads.hashes(config.reader.input, "lines", "hashes"))
 def run_hashes(config: HashesConfig, task: Task) -> None:
     """Entry: hashes of the shard's lines, as one table (hash, document key), sorted."""
     account = account_of(task)
@@ -172,6 +175,7 @@ def domain_of(url: str) -> str:
 
 
 @ports(lambda config: Ports(needs=(config.input,), gives=("repeats",)))
+@workload(lambda config: workloads.repeats(config.input, "lines"))
 def run_repeats(config: LineRepeatsConfig, task: Task) -> None:
     """Entry: the lines to remove in one hash range, as sorted rows (document key, hash).
 
@@ -212,6 +216,7 @@ def repeats(rows: Rows, config: LineRepeatsConfig) -> Rows:
         needs=(config.reader.input, config.repeats), gives=(config.writer.port, config.writer.rejected_port)
     )
 )
+@workload(lambda config: workloads.removal(config.reader.input, "lines", config.writer))
 def run_filter(config: LineFilterConfig, task: Task) -> None:
     """Entry: remove repeated lines, and drop documents that become too short."""
     pieces = pieces_of(task, config.reader.input)

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from tokenmill import values
+from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.buckets import BucketsConfig, run_buckets, settings_of
 from tokenmill.data.dedup.clusters import ClustersConfig, run_clusters
 from tokenmill.data.dedup.compared import compared_words
@@ -34,6 +35,7 @@ from tokenmill.data.words.hashes import Hashes
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.workload import workload
 from tokenmill.native import compiled, compiled_lean, optional
 
 __all__ = [
@@ -154,6 +156,7 @@ def _is_prose(words: Hashes) -> bool:
 
 
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("signatures",)))
+@workload(lambda config: workloads.minhash(config.reader.input, config.num_bands, config.rows_per_band))
 def run_signatures(config: SignaturesConfig, task: Task) -> None:
     """Entry: band hashes of the shard's documents, sorted by band, hash and key."""
     hasher = MinHasher(config)
@@ -172,6 +175,7 @@ def run_signatures(config: SignaturesConfig, task: Task) -> None:
 
 
 @ports(lambda config: Ports(needs=(config.reader.input,), takes=(INDEX,), gives=("clusters", "leaving")))
+@workload(lambda config: workloads.together(config.reader.input, config.num_bands, config.rows_per_band))
 def run_together(config: SignaturesConfig, task: Task) -> None:
     """Entry: documents to clusters in the memory of a gang; an old index implies ``numbers_alike``."""
     hasher, alike = MinHasher(config), MinHasher(replace(config, numbers_alike=True))

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from tokenmill import values
+from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.compared import NUMBERS, PLAIN, compared_words, num_words, sentences_of
 from tokenmill.data.dedup.sentence_ends import Places
 from tokenmill.data.dedup.tables import Rows, comparison_flags, rows_of_files, rows_of_shard, write_table
@@ -31,6 +32,7 @@ from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.workload import workload
 from tokenmill.native import compiled
 
 _MAX_SHOWN = 8
@@ -104,6 +106,7 @@ def span_hashes(words: Hashes, firsts: Places, span_sentences: int) -> Hashes:
 
 
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("spans",)))
+@workload(lambda config: workloads.hashes(config.reader.input, "sentences", "spans"))
 def run_spans(config: SpansConfig, task: Task) -> None:
     """Entry: spans of the shard's documents, as rows (hash, key, position) sorted by all three.
 
@@ -149,6 +152,7 @@ def _spans(documents: Iterable[Document], span_sentences: int, made: int) -> Row
 
 
 @ports(lambda config: Ports(needs=(config.spans, *filter(None, [config.earlier])), gives=("repeats",)))
+@workload(lambda config: workloads.repeats(config.spans, "sentences"))
 def run_repeats(config: SpanRepeatsConfig, task: Task) -> None:
     """Entry: repeated spans of one hash range, as sorted rows (key, position)."""
     made = comparison_flags("spans", pieces_of(task, config.spans), PLAIN | NUMBERS)
@@ -186,6 +190,7 @@ def _check_earlier(task: Task, config: SpanRepeatsConfig, made: int) -> None:
         needs=(config.reader.input, config.repeats), gives=(config.writer.port, config.writer.rejected_port)
     )
 )
+@workload(lambda config: workloads.removal(config.reader.input, "sentences", config.writer))
 def run_filter(config: SentenceFilterConfig, task: Task) -> None:
     """Entry: remove the sentences of repeated spans; drop documents that become too short."""
     documents = pieces_of(task, config.reader.input)

@@ -15,6 +15,8 @@ A document's job-wide number is its rank by key over all files. These numbers ar
 and independent of the sharding.
 """
 
+import bisect
+import itertools
 import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -37,7 +39,7 @@ _MAGIC = b"TMBANDS\0"
 _HEADER = struct.Struct("<8sIIIIQQQ")
 _HAS_CHECKS, _HAS_NUMBERS = 1, 2
 _STEP = 1024
-_HEAD_BYTES = 1 << 16
+_HEAD_BYTES = 1 << 12
 KEY, PRIORITY, TEXT, NAME = range(4)
 """Columns of the documents."""
 
@@ -279,12 +281,13 @@ class SignatureFiles:
 
     def documents(self, first: int, last: int, most: int = 1 << 18) -> Iterator[tuple[int, Rows]]:
         """Blocks of at most ``most`` of the job's documents [first, last): first number, and sort keys."""
-        for run in self.numbering.runs:
-            low, high = max(first, run.first), min(last, run.first + run.count)
-            if low >= high:
-                continue
-            piece, shift = self._pieces[run.file], run.start - run.first
-            with storage.open_input(piece.url) as file:
-                signed = SignatureFile(file, piece.url)
-                for start in range(low, high, most):
-                    yield start, signed.documents(start + shift, min(start + most, high) + shift)
+        runs = self.numbering.runs
+        begin = bisect.bisect_right(runs, first, key=lambda run: run.first + run.count)
+        end = bisect.bisect_left(runs, last, key=lambda run: run.first)
+        for index, of_file in itertools.groupby(runs[begin:end], key=lambda run: run.file):
+            with storage.open_input(self._pieces[index].url) as file:
+                signed = SignatureFile(file, self._pieces[index].url)
+                for run in of_file:
+                    high, shift = min(last, run.first + run.count), run.start - run.first
+                    for start in range(max(first, run.first), high, most):
+                        yield start, signed.documents(start + shift, min(start + most, high) + shift)

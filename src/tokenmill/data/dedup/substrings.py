@@ -15,6 +15,7 @@ about 48 bytes per window: the number of shards bounds its memory. The result is
 Lee et al. 2022, "Deduplicating Training Data Makes Language Models Better", arXiv 2107.06499, section 4.1.
 """
 
+import resource
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
@@ -23,6 +24,7 @@ from typing import Any, Literal
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.compared import PLAIN, num_words
 from tokenmill.data.dedup.suffixes import (
     Places,
@@ -45,12 +47,14 @@ from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.workload import workload
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 
 Unit = Literal["tokens", "bytes"]
 _MAX_SHOWN, _BATCH_DOCUMENTS = 8, 256
 _SMALL_VOCAB = 1 << 16
+_SPARE_DESCRIPTORS = 128
 _POSITION_BITS, _POSITION_MASK = np.uint64(32), np.uint64((1 << 32) - 1)
 
 
@@ -165,6 +169,7 @@ def _ports(config: SuffixesConfig | SubstringFilterConfig, *inputs: str, gives: 
 
 
 @ports(lambda config: _ports(config, gives=("suffixes",)))
+@workload(lambda config: workloads.hashes(config.reader.input, config.unit, "suffixes"))
 def run_suffixes(config: SuffixesConfig, task: Task) -> None:
     """Entry: units of the shard's documents and the order of their suffixes, as one file.
 
@@ -203,15 +208,19 @@ def run_suffixes(config: SuffixesConfig, task: Task) -> None:
 
 
 @ports(lambda config: Ports(needs=(config.suffixes,), gives=("repeats",)))
+@workload(lambda config: workloads.repeats(config.suffixes, "bytes"))
 def run_repeats(config: SubstringsConfig, task: Task) -> None:
     """Entry: the ranges to remove that begin with a window in this shard's range.
 
     Rows (key, first unit, one past the last) are sorted by key, then unit; those of two shards may overlap.
 
     Raises:
+        ConfigError: there are more suffix files than a process may open.
         FormatError: suffix files that do not belong together.
     """
-    files = open_suffixes([piece.url for piece in pieces_of(task, config.suffixes)])
+    urls = [piece.url for piece in pieces_of(task, config.suffixes)]
+    _allow_open_files(len(urls), task)
+    files = open_suffixes(urls)
     cuts = [None, *borders(files, task.num_shards), None] if files else [None]
     rows = np.empty((0, 3), np.uint64)
     if task.shard.index < len(cuts) - 1:
@@ -221,6 +230,22 @@ def run_repeats(config: SubstringsConfig, task: Task) -> None:
         write_table(output, "substrings", rows, made=files[0].made if files else PLAIN)
     task.counters.add("repeats/ranges", len(rows))
     task.counters.add("repeats/units", int((rows[:, 2] - rows[:, 1]).sum()))
+
+
+def _allow_open_files(count: int, task: Task) -> None:
+    """Raise the soft limit of descriptors: every mapped file holds one."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    needed = count + _SPARE_DESCRIPTORS
+    if hard != resource.RLIM_INFINITY and hard < needed:
+        raise ConfigError(
+            "more suffix files than a process may open",
+            where=task.job.name,
+            expected=f"at most {hard - _SPARE_DESCRIPTORS} (ulimit -Hn is {hard})",
+            got=str(count),
+            fix="raise sharding.target_bytes of the job that makes them, or the limit of the compute nodes",
+        )
+    if soft != resource.RLIM_INFINITY and soft < needed:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
 
 
 def repeats(files: Sequence[SuffixFile], places: Sequence[Places]) -> Rows:
@@ -317,13 +342,11 @@ class _Windows:
 
 
 def _all_but_first(windows: _Windows) -> Rows:
-    documents = np.unique(np.concatenate([file.keys for file in windows.files]))
-    locations = np.empty(len(windows.places), np.uint64)
+    keys, locations = np.empty(len(windows.places), np.uint64), np.empty(len(windows.places), np.uint64)
     for index, indices in windows.by_file:
-        keys, starts = windows.files[index].locate(windows.places[indices])
-        locations[indices] = np.searchsorted(documents, keys).astype(
-            np.uint64
-        ) << _POSITION_BITS | starts.astype(np.uint64)
+        keys[indices], locations[indices] = windows.files[index].locate(windows.places[indices])
+    documents = np.unique(keys)
+    locations |= np.searchsorted(documents, keys).astype(np.uint64) << _POSITION_BITS
     is_head = np.append(True, windows.groups[1:] != windows.groups[:-1])[: len(locations)]
     heads = np.flatnonzero(is_head)
     firsts = np.minimum.reduceat(locations, heads) if len(heads) else locations
@@ -336,6 +359,7 @@ def _all_but_first(windows: _Windows) -> Rows:
 
 
 @ports(lambda config: _ports(config, config.repeats, gives=(config.writer.port, config.writer.rejected_port)))
+@workload(lambda config: workloads.removal(config.reader.input, config.unit, config.writer))
 def run_filter(config: SubstringFilterConfig, task: Task) -> None:
     """Entry: remove repeated substrings, and drop documents that become too short.
 

@@ -43,6 +43,8 @@ VERSION = 1
 _HEADER = struct.Struct("<8sIIQQQQ32sI44x")
 _FORMAT = BinaryFormat(name="a suffix file", magic=b"TMSUFFIX", version=VERSION, header=_HEADER)
 _MAX_BYTES = (1 << 31) - 1
+_MAX_SAMPLES = 100_000
+_GOLDEN = (5**0.5 - 1) / 2
 
 
 def sort_suffixes(units: Units, ends: npt.NDArray[np.uint64], window: int) -> npt.NDArray[np.int32]:
@@ -181,14 +183,16 @@ def open_suffixes(urls: Sequence[str]) -> list[SuffixFile]:
 def borders(files: Sequence[SuffixFile], num_parts: int, samples_per_part: int = 64) -> list[Units]:
     """Up to ``num_parts - 1`` sampled windows that split all sorted windows into parts of similar size."""
     total = sum(len(file.suffixes) for file in files)
-    samples: list[tuple[int, ...]] = []
-    step = max(1, total // max(1, num_parts * samples_per_part))
-    for file in files:
-        places = file.suffixes[step // 2 :: step].tolist()
-        samples += [tuple(file.units[position : position + file.window].tolist()) for position in places]
+    samples: list[bytes] = []
+    step = max(1, total // max(1, min(num_parts * samples_per_part, max(_MAX_SAMPLES, 8 * num_parts))))
+    sortable = files[0].units.dtype.newbyteorder(">") if files else np.dtype(np.uint8)
+    for index, file in enumerate(files):
+        # files may have fewer suffixes than a step: each begins at another phase, by the golden ratio
+        places = file.suffixes[int(step * ((0.5 + index * _GOLDEN) % 1)) :: step].tolist()
+        samples += [file.units[start : start + file.window].astype(sortable).tobytes() for start in places]
     samples.sort()
     chosen = [samples[len(samples) * part // num_parts] for part in range(1, num_parts) if samples]
-    return [np.array(window, files[0].units.dtype) for window in chosen]
+    return [np.frombuffer(window, sortable).astype(files[0].units.dtype) for window in chosen]
 
 
 def places_between(file: SuffixFile, low: Units | None, high: Units | None) -> Places:

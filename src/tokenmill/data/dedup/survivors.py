@@ -76,6 +76,16 @@ def choose(
     owned = [part[:, 0].astype(np.int64) - first for part in requests]
     for part in owned:
         touched[part] = True
+    clusters = local_clusters(parents, first, away, facts, marks=marks, touched=touched)
+    if world.world_size > 1:
+        _merge_across_ranks(world, bounds, clusters, away, owned)
+    return clusters
+
+
+def local_clusters(
+    parents: Parents, first: int, away: Ids, facts: SortKeyBlocks, *, marks: Marks, touched: Marks
+) -> Clusters:
+    """Clusters as far as one range of documents knows them; ``marks`` match the index; see ``label``."""
     count = label(parents, first, away, touched)
     clusters = Clusters(
         labels=parents,
@@ -89,8 +99,6 @@ def choose(
         inside = slice(start - first, start - first + len(rows))
         columns = (clusters.best, clusters.state, clusters.earlier)
         gather(clusters.labels[inside], rows, marks[inside], start, *columns)
-    if world.world_size > 1:
-        _merge_across_ranks(world, bounds, clusters, away, owned)
     return clusters
 
 
@@ -164,11 +172,18 @@ def _is_less(left: Rows, right: Rows) -> bool:
     return False
 
 
-def _state_rows(clusters: Clusters, indices: npt.NDArray[np.int64]) -> Rows:
+def state_rows(clusters: Clusters, indices: npt.NDArray[np.int64]) -> Rows:
+    """[N, 6]: some clusters as ``merge`` and ``adopt`` take them."""
     rows = np.empty((len(indices), 6), np.uint64)
     rows[:, :3], rows[:, 3:5] = clusters.best[indices], clusters.state[indices]
     rows[:, 5] = clusters.earlier[indices]
     return rows
+
+
+def adopt(clusters: Clusters, indices: npt.NDArray[np.int64], rows: Rows) -> None:
+    """Replace the state of some clusters by the final one."""
+    clusters.best[indices], clusters.state[indices] = rows[:, :3], rows[:, 3:5]
+    clusters.earlier[indices] = rows[:, 5] != 0
 
 
 def _merge_across_ranks(
@@ -179,14 +194,12 @@ def _merge_across_ranks(
     owned: Sequence[npt.NDArray[np.int64]],
 ) -> None:
     """Send partial results to the owners of the roots, and receive the merged ones."""
-    received, order = send(world, bounds, away, _state_rows(clusters, np.arange(len(away))))
+    received, order = send(world, bounds, away, state_rows(clusters, np.arange(len(away))))
     labels = [clusters.labels[part] for part in owned]
     for indices, rows in zip(labels, received, strict=True):
         merge(indices, rows, clusters.best, clusters.state, clusters.earlier)
-    replies = [_state_rows(clusters, indices.astype(np.int64) - 1) for indices in labels]
-    merged = answer(world, replies, order)
-    clusters.best[: len(away)], clusters.state[: len(away)] = merged[:, :3], merged[:, 3:5]
-    clusters.earlier[: len(away)] = merged[:, 5] != 0
+    replies = [state_rows(clusters, indices.astype(np.int64) - 1) for indices in labels]
+    adopt(clusters, np.arange(len(away)), answer(world, replies, order))
 
 
 def rows_of(clusters: Clusters, facts: SortKeyBlocks, first: int) -> Iterator[tuple[Ids, Rows]]:

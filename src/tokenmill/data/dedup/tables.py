@@ -5,8 +5,9 @@ of 64-bit integers. Version 2 is the same with integers of 32 bits. A flag after
 texts were compared: see ``compared``; 0 where it does not matter, and in files of the first release.
 """
 
+import contextlib
 import struct
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, BinaryIO
 
 import numpy as np
@@ -54,13 +55,27 @@ def write_blocks(
         num_groups: groups of equal numbers of rows, one after another.
         made: how the texts were compared.
     """
+    with table_writer(sink, kind, size=size, bits=bits, num_groups=num_groups, made=made) as write:
+        for block in blocks:
+            write(block)
+
+
+@contextlib.contextmanager
+def table_writer(
+    sink: ByteSink, kind: str, *, size: tuple[int, int], bits: int = 64, num_groups: int = 1, made: int = 0
+) -> Iterator[Callable[[npt.NDArray[Any]], None]]:
+    """A function that appends a block of rows to a table; arguments as for ``write_blocks``."""
     num_rows, columns = size
     version = 1 if bits == 64 else 2
     sink.write(_HEADER.pack(_MAGIC, version, kind.encode().ljust(12), columns, num_groups, num_rows, made))
     written = 0
-    for block in blocks:
+
+    def write(block: npt.NDArray[Any]) -> None:
+        nonlocal written
         sink.write(np.ascontiguousarray(block, _DTYPES[version]).tobytes())
         written += len(block)
+
+    yield write
     assert written == num_rows, f"{written} rows of {num_rows}"
 
 
@@ -102,6 +117,11 @@ class TableFile:
         self._file.seek(_HEADER.size + start * row_bytes)
         data = self._file.read((end - start) * row_bytes)
         return np.frombuffer(data, self.dtype).reshape(-1, self._columns)
+
+    def blocks(self, num_rows: int) -> Iterator[npt.NDArray[Any]]:
+        """All rows of the first group, at most ``num_rows`` at a time."""
+        for start in range(0, self.group_rows, num_rows):
+            yield self.read(start, min(start + num_rows, self.group_rows))
 
     def first_row(self, group: int, value: int) -> int:
         """First row of a group whose first column is at least a value; the group's end if there is none."""
@@ -146,13 +166,16 @@ def read_table(url: str, kind: str) -> npt.NDArray[Any]:
 def rows_of_files(kind: str, columns: int, tables: Iterable[Piece], documents: Iterable[Piece]) -> Rows:
     """Rows whose first column is a key in the files of ``documents``, sorted by the first two columns."""
     parts = [np.empty((0, columns), np.uint64)]
-    files = sorted({document.file_index for document in documents})
+    files = {document.file_index for document in documents}
+    # consecutive files are one search and one read in each table
+    firsts = sorted(index for index in files if index - 1 not in files)
+    lasts = sorted(index for index in files if index + 1 not in files)
     for piece in tables:
         with storage.open_input(piece.url) as file:
             table = TableFile(file, kind, piece.url)
-            for index in files:
-                start = table.first_row(0, first_key(index))
-                parts.append(table.read(start, table.first_row(0, first_key(index + 1))))
+            for first, last in zip(firsts, lasts, strict=True):
+                start = table.first_row(0, first_key(first))
+                parts.append(table.read(start, table.first_row(0, first_key(last + 1))))
     rows = np.concatenate(parts)
     ordered: Rows = rows[np.lexsort((rows[:, 1], rows[:, 0]))]
     return ordered

@@ -1,0 +1,158 @@
+"""Typical time, memory and output of the deduplication jobs, from which the planner sizes their shards.
+
+The figures are for compressed documents of web text, on one core of a 2 GHz Xeon. ``over`` names the input
+that they refer to.
+"""
+
+from dataclasses import replace
+from typing import Literal
+
+from tokenmill.data.writers import WriterConfig
+from tokenmill.executors.workload import Workload
+
+__all__ = [
+    "Method",
+    "bloom_fill",
+    "bloom_filter",
+    "buckets",
+    "clusters",
+    "exact_hashes",
+    "hashes",
+    "index",
+    "minhash",
+    "removal",
+    "repeats",
+    "together",
+]
+
+Method = Literal["lines", "sentences", "tokens", "bytes"]
+"""Unit of the repeated parts of documents; tokens and bytes are those of substrings."""
+
+_DOCUMENT_BYTES = 930
+"""Stored bytes of a document."""
+_PROCESS_BYTES = 400_000_000
+"""Python, Numba and the kernels."""
+_SHARD_MEMORY_BYTES = 1_500_000_000
+"""Memory that a shard may add to that of its process."""
+_MAX_SHARD_BYTES = 2_000_000_000
+_MAX_EXCHANGING_SHARDS = 10_000
+"""Every shard of the next job reads a part of the file of each of these."""
+_MAX_BLOOM_BYTES = 500_000_000_000
+"""Filter files of all shards together; the last shard of the second pass reads them all."""
+
+# CPU seconds per GB, memory per byte, bytes written per byte
+_HASHES = {
+    "lines": (500.0, 2.0, 0.35),
+    "sentences": (250.0, 3.0, 0.6),
+    "tokens": (400.0, 11.0, 3.5),
+    "bytes": (500.0, 25.0, 12.0),
+}
+_REPEATS = {
+    "lines": (60.0, 5.0, 0.3),
+    "sentences": (40.0, 4.0, 0.1),
+    "bytes": (120.0, 10.0, 0.01),
+}
+# CPU seconds per GB, share of the bytes that is kept, share in dropped documents
+_REMOVALS = {
+    "documents": (70.0, 0.73, 0.27),
+    "lines": (550.0, 0.7, 0.01),
+    "sentences": (200.0, 0.85, 0.05),
+    "tokens": (200.0, 0.8, 0.05),
+    "bytes": (100.0, 0.8, 0.05),
+    "bloom": (550.0, 0.8, 0.1),
+}
+
+
+def _in_memory(over: str, port: str, figures: tuple[float, float, float], more_bytes: int = 0) -> Workload:
+    """Workload of a job that holds the rows of its shard, and ``more_bytes`` whatever the shard."""
+    seconds_per_gb, memory_per_byte, written = figures
+    return Workload(
+        over=over,
+        seconds_per_gb=seconds_per_gb,
+        max_shard_bytes=min(_MAX_SHARD_BYTES, int(_SHARD_MEMORY_BYTES / memory_per_byte)),
+        max_shards=_MAX_EXCHANGING_SHARDS,
+        memory_bytes=_PROCESS_BYTES + more_bytes,
+        memory_per_byte=memory_per_byte,
+        outputs={port: written},
+    )
+
+
+def _signatures(over: str, seconds_per_gb: float, hash_bytes: int) -> Workload:
+    stored = (32 + hash_bytes) / _DOCUMENT_BYTES
+    return _in_memory(over, "signatures", (seconds_per_gb, 3 * stored, stored))
+
+
+def minhash(over: str, num_bands: int, rows_per_band: int) -> Workload:
+    """Workload of MinHash signatures."""
+    return _signatures(over, 120 + 0.2 * num_bands * rows_per_band, 12 * num_bands)
+
+
+def together(over: str, num_bands: int, rows_per_band: int) -> Workload:
+    """Workload of all steps from documents to clusters in memory."""
+    signing = minhash(over, num_bands, rows_per_band)
+    return replace(signing, max_shards=1, outputs={"clusters": 0.01, "leaving": 0.001})
+
+
+def exact_hashes(over: str) -> Workload:
+    """Workload of hashes of contents, URLs or ids."""
+    return _signatures(over, 45.0, 20)
+
+
+def buckets(over: str, memory_bytes: int) -> Workload:
+    """Workload of the search for pairs: the rows of one step, and the pairs of all steps."""
+    return _in_memory(over, "pairs", (10.0, 1.5, 0.12), memory_bytes)
+
+
+def index(over: str, memory_bytes: int) -> Workload:
+    """Workload of an index of signatures."""
+    return _in_memory(over, "index", (25.0, 1.5, 0.4), memory_bytes)
+
+
+def clusters(over: str, memory_bytes: int) -> Workload:
+    """Workload of the clustering in one task."""
+    return Workload(
+        over=over,
+        seconds_per_gb=3.0,
+        max_shards=1,
+        memory_bytes=_PROCESS_BYTES + memory_bytes,
+        outputs={"clusters": 0.05, "leaving": 0.005},
+    )
+
+
+def hashes(over: str, method: Method, port: str) -> Workload:
+    """Workload of the first job of a method."""
+    return _in_memory(over, port, _HASHES[method])
+
+
+def repeats(over: str, method: Literal["lines", "sentences", "bytes"]) -> Workload:
+    """Workload of the search for repeats; substrings of tokens cost as much per byte as those of bytes."""
+    return replace(_in_memory(over, "repeats", _REPEATS[method]), max_shards=Workload.max_shards)
+
+
+def removal(over: str, method: Method | Literal["documents", "bloom"], writer: WriterConfig) -> Workload:
+    """Workload of the job that removes duplicates from the documents."""
+    seconds_per_gb, kept, dropped = _REMOVALS[method]
+    return Workload(
+        over=over,
+        seconds_per_gb=seconds_per_gb,
+        memory_bytes=_PROCESS_BYTES,
+        memory_per_byte=0.3,
+        outputs={writer.port: kept} | ({writer.rejected_port: dropped} if writer.rejected_port else {}),
+        drops_duplicates=True,
+    )
+
+
+def bloom_filter(over: str, num_bits: int, writer: WriterConfig) -> Workload:
+    """Workload of the second pass with a Bloom filter: few shards, since each has a whole filter."""
+    return replace(
+        removal(over, "bloom", writer),
+        max_shards=min(1000, max(16, 8 * _MAX_BLOOM_BYTES // num_bits)),
+        memory_bytes=_PROCESS_BYTES + 2 * num_bits // 8,
+        memory_per_byte=0.0,
+    )
+
+
+def bloom_fill(over: str, num_bits: int) -> Workload:
+    """Workload of the first pass; its shards must be those of the second."""
+    second = bloom_filter(over, num_bits, WriterConfig())
+    return replace(second, outputs={"filters": 0.0}, drops_duplicates=False)

@@ -1,0 +1,42 @@
+"""The sizes that the planner derives for the jobs of deduplication."""
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from tokenmill.data.dedup import bloom, minhash
+from tokenmill.executors.workload import Workload, workload_of
+
+DUMP_BYTES = 2.8e12
+"""Filtered documents of a dump."""
+
+
+def declared(entry: Callable[..., None], config: Any) -> Workload:
+    found = workload_of(entry, config)
+    assert found is not None
+    return found
+
+
+@pytest.mark.parametrize("total", [1e5, 1e9, DUMP_BYTES])
+@pytest.mark.parametrize("items", [1000, 30_000_000_000])
+def test_both_passes_of_a_bloom_filter_get_the_same_shards(total: float, items: int) -> None:
+    config = bloom.BloomConfig(expected_items=items)
+    first = declared(bloom.run_fill, bloom.FillConfig(bloom=config))
+    second = declared(bloom.run_filter, bloom.BloomFilterConfig(bloom=config))
+    assert first.shard_bytes(total) == second.shard_bytes(total)
+    assert second.memory(0) > config.num_bits / 8
+
+
+def test_minhash_of_a_dump_fits_ordinary_tasks() -> None:
+    signing = declared(minhash.run_signatures, minhash.SignaturesConfig())
+    buckets = declared(minhash.run_buckets, minhash.BucketsConfig())
+    clusters = declared(minhash.run_clusters, minhash.ClustersConfig())
+    signed = DUMP_BYTES * signing.outputs["signatures"]
+    assert (
+        math.ceil(DUMP_BYTES / signing.shard_bytes(DUMP_BYTES)) * signed / buckets.shard_bytes(signed) < 2e6
+    )
+    assert signing.memory(signing.shard_bytes(DUMP_BYTES)) < 3e9
+    assert buckets.memory(buckets.shard_bytes(signed)) < 3e9
+    assert clusters.memory(signed) < 1e9
