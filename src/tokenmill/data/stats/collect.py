@@ -1,28 +1,33 @@
 """Jobs that measure documents shard by shard and then merge the histograms.
 
 Floats are summed in shard order, so the last digits of means may depend on the sharding; counts, bins, minima
-and maxima do not.
+and maxima do not, unless a shard leaves out a group that is shown. The summary then states the error.
 """
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
-
-import orjson
 
 from tokenmill import storage
 from tokenmill.data.document import Document
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.stats.groups import Kind, domain_of, group_of, suffix_of
+from tokenmill.data.stats.largest import Largest, largest_groups
 from tokenmill.data.stats.measures import MEASURES, measure
+from tokenmill.data.stats.shard_tallies import ShardValues
 from tokenmill.data.stats.tally import MeasureTally, Tallies
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.workload import Workload, workload
 from tokenmill.native import optional
 from tokenmill.tokens.files import load_tokenizer
+from tokenmill.values import changed
 
+_GROUP_ROWS = 8192
+"""Rows of a row group of Parquet."""
 _PLOTTED = (
     "words",
     "mean_word_length",
@@ -52,6 +57,12 @@ class StatisticsConfig:
     """Name of the input with a tokenizer.json; empty: tokens are not counted."""
     values: bool = True
     """Whether to write the values of every document, as Parquet."""
+    max_groups: int = changed(1000, was=0, is_added=True)
+    """Maximum number of groups of each kind that a shard passes on, those with the most documents; 0: all."""
+
+    def __post_init__(self) -> None:
+        if self.max_groups < 0:
+            raise ConfigError("a count is negative", where="max_groups", got=str(self.max_groups))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,11 +75,21 @@ class SummaryConfig:
     """Maximum number of groups of each kind in the summary; those with the most documents are kept."""
 
 
+def _workload(config: StatisticsConfig) -> Workload:
+    return Workload(
+        over=config.reader.input,
+        seconds_per_gb=1100 if config.tokenizer_input else 900,
+        memory_per_byte=0.5,
+        outputs={"tallies": 0.01, "values": 0.13 if config.values else 0},
+    )
+
+
 @ports(
     lambda config: Ports(
         needs=(config.reader.input, *filter(None, [config.tokenizer_input])), gives=("tallies", "values")
     )
 )
+@workload(_workload)
 def run(config: StatisticsConfig, task: Task) -> None:
     """Entry: measure the documents of a shard.
 
@@ -78,19 +99,16 @@ def run(config: StatisticsConfig, task: Task) -> None:
     """
     if not config.groups:
         raise ConfigError("no groups", where=task.job.name, expected="all, domain, suffix or language")
-    account, tallies = account_of(task), Tallies()
+    account, shard = account_of(task), ShardValues(config.groups)
     count_tokens = _counter(task, config.tokenizer_input) if config.tokenizer_input else None
-    rows: list[dict[str, Any]] = []
-    for document in read_documents(pieces_of(task, config.reader.input), config.reader, account):
-        values = measure(document, count_tokens)
-        tallies.add([(kind, group_of(kind, document)) for kind in config.groups], values)
-        if config.values:
-            rows.append(_row(document, values))
-    with task.output(f"tallies/{task.shard_name}.json") as file:
-        file.write(orjson.dumps(tallies.plain()))
-    if config.values:
-        with task.output(f"values/{task.shard_name}.parquet") as file:
-            _write_parquet(file, rows)
+    with _parquet_rows(task) if config.values else contextlib.nullcontext() as write_row:
+        for document in read_documents(pieces_of(task, config.reader.input), config.reader, account):
+            values = measure(document, count_tokens)
+            shard.add({kind: group_of(kind, document) for kind in config.groups}, values)
+            if write_row:
+                write_row(_row(document, values))
+    with task.output(f"tallies/{task.shard_name}.tallies") as file:
+        shard.write(file, config.max_groups)
     report_reading(task, account)
 
 
@@ -111,35 +129,64 @@ def _row(document: Document, values: dict[str, float]) -> dict[str, Any]:
     }
 
 
-def _write_parquet(file: Any, rows: list[dict[str, Any]]) -> None:
+@contextlib.contextmanager
+def _parquet_rows(task: Task) -> Iterator[Callable[[dict[str, Any]], None]]:
+    """A function that appends a row to the shard's file of values."""
     pyarrow = optional("pyarrow", "Parquet files")
     parquet = optional("pyarrow.parquet", "Parquet files")
     names = ("id", "url", "domain", "suffix", "language")
     columns = [(name, pyarrow.string()) for name in names]
     schema = pyarrow.schema([*columns, *((name, pyarrow.float64()) for name in MEASURES)])
-    sink = pyarrow.BufferOutputStream()
-    parquet.write_table(pyarrow.Table.from_pylist(rows, schema=schema), sink, compression="zstd")
-    file.write(sink.getvalue().to_pybytes())
+    rows: list[dict[str, Any]] = []
+    with (
+        task.output(f"values/{task.shard_name}.parquet") as file,
+        parquet.ParquetWriter(file, schema, compression="zstd") as writer,
+    ):
+
+        def write_row(row: dict[str, Any]) -> None:
+            if len(rows) == _GROUP_ROWS:
+                writer.write_table(pyarrow.Table.from_pylist(rows, schema=schema))
+                rows.clear()
+            rows.append(row)
+
+        yield write_row
+        writer.write_table(pyarrow.Table.from_pylist(rows, schema=schema))
 
 
 @ports(lambda config: Ports(needs=(config.input,), gives=("summary",)))
+@workload(lambda config: Workload(over=config.input, seconds_per_gb=40, max_shards=1, outputs={"summary": 0}))
 def run_merge(config: SummaryConfig, task: Task) -> None:
-    """Entry: add up the tallies of all shards (sharding mode whole), plot them, list the largest groups."""
-    tallies = Tallies()
-    for piece in pieces_of(task, config.input):
-        if "tallies/" in piece.name or piece.name.endswith(".json"):
-            tallies.merge(Tallies.of(storage.read_json(piece.url), piece.url))
-    kinds = sorted({kind for kind, _ in tallies.documents})
-    shown = {(kind, group) for kind in kinds for group in tallies.largest(kind, config.most_groups)}
-    kept = Tallies()
-    kept.documents = {key: tallies.documents[key] for key in shown}
-    kept.groups = {key: tallies.groups[key] for key in shown}
+    """Entry: add up the tallies of all shards (sharding mode whole), plot them, list the largest groups.
+
+    Raises:
+        FormatError: a file of tallies is damaged.
+    """
+    pieces = pieces_of(task, config.input)
+    urls = [
+        item.url for item in pieces if "tallies/" in item.name or item.name.endswith((".json", ".tallies"))
+    ]
+    largest = largest_groups(urls, config.most_groups)
+    summary = largest.tallies.plain()
+    for row in summary["groups"]:
+        if missing := largest.missing_at_most.get((row["kind"], row["group"])):
+            row["missing_at_most"] = missing
+    if largest.others_at_most:
+        summary["others_at_most"] = largest.others_at_most
     with task.output("summary/summary.json") as file:
-        file.write(storage.dump_json(kept.plain(), indent=1))
-    task.counters.add(
-        "statistics/documents", sum(tallies.documents[key] for key in tallies.documents if key[0] == kinds[0])
-    )
-    _report(task, kept, kinds)
+        file.write(storage.dump_json(summary, indent=1))
+    task.counters.add("statistics/documents", largest.documents)
+    _report(task, largest.tallies, sorted({kind for kind, _ in largest.tallies.documents}))
+    _report_errors(task, largest)
+
+
+def _report_errors(task: Task, largest: Largest) -> None:
+    rows = []
+    for kind, others in largest.others_at_most.items():
+        missing = [count for (other, _), count in largest.missing_at_most.items() if other == kind]
+        rows.append([kind, len(missing), max(missing, default=0), others])
+    if rows:
+        columns = ["kind", "inexact groups", "one lacks at most", "a group not in the summary has at most"]
+        task.report.table("Error in documents: shards pass on max_groups groups", columns=columns, rows=rows)
 
 
 def _report(task: Task, tallies: Tallies, kinds: list[str]) -> None:

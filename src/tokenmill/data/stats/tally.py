@@ -8,7 +8,7 @@ from tokenmill.data.stats.measures import MEASURES
 from tokenmill.errors import FormatError
 
 FORMAT = 1
-"""Version of the tally files."""
+"""Version of ``Tallies.plain``, the form of the summary."""
 
 
 @dataclass(kw_only=True)
@@ -39,6 +39,10 @@ class MeasureTally:
         self.low, self.high = min(self.low, other.low), max(self.high, other.high)
         for index, count in other.bins.items():
             self.bins[index] = self.bins.get(index, 0) + count
+
+    def plain(self) -> dict[str, Any]:
+        """Deterministic, JSON-serialisable form."""
+        return {**vars(self), "bins": sorted(self.bins.items())}
 
     @property
     def mean(self) -> float:
@@ -82,11 +86,14 @@ class Tallies:
     def merge(self, other: "Tallies") -> None:
         """Add the tallies of other documents."""
         for key, count in other.documents.items():
-            self.documents[key] = self.documents.get(key, 0) + count
-        for key, tallies in other.groups.items():
-            group = self.groups.setdefault(key, {})
-            for name, tally in tallies.items():
-                group.setdefault(name, MeasureTally()).merge(tally)
+            self.add_group(key, count, other.groups.get(key, {}))
+
+    def add_group(self, key: tuple[str, str], count: int, tallies: Mapping[str, MeasureTally]) -> None:
+        """Add the tallies of ``count`` other documents of a group."""
+        self.documents[key] = self.documents.get(key, 0) + count
+        group = self.groups.setdefault(key, {})
+        for name, tally in tallies.items():
+            group.setdefault(name, MeasureTally()).merge(tally)
 
     def largest(self, kind: str, most: int) -> list[str]:
         """Up to ``most`` groups of a kind, by descending document count, then by name."""
@@ -103,8 +110,7 @@ class Tallies:
                     "group": group,
                     "documents": self.documents[kind, group],
                     "measures": {
-                        name: {**vars(tally), "bins": sorted(tally.bins.items())}
-                        for name, tally in sorted(self.groups[kind, group].items())
+                        name: tally.plain() for name, tally in sorted(self.groups[kind, group].items())
                     },
                 }
                 for kind, group in sorted(self.documents)
@@ -125,9 +131,14 @@ class Tallies:
         for row in value["groups"]:
             key = (row["kind"], row["group"])
             tallies.documents[key] = row["documents"]
-            tallies.groups[key] = {
-                name: MeasureTally(**{**item, "bins": {int(index): count for index, count in item["bins"]}})
-                for name, item in row["measures"].items()
-                if name in MEASURES
-            }
+            tallies.groups[key] = measures_of(row["measures"])
         return tallies
+
+
+def measures_of(plain: Mapping[str, Any]) -> dict[str, MeasureTally]:
+    """Tallies by name from their plain forms, without those of unknown measures."""
+    return {
+        name: MeasureTally(**{**item, "bins": {int(index): count for index, count in item["bins"]}})
+        for name, item in plain.items()
+        if name in MEASURES
+    }

@@ -1,0 +1,95 @@
+"""The largest groups of all shards, in fixed memory and with bounds on what the shards left out.
+
+A first pass adds up the sizes of the listed groups; a second one the tallies of the largest. A group has at
+most a file's cutoff of documents in a shard whose file does not list it.
+
+Cao and Wang 2004, "Efficient top-k query calculation in distributed networks", PODC.
+"""
+
+import heapq
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from tokenmill.data.stats.shard_tallies import Listing, TallyFile
+from tokenmill.data.stats.tally import Tallies
+
+__all__ = ["Largest", "largest_groups"]
+
+_MIN_CANDIDATES = 50_000
+"""Groups of a kind that stay in memory when the smaller half is dropped."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Largest:
+    """The largest groups of each kind."""
+
+    tallies: Tallies
+    documents: int
+    """Documents of all groups."""
+    missing_at_most: dict[tuple[str, str], int]
+    """(kind, group) -> bound on the documents that its tallies lack; only for groups that may lack some."""
+    others_at_most: dict[str, int]
+    """Kind -> bound on the documents of any other group; only for kinds of which groups were left out."""
+
+
+class _Candidates:
+    """Sizes of the groups of one kind, as far as the files list them."""
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._counts: dict[str, int] = {}
+        self._excess: dict[str, int] = {}  # documents above the cutoffs of the files that list a group
+        self.documents, self.cutoffs, self.forgotten = 0, 0, 0
+
+    def add(self, listing: Listing) -> None:
+        """Add the groups of a file."""
+        self.documents += listing.documents
+        self.cutoffs += listing.cutoff
+        for group, count in zip(listing.groups, listing.counts, strict=True):
+            self._counts[group] = self._counts.get(group, 0) + count
+            self._excess[group] = self._excess.get(group, 0) + count - listing.cutoff
+        if len(self._counts) > 2 * self._limit:
+            kept = self.largest(self._limit)
+            self.forgotten += self._most_excess(kept)
+            self._counts = {group: self._counts[group] for group in kept}
+            self._excess = {group: self._excess[group] for group in kept}
+
+    def largest(self, most: int) -> list[str]:
+        """Groups by descending size, then by name."""
+        ranked = heapq.nsmallest(most, ((-count, group) for group, count in self._counts.items()))
+        return [group for _, group in ranked]
+
+    def others_at_most(self, shown: Sequence[str]) -> int:
+        """Bound on the documents of any group but these."""
+        return self.cutoffs + self.forgotten + self._most_excess(shown)
+
+    def _most_excess(self, excepted: Sequence[str]) -> int:
+        return max((self._excess[group] for group in self._excess.keys() - set(excepted)), default=0)
+
+
+def largest_groups(urls: Sequence[str], most: int) -> Largest:
+    """The ``most`` largest groups of each kind in some files of tallies; raises as ``TallyFile``."""
+    kinds: dict[str, _Candidates] = defaultdict(lambda: _Candidates(max(_MIN_CANDIDATES, most)))
+    for url in urls:
+        for listing in TallyFile(url).listings:
+            kinds[listing.kind].add(listing)
+    shown = {kind: kinds[kind].largest(most) for kind in sorted(kinds)}
+    missing = {(kind, group): kinds[kind].cutoffs for kind in shown for group in shown[kind]}
+    tallies = Tallies()
+    for url in urls:
+        file = TallyFile(url)
+        file.add_to(tallies, missing.keys())
+        for listing in file.listings:
+            for group in set(shown[listing.kind]).intersection(listing.groups):
+                missing[listing.kind, group] -= listing.cutoff
+    return Largest(
+        tallies=tallies,
+        documents=max((item.documents for item in kinds.values()), default=0),
+        missing_at_most={key: count for key, count in missing.items() if count},
+        others_at_most={
+            kind: kinds[kind].others_at_most(groups)
+            for kind, groups in shown.items()
+            if kinds[kind].cutoffs or kinds[kind].forgotten
+        },
+    )

@@ -1,0 +1,190 @@
+"""The tallies of one shard, and their file.
+
+A crawl has millions of domains, most with a page or two, so a file lists only the largest groups of each
+kind. Its *cutoff* is the size of the largest group that it leaves out.
+
+Version 2 is JSON lines in zstd. The first line names the measures, and for each kind the listed groups, their
+numbers of documents and the cutoff. One line per group follows in that order: its tallies, or the values of
+its documents if these are shorter. Version 1 is ``Tallies.plain`` of all groups as JSON; it is read as well.
+"""
+
+import heapq
+import math
+from array import array
+from collections.abc import Iterator, Mapping, Sequence, Set
+from dataclasses import asdict, dataclass
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import orjson
+import zstandard
+
+from tokenmill import storage
+from tokenmill.data.document import ByteSink
+from tokenmill.data.stats.measures import MEASURES
+from tokenmill.data.stats.tally import MeasureTally, Tallies, measures_of
+from tokenmill.errors import FormatError, VersionError
+
+__all__ = ["Listing", "ShardValues", "TallyFile"]
+
+_FORMAT = 2
+_MAX_ROWS = 8
+"""Documents up to which their values take less space than their tallies."""
+_ZSTD_LEVEL = 6
+
+
+@dataclass(frozen=True, kw_only=True)
+class Listing:
+    """The groups of one kind that a file lists."""
+
+    kind: str
+    groups: list[str]
+    counts: list[int]
+    """Documents of each group."""
+    cutoff: int
+    """No group that is left out has more documents; 0: all are listed."""
+    documents: int
+    """Documents of all groups, listed or not."""
+
+
+class ShardValues:
+    """The measures of a shard's documents: 280 bytes for each, and about 130 for each group."""
+
+    def __init__(self, kinds: Sequence[str]) -> None:
+        self._numbers: dict[str, dict[str, int]] = {kind: {} for kind in kinds}
+        self._groups = {kind: array("I") for kind in kinds}
+        self._values, self._places = array("d"), array("B")
+
+    def add(self, groups: Mapping[str, str], values: Mapping[str, float]) -> None:
+        """Add a document, given its group of each kind and its measures."""
+        for kind, numbers in self._numbers.items():
+            self._groups[kind].append(numbers.setdefault(groups[kind], len(numbers)))
+        self._values.extend([values.get(name, math.nan) for name in MEASURES])
+        self._places.extend(
+            [item.bins.place(values[name]) if name in values else 0 for name, item in MEASURES.items()]
+        )
+
+    def write(self, sink: ByteSink, max_groups: int) -> None:
+        """Write the file, with at most ``max_groups`` groups of each kind; 0: all."""
+        listings = [self._listing(kind, max_groups) for kind in self._numbers if self._numbers[kind]]
+        head = {"format": _FORMAT, "measures": list(MEASURES), "kinds": [asdict(item) for item in listings]}
+        compressor = zstandard.ZstdCompressor(level=_ZSTD_LEVEL, write_checksum=True).compressobj()
+        sink.write(compressor.compress(orjson.dumps(head) + b"\n"))
+        for listing in listings:
+            groups = np.frombuffer(self._groups[listing.kind], np.uint32)
+            order = np.argsort(groups, kind="stable")
+            ends = np.cumsum(np.bincount(groups))
+            for group, count in zip(listing.groups, listing.counts, strict=True):
+                end = ends[self._numbers[listing.kind][group]]
+                sink.write(compressor.compress(orjson.dumps(self._line(order[end - count : end])) + b"\n"))
+        sink.write(compressor.flush())
+
+    def _listing(self, kind: str, max_groups: int) -> Listing:
+        counts = np.bincount(np.frombuffer(self._groups[kind], np.uint32)).tolist()
+        most = max_groups or len(counts)
+        sizes = ((-count, group) for group, count in zip(self._numbers[kind], counts, strict=True))
+        ranked = heapq.nsmallest(most + 1, sizes)
+        return Listing(
+            kind=kind,
+            groups=[group for _, group in ranked[:most]],
+            counts=[-size for size, _ in ranked[:most]],
+            cutoff=-ranked[most][0] if len(ranked) > most else 0,
+            documents=len(self._groups[kind]),
+        )
+
+    def _line(self, documents: npt.NDArray[np.int64]) -> dict[str, Any]:
+        values = np.frombuffer(self._values, np.float64).reshape(-1, len(MEASURES))
+        if len(documents) <= _MAX_ROWS:
+            return {"rows": values[documents].tolist()}  # NaN is written as null
+        places = np.frombuffer(self._places, np.uint8).reshape(values.shape)
+        tallies = {}
+        for column, name in enumerate(MEASURES):
+            having = documents[~np.isnan(values[documents, column])]
+            if len(having):
+                tallies[name] = _tally(values[having, column], places[having, column]).plain()
+        return {"measures": tallies}
+
+
+def _tally(values: npt.NDArray[np.float64], places: npt.NDArray[np.uint8]) -> MeasureTally:
+    # cumsum adds in order, so that the last digit is the same on every processor
+    return MeasureTally(
+        count=len(values),
+        total=float(np.cumsum(values)[-1]),
+        squares=float(np.cumsum(values * values)[-1]),
+        low=float(values.min()),
+        high=float(values.max()),
+        bins={index: count for index, count in enumerate(np.bincount(places).tolist()) if count},
+    )
+
+
+class TallyFile:
+    """A stored file of tallies.
+
+    Attributes:
+        listings: the groups of each kind.
+
+    Raises:
+        FormatError: it is something else, or damaged.
+        VersionError: it is of a newer version.
+    """
+
+    def __init__(self, url: str) -> None:
+        self._whole: Tallies | None = None
+        data = storage.read_bytes(url)
+        try:
+            if data.startswith(zstandard.FRAME_HEADER):
+                self._read(data, url)
+            else:
+                self._whole = Tallies.of(orjson.loads(data), url)
+                self.listings = list(_listings_of(self._whole))
+        except (zstandard.ZstdError, ValueError, KeyError, TypeError, AttributeError) as error:
+            raise FormatError(
+                "not a file of tallies, or a damaged one",
+                where=url,
+                got=f"{type(error).__name__}: {error}",
+                fix="give the job the port tallies; tokenmill verify RUN --repair finds damaged files",
+            ) from error
+
+    def _read(self, data: bytes, url: str) -> None:
+        decompressor = zstandard.ZstdDecompressor().decompressobj()
+        text = decompressor.decompress(data)
+        if not decompressor.eof:
+            raise ValueError("it is cut off")
+        first, *self._lines = text.split(b"\n")
+        head = orjson.loads(first)
+        if head["format"] != _FORMAT:
+            raise VersionError(
+                "tallies of another version", where=url, expected=str(_FORMAT), got=str(head["format"])
+            )
+        self._measures: list[str] = head["measures"]
+        self.listings = [Listing(**item) for item in head["kinds"]]
+
+    def add_to(self, tallies: Tallies, wanted: Set[tuple[str, str]]) -> None:
+        """Add the documents of the ``wanted`` (kind, group) that the file lists."""
+        listed = (
+            ((item.kind, group), count)
+            for item in self.listings
+            for group, count in zip(item.groups, item.counts, strict=True)
+        )
+        for number, (key, count) in enumerate(listed):
+            if key not in wanted:
+                continue
+            if self._whole is not None:
+                tallies.add_group(key, count, self._whole.groups[key])
+                continue
+            line = orjson.loads(self._lines[number])
+            for row in line.get("rows", ()):
+                values = zip(self._measures, row, strict=True)
+                tallies.add(
+                    [key], {name: item for name, item in values if item is not None and name in MEASURES}
+                )
+            if "measures" in line:
+                tallies.add_group(key, count, measures_of(line["measures"]))
+
+
+def _listings_of(tallies: Tallies) -> Iterator[Listing]:
+    for kind in sorted({kind for kind, _ in tallies.documents}):
+        sizes = {group: count for (other, group), count in tallies.documents.items() if other == kind}
+        counts = list(sizes.values())
+        yield Listing(kind=kind, groups=list(sizes), counts=counts, cutoff=0, documents=sum(counts))
