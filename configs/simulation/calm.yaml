@@ -1,5 +1,5 @@
 # A cluster without failures and with a short queue: shows the cost of packing and start-up alone. Works for any recipe:
-# jobs whose inputs exist are planned, and children get as many shards as their parents.
+# where inputs exist, jobs get the shards that follow from them; else as many as their parents.
 #   tokenmill plan RECIPE --run-dir D --simulate calm --from-run EARLIER_RUN
 name: a calm cluster
 machines:

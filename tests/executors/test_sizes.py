@@ -1,0 +1,132 @@
+"""Shards, time and memory follow from the input, where a recipe names none."""
+
+import itertools
+from dataclasses import replace
+
+import pytest
+import yaml
+
+from tokenmill import recipes
+from tokenmill.errors import ConfigError
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.control.forecast import JobSize, granted_resources
+from tokenmill.executors.graph import lay_out, write_run
+from tokenmill.executors.job import Job, Recipe, Resources, Sharding
+from tokenmill.executors.plan import InputFile, make_plan, sample
+from tokenmill.executors.sizes import expected_shards, leave_open, sized_resources
+from tokenmill.executors.workload import Workload
+
+EXTRACTION = Workload(seconds_per_gb=1600)
+
+
+def open_job(workload=EXTRACTION, named=(), **values):
+    return leave_open(Job(name="a", entry="x.y", inputs={"x": "pages"}, **values), workload, set(named))
+
+
+def files(count, num_bytes, suffix=".warc.gz"):
+    return [InputFile(url=f"/{k}", name=f"{k:05d}{suffix}", num_bytes=num_bytes) for k in range(count)]
+
+
+@pytest.mark.parametrize("seconds_per_gb", [20, 300, 1600, 20_000])
+def test_from_ten_megabytes_to_a_hundred_terabytes_shards_are_neither_crumbs_nor_countless(seconds_per_gb):
+    job = open_job(Workload(seconds_per_gb=seconds_per_gb))
+    sizes = [10**power for power in range(7, 15)]
+    counts = [expected_shards(job, size) for size in sizes]
+    assert counts == sorted(counts)
+    assert counts[-1] <= 200_000
+    for size, count in zip(sizes, counts, strict=True):
+        assert count == 1 or job.workload.seconds(size / count) >= 1
+        assert size / count <= 2e9
+
+
+def test_the_planner_cuts_and_counts_by_the_workload():
+    assert len(make_plan(open_job(), {"x": files(10, 10**8)})) == 80
+    assert len(make_plan(open_job(sharding=Sharding(mode="count")), {"x": files(10, 10**8)})) == 80
+
+
+def test_what_a_recipe_names_stays():
+    job = open_job(named=["target_bytes", "memory_bytes"], sharding=Sharding(target_bytes=10**9))
+    assert (job.sharding.target_bytes, job.sized) == (10**9, ("time_seconds",))
+    assert open_job(None).sharding == Sharding()
+    assert open_job(Workload(), sharding=Sharding(mode="count")).sharding.count == 1
+
+
+def test_time_and_memory_grow_with_the_shards_up_to_the_caps():
+    job = open_job(replace(EXTRACTION, memory_per_byte=10))
+    assert sized_resources(job, 1e7, 8, 8) == Resources()
+    large = sized_resources(job, 9e13, 180_000, 1000)
+    assert (large.memory_bytes, large.time_seconds) == (6 * 10**9, 8 * 3600)
+    capped = replace(job, resources=Resources(max_memory_bytes=3 * 10**9, max_time_seconds=7200))
+    assert sized_resources(capped, 9e13, 180_000, 1000).memory_bytes == 3 * 10**9
+    assert sized_resources(capped, 9e13, 180_000, 1000).time_seconds == 7200
+
+
+def test_no_more_is_asked_for_than_the_partition_has():
+    class Short(LocalExecutor):
+        def bounded(self, resources):
+            return replace(resources, max_time_seconds=min(resources.max_time_seconds, 7200))
+
+        def obstacle(self, launch):
+            return None
+
+    size = JobSize(input_bytes=9e13, num_shards=180_000)
+    assert granted_resources(open_job(), size, Short()) == Resources(time_seconds=7200)
+
+
+def test_a_workload_with_a_negative_figure_is_refused():
+    with pytest.raises(ConfigError, match=r"workload\.seconds_per_gb"):
+        Workload(seconds_per_gb=-1)
+
+
+@pytest.mark.parametrize("share", [0.001, 0.05, 1.0])
+@pytest.mark.parametrize("suffix", [".warc.gz", ".txt"])
+def test_a_sample_has_its_share_and_no_byte_twice(share, suffix):
+    pieces = [piece for part in sample(files(64_007, 1000, suffix), share) for piece in part]
+    assert sum(piece.end - piece.start for piece in pieces) == pytest.approx(share * 64_007_000, rel=0.05)
+    spans = sorted((piece.file_index, piece.start, piece.end) for piece in pieces)
+    assert all(a[0] < b[0] or a[2] <= b[1] for a, b in itertools.pairwise(spans))
+    assert suffix != ".txt" or {span[1:] for span in spans} == {(0, 1000)}
+
+
+def test_a_sample_of_few_files_that_cannot_be_cut_is_not_empty():
+    [[piece]] = sample(files(2, 1000, ".txt"), 0.001)
+    assert (piece.start, piece.end) == (0, 1000)
+
+
+def identities(job, folder):
+    child = Job(name="b", entry="x.y", inputs={"x": "a"})
+    recipe = Recipe(name="r", inputs={"pages": ("/pages",)}, jobs=(job, child))
+    nodes = lay_out(recipe, str(folder))
+    write_run(recipe, str(folder), nodes)
+    return [node.identity for node in nodes.values()]
+
+
+@pytest.mark.parametrize(
+    "sharding", [Sharding(), Sharding(target_bytes=1200), Sharding(mode="count", count=4)]
+)
+def test_a_job_that_an_earlier_release_began_keeps_its_shards(sharding, tmp_path):
+    earlier = identities(open_job(None, sharding=sharding), tmp_path)
+    today = open_job(sharding=Sharding(mode=sharding.mode))
+    assert identities(today, tmp_path) == identities(today, tmp_path) == earlier
+    assert not set(identities(replace(today, config={"other": 1}), tmp_path)) & set(earlier)
+
+
+def test_a_size_that_was_set_does_not_outlast_its_option(tmp_path):
+    chosen = identities(open_job(named=["target_bytes"], sharding=Sharding(target_bytes=1200)), tmp_path)
+    assert not set(identities(open_job(), tmp_path)) & set(chosen)
+
+
+def test_no_shipped_recipe_names_a_size_of_a_data_job():
+    for name, path in recipes.list_recipes().items():
+        with open(path) as file:
+            jobs = yaml.load(file, yaml.CSafeLoader)["jobs"]
+        for key, job in jobs.items():
+            assert "target_bytes" not in job.get("sharding", {}), (name, key)
+            if (
+                job["entry"].startswith(("tokenmill.data.", "tokenmill.tokens."))
+                and job.get("layout") != "gang"
+            ):
+                assert not {"count", "tasks", "memory_bytes"} & {
+                    *job.get("sharding", {}),
+                    *job.get("resources", {}),
+                }, (name, key)

@@ -1,0 +1,138 @@
+"""A pilot predicts the whole run from a sample; a plan without one claims no bound."""
+
+import json
+import os
+import random
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+import typer.testing
+import yaml
+
+from tokenmill import recipes
+from tokenmill.cli import app
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.graph import lay_out
+from tokenmill.executors.run_state import folders_of
+from tokenmill.operations.pilot import Measurement, pilot_recipe
+from tokenmill.operations.prediction import predict
+
+PIPELINE = "tokenmill.data.pipeline.run"
+JOBS = {
+    "half": {
+        "entry": PIPELINE,
+        "inputs": {"source": "text"},
+        "config": {"blocks": [{"kind": "regex", "pattern": "^odd"}]},
+    },
+    "tokenizer": {
+        "entry": "tokenmill.data.tokenize.run_train",
+        "inputs": {"documents": "half.documents"},
+        "config": {"vocab_size": 300},
+        "sharding": {"mode": "whole"},
+    },
+    "tokens": {
+        "entry": "tokenmill.data.tokenize.run",
+        "inputs": {"documents": "half.documents", "tokenizer": "tokenizer.tokenizer"},
+    },
+    "train": {"entry": "entries.gang", "layout": "gang", "inputs": {"tokens": "tokens.train"}},
+}
+
+
+def invoke(*words):
+    return typer.testing.CliRunner().invoke(app, list(map(str, words)))
+
+
+def options(folder, jobs=JOBS, num_documents=6000):
+    rng = random.Random(0)
+    with (folder / "text.jsonl").open("w") as file:
+        for number in range(num_documents):
+            text = " ".join([rng.choice(["odd", "even"]), *(str(rng.randrange(10**6)) for _ in range(30))])
+            print(json.dumps({"id": str(number), "text": text}), file=file)
+    (folder / "r.yaml").write_text(
+        yaml.safe_dump(
+            {"name": "r", "inputs": {"text": str(folder / "text.jsonl")}, "jobs": jobs}, sort_keys=False
+        )
+    )
+    return [folder / "r.yaml", "--run-dir", folder / "run ü", "--executor", "local"]
+
+
+def test_a_pilot_predicts_documents_tokens_and_bytes_and_leaves_the_run_alone(tmp_path, monkeypatch):
+    words = options(tmp_path)
+    result = invoke("plan", *words, "--pilot-share", 0.2, "--json")
+    assert result.exit_code == 0, result.output
+    found = json.loads(result.stdout)
+    assert (found["left_out"], found["warnings"]) == (["train"], [])
+    assert not (tmp_path / "run ü").exists()
+    assert invoke("run", *words).exit_code == 0
+    real = {name: folder.manifest() for name, folder in folders_of(str(tmp_path / "run ü")).items()}
+    half, tokenizer, tokens = found["jobs"]
+    counters = real["tokens"]["counters"]
+    for one, value in [
+        (half["documents"], counters["train_documents"] + counters.get("heldout_documents", 0)),
+        (tokens["tokens"], counters["train_tokens"] + counters.get("heldout_tokens", 0)),
+        *(
+            (job["bytes"], sum(output["bytes"] for output in real[job["name"]]["outputs"]))
+            for job in (half, tokens)
+        ),
+    ]:
+        assert one["low"] <= value <= one["high"] < 1.5 * one["low"]
+    assert tokenizer["bytes"]["expected"] == pytest.approx(real["tokenizer"]["outputs"][0]["bytes"], rel=0.05)
+
+    full = SimpleNamespace(f_bavail=1, f_frsize=4096, f_files=100, f_favail=1)
+    monkeypatch.setattr(os, "statvfs", lambda _: full)
+    result = invoke("plan", *words, "--pilot-share", 0.2)
+    assert "Not in the pilot: train" in result.stdout
+    assert "too little disk" in result.stderr
+    assert "too few inodes" in result.stderr
+
+
+def test_a_sample_without_a_record_is_refused_with_a_larger_share(tmp_path):
+    result = invoke("plan", *options(tmp_path, {"half": JOBS["half"]}, 3), "--pilot-share", 0.05)
+    assert result.exit_code != 0
+    assert "--pilot-share 0.5" in result.stderr
+
+
+def test_a_recipe_that_cuts_no_input_has_no_pilot(tmp_path):
+    result = invoke(
+        "plan", *options(tmp_path, {"train": JOBS["train"] | {"inputs": {"tokens": "text"}}}, 1), "--pilot"
+    )
+    assert result.exit_code != 0
+    assert "nothing to sample" in result.stderr
+
+
+@pytest.fixture
+def terabyte(tmp_path):
+    """Options of a recipe of one job over a terabyte of holes."""
+    words = options(tmp_path, {"half": JOBS["half"] | {"config": {"blocks": [{"kind": "extract"}]}}}, 1)
+    os.truncate(tmp_path / "text.jsonl", 10**12)
+    return words
+
+
+def test_a_plan_without_a_pilot_names_the_work_and_no_bound(terabyte):
+    result = invoke("plan", *terabyte)
+    assert "need about 460 core-hours" in result.stdout
+    assert "at most" not in result.stdout
+
+
+def test_time_follows_the_bytes_and_the_start_of_a_task_does_not(terabyte, tmp_path):
+    recipe, run = recipes.load_recipe(str(terabyte[0])), str(tmp_path / "run")
+    assert pilot_recipe(recipe, run, 0.0, lambda _: False).jobs[0].sharding.sample == {"source": 0.00054}
+    sample = Measurement(
+        **dict.fromkeys(("wait_seconds", "time_error", "yield_error", "documents", "tokens"), 0.0),
+        **{
+            "input_bytes": 1e8,
+            "num_shards": 16,
+            "num_files": 32,
+            "outputs": {},
+            "stored": {"documents": 1e7},
+        },
+        **{"start_seconds": 3600, "seconds_per_byte": 3.6e-6, "is_warm": True},
+    )
+    found = predict(recipe, lay_out(recipe, run), {"half": sample}, LocalExecutor())
+    assert found.core_hours == pytest.approx((1000 / 1.2 + 1, 1001, 1201))
+    assert found.stored_bytes.expected == pytest.approx(1e11)
+    assert found.files.expected == 2 * found.jobs["half"].size.num_shards
+    # a single shard cannot tell the two apart, and the declared rate of 1,660 s a GB counts
+    cold = predict(recipe, lay_out(recipe, run), {"half": replace(sample, is_warm=False)}, LocalExecutor())
+    assert cold.core_hours.expected == pytest.approx(1660 / 3.6, rel=0.001)
