@@ -42,8 +42,8 @@ def show_plan(output: Output, recipe: Recipe, run_dir: str, executor: Executor, 
     if typical := value["typical_core_hours"]:
         priced = f", {units.price(typical * site.core_hour_cost)} in cost" if site.core_hour_cost else ""
         lines.append(
-            f"at typical rates the data jobs need about {units.hours(typical)} core-hours{priced}, in as many "
-            "launches as it takes; `tokenmill plan --pilot` measures yours"
+            f"at typical rates the data jobs need about {units.hours(typical)} core-hours{priced}, "
+            "in as many launches as it takes; `tokenmill plan --pilot` measures yours"
         )
     quiet = "\n".join(f"{preview.name} {preview.state}" for preview in previews)
 
