@@ -52,7 +52,7 @@ def check_files(value: Any, place: Place) -> None:
 def input_url(url: str) -> str:
     """Absolute URL of a recipe input, relative to the working directory or else to the installation."""
     here = storage.absolute(url)
-    if storage.is_local(url) and not Path(url).isinput_url() and not storage.list_files(here):
+    if storage.is_local(url) and not Path(url).is_absolute() and not storage.list_files(here):
         there = str(HOME / url)
         return there if storage.list_files(there) else here
     return here
