@@ -21,6 +21,7 @@ variables:                # set in every job; visible to all in the batch script
 setup:                    # shell lines before the worker
   - module load python/3.11
 python: /scratch/my_group/tokenmill/.venv/bin/python  # the submitting one if left out; same version there
+container: null           # workers in an image: see example_apptainer.yaml and example_pyxis.yaml
 
 max_array_size: 0         # 0: ask `scontrol show config`
 max_tasks: 500            # most array tasks that one launch of a job asks for

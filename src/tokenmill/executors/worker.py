@@ -5,7 +5,9 @@ The same code runs in every executor. Only this module reads the environment.
 
 import argparse
 import atexit
+import functools
 import gc
+import hashlib
 import logging
 import os
 import re
@@ -15,6 +17,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 import tokenmill
 from tokenmill.errors import GangError, TokenmillError, VersionError
@@ -47,8 +50,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--num-tasks", type=int, default=1)
     parser.add_argument("--segment", type=int, default=0)
     parser.add_argument("--signal-seconds", type=float, default=0.0)
+    parser.add_argument("--code", default="", help="in a container: digest of the driver's tokenmill")
     options = parser.parse_args(arguments)
     try:
+        if options.code:
+            _enter_container(options.code)
         folder = JobFolder(options.job_folder)
         install_secrets(folder)
         log_to_stdout()
@@ -63,6 +69,30 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except TokenmillError as error:
         print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
         return EXIT_FAILED
+
+
+@functools.cache
+def code_digest() -> str:
+    """Digest of the source of this tokenmill; builds between two releases share a version number."""
+    package, digest = Path(tokenmill.__file__).parent, hashlib.sha256()
+    for name in sorted(path.relative_to(package).as_posix() for path in package.rglob("*.py")):
+        if not name.startswith(("configs/", "slurm/")):  # values, which installations hold in different ways
+            digest.update(name.encode() + b"\0" + (package / name).read_bytes() + b"\0")
+    return digest.hexdigest()[:12]
+
+
+def _enter_container(code: str) -> None:
+    """Refuse another tokenmill than the driver's; keep compiled kernels where they outlive the container."""
+    if code != code_digest():
+        raise VersionError(
+            "the container has another tokenmill than the driver",
+            where=str(Path(tokenmill.__file__).parent),
+            expected=f"source with digest {code}",
+            got=f"tokenmill {tokenmill.__version__} with digest {code_digest()}",
+            fix="build the image with the tokenmill that submits; then tokenmill resume",
+        )
+    cache = variable("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    os.environ.setdefault("NUMBA_CACHE_DIR", os.path.join(cache, "tokenmill", "kernels", code))
 
 
 def install_secrets(folder: JobFolder, *, streams: bool = True) -> None:

@@ -1,4 +1,5 @@
 """The SLURM back end.
 
 site, limits ─▶ script ─▶ client (sbatch, squeue, sacct) ─▶ states; executor joins them
+container (its options and command), mounts (what a run reads), container_faults (starts that fail)
 """

@@ -19,7 +19,10 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
 from tokenmill.executors.backends.slurm import limits
 from tokenmill.executors.backends.slurm.client import OWN_JOBS, cancel_jobs, run_client, submit, warn_once
+from tokenmill.executors.backends.slurm.container import HostView, missing_image
+from tokenmill.executors.backends.slurm.container_faults import check_last_start, image_error
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
+from tokenmill.executors.backends.slurm.mounts import host_view
 from tokenmill.executors.backends.slurm.script import (
     NAME_PREFIX,
     LaunchChunk,
@@ -59,6 +62,7 @@ class SlurmExecutor:
         self._cluster = ClusterFacts()
         self._deferred: set[str] = set()
         self._queue: dict[str, list[list[str]]] = {}
+        self._views: dict[str, HostView] = {}
 
     @cached_property
     def fitted_site(self) -> Site:
@@ -128,10 +132,28 @@ class SlurmExecutor:
         parent_ids = [job_id for parent in launch.after for job_id in self.awaited_ids(parent)]
         if chunk.segment and not previous:
             previous = f"ID_OF_{job_name(launch, replace(chunk, number=chunk.number - 1))}"
-        return batch_script(self._fitted(launch), chunk, self.fitted_site, parent_ids, previous)
+        view = self._view(launch)
+        return batch_script(self._fitted(launch), chunk, self.fitted_site, parent_ids, previous, view)
+
+    def _view(self, launch: Launch) -> HostView | None:
+        """Mounts of the site's container; found once for a job, since that lists the inputs."""
+        url = launch.folder.url
+        if self.site.container and url not in self._views:
+            run_url = url.rpartition("/jobs/")[0]
+            self._views[url] = host_view(self.site.container, self.site, run_url, launch.recipe)
+        return self._views.get(url)
+
+    def _check_container(self, launch: Launch) -> None:
+        if self.site.container:
+            if missing_image(self.site.container):
+                raise image_error(self.site.container, self.site)
+            check_last_start(launch.folder, self.site)
+            self._view(launch)  # its errors come before the launch is recorded
 
     def preview(self, launch: Launch) -> list[str]:
         """The batch scripts, exactly as they would be submitted (parents' ids are known only then)."""
+        if self.site.container and missing_image(self.site.container):  # a dry run may be on a laptop
+            warn_once(str(image_error(self.site.container, self.site)))
         return [script for _, script in self.scripts(launch)]
 
     def launch(self, launch: Launch) -> None:
@@ -141,9 +163,11 @@ class SlurmExecutor:
 
         Raises:
             QueueFullError: nothing of the launch is queued for now.
-            SubmissionError: SLURM refused; chunks already submitted are cancelled.
+            SubmissionError: SLURM refused, or the container cannot start; chunks already submitted are
+                cancelled.
         """
         check_folder(launch.folder)
+        self._check_container(launch)
         if launch.after and launch.folder.url in self._deferred:
             raise QueueFullError("the job is queued when its parents are complete", where=launch.folder.url)
         chunks, job_id = chunks_of(launch, self.max_array_size), ""

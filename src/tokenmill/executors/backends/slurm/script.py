@@ -14,6 +14,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from tokenmill.executors.backends.slurm.container import (
+    HostView,
+    container_lines,
+    container_words,
+    gpu_export,
+)
 from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.job import GangPart, Resources
 from tokenmill.executors.launch import Launch
@@ -74,7 +80,12 @@ def job_name(launch: Launch, chunk: LaunchChunk) -> str:
 
 
 def batch_script(
-    launch: Launch, chunk: LaunchChunk, site: Site, parent_ids: Sequence[str], previous: str = ""
+    launch: Launch,
+    chunk: LaunchChunk,
+    site: Site,
+    parent_ids: Sequence[str],
+    previous: str = "",
+    view: HostView | None = None,
 ) -> str:
     """The batch script of a chunk: a pure function of its arguments.
 
@@ -84,6 +95,7 @@ def batch_script(
         site: the cluster.
         parent_ids: ids of all arrays of all parents; the chunk waits until every one has succeeded.
         previous: id of the gang's segment before this one, which must have ended, in any state.
+        view: mounts of the site's container, if it has one.
     """
     gang = launch.folder.job.layout == "gang"
     first, *others = parts_of(launch.asked)
@@ -100,8 +112,10 @@ def batch_script(
     lines += [header_line(*flag) for flag in sorted((header | own).items())]
     if setup := setup_lines(site):
         lines += ["", "# setup", *setup]
+    if site.container and (start := container_lines(site.container, _variables(site))):
+        lines += ["", "# container", *start]
     # the variable lets entries use submitit.JobEnvironment
-    lines += ["", "# command", "export SUBMITIT_EXECUTOR=slurm", _command(launch, chunk, site, gang), ""]
+    lines += ["", "# command", "export SUBMITIT_EXECUTOR=slurm", _command(launch, chunk, site, view), ""]
     return with_components("\n".join(lines), flags, [first, *others], site, minutes)
 
 
@@ -115,8 +129,8 @@ def _flags(
         "export": exported(site),
         "open-mode": "append",
         "output": f"{escaped(launch.url)}/{output}",
-        # the batch shell of an array task becomes the worker; a gang's srun passes step signals on
-        "signal": f"{'' if gang else 'B:'}USR1@{site.signal_seconds}",
+        # without srun the batch shell becomes the worker, or its runtime; else the step is signalled
+        "signal": f"{'' if gang or _has_pyxis(site) else 'B:'}USR1@{site.signal_seconds}",
         # Either SLURM or the driver restarts, never both. SLURM requeues a gang after preemption or node
         # failure, so it keeps its place in the queue; the driver relaunches a gang that exited by itself,
         # and all lost shards of an array.
@@ -139,18 +153,46 @@ def escaped(path: str) -> str:
     return path.replace("\\", "\\\\").replace("%", "%%")
 
 
-def _command(launch: Launch, chunk: LaunchChunk, site: Site, gang: bool) -> str:
+def _command(launch: Launch, chunk: LaunchChunk, site: Site, view: HostView | None) -> str:
+    python = site.container.python if site.container else site.python or sys.executable
     words = [
-        *(site.python or sys.executable, "-u", "-m", "tokenmill.executors.worker"),
+        *(python, "-u", "-m", "tokenmill.executors.worker"),
         *("--job-folder", launch.folder.url, "--launch", launch.token),
         *("--first-task", str(chunk.first_task), "--num-tasks", str(launch.num_tasks)),
         *("--signal-seconds", str(site.signal_seconds)),
+        *(("--code", view.code) if view and view.code else ()),
     ]
-    if not gang:
-        return "exec " + shlex.join(words)
-    words += ["--segment", str(chunk.segment)]
     parts = parts_of(launch.asked)
-    return "\n".join([*gpu_lines(parts, site), "exec " + shlex.join(srun_words(parts, site, words))])
+    if launch.folder.job.layout == "gang":
+        words += ["--segment", str(chunk.segment)]
+        return "\n".join(
+            [*gpu_lines(parts, site), "exec " + shlex.join(srun_words(parts, site, words, view))]
+        )
+    if _has_pyxis(site):
+        task = replace(parts[0], ranks=1)
+        return "exec " + shlex.join(srun_words([task], replace(site, srun_args=()), words, view))
+    return "exec " + shlex.join([*_container_words(parts[0], site, view), *words])
+
+
+def _has_pyxis(site: Site) -> bool:
+    return site.container is not None and site.container.runtime == "pyxis"
+
+
+def _variables(site: Site) -> list[str]:
+    return [*site.environment, *sorted(site.variables)]
+
+
+def _has_gpus(part: GangPart, site: Site) -> bool:
+    """Whether a part gets GPUs, by its own resources or by the site's flags."""
+    return any(_canonical_name(*flag) in _GPUS for flag in part_flags({}, part, site).items())
+
+
+def _container_words(part: GangPart, site: Site, view: HostView | None) -> list[str]:
+    if site.container is None:
+        return []
+    return container_words(
+        site.container, view or HostView(), _variables(site), has_gpus=_has_gpus(part, site)
+    )
 
 
 def parts_of(resources: Resources) -> tuple[GangPart, ...]:
@@ -217,18 +259,24 @@ def gpu_lines(parts: Sequence[GangPart], site: Site) -> list[str]:
     return ["unset ${!SLURM_GPUS_PER_TASK*} ${!SLURM_TRES_PER_TASK*} ${!SLURM_TRES_BIND*}"]
 
 
-def srun_words(parts: Sequence[GangPart], site: Site, worker: Sequence[str]) -> list[str]:
+def srun_words(
+    parts: Sequence[GangPart], site: Site, worker: Sequence[str], view: HostView | None = None
+) -> list[str]:
     """The ``srun`` command that starts ``worker`` on all ranks of a gang as one step."""
     # the batch shell holds the allowed variables and the site's; srun alone would drop the latter
     words = ["srun"]
     for number, part in enumerate(parts):
         group = [f"--het-group={number}"] if len(parts) > 1 else []
-        flags = ["--export=ALL", "--kill-on-bad-exit=1", *group]  # no component takes them from another
+        export = "--export=ALL"
+        if site.container:
+            export += gpu_export(site.container, _variables(site), has_gpus=_has_gpus(part, site))
+        flags = [export, "--kill-on-bad-exit=1", *group]  # no component takes them from another
         asked = part_flags({}, part, site)
         size = [f"--ntasks={part.ranks}"]
         if "cpus-per-task" in asked:  # srun 22.05 does not take it from the job
             size.append(f"--cpus-per-task={asked['cpus-per-task']}")
-        words += [*([":"] if number else []), *flags, *size, *site.srun_args, *worker]
+        words += [*([":"] if number else []), *flags, *size, *site.srun_args]
+        words += [*_container_words(part, site, view), *worker]
     return words
 
 

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from tokenmill.errors import ConfigError
+from tokenmill.executors.backends.slurm.container import Container, refuse_other_forms
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,9 +50,11 @@ class Site:
     mail: Mail = Mail()
     """Outgoing mail options."""
     setup: tuple[str, ...] = ()
-    """Shell lines run before the worker (modules, containers)."""
+    """Shell lines run before the worker (modules); on the host, if there is a container."""
     python: str = ""
-    """Python of the workers; the submitting one if empty."""
+    """Python of workers outside a container, and of drivers that are jobs; the submitting one if empty."""
+    container: Container | None = None
+    """The container of all workers; none: they run on the host."""
     max_array_size: int = 0
     """Largest array of the cluster; 0: ask ``scontrol show config``."""
     max_tasks: int = 1000
@@ -74,6 +77,7 @@ class Site:
     """Price of a GPU-hour, in the same currency."""
 
     def __post_init__(self) -> None:
+        refuse_other_forms(self.python, self.flags, self.srun_args)
         for flag in {"job-name", "array", "wrap"} & {name.replace("_", "-") for name in self.flags}:
             raise ConfigError(
                 "a flag that tokenmill needs to start its jobs and find them again",

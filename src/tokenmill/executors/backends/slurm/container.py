@@ -1,0 +1,249 @@
+"""Workers in a container: the site's options, and the words and variables that start one.
+
+    pyxis                    srun --container-image=IMAGE --container-mounts=A:A,B:B ... python3 -m worker
+    apptainer, singularity   [srun] apptainer exec --bind A:A --bind B:B ... IMAGE python3 -m worker
+    prefix                   [srun] PREFIX --volume A:A --volume B:B ... IMAGE python3 -m worker
+
+Batch scripts, ``srun`` and drivers stay on the host, and workers call none of SLURM's programs. So an image
+needs no SLURM, whose version, configuration and key would have to be those of the cluster (NVIDIA/pyxis#31).
+"""
+
+import json
+import os
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from tokenmill.errors import ConfigError
+
+__all__ = [
+    "Container",
+    "HostView",
+    "container_lines",
+    "container_words",
+    "gpu_export",
+    "missing_image",
+    "refuse_other_forms",
+]
+
+_APPTAINERS = ("apptainer", "singularity")
+_OTHER_RUNTIMES = ("ch-run", "docker", "enroot", "podman", "podman-hpc", "sarus", "shifter")
+_IMAGE_FILE = re.compile(r"[./~].*|[^:#]*\.(sif|simg|sqsh|sqfs|squashfs)")
+_NOT_IN_BIND = re.compile(r'[,:^"\\\n]|\s$')
+"""Characters that apptainer's ``--bind`` and podman's ``--volume`` take for syntax."""
+_NOT_IN_PYXIS = re.compile(r"[^\w@%+=./-]")
+"""pyxis has no escapes: mounts become fields of enroot's fstab, by way of a shell (NVIDIA/pyxis#133)."""
+_OWN_PYXIS_FLAGS = {"container-image": "image", "container-mounts": "mounts"}
+_IMAGE_VARIABLES = ("PATH", "HOME")
+"""Variables whose values on the host never replace those in the container."""
+_NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Container:
+    """The container in which all workers of a site run."""
+
+    runtime: Literal["pyxis", "apptainer", "singularity", "prefix"]
+    """prefix: any other program that runs a command in an image, given by ``prefix``."""
+    image: str
+    """Absolute path of a file or folder, or a name in a registry as the runtime spells it."""
+    image_on_nodes: bool = False
+    """The path exists on compute nodes only, so it is not checked before a submission."""
+    python: str = "python3"
+    """Python in the image."""
+    mounts: tuple[str, ...] = ()
+    """Mounts beside those that a run is known to need: PATH, or SOURCE:TARGET[:FLAGS]."""
+    args: tuple[str, ...] = ()
+    """Further arguments of the runtime; for pyxis those of ``srun``."""
+    gpu_args: tuple[str, ...] | None = None
+    """Arguments for tasks with GPUs; by default ``--nv`` for apptainer and singularity."""
+    prefix: tuple[str, ...] = ()
+    """First words of the command; by default ``apptainer exec`` or ``singularity exec``."""
+    mount_option: str = "--volume"
+    """Option before every mount, for the runtime ``prefix``."""
+    workdir_option: str = "--workdir"
+    """Option before the working directory, for the runtime ``prefix``; empty: it is inherited."""
+
+    def __post_init__(self) -> None:
+        if not self.image or (self.image_path and not os.path.isabs(self.image_path)):
+            raise ConfigError(
+                "the image of a container needs an absolute path, or a name in a registry",
+                where="image",
+                got=repr(self.image),
+                fix=f"image: {json.dumps(os.path.abspath(self.image or 'IMAGE'))}",
+            )
+        if self.runtime == "prefix" and not self.prefix:
+            raise ConfigError(
+                "the command that starts the container is missing",
+                where="prefix",
+                fix="prefix: [podman, run, --rm, --env-host, --network=host, --ipc=host], for example",
+            )
+        if self.runtime == "pyxis" and self.prefix:
+            raise ConfigError("srun starts the containers of pyxis", where="prefix", fix="leave it out")
+        for name in _OWN_PYXIS_FLAGS.keys() & _options([*self.args, *(self.gpu_args or ())]).keys():
+            fix = f"give its value as container.{_OWN_PYXIS_FLAGS[name]}"
+            raise ConfigError("a flag that tokenmill sets", where="args", got=f"--{name}", fix=fix)
+        for mount in self.mounts:
+            if not all(path and self.can_mount(path) for path in mount.split(":")[:2]):
+                raise ConfigError(
+                    f"{self.runtime} cannot mount this path",
+                    where="mounts",
+                    expected="PATH or SOURCE:TARGET[:FLAGS]; no commas or quotes, and for pyxis no spaces",
+                    got=repr(mount),
+                    fix="mount a folder above it, and give each mount as an item of the list",
+                )
+
+    @property
+    def image_path(self) -> str:
+        """Path of the image; empty if it is in a registry."""
+        return os.path.expanduser(self.image) if _IMAGE_FILE.fullmatch(self.image) else ""
+
+    def can_mount(self, path: str) -> bool:
+        """Whether the runtime takes a path for text."""
+        return not (_NOT_IN_PYXIS if self.runtime == "pyxis" else _NOT_IN_BIND).search(path)
+
+
+@dataclass(frozen=True, kw_only=True)
+class HostView:
+    """The part of the host that the containers of a run see."""
+
+    mounts: tuple[str, ...] = ()
+    """Files and folders, which have the same paths inside."""
+    workdir: str = ""
+    """Working directory of the batch job."""
+    code: str = ""
+    """Digest of the driver's tokenmill, which workers compare with theirs."""
+
+
+def container_words(
+    container: Container, view: HostView, variables: Sequence[str], *, has_gpus: bool
+) -> list[str]:
+    """Words before the container's Python: options of ``srun`` for pyxis, else a command.
+
+    Args:
+        container: the site's options.
+        view: mounts and working directory.
+        variables: names whose values on the host replace those of the image.
+        has_gpus: whether the task has GPUs.
+    """
+    own = [os.path.expanduser(mount) for mount in container.mounts]
+    mounts = [mount if ":" in mount else f"{mount}:{mount}" for mount in (*view.mounts, *own)]
+    image, is_apptainer = container.image_path or container.image, container.runtime in _APPTAINERS
+    gpu_args = ("--nv",) * is_apptainer if container.gpu_args is None else container.gpu_args
+    args = [*(gpu_args if has_gpus else ()), *container.args]
+    if container.runtime == "pyxis":
+        flags = {"image": image, "mounts": ",".join(mounts), "workdir": view.workdir}
+        flags["env"] = ",".join(_replacing(variables))
+        given = _options(args)
+        words = [f"--container-{name}={value}" for name, value in flags.items() if value]
+        # as with apptainer: credentials, caches and compiled kernels are there
+        words += [] if "no-container-mount-home" in given else ["--container-mount-home"]
+        return [*(word for word in words if not _options([word]).keys() & given.keys()), *args]
+    mount, workdir = (
+        ("--bind", "--pwd") if is_apptainer else (container.mount_option, container.workdir_option)
+    )
+    words = list(container.prefix or (container.runtime, "exec"))
+    words += [word for each in mounts for word in (mount, each)]
+    words += [workdir, view.workdir] if workdir and view.workdir else []
+    return [*words, *args, image]
+
+
+def gpu_export(container: Container, variables: Sequence[str], *, has_gpus: bool) -> str:
+    """Addition to ``srun --export=ALL`` by which enroot adds the GPU driver to a container, or does not.
+
+    An image's own value would be wrong on one kind of node. SLURM limits ``all`` to the job's GPUs.
+    """
+    if container.runtime != "pyxis" or (has_gpus and "NVIDIA_VISIBLE_DEVICES" in variables):
+        return ""
+    return f",NVIDIA_VISIBLE_DEVICES={'all' if has_gpus else 'void'}"
+
+
+def container_lines(container: Container, variables: Sequence[str]) -> list[str]:
+    """Shell lines before the command; arguments as for ``container_words``."""
+    lines = []
+    if path := container.image_path:
+        message = shlex.quote(f"tokenmill: no such image on this node: {path}")
+        lines.append(f"test -e {shlex.quote(path)} || {{ echo {message} >&2; exit 1; }}")
+    if container.runtime == "pyxis":
+        lines.append('export NVIDIA_DRIVER_CAPABILITIES="${NVIDIA_DRIVER_CAPABILITIES:-compute,utility}"')
+    if container.runtime in _APPTAINERS and (names := _replacing(variables)):
+        own = container.runtime.upper()
+        lines.append(f"export {own}_NO_EVAL=1")  # else a shell in the container evaluates the values
+        lines += [f'test -z "${{{name}+set}}" || export {own}ENV_{name}="${name}"' for name in names]
+    return lines
+
+
+def _replacing(variables: Sequence[str]) -> list[str]:
+    """Variables that need a flag: both kinds of runtime pass all on, but prefer an image's values."""
+    names = [name for name in dict.fromkeys(variables) if _NAME.fullmatch(name)]
+    return [name for name in names if name not in _IMAGE_VARIABLES]
+
+
+def missing_image(container: Container) -> str:
+    """Path of the image if it should be on this machine and is not; else empty."""
+    path = container.image_path
+    return path if path and not container.image_on_nodes and not os.path.exists(path) else ""
+
+
+def refuse_other_forms(python: str, flags: Mapping[str, str | bool], srun_args: Sequence[str]) -> None:
+    """Raise ``ConfigError`` for a container in other keys of a site; the fix is the same as ``container``."""
+    words = python.split()
+    if len(words) > 2 and os.path.basename(words[0]) in (*_APPTAINERS, *_OTHER_RUNTIMES):
+        raise ConfigError(
+            "python is one program, and the command of a container would get no mounts and no GPUs",
+            where="python",
+            got=python,
+            fix=f"replace it by\n    container: {json.dumps(_of_command(shlex.split(python)))}",
+        )
+    given = {
+        "flags": {name.replace("_", "-"): value for name, value in flags.items() if value},
+        "srun_args": _options(srun_args),
+    }
+    for key, options in given.items():
+        if "container-image" in options:
+            raise ConfigError(
+                "a container among the flags of sbatch would hold srun and the driver, which need the host"
+                if key == "flags"
+                else "a container among the arguments of srun would hold gangs only",
+                where=key,
+                got=f"container-image {options['container-image']}",
+                fix=f"replace its container flags{', and python,' if python else ''} by\n"
+                f"    container: {json.dumps(_of_pyxis(options, python))}",
+            )
+
+
+def _options(words: Sequence[str]) -> dict[str, str | bool]:
+    """Long options without dashes -> value; true for those without one."""
+    options: dict[str, str | bool] = {}
+    for word, following in zip(words, [*words[1:], "-"], strict=False):
+        name, equals, value = word.partition("=")
+        if name.startswith("--"):
+            options[name[2:]] = value if equals else following.startswith("-") or following
+    return options
+
+
+def _of_command(words: Sequence[str]) -> dict[str, Any]:
+    """Values of ``container`` for ``RUNTIME ... IMAGE PYTHON``."""
+    *prefix, image, python = words
+    runtime = os.path.basename(prefix[0])
+    values = {"image": os.path.abspath(image) if image[0] != "~" and _IMAGE_FILE.fullmatch(image) else image}
+    if runtime not in _APPTAINERS:
+        return {"runtime": "prefix", "prefix": prefix, **values, "python": python}
+    prefix = [word for word in prefix if word != "--nv"]
+    own = {} if prefix == [runtime, "exec"] else {"prefix": prefix}
+    return {"runtime": runtime, **own, **values, "python": python}
+
+
+def _of_pyxis(options: Mapping[str, str | bool], python: str) -> dict[str, Any]:
+    """Values of ``container`` for the flags of pyxis among some options."""
+    others = {name: value for name, value in options.items() if re.match("(no-)?container-", name)}
+    values = {
+        "runtime": "pyxis",
+        "image": others.pop("container-image"),
+        "python": python,
+        "mounts": [mount for mount in str(others.pop("container-mounts", "")).split(",") if mount],
+        "args": [f"--{name}" if value is True else f"--{name}={value}" for name, value in others.items()],
+    }
+    return {key: value for key, value in values.items() if value}
