@@ -88,7 +88,7 @@ def test_a_pilot_predicts_documents_tokens_and_bytes_and_leaves_the_run_alone(tm
 
 
 def test_a_sample_without_a_record_is_refused_with_a_larger_share(tmp_path):
-    result = invoke("plan", *options(tmp_path, {"half": JOBS["half"]}, 3), "--pilot-share", 0.05)
+    result = invoke("plan", *options(tmp_path, {"half": JOBS["half"]}, 1), "--pilot-share", 0.05)
     assert result.exit_code != 0
     assert "--pilot-share 0.5" in result.stderr
 
