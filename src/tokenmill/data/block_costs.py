@@ -22,6 +22,8 @@ _BLOCKS = {
 _OTHER_BLOCK = 100.0
 _TEXT_SHARE = 0.085
 """Compressed text of a compressed crawl."""
+_MIN_REJECTED = 0.001
+"""Above 0, which would declare a port that does not grow with the input."""
 _KEPT_SHARES = {
     "language": 0.5,
     "classifier": 0.5,
@@ -35,7 +37,7 @@ _KEPT_SHARES = {
 
 def pipeline_workload(blocks: Sequence[object], reader_input: str, writer: WriterConfig) -> Workload:
     """Workload of reading documents, passing them through the configs of blocks, and writing them."""
-    seconds, kept, rejected = _READ_AND_WRITE, 1.0, 0.0
+    seconds, kept, rejected = _READ_AND_WRITE, 1.0, _MIN_REJECTED
     for block in blocks:
         if isinstance(block, ExtractConfig):
             seconds += kept * _EXTRACTORS[block.extractor]
