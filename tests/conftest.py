@@ -254,3 +254,37 @@ def trained_model(tmp_path_factory):
     from trained import make_trained_model  # imports torch
 
     return make_trained_model(tmp_path_factory.mktemp("trained model"))
+
+
+@pytest.fixture
+def waits(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[float]]:
+    """The pauses between tries of requests to web servers, which then take no time."""
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    storage.web_client_of.cache_clear()
+    pauses: list[float] = []
+    storage.web_client_of(os.getpid()).sleep = pauses.append
+    yield pauses
+    storage.web_client_of.cache_clear()
+
+
+@pytest.fixture
+def web(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, waits: list[float]) -> Iterator[Any]:
+    """A mock web server, which is also the mirror of Common Crawl."""
+    (tmp_path / "web").mkdir()
+    with importlib.import_module("lib.web_mock").WebMock(tmp_path / "web") as mock:
+        monkeypatch.setitem(
+            importlib.import_module("fsspec.config").conf, "commoncrawl", {"mirror": mock.url}
+        )
+        yield mock
+
+
+@pytest.fixture
+def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, waits: list[float]) -> Iterator[Any]:
+    """A mock of the Hugging Face Hub, and no token."""
+    with importlib.import_module("lib.web_mock").HubMock(tmp_path / "hub") as mock:
+        for name in ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"):
+            monkeypatch.delenv(name, raising=False)
+        settings = {"ENDPOINT": mock.url, "HF_TOKEN_PATH": str(tmp_path / "token"), "HF_HUB_OFFLINE": False}
+        for name, value in (settings | {"HF_HUB_DISABLE_IMPLICIT_TOKEN": False}).items():
+            monkeypatch.setattr(f"huggingface_hub.constants.{name}", value)
+        yield mock

@@ -4,8 +4,10 @@
     ├── ConfigError        a recipe, a site or an override is wrong
     ├── MissingExtraError  an optional package is not installed
     ├── InputError         input is missing, empty or unreadable
+    │   └── InputChangedError  a file is not the one that the run was planned on
     ├── FormatError        a file does not conform to its format
     ├── StorageError       a file could not be written or read
+    │   └── NetworkError   a server stayed busy or silent; a retry may succeed
     ├── IdentityError      a folder belongs to another job, run or driver
     ├── VersionError       a worker or a file is of another version
     ├── SubmissionError    the scheduler refused a submission
@@ -30,9 +32,11 @@ __all__ = [
     "GangError",
     "HangError",
     "IdentityError",
+    "InputChangedError",
     "InputError",
     "JobError",
     "MissingExtraError",
+    "NetworkError",
     "QueueFullError",
     "StartError",
     "StorageError",
@@ -97,12 +101,20 @@ class InputError(TokenmillError):
     """Input is missing, empty or unreadable."""
 
 
+class InputChangedError(InputError):
+    """An input file is not the one that the run was planned on."""
+
+
 class FormatError(TokenmillError):
     """A file does not conform to its format."""
 
 
 class StorageError(TokenmillError):
     """A file could not be written or read."""
+
+
+class NetworkError(StorageError):
+    """A server stayed busy or silent despite retries; the file may be sound, and readable later."""
 
 
 class IdentityError(TokenmillError):

@@ -8,8 +8,29 @@ import glob
 import os
 import re
 from collections.abc import Iterator
+from urllib.parse import unquote
 
 from tokenmill.errors import InputError
+
+_DESCRIPTIONS = re.compile(
+    r"readme\.md|licen[cs]e(\.\w+)?|dataset_infos?\.json|dataset_dict\.json|state\.json|cache-[0-9a-f]+\.arrow"
+    r"|_success|.*\.crc|(md5|sha\d+)sums(\.txt)?|.*\.(md5|sha\d+)|thumbs\.db|desktop\.ini"
+    r"|.*:zone\.identifier|.*\.paths(\.gz)?"
+)
+
+
+def plain_url(url: str) -> str:
+    """A URL as its file is named: that of a web server without its query and its escapes.
+
+    >>> plain_url("https://example.org/a%20b.jsonl?download=true"), plain_url("data/a%20b?.jsonl")
+    ('https://example.org/a b.jsonl', 'data/a%20b?.jsonl')
+    """
+    return unquote(url.partition("?")[0]) if url.startswith(("https://", "http://")) else url
+
+
+def is_description(url: str) -> bool:
+    """Whether a file describes data and holds none: a README, checksums, a list of paths."""
+    return bool(_DESCRIPTIONS.fullmatch(plain_url(url).lower().rpartition("/")[2]))
 
 
 def candidate_globs(path: str) -> list[str]:

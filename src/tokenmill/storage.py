@@ -1,4 +1,4 @@
-"""Files behind URLs: local paths, ``s3://``; ``hf://``, ``gs://``, ``memory://`` and other fsspec protocols.
+"""Files behind URLs: local paths, ``s3://``, ``https://``, ``hf://``; ``gs://`` and other fsspec protocols.
 
 Three ways to write, and no other:
 
@@ -19,18 +19,24 @@ import io
 import json
 import os
 import threading
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 from tokenmill import paths
-from tokenmill.errors import FormatError, InputError, MissingExtraError, StorageError
+from tokenmill.errors import FormatError, MissingExtraError, StorageError
 from tokenmill.object_store import FileInfo, Upload
 from tokenmill.object_store.names import FileRange
+from tokenmill.object_store.ranges import OpenedFile, RangeReader, input_errors
+from tokenmill.object_store.versions import FileState
 
 if TYPE_CHECKING:
+    from tokenmill.object_store.hub import HubStore
     from tokenmill.object_store.s3 import S3Store
+    from tokenmill.object_store.web import WebStore
+    from tokenmill.object_store.web_client import WebClient
 
 __all__ = [
     "FileInfo",
@@ -41,8 +47,11 @@ __all__ = [
     "create",
     "dump_json",
     "exists",
+    "expect",
     "is_exclusive",
+    "is_hub",
     "is_local",
+    "is_web",
     "join",
     "list_files",
     "list_names",
@@ -58,17 +67,30 @@ __all__ = [
     "remove",
     "requests",
     "s3_of",
+    "setting",
     "sha256_of",
     "sync_names",
+    "web_client_of",
     "write_atomic",
 ]
 
+_BEYOND_ANY_END = 1 << 44
 _memory_lock = threading.Lock()
 
 
 def is_local(url: str) -> bool:
     """True for a path of the local file system (``file://`` included)."""
     return "://" not in url or url.startswith("file://")
+
+
+def is_web(url: str) -> bool:
+    """True for ``https://`` and ``http://``."""
+    return url.startswith(("https://", "http://"))
+
+
+def is_hub(url: str) -> bool:
+    """True for a data set or a model of the Hugging Face Hub; its other repositories are left to fsspec."""
+    return url.startswith("hf://") and not url.startswith(("hf://spaces/", "hf://buckets/", "hf://models/"))
 
 
 def local_path(url: str) -> Path:
@@ -113,6 +135,23 @@ def s3_of(pid: int) -> "S3Store":
     return connect()
 
 
+@functools.cache
+def web_client_of(pid: int) -> "WebClient":
+    """Requests of a process to web servers and to the Hub."""
+    from tokenmill.object_store.web_client import WebClient  # deferred, like fsspec
+
+    return WebClient()
+
+
+def _served(url: str) -> "WebStore | HubStore | None":
+    """The store that reads and lists the URL of a web server, or of the Hub."""
+    if not (is_web(url) or is_hub(url)):
+        return None
+    from tokenmill.object_store import hub, web  # deferred, like fsspec
+
+    return (web.WebStore if is_web(url) else hub.HubStore)(web_client_of(os.getpid()))
+
+
 def _filesystem(url: str) -> tuple[Any, str]:
     import fsspec  # deferred: it would be a third of a worker's start, and local files need none of it
 
@@ -127,9 +166,16 @@ def _filesystem(url: str) -> tuple[Any, str]:
         raise StorageError(
             "unknown protocol",
             where=url,
-            expected="a local path, s3://, hf://, gs://, memory:// or another of fsspec's",
+            expected="a local path, s3://, https://, hf://, gs:// or another of fsspec's",
             got=str(error),
         ) from error
+
+
+def setting(protocol: str, name: str) -> str:
+    """A value of fsspec's configuration, such as the variable ``FSSPEC_PROTOCOL_NAME``; empty if not set."""
+    import fsspec  # deferred, as above
+
+    return str(fsspec.config.conf.get(protocol, {}).get(name, ""))
 
 
 def _buffered_file() -> Any:
@@ -144,6 +190,8 @@ def exists(url: str) -> bool:
         return os.path.exists(_path_of(url))
     if store := _s3(url):
         return store.exists(url)
+    if is_web(url):
+        return bool(list_files(url))
     filesystem, path = _filesystem(url)
     filesystem.invalidate_cache()
     return bool(filesystem.exists(path))
@@ -168,12 +216,15 @@ def read_bytes(url: str) -> bytes:
     Raises:
         InputError: the file is missing or not readable.
     """
-    with _input_errors(url):
+    with input_errors(url):
         if is_local(url):
             with open(_path_of(url), "rb") as file:
                 return file.read()
         if store := _s3(url):
             return store.read(url)
+        if _served(url):
+            with open_input(url, span=(0, None)) as remote:
+                return remote.read()
         filesystem, path = _filesystem(url)
         return cast("bytes", filesystem.cat_file(path))
 
@@ -199,12 +250,13 @@ def read_range(url: str, start: int, count: int) -> FileRange:
     Raises:
         InputError: the file is missing or not readable.
     """
-    with _input_errors(url):
+    with input_errors(url):
         if store := _s3(url):
             return store.read_range(url, start, count)
         with open_input(url) as file:
             num_bytes = file.seek(0, io.SEEK_END)
-            file.seek(start if start >= 0 else max(0, num_bytes + start))
+            position = file.seek(start if start >= 0 else max(0, num_bytes + start))
+            expect(file, position, position + count)
             return FileRange(data=file.read(count), num_bytes=num_bytes)
 
 
@@ -233,36 +285,43 @@ def dump_json(value: Any, indent: int | None = None) -> bytes:
     return json.dumps(value, sort_keys=True, ensure_ascii=False, indent=indent).encode() + b"\n"
 
 
-def open_input(url: str) -> BinaryIO:
+def open_input(url: str, *, span: tuple[int, int | None] | None = None, version: str = "") -> BinaryIO:
     """Open a file for seekable binary reading.
 
-    Object stores get no request until the first read.
+    Object stores and web servers get no request until the first read, and their failures are no ``OSError``.
+
+    Args:
+        url: the file.
+        span: first byte and end (None: that of the file) of what will be read; a server sends it at once.
+        version: that the file must have, as in ``FileInfo``; any if empty.
 
     Raises:
-        InputError: the file is missing or not readable.
+        InputError: the file is missing, not readable, or of another version.
     """
-    with _input_errors(url):
+    with input_errors(url):
         if is_local(url):
+            if version:
+                FileState(num_bytes=os.stat(_path_of(url)).st_size).check(url, version)
             return local_path(url).open("rb")
         if store := _s3(url):
-            return cast("BinaryIO", io.BufferedReader(store.open(url)))
-        filesystem, path = _filesystem(url)
-        return cast("BinaryIO", filesystem.open(path, "rb"))
+            reader: RangeReader = store.open(url, version)
+        elif served := _served(url):
+            reader = RangeReader(served.file(url), url, version)
+        else:
+            filesystem, path = _filesystem(url)
+            if span is None and not version:
+                return cast("BinaryIO", filesystem.open(path, "rb"))
+            reader = RangeReader(OpenedFile(filesystem.open(path, "rb"), url), url, version)
+    file = cast("BinaryIO", io.BufferedReader(reader))
+    if span is not None:
+        expect(file, *span)
+    return file
 
 
-@contextlib.contextmanager
-def _input_errors(url: str) -> Iterator[None]:
-    """Convert errors of opening a file to ``InputError``."""
-    try:
-        yield
-    except FileNotFoundError as error:
-        raise InputError("file not found", where=url, fix="check the path, or put the file back") from error
-    except IsADirectoryError as error:
-        raise InputError("a folder where a file is wanted", where=url, fix="name the file") from error
-    except PermissionError as error:
-        raise InputError(
-            "file not readable", where=url, got=str(error), fix="check its permissions"
-        ) from error
+def expect(file: BinaryIO, start: int, end: int | None) -> None:
+    """Announce the span that will be read next of a file from ``open_input``; a local one ignores it."""
+    if isinstance(reader := getattr(file, "raw", None), RangeReader):
+        reader.expect(start, _BEYOND_ANY_END if end is None else end)
 
 
 def list_files(url: str) -> list[FileInfo]:
@@ -271,7 +330,7 @@ def list_files(url: str) -> list[FileInfo]:
     Hidden files and folders (a leading dot) below the URL are skipped, including the partial files of dead
     writers. See ``paths`` for brackets.
     """
-    for pattern in paths.candidate_globs(url):
+    for pattern in [url] if is_web(url) else paths.candidate_globs(url):
         matches = _list_matches(pattern)
         root = str(local_path(url)) if is_local(url) else url
         if visible := [info for info in matches if not paths.is_hidden(info.url, root)]:
@@ -283,7 +342,7 @@ def _list_matches(url: str) -> list[FileInfo]:
     """Files below a folder, or matched by a glob, or the one file named, in any order."""
     if is_local(url):
         return [FileInfo(url=name, num_bytes=os.stat(name).st_size) for name in paths.files_at(_path_of(url))]
-    if store := _s3(url):
+    if store := _s3(url) or _served(url):
         return store.find(url)
     filesystem, path = _filesystem(url)
     filesystem.invalidate_cache()
@@ -458,8 +517,10 @@ def is_exclusive(url: str) -> bool:
 
 
 def requests() -> dict[str, int]:
-    """Requests of this process to object stores so far: get, put, head, list, delete; retries among them."""
-    return s3_of(os.getpid()).client.counts() if s3_of.cache_info().currsize else {}
+    """Requests of this process to stores and servers: get, put, head, list, delete; retries among them."""
+    counts = Counter(s3_of(os.getpid()).client.counts() if s3_of.cache_info().currsize else {})
+    counts.update(web_client_of(os.getpid()).counts() if web_client_of.cache_info().currsize else {})
+    return dict(counts)
 
 
 def list_uploads(url: str) -> list[Upload]:
@@ -529,6 +590,7 @@ def sha256_of(url: str) -> str:
     """SHA-256 of a file's bytes, in hexadecimal."""
     digest = hashlib.sha256()
     with open_input(url) as file:
+        expect(file, 0, None)
         while block := file.read(1 << 20):
             digest.update(block)
     return digest.hexdigest()

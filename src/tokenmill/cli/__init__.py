@@ -31,6 +31,7 @@ COMMANDS = {
     "recipes": "list the recipes, or show the inputs and jobs of one; --copy",
     "plan": "show what would be done; nothing is written or submitted",
     "run": "run a recipe, or continue a run",
+    "fetch": "copy a remote input into a folder, for nodes without internet",
     "status": "show the progress of a run; --watch",
     "logs": "print the logs of attempts",
     "attach": "follow the log of a running attempt; --shell",

@@ -14,6 +14,7 @@ import typer
 
 import tokenmill
 from tokenmill.errors import TokenmillError
+from tokenmill.executors.inputs.cache import cached_listings
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,7 +65,7 @@ def command(function: Callable[..., None], group: typer.Typer = app) -> Callable
     def wrapper(**values: Any) -> None:
         for key, cls in groups.items():
             values[key] = cls(**{item.name: values.pop(item.name) for item in fields(cls)})
-        with show_errors(values["output"].debug):
+        with show_errors(values["output"].debug), cached_listings():
             function(**values)
 
     wrapper.__name__, wrapper.__doc__ = function.__name__, function.__doc__

@@ -13,15 +13,17 @@ A folder saved by Hugging Face's ``datasets`` library is a valid input: its meta
 every data file listed in ``state.json`` must exist.
 """
 
-import re
+import contextlib
+import io
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
 from typing import BinaryIO, get_args
 
 import numpy as np
 import orjson
 
-from tokenmill import storage
+from tokenmill import paths, storage
 from tokenmill.data.document import Document
 from tokenmill.data.formats.arc import read_arc
 from tokenmill.data.formats.columns import read_arrow, read_parquet
@@ -34,7 +36,16 @@ from tokenmill.data.formats.warc import read_warc
 from tokenmill.errors import FormatError, InputError
 from tokenmill.executors.job import Piece, Task
 
-__all__ = ["Account", "Read", "ReaderConfig", "account_of", "format_of", "read_documents", "report_reading"]
+__all__ = [
+    "Account",
+    "Read",
+    "ReaderConfig",
+    "account_of",
+    "format_of",
+    "open_piece",
+    "read_documents",
+    "report_reading",
+]
 
 _MAX_LOGGED = 100
 Read = Callable[[BinaryIO, ReadContext], Iterator[Document]]
@@ -80,11 +91,6 @@ _UNSUPPORTED = {
 """Suggested fix -> extensions of files that cannot be read directly."""
 _SELF_COMPRESSED = ("parquet", "arrow")
 """Formats with built-in compression."""
-_METADATA_FILES = re.compile(
-    r"(readme\.md|licen[cs]e(\.\w+)?|dataset_infos?\.json|dataset_dict\.json|state\.json|cache-[0-9a-f]+\.arrow"
-    r"|_success|[^/]*\.crc|(md5|sha\d+)sums(\.txt)?|[^/]*\.(md5|sha\d+)|thumbs\.db|desktop\.ini"
-    r"|[^/]*:zone\.identifier)$"
-)
 
 
 def read_documents(
@@ -107,16 +113,36 @@ def read_documents(
 
 
 def _read_pieces(pieces: Iterable[Piece], config: ReaderConfig, account: Account) -> Iterator[Document]:
-    for piece in pieces:
-        source = ReadContext(piece=piece, config=config, account=account)
-        if config.format == "auto" and _METADATA_FILES.match(piece.url.lower().rsplit("/", 1)[-1]):
-            if source.is_first:
-                _check_dataset(piece)
+    for planned in pieces:
+        if config.format == "auto" and paths.is_description(planned.url):
+            if planned.start == 0:
+                _check_dataset(planned)
                 account.skip("description")
             continue
-        read = _READERS[config.format if config.format != "auto" else format_of(piece.url)]
-        with storage.open_input(piece.url) as file, account.reading(piece):
-            yield from read(file, source)
+        read = _READERS[config.format if config.format != "auto" else format_of(planned.url)]
+        with open_piece(planned) as (file, piece), account.reading(piece):
+            if piece.start < piece.end or planned.start == 0:
+                yield from read(file, ReadContext(piece=piece, config=config, account=account))
+
+
+@contextlib.contextmanager
+def open_piece(piece: Piece) -> Iterator[tuple[BinaryIO, Piece]]:
+    """The file of a piece, and the piece for the file's real size; the plan may have only an estimate.
+
+    The last piece of a file then reaches to its end, and pieces beyond the end are empty.
+
+    Raises:
+        InputError: the file is missing, or has changed since the plan was made.
+    """
+    end = piece.end if piece.end < piece.num_bytes else None
+    with storage.open_input(piece.url, span=(piece.start, end), version=piece.version) as file:
+        if not piece.version:
+            yield file, piece
+            return
+        size = file.seek(0, io.SEEK_END)
+        file.seek(0)
+        end = size if end is None else min(end, size)
+        yield file, replace(piece, start=min(piece.start, end), end=end, num_bytes=size)
 
 
 def _check_ids(documents: Iterator[Document], config: ReaderConfig, account: Account) -> Iterator[Document]:
@@ -146,7 +172,7 @@ def format_of(url: str) -> Format:
     Raises:
         InputError: the extension is unknown, or the file must be unpacked or converted first.
     """
-    name = url.lower().rsplit("/", 1)[-1]
+    name = paths.plain_url(url).lower().rsplit("/", 1)[-1]
     for fix, endings in _UNSUPPORTED.items():
         if name.endswith(tuple(f".{ending}" for ending in endings)):
             raise InputError("unsupported file type", where=url, fix=fix)

@@ -4,16 +4,24 @@ Finished work may have been expensive, so it is kept, and a warning lists the ch
 finished shard and no checkpoint is planned again.
 """
 
+import itertools
 import logging
+import math
+import re
+from collections.abc import Sequence
 
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
+from tokenmill.executors.inputs.listing import list_input, needs_pin, read_pin
 from tokenmill.executors.ledger import JobFolder, input_files
 from tokenmill.executors.plan import load_header
 from tokenmill.executors.sources import Source
+from tokenmill.object_store.versions import size_of
 
 _PLAN = "plan.jsonl"
 _MAX_SHOWN = 3
+_COMMIT = re.compile(r"^(hf://[^@]+)@[0-9a-f]{40}")
+"""Plans of earlier releases name no commit."""
 _log = logging.getLogger("tokenmill.driver")
 
 
@@ -29,37 +37,43 @@ def changed_inputs(folder: JobFolder) -> list[str]:
         header = load_header(url)
     except StorageError:  # `verify` reports it
         return []
-    return [
-        change
-        for name, source in folder.sources.items()
-        for change in _changed(source, {file: size for file, _, size in header["files"].get(name, ())}, url)
-    ]
+    changes = []
+    for name, source in folder.sources.items():
+        rows = itertools.zip_longest(header["files"].get(name, ()), header.get("versions", {}).get(name, ()))
+        planned = {row[0]: version or str(row[2]) for row, version in rows}
+        changes += _changed(source, planned, folder)
+    return changes
 
 
-def _changed(source: Source, planned: dict[str, int], plan_url: str) -> list[str]:
-    """Changes of one input; outputs of other jobs of the run change only by ``verify --repair``."""
+def _changed(source: Source, planned: dict[str, str], folder: JobFolder) -> list[str]:
+    """Changes of one input, given URL -> version; outputs of the run's jobs change only by repairs."""
     if source.folder:
         return []
     if source.parts:
-        return _changed_parts(source, planned)
+        return _changed_parts(source, planned, folder.run_url)
     changes = []
-    planned_at = storage.written_at(plan_url)
-    for info in (info for path in source.paths for info in storage.list_files(path)):
-        size = planned.get(info.url)
-        written_at = storage.written_at(info.url)
-        if size is None:
+    planned_at = storage.written_at(folder.at(_PLAN))
+    for info in (info for path in source.paths for info in _files_of(path, folder.run_url)):
+        version = planned.get(info.url) or planned.get(_COMMIT.sub(r"\1", info.url))
+        size, written_at = size_of(version or ""), storage.written_at(info.url)
+        if version is None:
             changes.append(f"{info.url} is new")
-        elif size != info.num_bytes:
+        elif size is not None and size_of(info.version) not in (size, None):
             changes.append(f"{info.url} had {size:,} bytes, has {info.num_bytes:,}")
-        elif planned_at is not None and written_at is not None and written_at > planned_at:
+        elif (" " in version and version != info.version) or (written_at or 0) > (planned_at or math.inf):
             changes.append(f"{info.url} was written again")
     return changes
 
 
-def _changed_parts(source: Source, planned: dict[str, int]) -> list[str]:
+def _files_of(path: str, run_url: str) -> list[storage.FileInfo]:
+    """Files of a path; no server is asked, since ``pins`` compares its listings with theirs."""
+    return read_pin(run_url, path) if needs_pin(path) else list_input(path)
+
+
+def _changed_parts(source: Source, planned: dict[str, str], run_url: str) -> list[str]:
     """Changes of an input with results of other runs: their files never change, but may be replaced."""
     try:
-        files = input_files(source, "")
+        files = input_files(source, "", run_url)
     except InputError:  # the job reports it if it still needs them
         return []
     return [f"{file.url} is new" for file in files if file.url not in planned]
@@ -67,21 +81,25 @@ def _changed_parts(source: Source, planned: dict[str, int]) -> list[str]:
 
 def warn_of_changes(folder: JobFolder) -> None:
     """Warn if a job's finished work is based on inputs that have changed."""
-    if _is_fresh(folder) or not (changes := changed_inputs(folder)):
+    if is_fresh(folder) or not (changes := changed_inputs(folder)):
         return
-    more = f", and {len(changes) - _MAX_SHOWN} more" if len(changes) > _MAX_SHOWN else ""
     _log.warning(
-        "job %s: inputs have changed since it was planned, and finished work is kept as it is: %s%s. "
+        "job %s: inputs have changed since it was planned, and finished work is kept as it is: %s. "
         "For the new inputs choose another --run-dir",
         folder.job.name,
-        "; ".join(changes[:_MAX_SHOWN]),
-        more,
+        describe_changes(changes),
     )
+
+
+def describe_changes(changes: Sequence[str]) -> str:
+    """The first few changes, and the number of the others."""
+    more = f", and {len(changes) - _MAX_SHOWN:,} more" if len(changes) > _MAX_SHOWN else ""
+    return "; ".join(changes[:_MAX_SHOWN]) + more
 
 
 def is_outdated(folder: JobFolder) -> bool:
     """Whether the plan was made from other inputs and no work is based on it yet."""
-    return folder.num_shards() is not None and _is_fresh(folder) and bool(changed_inputs(folder))
+    return folder.num_shards() is not None and is_fresh(folder) and bool(changed_inputs(folder))
 
 
 def renew_plan(folder: JobFolder) -> None:
@@ -90,6 +108,6 @@ def renew_plan(folder: JobFolder) -> None:
         folder.withdraw(_PLAN)
 
 
-def _is_fresh(folder: JobFolder) -> bool:
+def is_fresh(folder: JobFolder) -> bool:
     """Whether the job has neither finished shards nor checkpoints."""
     return not folder.done() and not storage.list_names(folder.at("progress"))

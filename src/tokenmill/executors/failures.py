@@ -12,6 +12,7 @@ r"""Failure classes and the retry policy: pure functions of attempt records.
     preempted   another job took its place                    |  tried again, at most max_lost times;
     cancelled   the task was cancelled                        |  nothing of it counts as the user's
     launch      the scheduler could not start it              |  own error
+    network     a server stayed busy or silent                |
     killed      a signal ended the process                    |
     lost        its heartbeat expired                        /
 
@@ -33,6 +34,7 @@ from tokenmill.errors import (
     HangError,
     InputError,
     MissingExtraError,
+    NetworkError,
     StartError,
     WorldError,
 )
@@ -44,7 +46,7 @@ _GANG_CLASSES = {WorldError: "mistake", HangError: "hang", StartError: "launch"}
 """Other gang errors mean that a peer is gone; if it failed by its own error, it has recorded that."""
 OWN = ("mistake", "error", "disk", "hang")
 """Classes that count as errors of the entry."""
-LOST = ("node", "preempted", "cancelled", "launch", "killed", "lost")
+LOST = ("node", "preempted", "cancelled", "launch", "network", "killed", "lost")
 """Classes that are not blamed on the shard until they recur ``max_lost`` times."""
 CLASSES = (*OWN, "oom", "timeout", "cut", *LOST)
 STATES: Mapping[str, str] = {
@@ -67,7 +69,7 @@ _BAD_SHARDS = 3
 """Different shards that fail on one node before it is avoided."""
 _BAD_ATTEMPTS = 2
 """Attempts of a gang that end because of ranks on one node before it is avoided."""
-_NOT_THE_NODE = ("mistake", "cancelled", "preempted", "timeout", "cut")
+_NOT_THE_NODE = ("mistake", "cancelled", "preempted", "network", "timeout", "cut")
 
 
 def error_class(error: BaseException) -> str:
@@ -80,6 +82,8 @@ def error_class(error: BaseException) -> str:
     while seen is not None:
         if isinstance(seen, OSError) and seen.errno in (errno.ENOSPC, errno.EDQUOT):
             return "disk"
+        if isinstance(seen, NetworkError):
+            return "network"
         seen = seen.__cause__
     return "mistake" if isinstance(error, MISTAKES) else "error"
 
@@ -137,14 +141,19 @@ def quarantine_reason(records: Iterable[Mapping[str, Any]], resources: Resources
         return f"out of memory with {memory_cap(resources) / 1e9:.1f} GB; raise max_memory_bytes"
     if any(_at_cap(record, "timeout", "time_seconds", time_cap(resources)) for record in failed):
         return f"not done in {time_cap(resources):.0f} s; raise max_time_seconds, or make shards smaller"
-    lost = Counter(str(record["class"]) for record in worst if record.get("class") in LOST)
-    if lost.total() >= resources.max_lost:
-        kinds = ", ".join(f"{_times(count)} {kind}" for kind, count in sorted(lost.items()))
-        return (
-            f"its tasks ended {_times(lost.total())} before it was done ({kinds}{_first_ranks(failed)}); "
-            "it may be what ends them"
-        )
-    return ""
+    lost = [record for record in worst if record.get("class") in LOST]
+    return _lost_reason(lost, failed) if len(lost) >= resources.max_lost else ""
+
+
+def _lost_reason(lost: Sequence[Mapping[str, Any]], failed: Sequence[Mapping[str, Any]]) -> str:
+    if lost and lost[-1]["class"] == "network":  # its error has the fix
+        return _with_rank(lost[-1])
+    counts = Counter(str(record["class"]) for record in lost)
+    kinds = ", ".join(f"{_times(count)} {kind}" for kind, count in sorted(counts.items()))
+    return (
+        f"its tasks ended {_times(len(lost))} before it was done ({kinds}{_first_ranks(failed)}); "
+        "it may be what ends them"
+    )
 
 
 def _times(count: int) -> str:

@@ -32,11 +32,12 @@ from tokenmill import storage
 from tokenmill.errors import IdentityError, InputError, StorageError, VersionError
 from tokenmill.executors.commits import Commits, merge_commits
 from tokenmill.executors.failures import quarantine_reason
+from tokenmill.executors.inputs.listing import files_of_paths
 from tokenmill.executors.job import Job, Resources, Sharding, Tolerance
 from tokenmill.executors.latest import hide_latest, show_latest
 from tokenmill.executors.plan import InputFile, Plan, dump_plan, load_header, load_plan, make_plan
 from tokenmill.executors.secrets import Redactor
-from tokenmill.executors.sources import Source, differences, digest_of, recorded_source, short_names
+from tokenmill.executors.sources import Source, differences, digest_of, recorded_source
 
 FORMAT = 1
 """Version of the files in a job's folder."""
@@ -54,6 +55,11 @@ class JobFolder:
     def at(self, *parts: str) -> str:
         """URL of something in the folder."""
         return storage.join(self.url, *parts)
+
+    @property
+    def run_url(self) -> str:
+        """Folder of the job's run; empty if it is in none."""
+        return self.url.rpartition("/jobs/")[0]
 
     def _read_optional(self, *parts: str) -> dict[str, Any] | None:
         url = self.at(*parts)
@@ -145,7 +151,7 @@ class JobFolder:
 
     def publish_plan(self) -> None:
         """Make the plan from the inputs as they are now and publish it, unless there is one."""
-        files = {name: input_files(source, name) for name, source in self.sources.items()}
+        files = {name: input_files(source, name, self.run_url) for name, source in self.sources.items()}
         shards = make_plan(self.job, files)
         inputs = digest_of(files)
         header = {"format": FORMAT, "identity": self.record["identity"], "inputs": inputs}
@@ -439,8 +445,8 @@ class JobFolder:
         return True
 
 
-def input_files(source: Source, name: str) -> list[InputFile]:
-    """Files of an input, in order of logical names.
+def input_files(source: Source, name: str, run_url: str = "") -> list[InputFile]:
+    """Files of an input, in order of logical names; as the run at ``run_url`` has pinned them, if it has.
 
     Raises:
         InputError: a recipe input is missing, or the parent is not complete.
@@ -448,25 +454,17 @@ def input_files(source: Source, name: str) -> list[InputFile]:
     if source.folder:
         return _parent_files(source)
     if source.parts:
-        return _files_of_parts(source.parts, name)
-    by_url: dict[str, storage.FileInfo] = {}
-    for path in source.paths:
-        infos = storage.list_files(path)
-        if not infos:
-            raise InputError("no such input", where=f"input {name}", got=path, fix="check the path")
-        by_url |= {info.url: info for info in infos}
-    names = short_names(sorted(by_url))
-    files = [InputFile(url=url, name=names[url], num_bytes=by_url[url].num_bytes) for url in by_url]
-    return sorted(files, key=lambda file: file.name)
+        return _files_of_parts(source.parts, name, run_url)
+    return files_of_paths(source.paths, name, run_url)
 
 
-def _files_of_parts(parts: Sequence[Source], name: str) -> list[InputFile]:
+def _files_of_parts(parts: Sequence[Source], name: str, run_url: str) -> list[InputFile]:
     """Files of all parts; if there are several, each part has a folder in the logical names."""
     ports = [f"{part.folder.rpartition('-')[0]}/{part.port}" for part in parts if part.folder]
     labels = [*differences(ports), "paths"]  # only the last part may be paths
     renamed = []
     for part, label in zip(parts, labels, strict=False):
-        files = input_files(part, name)
+        files = input_files(part, name, run_url)
         short = [file.name.removeprefix(f"{part.port}/" if part.folder else "") for file in files]
         names = [f"{label}/{each}" for each in short] if len(parts) > 1 else short
         renamed += [replace(file, name=each) for file, each in zip(files, names, strict=True)]

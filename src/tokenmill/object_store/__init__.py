@@ -1,9 +1,9 @@
-"""Files in S3-compatible object stores: every request is counted, and retried until a deadline.
+"""Files in S3-compatible stores and on web servers: requests are counted, and retried until a deadline.
 
-    storage ──> S3Store ──> Client ──> s3fs's client ──> the server
-                s3.py       client.py
-                S3Reader, S3Writer
-                files.py
+    storage ──> S3Store: s3.py, files.py ──> Client: client.py ──> s3fs's client ──> the server
+           └──> WebStore: web.py, HubStore: hub.py ──> WebClient: web_client.py ──> urllib ──> the server
+
+``ranges`` makes a seekable file of any of them, and ``versions`` notices one that has changed.
 
 A response can be lost after the server has executed the request, so a retry may be refused because of its
 own first try. Every writer therefore stores a nonce in the object's metadata, and reads it back after a lost

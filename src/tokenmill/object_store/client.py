@@ -21,7 +21,7 @@ from typing import Any
 
 import fsspec
 
-from tokenmill.errors import MissingExtraError, StorageError
+from tokenmill.errors import MissingExtraError, NetworkError, StorageError
 
 _BUSY_STATUS = {408, 429, 500, 502, 503, 504}
 _BUSY_CODES = {
@@ -144,7 +144,7 @@ class Client:
             FileNotFoundError: the object does not exist.
             PermissionError: it may not be read or written.
             RefusedError: the store refuses for another reason.
-            StorageError: there was no response before the deadline.
+            NetworkError: there was no response before the deadline.
         """
         started = time.monotonic()
         tries = 0
@@ -216,8 +216,8 @@ class Client:
             return self._filesystem
 
 
-def _deadline_error(url: str, tries: int, seconds: float, error: Exception) -> StorageError:
-    return StorageError(
+def _deadline_error(url: str, tries: int, seconds: float, error: Exception) -> NetworkError:
+    return NetworkError(
         "the object store did not complete a request",
         where=url,
         expected="an answer before the deadline",

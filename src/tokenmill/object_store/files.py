@@ -1,6 +1,6 @@
 """Reading and writing one object as a file.
 
-S3Reader   ranged reads in blocks that grow, so that a header costs little and a whole file few requests
+S3Reader   reads by ranges; see ``ranges``
 S3Writer   a small object is one PUT; a larger one is a multipart upload, aborted if its writer fails
 """
 
@@ -9,21 +9,22 @@ import contextlib
 import hashlib
 import io
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, Protocol
 
 import fsspec
 
-from tokenmill.errors import InputError, StorageError
+from tokenmill.errors import StorageError
 from tokenmill.object_store.client import Client, RefusedError
 from tokenmill.object_store.names import bucket_and_key
+from tokenmill.object_store.ranges import BLOCK_BYTES, Blocks, Check, RangeReader
+from tokenmill.object_store.versions import FileState, tag_of
 
 NONCE = "tokenmill-nonce"
 """Metadata: identifies the writer."""
 SHA256 = "tokenmill-sha256"
 """Metadata: SHA-256 of the bytes, of objects that were stored by one PUT."""
-_FIRST_BLOCK_BYTES = 1 << 20
-_MAX_BLOCK_BYTES = 16 << 20
+_MAX_REQUEST_BYTES = 16 << 20
 _PART_BYTES = 8 << 20
 _EQUAL_PARTS, _PARTS_TO_DOUBLE = 8000, 80
 _MAX_PART_BYTES = 5 << 30
@@ -47,111 +48,57 @@ def md5_of(data: bytes | bytearray) -> str:
     return base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
 
 
-@contextlib.contextmanager
-def _as_input(url: str) -> Iterator[None]:
-    try:
-        yield
-    except FileNotFoundError as error:
-        raise InputError("file not found", where=url) from error
-    except PermissionError as error:
-        raise InputError(
-            "file not readable", where=url, got=str(error), fix="check its permissions"
-        ) from error
+def state_of(response: Mapping[str, Any]) -> FileState:
+    """State of an object, from a response to HEAD or GET, or from its row in a listing."""
+    total = response.get("ContentRange", "").rpartition("/")[2]  # a store may ignore the range
+    modified = response.get("LastModified")
+    return FileState(
+        num_bytes=int(total or response.get("ContentLength", response.get("Size"))),
+        tag=tag_of(response.get("ETag", "")),
+        modified=modified.timestamp() if modified else 0.0,
+    )
 
 
-class S3Reader(io.RawIOBase):
-    """Seekable reader of an object; no request is sent before the first read."""
+class _S3Object:
+    """An object as a ``RangeSource``; a long range takes several requests, so that each ends in time."""
 
     def __init__(self, client: Client, url: str) -> None:
-        super().__init__()
-        self._client = client
-        self._url = url
-        self._position = 0
-        self._size: int | None = None
-        self._etag = ""
-        self._start = 0
-        self._block = b""
-        self._next_bytes = _FIRST_BLOCK_BYTES
+        self._client, self._url = client, url
 
-    def readable(self) -> bool:
-        """Always true."""
-        return True
+    def state(self) -> FileState:
+        return state_of(self._call("head", "head_object"))
 
-    def seekable(self) -> bool:
-        """Always true."""
-        return True
+    def blocks(self, start: int, end: int, check: Check) -> Blocks:
+        while start < end:
+            stop = min(end, start + _MAX_REQUEST_BYTES)
+            try:
+                response = self._call("get", "get_object", Range=f"bytes={start}-{stop - 1}")
+            except RefusedError as error:
+                if error.status != 416:
+                    raise
+                check(self.state())  # beyond the end: an empty object, or one that has shrunk
+                return
+            check(state := state_of(response))
+            end = min(end, state.num_bytes)
+            body, first = response["Body"], start if response.get("ContentRange") else 0
+            stop = min(end, first + len(body))
+            for position in range(start - first, stop - first, BLOCK_BYTES):
+                yield body[position : position + BLOCK_BYTES]
+            start = stop
 
-    def tell(self) -> int:
-        """Position in bytes."""
-        return self._position
+    def close(self) -> None:
+        """Nothing is held between requests."""
 
-    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        """Move to a position in bytes."""
-        base = 0
-        if whence == io.SEEK_CUR:
-            base = self._position
-        elif whence == io.SEEK_END:
-            base = self._num_bytes()
-        self._position = max(0, base + offset)
-        return self._position
-
-    def readinto(self, buffer: Any) -> int:
-        """Read some bytes into a buffer; 0 at the end.
-
-        Raises:
-            InputError: there is no such object, or it may not be read.
-            StorageError: the object changed while it was read, or the store does not answer.
-        """
-        view = memoryview(buffer).cast("B")
-        offset = self._position - self._start
-        if not 0 <= offset < len(self._block):
-            if self._size is not None and self._position >= self._size:
-                return 0
-            self._fetch()
-            offset = self._position - self._start
-        data = self._block[offset : offset + len(view)]
-        view[: len(data)] = data
-        self._position += len(data)
-        return len(data)
-
-    def _num_bytes(self) -> int:
-        if self._size is None:
-            bucket, key = bucket_and_key(self._url)
-            with _as_input(self._url):
-                response = self._client.call("head", "head_object", self._url, Bucket=bucket, Key=key)
-            self._size = int(response["ContentLength"])
-        return self._size
-
-    def _fetch(self) -> None:
-        """Get the block that begins at the position."""
+    def _call(self, kind: str, method: str, **arguments: Any) -> Any:
         bucket, key = bucket_and_key(self._url)
-        start, last = self._position, self._position + self._next_bytes - 1
-        arguments: dict[str, Any] = {"Bucket": bucket, "Key": key, "Range": f"bytes={start}-{last}"}
-        try:
-            with _as_input(self._url):
-                response = self._client.call("get", "get_object", self._url, **arguments)
-        except RefusedError as error:
-            if error.status != 416:
-                raise
-            self._start, self._block = start, b""  # beyond the end: an empty object, for example
-            return
-        total = response.get("ContentRange", "").rpartition("/")[2]  # a store may ignore the range
-        self._start = start if total else 0
-        self._size = int(total or response["ContentLength"])
-        self._block = response["Body"]
-        self._next_bytes = min(4 * self._next_bytes, _MAX_BLOCK_BYTES)
-        self._check_etag(response.get("ETag", ""))
+        return self._client.call(kind, method, self._url, Bucket=bucket, Key=key, **arguments)
 
-    def _check_etag(self, etag: str) -> None:
-        if self._etag and etag != self._etag:
-            raise StorageError(
-                "an object changed while it was read",
-                where=self._url,
-                expected=f"ETag {self._etag}",
-                got=etag,
-                fix="leave inputs alone while a run reads them, then tokenmill resume",
-            )
-        self._etag = etag
+
+class S3Reader(RangeReader):
+    """Seekable reader of an object; no request is sent before the first read."""
+
+    def __init__(self, client: Client, url: str, version: str = "") -> None:
+        super().__init__(_S3Object(client, url), url, version)
 
 
 class Completion(Protocol):

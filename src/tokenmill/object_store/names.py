@@ -1,6 +1,6 @@
 """Descriptions of stored files and uploads, and parsing of S3 URLs."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -10,6 +10,10 @@ class FileInfo:
     url: str
     """Absolute path or URL."""
     num_bytes: int
+    version: str = field(default="", compare=False)
+    """See ``versions``; empty if the store knows the size alone."""
+    has_ranges: bool = field(default=True, compare=False)
+    """Whether its server can send a part of it."""
 
 
 @dataclass(frozen=True, kw_only=True)

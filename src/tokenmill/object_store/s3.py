@@ -28,7 +28,7 @@ from fsspec.utils import glob_translate
 
 from tokenmill.errors import StorageError
 from tokenmill.object_store.client import Client, RefusedError
-from tokenmill.object_store.files import NONCE, SHA256, S3Reader, S3Writer, md5_of
+from tokenmill.object_store.files import NONCE, SHA256, S3Reader, S3Writer, md5_of, state_of
 from tokenmill.object_store.names import FileInfo, FileRange, Upload, bucket_and_key
 
 _CONDITION_REFUSED = {400, 405, 501}
@@ -123,9 +123,9 @@ class S3Store:
         wanted = (data if total else data[start:])[:count]
         return FileRange(data=wanted, num_bytes=int(total or len(data)), version=response.get("ETag", ""))
 
-    def open(self, url: str) -> S3Reader:
-        """An object for seekable reading."""
-        return S3Reader(self.client, url)
+    def open(self, url: str, version: str = "") -> S3Reader:
+        """An object for seekable reading, which must have a version unless that is empty."""
+        return S3Reader(self.client, url, version)
 
     # writing
 
@@ -247,7 +247,7 @@ class S3Store:
             return self._glob(url)
         infos = list(self._infos(f"{url}/"))
         if not infos and bucket_and_key(url)[1] and (head := self.head(url)) is not None:
-            return [FileInfo(url=url, num_bytes=int(head["ContentLength"]))]
+            return [_info(url, head)]
         return infos
 
     def _glob(self, url: str) -> list[FileInfo]:
@@ -267,7 +267,7 @@ class S3Store:
             for item in page.get("Contents", []):
                 if not item["Key"].endswith("/"):  # some stores keep folders as objects
                     url = f"{protocol}://{bucket}/{item['Key']}"
-                    yield FileInfo(url=url, num_bytes=int(item["Size"]))
+                    yield _info(url, item)
 
     def _pages(self, prefix_url: str, more: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
         bucket, prefix = bucket_and_key(prefix_url)
@@ -314,6 +314,11 @@ class S3Store:
         arguments: dict[str, Any] = {"Bucket": bucket, "Key": key, "UploadId": upload.upload_id}
         with contextlib.suppress(FileNotFoundError):
             self.client.call("delete", "abort_multipart_upload", upload.url, **arguments)
+
+
+def _info(url: str, response: Mapping[str, Any]) -> FileInfo:
+    state = state_of(response)
+    return FileInfo(url=url, num_bytes=state.num_bytes, version=state.version)
 
 
 def _is_whole(response: Mapping[str, Any]) -> bool:

@@ -5,6 +5,8 @@ which is cheap in a memory-mapped file; a remote file is read whole by its first
 """
 
 import contextlib
+import errno
+import io
 import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, BinaryIO
@@ -25,6 +27,42 @@ _TEXT_NAMES = ("content", "raw_content", "body", "document", "article", "code")
 Repair = Callable[[Any], Any]
 _BAD = object()
 """An unreadable value: a date out of range, for example."""
+
+
+class _Watched:
+    """A file that remembers why it could not be read: Arrow may report that as it reports damage."""
+
+    closed = False
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file, self.tell = file, file.tell
+        self._failure: BaseException | None = None
+
+    def read(self, size: int = -1) -> bytes:
+        return bytes(self._call(self._file.read, size))
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        return int(self._call(self._file.seek, offset, whence))
+
+    def close(self) -> None:
+        """Nothing to do: the file belongs to the caller."""
+
+    def _call(self, method: Callable[..., Any], *arguments: int) -> Any:
+        try:
+            return method(*arguments)
+        except BaseException as error:
+            # a damaged footer may ask for impossible places and sizes
+            if (
+                not isinstance(error, ValueError | OverflowError)
+                and getattr(error, "errno", 0) != errno.EINVAL
+            ):
+                self._failure = self._failure or error
+            raise
+
+    def raise_failure(self) -> None:
+        """Raise the first error of the file itself, if there was one."""
+        if self._failure is not None:
+            raise self._failure
 
 
 def has_text(names: Sequence[str], source: ReadContext) -> bool:
@@ -56,20 +94,25 @@ def read_parquet(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
         InputError: no column holds the text, and ``missing_column`` is ``stop``.
     """
     parquet = optional("pyarrow.parquet", "reading Parquet files")
+    piece, watched = source.piece, _Watched(file)
+    storage.expect(file, 0, 0)  # only the footer shows which bytes belong to the piece
     try:
-        table = parquet.ParquetFile(file, pre_buffer=False, buffer_size=1 << 20)
+        table = parquet.ParquetFile(watched, pre_buffer=False, buffer_size=1 << 20)
         names = table.schema_arrow.names
     except _arrow_errors() as error:
-        if source.is_first and source.piece.num_bytes:
+        watched.raise_failure()
+        if source.is_first and piece.num_bytes:
             source.fault("damaged", "its end", str(error).splitlines()[0])
         return
     has_text_column = has_text(names, source)
+    groups = [table.metadata.row_group(index) for index in range(table.metadata.num_row_groups)]
+    starts = [_start_of(group, piece.num_bytes) for group in groups]
+    storage.expect(file, piece.start, min((at for at in starts if at >= piece.end), default=piece.num_bytes))
     row = 0
-    for index in range(table.metadata.num_row_groups):
-        group = table.metadata.row_group(index)
-        if source.piece.start <= _start_of(group, source.piece.num_bytes) < source.piece.end:
+    for index, (group, start) in enumerate(zip(groups, starts, strict=True)):
+        if piece.start <= start < piece.end:
             if has_text_column:
-                yield from _row_group(table, index, row, source)
+                yield from _row_group(table, index, row, source, watched)
             else:
                 source.fault("no_text", f"row {row}", "a missing column", count=group.num_rows)
         row += group.num_rows
@@ -84,7 +127,7 @@ def _start_of(group: Any, num_bytes: int) -> int:
     return int(min(max(start, 0), num_bytes - 1))
 
 
-def _row_group(table: Any, index: int, row: int, source: ReadContext) -> Iterator[Document]:
+def _row_group(table: Any, index: int, row: int, source: ReadContext, file: _Watched) -> Iterator[Document]:
     group = table.metadata.row_group(index)
     rows = max(1, min(_MAX_ROWS, _BATCH_BYTES * group.num_rows // max(1, group.total_byte_size)))
     end = row + group.num_rows
@@ -94,6 +137,7 @@ def _row_group(table: Any, index: int, row: int, source: ReadContext) -> Iterato
             yield from _documents(batch, row, source)
             row += batch.num_rows
     except _arrow_errors() as error:
+        file.raise_failure()
         source.fault("damaged", f"row {row}", str(error).splitlines()[0], count=end - row)
 
 
@@ -118,7 +162,8 @@ def read_arrow(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
         return
     arrow = optional("pyarrow", "reading Arrow files")
     with contextlib.ExitStack() as stack:
-        data: Any = file
+        storage.expect(file, 0, None)
+        data: Any = _Watched(file)
         if is_mapped:
             data = stack.enter_context(arrow.memory_map(str(storage.local_path(piece.url))))
         yield from _read_batches(_batches(data, source), source, is_mapped)
@@ -168,6 +213,8 @@ def _batches(data: Any, source: ReadContext) -> Iterator[tuple[int, Any]]:
         try:
             table = ipc.open_file(data)
         except errors:
+            if isinstance(data, _Watched):
+                data.raise_failure()
             data.seek(0)
             stream = ipc.open_stream(data)
             _ = stream.schema.names  # raises for undecodable names
@@ -181,6 +228,8 @@ def _batches(data: Any, source: ReadContext) -> Iterator[tuple[int, Any]]:
     except StopIteration:
         return
     except errors as error:
+        if isinstance(data, _Watched):
+            data.raise_failure()
         if source.piece.start <= offset < source.piece.end:
             source.fault("damaged", f"byte {offset}", str(error).splitlines()[0])
 

@@ -133,6 +133,7 @@ def stored_text(file: BinaryIO, source: ReadContext) -> StoredText:
         return StoredText(head=utf8_head, whole=None, form=form)
     if not source.is_first:
         return StoredText(head=utf8_head, whole=iter(()))
+    storage.expect(file, 0, None)
     blocks = itertools.chain(first, _plain_blocks(file) if blocks is None else blocks)
     return StoredText(head=utf8_head, whole=as_utf8(blocks, form), form=form)
 

@@ -18,7 +18,7 @@ import zstandard
 
 DAMAGE = (zlib.error, zstandard.ZstdError)
 """Errors that damaged members raise."""
-_SCAN_BYTES, _PROBE_BYTES = 1 << 20, 1 << 12
+_SCAN_BYTES, _PROBE_BYTES = 1 << 16, 1 << 12
 _ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"
 _SKIPPABLE = tuple(bytes((number,)) + b"\x2a\x4d\x18" for number in range(0x50, 0x60))
 _DICTIONARY = b"\x5d\x2a\x4d\x18"

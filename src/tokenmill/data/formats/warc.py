@@ -20,6 +20,7 @@ from tokenmill.data.formats.bodies import decode_body, is_binary
 from tokenmill.data.formats.encodings import decode_html
 from tokenmill.data.formats.members import WARC_MARK, MemberReader, RecordMark, find_member
 from tokenmill.data.formats.reading import Account, ReadContext
+from tokenmill.paths import plain_url
 
 __all__ = ["WARC_MARK", "Account", "MemberReader", "RecordMark", "find_member", "page_of", "read_warc"]
 
@@ -122,7 +123,7 @@ def _document(page: "_Page", headers: Any, account: Account) -> Document:
 def wants_text(source: ReadContext) -> bool:
     """Whether records of extracted text are wanted, rather than pages."""
     asked = source.config.archive_records
-    return asked == "text" or (asked == "auto" and source.piece.url.lower().endswith(WET))
+    return asked == "text" or (asked == "auto" and plain_url(source.piece.url).lower().endswith(WET))
 
 
 def _record_skip_reason(record: Any, source: ReadContext) -> str:

@@ -34,6 +34,7 @@ from tokenmill.executors.control.postmortem import (
 )
 from tokenmill.executors.control.widths import LaunchSizer
 from tokenmill.executors.graph import Node, lay_out, refuse_foreign, write_run
+from tokenmill.executors.inputs.pins import pin_inputs
 from tokenmill.executors.job import Recipe, Resources
 from tokenmill.executors.latest import refresh_latest, show_latest
 from tokenmill.executors.launch import Executor, Launch, Obstacle, Scheduler, launches_of, new_token
@@ -125,6 +126,8 @@ def _prepare(
         if storage.exists(node.folder.at("job.yaml")) and node.folder.job.tolerance != node.job.tolerance
     }
     write_run(recipe, run_url, nodes)
+    folders = [node.folder for node in nodes.values()]
+    pin_inputs(run_url, folders, retry_failed=retry_failed, is_successor=is_successor)
     for name, node in nodes.items():
         if not is_successor:
             storage.remove(node.folder.at("cancelled.json"))

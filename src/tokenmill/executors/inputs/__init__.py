@@ -1,1 +1,15 @@
-"""Inputs of recipes: from what a user typed to files. ``finder`` checks them when a recipe is loaded."""
+"""Inputs of recipes: from what a user typed to the files that a run is planned on.
+
+    commoncrawl://DUMP#first=10 ── options ── listing ──┬─ crawl        dumps and paths files
+                                                        ├─ hub_dataset  configurations and splits
+                                                        └─ storage      files, folders, globs
+
+``finder`` checks the inputs when a recipe is loaded, and ``cache`` keeps their listings for the command.
+``pins`` records the listings of remote ones in the run
+folder, so that all jobs and tasks read one version and none lists them again.
+
+>>> from tokenmill.executors.inputs.options import split_options
+>>> location, options = split_options("crawl/*.warc.gz#share=0.05#seed=7")
+>>> location, options.share, options.seed
+('crawl/*.warc.gz', 0.05, 7)
+"""

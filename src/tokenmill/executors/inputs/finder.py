@@ -12,15 +12,21 @@ from typing import Any
 import tokenmill
 from tokenmill import storage
 from tokenmill.config import Place
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import ConfigError, InputError, NetworkError
+from tokenmill.executors.inputs.crawl import is_paths_file
+from tokenmill.executors.inputs.listing import list_input
+from tokenmill.executors.inputs.options import split_options
 from tokenmill.executors.job import Result
 from tokenmill.executors.latest import pinned
 from tokenmill.executors.other_runs import FormatOption, find_result, refuse_mixed, result_named
+from tokenmill.executors.run_state import folders_of
 
-__all__ = ["HOME", "InputFinder", "check_files", "input_url"]
+__all__ = ["FETCH_RUN", "HOME", "InputFinder", "check_files", "input_url"]
 
 HOME = (Path(tokenmill.__file__).parent / "configs").resolve().parent
 """Holds ``configs`` and ``slurm``: the checkout, reached through symlinks, or the installed package."""
+FETCH_RUN = ".fetch"
+"""Run folder of ``tokenmill fetch``, within the folder that it fills."""
 _JOB_OUTPUT_PREFIX = "input:"
 """Prefix of a path that another job of the recipe will write."""
 
@@ -52,10 +58,14 @@ def check_files(value: Any, place: Place) -> None:
 def input_url(url: str) -> str:
     """Absolute URL of a recipe input, relative to the working directory or else to the installation."""
     here = storage.absolute(url)
-    if storage.is_local(url) and not Path(url).is_absolute() and not storage.list_files(here):
+    if storage.is_local(url) and not Path(url).is_absolute() and not _has_files(here):
         there = str(HOME / url)
-        return there if storage.list_files(there) else here
+        return there if _has_files(there) else here
     return here
+
+
+def _has_files(url: str) -> bool:
+    return storage.exists(url) if is_paths_file(url) else bool(list_input(url))
 
 
 def _count_extensions(glob: str) -> str:
@@ -64,6 +74,32 @@ def _count_extensions(glob: str) -> str:
     files = storage.list_files(input_url(folder)) if folder and "*" not in folder else []
     endings = Counter(Path(file.url).suffix or "no ending" for file in files)
     return ", ".join(f"{count} {ending}" for ending, count in endings.most_common(6))
+
+
+def _files_of_result(result: Result, where: str) -> str:
+    """Glob of the committed files of a result, among which options can choose."""
+    run, _, folder = result.folder.rpartition("/jobs/")
+    link = storage.join(run, "latest", folder.rpartition("-")[0], result.port)
+    if not storage.is_local(link):
+        raise InputError(
+            "no part can be taken of the result of a run in an object store",
+            where=where,
+            fix=f"after tokenmill gc, name its files: {result.folder}/data/{result.port}#first=N",
+        )
+    return f"{link}/**"
+
+
+def _refuse_unfetched(url: str, where: str) -> None:
+    """Refuse a path at or below a folder that ``tokenmill fetch`` has not yet filled."""
+    folders = (storage.local_path(url), *storage.local_path(url).parents) if storage.is_local(url) else ()
+    for run in (str(folder / FETCH_RUN) for folder in folders):
+        if storage.exists(f"{run}/run.json") and folders_of(run)["fetch"].manifest() is None:
+            raise InputError(
+                "the folder is not completely fetched",
+                where=where,
+                got=url,
+                fix=f"tokenmill resume {shlex.quote(run)}",
+            )
 
 
 class InputFinder:
@@ -107,25 +143,32 @@ class InputFinder:
         return tuple(self._url(name, text, where, functools.partial(spell, text)) for text in paths)
 
     def _url_unchecked(self, text: str) -> str:
-        with contextlib.suppress(InputError):
+        with contextlib.suppress(InputError, NetworkError):
             return self._url("", text, "", str)
         return input_url(text)
 
     def _url(self, name: str, text: str, where: str, spell: FormatOption) -> str:
-        url = pinned(input_url(text))
-        files = storage.list_files(url)
-        exists = bool(files) or storage.exists(url)
-        if result := result_named(text, is_path=exists):
-            self.results[storage.absolute(result)] = find_result(result, where, spell)
+        location = split_options(text)[0]
+        options = text.removeprefix(location)
+        url = pinned(input_url(location)) + options
+        place = url.removesuffix(options)
+        files = list_input(url)
+        exists = bool(files) or (not storage.is_hub(place) and storage.exists(place))
+        if result := result_named(location, is_path=exists):
+            found = find_result(result, where, lambda new: spell(new + options))
+            if options:
+                return self._url(name, _files_of_result(found, where) + options, where, spell)
+            self.results[storage.absolute(result)] = found
             return storage.absolute(result)
+        _refuse_unfetched(place, where)
         if not files:
-            if "*" in text and (others := _count_extensions(text)):
+            if "*" in text and (others := _count_extensions(location)):
                 raise InputError(
                     f"no file matches the input {name!r}",
                     where=where,
                     expected=text,
                     got=others,
-                    fix=f"{spell(text.rpartition('/')[0])}, which takes all of them",
+                    fix=f"{spell(location.rpartition('/')[0] + options)}, which takes all of them",
                 )
             raise InputError(
                 f"the input {name!r} is {'an empty folder' if exists else 'not there'}",
@@ -138,5 +181,5 @@ class InputFinder:
             raise InputError(
                 f"the input {name!r} is empty", where=where, got=f"{url}: {len(files)} files, 0 bytes"
             )
-        refuse_mixed(name, text, [file.url for file in files], where, spell)
+        refuse_mixed(name, location, [file.url for file in files], where, spell)
         return url

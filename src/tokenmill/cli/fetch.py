@@ -1,0 +1,75 @@
+"""``tokenmill fetch``: a run of one job that copies an input; its run folder is hidden in the copy."""
+
+from typing import Annotated
+
+import typer
+
+from tokenmill import storage
+from tokenmill.cli.command import Output, command
+from tokenmill.cli.notifications import NotifyOptions
+from tokenmill.cli.placement import PlacementOptions, make_executor
+from tokenmill.cli.run import DriverArguments, drive_run, serve_torchrun_rank, with_secrets
+from tokenmill.config import Place
+from tokenmill.errors import IdentityError
+from tokenmill.executors.inputs.finder import FETCH_RUN, InputFinder
+from tokenmill.executors.job import Job, Recipe, Resources, Sharding
+from tokenmill.executors.run_state import read_run
+
+__all__ = ["fetch"]
+
+_SHARD_BYTES = 1_000_000_000
+"""An interruption loses the shard at work."""
+_NUM_TASKS = 8
+"""Servers limit the connections of one site."""
+
+
+@command
+def fetch(
+    source: Annotated[
+        str, typer.Argument(help="An input: commoncrawl://DUMP, hf://datasets/OWNER/NAME, a URL.")
+    ],
+    folder: Annotated[str, typer.Argument(help="Folder for its files; new, or to continue.")],
+    *,
+    placement: PlacementOptions,
+    telling: NotifyOptions,
+    output: Output,
+) -> None:
+    """Copy an input into a folder, for nodes without internet; the same command continues."""
+    folder = str(storage.local_path(storage.absolute(folder)))
+    run_dir = storage.join(folder, FETCH_RUN)
+    serve_torchrun_rank(placement, run_dir)
+    finder = InputFinder(True, Place("tokenmill fetch"))
+    urls = finder.urls("source", source)
+    _refuse_used(folder, urls)
+    job = Job(
+        name="fetch",
+        entry="tokenmill.data.fetch.run",
+        config={"folder": folder},
+        inputs={"source": "source"},
+        sharding=Sharding(target_bytes=_SHARD_BYTES, split_files=False),
+        resources=Resources(tasks=placement.workers or _NUM_TASKS),
+    )
+    recipe = Recipe(name="fetch", inputs={"source": urls}, jobs=(job,), results=finder.results)
+    executor = make_executor(placement, run_dir)
+    work = DriverArguments(
+        recipe=with_secrets(recipe, executor), executor=executor, detach=False, retry_failed=True
+    )
+    drive_run(work, run_dir, placement, telling, output)
+
+
+def _refuse_used(folder: str, urls: tuple[str, ...]) -> None:
+    """Refuse a folder with other files, which would become part of the input."""
+    run_dir = storage.join(folder, FETCH_RUN)
+    if storage.exists(storage.join(run_dir, "run.json")):
+        before = tuple(read_run(run_dir)["recipe"]["inputs"]["source"])
+        held = f"the files of {', '.join(before)}" if before != urls else ""
+    else:
+        held = ", ".join(storage.list_names(folder)[:5])
+    if held:
+        raise IdentityError(
+            "the folder holds other files",
+            where=folder,
+            expected=f"an empty folder, or one into which {urls[0]} was fetched",
+            got=held,
+            fix="name another folder",
+        )

@@ -1,0 +1,73 @@
+"""Copies of an input's files in a local folder, under their logical names, for nodes without internet.
+
+The folder is then an input with the same names and bytes, and so with the same shards and documents.
+"""
+
+import glob
+import hashlib
+import os
+import shutil
+from dataclasses import dataclass
+
+from tokenmill import storage
+from tokenmill.data.readers import open_piece
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.job import Piece, Task
+from tokenmill.executors.ports import Ports, ports
+
+__all__ = ["FetchConfig", "run"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class FetchConfig:
+    """Destination of the copies."""
+
+    folder: str
+    """Path of a folder that the nodes can read."""
+
+
+@ports(lambda config: Ports(needs=("source",), gives=("fetched",)))
+def run(config: FetchConfig, task: Task) -> None:
+    """Entry: copy the whole files of a shard (``split_files: false``); each appears when it is complete.
+
+    Raises:
+        ConfigError: the job's sharding cuts files.
+        InputError: a file is missing or has changed, or its name leads out of the folder.
+        StorageError: a copy could not be written.
+    """
+    rows = []
+    for piece in task.inputs("source"):
+        if piece.end - piece.start < piece.num_bytes:
+            fix = "--set jobs.JOB.sharding.split_files=false"
+            raise ConfigError("only whole files are fetched", where=f"job {task.job.name}", fix=fix)
+        num_bytes, digest = _copy(piece, str(storage.local_path(config.folder)), task.attempt)
+        rows.append({"name": piece.name, "bytes": num_bytes, "sha256": digest})
+        task.counters.add("files", 1)
+        task.counters.add("bytes", num_bytes)
+    with task.output(f"fetched/{task.shard_name}.jsonl") as file:
+        file.write(b"".join(map(storage.dump_json, rows)))
+
+
+def _copy(piece: Piece, folder: str, attempt: str) -> tuple[int, str]:
+    """Copy a file; returns its size and its SHA-256."""
+    if any(part.startswith(".") for part in piece.name.split("/")):
+        raise InputError(
+            "a file would be hidden in the folder, or outside it",
+            where=piece.url,
+            got=piece.name,
+            fix="leave it out of the source",
+        )
+    target = storage.join(folder, piece.name)
+    stem = f"{os.path.dirname(target)}/.{hashlib.sha256(os.fsencode(piece.name)).hexdigest()[:16]}"
+    partial = f"{stem}.{attempt}.partial"
+    with open_piece(piece) as (source, _), storage.create(partial) as copy:
+        shutil.copyfileobj(source, copy, 1 << 20)
+    try:
+        os.replace(partial, target)
+    except FileNotFoundError:  # another attempt was first, and has removed it
+        if not os.path.exists(target):
+            raise
+    for other in glob.glob(f"{glob.escape(stem)}.*.partial"):  # of attempts that were killed or are slower
+        storage.remove(other)
+    storage.sync_names(os.path.dirname(target))
+    return copy.num_bytes, copy.sha256

@@ -1,0 +1,161 @@
+"""Paths files, and the dumps of Common Crawl, which are known by theirs.
+
+    commoncrawl://CC-MAIN-2024-10 ──> MIRROR/crawl-data/CC-MAIN-2024-10/warc.paths.gz ──> MIRROR/LINE, …
+
+Source: commoncrawl.org/get-started. The mirror is a setting of fsspec, like those of S3.
+"""
+
+import contextlib
+import gzip
+import re
+import zlib
+from urllib.parse import quote
+
+from tokenmill import paths, storage, values
+from tokenmill.errors import FormatError, InputError, StorageError
+
+__all__ = ["SCHEME", "dump_paths_url", "is_paths_file", "listed_urls", "on_set_mirror"]
+
+SCHEME = "commoncrawl://"
+_MIRROR = "https://data.commoncrawl.org"
+_TOP = "crawl-data"
+_KINDS = ("warc", "wet", "wat", "robotstxt", "non200responses")
+_DUMP = re.compile(r"CC-MAIN-(\d{4})-(\d\d)\b")
+_WEEKS = {
+    2013: "20 48",
+    2014: "10 15 23 35 41 42 49 52",
+    2015: "06 11 14 18 22 27 32 35 40 48",
+    2016: "07 18 22 26 30 36 40 44 50",
+    2017: "04 09 13 17 22 26 30 34 39 43 47 51",
+    2018: "05 09 13 17 22 26 30 34 39 43 47 51",
+    2019: "04 09 13 18 22 26 30 35 39 43 47 51",
+    2020: "05 10 16 24 29 34 40 45 50",
+    2021: "04 10 17 21 25 31 39 43 49",
+    2022: "05 21 27 33 40 49",
+    2023: "06 14 23 40 50",
+    2024: "10 18 22 26 30 33 38 42 46 51",
+    2025: "05 08 13 18 21 26",
+}
+"""Year -> weeks of its dumps; only for suggestions, where a mirror does not list its own."""
+
+
+def is_paths_file(url: str) -> bool:
+    """Whether a URL names one file that lists others."""
+    return paths.plain_url(url).endswith((".paths", ".paths.gz")) and "*" not in url
+
+
+def dump_paths_url(name: str) -> str:
+    """URL of the paths file of ``commoncrawl://DUMP``, or of ``commoncrawl://DUMP/wet``.
+
+    Raises:
+        ConfigError: there is no such kind of file.
+        InputError: the mirror has no such dump.
+    """
+    dump, _, kind = name.removeprefix(SCHEME).strip("/").partition("/")
+    if kind and kind not in _KINDS:
+        raise values.unknown("kind of file", kind, _KINDS, name)
+    mirror = _mirror()
+    url = _below(mirror, f"{_TOP}/{dump}/{kind or 'warc'}.paths.gz")
+    if storage.exists(url):
+        return url
+    near = " or ".join(SCHEME + other for other in _nearest(dump, _dumps_of(mirror) - {dump}))
+    raise InputError(
+        f"unknown dump {dump!r}",
+        where=name,
+        expected=url,
+        got="no such file",
+        fix=(f"did you mean {near}? " if near else "") + "FSSPEC_COMMONCRAWL_MIRROR names another mirror",
+    )
+
+
+def on_set_mirror(url: str) -> str:
+    """URL of a file of a dump on the mirror that the user has set; unchanged if none is set."""
+    _, found, path = url.rpartition(f"/{_TOP}/")
+    is_set = storage.setting("commoncrawl", "mirror")
+    return _below(_mirror(), f"{_TOP}/{path}") if found and is_set else url
+
+
+def listed_urls(url: str) -> list[str]:
+    """URLs of the files that a paths file names, one a line; sorted, each once.
+
+    Raises:
+        InputError: the file is missing or names none, or a remote one names local files.
+        FormatError: it is damaged, or not text.
+    """
+    lines = [line for line in map(str.strip, _text_of(url).splitlines()) if line and line[0] != "#"]
+    if not lines:
+        raise InputError("a paths file names no file", where=url, expected="a path or a URL on each line")
+    relative = {line for line in lines if "://" not in line and not line.startswith("/")}
+    base = _base_of(url, min(relative)) if relative else ""
+    urls = {_below(base, line.removeprefix("./")) if line in relative else line for line in lines}
+    if not storage.is_local(url) and (local := next(filter(storage.is_local, urls), "")):
+        raise InputError(
+            "a remote paths file names a local file",
+            where=url,
+            expected="URLs, or relative paths",
+            got=local,
+            fix="if that is meant, copy the paths file here and name the copy",
+        )
+    return sorted({each.removeprefix("file://") for each in urls})
+
+
+def _text_of(url: str) -> str:
+    data = storage.read_bytes(url)
+    try:
+        data = gzip.decompress(data) if data.startswith(b"\x1f\x8b") else data
+        return data.decode("utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig")
+    except (OSError, EOFError, zlib.error, UnicodeDecodeError) as error:
+        raise FormatError(
+            "a paths file cannot be read",
+            where=url,
+            expected="lines of UTF-8, plain or compressed with gzip",
+            got=str(error),
+            fix="obtain it again",
+        ) from error
+
+
+def _base_of(url: str, line: str) -> str:
+    """Folder from which relative lines start.
+
+    That is the file's own, unless they begin with the name of a folder above it, as Common Crawl's do. A list
+    of Common Crawl that was downloaded alone refers to the mirror.
+    """
+    folder = (url.partition("?")[0] if storage.is_web(url) else url).rpartition("/")[0]
+    top, slash, _ = line.partition("/")
+    if not slash or (storage.is_local(url) and storage.exists(storage.join(folder, top))):
+        return folder
+    above, found, _ = f"{folder}/".rpartition(f"/{top}/")
+    if found and not above.endswith(":/"):
+        return above
+    return _mirror() if top == _TOP and storage.is_local(url) else folder
+
+
+def _below(base: str, path: str) -> str:
+    return f"{base}/{quote(path, safe='/%=+,:@') if storage.is_web(base) else path}"
+
+
+def _mirror() -> str:
+    return storage.absolute(storage.setting("commoncrawl", "mirror") or _MIRROR)
+
+
+def _dumps_of(mirror: str) -> set[str]:
+    """Names of the dumps that a mirror lists, or else of those that are known here."""
+    names: set[str] = set()
+    with contextlib.suppress(InputError, StorageError, OSError):  # the unknown dump is the error to report
+        if storage.is_web(mirror):
+            page = storage.read_bytes(f"{mirror}/{_TOP}/index.html").decode(errors="replace")
+            names = {match[0] for match in _DUMP.finditer(page)}
+        else:
+            names = set(storage.list_names(f"{mirror}/{_TOP}"))
+    return names or {f"CC-MAIN-{year}-{week}" for year, weeks in _WEEKS.items() for week in weeks.split()}
+
+
+def _nearest(dump: str, known: set[str]) -> list[str]:
+    """The two dumps that are nearest in time; the newest ones for a name without a date."""
+
+    def week_of(name: str) -> float:
+        match = re.search(r"(\d{4})(?:\D?(\d\d?))?", name)
+        return 52.2 * int(match[1]) + int(match[2] or 26) if match else 1e6
+
+    dated = sorted(name for name in known if re.search(r"\d{4}", name))
+    return sorted(dated, key=lambda name: abs(week_of(name) - week_of(dump)))[:2]

@@ -1,0 +1,71 @@
+"""Options at the end of an input, each ``#NAME=VALUE``.
+
+Inside a word, ``#`` means nothing to YAML or a POSIX shell, and it is never part of a request to a server.
+"""
+
+import os
+import re
+from dataclasses import dataclass, fields
+from typing import Any
+
+from tokenmill import storage, values
+from tokenmill.errors import ConfigError
+
+__all__ = ["InputOptions", "split_options"]
+
+_OPTIONS = re.compile(r"(?:#[a-z_]+=[^#/]*)+$")
+_NUMBERS = {"first": int, "share": float, "seed": int}
+
+
+@dataclass(frozen=True, kw_only=True)
+class InputOptions:
+    """Choice among the files of an input."""
+
+    config: str = ""
+    """Configuration of a data set of the Hub."""
+    split: str = ""
+    """Its split; several are joined by ``+``."""
+    share: float = 1.0
+    """Share of the files that is taken at random, at least one; a larger share holds every smaller one."""
+    seed: int = 0
+    """Seed of that choice."""
+    first: int = 0
+    """Number of files that are taken, in order of their names, after the share; 0: all."""
+
+
+def split_options(text: str) -> tuple[str, InputOptions]:
+    """An input without its options, and those; a local path that exists has none.
+
+    Raises:
+        ConfigError: an option is unknown, is given twice, or has a wrong value.
+    """
+    match = _OPTIONS.search(text)
+    if match is None or (storage.is_local(text) and os.path.exists(storage.absolute(text))):
+        return text, InputOptions()
+    given: dict[str, Any] = {}
+    known = [item.name for item in fields(InputOptions)]
+    for name, _, value in (pair.partition("=") for pair in match[0][1:].split("#")):
+        if name not in known:
+            raise values.unknown("option of an input", name, known, text)
+        if name in given:
+            raise ConfigError(f"the option {name} is given twice", where=text, fix="leave one out")
+        given[name] = _value(name, value, text)
+    if "seed" in given and "share" not in given:
+        raise ConfigError("a seed without a share", where=text, fix="add #share=0.1, or leave the seed out")
+    return text[: match.start()], InputOptions(**given)
+
+
+def _value(name: str, text: str, where: str) -> object:
+    try:
+        value = _NUMBERS[name](text) if name in _NUMBERS else text
+    except ValueError:
+        value = ""
+    if value == "" or (name == "first" and int(text) < 1) or (name == "share" and not 0 < float(text) <= 1):
+        expected = {"first": "1 or more", "share": "above 0 and at most 1", "seed": "a whole number"}
+        raise ConfigError(
+            f"a wrong value of {name}",
+            where=where,
+            expected=f"{expected.get(name, 'a name')}; every option begins with #",
+            got=repr(text),
+        )
+    return value

@@ -1,0 +1,198 @@
+"""Data sets and models of the Hugging Face Hub: listed a thousand files a request, and read by ranges.
+
+``huggingface_hub`` supplies the endpoint (``HF_ENDPOINT``) and the token (``HF_TOKEN``, or ``hf auth
+login``). Its file system is not used for reading, since it asks for every match of a glob and gives up within
+seconds.
+
+Source: huggingface.co/docs/hub/api.
+"""
+
+import json
+import re
+from dataclasses import dataclass, replace
+from typing import Any
+from urllib.parse import quote, unquote
+
+from fsspec.utils import glob_translate
+
+from tokenmill.errors import InputError, MissingExtraError
+from tokenmill.object_store.names import FileInfo
+from tokenmill.object_store.web import WebFile
+from tokenmill.object_store.web_client import Access, Refusal, WebClient
+
+__all__ = ["HubPath", "HubStore", "fixed_folder"]
+
+_URL = re.compile(r"hf://(datasets/)?([^/@]+/[^/@]+)(?:@(refs/(?:convert|pr)/[^/]+|[^/]+))?(?:/(.*))?")
+_NEXT_PAGE = re.compile(r'<([^>]+)>\s*;\s*rel="next"')
+_LOGIN = "hf auth login, or export HF_TOKEN=TOKEN (on SLURM, secrets: {HF_TOKEN: FILE} in the site's file)"
+
+
+@dataclass(frozen=True, kw_only=True)
+class HubPath:
+    """The parts of ``hf://datasets/OWNER/NAME@REVISION/PATH``; that of a model has no ``datasets/``."""
+
+    repository: str
+    """With ``datasets/`` for a data set."""
+    revision: str = ""
+    """A branch, a tag or a commit; the main branch if empty."""
+    path: str = ""
+
+    @classmethod
+    def of(cls, url: str) -> "HubPath":
+        """Parse a URL.
+
+        >>> HubPath.of("hf://datasets/team/web@refs/pr/3/data/*")
+        HubPath(repository='datasets/team/web', revision='refs/pr/3', path='data/*')
+
+        Raises:
+            InputError: it has another form.
+        """
+        match = _URL.fullmatch(url)
+        if match is None or match[2].startswith("datasets/"):
+            expected = "hf://datasets/OWNER/NAME or hf://OWNER/NAME, optionally with @REVISION and /PATH"
+            raise InputError("not the name of a data set or a model", where=url, expected=expected)
+        repository, path = (match[1] or "") + match[2], (match[4] or "").strip("/")
+        return cls(repository=repository, revision=unquote(match[3] or ""), path=path)
+
+    @property
+    def is_dataset(self) -> bool:
+        """Whether it is a data set, not a model."""
+        return self.repository.startswith("datasets/")
+
+    @property
+    def url(self) -> str:
+        """The URL."""
+        revision = f"@{quote(self.revision, safe='')}" if self.revision else ""
+        return f"hf://{self.repository}{revision}/{self.path}".rstrip("/")
+
+
+def fixed_folder(pattern: str) -> str:
+    """Folder of a glob, up to its first wildcard.
+
+    >>> fixed_folder("data/en/part-*/*.parquet"), fixed_folder("train.csv")
+    ('data/en', '')
+    """
+    return re.split(r"[*?\[]", pattern, maxsplit=1)[0].rpartition("/")[0]
+
+
+class HubStore:
+    """Files behind ``hf://``.
+
+    Raises:
+        MissingExtraError: ``huggingface_hub`` is not installed.
+        InputError: it is set to work offline.
+    """
+
+    def __init__(self, client: WebClient) -> None:
+        try:
+            import huggingface_hub.constants
+        except ImportError as error:
+            raise MissingExtraError.of("for hf://", "remote", "the Hugging Face Hub") from error
+        if huggingface_hub.constants.HF_HUB_OFFLINE:
+            fix = "unset it; for nodes without internet, first tokenmill fetch SOURCE FOLDER"
+            raise InputError("the Hub may not be asked", where="HF_HUB_OFFLINE", fix=fix)
+        self._client = client
+        self._library: Any = huggingface_hub
+        self._endpoint: str = huggingface_hub.constants.ENDPOINT.rstrip("/")
+        self._access = Access(headers=self._headers, error=self._error)
+
+    def file(self, url: str) -> WebFile:
+        """The file of a URL."""
+        address = f"{self._endpoint}/{_route(HubPath.of(url), 'resolve')}"
+        return WebFile(self._client, url, address, self._access)
+
+    def at_commit(self, url: str) -> str:
+        """A URL with the commit that its revision names now."""
+        place = HubPath.of(url)
+        if re.fullmatch("[0-9a-f]{40}", place.revision):
+            return place.url
+        info, _ = self._api(self._api_address(replace(place, path=""), "revision"), url)
+        return replace(place, revision=info["sha"]).url
+
+    def find(self, url: str) -> list[FileInfo]:
+        """Files below a URL, or matched by a glob, or the one named; in no order."""
+        place = HubPath.of(url)
+        if re.search(r"[*?]", place.path):
+            pattern = re.compile(glob_translate(place.path))
+            sizes = self._sizes_below(replace(place, path=fixed_folder(place.path)))
+            sizes = {path: size for path, size in sizes.items() if _is_at_or_below(path, pattern)}
+        else:
+            sizes = self._sizes_below(place) or self._size_of_file(place)
+        return [FileInfo(url=replace(place, path=path).url, num_bytes=size) for path, size in sizes.items()]
+
+    def _sizes_below(self, folder: HubPath) -> dict[str, int]:
+        """Path -> bytes of the files below a folder; none if it is no folder."""
+        address = self._api_address(folder, "tree") + "?recursive=true"
+        sizes: dict[str, int] = {}
+        while address:
+            try:
+                rows, address = self._api(address, folder.url)
+            except FileNotFoundError:
+                if sizes:
+                    raise
+                return {}
+            sizes |= {row["path"]: int(row["size"]) for row in rows if row["type"] == "file"}
+        return sizes
+
+    def _size_of_file(self, place: HubPath) -> dict[str, int]:
+        try:
+            return {place.path: self.file(place.url).state().num_bytes} if place.path else {}
+        except FileNotFoundError:
+            return {}
+
+    def _api_address(self, place: HubPath, action: str) -> str:
+        return f"{self._endpoint}/api/{'' if place.is_dataset else 'models/'}{_route(place, action)}"
+
+    def _api(self, address: str, url: str) -> tuple[Any, str]:
+        """Value of a response, and the address of its next page, if any."""
+        body, headers = self._client.read(address, self._access, url)
+        try:
+            value = json.loads(body)
+        except ValueError as error:
+            raise InputError(
+                "the Hub's answer is not JSON",
+                where=url,
+                got=repr(body[:100]),
+                fix=f"check HF_ENDPOINT, now {self._endpoint}, and the proxy",
+            ) from error
+        following = _NEXT_PAGE.search(headers.get("Link", ""))
+        return value, following[1] if following else ""
+
+    def _headers(self, address: str) -> dict[str, str]:
+        """The token, for the Hub alone; it is read anew each time, since it may have been renewed."""
+        is_sent = address.startswith(f"{self._endpoint}/")
+        is_sent &= not self._library.constants.HF_HUB_DISABLE_IMPLICIT_TOKEN
+        token = self._library.get_token() if is_sent else None
+        return {"Authorization": f"Bearer {token}"} if token else {}
+
+    def _error(self, refusal: Refusal) -> Exception:
+        code, message = (refusal.headers.get(f"X-Error-{name}", "") for name in ("Code", "Message"))
+        place = HubPath.of(refusal.url)
+        page, kind = f"{self._endpoint}/{place.repository}", "data set" if place.is_dataset else "model"
+        has_token = bool(self._headers(page))
+        again = "then the same command, or tokenmill resume RUN"
+        if code == "RevisionNotFound":
+            what, fix = f"the {kind} has no such revision", f"name one of {page}/commits"
+        elif code == "EntryNotFound" or (refusal.status == 404 and code != "RepoNotFound"):
+            return FileNotFoundError(refusal.url)
+        elif refusal.status == 401 and has_token:
+            what, fix = "the Hub refuses the token: it has expired or is wrong", f"{_LOGIN}; {again}"
+        elif code == "GatedRepo":
+            what, fix = f"the {kind} is gated", f"accept its terms at {page}; {_LOGIN}; {again}"
+        elif refusal.status in (401, 404):  # the Hub does not reveal private repositories
+            what, fix = f"no such {kind}, or a private one", f"check {page}; for a private one {_LOGIN}"
+        else:
+            what, fix = "the Hub refuses a request", f"check that the token may read {page}; {again}"
+        got = f"{refusal.status} {message or refusal.reason}"
+        return InputError(what, where=refusal.url, got=got, fix=fix)
+
+
+def _route(place: HubPath, action: str) -> str:
+    revision = quote(place.revision or "main", safe="")
+    return f"{quote(place.repository)}/{action}/{revision}/{quote(place.path)}".rstrip("/")
+
+
+def _is_at_or_below(path: str, pattern: re.Pattern[str]) -> bool:
+    """Whether a pattern matches a path or a folder above it."""
+    parts = path.split("/")
+    return any(pattern.match("/".join(parts[:end])) for end in range(1, len(parts) + 1))

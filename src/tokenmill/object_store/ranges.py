@@ -1,0 +1,247 @@
+"""A remote file as a seekable one, read in few requests and with few bytes to spare.
+
+    read ──> blocks in a cache ──> open streams, each one request for a range ──> RangeSource: S3, HTTP, …
+
+A caller that knows which span it will read says so, and gets it in one request. Outside the span, requests
+grow while reading is sequential, so that a header costs little and a whole file few requests.
+"""
+
+import contextlib
+import io
+from collections import OrderedDict
+from collections.abc import Callable, Generator, Iterator
+from dataclasses import dataclass
+from typing import Any, BinaryIO, Protocol
+
+from tokenmill.errors import InputError, NetworkError, StorageError
+from tokenmill.object_store.versions import FileState, size_of
+
+__all__ = ["BLOCK_BYTES", "Blocks", "Check", "OpenedFile", "RangeReader", "RangeSource", "input_errors"]
+
+BLOCK_BYTES = 1 << 16
+_MAX_CACHED_BLOCKS = 256
+_MAX_GAP_BYTES = 8 << 20
+"""Reading through a shorter gap is cheaper than a request, and what is passed stays in the cache."""
+_MAX_STREAMS = 4
+"""The columns of a large row group are read side by side."""
+_FIRST_REQUEST_BYTES, _MAX_REQUEST_BYTES = 1 << 20, 1 << 28
+_SLACK_BYTES = 2 * BLOCK_BYTES
+"""Asked for beyond a span, whose last record ends after it."""
+Blocks = Generator[bytes, None, None]
+Check = Callable[[FileState], None]
+
+
+class RangeSource(Protocol):
+    """One remote file. A missing one raises ``FileNotFoundError``, a forbidden one ``PermissionError``."""
+
+    def state(self) -> FileState:
+        """Size and tag of the file."""
+
+    def blocks(self, start: int, end: int, check: Check) -> Blocks:
+        """The bytes [start, end) in blocks of ``BLOCK_BYTES``, fewer only at the end of the file.
+
+        ``check`` is called with the state in each response, before any of its bytes are yielded.
+        """
+
+    def close(self) -> None:
+        """Free what is held."""
+
+
+@contextlib.contextmanager
+def input_errors(url: str) -> Iterator[None]:
+    """Convert errors of opening a file to ``InputError``."""
+    try:
+        yield
+    except FileNotFoundError as error:
+        raise InputError("file not found", where=url, fix="check the path, or put the file back") from error
+    except IsADirectoryError as error:
+        raise InputError("a folder where a file is wanted", where=url, fix="name the file") from error
+    except PermissionError as error:
+        raise InputError(
+            "file not readable", where=url, got=str(error), fix="check its permissions"
+        ) from error
+
+
+@dataclass(eq=False)
+class _Stream:
+    """A request that is being read."""
+
+    blocks: Blocks
+    position: int
+    end: int
+
+
+class RangeReader(io.RawIOBase):
+    """Seekable reader of a remote file; no request is sent before the first read.
+
+    It raises no ``OSError``, which readers of formats would take for damage.
+
+    Args:
+        source: the file.
+        url: for messages.
+        version: that the file must have; any if empty.
+    """
+
+    def __init__(self, source: RangeSource, url: str, version: str = "") -> None:
+        super().__init__()
+        self.name = url
+        self._source, self._version = source, version
+        self._state: FileState | None = None
+        self._position = 0
+        self._span: range | None = None
+        self._request_bytes = 0
+        self._cache: OrderedDict[int, bytes] = OrderedDict()
+        self._streams: list[_Stream] = []
+
+    def expect(self, start: int, end: int) -> None:
+        """Announce that the bytes [start, end) will be read, and few others."""
+        self._span = range(start - 1 - (start - 1) % BLOCK_BYTES, end)  # lines begin after a line end
+
+    def readable(self) -> bool:
+        """Always true."""
+        return True
+
+    def seekable(self) -> bool:
+        """Always true."""
+        return True
+
+    def tell(self) -> int:
+        """Position in bytes."""
+        return self._position
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        """Move to a position in bytes."""
+        base = 0
+        if whence == io.SEEK_CUR:
+            base = self._position
+        elif whence == io.SEEK_END:
+            base = self._num_bytes()
+        self._position = max(0, base + offset)
+        return self._position
+
+    def readinto(self, buffer: Any) -> int:
+        """Read some bytes into a buffer; 0 at the end.
+
+        Raises:
+            InputError: there is no such file, it may not be read, or it is of another version.
+            StorageError: the file changed while it was read, or the server does not answer.
+        """
+        view = memoryview(buffer).cast("B")
+        offset = self._position % BLOCK_BYTES
+        data = self._block(self._position - offset, offset + len(view))[offset : offset + len(view)]
+        view[: len(data)] = data
+        self._position += len(data)
+        return len(data)
+
+    def readall(self) -> bytes:
+        """The rest of the file."""
+        return b"".join(iter(lambda: self.read(BLOCK_BYTES), b""))
+
+    def close(self) -> None:
+        """End the open requests."""
+        while self._streams:
+            self._streams.pop().blocks.close()
+        self._cache.clear()
+        self._source.close()
+        super().close()
+
+    def _num_bytes(self) -> int:
+        if self._state is None and (known := size_of(self._version)) is not None:
+            return known  # the first read checks it
+        if self._state is None and self._span is not None:
+            self._block(0, 1)  # readers begin there, so this costs no request of its own
+        if self._state is None:
+            with input_errors(self.name):
+                self._check(self._source.state())
+        assert self._state is not None
+        return self._state.num_bytes
+
+    def _check(self, state: FileState) -> None:
+        state.check(self.name, self._version)
+        if self._state is not None and not state.matches(self._state.version):
+            raise StorageError(
+                "a file changed while it was read",
+                where=self.name,
+                expected=f"size and tag {self._state.version}",
+                got=state.version,
+                fix="leave inputs alone while a run reads them, then tokenmill resume",
+            )
+        self._state = state
+
+    def _block(self, start: int, wanted_bytes: int) -> bytes:
+        """The block that begins at a byte; empty beyond the end of the file."""
+        if start in self._cache:
+            self._cache.move_to_end(start)
+            return self._cache[start]
+        if self._state is not None and start >= self._state.num_bytes:
+            return b""
+        near = [s for s in self._streams if start - _MAX_GAP_BYTES <= s.position <= start < s.end]
+        stream = max(near, key=lambda s: s.position) if near else self._request(start, wanted_bytes)
+        self._streams = [other for other in self._streams if other is not stream]
+        with input_errors(self.name), contextlib.ExitStack() as ending:
+            ending.callback(stream.blocks.close)
+            while stream.position <= start and (block := next(stream.blocks, b"")):
+                self._keep(stream.position, block)
+                stream.position += BLOCK_BYTES
+            if start < stream.position < stream.end:
+                ending.pop_all()
+                self._streams.append(stream)
+        return self._cache.get(start, b"")
+
+    def _keep(self, start: int, block: bytes) -> None:
+        self._cache[start] = block
+        self._cache.move_to_end(start)
+        if len(self._cache) > _MAX_CACHED_BLOCKS:
+            self._cache.popitem(last=False)
+
+    def _request(self, start: int, wanted_bytes: int) -> _Stream:
+        """A new stream from a block on, which ends before the next block that is cached."""
+        if self._span is not None and start in self._span:
+            end, self._request_bytes = self._span.stop + _SLACK_BYTES, 0
+        else:
+            first = _FIRST_REQUEST_BYTES if self._span is None else BLOCK_BYTES
+            grown = 4 * self._request_bytes if start - BLOCK_BYTES in self._cache else 0
+            self._request_bytes = min(max(first, grown), _MAX_REQUEST_BYTES)
+            end = start + max(self._request_bytes, wanted_bytes)
+        end = min([end + -end % BLOCK_BYTES, *(other for other in self._cache if other > start)])
+        while len(self._streams) >= (1 if self._span is None else _MAX_STREAMS):
+            self._streams.pop(0).blocks.close()
+        return _Stream(self._source.blocks(start, end, self._check), start, end)
+
+
+class OpenedFile:
+    """A file that fsspec has opened, as a ``RangeSource``; whatever its reads raise is a ``NetworkError``."""
+
+    def __init__(self, file: BinaryIO, url: str) -> None:
+        self._file, self._url = file, url
+
+    def state(self) -> FileState:
+        """Size of the file."""
+        return FileState(num_bytes=self._file.seek(0, io.SEEK_END))
+
+    def blocks(self, start: int, end: int, check: Check) -> Blocks:
+        """The bytes [start, end) in blocks."""
+        check(state := self.state())
+        for position in range(start, min(end, state.num_bytes), BLOCK_BYTES):
+            try:
+                yield self._read(position, min(BLOCK_BYTES, state.num_bytes - position))
+            except (FileNotFoundError, PermissionError):
+                raise
+            except Exception as error:  # every file system has errors of its own
+                raise NetworkError(
+                    "a remote file could not be read",
+                    where=f"{self._url} at byte {position}",
+                    got=f"{type(error).__name__}: {error}",
+                    fix="check the network, then tokenmill resume RUN",
+                ) from error
+
+    def _read(self, position: int, num_bytes: int) -> bytes:
+        self._file.seek(position)
+        block = self._file.read(num_bytes)
+        if len(block) < num_bytes:
+            raise EOFError(f"{len(block)} of {num_bytes} bytes")
+        return block
+
+    def close(self) -> None:
+        """Close the file."""
+        self._file.close()

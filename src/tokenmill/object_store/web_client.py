@@ -1,0 +1,259 @@
+"""GET requests to web servers: counted, and repeated after the wait that a server asks for.
+
+Sources: RFC 9110, 10.2.3 (Retry-After) and 15.4 (redirects); huggingface.co/docs/hub/rate-limits (RateLimit);
+status.commoncrawl.org (at most one retry a second; its own rate limits answer with 4xx, S3's with 503).
+"""
+
+import email.utils
+import functools
+import http.client
+import logging
+import random
+import re
+import ssl
+import threading
+import time
+import urllib.request
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from email.message import Message
+from urllib.parse import quote, urldefrag, urljoin, urlsplit
+
+import fsspec
+
+import tokenmill
+from tokenmill.errors import ConfigError, InputError, NetworkError
+
+__all__ = ["BROKEN", "Access", "Refusal", "Retries", "WebClient", "seconds_of"]
+
+BROKEN = (OSError, http.client.HTTPException)
+"""Errors of a connection."""
+_DEADLINE_SECONDS = 360.0
+"""Longer than a window of the Hub's rate limits."""
+_FIRST_DEADLINE_SECONDS = 30.0
+"""Until a host has answered once, so that a wrong address fails early."""
+_TIMEOUT_SECONDS = 60.0
+_MIN_WAIT_SECONDS, _MAX_WAIT_SECONDS = 1.0, 30.0
+_MAX_ASKED_SECONDS = 3600.0
+_LOGGED_SECONDS = 8.0
+"""Shorter waits are routine."""
+_MAX_REDIRECTS = 10
+_REDIRECTS = (301, 302, 303, 307, 308)
+_NEVER_SERVED = (501, 505)
+_BUSY = (408, 425, 429)
+_BUSY_BY_403 = ("data.commoncrawl.org",)
+_LIMIT_RESET = re.compile(r";\s*r\s*=\s*0\s*;\s*t\s*=\s*(\d+)")
+_URL_SIGNS = "%/:?@[]!$&'()*+,;=~"
+_log = logging.getLogger("tokenmill.storage")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Refusal:
+    """A response that a retry would only repeat."""
+
+    url: str
+    status: int
+    reason: str
+    headers: Message
+
+
+def _plain_error(refusal: Refusal) -> Exception:
+    got = f"{refusal.status} {refusal.reason}"
+    if refusal.status in (404, 410):
+        return FileNotFoundError(got)
+    fix = "check the address; if it is a signed one, it may have expired"
+    return InputError("the server refuses a request", where=refusal.url, got=got, fix=fix)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Access:
+    """Credentials for a service, and the meaning of its refusals."""
+
+    headers: Callable[[str], Mapping[str, str]] = lambda address: {}
+    """Headers for a request to an address, which after a redirect may be another service's."""
+    error: Callable[[Refusal], Exception] = _plain_error
+    """The error to raise."""
+
+
+class WebClient:
+    """Requests of one process. Proxies and certificates are those of the environment."""
+
+    def __init__(self, sleep: Callable[[float], None] = time.sleep) -> None:
+        self.sleep = sleep
+        self._counts: Counter[str] = Counter()
+        self._answering: set[str] = set()
+        self._lock = threading.Lock()
+
+    def counts(self) -> dict[str, int]:
+        """Requests so far: get, and the retries among them."""
+        with self._lock:
+            return dict(self._counts)
+
+    def count(self, kind: str) -> None:
+        """Count a request or a retry."""
+        with self._lock:
+            self._counts[kind] += 1
+
+    def deadline_seconds(self, address: str) -> float:
+        """Time without progress after which requests to an address are given up.
+
+        Raises:
+            ConfigError: the setting is not a number.
+        """
+        setting = fsspec.config.conf.get("web", {}).get("deadline_seconds", _DEADLINE_SECONDS)
+        try:
+            seconds = float(setting)
+        except ValueError as error:
+            raise ConfigError("not a number", where="FSSPEC_WEB_DEADLINE_SECONDS", got=setting) from error
+        is_known = urlsplit(address).netloc in self._answering
+        return seconds if is_known else min(seconds, _FIRST_DEADLINE_SECONDS)
+
+    def read(self, address: str, access: Access, url: str) -> tuple[bytes, Message]:
+        """Body and headers of a response; raises as ``open``."""
+        retries = Retries(self, address, url)
+        while True:
+            with self.open(address, access, retries, {}) as response:
+                try:
+                    return response.read(), response.headers
+                except BROKEN as error:
+                    problem = f"{type(error).__name__}: {error}"
+            retries.wait(problem)
+
+    def open(
+        self, address: str, access: Access, retries: "Retries", headers: Mapping[str, str]
+    ) -> http.client.HTTPResponse:
+        """A response with its body unread: a success, or 416 for a range beyond the end.
+
+        Raises:
+            FileNotFoundError: there is no such file.
+            InputError: the request is refused, or the address or the certificate is not valid.
+            NetworkError: the server stayed busy or silent until the deadline.
+        """
+        while True:
+            try:
+                response = self._follow(address, access, headers, retries.url)
+            except BROKEN as error:
+                _raise_if_lasting(error, retries.url)
+                retries.wait(f"{type(error).__name__}: {error}")
+                continue
+            status = response.status
+            if 200 <= status < 300 or status == 416:
+                return response
+            response.close()
+            if not _is_busy(status, response.url):
+                raise access.error(
+                    Refusal(url=retries.url, status=status, reason=response.reason, headers=response.headers)
+                )
+            retries.wait(f"{status} {response.reason}", _asked_seconds(response.headers))
+
+    def _follow(
+        self, address: str, access: Access, headers: Mapping[str, str], url: str
+    ) -> http.client.HTTPResponse:
+        """The response after all redirects; urllib's own handler would send credentials to any host."""
+        for _ in range(_MAX_REDIRECTS):
+            response = self._send(address, {**headers, **access.headers(address)})
+            if response.status not in _REDIRECTS or "Location" not in response.headers:
+                return response
+            response.close()
+            address = urljoin(address, response.headers["Location"])
+        raise InputError("the server redirects without end", where=url, fix="check the address")
+
+    def _send(self, address: str, headers: Mapping[str, str]) -> http.client.HTTPResponse:
+        parts = urlsplit(address)
+        if parts.scheme not in ("http", "https") or not parts.hostname or parts.username:
+            raise http.client.InvalidURL("expected https://HOST/PATH, without a user or password")
+        opener = urllib.request.OpenerDirector()
+        opener.add_handler(urllib.request.ProxyHandler())
+        opener.add_handler(urllib.request.HTTPHandler())
+        if parts.scheme == "https":
+            opener.add_handler(urllib.request.HTTPSHandler(context=_tls()))
+        request = urllib.request.Request(  # noqa: S310 - the scheme was checked
+            quote(urldefrag(address).url, safe=_URL_SIGNS),
+            headers={"User-Agent": f"tokenmill/{tokenmill.__version__}", **headers},
+        )
+        self.count("get")
+        response: http.client.HTTPResponse = opener.open(request, timeout=_TIMEOUT_SECONDS)
+        self._answering.add(parts.netloc)
+        return response
+
+
+class Retries:
+    """The failed tries of one request since it last made progress.
+
+    Attributes:
+        url: the file or input, for messages.
+    """
+
+    def __init__(self, client: WebClient, address: str, url: str) -> None:
+        self._client, self._address, self.url = client, address, url
+        self.reset()
+
+    def reset(self) -> None:
+        """Note progress."""
+        self._num_tries, self._waited_seconds, self._started = 0, 0.0, time.monotonic()
+
+    def wait(self, problem: str, asked_seconds: float = 0.0) -> None:
+        """Wait before the next try, at least as long as the server has asked.
+
+        Raises:
+            NetworkError: the deadline has passed.
+        """
+        if not self._num_tries:
+            self._started = time.monotonic()  # the caller may have held the response for long
+        self._num_tries += 1
+        seconds = max(self._waited_seconds, time.monotonic() - self._started)
+        if seconds >= self._client.deadline_seconds(self._address) or asked_seconds > _MAX_ASKED_SECONDS:
+            asked = f", and to wait {asked_seconds:.0f} s" if asked_seconds else ""
+            raise NetworkError(
+                "a server did not complete a request",
+                where=self.url,
+                got=f"{self._num_tries} tries in {seconds:.0f} s; the last: {problem}{asked}",
+                fix="when the server is back, the same command or tokenmill resume RUN; for nodes without "
+                "internet, first tokenmill fetch SOURCE FOLDER",
+            )
+        backoff = min(_MAX_WAIT_SECONDS, _MIN_WAIT_SECONDS * 1.5 ** min(self._num_tries - 1, 20))
+        pause = max(asked_seconds, backoff) + random.uniform(0, backoff / 2)  # tasks must not return together
+        if pause >= _LOGGED_SECONDS:
+            _log.warning("%s: %s; the next try is in %.0f s", self.url, problem, pause)
+        self._client.sleep(pause)
+        self._waited_seconds += pause
+        self._client.count("retries")
+
+
+def seconds_of(date: str) -> float:
+    """Seconds since 1970 of an HTTP date; 0 if it is none."""
+    parts = email.utils.parsedate_tz(date)
+    return float(email.utils.mktime_tz(parts)) if parts else 0.0
+
+
+def _asked_seconds(headers: Message) -> float:
+    """Wait that a response asks for; 0 if none."""
+    after = headers.get("Retry-After", "").strip()
+    now = seconds_of(headers.get("Date", "")) or time.time()
+    waits = [float(after) if after.isdecimal() else seconds_of(after) - now]
+    return max(0.0, *waits, *map(float, _LIMIT_RESET.findall(headers.get("RateLimit", ""))))
+
+
+def _is_busy(status: int, address: str) -> bool:
+    if status == 403:
+        return urlsplit(address).hostname in _BUSY_BY_403
+    return status in _BUSY or (status >= 500 and status not in _NEVER_SERVED)
+
+
+def _raise_if_lasting(error: Exception, url: str) -> None:
+    """Raise ``InputError`` for errors of a connection that no retry would change."""
+    if isinstance(error, http.client.InvalidURL):
+        raise InputError("not a valid address", where=url, got=str(error), fix="check it") from error
+    if isinstance(reason := getattr(error, "reason", None), ssl.SSLCertVerificationError):
+        raise InputError(
+            "the server's certificate is not trusted",
+            where=url,
+            got=str(reason),
+            fix="export SSL_CERT_FILE=FILE, with the certificates of your site",
+        ) from error
+
+
+@functools.cache
+def _tls() -> ssl.SSLContext:
+    return ssl.create_default_context()

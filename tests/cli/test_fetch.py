@@ -1,0 +1,39 @@
+"""``tokenmill fetch``: it continues after an outage, and its folder gives what its source gives."""
+
+from lib.web_mock import Reply
+from remote_inputs import DUMP, dump, invoke, outputs, read
+
+from tokenmill import storage
+
+SOURCE = f"commoncrawl://{DUMP}"
+
+
+def test_a_fetch_continues_and_gives_the_same_files(web, tmp_path, monkeypatch):
+    monkeypatch.setattr("tokenmill.cli.fetch._SHARD_BYTES", 10_000)
+    archives, folder = dump(web.root), tmp_path / "copy"
+    web.cut_bytes = 20_000
+    web.fault = lambda path, first: Reply(503, {"Retry-After": 400}) if "001" in path and first else None
+    assert invoke("fetch", SOURCE, folder, "--executor", "local").exit_code == 1
+    assert sorted(path.name for path in folder.iterdir()) == [".fetch", "000.warc.gz", "002.warc.gz"]
+    assert "not completely fetched" in read(f"{folder}/*.gz", tmp_path / "early").output
+
+    firsts = []
+    web.fault = lambda path, first: firsts.append(path) if first else None
+    result = invoke("fetch", SOURCE, folder, "--executor", "local")
+    assert result.exit_code == 0, result.output
+    assert {path.rpartition("/")[2] for path in firsts} == {"001.warc.gz"}
+    assert all(path.read_bytes() == (folder / path.name).read_bytes() for path in archives.iterdir())
+    for name, source in (("from-copy", folder), ("from-name", SOURCE)):
+        assert read(source, tmp_path / name).exit_code == 0
+    assert outputs(tmp_path / "from-copy") == outputs(tmp_path / "from-name")
+
+
+def test_a_fetch_neither_mixes_sources_nor_leaves_its_folder(web, tmp_path):
+    archives, folder = dump(web.root), tmp_path / "deep" / "copy"
+    assert "holds other files" in invoke("fetch", SOURCE, archives).output
+    assert invoke("fetch", f"{SOURCE}#first=1", folder, "--executor", "local").exit_code == 0
+    assert f"the files of {SOURCE}#first=1" in invoke("fetch", SOURCE, folder).output
+    (archives / "up.paths").write_text("000.warc.gz\n../archives/001.warc.gz\n")
+    result = invoke("fetch", archives / "up.paths", tmp_path / "deep" / "other", "--executor", "local")
+    assert "or outside it" in result.output
+    assert storage.list_names(str(tmp_path / "deep")) == ["copy", "other"]

@@ -1,0 +1,219 @@
+"""Files of web servers: few requests, the waits that servers ask for, and failures that are never damage."""
+
+import errno
+import io
+import itertools
+import random
+import socket
+from email.utils import formatdate
+
+import pytest
+from lib.web_mock import Reply, WebMock
+from remote_inputs import archive, lines, table
+
+from tokenmill import storage
+from tokenmill.data.readers import Account, read_documents
+from tokenmill.errors import InputChangedError, InputError, NetworkError, StorageError
+from tokenmill.executors.failures import error_class, quarantine_reason
+from tokenmill.executors.job import Piece, Resources
+from tokenmill.object_store import web as web_module
+
+DATA = random.Random(0).randbytes(3_000_000)
+MAKERS = {
+    "a.warc.gz": archive,
+    "a.jsonl": lines,
+    "a.parquet": table,
+    "a.arrow": lambda numbers: table(numbers, "arrow"),
+}
+
+
+def serve(web, name, data):
+    (web.root / name).write_bytes(data)
+    return f"{web.url}/{name}"
+
+
+def pieces_of(url, num_bytes, count, version=""):
+    borders = [num_bytes * index // count for index in range(count + 1)]
+    return [
+        Piece(url=url, name="a", file_index=0, start=start, end=end, num_bytes=num_bytes, version=version)
+        for start, end in itertools.pairwise(borders)
+    ]
+
+
+@pytest.mark.parametrize("server", ["plain", "refusing", "cutting", "no ranges", "no lengths"])
+def test_any_seek_and_read_gives_the_bytes_of_the_file(web, server, monkeypatch):
+    monkeypatch.setattr("tokenmill.object_store.ranges._MAX_CACHED_BLOCKS", 4)
+    web.refused_share = 0.3 * (server == "refusing")
+    web.cut_bytes = 50_000 * (server == "cutting")
+    web.has_ranges, web.has_lengths = not server.startswith("no "), server != "no lengths"
+    url, draw = serve(web, "ä b.bin", DATA), random.Random(1)
+    with storage.open_input(url, span=(500_000, 900_000)) as file:
+        for _ in range(12):
+            start, count = draw.randrange(len(DATA) + 200_000), draw.choice([1, 5000, 200_000])
+            file.seek(start)
+            assert file.read(count) == DATA[start : start + count]
+        assert file.seek(0, io.SEEK_END) == len(DATA)
+    assert storage.read_bytes(url) == DATA
+    assert storage.read_range(url, -5, 5).data == DATA[-5:]
+    assert storage.read_bytes(serve(web, "empty", b"")) == b""
+    assert storage.requests()["get"] == len(web.requests)
+
+
+def test_a_broken_connection_continues_where_it_was(web, waits):
+    web.cut_bytes, firsts = 1_000_000, []
+    web.fault = lambda path, first: firsts.append(first)
+    assert storage.read_bytes(serve(web, "a", DATA)) == DATA
+    assert (firsts, waits) == ([0, 1_000_000, 2_000_000], [])
+
+
+@pytest.mark.parametrize(
+    ("status", "headers", "least", "most"),
+    [
+        (503, {}, 1, 1.5),
+        (503, {"Retry-After": "120"}, 120, 121),
+        (429, {"RateLimit": '"resolvers";r=0;t=280'}, 280, 281),
+        (502, {"RateLimit": '"resolvers";r=17;t=280'}, 1, 1.5),
+        (429, {"Retry-After": formatdate(1, usegmt=True)}, 1, 1.5),
+    ],
+)
+def test_a_retry_waits_as_the_server_asks(web, waits, status, headers, least, most):
+    replies = [Reply(status, headers)]
+    web.fault = lambda path, first: replies.pop() if replies else None
+    assert storage.read_bytes(serve(web, "a", b"abc")) == b"abc"
+    [seconds] = waits
+    assert least <= seconds <= most
+
+
+def test_a_silent_address_is_given_up_sooner_than_a_busy_server(web, waits):
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        with pytest.raises(NetworkError, match=r"(?s)refused.*resume.*tokenmill fetch"):
+            storage.read_bytes(f"http://127.0.0.1:{unused.getsockname()[1]}/a")
+    assert 25 < sum(waits) < 60
+    waits.clear()
+    web.refused_share = 1
+    with pytest.raises(NetworkError, match="503"):
+        storage.read_bytes(serve(web, "a", b"abc"))
+    assert 300 < sum(waits) < 420
+
+
+@pytest.mark.parametrize("name", ["a.warc.gz", "a.jsonl", "a.parquet"])
+def test_a_piece_takes_few_requests_and_little_more_than_its_bytes(web, name):
+    data = MAKERS[name](range(4000))
+    url = serve(web, name, data)
+    [info] = storage.list_files(url)
+    found = []
+    for piece in pieces_of(url, len(data), 3, info.version):
+        web.requests.clear()
+        found += [document.id for document in read_documents([piece])]
+        assert len(web.requests) <= 5
+        assert sum(request.num_bytes for request in web.requests) < len(data) / 3 + 900_000
+    assert found == [str(number) for number in range(4000)]
+
+
+@pytest.mark.parametrize("name", MAKERS)
+@pytest.mark.parametrize("factor", [0.3, 3])
+def test_an_estimated_size_loses_and_repeats_nothing(web, name, factor):
+    data = MAKERS[name](range(100))
+    pieces = pieces_of(serve(web, name, data), int(factor * len(data)), 5, "until 9999999999")
+    account = Account()
+    assert [int(each.id) for each in read_documents(pieces, account=account)] == list(range(100))
+    assert (account.num_bytes, account.broken, account.lost_files) == (len(data), {}, {})
+
+
+@pytest.mark.parametrize("name", MAKERS)
+def test_an_outage_is_never_damage(web, name):
+    data = MAKERS[name](range(400))
+    url, web.cut_bytes = serve(web, name, data), 70_000
+    for limit in (0, 100_000, len(data) - 70_000):
+        web.fault = lambda path, first, limit=limit: Reply(502) if limit <= first <= limit + 70_000 else None
+        account = Account()
+        with pytest.raises(NetworkError) as caught:
+            list(read_documents(pieces_of(url, len(data), 1), account=account))
+        assert (account.broken, account.lost_bytes, error_class(caught.value)) == ({}, 0, "network")
+
+
+@pytest.mark.parametrize("url", ["memory://failing/a.parquet", "a.parquet"])
+def test_a_failing_file_system_is_never_damage(url, monkeypatch, tmp_path):
+    class Failing(io.BytesIO):
+        def read(self, size=-1):
+            if 60_000 < self.tell() < 140_000:
+                raise OSError(errno.EIO, "the server is gone")
+            return super().read(size)
+
+    data, account = table(range(400)), Account()
+    monkeypatch.setattr("fsspec.implementations.memory.MemoryFileSystem.open", lambda *_: Failing(data))
+    monkeypatch.setattr("pathlib.Path.open", lambda *_: Failing(data))
+    with pytest.raises(NetworkError if "://" in url else OSError, match="the server is gone"):
+        list(read_documents(pieces_of(url, len(data), 1), account=account))
+    assert account.broken == {}
+
+
+def test_outages_quarantine_a_shard_late_and_with_their_error():
+    records = [
+        {"attempt": number, "outcome": "error", "class": "network", "error": "NetworkError: 503"}
+        for number in range(Resources().max_lost)
+    ]
+    assert quarantine_reason(records[:-1], Resources()) == ""
+    assert quarantine_reason(records, Resources()) == "NetworkError: 503"
+
+
+def test_another_version_is_refused(web):
+    url = serve(web, "a", DATA)
+    [info] = storage.list_files(url)
+    with storage.open_input(url) as file:
+        file.read(1)
+        serve(web, "a", DATA + b"more")
+        file.seek(2_500_000)
+        with pytest.raises(StorageError, match="changed while it was read"):
+            file.read(1)
+    for version in (info.version, "until 1000", f"{len(DATA) + 4} another-tag"):
+        with storage.open_input(url, version=version) as file, pytest.raises(InputChangedError):
+            file.read(1)
+
+
+def test_a_far_range_of_a_server_without_ranges_is_refused(web, monkeypatch):
+    monkeypatch.setattr(web_module, "_MAX_SKIPPED_BYTES", 1_000_000)
+    web.has_ranges = False
+    url = serve(web, "a", DATA)
+    assert storage.read_bytes(url) == DATA
+    with pytest.raises(InputError, match=r"(?s)cannot send a part.*tokenmill fetch"):
+        storage.read_range(url, 2_000_000, 10)
+
+
+def test_what_a_server_does_not_have_or_give(web):
+    assert storage.list_files(f"{web.url}/none") == []
+    assert not storage.exists(f"{web.url}/none")
+    with pytest.raises(InputError, match="not found"):
+        storage.read_bytes(f"{web.url}/none")
+    with pytest.raises(InputError, match=r"NAME\.paths"):
+        storage.list_files(f"{web.url}/*.jsonl")
+    for reply, words in (
+        (Reply(403), "refuses"),
+        (Reply(302, {"Location": "/a"}), "without end"),
+        (Reply(302, {"Location": f"file://{web.root}/a"}), "not a valid address"),
+    ):
+        web.fault = lambda path, first, reply=reply: reply
+        with pytest.raises(InputError, match=words):
+            storage.read_bytes(f"{web.url}/a")
+
+
+def test_the_token_stays_with_the_hub_and_an_expired_redirect_is_renewed(hub, tmp_path, monkeypatch):
+    hub.token = "hf_made_up"
+    monkeypatch.setenv("HF_TOKEN", hub.token)
+    hub.commit("datasets/team/web", {"a": b""})
+    seen = []
+
+    class Cdn(WebMock):
+        def route(self, target, headers):
+            seen.append(headers.get("authorization"))
+            return Reply(403) if len(seen) == 3 else super().route(target, headers)
+
+    with Cdn(tmp_path) as cdn:
+        cdn.cut_bytes = 1_000_000
+        hub.fault = lambda path, first: Reply(
+            302, {"Location": serve(cdn, "a", DATA) if not seen else f"{cdn.url}/a"}
+        )
+        assert storage.read_bytes("hf://datasets/team/web/a") == DATA
+    assert seen == [None] * 4
+    assert len(hub.requests) == 2
