@@ -15,7 +15,7 @@ from tokenmill.cli import app
 from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.run_state import folders_of
-from tokenmill.operations.pilot import Measurement, pilot_recipe
+from tokenmill.operations.pilot import Measurement, _line, pilot_recipe
 from tokenmill.operations.prediction import predict
 
 PIPELINE = "tokenmill.data.pipeline.run"
@@ -119,7 +119,9 @@ def test_time_follows_the_bytes_and_the_start_of_a_task_does_not(terabyte, tmp_p
     recipe, run = recipes.load_recipe(str(terabyte[0])), str(tmp_path / "run")
     assert pilot_recipe(recipe, run, 0.0, lambda _: False).jobs[0].sharding.sample == {"source": 0.00054}
     sample = Measurement(
-        **dict.fromkeys(("wait_seconds", "time_error", "yield_error", "documents", "tokens"), 0.0),
+        **dict.fromkeys(
+            ("shard_seconds", "wait_seconds", "time_error", "yield_error", "documents", "tokens"), 0.0
+        ),
         **{
             "input_bytes": 1e8,
             "num_shards": 16,
@@ -136,3 +138,10 @@ def test_time_follows_the_bytes_and_the_start_of_a_task_does_not(terabyte, tmp_p
     # a single shard cannot tell the two apart, and the declared rate of 1,660 s a GB counts
     cold = predict(recipe, lay_out(recipe, run), {"half": replace(sample, is_warm=False)}, LocalExecutor())
     assert cold.core_hours.expected == pytest.approx(1660 / 3.6, rel=0.001)
+
+
+def test_the_time_of_a_shard_is_told_from_that_of_its_bytes():
+    assert _line([(1.5 + 0.01 * size, size) for size in (10, 70, 10, 70)]) == pytest.approx(
+        (1.5, 0.01, 0), abs=1e-9
+    )
+    assert _line([(2.0, 100)] * 4) == (0, 0.02, 0)

@@ -46,8 +46,8 @@ def run_pilot(
     is_here = not isinstance(executor, SlurmExecutor)
     if is_here:
         recipes.check_packages(pilot)
-    # compiling in the background would count as the time of the first shards
-    compile_ahead([(job.entry, job.config) for job in pilot.jobs], is_here=False)
+    # compiling would count as the time of the first shards
+    compile_ahead([(job.entry, job.config) for job in pilot.jobs], is_here=is_here, wait=True)
     work = DriverArguments(recipe=with_secrets(pilot, executor), executor=executor, detach=False)
     with contextlib.redirect_stdout(sys.stderr):
         drive_run(work, url, placement, NotifyOptions(), Output(quiet=output.quiet or output.json))

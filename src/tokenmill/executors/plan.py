@@ -162,23 +162,25 @@ def cut(files: Sequence[InputFile], target_bytes: int, *, split_files: bool) -> 
 def sample(files: Sequence[InputFile], share: float) -> list[tuple[Piece, ...]]:
     """Parts that together hold a share of the files' bytes; each is an even sample of its own.
 
+    Small and large parts take turns, so that a pilot can tell the time of a shard from that of its bytes.
     A file that cannot be cut is taken whole if its middle lies in a window; at least one is taken.
 
     >>> parts = sample([InputFile(url="a", name="a.jsonl", num_bytes=64_000)], 0.1)
-    >>> len(parts), [(piece.start, piece.end) for piece in parts[0]]
-    (16, [(450, 550), (16450, 16550), (32450, 32550), (48450, 48550)])
+    >>> [len(part) for part in parts[:4]], [(piece.start, piece.end) for piece in parts[2]]
+    ([1, 7, 1, 7], [(9450, 9550)])
     """
     starts = [0, *itertools.accumulate(file.num_bytes for file in files)]
     step = starts[-1] / _SAMPLE_WINDOWS
     parts: list[list[Piece]] = [[] for _ in range(_SAMPLE_PARTS)]
     for window in range(_SAMPLE_WINDOWS):
+        turn, pair = divmod(window, _SAMPLE_PARTS // 2)
         begin, end = (round((window + (1 + side * share) / 2) * step) for side in (-1, 1))
         for index in range(bisect.bisect_right(starts, begin) - 1, bisect.bisect_left(starts, end)):
             file, first, last = files[index], begin - starts[index], end - starts[index]
             if not file.name.endswith(SPLITTABLE):
                 first, last = 0, file.num_bytes * (first <= file.num_bytes // 2 < last)
             if (first := max(0, first)) < (last := min(file.num_bytes, last)):
-                parts[window % _SAMPLE_PARTS].append(_piece(index, file, first, last))
+                parts[2 * pair + (turn != pair)].append(_piece(index, file, first, last))
     middle = len(files) // 2
     return [tuple(part) for part in parts if part] or [
         (_piece(middle, files[middle], 0, files[middle].num_bytes),)

@@ -17,7 +17,7 @@ from tokenmill.errors import ConfigError
 
 __all__ = ["Workload", "workload", "workload_of"]
 
-_MIN_SHARD_SECONDS = 2.0
+_MIN_SHARD_SECONDS = 4.0
 """A shorter shard is mostly the start of its task."""
 _MAX_SHARD_SECONDS = 900.0
 """A preemption loses the shard at work."""
@@ -75,7 +75,7 @@ class Workload:
 
         >>> extraction = Workload(seconds_per_gb=1600)
         >>> [round(size / extraction.shard_bytes(size)) for size in (1e7, 1e9, 1e11, 1e14)]
-        [8, 80, 800, 177778]
+        [4, 80, 800, 177778]
         """
         size = float(self.max_shard_bytes)
         if self.seconds_per_gb:

@@ -37,12 +37,13 @@ _PROGRESS_SECONDS = 5.0
 """Interval between progress lines."""
 
 
-def compile_ahead(recipe: object, *, is_here: bool = True) -> None:
+def compile_ahead(recipe: object, *, is_here: bool = True, wait: bool = False) -> None:
     """Start compiling a recipe's uncached kernels in the background, with progress on stderr.
 
     Args:
         recipe: entries and configs of its jobs, in mappings and sequences.
         is_here: whether tasks run on this machine; if not, they compile what they need themselves.
+        wait: return only when all are compiled.
     """
     names = set(_texts(recipe))
     remove_stale(PACKAGE)
@@ -55,6 +56,9 @@ def compile_ahead(recipe: object, *, is_here: bool = True) -> None:
     # a new session, so that Ctrl-C reaches only this process, which then terminates the child
     process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True)
     atexit.register(process.terminate)
+    if wait:
+        _relay(process)
+        return
     threading.Thread(target=_relay, args=[process], name="compile-ahead", daemon=True).start()
 
 

@@ -22,8 +22,10 @@ _MIN_SECONDS, _MAX_SECONDS = 20.0, 900.0
 """CPU time of a default sample, by the workloads."""
 _MAX_BYTES = 1e9
 _MAX_TASKS = 4
-_SHARDS = 4
-"""Shards of a later job: the first shows the start of a task, the others its pace."""
+_BUCKETS = 4
+_MAX_SHARDS = 64
+"""Of a later job. Each gets a file of its parent, so that it has small and large shards too."""
+_MIN_POINTS = 4
 _T = (12.7, 4.3, 3.2, 2.8, 2.6, 2.4, 2.4, 2.3, 2.3, 2.2)
 """Student's t for 95 %, by degrees of freedom from 1."""
 
@@ -37,8 +39,10 @@ class Measurement:
     num_shards: int
     start_seconds: float
     """Time by which the first shard of a task is slower than the others."""
+    shard_seconds: float
+    """CPU time of a shard, whatever its size."""
     seconds_per_byte: float
-    """CPU time."""
+    """Further CPU time."""
     wait_seconds: float
     """Time of a shard beyond its CPU time: servers, disks."""
     is_warm: bool
@@ -121,9 +125,11 @@ def _sampled(job: Job, sample: Mapping[str, float], num_bytes: float, *, is_root
     if job.layout == "gang":
         return replace(job, sharding=sharding)
     if sharding.mode == "pieces" and not is_root:
-        sharding = replace(sharding, target_bytes=max(1, math.ceil(num_bytes / _SHARDS)))
+        sharding = replace(
+            sharding, target_bytes=max(1, math.ceil(num_bytes / _MAX_SHARDS)), split_files=False
+        )
     if sharding.mode == "count" and not sharding.count:
-        sharding = replace(sharding, count=_SHARDS)
+        sharding = replace(sharding, count=_BUCKETS)
     resources = replace(job.resources, tasks=_MAX_TASKS if is_root else 1, max_shards=0)
     return replace(job, sharding=sharding, resources=resources)
 
@@ -149,9 +155,11 @@ def _measure(node: Node) -> Measurement:
     rows = list(zip(commits, sizes, strict=True))
     warm = [row for row in rows if row[0]["attempt"] not in firsts]
     timed = warm or rows
-    rate, time_error = _ratio([(commit["cpu_seconds"], size) for commit, size in timed])
+    fixed, rate, time_error = _line([(commit["cpu_seconds"], size) for commit, size in timed])
     wait = statistics.fmean(max(0.0, commit["seconds"] - commit["cpu_seconds"]) for commit, _ in timed)
-    extra = [commit["seconds"] - wait - rate * size for commit, size in rows if commit["attempt"] in firsts]
+    extra = [
+        commit["seconds"] - wait - fixed - rate * size for commit, size in rows if commit["attempt"] in firsts
+    ]
     written = [(sum(output["bytes"] for output in commit["outputs"]), size) for commit, size in rows]
     outputs = manifest["outputs"]
     stored = [output for output in outputs if output["path"].startswith("data/")]
@@ -166,6 +174,7 @@ def _measure(node: Node) -> Measurement:
         input_bytes=sum(sizes),
         num_shards=len(commits),
         start_seconds=max(0.0, statistics.fmean(extra or [0.0])),
+        shard_seconds=fixed,
         seconds_per_byte=rate,
         wait_seconds=wait,
         is_warm=bool(warm),
@@ -184,6 +193,23 @@ def _first_attempts(attempts: Sequence[Mapping[str, Any]]) -> set[str]:
     return set({(record["launch"], record["task"]): record["attempt"] for record in latest_first}.values())
 
 
+def _line(pairs: Sequence[tuple[float, float]]) -> tuple[float, float, float]:
+    """Intercept, slope and the slope's relative error, of seconds over bytes; through 0 if sizes are alike."""
+    seconds, sizes = zip(*pairs, strict=True)
+    if len(pairs) < _MIN_POINTS or max(sizes) < 2 * min(sizes):
+        return 0.0, *_ratio(pairs)
+    slope, intercept = statistics.linear_regression(sizes, seconds)
+    if slope <= 0 or intercept <= 0:
+        return 0.0, *_ratio(pairs)
+    squares = sum((value - intercept - slope * size) ** 2 for value, size in pairs)
+    error = math.sqrt(squares / (len(pairs) - 2) / (len(pairs) * statistics.pvariance(sizes)))
+    return intercept, slope, error / slope * _student(len(pairs) - 2)
+
+
+def _student(degrees: int) -> float:
+    return _T[min(degrees, len(_T)) - 1]
+
+
 def _ratio(pairs: Sequence[tuple[float, float]]) -> tuple[float, float]:
     """Ratio of the sums of pairs, and half of its 95 % interval as a share of it (Cochran 1977, 6.4)."""
     top, bottom = sum(pair[0] for pair in pairs), sum(pair[1] for pair in pairs)
@@ -191,7 +217,7 @@ def _ratio(pairs: Sequence[tuple[float, float]]) -> tuple[float, float]:
         return top / bottom if bottom else 0.0, 0.0
     squares = sum((value - top / bottom * size) ** 2 for value, size in pairs)
     error = math.sqrt(squares * len(pairs) / (len(pairs) - 1)) / top
-    return top / bottom, error * _T[min(len(pairs) - 2, len(_T) - 1)]
+    return top / bottom, error * _student(len(pairs) - 1)
 
 
 def _by_port(outputs: Sequence[Mapping[str, Any]]) -> dict[str, float]:

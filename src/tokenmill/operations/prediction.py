@@ -159,7 +159,13 @@ def _job(
     waits = size.num_shards * sample.wait_seconds
     # waiting that the bandwidth causes grows with the bytes, not with the shards
     most_waits = max(waits, scale.high * sample.num_shards * sample.wait_seconds) if sample.is_warm else waits
-    work = _total([read.times(rate), Range(waits, waits, most_waits)])
+    work = _total(
+        [
+            read.times(rate),
+            Range(waits, waits, most_waits),
+            _ONE.times(size.num_shards * sample.shard_seconds),
+        ]
+    )
     workers = tasks if job.layout == "array" else 1
     turns = math.ceil(size.num_shards / workers) / size.num_shards
     cores = job.resources.mean_cpus * tasks / workers
