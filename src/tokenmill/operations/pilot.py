@@ -194,7 +194,7 @@ def _first_attempts(attempts: Sequence[Mapping[str, Any]]) -> set[str]:
 
 
 def _line(pairs: Sequence[tuple[float, float]]) -> tuple[float, float, float]:
-    """Intercept, slope and the slope's relative error, of seconds over bytes; through 0 if sizes are alike."""
+    """Intercept, slope and the slope's relative error, of seconds over bytes; through 0 for like sizes."""
     seconds, sizes = zip(*pairs, strict=True)
     if len(pairs) < _MIN_POINTS or max(sizes) < 2 * min(sizes):
         return 0.0, *_ratio(pairs)
