@@ -4,6 +4,7 @@ from typing import Annotated, Any
 
 import typer
 
+from tokenmill import storage
 from tokenmill.cli.command import Output, command
 from tokenmill.errors import ConfigError
 from tokenmill.tokens.shards import TokenShard
@@ -47,14 +48,13 @@ def tokens(
 
 
 def _open_shard(url: str) -> TokenShard:
-    try:
-        return TokenShard(url)
-    except IsADirectoryError as error:
+    if storage.is_local(url) and storage.local_path(url).is_dir():
         raise ConfigError(
             "a folder, not a file of tokens",
             where=url,
             fix="name one file, such as RUN/jobs/tokens-*/data/train/*.tokens",
-        ) from error
+        )
+    return TokenShard(url)
 
 
 def _load_tokenizer(shard: TokenShard, url: str, end_token: str) -> Tokenizer:

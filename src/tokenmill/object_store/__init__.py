@@ -3,7 +3,8 @@
     storage ──> S3Store: s3.py, files.py ──> Client: client.py ──> s3fs's client ──> the server
            └──> WebStore: web.py, HubStore: hub.py ──> WebClient: web_client.py ──> urllib ──> the server
 
-``ranges`` makes a seekable file of any of them, and ``versions`` notices one that has changed.
+``ranges`` makes a seekable file of any of them, and ``versions`` notices one that has changed. ``repeats``
+makes many small ranged GETs on S3 cheap.
 
 A response can be lost after the server has executed the request, so a retry may be refused because of its
 own first try. Every writer therefore stores a nonce in the object's metadata, and reads it back after a lost

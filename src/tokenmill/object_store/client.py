@@ -22,6 +22,7 @@ from typing import Any
 import fsspec
 
 from tokenmill.errors import MissingExtraError, NetworkError, StorageError
+from tokenmill.object_store.repeats import RepeatedGets
 
 _BUSY_STATUS = {408, 429, 500, 502, 503, 504}
 _BUSY_CODES = {
@@ -114,6 +115,7 @@ class Client:
         self._lock = threading.Lock()
         self._filesystem: Any = None
         self._has_answered = False
+        self._repeats = RepeatedGets()
 
     def counts(self) -> dict[str, int]:
         """Tries so far by kind: get, put, head, list, delete; ``retries`` are those after a first."""
@@ -134,7 +136,7 @@ class Client:
 
         Args:
             kind: counter to increment.
-            method: method of botocore's S3 client.
+            method: method of botocore's S3 client, or ``get_range``: a cheaper ``get_object`` with a Range.
             url: for error messages.
             settle: called after a lost response; returns the result to use, or None to retry.
             check: returns the problem with a response, if any, which causes a retry.
@@ -201,13 +203,19 @@ class Client:
             await filesystem.set_session()
             client = await filesystem.get_s3(arguments["Bucket"])
             _disable_resends(client)
-            response = await getattr(client, method)(**{**_settings(filesystem, method), **arguments})
-            if "Body" in response:
-                async with response["Body"] as stream:
-                    response["Body"] = await stream.read()
-                if len(response["Body"]) != response["ContentLength"]:
-                    raise _LostError(f"{len(response['Body'])} of {response['ContentLength']} bytes")
-            return response
+            if method == "get_range":
+                usual = functools.partial(self._send, filesystem, client, "get_object", arguments)
+                return await self._repeats.get(client, arguments, usual)
+            return await self._send(filesystem, client, method, arguments)
+
+    async def _send(self, filesystem: Any, client: Any, method: str, arguments: Mapping[str, Any]) -> Any:
+        response = await getattr(client, method)(**{**_settings(filesystem, method), **arguments})
+        if "Body" in response:
+            async with response["Body"] as stream:
+                response["Body"] = await stream.read()
+            if len(response["Body"]) != response["ContentLength"]:
+                raise _LostError(f"{len(response['Body'])} of {response['ContentLength']} bytes")
+        return response
 
     def _connect(self) -> Any:
         with self._lock:

@@ -106,7 +106,7 @@ class S3Store:
         bucket, key = bucket_and_key(url)
         span = f"bytes={start}" if start < 0 else f"bytes={start}-{start + count - 1}"
         try:
-            response = self.client.call("get", "get_object", url, Bucket=bucket, Key=key, Range=span)
+            response = self.client.call("get", "get_range", url, Bucket=bucket, Key=key, Range=span)
         except RefusedError as error:
             if error.status != 416:  # beyond the end
                 raise

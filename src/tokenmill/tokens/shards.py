@@ -1,4 +1,4 @@
-"""Token shards: ids of many documents in one file, read through a memory map.
+"""Token shards: ids of many documents in one file, read through a memory map or by ranges.
 
 Version 2, little endian:
 
@@ -18,6 +18,8 @@ Version 2, little endian:
 Version 1 is read as well: it has no end_id, mask and footer; num_documents, num_tokens, vocab_size are at 16.
 """
 
+import contextlib
+import functools
 import struct
 import zlib
 from collections.abc import Sequence
@@ -27,7 +29,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from tokenmill import storage
-from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
+from tokenmill.errors import ConfigError, FormatError, VersionError
+from tokenmill.tokens.ranges import map_reads, open_ranges
 
 FORMAT_VERSION = 2
 
@@ -38,6 +41,9 @@ _FOOTER = struct.Struct("<QQII8x8s")
 _SMALL_VOCAB = 1 << 16
 _HAS_MASK = 1
 _CHECKED_BYTES = 1 << 24
+_MAX_REMOTE_HEADS = 64
+"""Of more shards in a store, each head is read with the first ids: that halves the requests of a start."""
+_SEARCHED_ENDS, _NUM_GUESSES = 4096, 4
 
 
 class ShardSink(Protocol):
@@ -197,7 +203,11 @@ class ShardWriter:
 
 
 class TokenShard:
-    """Random access to the documents and ids of a shard; a local file is memory-mapped.
+    """Random access to the documents and ids of a shard, which holds no descriptor; see ``ranges``.
+
+    Args:
+        url: the file.
+        like: a shard whose tokenizer this one must have; that is then checked at the first read.
 
     Raises:
         InputError: no such file.
@@ -205,58 +215,55 @@ class TokenShard:
         VersionError: it is of a newer version.
 
     Attributes:
-        ids: [num_tokens] uint16 or uint32, read-only.
-        ends: [num_documents] uint64, one past the last id of each document.
         vocab_size: number of token ids.
         end_id: id that ends each document; None in a shard of version 1.
         tokenizer_sha256: identity of the tokenizer: SHA-256 in hexadecimal.
     """
 
-    def __init__(self, url: str) -> None:
-        self.url = url
-        self._stored = stored = _map(url)
-        if len(stored) < _HEADER.size or bytes(stored[:8]) != _MAGIC:
-            raise FormatError(
-                "this is not a token shard", where=url, expected=str(_MAGIC), got=str(bytes(stored[:8]))
-            )
-        version = int(stored[8:12].view("<u4")[0])
-        if version > FORMAT_VERSION or version < 1:
-            raise VersionError(
-                "token shard of another version",
-                where=url,
-                expected=f"1 … {FORMAT_VERSION}",
-                got=str(version),
-                fix="update tokenmill, or make it again",
-            )
-        head = bytes(stored[: _HEADER.size])
-        self.end_id: int | None = None
-        self._crc: int | None = None
+    def __init__(self, url: str, *, like: "TokenShard | None" = None) -> None:
+        self.url, self._file = url, open_ranges(url, tail_bytes=_FOOTER.size)
+        self._like: TokenShard | None = None
+        if like is not None and like.end_id is not None:
+            with contextlib.suppress(FormatError):  # its own head then shows what it is
+                self._parse(like._head)
+                self._like = like
+                return
+        self._parse(self._file.head(_HEADER.size))
+
+    def _parse(self, head: bytes) -> None:
+        version = _version_of(head, self.url)
+        end_id: int | None = None
+        crc: int | None = None
         flags, footer_bytes = 0, 0
         if version == 1:
             _, _, id_bytes, num_documents, num_tokens, vocab_size, sha256 = _HEADER_1.unpack(head)
         else:
-            _, _, id_bytes, vocab_size, self.end_id, sha256 = _HEADER.unpack(head)
-            num_documents, num_tokens, flags, self._crc = self._footer()
+            _, _, id_bytes, vocab_size, end_id, sha256 = _HEADER.unpack(head)
+            is_short = self._file.num_bytes < _HEADER.size + _FOOTER.size
+            self._raise_if_damaged(is_short or self._file.tail[-8:] != _FOOTER_MAGIC, 0)
+            num_documents, num_tokens, flags, crc, _ = _FOOTER.unpack(self._file.tail)
             footer_bytes = _FOOTER.size
         self._raise_if_damaged(id_bytes not in (2, 4), 0)
         ids_end = _HEADER.size + num_tokens * id_bytes
-        ends_start = ids_end + -ids_end % 8
-        ends_end = ends_start + 8 * num_documents
+        self._ends_start: int = ids_end + -ids_end % 8
+        self._mask_start: int = self._ends_start + 8 * num_documents
         mask_bytes = -(-num_tokens // 64) * 8 if flags & _HAS_MASK else 0
-        expected = ends_end + mask_bytes + footer_bytes
-        self._raise_if_damaged(len(stored) != expected, expected)
-        self.ids: NDArray[Any] = stored[_HEADER.size : ids_end].view(f"<u{id_bytes}")
-        self.ends: NDArray[Any] = stored[ends_start:ends_end].view("<u8")
-        self._mask = stored[ends_end : ends_end + mask_bytes] if mask_bytes else None
+        expected = self._mask_start + mask_bytes + footer_bytes
+        self._raise_if_damaged(self._file.num_bytes != expected, expected)
+        self._head: bytes = head
+        self._dtype = np.dtype(f"<u{id_bytes}")
+        self._num_documents, self._num_tokens, self._crc = int(num_documents), int(num_tokens), crc
+        self.end_id: int | None = end_id
         self.has_mask = bool(flags & _HAS_MASK)
-        self.vocab_size, self.tokenizer_sha256 = int(vocab_size), sha256.hex()
+        self.vocab_size: int = vocab_size
+        self.tokenizer_sha256: str = sha256.hex()
 
-    def _footer(self) -> tuple[int, int, int, int]:
-        tail = bytes(self._stored[-_FOOTER.size :])
-        is_short = len(self._stored) < _HEADER.size + _FOOTER.size
-        self._raise_if_damaged(is_short or tail[-8:] != _FOOTER_MAGIC, 0)
-        num_documents, num_tokens, flags, crc, _ = _FOOTER.unpack(tail)
-        return num_documents, num_tokens, flags, crc
+    def _view(self, start: int, end: int) -> NDArray[np.uint8]:
+        if (like := self._like) is not None:
+            self._parse(self._file.head(_HEADER.size))
+            check_tokenizer([like, self])
+            self._like = None
+        return self._file.view(start, end)
 
     def _raise_if_damaged(self, is_damaged: bool, expected: int) -> None:
         if is_damaged:
@@ -264,33 +271,55 @@ class TokenShard:
                 "a token shard is cut or damaged",
                 where=self.url,
                 expected=f"{expected} bytes" if expected else "a whole file with its footer",
-                got=f"{len(self._stored)} bytes",
+                got=f"{self._file.num_bytes} bytes",
                 fix="make it again",
             )
 
     @property
+    def ids(self) -> NDArray[Any]:
+        """[num_tokens] uint16 or uint32, read-only. From a store all are fetched and kept: see ``read``."""
+        return self.read(0, self._num_tokens) if storage.is_local(self.url) else self._fetched_ids
+
+    @functools.cached_property
+    def _fetched_ids(self) -> NDArray[Any]:
+        return self.read(0, self._num_tokens)
+
+    @property
+    def ends(self) -> NDArray[Any]:
+        """[num_documents] uint64, one past the last id of each document."""
+        return self.read_ends(0, len(self))
+
+    @property
     def num_tokens(self) -> int:
         """Ids in the shard, end tokens included."""
-        return len(self.ids)
+        return self._num_tokens
 
     def __len__(self) -> int:
-        return len(self.ends)
+        return self._num_documents
 
     def document(self, index: int) -> NDArray[Any]:
         """Ids of one document, its end token last."""
-        start = int(self.ends[index - 1]) if index else 0
-        return self.ids[start : int(self.ends[index])]
+        number = range(len(self))[index]
+        ends = self.read_ends(max(0, number - 1), number + 1).tolist()
+        return self.read(ends[0] if number else 0, ends[-1])
 
     def read(self, start: int, end: int) -> NDArray[Any]:
         """Ids in [start, end)."""
-        return self.ids[start:end]
+        start, end, _ = slice(start, end).indices(self._num_tokens)
+        size = self._dtype.itemsize
+        return self._view(_HEADER.size + start * size, _HEADER.size + end * size).view(self._dtype)
+
+    def read_ends(self, first: int, last: int) -> NDArray[Any]:
+        """``ends`` of the documents in [first, last)."""
+        first, last, _ = slice(first, last).indices(len(self))
+        return self._view(self._ends_start + 8 * first, self._ends_start + 8 * last).view("<u8")
 
     def counted(self, start: int, end: int) -> NDArray[np.bool_] | None:
         """Whether each id in [start, end) counts as a label; None if the shard has no mask."""
-        if self._mask is None:
+        if not self.has_mask:
             return None
-        bits = np.unpackbits(self._mask[start // 8 : -(-end // 8)], bitorder="little")
-        return bits[start % 8 : start % 8 + end - start].astype(bool)
+        stored = self._view(self._mask_start + start // 8, self._mask_start + -(-end // 8))
+        return np.unpackbits(stored, bitorder="little")[start % 8 : start % 8 + end - start].astype(bool)
 
     def verify(self) -> None:
         """Read the whole file and check its checksum and document ends.
@@ -298,39 +327,75 @@ class TokenShard:
         Raises:
             FormatError: the bytes are not those that were written.
         """
-        is_ascending = bool((np.diff(self.ends.astype(np.int64)) > 0).all()) if len(self) else True
-        is_whole = is_ascending and (int(self.ends[-1]) if len(self) else 0) == self.num_tokens
-        crc = self._crc
+        ends = self.ends.astype(np.int64)
+        last = int(ends[-1]) if len(ends) else 0
+        is_whole = bool((np.diff(ends) > 0).all()) and last == self.num_tokens
+        crc, num_bytes = self._crc, self._file.num_bytes - _FOOTER.size
         if crc is not None:
             crc = 0
-            for start in range(0, len(self._stored) - _FOOTER.size, _CHECKED_BYTES):
-                end = min(start + _CHECKED_BYTES, len(self._stored) - _FOOTER.size)
-                crc = zlib.crc32(self._stored[start:end].data, crc)
+            for start in range(0, num_bytes, _CHECKED_BYTES):
+                crc = zlib.crc32(self._view(start, min(start + _CHECKED_BYTES, num_bytes)).data, crc)
         if crc != self._crc or not is_whole:
             raise FormatError(
                 "a token shard is damaged",
                 where=self.url,
                 expected=f"checksum {self._crc or 0:08x}, documents up to id {self.num_tokens}",
-                got=f"checksum {crc or 0:08x}, documents up to id {int(self.ends[-1]) if len(self) else 0}",
+                got=f"checksum {crc or 0:08x}, documents up to id {last}",
                 fix="make it again; tokenmill verify finds what else is damaged",
             )
 
 
-def _map(url: str) -> NDArray[np.uint8]:
-    if not storage.is_local(url):
-        return np.frombuffer(storage.read_bytes(url), dtype=np.uint8)
-    path = storage.local_path(url)
-    try:
-        if path.stat().st_size == 0:
-            return np.zeros(0, dtype=np.uint8)  # an empty file cannot be mapped
-        # a plain array over the map: slices of numpy's memmap class cost several times as much
-        return np.asarray(np.memmap(path, dtype=np.uint8, mode="r"))
-    except FileNotFoundError as error:
-        raise InputError("file not found", where=url) from error
+def _version_of(head: bytes, url: str) -> int:
+    if len(head) < _HEADER.size or head[:8] != _MAGIC:
+        raise FormatError("this is not a token shard", where=url, expected=str(_MAGIC), got=str(head[:8]))
+    version = int.from_bytes(head[8:12], "little")
+    if version > FORMAT_VERSION or version < 1:
+        raise VersionError(
+            "token shard of another version",
+            where=url,
+            expected=f"1 … {FORMAT_VERSION}",
+            got=str(version),
+            fix="update tokenmill, or make it again",
+        )
+    return version
+
+
+def count_documents(source: TokenSource) -> int:
+    """Number of documents; nothing is read."""
+    return len(source if isinstance(source, TokenShard) else source.ends)
+
+
+def document_borders(source: TokenSource, start: int, end: int) -> NDArray[np.int64]:
+    """Borders of the documents that hold the ids [start, end): the first one's start, then all their ends."""
+    first, last = _document_at(source, start), _document_at(source, end - 1)
+    borders = _ends(source, max(0, first - 1), last + 1).astype(np.int64)
+    return borders if first else np.concatenate([np.zeros(1, np.int64), borders])
+
+
+def _ends(source: TokenSource, first: int, last: int) -> NDArray[Any]:
+    return source.read_ends(first, last) if isinstance(source, TokenShard) else source.ends[first:last]
+
+
+def _document_at(source: TokenSource, position: int) -> int:
+    """Number of the document with an id. An interpolation search, as each read may be a request."""
+    low, high, low_token, high_token = 0, count_documents(source), 0, source.num_tokens
+    num_tries = 0
+    while high - low > _SEARCHED_ENDS:
+        is_guess = num_tries < _NUM_GUESSES
+        share = (position - low_token) / max(1, high_token - low_token) if is_guess else 0.5
+        first = min(max(low, low + int(share * (high - low)) - _SEARCHED_ENDS // 2), high - _SEARCHED_ENDS)
+        ends, num_tries = _ends(source, first, first + _SEARCHED_ENDS), num_tries + 1
+        if position < int(ends[0]):
+            high, high_token = first, int(ends[0])
+        elif position >= int(ends[-1]):
+            low, low_token = first + _SEARCHED_ENDS, int(ends[-1])
+        else:
+            low, high = first, first + _SEARCHED_ENDS
+    return low + int(np.searchsorted(_ends(source, low, high), np.uint64(position), side="right"))
 
 
 def open_shards(urls: Sequence[str], *, vocab_size: int = 0, tokenizer_sha256: str = "") -> list[TokenShard]:
-    """Open shards that belong together.
+    """Open shards that belong together, any number of them.
 
     Args:
         urls: the files, in order.
@@ -343,7 +408,10 @@ def open_shards(urls: Sequence[str], *, vocab_size: int = 0, tokenizer_sha256: s
         FormatError: a file is damaged.
         VersionError: a file is of a newer version.
     """
-    shards = [TokenShard(url) for url in urls]
+    is_remote = not all(map(storage.is_local, urls))
+    shards = [TokenShard(url) for url in urls[:1]]
+    like = shards[0] if is_remote and len(urls) > _MAX_REMOTE_HEADS else None
+    shards += map_reads(lambda url: TokenShard(url, like=like), urls[1:], is_remote=is_remote)
     check_tokenizer(shards, vocab_size=vocab_size, tokenizer_sha256=tokenizer_sha256)
     return shards
 

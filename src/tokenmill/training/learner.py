@@ -141,7 +141,9 @@ class Learner:
 
     def _batches(self, step: int) -> list[Batch]:
         """This rank's microbatches of a step; starts prefetching those of the next."""
-        batches = [self.model.local(self._loader.batch(indices)) for indices in self._sample_indices(step)]
+        wanted = self._sample_indices(step)
+        self._loader.expect(wanted)  # those of a first step are read side by side too
+        batches = [self.model.local(self._loader.batch(indices)) for indices in wanted]
         self._loader.expect(self._sample_indices(step + 1))
         return batches
 

@@ -22,9 +22,10 @@ from torch import Tensor
 
 from tokenmill.errors import InputError
 from tokenmill.kernels.cross_entropy import IGNORED
+from tokenmill.tokens.block_packing import BlockPacking
 from tokenmill.tokens.mixture import StagedMixture
 from tokenmill.tokens.packing import pack
-from tokenmill.tokens.shards import TokenSource
+from tokenmill.tokens.shards import TokenSource, document_borders
 from tokenmill.training.schedules.mixture import Share, mixture_stages
 
 
@@ -100,8 +101,9 @@ class TokenStream:
         assert 0 <= index < len(self)
         first = index * self._seq_len
         end = first + self._seq_len + 1
-        ids = np.concatenate([shard.read(low, high) for shard, low, high in self._parts(first, end)])
-        ids = ids.astype(np.int64)
+        # each part is copied at once: a view would keep its file open
+        parts = [shard.read(low, high).astype(np.int64) for shard, low, high in self._parts(first, end)]
+        ids = np.concatenate(parts)
         labels = ids[1:].copy()
         labels[~np.concatenate([label_mask(*part) for part in self._parts(first + 1, end)])] = IGNORED
         if self._mask:
@@ -129,10 +131,8 @@ class TokenStream:
         """Positions in [start, end) at which a document begins."""
         result, position = [], start
         for shard, low, high in self._parts(start, end):
-            base = position - low
-            inner = shard.ends[np.searchsorted(shard.ends, low) : np.searchsorted(shard.ends, high)]
-            starts = inner.astype(np.int64) if low else np.concatenate([[0], inner]).astype(np.int64)
-            result.append(starts + base)
+            starts = document_borders(shard, low, high)[:-1]
+            result.append(starts[starts >= low] + position - low)
             position += high - low
         return np.concatenate(result)
 
@@ -143,17 +143,35 @@ def label_mask(shard: TokenSource, start: int, end: int) -> NDArray[np.bool_]:
     return np.ones(end - start, bool) if mask is None else mask
 
 
+class _WholePacking:
+    """Every shard packed whole, at once."""
+
+    def __init__(self, shards: Sequence[TokenSource], seq_len: int) -> None:
+        self.packings = [pack(shard.ends, seq_len) for shard in shards]
+        self._starts = np.cumsum([0, *map(len, self.packings)])
+
+    def __len__(self) -> int:
+        return int(self._starts[-1])
+
+    def locate(self, index: int) -> tuple[int, list[tuple[int, int]]]:
+        number = int(np.searchsorted(self._starts, index, side="right")) - 1
+        return number, self.packings[number].pieces(index - int(self._starts[number]))
+
+
 class PackedStream:
     """Whole documents packed into windows by best fit, shard by shard; see ``tokens/packing.py``.
 
     The first id of each document or document fragment is masked as a label, because its context is unrelated.
     Attention still sees the whole window, unless the loader masks documents.
+
+    With ``in_blocks`` nothing is packed in advance, and the windows differ; see ``tokens/block_packing.py``.
     """
 
-    def __init__(self, shards: Sequence[TokenSource], *, seq_len: int) -> None:
+    def __init__(self, shards: Sequence[TokenSource], *, seq_len: int, in_blocks: bool = False) -> None:
         self._shards, self._seq_len = list(shards), seq_len
-        self._packings = [pack(shard.ends, seq_len) for shard in self._shards]
-        self._starts = np.cumsum([0, *map(len, self._packings)])
+        self._packing: BlockPacking | _WholePacking = (
+            BlockPacking(self._shards, seq_len) if in_blocks else _WholePacking(self._shards, seq_len)
+        )
 
     @property
     def num_tokens(self) -> int:
@@ -162,22 +180,24 @@ class PackedStream:
 
     @property
     def padding_share(self) -> float:
-        """Fraction of all positions that are padding."""
-        used = sum(int(packing.lengths.sum()) for packing in self._packings)
+        """Fraction of all positions that are padding; in blocks, the id that two pieces share counts too."""
+        used = self.num_tokens
+        if isinstance(self._packing, _WholePacking):
+            used = sum(int(packing.lengths.sum()) for packing in self._packing.packings)
         return 1 - used / max(1, len(self) * (self._seq_len + 1))
 
     def __len__(self) -> int:
-        return int(self._starts[-1])
+        return len(self._packing)
 
     def window(self, index: int) -> Window:
         """Inputs and labels, each [S] int64, of one window, padded by repeating the last id."""
         assert 0 <= index < len(self)
-        shard_index = int(np.searchsorted(self._starts, index, side="right")) - 1
+        shard_index, pieces = self._packing.locate(index)
         shard = self._shards[shard_index]
-        ids = np.empty(self._seq_len + 1, np.int64)
+        ids = np.zeros(self._seq_len + 1, np.int64)
         labels = np.full(self._seq_len + 1, IGNORED)
         position = 0
-        for start, end in self._packings[shard_index].pieces(index - int(self._starts[shard_index])):
+        for start, end in pieces:
             stop = position + end - start
             ids[position:stop] = shard.read(start, end)
             inner = slice(position + 1, stop)
@@ -188,8 +208,7 @@ class PackedStream:
 
     def starts(self, index: int) -> NDArray[Any]:
         """Positions among the inputs of a window at which a document, a fragment or the padding begins."""
-        shard_index = int(np.searchsorted(self._starts, index, side="right")) - 1
-        pieces = self._packings[shard_index].pieces(index - int(self._starts[shard_index]))
+        _, pieces = self._packing.locate(index)
         positions = np.cumsum([0, *(end - start for start, end in pieces)])
         return positions[positions < self._seq_len]
 
@@ -250,7 +269,16 @@ class Loader:
         seq_len: int = 1,
         mask_documents: bool = False,
     ) -> None:
-        self._streams, self._mask_documents = dict(streams), mask_documents
+        self._stages, self._seed = mixture_stages(weights, seq_len=seq_len), seed
+        self._mask_documents = mask_documents
+        self._prefetched: dict[tuple[int, ...], Future[Batch]] = {}
+        self._workers = ThreadPoolExecutor(num_workers, "loader") if num_workers else None
+        self.use(streams)
+
+    def use(self, streams: Mapping[str, Stream]) -> None:
+        """Read from these streams; raises what the constructor raises."""
+        self.expect([])
+        self._streams = dict(streams)
         for name, stream in self._streams.items():
             if len(stream) == 0:
                 raise InputError(
@@ -261,10 +289,7 @@ class Loader:
                     fix="give more documents, or shorter sequences: --set jobs.JOB.config.seq_len=LENGTH",
                 )
         sizes = {name: len(stream) for name, stream in self._streams.items()}
-        stages = mixture_stages(weights, seq_len=seq_len)
-        self._mixture = StagedMixture(sizes=sizes, stages=stages, seed=seed)
-        self._workers = ThreadPoolExecutor(num_workers, "loader") if num_workers else None
-        self._prefetched: dict[tuple[int, ...], Future[Batch]] = {}
+        self._mixture = StagedMixture(sizes=sizes, stages=self._stages, seed=self._seed)
 
     def expect(self, requests: Sequence[Sequence[int]]) -> None:
         """Prefetch batches if there are workers, and cancel other outstanding prefetches."""
