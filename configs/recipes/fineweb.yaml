@@ -13,6 +13,8 @@ inputs:
   url_lists: configs/data/url_lists
   # For decontamination, JSON lines: documents that share an n-gram with an item are dropped. FineWeb does not do this.
   evaluation_sets: []
+  # A tokenizer that exists: a tokenizer.json, a model's folder or hf://OWNER/NAME; else one is trained.
+  tokenizer: []
 
 jobs:
   # Section 3.2 and 3.3: URL filter, text of the page (favour precision), English at 0.65.

@@ -14,6 +14,8 @@ name: own-model
 inputs:
   documents: null  # a path, a glob or a list
   items: []        # multiple choice items, JSON lines
+  # A tokenizer that exists: a tokenizer.json, a model's folder or hf://OWNER/NAME; else one is trained.
+  tokenizer: []
 
 jobs:
   # Drops only documents that are mostly repetition. Languages are annotated and counted; to keep one alone:

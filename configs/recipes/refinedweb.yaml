@@ -15,6 +15,8 @@ inputs:
   # the University of Toulouse, unpacked: --set inputs.url_lists=blacklists; the paper's has
   # 4.6 million domains, as recalled of some of their categories: --set "jobs.url_list.config.categories=[adult, ...]"
   url_lists: configs/data/url_lists
+  # A tokenizer that exists: a tokenizer.json, a model's folder or hf://OWNER/NAME; else one is trained.
+  tokenizer: []
 
 jobs:
   # Section 3.1, "document preparation": URL filter, trafilatura, language at 0.65. Sites that other data sets cover are

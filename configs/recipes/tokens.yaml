@@ -7,6 +7,8 @@ name: tokens
 
 inputs:
   documents: null  # document files: the output of any recipe, JSON lines, Parquet
+  # A tokenizer that exists: a tokenizer.json, a model's folder or hf://OWNER/NAME; else one is trained.
+  tokenizer: []
 
 jobs:
   tokenizer:

@@ -13,7 +13,6 @@ Tensors are named ``model.<parameter>`` and ``optimizer.<state>.<parameter>``; t
 """
 
 import contextlib
-import hashlib
 import json
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -25,11 +24,34 @@ import torch
 from torch import Tensor
 
 from tokenmill import storage
-from tokenmill.errors import FormatError, InputError, StorageError, VersionError
+from tokenmill.checkpoint_index import (
+    FORMAT_VERSION,
+    INDEX_NAME,
+    State,
+    index_digest,
+    list_steps,
+    read_index,
+    state_of,
+    step_folder,
+)
+from tokenmill.errors import FormatError, InputError, StorageError
 from tokenmill.executors.job import Piece
 
-FORMAT_VERSION = 2
-INDEX_NAME = "index.json"
+__all__ = [
+    "FORMAT_VERSION",
+    "INDEX_NAME",
+    "Box",
+    "Checkpoint",
+    "Shape",
+    "State",
+    "list_steps",
+    "open_folder",
+    "open_pieces",
+    "remove",
+    "step_folder",
+    "write_index",
+    "write_shard",
+]
 
 Shape = tuple[int, ...]
 
@@ -52,29 +74,6 @@ class Box:
     def whole(cls, values: Tensor) -> "Box":
         """The box that holds all of a tensor."""
         return cls(values=values, offset=(0,) * values.dim(), global_shape=tuple(values.shape))
-
-
-@dataclass(frozen=True, kw_only=True)
-class State:
-    """Metadata of a checkpoint."""
-
-    step: int
-    """Optimizer steps done."""
-    consumed_tokens: int
-    """Tokens read from the data so far."""
-    model: Mapping[str, Any]
-    """Sizes of the model: keyword arguments of its config class."""
-    extra: Mapping[str, Any]
-    """Other plain values: the run's config, the tokenizer's sha256."""
-
-
-def step_folder(root_url: str, step: int) -> str:
-    """Folder of one step's checkpoint.
-
-    >>> step_folder("run/progress", 123)
-    'run/progress/step-000123'
-    """
-    return storage.join(root_url, f"step-{step:06d}")
 
 
 def write_shard(folder_url: str, rank: int, boxes: Mapping[str, Box]) -> dict[str, Any]:
@@ -153,14 +152,9 @@ def write_index(folder_url: str, state: State, shards: Sequence[Mapping[str, Any
         "tensors": tensors,
     }
     url = storage.join(folder_url, INDEX_NAME)
-    data = storage.dump_json(index | {"sha256": _digest(index)}, indent=1)
+    data = storage.dump_json(index | {"sha256": index_digest(index)}, indent=1)
     if not storage.publish_once(url, data) and storage.read_bytes(url) != data:
         raise StorageError("another checkpoint is already there", where=url, fix="remove it, then run again")
-
-
-def _digest(index: Mapping[str, Any]) -> str:
-    """SHA-256 of an index, independent of whitespace."""
-    return hashlib.sha256(storage.dump_json(dict(index))).hexdigest()
 
 
 def _dtype_name(dtype: torch.dtype, where: str) -> str:
@@ -224,15 +218,14 @@ class Checkpoint:
     def __init__(self, index_url: str, files: Mapping[str, str] | None = None) -> None:
         self.url = index_url
         folder = index_url.rsplit("/", 1)[0]
-        index = _read_index(index_url)
+        index = read_index(index_url)
         self._sha256: dict[str, str] = index["files"]
         self._urls = {name: storage.join(folder, name) for name in self._sha256} | dict(files or {})
         self._tensors: dict[str, dict[str, Any]] = index["tensors"]
         self._opened: dict[str, Any] = {}
         self._headers: dict[str, tuple[int, dict[str, Any]]] = {}
         self.names = sorted(self._tensors)
-        keys = ("step", "consumed_tokens", "model", "extra")
-        self.state = State(**{key: index[key] for key in keys})
+        self.state = state_of(index)
 
     @property
     def files(self) -> dict[str, str]:
@@ -354,37 +347,6 @@ def _intersect(
     return tuple(target), tuple(source)
 
 
-def _read_index(url: str) -> dict[str, Any]:
-    try:
-        index = json.loads(storage.read_bytes(url))
-        version = int(index["format_version"])
-    except InputError as error:
-        raise InputError(
-            "no checkpoint here", where=url, expected=f"a folder with {INDEX_NAME}", fix="use a complete step"
-        ) from error
-    except (ValueError, KeyError, TypeError) as error:
-        raise FormatError("the index of a checkpoint is damaged", where=url, got=str(error)) from error
-    if version != FORMAT_VERSION:
-        raise VersionError(
-            "checkpoint of another version", where=url, expected=str(FORMAT_VERSION), got=str(version)
-        )
-    expected = index.pop("sha256", "")
-    missing = {"step", "consumed_tokens", "model", "extra", "files", "tensors"} - set(index)
-    if missing:
-        raise FormatError(
-            "the index of a checkpoint is damaged", where=url, expected=", ".join(sorted(missing))
-        )
-    if (got := _digest(index)) != expected:
-        raise FormatError(
-            "the index of a checkpoint is damaged",
-            where=url,
-            expected=f"sha256 {expected}",
-            got=f"sha256 {got}",
-            fix="use an older step",
-        )
-    return cast("dict[str, Any]", index)
-
-
 def open_folder(folder_url: str) -> Checkpoint:
     """Open the checkpoint in a folder; raises what ``Checkpoint`` raises."""
     return Checkpoint(storage.join(folder_url, INDEX_NAME))
@@ -402,15 +364,6 @@ def open_pieces(pieces: Iterable[Piece]) -> Checkpoint:
             "no checkpoint in this input", expected=INDEX_NAME, got=", ".join(sorted(urls)) or "no files"
         )
     return Checkpoint(urls.pop(INDEX_NAME), urls)
-
-
-def list_steps(root_url: str, *, complete: bool = True) -> list[int]:
-    """Steps of the checkpoints below a folder, oldest first; incomplete ones too unless ``complete``."""
-    numbers = [name.removeprefix("step-") for name in storage.list_names(root_url)]
-    steps = sorted(int(number) for number in numbers if number.isdigit())
-    if not complete:
-        return steps
-    return [step for step in steps if storage.exists(storage.join(step_folder(root_url, step), INDEX_NAME))]
 
 
 def remove(folder_url: str) -> None:

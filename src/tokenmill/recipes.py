@@ -27,6 +27,7 @@ from tokenmill.executors.ports import Ports, check_port, ports_of
 from tokenmill.executors.sizes import leave_open
 from tokenmill.executors.workload import workload_of
 from tokenmill.external_models import with_imports
+from tokenmill.tokens import given
 
 __all__ = [
     "check_packages",
@@ -87,7 +88,8 @@ def load_recipe(path: str, overrides: Sequence[str] = (), *, need_inputs: bool =
     optional = _optional_inputs(values.mapping)
     values = config.override(values, overrides)
     recipe = _recipe_values(values)
-    all_jobs, all_inputs = with_imports(recipe.jobs, recipe.inputs)
+    all_jobs, all_inputs = with_imports(*given.with_given_tokenizers(recipe.jobs, recipe.inputs, overrides))
+    optional &= all_inputs.keys()
     recipe = dataclasses.replace(recipe, jobs=all_jobs, inputs=all_inputs)
     jobs = {
         name: _resolve_inputs(job, recipe.inputs, values.place.at("jobs", name))
@@ -98,7 +100,7 @@ def load_recipe(path: str, overrides: Sequence[str] = (), *, need_inputs: bool =
     _check_names(checked, recipe.inputs)
     finder = InputFinder(need_inputs, values.place)
     inputs = {
-        name: finder.urls(name, value)
+        name: finder.urls(name.removeprefix(given.PREFIX), value)
         for name, value in recipe.inputs.items()
         if value or name not in optional
     }
@@ -115,7 +117,8 @@ def load_recipe(path: str, overrides: Sequence[str] = (), *, need_inputs: bool =
 def load_outline(values: config.Values) -> Recipe:
     """Graph of a recipe file as it is written: no entry is imported and no input searched, so it cannot run.
 
-    Its inputs are the file's defaults; required and optional ones have no paths.
+    Its inputs are the file's defaults; required and optional ones have no paths, and one that would replace
+    a job is left out.
 
     Raises:
         ConfigError: the file or the graph is wrong.
@@ -123,7 +126,9 @@ def load_outline(values: config.Values) -> Recipe:
     recipe = _recipe_values(values)
     jobs = tuple(_job(name, job, values.place.at("jobs", name)) for name, job in recipe.jobs.items())
     inputs = {
-        name: (paths,) if isinstance(paths, str) else paths or () for name, paths in recipe.inputs.items()
+        name: (paths,) if isinstance(paths, str) else paths or ()
+        for name, paths in recipe.inputs.items()
+        if name not in given.replacing_inputs(recipe.jobs, recipe.inputs)
     }
     return Recipe(name=recipe.name, inputs=inputs, jobs=jobs, secrets=recipe.secrets)
 

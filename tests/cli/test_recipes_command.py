@@ -100,7 +100,11 @@ def test_a_copy_has_the_same_jobs_and_identities_in_any_folder(
     assert about["command"].startswith("tokenmill run 'new folder/mine.yaml' --run-dir ")
     example = (f"tokenmill run {name} ", "tokenmill run 'new folder/mine.yaml' ")
     assert copy.read_text("utf-8") == (FOLDER / f"{name}.yaml").read_text("utf-8").replace(*example)
-    inputs = [f"inputs.{item['name']}={tmp_path}/input" for item in about["inputs"] if not item["default"]]
+    jobs = {job["name"] for job in about["jobs"]}  # an input of a job's name would replace that job
+    open_inputs = [
+        item["name"] for item in about["inputs"] if not item["default"] and item["name"] not in jobs
+    ]
+    inputs = [f"inputs.{key}={tmp_path}/input" for key in open_inputs]
     original = planned(name)
     monkeypatch.chdir(copy.parent)
     assert planned("mine.yaml") == original

@@ -1,5 +1,6 @@
 """From documents to token shards: nothing lost, nothing twice, the same bytes on every run."""
 
+import json
 import random
 from collections.abc import Sequence
 from dataclasses import replace
@@ -350,3 +351,31 @@ def test_a_report_without_a_sample(tmp_path: Path, documents: Path) -> None:
     task = task_for(tmp_path, documents=[documents])
     run_train(TrainTokenizerConfig(vocab_size=300, report_text_bytes=0), task)
     assert [figure["title"] for figure in task.report.figures] == ["Tokenizer"]
+
+
+@pytest.mark.parametrize("suffix", ["jsonl", "json"])
+def test_the_sample_is_spread_over_the_input(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, suffix: str
+) -> None:
+    """Files of the second kind cannot be cut. The early documents are mostly metadata."""
+    paths = [tmp_path / f"{number}.{suffix}" for number in range(8)]
+    for number, path in enumerate(paths):
+        size = 100 if number < 2 else 1000
+        rows = [{"text": f"{number}:{row}:".ljust(size), "rest": " " * (1000 - size)} for row in range(100)]
+        path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    tokenizer = Tokenizer.load(str(trained(tmp_path / "any", paths[0])))
+
+    def sample(max_text_bytes: int) -> list[str]:
+        seen: list[str] = []
+        monkeypatch.setattr(
+            "tokenmill.data.tokenize.train", lambda texts, **_: seen.extend(texts) or tokenizer
+        )
+        config = TrainTokenizerConfig(max_text_bytes=max_text_bytes, report_text_bytes=0)
+        run_train(config, task_for(tmp_path / str(max_text_bytes), documents=paths))
+        assert len(set(seen)) == len(seen)
+        return seen
+
+    some = sample(100_000)
+    assert 100_000 <= sum(map(len, some)) < 101_000
+    assert {int(text[0]) // 2 for text in some} == {0, 1, 2, 3}
+    assert len(sample(620_000)) == 800, "text that fits is taken whole, however it is distributed"

@@ -1,10 +1,13 @@
-"""Jobs whose config has changed since their run folder was last used."""
+"""Jobs whose config or number of ranks has changed since their run folder was last used."""
 
+import contextlib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from tokenmill import storage
-from tokenmill.executors.graph import lay_out
+from tokenmill import config, storage
+from tokenmill.errors import ConfigError, FormatError
+from tokenmill.executors.estimate import continuation_of
+from tokenmill.executors.graph import Node, lay_out
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.run_state import read_run
 
@@ -16,11 +19,18 @@ def changed_jobs(recipe: Recipe, run_dir: str) -> list[str]:
     """A message for each job whose config differs from the recorded one; ``run_dir`` need not exist."""
     if not storage.exists(storage.join(run_dir, "run.json")):
         return []
-    before = {job["name"]: job["config"] for job in read_run(run_dir)["recipe"]["jobs"]}
+    before = {job["name"]: job for job in read_run(run_dir)["recipe"]["jobs"]}
     sentences = []
     for name, node in lay_out(recipe, storage.absolute(run_dir)).items():
-        if name in before and (changes := dict(_changes(before[name], node.job.config))):
-            sentences.append(_sentence(name, changes, is_known=storage.exists(node.folder.at("job.yaml"))))
+        if name not in before:
+            continue
+        changes = dict(_changes(before[name]["config"], node.job.config))
+        if node.job.layout == "gang":
+            changes |= _changes(
+                before[name]["resources"]["tasks"], node.job.resources.tasks, "resources.tasks"
+            )
+        if changes:
+            sentences.append(_sentence(node, changes))
     if sentences:
         sentences.append(
             "(earlier results stay: the earlier command, with every --set that it had, brings them back)"
@@ -28,17 +38,29 @@ def changed_jobs(recipe: Recipe, run_dir: str) -> list[str]:
     return sentences
 
 
-def _sentence(name: str, changes: Mapping[str, tuple[Any, Any]], *, is_known: bool) -> str:
+def _sentence(node: Node, changes: Mapping[str, tuple[Any, Any]]) -> str:
     shown = [f"{key} was {old}, is {new}" for key, (old, new) in list(changes.items())[:_MAX_SHOWN]]
     more = f" and {len(changes) - _MAX_SHOWN} more" if len(changes) > _MAX_SHOWN else ""
     [(old, new), *others] = changes.values()
-    if is_known:
+    has_more_steps = not others and next(iter(changes)).rpartition(".")[2] == _NUM_STEPS and new > old
+    step = _continued_step(node)
+    if step:
+        then = f"it continues from the checkpoint of step {step}, if its input files are as they were"
+    elif storage.exists(node.folder.at("job.yaml")):
         then = "it had these values earlier, and continues from there"
-    elif not others and next(iter(changes)).rpartition(".")[2] == _NUM_STEPS and new > old:
-        then = "it continues after the steps that are done, if its inputs are as they were"
+    elif has_more_steps and not node.job.entry.startswith("tokenmill."):  # it may call the trainer
+        then = "it continues after the steps that are done, if it is a training with the same inputs"
     else:
         then = "it begins anew, and its earlier results stay beside the new ones"
-    return f"job {name}: its config has changed ({', '.join(shown)}{more}): {then}"
+    return f"job {node.job.name}: its config has changed ({', '.join(shown)}{more}): {then}"
+
+
+def _continued_step(node: Node) -> int:
+    """Step of the checkpoint that a job would take over from another of its configs; 0: none."""
+    with contextlib.suppress(ConfigError, FormatError):  # the job reports what it cannot read
+        find = continuation_of(config.load_entry(node.job.entry)[0])
+        return find(node.job, node.folder.url, node.sources) if find else 0
+    return 0
 
 
 def _changes(old: Any, new: Any, key: str = "") -> Iterator[tuple[str, tuple[Any, Any]]]:

@@ -1,9 +1,9 @@
-"""Estimated time, memory and cost of a recipe's jobs, for ``plan`` and ``run --dry-run``."""
+"""Estimated time, memory and cost of a recipe's jobs, and the checks of ``plan`` and ``run``."""
 
 import contextlib
 import functools
 import sys
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Annotated, Any
 
@@ -16,12 +16,15 @@ from tokenmill.executors.estimate import (
     Hardware,
     InputOrigin,
     JobEstimate,
+    checker_of,
     estimator_of,
     is_before_queue,
+    problem_text,
 )
-from tokenmill.executors.graph import lay_out, source_of
+from tokenmill.executors.graph import Node, lay_out, source_of
 from tokenmill.executors.job import Job, Recipe, Resources
 from tokenmill.executors.ledger import input_files
+from tokenmill.executors.sources import Source
 from tokenmill.operations.tables import print_table
 
 _MEASURED = "this"
@@ -73,12 +76,12 @@ def estimate_jobs(
     Raises:
         ConfigError: no such hardware file.
     """
-    by_job = {}
+    by_job, origins = {}, _origins(recipe, {})
     for job in recipe.jobs:
         function, cls = config.load_entry(job.entry)
         if job.name not in skipped and (estimator := estimator_of(function)) is not None:
             by_job[job.name] = estimator(
-                config.build(cls, job.config, job.name), _request(recipe, job, hardware)
+                config.build(cls, job.config, job.name), _request(recipe, job, hardware, origins)
             )
     return by_job
 
@@ -88,6 +91,9 @@ def fit_recipe(
 ) -> tuple[Recipe, dict[str, JobEstimate]]:
     """The recipe with the host memory that its jobs with GPUs need, and the quick estimates of these.
 
+    First the jobs are checked against their inputs: warnings are printed, and a job that does not fit its
+    ranks gets an estimate with that error.
+
     A request is raised only if it was left open: it is the default, or the recipe's file has it for a job
     without GPUs and no override changes it. Any other one is kept, with a warning if it is too small.
 
@@ -96,17 +102,21 @@ def fit_recipe(
         name: its file or name.
         run_dir: jobs that are complete there are left out.
         hardware: as in ``estimate_jobs``.
+
+    Raises:
+        ConfigError: vocabulary, tokenizer or model of a job do not fit its inputs.
     """
+    nodes = lay_out(recipe, storage.absolute(run_dir))
+    complete = {key for key, node in nodes.items() if storage.exists(node.folder.at("manifest.json"))}
+    begun = replace(recipe, jobs=tuple(node.job for node in nodes.values()))
+    refused = _check_jobs(begun, nodes, complete)
     wanted = {
         job.name
         for job in recipe.jobs
         if job.resources.mean_gpus and is_before_queue(config.load_entry(job.entry)[0])
     }
     if not wanted:
-        return recipe, {}
-    nodes = lay_out(recipe, storage.absolute(run_dir))
-    complete = {key for key, node in nodes.items() if node.folder.manifest() is not None}
-    begun = replace(recipe, jobs=tuple(node.job for node in nodes.values()))
+        return recipe, refused
     found = estimate_jobs(begun, hardware, skipped=complete | (nodes.keys() - wanted))
     written: dict[str, Resources] = {}
     with contextlib.suppress(ConfigError):  # a recipe may be incomplete without its overrides
@@ -115,7 +125,39 @@ def fit_recipe(
         key: size for each in found.values() for key, size in each.host_bytes.items() if key not in complete
     }
     jobs = (_with_memory(job, needs.get(job.name, 0), written.get(job.name)) for job in recipe.jobs)
-    return replace(recipe, jobs=tuple(jobs)), found
+    return replace(recipe, jobs=tuple(jobs)), found | refused
+
+
+def _check_jobs(
+    recipe: Recipe, nodes: Mapping[str, Node], complete: Collection[str]
+) -> dict[str, JobEstimate]:
+    """Call the checks of the jobs that are not complete; returns estimates for those that are refused."""
+    written: dict[str, Node] = {}
+    for name, node in nodes.items():  # after a repair a parent may be due again, and its results unknown
+        if name in complete and written.keys() >= set(node.parents):
+            written[name] = node
+    origins, refused = _origins(recipe, written), {}
+    for job in recipe.jobs:
+        function, cls = config.load_entry(job.entry)
+        if job.name in complete or (check := checker_of(function)) is None:
+            continue
+        request = EstimateRequest(
+            num_tasks=max(1, job.resources.tasks),
+            gpus=job.resources.mean_gpus,
+            hardware=Hardware(name=""),
+            job=job.name,
+            is_gang=job.layout == "gang",
+            origins=origins[job.name],
+        )
+        findings = check(config.build(cls, job.config, job.name), request)
+        for warning in findings.warnings:
+            print(f"{job.name}: {warning}", file=sys.stderr)
+        if error := findings.refusal:
+            problem = problem_text(error)
+            refused[job.name] = JobEstimate(
+                tables=(), values={}, problem=problem, is_certain=True, error=error
+            )
+    return refused
 
 
 def _with_memory(job: Job, num_bytes: int, written: Resources | None) -> Job:
@@ -131,16 +173,16 @@ def _with_memory(job: Job, num_bytes: int, written: Resources | None) -> Job:
     return job
 
 
-def _request(recipe: Recipe, job: Job, hardware: str) -> EstimateRequest:
+def _request(
+    recipe: Recipe, job: Job, hardware: str, origins: Mapping[str, Mapping[str, InputOrigin]]
+) -> EstimateRequest:
     resources = job.resources
     default = "h100" if resources.mean_gpus else "cpu"
     spec = load_hardware(hardware if hardware not in ("", _MEASURED) else default)
     if hardware == _MEASURED:
         spec = replace(spec, name=_MEASURED)
     files = {
-        name: _files(recipe, reference)
-        for name, reference in job.inputs.items()
-        if reference in recipe.inputs
+        name: list(origin.files().values()) for name, origin in origins[job.name].items() if not origin.job
     }
     return EstimateRequest(
         num_tasks=max(1, resources.tasks),
@@ -151,40 +193,47 @@ def _request(recipe: Recipe, job: Job, hardware: str) -> EstimateRequest:
         vocab_size=_vocab_size(recipe, job),
         job=job.name,
         is_gang=job.layout == "gang",
-        origins=_origins(recipe)[job.name].inputs,
+        origins=origins[job.name],
     )
 
 
-def _origins(recipe: Recipe) -> dict[str, InputOrigin]:
-    """Job or recipe input -> the origin of what is read from it; an input that is not given has none."""
-    found = {
-        name: InputOrigin(files=functools.partial(_named_files, recipe, name))
-        for name, paths in recipe.inputs.items()
-        if paths
+def _origins(recipe: Recipe, complete: Mapping[str, Node]) -> dict[str, dict[str, InputOrigin]]:
+    """Job -> input -> its origin; an input that is not given has none."""
+    known = {
+        name: InputOrigin(files=_lister(source, name), name=f"inputs.{name}")
+        for name in recipe.inputs
+        if (source := source_of(recipe, name))
     }
+    jobs = {job.name: job for job in recipe.jobs}
+    by_job: dict[str, dict[str, InputOrigin]] = {}
     for job in recipe.in_order():
-        sources = {key: each if each in found else each.partition(".")[0] for key, each in job.inputs.items()}
-        inputs = {key: found[source] for key, source in sources.items() if source in found}
-        found[job.name] = InputOrigin(job=job.name, entry=job.entry, config=job.config, inputs=inputs)
-    return found
+        for reference in job.inputs.values():
+            name, _, port = reference.partition(".")
+            if reference in known or name not in jobs:
+                continue
+            source = Source(folder=complete[name].folder.url, port=port) if name in complete else None
+            known[reference] = InputOrigin(
+                job=name,
+                entry=jobs[name].entry,
+                config=jobs[name].config,
+                inputs=by_job[name],
+                files=_lister(source, reference) if source else dict,
+                name=reference,
+            )
+        by_job[job.name] = {key: known[each] for key, each in job.inputs.items() if each in known}
+    return by_job
 
 
-def _named_files(recipe: Recipe, name: str) -> dict[str, str]:
-    """Logical name -> URL of the files of a recipe input; none if it does not exist."""
-    source = source_of(recipe, name)
-    with contextlib.suppress(InputError):
-        return {file.name: file.url for file in input_files(source, name)} if source else {}
-    return {}
+def _lister(source: Source, name: str) -> Callable[[], dict[str, str]]:
+    """Lists a source at the first call: logical name -> URL; nothing if it does not exist."""
 
+    @functools.cache
+    def files() -> dict[str, str]:
+        with contextlib.suppress(InputError):
+            return {file.name: file.url for file in input_files(source, name)}
+        return {}
 
-def _files(recipe: Recipe, name: str) -> list[str]:
-    """URLs of the files of a recipe input, as far as they exist."""
-    source = source_of(recipe, name)
-    results = source.results if source else ()
-    return [
-        *(file.url for result in results for file in input_files(result, name)),
-        *(file.url for path in recipe.inputs[name] for file in storage.list_files(path)),
-    ]
+    return files
 
 
 def _vocab_size(recipe: Recipe, job: Job) -> int:
@@ -203,7 +252,11 @@ def _vocab_size(recipe: Recipe, job: Job) -> int:
 
 def plain_estimates(found: Mapping[str, JobEstimate]) -> dict[str, Any]:
     """Plain values, for JSON."""
-    return {name: {**predicted.values, "problem": predicted.problem} for name, predicted in found.items()}
+    return {name: {**each.values, "problem": _problem(name, each)} for name, each in found.items()}
+
+
+def _problem(name: str, predicted: JobEstimate) -> str:
+    return predicted.problem.replace("jobs.JOB.", f"jobs.{name}.")
 
 
 def print_estimates(found: Mapping[str, JobEstimate]) -> None:
@@ -227,7 +280,8 @@ def check_estimates(found: Mapping[str, JobEstimate]) -> None:
     """
     for name, predicted in found.items():
         if error := predicted.error:
-            where, fix = f"job {name}: {error.where}", error.fix.replace("jobs.JOB.", f"jobs.{name}.")
+            where = ": ".join(filter(None, (f"job {name}", error.where)))
+            fix = error.fix.replace("jobs.JOB.", f"jobs.{name}.")
             raise ConfigError(error.what, where=where, expected=error.expected, got=error.got, fix=fix)
         if predicted.problem and predicted.is_certain:
             raise ConfigError(
@@ -237,4 +291,4 @@ def check_estimates(found: Mapping[str, JobEstimate]) -> None:
 
 def quiet_estimates(found: Mapping[str, JobEstimate]) -> str:
     """One line per job: its name, and its problem or ``fits``."""
-    return "\n".join(f"{name} {predicted.problem or 'fits'}" for name, predicted in found.items())
+    return "\n".join(f"{name} {_problem(name, predicted) or 'fits'}" for name, predicted in found.items())

@@ -172,12 +172,12 @@ def _command_line(name: str, inputs: Sequence[Mapping[str, Any]]) -> str:
 
 
 def _inputs(recipe: Recipe, values: config.Values, lines: Sequence[str]) -> Iterator[dict[str, Any]]:
-    for name, default in recipe.inputs.items():
+    for name in values.mapping.get("inputs", ()):
         origin = values.place.origins.get(("inputs", name), "")
         yield {
             "name": name,
             "required": values.mapping["inputs"][name] is None and not _comes_with_model(name, recipe),
-            "default": default,
+            "default": recipe.inputs.get(name, ()),
             "description": _comment_of(name, lines[: int(origin.removeprefix("line ") or 0)]),
         }
 

@@ -1,6 +1,6 @@
-"""Documents to tokens: trains a tokenizer, and turns documents into token shards.
+"""Documents to tokens: trains or imports a tokenizer, and turns documents into token shards.
 
-documents ──► run_train ──► tokenizer/tokenizer.json
+documents ──► run_train ──► tokenizer/tokenizer.json ◄── run_import ◄── a tokenizer that exists
     └──────────► run ◄──────────┘
                   ├──► train/NNNNN.tokens
                   └──► heldout/NNNNN.tokens      chosen by a hash of the document's id
@@ -9,8 +9,10 @@ documents ──► run_train ──► tokenizer/tokenizer.json
 import contextlib
 import functools
 import hashlib
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+import itertools
+import math
+from collections.abc import Generator, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 import numpy as np
@@ -20,10 +22,14 @@ from tokenmill.data.document import Document
 from tokenmill.data.readers import Account, ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.tokenizer_report import add_to_report
 from tokenmill.errors import ConfigError, FormatError
+from tokenmill.executors.estimate import EstimateRequest, Findings, checker
 from tokenmill.executors.job import Piece, Task, TaskStopped
+from tokenmill.executors.plan import SPLITTABLE
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.workload import Workload, workload
 from tokenmill.tokens import files
 from tokenmill.tokens.engine import Encoded
+from tokenmill.tokens.origins import tokenizer_at
 from tokenmill.tokens.shards import ShardOutput
 from tokenmill.tokens.tokenizer import END_TOKEN, Tokenizer, TrainOptions, train
 from tokenmill.values import added
@@ -31,6 +37,9 @@ from tokenmill.values import added
 FILE_NAME = "tokenizer.json"
 _MIN_VOCAB_SIZE = 512
 _CHECKED_TEXTS, _CHECKED_CHARACTERS, _BATCH_CHARACTERS = 32, 4000, 1 << 22
+_MAX_SAMPLE_PARTS = 256
+_TYPICAL_COMPRESSION, _MAX_COMPRESSION = 3, 16
+"""Bytes of text per stored byte."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,7 +59,7 @@ class TrainTokenizerConfig:
     sample_share: float = 1.0
     """Share of the documents to train on, chosen by a hash of their ids."""
     max_text_bytes: int = 1_000_000_000
-    """Text to train on in bytes of UTF-8, taken from the first chosen documents."""
+    """Text to train on in bytes of UTF-8; of more, equal amounts from places all over the input."""
     report_text_bytes: int = 20_000_000
     """Text to encode for the report, from the same documents; 0: none."""
     documents_input: str = "documents"
@@ -66,6 +75,14 @@ class TrainTokenizerConfig:
                 expected="above 0, at most 1",
                 got=str(self.sample_share),
             )
+
+
+@dataclass(frozen=True, kw_only=True)
+class TokenizerImportConfig:
+    """Options of the import of a tokenizer."""
+
+    end_token: str = END_TOKEN
+    """Token that ends a document; the tokenizer's own files override the default."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -102,9 +119,23 @@ class TokenizeConfig:
             )
 
 
+def _training_workload(config: TrainTokenizerConfig) -> Workload:
+    """BPE holds the distinct words of its sample, and with ``byte_fallback`` the sample too."""
+    text_per_byte = _TYPICAL_COMPRESSION * config.sample_share
+    return Workload(
+        over=config.documents_input,
+        seconds_per_gb=30 + 400 * text_per_byte,
+        max_read_bytes=max(1, math.ceil(config.max_text_bytes / text_per_byte)),
+        memory_bytes=1_000_000_000,
+        memory_per_byte=(10 if config.byte_fallback else 7) * text_per_byte,
+        outputs={"tokenizer": 0},
+    )
+
+
 @ports(lambda config: Ports(needs=(config.documents_input,), gives=("tokenizer",)))
+@workload(_training_workload)
 def run_train(config: TrainTokenizerConfig, task: Task) -> None:
-    """Entry: train a tokenizer on all documents (sharding mode whole).
+    """Entry: train a tokenizer on a sample of the documents (sharding mode whole).
 
     Raises:
         ConfigError: the vocabulary is too small.
@@ -117,7 +148,7 @@ def run_train(config: TrainTokenizerConfig, task: Task) -> None:
         digits=config.digits,
         byte_fallback=config.byte_fallback,
     )
-    texts = _LimitedDocuments(_sample_documents(task, config), config.max_text_bytes)
+    texts = _Sample(task, config, config.max_text_bytes, is_counted=True)
 
     def check() -> None:
         if task.stop_requested():
@@ -134,7 +165,7 @@ def run_train(config: TrainTokenizerConfig, task: Task) -> None:
     task.counters.add("tokenizer_documents", texts.num_documents)
     task.counters.add("tokenizer_text_bytes", texts.num_bytes)
     seen = [["documents trained on", texts.num_documents], ["bytes of text trained on", texts.num_bytes]]
-    sample = _LimitedDocuments(_sample_documents(task, config, is_counted=False), config.report_text_bytes)
+    sample = _Sample(task, config, config.report_text_bytes)
     add_to_report(task.report, tokenizer, sample, seen)
 
 
@@ -142,40 +173,114 @@ def _vocab_size(config: TrainTokenizerConfig, task: Task) -> int:
     """Size of the vocabulary; smaller for little text, since a model hardly learns rare ids."""
     if not config.min_bytes_per_id:
         return config.vocab_size
-    texts = _LimitedDocuments(_sample_documents(task, config, is_counted=False), config.max_text_bytes)
+    texts = _Sample(task, config, config.max_text_bytes)
     for _ in texts:
         if texts.num_bytes >= config.vocab_size * config.min_bytes_per_id:
             return config.vocab_size
     return min(config.vocab_size, max(_MIN_VOCAB_SIZE, texts.num_bytes // config.min_bytes_per_id))
 
 
-def _sample_documents(
-    task: Task, config: TrainTokenizerConfig, *, is_counted: bool = True
-) -> Iterator[Document]:
-    for document in _documents(task, config, is_counted=is_counted):
-        if _is_chosen("tokenizer", document.id, config.sample_share):
-            yield document
+class _Sample:
+    """Documents up to a number of bytes, from all over the input; counted while they are read.
 
+    Each part of the input gives an equal amount. What small parts lack is then taken from the others, so an
+    input with less text than that is read whole.
+    """
 
-class _LimitedDocuments:
-    """Documents up to a number of bytes, counted while they are read."""
-
-    def __init__(self, documents: Iterator[Document], max_bytes: int) -> None:
-        self._documents, self._max_bytes = documents, max_bytes
+    def __init__(
+        self, task: Task, config: TrainTokenizerConfig, max_bytes: int, *, is_counted: bool = False
+    ) -> None:
+        self._task, self._config, self._max_bytes, self._is_counted = task, config, max_bytes, is_counted
         self.num_bytes, self.num_documents = 0, 0
 
     def __iter__(self) -> Iterator[Document]:
-        for document in self._documents:
-            if self.num_bytes >= self._max_bytes:
-                return
+        account, unfinished = account_of(self._task), []
+        parts = _spread(self._task.inputs(self._config.documents_input), self._max_bytes)
+        for number, part in enumerate(parts, 1):
+            before, limit = self.num_documents, self._max_bytes * number // len(parts)
+            if not (yield from self._take(self._chosen(part, account), limit)):
+                unfinished.append((part, self.num_documents - before))
+        for part, num_taken in unfinished:
+            if self.num_bytes < self._max_bytes:
+                rest = itertools.islice(self._chosen(part, account_of(self._task)), num_taken, None)
+                yield from self._take(rest, self._max_bytes)
+        if self._is_counted and not unfinished:
+            count_broken(self._task, account)
+
+    def _chosen(self, part: Sequence[Piece], account: Account) -> Iterator[Document]:
+        documents = read_documents(part, self._config.reader, account)
+        return (each for each in documents if _is_chosen("tokenizer", each.id, self._config.sample_share))
+
+    def _take(self, documents: Iterator[Document], limit: int) -> Generator[Document, None, bool]:
+        """Documents until the sample has ``limit`` bytes; returns whether that were all."""
+        for document in documents:
+            if self.num_bytes >= limit:
+                return False
             self.num_bytes += document.num_bytes
             self.num_documents += 1
             yield document
+        return True
 
 
+def _spread(pieces: Sequence[Piece], max_bytes: int) -> list[list[Piece]]:
+    """An input in parts of equal size, as far as its files can be cut; in one if all its text should fit."""
+    total = sum(piece.end - piece.start for piece in pieces)
+    if total * _MAX_COMPRESSION <= max_bytes:
+        return [list(pieces)]
+    size = -(-total // min(_MAX_SAMPLE_PARTS, 1 + math.isqrt(max_bytes) // 100))
+    parts: dict[int, list[Piece]] = {}
+    offset = 0
+    for piece in pieces:
+        cuts = range(piece.start + size - offset % size, piece.end, size)
+        borders = [piece.start, *(cuts if piece.name.endswith(SPLITTABLE) else ()), piece.end]
+        for start, end in itertools.pairwise(borders):
+            parts.setdefault(offset // size, []).append(replace(piece, start=start, end=end))
+            offset += end - start
+    return list(parts.values())
+
+
+def _check_tokenizer(config: TokenizeConfig | TokenizerImportConfig, request: EstimateRequest) -> Findings:
+    """Load a tokenizer that exists, so that a wrong one is refused before the jobs ahead of this one run."""
+    tokenizer_at(request.origins.get(getattr(config, "tokenizer_input", "tokenizer")), config.end_token)
+    return Findings()
+
+
+@checker(_check_tokenizer)
+@ports(lambda _: Ports(needs=("tokenizer",), gives=("tokenizer",)))
+@workload(lambda _: Workload(seconds_per_gb=300, max_read_bytes=50_000_000, outputs={"tokenizer": 0}))
+def run_import(config: TokenizerImportConfig, task: Task) -> None:
+    """Entry: copy a tokenizer into the run, with the names of its special tokens (sharding mode whole).
+
+    Raises:
+        InputError: there is no tokenizer.
+        ConfigError: its end token is unknown.
+        FormatError: a file is damaged.
+    """
+    tokenizer = load_tokenizer(task, "tokenizer", config.end_token)
+    for name, data in {FILE_NAME: tokenizer.data, **tokenizer.companions()}.items():
+        with task.output(f"tokenizer/{name}") as file:
+            file.write(data)
+    task.log.info("tokenizer of %d ids, SHA-256 %s", tokenizer.vocab_size, tokenizer.sha256)
+    add_to_report(task.report, tokenizer, (), [["end token", tokenizer.token(tokenizer.end_id)]])
+
+
+def _tokenizing_workload(config: TokenizeConfig) -> Workload:
+    """Ids take 1.2 times the compressed text in two bytes each, and twice that in four."""
+    share = config.heldout_share
+    return Workload(
+        over=config.documents_input,
+        seconds_per_gb=150,
+        max_shard_bytes=500_000_000,
+        memory_bytes=1_000_000_000,
+        outputs={"train": 1.6 * (1 - share), "heldout": 1.6 * share},
+    )
+
+
+@checker(_check_tokenizer)
 @ports(
     lambda config: Ports(needs=(config.documents_input, config.tokenizer_input), gives=("train", "heldout"))
 )
+@workload(_tokenizing_workload)
 def run(config: TokenizeConfig, task: Task) -> None:
     """Entry: tokenize the documents of a shard.
 
@@ -330,13 +435,10 @@ def _is_chosen(purpose: str, document_id: str, share: float) -> bool:
     return int.from_bytes(digest[:8], "big") < share * 2**64
 
 
-def _documents(
-    task: Task, config: TokenizeConfig | TrainTokenizerConfig, *, is_counted: bool = True
-) -> Iterator[Document]:
+def _documents(task: Task, config: TokenizeConfig) -> Iterator[Document]:
     account = account_of(task)
     yield from read_documents(task.inputs(config.documents_input), config.reader, account)
-    if is_counted:
-        count_broken(task, account)
+    count_broken(task, account)
 
 
 def count_broken(task: Task, account: Account) -> None:

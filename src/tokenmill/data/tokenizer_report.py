@@ -1,5 +1,6 @@
 """Report on a tokenizer: its longest, last and most frequent tokens, and its fertility."""
 
+import contextlib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -8,6 +9,7 @@ import numpy as np
 
 from tokenmill.data.document import Document, batched
 from tokenmill.data.words import words_of
+from tokenmill.errors import ConfigError
 from tokenmill.telemetry import Report
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -60,11 +62,17 @@ def display_token(tokenizer: Tokenizer, token_id: int) -> str:
     return text.replace(" ", "␣").replace("\n", "⏎").replace("\r", "␍").replace("\t", "⇥")
 
 
+def _name_of(tokenizer: Tokenizer, token_id: int) -> str:
+    with contextlib.suppress(ConfigError):  # some tokenizers leave ids unused
+        return display_token(tokenizer, token_id)
+    return ""
+
+
 def add_to_report(
     report: Report, tokenizer: Tokenizer, documents: Iterable[Document], seen: Sequence[Sequence[Any]]
 ) -> None:
     """Report on a tokenizer, measured on ``documents``; ``seen`` are extra rows about its training data."""
-    names = [display_token(tokenizer, token_id) for token_id in range(tokenizer.vocab_size)]
+    names = [_name_of(tokenizer, token_id) for token_id in range(tokenizer.vocab_size)]
     fertility, counts = measure(tokenizer, documents)
     top = np.argsort(-counts, kind="stable")[:_SHOWN]
     rows = [

@@ -23,7 +23,7 @@ from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.evaluator import check_questions, make_header, make_task_manager, read_items
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.step_results import StepResults, scores_of
-from tokenmill.executors.estimate import estimator
+from tokenmill.executors.estimate import checker, continues, estimator
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.inference.engine import Engine, check_engine
@@ -34,7 +34,9 @@ from tokenmill.parallel.collectives import alone, gather_objects
 from tokenmill.telemetry import Number
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import open_shards
+from tokenmill.training.checkpointing.previous_run import continued_step
 from tokenmill.training.parallel_model import ParallelModel
+from tokenmill.training.planning.checks import check_training
 from tokenmill.training.planning.estimate import estimate_training
 from tokenmill.training.trainer import ports_of_training
 from tokenmill.training.trainer_config import TrainerConfig
@@ -92,7 +94,9 @@ def ports_of_evaluated_training(config: InTrainingConfig) -> Ports:
     )
 
 
-@estimator(lambda config, request: estimate_training(config.trainer, request))
+@checker(lambda config, request: check_training(config.trainer, request, key="config.trainer"))
+@continues(continued_step)
+@estimator(lambda config, request: estimate_training(config.trainer, request, key="config.trainer"))
 @ports(ports_of_evaluated_training)
 def run(config: InTrainingConfig, task: Task) -> None:
     """Entry: train and evaluate; raises the errors of the trainer and of ``EvaluationHook``."""

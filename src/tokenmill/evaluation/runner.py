@@ -20,9 +20,11 @@ from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.items import PREPARED
 from tokenmill.evaluation.tasks.manager import OTHERS
 from tokenmill.evaluation.tasks.suites import SUITES
+from tokenmill.executors.estimate import checker
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.executors.workload import Workload, workload
+from tokenmill.models.origins import check_model_inputs
 from tokenmill.values import nearest
 
 
@@ -48,6 +50,7 @@ def ports_of_evaluation(config: EvaluateConfig) -> Ports:
     )
 
 
+@checker(check_model_inputs)
 @ports(ports_of_evaluation)
 @workload(lambda _: Workload(max_shard_bytes=2_000_000))
 def run(config: EvaluateConfig, task: Task) -> None:

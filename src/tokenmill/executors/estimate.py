@@ -1,5 +1,6 @@
-"""Estimates of a job's time and memory before it starts, which an entry may provide.
+"""Estimates of a job's time and memory and checks of its inputs, which an entry may provide for plans.
 
+@checker(lambda config, request: Findings(...))
 @estimator(lambda config, request: JobEstimate(...))
 def run(config: TrainerConfig, task: Task) -> None: ...
 """
@@ -9,6 +10,8 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from tokenmill.errors import TokenmillError
+from tokenmill.executors.job import Job
+from tokenmill.executors.sources import Source
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,7 +56,9 @@ class InputOrigin:
     config: Mapping[str, Any] = field(default_factory=dict)
     inputs: Mapping[str, "InputOrigin"] = field(default_factory=dict)
     files: Callable[[], Mapping[str, str]] = dict
-    """Lists a recipe input: logical name -> URL."""
+    """Lists a recipe input, or the output of a complete job: logical name -> URL."""
+    name: str = ""
+    """The input as the recipe names it, for messages."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -108,6 +113,16 @@ class JobEstimate:
     """Job -> host memory that a task needs, of this job and of those that prepare its inputs."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class Findings:
+    """Result of a check of a job whose inputs fit each other."""
+
+    warnings: tuple[str, ...] = ()
+    """Mismatches with which the job would run."""
+    refusal: TokenmillError | None = None
+    """Reason why the job does not fit its ranks; ``plan`` shows it after the layouts that do."""
+
+
 def problem_text(error: TokenmillError) -> str:
     """An error in one line."""
     parts = [error.what, error.where and f"at {error.where}", error.expected and f"expected {error.expected}"]
@@ -142,3 +157,43 @@ def estimator_of(function: Callable[..., None]) -> Estimator | None:
     """Estimator of an entry; None if it has none."""
     estimate: Estimator | None = getattr(function, "outlook", None)
     return estimate
+
+
+Checker = Callable[[Any, EstimateRequest], Findings]
+Continuation = Callable[[Job, str, Mapping[str, Source]], int]
+"""A job, its folder and its sources -> the step of another folder that it would continue after; 0: none."""
+
+
+def checker(check: Checker) -> Callable[[Function], Function]:
+    """Decorator that attaches a quick check, which raises if the entry's config and inputs do not fit.
+
+    ``tokenmill plan`` and ``tokenmill run`` call it before anything is written.
+    """
+
+    def mark(function: Function) -> Function:
+        function.__dict__["checker"] = check
+        return function
+
+    return mark
+
+
+def checker_of(function: Callable[..., None]) -> Checker | None:
+    """Check of an entry; None if it has none."""
+    check: Checker | None = getattr(function, "checker", None)
+    return check
+
+
+def continues(find: Continuation) -> Callable[[Function], Function]:
+    """Decorator of an entry that takes over checkpoints of the job's earlier configs, for the messages."""
+
+    def mark(function: Function) -> Function:
+        function.__dict__["continuation"] = find
+        return function
+
+    return mark
+
+
+def continuation_of(function: Callable[..., None]) -> Continuation | None:
+    """The argument of an entry's ``continues``; None if it has none."""
+    find: Continuation | None = getattr(function, "continuation", None)
+    return find

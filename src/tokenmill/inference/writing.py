@@ -3,11 +3,14 @@
 checkpoint, tokenizer, prompts ──run──▶ text/<shard>.jsonl
 """
 
+from tokenmill.executors.estimate import checker
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.inference.configs import GenerateConfig
+from tokenmill.models.origins import check_model_inputs
 
 
+@checker(check_model_inputs)
 @ports(lambda _: Ports(needs=("checkpoint", "tokenizer"), gives=("text",), packages=("torch",)))
 def run(config: GenerateConfig, task: Task) -> None:
     """Write generated texts: ``text/<shard>.jsonl``, one JSON object per continuation.

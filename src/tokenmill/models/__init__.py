@@ -2,7 +2,7 @@
 
     ids [B, S] ──► embed ──► block ──► … ──► block ──► norm ──► hidden [B, S, H] ──► logits [B, S, V]
 
-    config, no torch   transformer_config, layer_configs, presets, parameter_shapes, dtypes
+    config, no torch   transformer_config, layer_configs, presets, parameter_shapes, dtypes, origins
     decoder            transformer; its layers: attention, latent_attention, mamba, experts, norms, rope
     parameters         parameters (placement, initialisation), module_shapes
     formats            huggingface/, gguf/

@@ -64,16 +64,6 @@ def read_companions(urls: Mapping[str, str]) -> dict[str, bytes]:
     return {name: storage.read_bytes(urls[name]) for name in COMPANIONS if name in urls}
 
 
-def is_tokenizer_file(name: str) -> bool:
-    """Whether ``load_tokenizer`` may read a file of this name in a folder.
-
-    >>> [is_tokenizer_file(name) for name in ("llama/tokenizer.json", "config.json", "model.safetensors")]
-    [True, True, False]
-    """
-    plain = _plain_name(name)
-    return plain.endswith(TOKENIZER_NAME) or plain in (PIECES_NAME, ADDED_NAME, *COMPANIONS)
-
-
 def _plain_name(name: str) -> str:
     """Base name, without the attempt's name that files taken from another run contain."""
     file = name.rpartition("/")[2]

@@ -14,10 +14,12 @@ from dataclasses import dataclass, field, replace
 from tokenmill.data.text_index import TextShard
 from tokenmill.data.tokenize import load_tokenizer
 from tokenmill.errors import InputError, TokenmillError
-from tokenmill.executors.estimate import estimator
+from tokenmill.executors.estimate import EstimateRequest, Findings, checker, continues, estimator
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.tokens.tokenizer import END_TOKEN
+from tokenmill.training.checkpointing.previous_run import continued_step
+from tokenmill.training.planning.checks import check_training
 from tokenmill.training.planning.estimate import estimate_training
 from tokenmill.training.trainer import ports_of_training
 from tokenmill.training.trainer_config import TrainerConfig
@@ -50,7 +52,16 @@ def _ports(config: OnTheFlyConfig) -> Ports:
     )
 
 
-@estimator(lambda config, request: estimate_training(config.trainer, request))
+def _check(config: OnTheFlyConfig, request: EstimateRequest) -> Findings:
+    name, end_token = config.tokenizer_input, config.end_token
+    return check_training(
+        config.trainer, request, key="config.trainer", tokenizer_input=name, end_token=end_token
+    )
+
+
+@checker(_check)
+@continues(continued_step)
+@estimator(lambda config, request: estimate_training(config.trainer, request, key="config.trainer"))
 @ports(_ports)
 def run(config: OnTheFlyConfig, task: Task) -> None:
     """Entry: train on documents; raises what the trainer raises.

@@ -7,9 +7,11 @@ outputs  checkpoint/…  the files of the last checkpoint
          metrics/metrics.jsonl  a line per logged step
 """
 
-from tokenmill.executors.estimate import estimator
+from tokenmill.executors.estimate import checker, continues, estimator
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.training.checkpointing.previous_run import continued_step
+from tokenmill.training.planning.checks import check_training
 from tokenmill.training.planning.estimate import estimate_training
 from tokenmill.training.sizing import INPUT as SIZE
 from tokenmill.training.sizing import sized
@@ -24,6 +26,8 @@ def ports_of_training(config: TrainerConfig) -> Ports:
     return Ports(needs=needs, takes=takes, gives=gives, packages=("torch",))
 
 
+@checker(check_training)
+@continues(continued_step)
 @estimator(estimate_training)
 @ports(ports_of_training)
 def run(config: TrainerConfig, task: Task) -> None:

@@ -71,7 +71,8 @@ class TrainerConfig:
     mask_documents: bool = added(False)
     """A token attends only to its own document, not to earlier ones in its sequence."""
     num_workers: int = 0
-    """Threads per rank that prefetch the next step's batches; 0 disables prefetching."""
+    """Threads per rank that prefetch the next step's batches; 0 disables prefetching. Shards in an object
+    store always get at least 16."""
     schedule: ScheduleConfig = field(default_factory=ScheduleConfig)
     """Learning rate."""
     optimizer: OptimizerConfig = field(default_factory=OptimizerConfig)

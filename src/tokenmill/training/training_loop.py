@@ -3,20 +3,18 @@
 import contextlib
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Checkpoint, State
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.kernels.jit import triton_kernels
-from tokenmill.models.presets import preset
-from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.devices import DTYPES, choose_device
 from tokenmill.telemetry import NoTracker, Tracker
-from tokenmill.tokens.shards import TokenShard, TokenSource, check_tokenizer, open_shards
+from tokenmill.tokens.shards import TokenShard, TokenSource, open_shards
 from tokenmill.training.auto_options import resolve_auto
 from tokenmill.training.checkpointing.checkpointer import (
     Checkpointer,
@@ -25,13 +23,17 @@ from tokenmill.training.checkpointing.checkpointer import (
     load_weights,
     read_metrics,
 )
-from tokenmill.training.checkpointing.previous_run import find_previous_run
+from tokenmill.training.checkpointing.previous_run import (
+    ANCESTORS,
+    PreviousRun,
+    find_previous_run,
+    find_successor,
+)
 from tokenmill.training.checkpointing.saving import LocalTensor
 from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.gang import connect
 from tokenmill.training.hook import Hook, HookRunner
 from tokenmill.training.learner import StepResult, build_learner
-from tokenmill.training.loader import Loader, PackedStream, ShortStream, Stream, TokenStream
 from tokenmill.training.monitoring.metrics import (
     TimeLeft,
     add_to_report,
@@ -47,7 +49,7 @@ from tokenmill.training.parallel_config import check
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.lr import learning_rate
 from tokenmill.training.trainer_config import TrainerConfig
-from tokenmill.values import plain
+from tokenmill.training.training_data import TrainingData
 
 Opener = Callable[[str, Sequence[Piece]], Sequence[TokenSource]]
 """Name of an input and its files -> sources of ids, in order."""
@@ -74,7 +76,7 @@ def train(
     """
     mesh = config.parallel.mesh(task.world_size)
     config.batches.check_division(microbatch_size=config.microbatch_size, dp=mesh.dp)
-    data = _Data.open(config, task, opener or open_pieces)
+    data = TrainingData(config, task, opener or open_pieces)
     counts = {stage.batch_size // (config.microbatch_size * mesh.dp) for stage in config.batches.stages}
     check(config.parallel, data.model, seq_len=config.seq_len, num_microbatches=sorted(counts))
     if config.mask_documents and data.model.mamba is not None:
@@ -102,66 +104,6 @@ def open_pieces(name: str, pieces: Sequence[Piece]) -> list[TokenShard]:
     return open_shards([piece.url for piece in pieces])
 
 
-@dataclass(frozen=True, kw_only=True)
-class _Data:
-    loader: Loader
-    heldout: Stream
-    model: TransformerConfig
-    tokenizer_sha256: str
-
-    @classmethod
-    def open(cls, config: TrainerConfig, task: Task, opener: Opener) -> "_Data":
-        """Open all shards and check that they share the model's tokenizer."""
-        pieces = {name: task.inputs(name) for name in config.mixture}
-        present = sorted(name for name, pieces in task.shard.inputs.items() if pieces)
-        for name, files in pieces.items():
-            if not files:
-                raise InputError(
-                    "an input of the mixture has no files",
-                    where=name,
-                    got=f"inputs with files: {', '.join(present) or 'none'}",
-                    fix='name an input that has files: --set "jobs.JOB.config.mixture={NAME: 1}"',
-                )
-        vocab_size = config.model.vocab_size if config.model else config.vocab_size
-        sources = {name: opener(name, files) for name, files in pieces.items()}
-        heldout = opener(config.heldout_input, task.inputs(config.heldout_input))
-        shards = [shard for files in (*sources.values(), heldout) for shard in files]
-        check_tokenizer(shards, vocab_size=vocab_size)
-        streams = {name: _stream(config, files) for name, files in sources.items()}
-        return cls(
-            loader=Loader(
-                streams,
-                weights=config.mixture,
-                seed=config.seed,
-                num_workers=config.num_workers,
-                seq_len=config.seq_len,
-                mask_documents=config.mask_documents,
-            ),
-            heldout=_heldout_stream(config, heldout),
-            model=config.model or preset(config.preset, shards[0].vocab_size),
-            tokenizer_sha256=shards[0].tokenizer_sha256,
-        )
-
-    def identity(self, config: TrainerConfig) -> RunIdentity:
-        return RunIdentity(
-            model=plain(self.model), config=config.learned(), tokenizer_sha256=self.tokenizer_sha256
-        )
-
-
-def _stream(config: TrainerConfig, shards: Sequence[TokenSource]) -> Stream:
-    if config.packing == "best_fit":
-        return PackedStream(shards, seq_len=config.seq_len)
-    return TokenStream(shards, seq_len=config.seq_len, mask_document_starts=config.mask_document_starts)
-
-
-def _heldout_stream(config: TrainerConfig, shards: Sequence[TokenSource]) -> Stream:
-    """The held-out text in whole sequences, or padded if it is shorter than one."""
-    stream = _stream(config, shards)
-    if len(stream) or stream.num_tokens < 2:
-        return stream
-    return ShortStream(shards, seq_len=config.seq_len, mask_document_starts=config.mask_document_starts)
-
-
 class _TrainingLoop:
     """One rank's part in a training run."""
 
@@ -170,7 +112,7 @@ class _TrainingLoop:
         config: TrainerConfig,
         task: Task,
         world: World,
-        data: _Data,
+        data: TrainingData,
         tracker: Tracker,
         hook: Hook | None,
     ) -> None:
@@ -191,13 +133,14 @@ class _TrainingLoop:
         self._profiler = StepProfiler(config.profile_steps, task.progress_url, rank=task.rank)
         self._tokens_since, self._seconds_since = 0, 0.0
         self._time_left, self._next_status = TimeLeft(), 0.0
+        self._ancestors: Sequence[str] = ()
         task.pace.expect(factor=config.slow_step_factor, least_seconds=config.slow_step_seconds)
 
     def run(self) -> None:
         """Train up to the last step and publish the outputs."""
         self._log_start()
         try:
-            step = self._saved_step = self._restore()
+            step = self._saved_step = self._start()
             tokens = self._batches.consumed_tokens(self._config.num_steps)
             self._task.log.info("%d steps to do, up to %d tokens", self._config.num_steps - step, tokens)
             self._run_hook(step)
@@ -275,12 +218,14 @@ class _TrainingLoop:
 
     def _save(self, step: int) -> None:
         self._saved_step = step
+        counters = self._learner.counters() | self._data.counters()
+        counters |= {ANCESTORS: list(self._ancestors)} if self._ancestors else {}
         with self._task.doing("save", f"the save after step {step}"):
             self._checkpointer.save(
                 self._learner.held(),
                 step=step,
                 consumed_tokens=self._batches.consumed_tokens(step),
-                counters=self._learner.counters() | {"begun_after": self._batches.begun_after},
+                counters=counters | {"begun_after": self._batches.begun_after},
             )
 
     def _report_status(self, step: int, loss: float) -> None:
@@ -311,6 +256,16 @@ class _TrainingLoop:
             self._task.log.warning("step %d: loss %.4f is a spike: %s", step, result.loss, what)
         return done or step
 
+    def _start(self) -> int:
+        """Load the state to begin with; return the steps that are done."""
+        successor = self._find(find_successor)
+        return self._continue(successor) if successor else self._restore()
+
+    def _find(self, find: Callable[[Task, RunIdentity], PreviousRun | None]) -> PreviousRun | None:
+        """Another training of this run folder, as rank 0 finds it."""
+        everyone = self._world.everyone
+        return gather_objects(find(self._task, self._identity) if everyone.rank == 0 else None, everyone)[0]
+
     def _restore(self, *, last_step: int = 0) -> int:
         """Resume from the newest checkpoint and return its step; skip the data from it to ``last_step``."""
         state = self._checkpointer.restore(self._learner.held())
@@ -321,6 +276,8 @@ class _TrainingLoop:
     def _resume(self, state: State, *, last_step: int = 0) -> int:
         """Restore the non-tensor state of a checkpoint; return its step."""
         counters = state.extra["counters"]
+        self._ancestors = self._ancestors or counters.get(ANCESTORS, ())
+        self._data.follow(state)
         self._set_schedules(self._config.batches.after(**counters.get("begun_after", {})))
         skipped_tokens = self._batches.consumed_tokens(max(last_step, state.step)) - state.consumed_tokens
         self._learner.restore(counters, skip_samples=skipped_tokens // self._config.seq_len)
@@ -332,9 +289,12 @@ class _TrainingLoop:
 
     def _initialise(self) -> int:
         """Start from a previous run, the input ``checkpoint`` or scratch; return the steps already done."""
-        if step := self._extend_previous():
-            return step
+        previous = self._find(find_previous_run)
+        if previous is not None and not previous.obstacle:
+            return self._continue(previous)
         if not (pieces := self._task.inputs("checkpoint")):
+            if previous is not None:
+                self._task.log.warning("starting from scratch: %s", previous.advice(self._task.job))
             self._learner.model.initialise(self._config.seed)
             self._learner.optimizer.refresh()
             return 0
@@ -363,29 +323,29 @@ class _TrainingLoop:
         if self._config.schedule.shape == "wsd":  # rejects a checkpoint in the decay phase
             self._config.learning_rates(self._batches).cool_down(state.consumed_tokens, 1)
         self._learner.restore(state.extra["counters"])
+        self._data.follow(state)
         return state.step
 
-    def _extend_previous(self) -> int:
-        """Continue a shorter training in this run folder; return its last step, or 0 if there is none."""
-        log, everyone = self._task.log, self._world.everyone
-        local = find_previous_run(self._task, self._identity) if everyone.rank == 0 else None
-        previous = gather_objects(local, everyone)[0]
-        if previous is None:
-            return 0
-        if previous.obstacle:
-            if not self._task.inputs("checkpoint"):
-                log.warning("starting from scratch: %s", previous.advice(self._task.job))
-            return 0
+    def _continue(self, previous: PreviousRun) -> int:
+        """Continue another training of this run folder; return its last step."""
+        log, self._ancestors = self._task.log, previous.lineage
         state = self._checkpointer.branch(checkpoint.open_folder(previous.url), self._learner.held())
-        if everyone.rank == 0:
+        if self._world.everyone.rank == 0:
             self._checkpointer.metrics = read_metrics(previous.url.rpartition("/")[0])
-        step, before = self._resume(state), state.extra["config"]["num_steps"]
-        rates = [
-            learning_rate(config.learning_rates(self._batches), state.consumed_tokens)
-            for config in (replace(self._config, num_steps=before), self._config)
-        ]
-        message = "num_steps has grown from %d to %d; the learning rate, last %.3g, continues from %.3g"
-        log.info(message, before, self._config.num_steps, *rates)
+        before = state.extra["config"]
+        if before["batch_size"] != self._config.batch_size:
+            begun = {"begun_after": {"step": state.step, "consumed_tokens": state.consumed_tokens}}
+            state = replace(state, extra={**state.extra, "counters": state.extra["counters"] | begun})
+            message = "batch_size was %s and is %s; the samples continue with the next unread one"
+            log.info(message, before["batch_size"], self._config.batch_size)
+        step = self._resume(state)
+        if before["num_steps"] < self._config.num_steps:
+            rates = [
+                learning_rate(config.learning_rates(self._batches), state.consumed_tokens)
+                for config in (replace(self._config, num_steps=before["num_steps"]), self._config)
+            ]
+            message = "num_steps has grown from %d to %d; the learning rate, last %.3g, continues from %.3g"
+            log.info(message, before["num_steps"], self._config.num_steps, *rates)
         return step
 
     def _log_start(self) -> None:

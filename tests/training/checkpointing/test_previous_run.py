@@ -10,6 +10,7 @@ from training_programs import CONFIG, changed
 from training_runs import Inputs, metrics, one, steps, two
 
 from tokenmill import checkpoint
+from tokenmill.checkpoint_index import index_digest
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
@@ -105,7 +106,7 @@ def test_a_branch_of_an_earlier_release_continues_as_it_began(
     del value["extra"]["counters"]["begun_after"]  # it counted from nothing, in batches of its own
     value["consumed_tokens"] = 6 * 4 * CONFIG.seq_len
     del value["sha256"]
-    index.write_text(json.dumps(value | {"sha256": vars(checkpoint)["_digest"](value)}))
+    index.write_text(json.dumps(value | {"sha256": index_digest(value)}))
     read.clear()
     one(tmp_path, branched, config)
     assert read == list(range(6 * 4, 8 * 4))

@@ -6,10 +6,12 @@
 Every answer is saved as it arrives (``answers``), so a killed attempt loses only the rows in flight.
 """
 
+from tokenmill.executors.estimate import checker
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.executors.workload import Workload, workload
 from tokenmill.inference.batch.config import BatchConfig
+from tokenmill.models.origins import check_model_inputs
 
 _MODEL_INPUTS = ("checkpoint", "tokenizer")
 
@@ -25,6 +27,7 @@ def _ports(config: BatchConfig) -> Ports:
     )
 
 
+@checker(check_model_inputs)
 @ports(_ports)
 @workload(lambda _: Workload(max_shard_bytes=1_000_000))
 def run(config: BatchConfig, task: Task) -> None:

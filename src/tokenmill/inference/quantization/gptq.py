@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box, Checkpoint
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.estimate import checker
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.inference.configs import EngineConfig
@@ -29,6 +30,7 @@ from tokenmill.inference.stored_weights import checkpoint_tensors, load_part
 from tokenmill.kernels.gptq import gptq, nearest
 from tokenmill.models.attention import ForwardContext
 from tokenmill.models.huggingface.quantise import check_packable
+from tokenmill.models.origins import check_model_inputs
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
@@ -66,6 +68,7 @@ class GptqConfig:
     """Device and threads. GPTQ always computes in float32, which holds the rounded weights exactly."""
 
 
+@checker(check_model_inputs)
 @ports(lambda _: Ports(needs=("checkpoint", "tokens"), gives=("checkpoint",), packages=("torch",)))
 def run(config: GptqConfig, task: Task) -> None:
     """Quantise the matrices of all blocks: ``checkpoint/``, with scales beside the rounded weights.

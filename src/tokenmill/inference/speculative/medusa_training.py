@@ -14,6 +14,7 @@ from torch import Tensor
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box, State
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.estimate import checker
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.inference.configs import EngineConfig
@@ -21,6 +22,7 @@ from tokenmill.inference.engine import Engine, task_engine, threads
 from tokenmill.inference.loading import checkpoint_engine
 from tokenmill.inference.speculative.medusa import PREFIX, MedusaHeads
 from tokenmill.kernels.adamw import AdamWConstants, Tensors, update_together
+from tokenmill.models.origins import check_model_inputs
 from tokenmill.tokens.shards import TokenShard, open_shards
 
 _LOSS_DECAY = 0.8
@@ -51,6 +53,7 @@ class MedusaConfig:
     """Device, dtype and threads of the frozen model; the heads always learn in float32."""
 
 
+@checker(check_model_inputs)
 @ports(lambda _: Ports(needs=("checkpoint", "tokens"), gives=("heads",), packages=("torch",)))
 def run(config: MedusaConfig, task: Task) -> None:
     """Train heads, or resume their training: ``heads/``, a checkpoint of only the heads.

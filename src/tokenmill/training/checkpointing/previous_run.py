@@ -1,21 +1,37 @@
-"""Finds a previous run of the same job, so that raising ``num_steps`` extends it.
+"""Finds a previous run of the same job, so that a training continues with more steps or other ranks.
 
     jobs/train-1a2b3c4d5e/progress/step-000040    num_steps: 40
     jobs/train-6f7a8b9c0d/                        num_steps: 80, otherwise equal: starts after step 40
 
-Every config has its own job folder, so the second run would otherwise start from scratch.
+Every config and number of ranks has its own job folder, so the second run would otherwise start from scratch.
+An unfinished training that moves to another number of ranks may also change its batch size, which has to
+divide among them. Its checkpoints name the folders that it came through, so that it can return to one.
+
+This module needs no torch: ``plan`` and ``run`` predict with the same rules.
 """
 
-from collections.abc import Iterator
-from dataclasses import dataclass
+import contextlib
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
 
-from tokenmill import checkpoint, moved, storage
-from tokenmill.checkpoint import State
+from tokenmill import moved, storage
+from tokenmill.checkpoint_index import INDEX_NAME, State, list_steps, read_index, state_of, step_folder
+from tokenmill.errors import FormatError
 from tokenmill.executors.job import Job, Task
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.training.checkpointing.checkpointer import RunIdentity
+from tokenmill.executors.sources import Source
+from tokenmill.training.trainer_config import TrainerConfig
+from tokenmill.values import build
 
+if TYPE_CHECKING:
+    from tokenmill.training.checkpointing.checkpointer import RunIdentity
+
+ANCESTORS = "ancestors"
+"""Counter of a checkpoint: names of the job folders whose training it continues."""
 _MAX_SHOWN = 3
+_Differences = dict[str, tuple[Any, Any]]
+"""Dotted key -> our value and that of the other run."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,6 +46,10 @@ class PreviousRun:
     """Reason why the current run cannot continue it; empty if it can."""
     dtype: str = ""
     """The dtype that it trained in."""
+    lineage: tuple[str, ...] = ()
+    """Names of the job folders that it came through, its own last."""
+    changes: frozenset[str] = frozenset()
+    """Dotted keys of the values in which the current run differs."""
 
     def advice(self, job: Job) -> str:
         """Message with the obstacle, and the options that continue from this checkpoint anyway."""
@@ -41,13 +61,45 @@ class PreviousRun:
         )
 
 
-def find_previous_run(task: Task, identity: RunIdentity) -> PreviousRun | None:
+@dataclass(frozen=True, kw_only=True)
+class _Current:
+    """The training that searches, in its job or before it."""
+
+    url: str
+    job: Job
+    has_inputs_of: Callable[[JobFolder], bool]
+    differences: Callable[[JobFolder, State], _Differences]
+
+
+def find_previous_run(task: Task, identity: "RunIdentity") -> PreviousRun | None:
     """The longest previous run that this one can continue, else the longest of all; None if there is none."""
-    current = JobFolder(task.job_url)
-    if not storage.exists(current.at("job.yaml")):
-        return None
-    runs = [_compare(current, folder, identity) for folder in _sibling_folders(current)]
-    return max(filter(None, runs), key=lambda run: (not run.obstacle, run.step), default=None)
+    current = _current(task, identity)
+    return _longest(current) if current else None
+
+
+def find_successor(task: Task, identity: "RunIdentity") -> PreviousRun | None:
+    """A run that took this training over, on other ranks for example, and has not finished it; or None."""
+    current = _current(task, identity)
+    return _successor(current) if current else None
+
+
+def continued_step(job: Job, url: str, sources: Mapping[str, Source]) -> int:
+    """Step of another job folder's checkpoint from which a training in ``url`` would continue; 0: none."""
+
+    def learned(of: Job) -> dict[str, Any]:
+        return build(TrainerConfig, of.config.get("trainer", of.config), of.name).learned()
+
+    def differences(other: JobFolder, state: State) -> _Differences:
+        ours, theirs = learned(job), learned(other.job) | {"dtype": dtype_of(state)}
+        ours["dtype"] = theirs["dtype"] if ours["dtype"] == "auto" else ours["dtype"]
+        pairs = {f"config.{key}": (ours.get(key), theirs.get(key)) for key in {*ours, *theirs}}
+        return {key: pair for key, pair in pairs.items() if pair[0] != pair[1]}
+
+    current = _Current(
+        url=url, job=job, has_inputs_of=lambda other: other.sources == sources, differences=differences
+    )
+    found = _successor(current) if list_steps(storage.join(url, "progress")) else _longest(current)
+    return found.step if found and not found.obstacle else 0
 
 
 def dtype_of(state: State) -> str:
@@ -55,7 +107,46 @@ def dtype_of(state: State) -> str:
     return str(state.extra.get("config", {}).get("dtype", ""))
 
 
-def _sibling_folders(current: JobFolder) -> Iterator[JobFolder]:
+def _current(task: Task, identity: "RunIdentity") -> _Current | None:
+    own = JobFolder(task.job_url)
+    if not storage.exists(own.at("job.yaml")):
+        return None
+
+    def differences(other: JobFolder, state: State) -> _Differences:
+        found = identity.differences(state)
+        if identity.config.get("dtype") == "auto":
+            found.pop("config.dtype", None)
+        return found
+
+    return _Current(
+        url=own.url,
+        job=own.job,
+        has_inputs_of=lambda other: (other.sources, other.plan_inputs) == (own.sources, own.plan_inputs),
+        differences=differences,
+    )
+
+
+def _longest(current: _Current) -> PreviousRun | None:
+    runs = [run for folder in _sibling_folders(current) if (run := _compare(current, folder))]
+    for index, run in enumerate(runs):
+        is_taken_over = any(run.lineage[-1] in other.lineage and other.step > run.step for other in runs)
+        if is_taken_over and "config.batch_size" in run.changes and not run.obstacle:
+            runs[index] = replace(run, obstacle="another one has continued it")
+    return max(runs, key=lambda run: (not run.obstacle, run.step), default=None)
+
+
+def _successor(current: _Current) -> PreviousRun | None:
+    steps, runs = list_steps(storage.join(current.url, "progress")), []
+    for folder in _sibling_folders(current) if steps else ():
+        with contextlib.suppress(FormatError):  # this run has checkpoints of its own
+            runs.append(_compare(current, folder))
+    name = current.url.rpartition("/")[2]
+    ahead = [run for run in runs if run and name in run.lineage and run.step > steps[-1]]
+    same = [run for run in ahead if not run.obstacle and "config.num_steps" not in run.changes]
+    return max(same, key=lambda run: run.step, default=None)
+
+
+def _sibling_folders(current: _Current) -> Iterator[JobFolder]:
     """Folders of the run that belong to the same job with another config or other inputs."""
     parent, _, own_name = current.url.rpartition("/")
     for name in storage.list_names(parent):
@@ -66,23 +157,32 @@ def _sibling_folders(current: JobFolder) -> Iterator[JobFolder]:
             yield folder
 
 
-def _compare(current: JobFolder, other: JobFolder, identity: RunIdentity) -> PreviousRun | None:
-    steps = checkpoint.list_steps(other.at("progress"))
+def _compare(current: _Current, other: JobFolder) -> PreviousRun | None:
+    steps = list_steps(other.at("progress"))
     if not steps:
         return None
-    url = checkpoint.step_folder(other.at("progress"), steps[-1])
-    num_steps = identity.config["num_steps"]
-    state = checkpoint.open_folder(url).state
-    differences = identity.differences(state)
-    if identity.config.get("dtype") == "auto":
-        differences.pop("config.dtype", None)
-    differences.pop("config.num_steps", None)
+    url = step_folder(other.at("progress"), steps[-1])
+    state = state_of(read_index(storage.join(url, INDEX_NAME)))
+    differences, their_steps = current.differences(other, state), state.extra["config"]["num_steps"]
+    changes = frozenset(differences)
+    num_steps, _ = differences.pop("config.num_steps", (their_steps, their_steps))
+    if state.step < their_steps and max(1, other.job.resources.tasks) != max(1, current.job.resources.tasks):
+        differences.pop("config.batch_size", None)
     obstacle = ""
-    if (other.sources, other.plan_inputs) != (current.sources, current.plan_inputs):
+    if not current.has_inputs_of(other):
         obstacle = "its inputs differ"
     elif differences:
         shown = [f"{key} is {theirs} there, {ours} here" for key, (ours, theirs) in differences.items()]
         obstacle = ", ".join(shown[:_MAX_SHOWN] + ["…"] * (len(shown) > _MAX_SHOWN))
-    elif steps[-1] >= num_steps:
+    elif state.step >= num_steps:
         obstacle = f"num_steps is only {num_steps}"
-    return PreviousRun(url=url, step=steps[-1], obstacle=obstacle, dtype=dtype_of(state))
+    name = other.url.rpartition("/")[2]
+    ancestors = [each for each in state.extra.get("counters", {}).get(ANCESTORS, ()) if each != name]
+    return PreviousRun(
+        url=url,
+        step=state.step,
+        obstacle=obstacle,
+        dtype=dtype_of(state),
+        lineage=(*ancestors, name),
+        changes=changes,
+    )

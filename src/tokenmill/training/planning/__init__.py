@@ -2,6 +2,7 @@
 
     spec ──► estimate ──► fitting, layout_search ──► speed, memory ──► activations, model_states
 
-``estimate`` builds the tables of ``tokenmill plan``, and ``suggestions`` has published scaling laws. Only the
+``estimate`` builds the tables of ``tokenmill plan``. ``checks`` compares a training with its inputs before
+the queue, and ``refusal`` with its number of ranks. ``suggestions`` has published scaling laws. Only the
 two modules that measure this machine import torch: ``calibration``, and ``size_choice`` for the sizing job.
 """

@@ -4,8 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
-from tokenmill.errors import ConfigError
-from tokenmill.executors.estimate import EstimateRequest, EstimateTable, Hardware, JobEstimate
+from tokenmill.executors.estimate import EstimateRequest, EstimateTable, Hardware, JobEstimate, problem_text
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.planning.fitting import fitted
 from tokenmill.training.planning.layout_search import (
@@ -17,6 +16,7 @@ from tokenmill.training.planning.layout_search import (
     remedies,
 )
 from tokenmill.training.planning.memory import StageMemory, TrainingLayout, worst
+from tokenmill.training.planning.refusal import layout_refusal
 from tokenmill.training.planning.spec import MEASURED, TrainingConfig, TrainingSpec, resolve_spec
 from tokenmill.training.planning.speed import link_bandwidth, speed_of, strides
 
@@ -33,9 +33,15 @@ _PARTS = {
 }
 
 
-def estimate_training(config: TrainingConfig, request: EstimateRequest) -> JobEstimate:
-    """Estimate a training from its config."""
-    return estimate_spec(resolve_spec(config, request), request)
+def estimate_training(
+    config: TrainingConfig, request: EstimateRequest, *, key: str = "config"
+) -> JobEstimate:
+    """Estimate a training from its config, which is at ``key`` in its job."""
+    spec = resolve_spec(config, request)
+    estimate = estimate_spec(spec, request)
+    if estimate.is_certain and (error := layout_refusal(spec, request.num_tasks, key=key)):
+        return replace(estimate, problem=problem_text(error), error=error)
+    return estimate
 
 
 def estimate_spec(planned: TrainingSpec, request: EstimateRequest) -> JobEstimate:
@@ -90,7 +96,7 @@ class _Estimator:
         return JobEstimate(
             tables=tuple(tables),
             values=values,
-            problem=_one_line(error) if error else self._memory_problem(asked, changes, proposals),
+            problem=problem_text(error) if error else self._memory_problem(asked, changes, proposals),
             is_certain=error is not None,
         )
 
@@ -282,12 +288,6 @@ class _Estimator:
             "mfu": self._mfu(layout, is_causal=False),
             "mfu_causal": self._mfu(layout, is_causal=True),
         }
-
-
-def _one_line(error: ConfigError) -> str:
-    parts = [error.what, error.where and f"at {error.where}", error.expected and f"expected {error.expected}"]
-    parts += [error.got and f"got {error.got}", error.fix]
-    return "; ".join(filter(None, parts))
 
 
 def _gib(num_bytes: float) -> str:

@@ -7,6 +7,7 @@ from typing import Protocol
 from tokenmill.executors.estimate import EstimateRequest
 from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.tokens.origins import Vocabulary, shards_at
 from tokenmill.tokens.shards import open_shards
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.schedules.batch import BatchSchedule
@@ -75,15 +76,25 @@ class TrainingConfig(Protocol):
         """CPU threads per rank."""
 
 
-def resolve_spec(config: TrainingConfig, request: EstimateRequest) -> TrainingSpec:
+def resolve_spec(
+    config: TrainingConfig, request: EstimateRequest, *, tokenizer: Vocabulary | None = None
+) -> TrainingSpec:
     """Resolve a config's model. If the vocabulary size is not known yet, the preset's is assumed.
+
+    ``tokenizer`` is that of the shards, if the caller has found it.
 
     Raises:
         ConfigError: no such preset.
         FormatError: an input file is not a token shard.
     """
-    model, vocab_size = config.model, config.vocab_size or request.vocab_size
+    model, vocab_size = (
+        config.model,
+        config.vocab_size or (tokenizer.size if tokenizer else request.vocab_size),
+    )
     if model is None:
+        made = (request.origins.get(name) for name in config.mixture if name not in request.inputs)
+        sizes = (each.size for origin in made for each in shards_at(origin, max_read=1))
+        vocab_size = vocab_size or next(sizes, 0)
         urls = [url for name in config.mixture for url in request.inputs.get(name, ())]
         shards = open_shards(urls[:1]) if urls and not vocab_size else []
         vocab_size = shards[0].vocab_size if shards else vocab_size

@@ -9,6 +9,7 @@ the parent run has not read.
 
 import itertools
 import re
+import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
@@ -129,9 +130,22 @@ class BatchSchedule:
                     where=f"batch_size from {stage.first_token} tokens on",
                     expected=f"a multiple of microbatch_size · dp = {microbatch_size} · {dp} = {unit}",
                     got=str(stage.batch_size),
-                    fix=f"--set jobs.JOB.config.batch_size={max(1, stage.batch_size // unit) * unit}, or "
+                    fix=f"--set jobs.JOB.config.batch_size={self.rounded(unit).argument()}, or "
                     "change microbatch_size or the number of data parallel ranks",
                 )
+
+    def rounded(self, unit: int) -> "BatchSchedule":
+        """The schedule with every size rounded down to a multiple of ``unit``, but not to zero."""
+        stages = (replace(stage, batch_size=max(1, stage.batch_size // unit) * unit) for stage in self.stages)
+        return replace(self, stages=tuple(stages))
+
+    def argument(self) -> str:
+        """The value of ``batch_size`` in a shell command.
+
+        >>> [BatchSchedule.parse(text, seq_len=100).rounded(3).argument() for text in (8, "0:2 1K:8")]
+        ['6', "'0:3 1000:6'"]
+        """
+        return shlex.quote(self.text()) if self.stages[1:] else str(self.stages[0].batch_size)
 
     @property
     def begun_after(self) -> dict[str, int]:

@@ -1,0 +1,120 @@
+"""Checks of a training before the queue: its shards, the model that it starts from, and its layout.
+
+They refuse what the job would refuse, and warn of what it would accept but is seldom meant.
+"""
+
+from collections.abc import Sequence
+
+from tokenmill.errors import ConfigError
+from tokenmill.executors.estimate import EstimateRequest, Findings
+from tokenmill.models.origins import KnownModel, model_at, positions_warning
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.tokens.origins import Vocabulary, check_same, shards_at, tokenizer_at
+from tokenmill.tokens.special import END_TOKEN
+from tokenmill.training.planning.refusal import layout_refusal
+from tokenmill.training.planning.spec import resolve_spec
+from tokenmill.training.sizing import INPUT as SIZE
+from tokenmill.training.trainer_config import TrainerConfig
+
+__all__ = ["check_training"]
+
+
+def check_training(
+    config: TrainerConfig,
+    request: EstimateRequest,
+    *,
+    key: str = "config",
+    tokenizer_input: str = "",
+    end_token: str = END_TOKEN,
+) -> Findings:
+    """Compare a training with its inputs and its ranks.
+
+    Args:
+        config: the training.
+        request: its job.
+        key: place of ``config`` in the job, for fixes.
+        tokenizer_input: of a job that reads documents, not token shards: the input with its tokenizer.
+        end_token: the token of that tokenizer that ends a document.
+
+    Raises:
+        ConfigError: vocabulary, tokenizer or sizes of the model do not fit the inputs.
+        FormatError: an input is no token shard.
+    """
+    origins, prefix = request.origins, f"jobs.{request.job}.{key}"
+    names = dict.fromkeys((*config.mixture, config.heldout_input))
+    made = [name for name in names if name in origins and (origins[name].job or not tokenizer_input)]
+    found = [(name, each) for name in made for each in shards_at(origins[name])]
+    name = tokenizer_input or "tokenizer"
+    if name not in names and (own := tokenizer_at(origins.get(name), end_token)):
+        found.append((name, own))
+    check_same(found, job=request.job)
+    start = model_at(origins.get("checkpoint"))
+    warnings = _check_tokenizer(config, found, start, request.job) if start else ()
+    if found:
+        _check_vocabulary(config, found[0][1], start, prefix)
+    if SIZE in origins and SIZE not in names:  # another job chooses model and batch
+        return Findings(warnings=warnings)
+    spec = resolve_spec(config, request, tokenizer=found[0][1] if found else None)
+    if start is not None:
+        _check_sizes(spec.model, start, prefix, has_vocabulary=not spec.notes)
+        if not _extends_positions(spec.model, start):
+            fix = f"; to extend its context, raise {prefix}.model.rope_theta as the recipe long-context does"
+            warnings += tuple(text + fix for text in positions_warning(start, config.seq_len))
+    return Findings(warnings=warnings, refusal=layout_refusal(spec, request.num_tasks, key=key))
+
+
+def _check_tokenizer(
+    config: TrainerConfig, found: Sequence[tuple[str, Vocabulary]], start: KnownModel, job: str
+) -> tuple[str, ...]:
+    """Weights alone may be given a new tokenizer on purpose; a whole state may not."""
+    if not found or start.tokenizer is None or not start.tokenizer.differs(found[0][1]):
+        return ()
+    name, ours = found[0]
+    is_other_size = not ours.may_shrink and start.sizes.get("vocab_size", ours.size) != ours.size
+    if config.start == "state" or is_other_size:
+        check_same([("checkpoint", start.tokenizer), found[0]], job=job)
+    return (
+        f"the input {name} is of another tokenizer than the model that the training starts from: {ours}, "
+        f"not {start.tokenizer}; to tokenize with the model's: tokenmill run tokens --set inputs.tokenizer=…",
+    )
+
+
+def _check_vocabulary(config: TrainerConfig, ours: Vocabulary, start: KnownModel | None, prefix: str) -> None:
+    wanted = config.model.vocab_size if config.model else config.vocab_size
+    is_padded = start is not None and start.tokenizer is not None and not start.tokenizer.differs(ours)
+    if wanted in (0, ours.size) or (is_padded if wanted > ours.size else ours.may_shrink):
+        return
+    option = f"{prefix}.{'model.' * bool(config.model)}vocab_size"
+    other = f"make shards of {wanted} ids: tokenmill run tokens --set inputs.tokenizer=TOKENIZER"
+    if ours.trainer:
+        other = f"train a tokenizer of that size: --set jobs.{ours.trainer}.config.vocab_size={wanted}"
+    raise ConfigError(
+        "token shards of another tokenizer than the model's",
+        where=option,
+        expected=f"vocab_size {wanted}",
+        got=str(ours),
+        fix=f"--set {option}={ours.size if config.model else 0} fits the model to the shards; or {other}",
+    )
+
+
+def _check_sizes(model: TransformerConfig, start: KnownModel, prefix: str, *, has_vocabulary: bool) -> None:
+    for name in ("hidden_size", "num_layers", *["vocab_size"] * has_vocabulary):
+        ours = getattr(model, name)
+        theirs = start.sizes.get(name, ours)
+        if ours > theirs or (ours < theirs and name != "num_layers"):  # the first layers alone can be loaded
+            raise ConfigError(
+                "the checkpoint is of a model of other sizes",
+                where=f"{prefix}, {start.where}",
+                expected=f"{name} {ours}, as in the config",
+                got=f"{name} {theirs}",
+                fix=f"give the checkpoint's sizes in {prefix}.model, or in {prefix}.preset and .vocab_size",
+            )
+
+
+def _extends_positions(model: TransformerConfig, start: KnownModel) -> bool:
+    """Whether the config adapts RoPE to longer sequences, or the model needs no such thing."""
+    theirs = start.sizes
+    is_scaled = model.rope_factor > theirs.get("rope_factor", 1.0)
+    return (
+        model.mamba is not None or is_scaled or model.rope_theta > theirs.get("rope_theta", model.rope_theta)
+    )

@@ -1,0 +1,64 @@
+"""The refusal of a training that does not divide among its ranks, with options that make it divide."""
+
+import contextlib
+import math
+
+from tokenmill.errors import ConfigError
+from tokenmill.training.parallel_config import ParallelConfig, check
+from tokenmill.training.planning.spec import TrainingSpec
+from tokenmill.training.schedules.batch import BatchSchedule
+
+__all__ = ["layout_refusal"]
+
+
+def layout_refusal(spec: TrainingSpec, num_ranks: int, *, key: str = "config") -> ConfigError | None:
+    """The error with which a training would end at its start; None if there is none.
+
+    ``key`` is the place of the trainer's options in its job, for the fix.
+    """
+    error = _error(spec.parallel, spec.batches, spec.microbatch_size, num_ranks)
+    try:
+        check(spec.parallel, spec.model, seq_len=spec.batches.seq_len, num_microbatches=[])
+    except ConfigError as of_model:  # no number of ranks helps
+        return error or of_model
+    if error is None or not (options := _options(spec, num_ranks, key)):
+        return error
+    fix = (
+        f"add {' '.join(f'--set jobs.JOB.{option}' for option in options)} to the command. An unfinished "
+        "training that began on another number of ranks in this run folder then continues from its checkpoint"
+    )
+    return ConfigError(error.what, where=error.where, expected=error.expected, got=error.got, fix=fix)
+
+
+def _error(parallel: ParallelConfig, batches: BatchSchedule, size: int, num_ranks: int) -> ConfigError | None:
+    try:
+        dp = parallel.mesh(num_ranks).dp
+        batches.check_division(microbatch_size=size, dp=dp)
+        for stage in batches.stages:
+            parallel.schedule(stage.batch_size // (size * dp))
+    except ConfigError as error:
+        return error
+    return None
+
+
+def _options(spec: TrainingSpec, num_ranks: int, key: str) -> list[str]:
+    """Overrides that keep the most: the ranks, then the batch, then the microbatch; empty if none fit."""
+    parallel, batches, size = spec.parallel, spec.batches, spec.microbatch_size
+    ranks = next((count for count in range(num_ranks, 0, -1) if _fills(parallel, count)), 0)
+    if not ranks:
+        return []
+    options = [f"resources.tasks={ranks}"] if ranks != num_ranks else []
+    for smaller in range(min(size, math.gcd(*(stage.batch_size for stage in batches.stages))), 0, -1):
+        if _error(parallel, batches, smaller, ranks) is None:
+            return options + [f"{key}.microbatch_size={smaller}"] * (smaller != size)
+    for multiple in (1, parallel.pp):  # some schedules take microbatches in groups of pp
+        rounded = batches.rounded(size * parallel.mesh(ranks).dp * multiple)
+        if _error(parallel, rounded, size, ranks) is None:
+            return [*options, f"{key}.batch_size={rounded.argument()}"]
+    return []
+
+
+def _fills(parallel: ParallelConfig, num_ranks: int) -> bool:
+    with contextlib.suppress(ConfigError):
+        return parallel.mesh(num_ranks).world_size == num_ranks
+    return False

@@ -1,0 +1,128 @@
+"""The data of a training: its shards opened and checked, and the streams over them."""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from tokenmill import checkpoint, storage
+from tokenmill.checkpoint import State
+from tokenmill.errors import InputError
+from tokenmill.executors.job import Piece, Task
+from tokenmill.models.presets import preset
+from tokenmill.tokens.block_packing import is_large
+from tokenmill.tokens.ranges import NUM_READERS
+from tokenmill.tokens.shards import TokenSource, check_tokenizer
+from tokenmill.training.checkpointing.checkpointer import RunIdentity
+from tokenmill.training.loader import Loader, PackedStream, ShortStream, Stream, TokenStream
+from tokenmill.training.trainer_config import TrainerConfig
+from tokenmill.values import plain
+
+__all__ = ["TrainingData"]
+
+_IN_BLOCKS = "packs_in_blocks"
+"""Counter of a checkpoint: whether best_fit packs large inputs in blocks. Earlier releases never did."""
+
+
+class TrainingData:
+    """All shards of a task, which must share the model's tokenizer.
+
+    Args:
+        config: the run.
+        task: one rank of the gang.
+        opener: name of an input and its files -> sources of ids, in order.
+
+    Raises:
+        InputError: an input has no files, or too few tokens.
+        ConfigError: shards are of another tokenizer.
+
+    Attributes:
+        loader: batches of the mixture.
+        heldout: the held-out text; empty if there is none.
+        model: sizes of the model, with the vocabulary of the shards unless the config names one.
+    """
+
+    def __init__(
+        self,
+        config: TrainerConfig,
+        task: Task,
+        opener: Callable[[str, Sequence[Piece]], Sequence[TokenSource]],
+    ) -> None:
+        self._config, self._log, self._in_blocks = config, task.log, True
+        _check_inputs(config, task)
+        self._sources = {name: opener(name, task.inputs(name)) for name in config.mixture}
+        self._heldout = opener(config.heldout_input, task.inputs(config.heldout_input))
+        shards = [shard for files in (*self._sources.values(), self._heldout) for shard in files]
+        vocab_size = config.model.vocab_size if config.model else config.vocab_size
+        check_tokenizer(shards, vocab_size=0 if _is_padded(vocab_size, shards[0], task) else vocab_size)
+        is_remote = not all(storage.is_local(shard.url) for shard in shards)
+        self.loader = Loader(
+            self._streams(),
+            weights=config.mixture,
+            seed=config.seed,
+            num_workers=max(config.num_workers, NUM_READERS if is_remote else 0),
+            seq_len=config.seq_len,
+            mask_documents=config.mask_documents,
+        )
+        self.heldout = self._heldout_stream()
+        self.model = config.model or preset(config.preset, vocab_size or shards[0].vocab_size)
+        self._tokenizer_sha256 = shards[0].tokenizer_sha256
+
+    def identity(self, config: TrainerConfig) -> RunIdentity:
+        """Values that a checkpoint of this training has."""
+        return RunIdentity(
+            model=plain(self.model), config=config.learned(), tokenizer_sha256=self._tokenizer_sha256
+        )
+
+    def counters(self) -> dict[str, Any]:
+        """Values for a checkpoint, which ``follow`` reads."""
+        return {_IN_BLOCKS: self._in_blocks} if self._config.packing == "best_fit" else {}
+
+    def follow(self, state: State) -> None:
+        """Keep the order of samples of the training that wrote a checkpoint."""
+        packings = {self._config.packing, state.extra.get("config", {}).get("packing")}
+        if packings != {"best_fit"} or state.extra["counters"].get(_IN_BLOCKS) or not self._in_blocks:
+            return
+        self._in_blocks = False
+        if any(is_large(files, self._config.seq_len) for files in (*self._sources.values(), self._heldout)):
+            self._log.info("packing all shards whole, in the order of the release that began this training")
+            self.loader.use(self._streams())
+            self.heldout = self._heldout_stream()
+
+    def _streams(self) -> dict[str, Stream]:
+        return {name: self._stream(shards) for name, shards in self._sources.items()}
+
+    def _stream(self, shards: Sequence[TokenSource]) -> Stream:
+        seq_len = self._config.seq_len
+        if self._config.packing == "cut":
+            return TokenStream(
+                shards, seq_len=seq_len, mask_document_starts=self._config.mask_document_starts
+            )
+        return PackedStream(shards, seq_len=seq_len, in_blocks=self._in_blocks and is_large(shards, seq_len))
+
+    def _heldout_stream(self) -> Stream:
+        """The held-out text in whole sequences, or padded if it is shorter than one."""
+        config, stream = self._config, self._stream(self._heldout)
+        if len(stream) or stream.num_tokens < 2:
+            return stream
+        return ShortStream(
+            self._heldout, seq_len=config.seq_len, mask_document_starts=config.mask_document_starts
+        )
+
+
+def _check_inputs(config: TrainerConfig, task: Task) -> None:
+    present = sorted(name for name, pieces in task.shard.inputs.items() if pieces)
+    for name in config.mixture:
+        if not task.inputs(name):
+            raise InputError(
+                "an input of the mixture has no files",
+                where=name,
+                got=f"inputs with files: {', '.join(present) or 'none'}",
+                fix='name an input that has files: --set "jobs.JOB.config.mixture={NAME: 1}"',
+            )
+
+
+def _is_padded(vocab_size: int, shard: TokenSource, task: Task) -> bool:
+    """Whether the training starts from a model that has this tokenizer and more ids than it, as Qwen has."""
+    pieces = task.inputs("checkpoint")
+    if not pieces or vocab_size <= shard.vocab_size:
+        return False
+    return checkpoint.open_pieces(pieces).state.extra.get("tokenizer_sha256") == shard.tokenizer_sha256

@@ -1,0 +1,130 @@
+"""A training that loses or regains nodes continues from its checkpoint, and the messages predict that."""
+
+import re
+import shlex
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from training_programs import changed
+from training_runs import Inputs, one, steps
+
+from tokenmill import recipes
+from tokenmill.cli.changes import changed_jobs
+from tokenmill.cli.estimates import check_estimates, estimate_jobs, fit_recipe
+from tokenmill.errors import ConfigError
+from tokenmill.executors.graph import lay_out, write_run
+from tokenmill.executors.job import Job, Recipe, Resources
+from tokenmill.training.loader import Loader
+from tokenmill.values import plain
+
+
+class Run:
+    """A run folder. One process does the work of any number of ranks, which read the same samples."""
+
+    def __init__(self, url: Path, inputs: Inputs, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._url, self._inputs = str(url), inputs
+        self._read: list[int] = []
+        batch = Loader.batch
+        monkeypatch.setattr(Loader, "batch", lambda own, some: self._read.extend(some) or batch(own, some))
+
+    def train(self, tasks: int, *, stop_after: int = 0, **values: Any) -> tuple[str, list[int], list[int]]:
+        """The message before the run, the samples that it reads, and its checkpoints."""
+        config = changed(**{"num_steps": 8, "microbatch_size": 1, **values})
+        job = Job(
+            name="train",
+            entry="tokenmill.training.trainer.run",
+            config=plain(config),
+            inputs={"tokens": "tokens"},
+            layout="gang",
+            resources=Resources(tasks=tasks),
+        )
+        recipe = Recipe(name="r", inputs={"tokens": tuple(self._inputs["tokens"])}, jobs=(job,))
+        message, nodes = "\n".join(changed_jobs(recipe, self._url)), lay_out(recipe, self._url)
+        write_run(recipe, self._url, nodes)
+        folder = nodes["train"].folder
+        folder.ensure_plan()
+        self._read.clear()
+        one(Path(folder.url), {"tokens": self._inputs["tokens"]}, config, stop_after=stop_after)
+        return message, list(self._read), steps(Path(folder.url))
+
+
+@pytest.fixture
+def run(tmp_path: Path, inputs: Inputs, monkeypatch: pytest.MonkeyPatch) -> Run:
+    return Run(tmp_path, inputs, monkeypatch)
+
+
+def test_nodes_are_lost_and_come_back(run: Run) -> None:
+    assert run.train(3, batch_size=3, stop_after=2) == ("", list(range(6)), [2])
+    message, read, saved = run.train(2, batch_size=2, stop_after=2)
+    assert "(batch_size was 3, is 2, resources.tasks was 3, is 2): it continues from" in message
+    assert "the checkpoint of step 2," in message
+    assert (read, saved) == (list(range(6, 10)), [4])
+    assert run.train(2, batch_size=2, stop_after=1) == ("", [10, 11], [4, 5])
+    message, read, saved = run.train(3, batch_size=3, stop_after=1)
+    assert "continues from the checkpoint of step 5," in message, "not from its own of step 2"
+    assert (read, saved) == ([12, 13, 14], [2, 6])
+    assert run.train(3, batch_size=3)[1] == list(range(15, 21))
+    message, read, _ = run.train(3, batch_size=6, stop_after=1)
+    assert "it begins anew" in message, "the training is finished, though its folder of two ranks is not"
+    assert read == list(range(6))
+
+
+@pytest.mark.parametrize(
+    ("tasks", "values", "first_sample"),
+    [
+        (2, {}, 16),
+        (4, {"microbatch_size": 2}, 16),
+        (4, {"num_steps": 9}, 16),
+        (4, {"batch_size": 4}, 0),
+        (2, {"batch_size": 4, "seed": 1}, 0),
+        (2, {"dtype": "float32"}, 0),
+        (2, {"num_steps": 2}, 0),
+    ],
+)
+def test_the_message_is_true(run: Run, tasks: int, values: dict[str, Any], first_sample: int) -> None:
+    run.train(4, stop_after=2)
+    message, read, _ = run.train(tasks, stop_after=1, **values)
+    assert read[0] == first_sample
+    assert ("it continues from the checkpoint of step 2" if first_sample else "it begins anew") in message
+
+
+@pytest.mark.parametrize(
+    ("name", "settings", "expected"),
+    [
+        ("llama-8b", ["resources.tasks=56"], ["config.batch_size=504"]),
+        ("llama-8b", ["resources.tasks=63"], ["resources.tasks=62", "config.batch_size=496"]),
+        (
+            "llama-8b",
+            ["resources.tasks=56", "config.batch_size=0:256 1K:512"],
+            ["config.batch_size=0:252 1000:504"],
+        ),
+        ("llama-1.2b", ["resources.tasks=16", "config.batch_size=96"], ["config.microbatch_size=3"]),
+        ("on-the-fly", ["resources.tasks=3"], ["config.trainer.batch_size=12"]),
+    ],
+)
+def test_the_refusal_prints_options_that_fit(
+    tmp_path: Path, name: str, settings: list[str], expected: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tokenmill.training.planning.estimate.propose", lambda *_: [])  # seconds of search
+
+    def refusals(options: list[str]) -> list[str]:
+        """Those of ``plan`` and of ``run``."""
+        recipe = recipes.load_recipe(name, options, need_inputs=False)
+        recipe = replace(recipe, inputs=dict.fromkeys(recipe.inputs, (str(tmp_path / "none"),)))
+        found = []
+        for estimates in (estimate_jobs(recipe), fit_recipe(recipe, name, str(tmp_path))[1]):
+            try:
+                check_estimates(estimates)
+            except ConfigError as error:
+                found.append(error.fix)
+        return found
+
+    options = [f"jobs.train.{each}" for each in settings]
+    of_plan, of_run = refusals(options)
+    assert of_plan == of_run
+    assert "continues from its checkpoint" in of_run
+    words = shlex.split(re.split(" to the command", of_run)[0])[1:]
+    assert words == [word for each in expected for word in ("--set", f"jobs.train.{each}")]
+    assert refusals(options + words[1::2]) == []

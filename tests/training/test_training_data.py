@@ -1,0 +1,63 @@
+"""The order of packed samples over restarts and releases; shards in a store; padded vocabularies."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from training_programs import MODEL, changed, write_tokens
+from training_runs import Inputs, metrics, one
+
+from tokenmill import storage
+from tokenmill.checkpoint_index import index_digest
+from tokenmill.errors import ConfigError
+from tokenmill.tokens import block_packing
+
+PACKED = changed(packing="best_fit", mask_documents=True, num_steps=4, heldout_every_steps=4)
+
+
+def losses(folder: Path, inputs: Inputs, config: Any = PACKED) -> list[Any]:
+    return [(each["loss"], each["heldout_loss"]) for each in metrics(one(folder, inputs, config), folder)]
+
+
+def test_a_training_resumes_in_the_order_that_it_began_with(
+    tmp_path: Path, inputs: Inputs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    whole = losses(tmp_path / "whole", inputs)
+    one(tmp_path / "earlier", inputs, PACKED, stop_after=2)
+    index = tmp_path / "earlier/progress/step-000002/index.json"
+    value = json.loads(index.read_bytes())
+    del value["extra"]["counters"]["packs_in_blocks"], value["sha256"]  # as earlier releases wrote it
+    index.write_text(json.dumps(value | {"sha256": index_digest(value)}))
+
+    monkeypatch.setattr(block_packing, "_MAX_WHOLE_PIECES", 0)  # from here on the inputs are large
+    in_blocks = losses(tmp_path / "blocks", inputs)
+    assert in_blocks[2:] != whole[2:]
+    assert one(tmp_path / "earlier", inputs, PACKED, stop_after=1).stopped
+    assert losses(tmp_path / "earlier", inputs) == whole
+    one(tmp_path / "halves", inputs, PACKED, stop_after=2)
+    assert losses(tmp_path / "halves", inputs) == in_blocks
+
+
+@pytest.mark.parametrize("packing", ["cut", "best_fit"])
+def test_shards_on_s3_give_the_samples_of_those_on_disk(
+    tmp_path: Path, inputs: Inputs, s3_url: str, monkeypatch: pytest.MonkeyPatch, packing: str
+) -> None:
+    monkeypatch.setattr(block_packing, "_MAX_WHOLE_PIECES", 0)
+    remote = {name: [f"{s3_url}/{Path(path).name}" for path in paths] for name, paths in inputs.items()}
+    for name, paths in inputs.items():
+        for path, url in zip(paths, remote[name], strict=True):
+            storage.write_atomic(url, Path(path).read_bytes())
+    config = replace(PACKED, packing=packing, num_steps=2)
+    assert losses(tmp_path / "s3", remote, config) == losses(tmp_path / "disk", inputs, config)
+
+
+def test_a_model_with_more_ids_than_its_tokenizer_trains_further(tmp_path: Path) -> None:
+    config = changed(model=replace(MODEL, vocab_size=64), num_steps=2)
+    one(tmp_path / "first", {"tokens": [write_tokens(tmp_path / "a.tokens", seed=0, vocab_size=64)]}, config)
+    inputs = {"tokens": [write_tokens(tmp_path / "b.tokens", seed=0, vocab_size=61)]}
+    with pytest.raises(ConfigError, match="another tokenizer"):
+        one(tmp_path / "scratch", inputs, config)
+    inputs["checkpoint"] = [str(path) for path in (tmp_path / "first/progress/step-000002").iterdir()]
+    assert len(losses(tmp_path / "further", inputs, config)) == 2
