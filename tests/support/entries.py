@@ -213,3 +213,9 @@ def note_gpus(config: GpuConfig, task: Task) -> None:
         file.write(visible.encode())
     for path in held:
         path.unlink()
+
+
+def count_files(config: CountConfig, task: Task) -> None:
+    """Write the checksums of the input ``files``."""
+    with task.output("count/checksums.json") as file:
+        file.write(storage.dump_json([storage.sha256_of(piece.url) for piece in task.inputs("files")]))

@@ -5,9 +5,12 @@ from typing import Annotated
 
 import typer
 
+from tokenmill import recipes, storage
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
-from tokenmill.executors.run_state import read_run
+from tokenmill.executors.quota.intermediates import with_release
+from tokenmill.executors.quota.release import release_ports
+from tokenmill.executors.run_state import folders_of, read_run
 from tokenmill.html import units
 from tokenmill.operations.gc import gc as collect
 from tokenmill.operations.gc import totals
@@ -19,16 +22,29 @@ def gc(
     run_dir: RunArgument,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only list what would be removed.")] = False,
     *,
+    release: Annotated[
+        bool, typer.Option("--release", help="Also remove intermediate results whose readers are complete.")
+    ] = False,
     placement: PlacementOptions,
     output: Output,
 ) -> None:
-    """Remove files left by dead attempts; never one that a commit record refers to."""
-    read_run(run_dir)
-    orphans = collect(run_dir, make_executor(load_placement(run_dir, placement)), dry_run=dry_run)
-    num_bytes = sum(orphan.num_bytes for orphan in orphans)
-    rows = [(kind, str(files), units.size(size)) for kind, (files, size) in totals(orphans).items()]
-    rows.append(("would be removed" if dry_run else "removed", str(len(orphans)), units.size(num_bytes)))
-    value = {"run": run_dir, "dry_run": dry_run, "files": len(orphans), "bytes": num_bytes}
+    """Remove files left by dead attempts, and fold the records and logs of finished shards into few files."""
+    run, released = read_run(run_dir), []
+    executor = make_executor(load_placement(run_dir, placement))
+    if release:  # first: under a full quota it makes room for the archives
+        jobs = with_release(recipes.recipe_of_run(run["recipe"], storage.join(run_dir, "run.json"))).jobs
+        released = release_ports(run_dir, jobs, dry_run=dry_run)
+        for each in () if dry_run else released:
+            folders_of(run_dir)[each.job].upgrade()
+    orphans = collect(run_dir, executor, dry_run=dry_run)
+    counts = {f"{each.job}.{each.port}": (each.num_files, each.num_bytes) for each in released} | totals(
+        orphans
+    )
+    num_files, num_bytes = (sum(count[index] for count in counts.values()) for index in (0, 1))
+    rows = [(kind, str(files), units.size(size)) for kind, (files, size) in counts.items()]
+    rows.append(("would be removed" if dry_run else "removed", str(num_files), units.size(num_bytes)))
+    value = {"run": run_dir, "dry_run": dry_run, "files": num_files, "bytes": num_bytes}
+    value["released"] = [asdict(each) for each in released]
     value["orphans"] = [asdict(orphan) for orphan in orphans]
     quiet = "\n".join(orphan.url for orphan in orphans)
     output.show(value, lambda: print_table(["what", "files", "bytes"], rows), quiet=quiet)

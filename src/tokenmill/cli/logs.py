@@ -59,7 +59,7 @@ def _attempts(run_dir: str, target: str, *, failed: bool) -> list[dict[str, Any]
         return [attempt for attempt in every if not failed or attempt["outcome"] in reports.FAILED_OUTCOMES]
 
     return [
-        {"job": name, **attempt, "log": folder.log_url(attempt["shard"], attempt["attempt"], attempt["rank"])}
+        {"job": name, **attempt, "log": folder.attempt_files.find_log(attempt)}
         for name, folder in folders_of(run_dir, job).items()
         for attempt in records(folder)
         if shard in (None, attempt["shard"])

@@ -10,7 +10,14 @@ from tokenmill.cli.command import (
 )
 from tokenmill.cli.notifications import NotifyOptions, load_notify_options
 from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
-from tokenmill.cli.run import DriverArguments, drive_run, serve_torchrun_rank, with_secrets
+from tokenmill.cli.run import (
+    DriverArguments,
+    ReleaseOption,
+    drive_run,
+    releasing,
+    serve_torchrun_rank,
+    with_secrets,
+)
 from tokenmill.executors.control.controller import check_kind, hand_over
 from tokenmill.executors.run_state import read_run
 
@@ -21,6 +28,7 @@ def resume(
     detach: DetachOption = False,
     controller: ControllerOption = "process",
     *,
+    release: ReleaseOption = False,
     placement: PlacementOptions,
     telling: NotifyOptions,
     output: Output,
@@ -31,7 +39,7 @@ def resume(
     loaded = recipes.recipe_of_run(read_run(run_dir)["recipe"], storage.join(run_dir, "run.json"))
     executor = make_executor(placement, run_dir)
     check_kind(controller, executor)
-    loaded = with_secrets(loaded, executor)
+    loaded = with_secrets(releasing(loaded) if release else loaded, executor)
     detach = detach or controller != "process"
     work = DriverArguments(recipe=loaded, executor=executor, detach=detach, retry_failed=True)
     drive_run(work, run_dir, placement, load_notify_options(run_dir, telling), output)

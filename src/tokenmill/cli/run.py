@@ -29,7 +29,7 @@ from tokenmill.cli.estimates import HardwareOption, check_estimates, fit_recipe
 from tokenmill.cli.notifications import Notifier, NotifyOptions, save_notify_options, warn_if_detached
 from tokenmill.cli.placement import PlacementOptions, make_executor, save_placement, site_of
 from tokenmill.cli.plan_view import show_plan
-from tokenmill.errors import JobError
+from tokenmill.errors import JobError, StorageError
 from tokenmill.executors import secrets, worker
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.torchrun import TorchrunExecutor, serve_if_rank
@@ -37,6 +37,8 @@ from tokenmill.executors.control.controller import check_kind, hand_over
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
+from tokenmill.executors.quota.full import full_disk_error
+from tokenmill.executors.quota.intermediates import releases, with_release
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.native.ahead import compile_ahead
 from tokenmill.operations import report as reports
@@ -44,6 +46,14 @@ from tokenmill.operations.progress import progress
 from tokenmill.operations.results import print_next, print_results, results_of
 from tokenmill.operations.tables import print_views
 from tokenmill.operations.watch import JobView, Watcher, plain
+
+ReleaseOption = Annotated[
+    bool,
+    typer.Option(
+        "--release",
+        help="Remove rejected documents at once, and other intermediate data when its readers are complete.",
+    ),
+]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,6 +64,7 @@ class RunMode:
     detach: DetachOption = False
     controller: ControllerOption = "process"
     hardware: HardwareOption = ""
+    release: ReleaseOption = False
 
 
 @command
@@ -71,6 +82,7 @@ def run(
     if not manner.dry_run:
         serve_torchrun_rank(placement, run_dir)
     loaded = recipes.load_recipe(recipe, overrides or ())
+    loaded = releasing(loaded) if manner.release else loaded
     changes = changed_jobs(loaded, run_dir)
     for line in changes:
         print(line, file=sys.stderr)
@@ -100,6 +112,17 @@ def run(
         raise
     if manner.controller != "process":
         hand_over(run_dir, manner.controller, executor)
+
+
+def releasing(recipe: Recipe) -> Recipe:
+    """Recipe whose intermediate results are released; prints which these are."""
+    recipe = with_release(recipe)
+    ports = ", ".join(f"{job}.{port}" for job, port in releases(recipe.jobs))
+    keep = "; to keep one: --set 'jobs.JOB.keep=[PORT]'"
+    print(
+        f"released during the run: {ports + keep if ports else 'nothing, all is a result'}", file=sys.stderr
+    )
+    return recipe
 
 
 def serve_torchrun_rank(placement: PlacementOptions, run_dir: str) -> None:
@@ -138,6 +161,17 @@ def drive_run(
     work: DriverArguments, run_dir: str, placement: PlacementOptions, telling: NotifyOptions, output: Output
 ) -> None:
     """Drive a run with progress on stderr; the report is written even if a job failed."""
+    try:
+        _drive_and_report(work, run_dir, placement, telling, output)
+    except (StorageError, OSError) as error:
+        if full := full_disk_error(error, run_dir):
+            raise full from error
+        raise
+
+
+def _drive_and_report(
+    work: DriverArguments, run_dir: str, placement: PlacementOptions, telling: NotifyOptions, output: Output
+) -> None:
     redactor = worker.redactor(secrets.known_values(work.recipe.secrets))
     notifier = Notifier(run_dir, telling, work.executor, redactor)
     watcher: Watcher | None = None

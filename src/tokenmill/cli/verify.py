@@ -34,7 +34,10 @@ def verify(
         withdrawn.append(f"`tokenmill resume {shlex.quote(run_dir)}` makes it again")
     lines = [f"{one.job}{'' if one.shard is None else f'/{one.shard}'} {one.file}" for one in damages]
     messages = [f"{line} {one.problem}" for line, one in zip(lines, damages, strict=True)] + withdrawn
-    messages.append(f"{result.num_files} files, {units.size(result.num_bytes)}, {len(damages)} damaged")
+    released = f"; {result.num_released} more are released" if result.num_released else ""
+    messages.append(
+        f"{result.num_files} files, {units.size(result.num_bytes)}, {len(damages)} damaged{released}"
+    )
     value = {"run": run_dir, **asdict(result), "withdrawn": withdrawn}
     output.show(value, lambda: print(*messages, sep="\n"), quiet="\n".join(lines))
     if damages and not repair:

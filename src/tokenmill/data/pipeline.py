@@ -8,7 +8,7 @@ from typing import Any
 from tokenmill.data.block_costs import pipeline_workload
 from tokenmill.data.block_inputs import names_of_inputs, with_inputs
 from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig
-from tokenmill.data.document import Document
+from tokenmill.data.document import EXTENSION, Document
 from tokenmill.data.extract import Extract, ExtractConfig
 from tokenmill.data.filters.base import Block
 from tokenmill.data.filters.c4_bad_words import C4BadWords, C4BadWordsConfig
@@ -168,7 +168,8 @@ def run_blocks(
 ) -> None:
     """Pass the shard's documents through blocks, write them, and report.
 
-    A block may be any object with a ``judge`` or ``process`` method.
+    A block may be any object with a ``judge`` or ``process`` method. If nothing can change the documents of
+    another job, the outputs refer to that job's files; they are still read, for the counters.
     """
     steps = [block if isinstance(block, Block) else block_of(block) for block in blocks]
     _make_names_unique(steps)
@@ -177,20 +178,43 @@ def run_blocks(
     pieces = pieces_of(task, reader.input)
     documents = read_documents(pieces, reader, account)
     with contextlib.ExitStack() as stack:
-        kept = stack.enter_context(PortWriter(task, writer.port, writer))
-        rejected = None
+        kept = rejected = None
+        if _changes_nothing(task, steps, reader, writer):
+            for piece in pieces:
+                if piece.start == 0:  # a file may be cut into pieces of several shards
+                    task.refer(piece, f"{writer.port}/{piece.name.partition('/')[2]}")
+        else:
+            kept = stack.enter_context(PortWriter(task, writer.port, writer))
         if writer.rejected_port:
             config = replace(writer, format="documents")
-            rejected = stack.enter_context(PortWriter(task, writer.rejected_port, config))
+            rejected = stack.enter_context(PortWriter(task, writer.rejected_port, config, skip_empty=True))
         _drain(documents, steps, kept, rejected, samples)
         report_reading(task, account)  # may reject the input, so it runs before the files are finalised
     _report(task, account, steps, samples)
 
 
+def _changes_nothing(task: Task, blocks: Sequence[Block], reader: ReaderConfig, writer: WriterConfig) -> bool:
+    """Whether the job would only copy documents files of its run; the same for all its shards."""
+    name, sharding = reader.input or next(iter(task.shard.inputs)), task.job.sharding
+    is_cut = (
+        sharding.mode == "pieces"
+        and not sharding.each
+        and (sharding.over == name or len(task.job.inputs) == 1)
+    )
+    return (
+        task.referable.get(name) == {EXTENSION}
+        and (is_cut or task.num_shards == 1)  # else several shards read the same file
+        and task.world_size == 1
+        and all(isinstance(block, Decontaminate) and not len(block.index.ngrams) for block in blocks)
+        and reader == ReaderConfig(input=reader.input)
+        and writer == WriterConfig(port=writer.port, rejected_port=writer.rejected_port)
+    )
+
+
 def _drain(
     documents: Iterator[Document],
     blocks: Sequence[Block],
-    kept: PortWriter,
+    kept: PortWriter | None,
     rejected: PortWriter | None,
     samples: "Samples",
 ) -> None:
@@ -205,7 +229,8 @@ def _drain(
         documents = block.run(documents)
     for document in documents:
         samples.keep(document)
-        kept.write(document)
+        if kept is not None:
+            kept.write(document)
 
 
 def _make_names_unique(blocks: Sequence[Block]) -> None:

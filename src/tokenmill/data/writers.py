@@ -99,19 +99,31 @@ class PortWriter:
     """Writes the documents of a shard into a port, into one file or several; use as a context manager.
 
     The files become outputs all together or not at all. They are named ``PORT/NAME``; ``name`` has no
-    extension and defaults to the shard's number.
+    extension and defaults to the shard's number. With ``skip_empty`` a shard without documents writes no
+    file, except the first, so that the port exists.
     """
 
-    def __init__(self, task: Task, port: str, config: WriterConfig | None = None, *, name: str = "") -> None:
+    def __init__(
+        self,
+        task: Task,
+        port: str,
+        config: WriterConfig | None = None,
+        *,
+        name: str = "",
+        skip_empty: bool = False,
+    ) -> None:
         self._task, self._config = task, config or WriterConfig()
         self._stem = f"{port}/{name or task.shard_name}"
-        self._number, self._bytes = 0, 0
-        self._open()
+        self._number, self._bytes, self._has_file = 0, 0, False
+        if not skip_empty or task.shard.index == 0:
+            self._open()
 
     def write(self, document: Document) -> None:
         """Add a document."""
         limit = self._config.max_file_bytes
-        if limit and self._bytes >= limit:
+        if not self._has_file:
+            self._open()
+        elif limit and self._bytes >= limit:
             self._close()
             self._number, self._bytes = self._number + 1, 0
             self._open()
@@ -122,6 +134,7 @@ class PortWriter:
         extension = EXTENSION if self._config.format == "documents" else f".{self._config.format}"
         self._output: TaskOutput = self._task.output(f"{self._stem}{part}{extension}")
         self._sink = _open_writer(self._output, self._config)
+        self._has_file = True
 
     def _close(self) -> None:
         try:
@@ -137,6 +150,8 @@ class PortWriter:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        if not self._has_file:
+            return
         if kind is None:
             self._close()
         elif not self._output.closed:

@@ -13,7 +13,7 @@ A recipe passes these steps::
 The other modules, by subject::
 
     entries     job, ports, workload, estimate, secrets
-    run folder  ledger, commits, run_state, latest
+    run folder  ledger, commits, run_state, latest, quota/
     inputs      inputs/, sources, other_runs, changes
     failures    failures, leases, stop
 

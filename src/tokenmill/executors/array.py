@@ -23,6 +23,8 @@ from tokenmill.executors.leases import (
     straggler_seconds,
 )
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.quota.folding import folds_early
+from tokenmill.executors.quota.layout import PER_GROUP
 from tokenmill.executors.stop import Stop
 
 _MAX_FAILURES = 5
@@ -33,6 +35,8 @@ _RETRY_ELSEWHERE = ("oom", "disk")
 """Classes of failures that this task would only repeat."""
 MAX_LEASE_CONFLICTS = 8
 """Consecutive lease conflicts after which a task lists the leases again."""
+MAX_PLANNERS = 8
+"""Launch size up to which every task that finds no plan makes it."""
 MAX_STANDBY_TASKS = 16
 """Idle tasks that stay to take over shards."""
 MANY_TASKS = 64
@@ -58,18 +62,42 @@ class _ArrayTask:
         self._folder, self._place, self._stop, self._heartbeat = folder, place, stop, heartbeat
         self._straggler_seconds = float("inf")
         self._num_tried, self._seconds_tried = 0, 0.0
-        self._num_done = self._num_failures = 0
+        self._num_done = self._num_failures = self._num_full = 0
+        self._groups: set[int] = set()
+        """Thousands in which this task has done a shard."""
 
     def run(self, take: Callable[[], Shard | None] | None) -> None:
+        self._await_plan()
         failed = self._take(take or functools.partial(next, self._leases(), None))
         while failed and not self._stop.requested() and not self._suspects_node():
             failed = self._retryable([shard for shard in failed if self._try(shard) == "error"])
-        if self._suspects_node():
+        self._folder.folding.after_task(self._groups, self._folder.num_shards() or 0)
+        if self._num_full >= _MAX_FAILURES:
+            _log.warning("%d attempts in a row found the disk full: this task ends", self._num_full)
+        elif self._suspects_node():
             _log.warning("%d attempts failed, none succeeded: the rest is for others", self._num_failures)
         elif self._place.num_tasks > 1 and self._has_quota():
             self._stand_by()
 
+    def _await_plan(self) -> None:
+        """Leave the plan to one task of a large launch while that lives: each would list all input."""
+        folder, claim = self._folder, f"{self._place.launch}.plan"
+        if self._place.num_tasks <= MAX_PLANNERS or folder.num_shards() is not None:
+            return
+        if folder.lease(claim, 0, self._holder()):
+            return
+        planner = int(folder.holder(claim, 0, 0)["task"])
+        observer = Observer(folder, self._place.launch, folder.job.resources.lease_seconds)
+        pause = MIN_PAUSE_SECONDS
+        while folder.num_shards() is None and planner != self._place.index and self._stop.leaves(0.0):
+            if observer.is_silent(planner, folder.heartbeat(self._place.launch, planner)):
+                return
+            time.sleep(pause)
+            pause = min(1.5 * pause, MAX_PAUSE_SECONDS)
+
     def _suspects_node(self) -> bool:
+        if self._num_full >= _MAX_FAILURES:  # more shards would be computed only to be thrown away
+            return True
         return self._num_failures >= _MAX_FAILURES and not self._num_done and self._place.num_tasks > 1
 
     def _leases(self) -> Iterator[Shard]:
@@ -80,21 +108,23 @@ class _ArrayTask:
         first = plan[place.index * len(plan) // max(1, place.num_tasks) % len(plan)]
         if not folder.is_settled(first.index) and folder.lease(place.launch, first.index, self._holder()):
             yield first
-        taken, conflicts = self._taken(), 0
+        taken: set[int] = set()
+        group, conflicts, may_be_folded = -1, 0, folds_early(folder.url, len(plan))
         for offset in range(1, len(plan)):
             index = (first.index + offset) % len(plan)
+            if index // PER_GROUP != group or conflicts >= MAX_LEASE_CONFLICTS:  # the listing is stale
+                group, conflicts = index // PER_GROUP, 0
+                taken = folder.taken(place.launch, group)
             if index in taken:
                 continue
-            if folder.lease(place.launch, index, self._holder()):
+            # folding removes the leases of shards that are done
+            if (may_be_folded and folder.is_done(index)) or not folder.lease(
+                place.launch, index, self._holder()
+            ):
+                conflicts += 1
+            else:
                 conflicts = 0
                 yield plan[index]
-            elif (conflicts := conflicts + 1) >= MAX_LEASE_CONFLICTS:  # the listing is stale
-                taken, conflicts = self._taken(), 0
-
-    def _taken(self) -> set[int]:
-        """Shards that are done, quarantined, or leased in this launch."""
-        folder = self._folder
-        return folder.done() | set(folder.quarantined()) | set(folder.leased(self._place.launch))
 
     def _holder(self) -> dict[str, int]:
         return {"task": self._place.index, "pid": os.getpid()}
@@ -128,8 +158,12 @@ class _ArrayTask:
         self._num_tried, self._seconds_tried = self._num_tried + 1, self._seconds_tried + seconds
         _log.info("shard %d: %s in %.2f s", shard.index, outcome, seconds)
         self._num_done += outcome == "done"
-        if outcome == "error":
-            self._num_failures += self._folder.last_class(shard.index) in _NODE_CLASSES
+        kind = self._folder.last_class(shard.index) if outcome == "error" else ""
+        self._num_failures += kind in _NODE_CLASSES
+        self._num_full = self._num_full + 1 if kind == "disk" else 0
+        if outcome == "done":
+            self._groups.add(shard.index // PER_GROUP)
+            self._folder.folding.after_shard(shard.index)
         return outcome
 
     def _retryable(self, failed: Sequence[Shard]) -> list[Shard]:
@@ -211,6 +245,8 @@ class _ArrayTask:
         return self._straggler_seconds
 
     def _take_over(self, shard: Shard, held: HeldShard) -> None:
+        if self._folder.is_done(shard.index):  # just now, and its lease may be gone
+            return
         self._heartbeat.busy()
         holder = self._holder()
         if self._folder.lease(self._place.launch, shard.index, holder, held.generation + 1):

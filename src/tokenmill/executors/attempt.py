@@ -29,6 +29,8 @@ from tokenmill.executors.gangs.world import FileWorld, TaskWorld
 from tokenmill.executors.job import Job, Shard, Task, TaskStopped, cpu_seconds
 from tokenmill.executors.leases import Heartbeat, Overtaken, peak_rss_bytes
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.quota.full import full_disk_error
+from tokenmill.executors.quota.release import release_unread
 from tokenmill.telemetry import Counters, Report
 
 _PEER_SECONDS = 600.0
@@ -100,12 +102,15 @@ def run_attempt(
             log=log,
             stop_requested=stop,
             redact=folder.redactor.text,
+            referable=folder.referable,
         )
         task.world = place.world or _file_world(task)
         end = functools.partial(_exit_on_hang, folder, record, task)
         with _watch(folder, task, end) if job.layout == "gang" and not place.in_driver else nullcontext():
             outcome, error = _call(folder, task, record, heart)
         log.info("outcome: %s", outcome)
+    if outcome == "done" and job.release and not place.rank:
+        release_unread(folder.url, task.outputs)
     _write_end(folder, record, task, outcome, error)
     return outcome
 
@@ -143,17 +148,9 @@ def _new_record(folder: JobFolder, shard: Shard, place: TaskPosition, attempt: s
 def _attempt_log(folder: JobFolder, shard: int, attempt: str, rank: int) -> typing.Iterator[logging.Logger]:
     """Logger whose lines go to the attempt's log file."""
     url = folder.log_url(shard, attempt, rank)
-    handler: logging.StreamHandler[Any]
     buffer = io.StringIO()
-    if storage.is_local(url):
-        path = url.removeprefix("file://")
-        try:
-            handler = logging.FileHandler(path, encoding="utf-8")
-        except FileNotFoundError:  # the first log of the job
-            os.makedirs(os.path.dirname(path), exist_ok=True)
-            handler = logging.FileHandler(path, encoding="utf-8")
-    else:  # object stores cannot append: the log is stored when the attempt ends
-        handler = logging.StreamHandler(buffer)
+    # object stores cannot append, and a full disk may have room later: then the log is stored at the end
+    handler: logging.StreamHandler[Any] = _file_handler(url) or logging.StreamHandler(buffer)
     handler.addFilter(_DeviceInFirstLine(folder, handler, rank))
     handler.setFormatter(folder.redactor.formatter("%(asctime)s %(levelname)s %(message)s"))
     root = logging.getLogger("tokenmill")
@@ -169,6 +166,23 @@ def _attempt_log(folder: JobFolder, shard: int, attempt: str, rank: int) -> typi
             handler.close()
             if buffer.getvalue():
                 storage.write_atomic(url, buffer.getvalue().encode())
+
+
+def _file_handler(url: str) -> logging.FileHandler | None:
+    """Handler that appends to a local file; None if there can be no such file."""
+    if not storage.is_local(url):
+        return None
+    path = url.removeprefix("file://")
+    try:
+        try:
+            return logging.FileHandler(path, encoding="utf-8")
+        except FileNotFoundError:  # the first log of its folder
+            os.makedirs(os.path.dirname(path), exist_ok=True)
+            return logging.FileHandler(path, encoding="utf-8")
+    except OSError as error:
+        if error_class(error) != "disk":
+            raise
+        return None
 
 
 class _DeviceInFirstLine(logging.Filter):
@@ -250,14 +264,17 @@ def _call(
         task.log.info("another attempt was first, or the shard was cancelled")
         outcome = "late"
     except Exception as error_of_entry:
-        raised: Exception = error_of_entry
+        raised = full_disk_error(error_of_entry, folder.url.rpartition("/jobs/")[0]) or error_of_entry
         if isinstance(raised, ModuleNotFoundError) and raised.name:
             raised = values.missing_package(raised.name, task.job.entry)
         if isinstance(raised, TokenmillError):
             raised.fill("jobs.JOB.", f"jobs.{task.job.name}.")
         task.log.error("%s", traceback.format_exc())
         # after a commit the outputs must stay, whatever failed
-        outcome, error = ("done", None) if _is_committed(folder, task) else ("error", raised)
+        winner = _winner(folder, task)
+        outcome, error = ("done", None) if winner == task.attempt else ("error", raised)
+        if winner not in ("", task.attempt):  # its input may have been released by now
+            outcome, error = "late", None
     if outcome != "done":
         _discard(folder, task, error)
     return outcome, error
@@ -348,11 +365,12 @@ def _commit_record(
     }
 
 
-def _is_committed(folder: JobFolder, task: Task) -> bool:
+def _winner(folder: JobFolder, task: Task) -> str:
+    """The attempt that has committed the task's shard; empty if none has, or if that is unknown."""
     try:
-        return bool(storage.read_json(folder.done_url(task.shard.index))["attempt"] == task.attempt)
+        return str(folder.committed(task.shard.index)["attempt"])
     except (TokenmillError, OSError):
-        return False
+        return ""
 
 
 def _discard(folder: JobFolder, task: Task, error: Exception | None) -> None:

@@ -2,6 +2,7 @@
 
     done/00003/03017.json    the commit record of one shard
     done/00003.jsonl         those of shards 3000 to 3999, in order; takes precedence over single files
+    done/00004.jsonl         the last of a complete job; if it has fewer, its first line counts them
 
 So resuming a job of a hundred thousand shards reads a hundred files. A task that wakes up late may publish
 the record of a folded shard again; that record is ignored.
@@ -9,16 +10,18 @@ the record of a folded shard again; that record is ignored.
 
 import itertools
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Set
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.errors import StorageError
+from tokenmill.errors import InputError, StorageError
+from tokenmill.executors.quota.layout import PER_GROUP
 from tokenmill.telemetry import Counters, Report
 
-PER_SEGMENT = 1000
+PER_SEGMENT = PER_GROUP
 """Shards whose records share a folder, and later a file."""
 _ENDING = ".jsonl"
+_SHORT = b'{"num_records": '
 
 
 class Commits:
@@ -26,6 +29,8 @@ class Commits:
 
     def __init__(self, url: str) -> None:
         self.url = url
+        self._parsed: dict[tuple[str, float | None], list[dict[str, Any]]] = {}
+        """The segment that was read last, by URL and time."""
 
     def url_of(self, shard: int) -> str:
         """URL of a shard's own record."""
@@ -42,7 +47,11 @@ class Commits:
         safe because other jobs read only manifests.
         """
         url, data = self.url_of(record["shard"]), storage.dump_json(dict(record))
-        return storage.publish_once(url, data, sync_name=False)
+        is_first = storage.publish_once(url, data, sync_name=False)
+        if is_first and storage.is_local(url) and storage.exists(self.segment_url(record["shard"])):
+            storage.remove(url)  # the winner's own file is gone, since tasks fold as they work
+            return bool(self.read(record["shard"])["attempt"] == record["attempt"])
+        return is_first
 
     def sync(self) -> None:
         """Make all records durable."""
@@ -57,10 +66,20 @@ class Commits:
     def indices(self) -> set[int]:
         """Shards that are done."""
         folded, loose = self._layout()
-        done = {int(name.partition(".")[0]) for prefix in loose for name in self._loose(prefix)}
+        done = {shard for prefix in loose for shard in self._loose_shards(prefix)}
+        if loose and (storage.is_local(self.url) or len(folded) + len(loose) > 1):
+            folded, _ = self._layout()  # single files may have been folded meanwhile
+        last = max(folded, default=0)
         for prefix in folded:
-            done.update(range(prefix * PER_SEGMENT, (prefix + 1) * PER_SEGMENT))
+            size = _size_of(self.segment_url(prefix * PER_SEGMENT)) if prefix == last else PER_SEGMENT
+            done.update(range(prefix * PER_SEGMENT, prefix * PER_SEGMENT + size))
         return done
+
+    def indices_of(self, prefix: int) -> set[int]:
+        """Shards of one thousand that are done."""
+        loose, first = self._loose_shards(prefix), prefix * PER_SEGMENT
+        url = self.segment_url(first)
+        return set(range(first, first + _size_of(url))) if storage.exists(url) else set(loose)
 
     def _layout(self) -> tuple[set[int], list[int]]:
         """Indices of the folded segments, and of the others."""
@@ -76,9 +95,23 @@ class Commits:
             StorageError: the record is damaged.
         """
         url = self.segment_url(shard)
-        if storage.exists(url):
-            return _parse(url)[shard % PER_SEGMENT]
-        return dict(storage.read_json(self.url_of(shard)))
+        if not storage.exists(url):
+            return self._read_loose(shard)
+        key = url, storage.written_at(url)
+        if key not in self._parsed:
+            self._parsed = {key: _parse(url)}
+        records = self._parsed[key]
+        if shard % PER_SEGMENT >= len(records):
+            raise InputError("a shard is not done", where=url, got=f"shard {shard}")
+        return records[shard % PER_SEGMENT]
+
+    def _read_loose(self, shard: int) -> dict[str, Any]:
+        try:
+            return dict(storage.read_json(self.url_of(shard)))
+        except InputError:
+            if not storage.exists(self.segment_url(shard)):
+                raise
+        return self.read(shard)  # it was folded a moment ago
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
         """Records in order of shards; only a thousand are held at a time."""
@@ -87,47 +120,81 @@ class Commits:
             if prefix in folded:
                 yield from _parse(self.segment_url(prefix * PER_SEGMENT))
             else:
-                yield from (storage.read_json(self.url_of(shard)) for shard in shards)
+                yield from map(self._read_loose, shards)
 
-    def fold(self) -> int:
-        """Fold every complete segment; returns their number."""
+    def fold(self, num_shards: int = 0) -> int:
+        """Fold every complete segment; returns their number.
+
+        Args:
+            num_shards: of a complete job, whose last segment is folded too, however short it is.
+        """
         folded, loose = self._layout()
-        full = [prefix for prefix in loose if len(self._loose(prefix)) == PER_SEGMENT]
-        for prefix in full:
-            first = prefix * PER_SEGMENT
-            records = [storage.read_json(self.url_of(shard)) for shard in range(first, first + PER_SEGMENT)]
-            lines = b"".join(storage.dump_json(record) for record in records)
-            storage.write_atomic(self.segment_url(first), lines)
-        for prefix in {*folded, *full}:  # including files left by an interrupted fold
-            for name in self._loose(prefix):
-                storage.remove(storage.join(self.url, f"{prefix:05d}", name))
-        return len(full)
+        last, size = divmod(num_shards, PER_SEGMENT)
+        sizes = {prefix: size if size and prefix == last else PER_SEGMENT for prefix in {*folded, *loose}}
+        return sum(self.fold_segment(prefix, size) for prefix, size in sorted(sizes.items()))
 
-    def _loose(self, prefix: int) -> list[str]:
-        return storage.list_names(storage.join(self.url, f"{prefix:05d}"))
+    def fold_segment(self, prefix: int, size: int = PER_SEGMENT) -> bool:
+        """Fold one segment if its ``size`` shards are done; True if this call has done it."""
+        loose, first = self._loose_shards(prefix), prefix * PER_SEGMENT
+        url, is_new = self.segment_url(first), False
+        if loose and not storage.exists(url):
+            if sorted(loose) != list(range(first, first + size)):
+                return False
+            lines = [storage.dump_json(self._read_loose(shard)) for shard in range(first, first + size)]
+            head = [storage.dump_json({"num_records": size})] if size < PER_SEGMENT else []
+            is_new = storage.publish_once(url, b"".join(head + lines))
+        for shard in loose:  # including files left by an interrupted fold
+            storage.remove(self.url_of(shard))
+        return is_new
 
-    def unfold(self, shard: int) -> None:
+    def _loose_shards(self, prefix: int) -> list[int]:
+        names = storage.list_names(storage.join(self.url, f"{prefix:05d}"))
+        return [int(name.partition(".")[0]) for name in names]
+
+    def unfold(self, shard: int, without: Set[int] = frozenset()) -> None:
         """Split a shard's segment into single records again, so that one can be withdrawn."""
         url = self.segment_url(shard)
         if not storage.exists(url):
             return
         for record in _parse(url):
-            storage.write_atomic(self.url_of(record["shard"]), storage.dump_json(record))
+            if record["shard"] not in without:
+                storage.write_atomic(self.url_of(record["shard"]), storage.dump_json(record))
         storage.remove(url)
+        self._parsed = {}
+
+    def remove(self, shards: Set[int]) -> None:
+        """Remove records, so that their shards are not done."""
+        for prefix in {shard // PER_SEGMENT for shard in shards}:
+            self.unfold(prefix * PER_SEGMENT, without=shards)
+        for shard in shards:
+            storage.remove(self.url_of(shard))
+
+
+def _size_of(url: str) -> int:
+    """Number of records that a segment should have."""
+    with storage.open_input(url) as file:
+        return _size_in(file.read(len(_SHORT) + 4))
+
+
+def _size_in(head: bytes) -> int:
+    digits = head.removeprefix(_SHORT).partition(b"}")[0]
+    return int(digits) if head.startswith(_SHORT) and digits.isdigit() else PER_SEGMENT
 
 
 def _parse(url: str) -> list[dict[str, Any]]:
+    lines = storage.read_bytes(url).splitlines()
+    size = _size_in(lines[0]) if lines else PER_SEGMENT
     try:
-        records = [dict(json.loads(line)) for line in storage.read_bytes(url).splitlines()]
+        records = [dict(json.loads(line)) for line in lines[size < PER_SEGMENT :]]
     except (ValueError, TypeError) as error:
         raise StorageError(
             "a segment of commit records is damaged", where=url, got=str(error), fix="remove it and resume"
         ) from error
-    if len(records) != PER_SEGMENT:
+    if len(records) != size:
         raise StorageError(
             "a segment of commit records is damaged",
             where=url,
-            expected=f"{PER_SEGMENT} records",
+            expected=f"{size} records",
             got=str(len(records)),
             fix="remove it and resume",
         )

@@ -14,6 +14,7 @@ import difflib
 import logging
 import re
 import resource
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
@@ -22,6 +23,7 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError
 from tokenmill.executors.gangs.pace import Pace
 from tokenmill.executors.gangs.world import TaskWorld
+from tokenmill.executors.quota.layout import output_subfolder, reference_to
 from tokenmill.executors.workload import Workload
 from tokenmill.telemetry import Counters, Report
 
@@ -222,6 +224,11 @@ class Job:
     """Resources and retry limits of the tasks."""
     tolerance: Tolerance = Tolerance()
     """Loss of input that does not fail a shard."""
+    release: tuple[str, ...] = ()
+    """Output ports whose files are removed once the jobs that read them are complete; ``--release`` adds the
+    intermediate ones."""
+    keep: tuple[str, ...] = ()
+    """Output ports that are never released, and are computed again if they were."""
     former_config: Mapping[str, Any] | None = None
     """Set when a recipe is loaded: the config with the defaults of earlier releases; empty if they are the
     same. None in what those releases recorded."""
@@ -231,7 +238,8 @@ class Job:
     """Set when a recipe is loaded: the resources that it leaves open, and that follow from the workload."""
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "sized", tuple(self.sized))  # records hold plain values
+        for key in ("sized", "release", "keep"):  # records hold plain values
+            object.__setattr__(self, key, tuple(getattr(self, key)))
         recorded: object = self.workload
         if isinstance(recorded, Mapping):
             object.__setattr__(self, "workload", Workload(**recorded))
@@ -406,6 +414,9 @@ class Task:
     """Count of progress events, for ``Resources.hang_seconds``."""
     pace: Pace = field(default_factory=Pace)
     """Durations of activities, for hang detection."""
+    referable: Mapping[str, frozenset[str]] = field(default_factory=dict)
+    """Inputs whose files ``refer`` accepts -> the extensions of all their files."""
+    _num_opened: Counter[str] = field(default_factory=Counter, init=False, repr=False)
 
     @property
     def shard_name(self) -> str:
@@ -430,8 +441,14 @@ class Task:
         """
         folder, _, base = name.rpartition("/")
         stem, dot, extension = base.partition(".")
-        path = f"data/{folder}/{stem}.{self.attempt}{dot}{extension}"
-        return TaskOutput(self, name, path)
+        subfolder = output_subfolder(self.shard.index, self.num_shards, self._num_opened[folder])
+        self._num_opened[folder] += 1
+        return TaskOutput(self, name, f"data/{folder}/{subfolder}{stem}.{self.attempt}{dot}{extension}")
+
+    def refer(self, piece: Piece, name: str) -> None:
+        """Make the whole file of a piece an output without copying it; its input must be ``referable``."""
+        path, sha256 = reference_to(piece.url), storage.sha256_of(piece.url)
+        self.outputs.append({"name": name, "path": path, "bytes": piece.num_bytes, "sha256": sha256})
 
     def adopt(self, url: str, name: str, *, sha256: str = "") -> None:
         """Make a finished file below the job's folder an output under a logical name.

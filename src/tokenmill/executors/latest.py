@@ -3,8 +3,9 @@
     latest/dedup/documents -> ../../jobs/dedup-1a2b3c4d5e/data/documents
 
 The folder can be removed; the next ``run`` or ``resume`` makes it again. Where a port's folder also holds
-files of attempts that did not commit, a folder with a link for each output takes its place. Object stores
-have no links, and so no such folder.
+files of attempts that did not commit, a folder with a link for each output takes its place; in a large job
+that holds for each thousand shards. Released ports have no link. Object stores have no links, and so no such
+folder.
 """
 
 import contextlib
@@ -15,6 +16,8 @@ import shutil
 from collections.abc import Iterator, Sequence
 
 from tokenmill import storage
+from tokenmill.executors.quota.layout import MAX_ENTRIES, subfolder_of
+from tokenmill.executors.quota.marks import released_ports
 
 _MARK = ".folder"
 """File with the name of the job folder to which the links of a job lead."""
@@ -61,9 +64,11 @@ def show_latest(job_url: str) -> None:
     job_path, latest = (str(storage.local_path(url)) for url in (job_url, storage.join(run_url, "latest")))
     folder, new = os.path.join(latest, name), os.path.join(latest, f".{name}.{os.urandom(6).hex()}")
     ports: dict[str, list[tuple[str, str]]] = {}
+    released = released_ports(job_url)
     for output in storage.read_json(storage.join(job_url, "manifest.json"))["outputs"]:
         port, _, rest = output["name"].partition("/")
-        ports.setdefault(port, []).append((rest, output["path"]))
+        if port not in released:
+            ports.setdefault(port, []).append((rest, output["path"]))
     with _log_os_errors(latest):
         os.makedirs(new)
         try:
@@ -128,13 +133,23 @@ def _replace(folder: str, new: str) -> None:
 def _link_port(path: str, job_path: str, outputs: Sequence[tuple[str, str]]) -> None:
     """Link the folder of a port if it holds nothing but the outputs, else each output by its logical name."""
     up = os.path.join("..", "..", "jobs", os.path.basename(job_path))
-    if folder := _folder_of(job_path, outputs):
+    subfolders = [subfolder_of(rest, output) for rest, output in outputs]
+    if not all(subfolders) and len(outputs) <= MAX_ENTRIES:  # one glob must find all
+        subfolders = [""] * len(outputs)
+    folders: dict[tuple[str, str], list[tuple[str, str]]] = {}
+    for (rest, output), subfolder in zip(outputs, subfolders, strict=True):
+        inner, slash, name = rest.rpartition("/")
+        folders.setdefault((inner + slash, subfolder), []).append((name, output))
+    placed = [("".join(key) + name, output) for key, files in folders.items() for name, output in files]
+    if folder := _folder_of(job_path, placed):
         os.symlink(os.path.join(up, folder), path)
         return
-    for inner in {rest.rpartition("/")[0] for rest, _ in outputs}:
-        os.makedirs(os.path.join(path, inner), exist_ok=True)
-    for rest, output in outputs:
-        os.symlink(f"{'../' * (rest.count('/') + 1)}{up}/{output}", os.path.join(path, rest))
+    for (inner, subfolder), files in folders.items():
+        whole = _folder_of(job_path, files) if subfolder else ""
+        links = [(inner + subfolder[:-1], whole)] if whole else [(inner + subfolder + n, f) for n, f in files]
+        os.makedirs(os.path.dirname(os.path.join(path, links[0][0])), exist_ok=True)
+        for rest, target in links:
+            os.symlink(f"{'../' * (rest.count('/') + 1)}{up}/{target}", os.path.join(path, rest))
 
 
 def _folder_of(job_path: str, outputs: Sequence[tuple[str, str]]) -> str:

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from tokenmill.errors import TokenmillError
+from tokenmill.errors import InputError, TokenmillError
 from tokenmill.executors.ledger import JobFolder
 
 HEARTBEATS_PER_LEASE = 6
@@ -288,7 +288,10 @@ class Observer:
         now = self.clock()
         for shard in unfinished & leases.keys():
             generation = leases[shard]
-            task = self._holders[shard] = int(self.folder.holder(self.launch, shard, generation)["task"])
+            try:
+                task = self._holders[shard] = int(self.folder.holder(self.launch, shard, generation)["task"])
+            except InputError:  # the shard is done, and its lease was removed
+                continue
             heartbeat = self.folder.heartbeat(self.launch, task)
             since = self._held_since.setdefault((shard, generation), now)
             reported = (

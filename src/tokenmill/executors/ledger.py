@@ -8,13 +8,17 @@
       heartbeats/<launch>/ one per task, rewritten while it lives
       attempts/            one record per attempt
       logs/                one log per attempt
+      folded/              archives of heartbeats, records and logs that no longer change
       data/                outputs under names that hold the attempt
       done/                commit records: the first attempt to publish one wins
       quarantine/          shards that failed too often
       progress/            checkpoints of a gang, shared by its attempts
       now.json             progress message of a running attempt
       manifest.json        published when every shard is done; what the next job reads
+      released/            ports whose files were removed to save space
       withdrawn/           records that no longer count, as they were
+
+Large jobs have a subfolder for every thousand shards; see ``quota.layout``.
 
 Scheduler ids, states and exit codes are hints. A shard is done when its commit record exists, whatever a
 scheduler reports.
@@ -22,7 +26,7 @@ scheduler reports.
 
 import contextlib
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import asdict, replace
 from functools import cached_property
 from typing import Any
@@ -36,11 +40,16 @@ from tokenmill.executors.inputs.listing import files_of_paths
 from tokenmill.executors.job import Job, Resources, Sharding, Tolerance
 from tokenmill.executors.latest import hide_latest, show_latest
 from tokenmill.executors.plan import InputFile, Plan, dump_plan, load_header, load_plan, make_plan
+from tokenmill.executors.quota.attempts import AttemptFiles
+from tokenmill.executors.quota.folding import Folding, folded_heartbeats, remove_leases
+from tokenmill.executors.quota.layout import PER_GROUP, FileLayout, is_reference, number_of, resolve
+from tokenmill.executors.quota.marks import end_restoring, refuse_released
+from tokenmill.executors.quota.release import release_ready
 from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.sources import Source, differences, digest_of, recorded_source
 
-FORMAT = 1
-"""Version of the files in a job's folder."""
+FORMAT = 2
+"""Version of the files in a job's folder. A job that was begun in format 1 keeps the paths of that."""
 
 
 class JobFolder:
@@ -50,11 +59,14 @@ class JobFolder:
         self.url = url.rstrip("/")
         self.redactor = Redactor()
         self._commits = Commits(self.at("done"))
+        self._layout = FileLayout(self.url, lambda: self._first_format == 1)
+        self.attempt_files = AttemptFiles(self._layout)
+        self.folding = Folding(self._layout, self._commits)
         self._intents: dict[str, dict[str, Any]] = {}
 
     def at(self, *parts: str) -> str:
-        """URL of something in the folder."""
-        return storage.join(self.url, *parts)
+        """URL of something in the folder, or of an output that refers to another job's file."""
+        return resolve(self.url, *parts)
 
     @property
     def run_url(self) -> str:
@@ -63,7 +75,12 @@ class JobFolder:
 
     def _read_optional(self, *parts: str) -> dict[str, Any] | None:
         url = self.at(*parts)
-        return dict(storage.read_json(url)) if storage.exists(url) else None
+        try:
+            return dict(storage.read_json(url)) if storage.exists(url) else None
+        except InputError:
+            if storage.exists(url):  # else it was folded a moment ago
+                raise
+            return None
 
     # the job
 
@@ -94,6 +111,10 @@ class JobFolder:
                     got=f"identity {old}",
                     fix="use another run folder, or remove this one",
                 )
+            record["first_format"] = self._first_format
+        self._write_record(record)
+
+    def _write_record(self, record: Mapping[str, Any]) -> None:
         text = json.dumps(record, indent=2, ensure_ascii=False)  # valid YAML, and fast to parse
         storage.write_atomic(self.at("job.yaml"), text.encode() + b"\n")
         for name in ("record", "job"):
@@ -112,7 +133,7 @@ class JobFolder:
         except ValueError as error:
             fix = "if an older version wrote it, start a new run folder"
             raise StorageError("job.yaml is not JSON", where=self.url, got=str(error), fix=fix) from error
-        if record.get("format") != FORMAT:
+        if record.get("format") not in (1, FORMAT):
             raise VersionError(
                 "a job folder of another version",
                 where=self.url,
@@ -121,6 +142,10 @@ class JobFolder:
                 fix="run it with the version of tokenmill that wrote it, or start a new run folder",
             )
         return dict(record)
+
+    @property
+    def _first_format(self) -> int:
+        return int(self.record.get("first_format", self.record["format"]))
 
     @cached_property
     def job(self) -> Job:
@@ -143,11 +168,21 @@ class JobFolder:
         """The plan; the first caller makes and publishes it.
 
         Raises:
-            InputError: an input is missing, empty, or has changed since the plan was made.
+            InputError: an input is missing, empty, or has changed since the plan was made, or was released.
         """
+        for name, source in self.sources.items():
+            for result in source.results:
+                self._refuse_released(name, result, is_same_run=bool(source.folder))
         if not storage.exists(self.at("plan.jsonl")):
             self.publish_plan()
         return self.plan()
+
+    def _refuse_released(self, name: str, source: Source, *, is_same_run: bool) -> None:
+        try:
+            refuse_released(source.folder, source.port, f"{self.url}, input {name}", is_same_run=is_same_run)
+        except InputError:
+            if not storage.exists(self.at("manifest.json")):  # else a surplus task, with nothing to do
+                raise
 
     def publish_plan(self) -> None:
         """Make the plan from the inputs as they are now and publish it, unless there is one."""
@@ -155,20 +190,22 @@ class JobFolder:
         shards = make_plan(self.job, files)
         inputs = digest_of(files)
         header = {"format": FORMAT, "identity": self.record["identity"], "inputs": inputs}
-        self._withdraw_stale(inputs)
+        self._withdraw_stale(inputs, {file.url for listed in files.values() for file in listed})
         storage.publish_once(self.at("plan.jsonl"), dump_plan(header, shards, files))
 
-    def _withdraw_stale(self, inputs: str) -> None:
+    def _withdraw_stale(self, inputs: str, urls: Set[str]) -> None:
         """After a plan was withdrawn, drop the work that is based on other inputs than the new plan's."""
-        old = self.at("withdrawn", "plan.jsonl")
+        old, is_same = self.at("withdrawn", "plan.jsonl"), False
+        if not storage.exists(old):
+            return
         with contextlib.suppress(StorageError):  # a damaged plan counts as different
-            if not storage.exists(old) or load_header(old).get("inputs") == inputs:
-                return
-        for info in storage.list_files(self.at("progress")):
+            is_same = load_header(old).get("inputs") == inputs
+        for info in () if is_same else storage.list_files(self.at("progress")):
             if not storage.exists(self.at("plan.jsonl")):  # another worker may be ahead of this one
                 storage.remove(info.url)
         for commit in list(self.commits()):  # another worker may have committed under the new plan already
-            if commit.get("inputs") != inputs:
+            referred = {self.at(each["path"]) for each in commit["outputs"] if is_reference(each["path"])}
+            if not referred <= urls or not (is_same or commit.get("inputs") == inputs):
                 self.withdraw_commit(commit["shard"])
 
     @cached_property
@@ -179,6 +216,19 @@ class JobFolder:
     def plan_inputs(self) -> str:
         """Digest of the inputs that the plan was made from; empty if it is not recorded."""
         return str(self._plan_header.get("inputs", ""))
+
+    def planned_files(self, name: str) -> dict[str, str]:
+        """URL -> logical name of the files of an input, as planned."""
+        return {file[0]: file[1] for file in self._plan_header["files"].get(name, ())}
+
+    @cached_property
+    def referable(self) -> dict[str, frozenset[str]]:
+        """Value of ``Task.referable``; empty if shards of format 1 may have copied parts of the files."""
+        ports = [name for name, source in self.sources.items() if source.port and self._first_format > 1]
+        bases = {
+            name: (file.rpartition("/")[2] for file in self.planned_files(name).values()) for name in ports
+        }
+        return {name: frozenset(f".{base.partition('.')[2]}" for base in bases[name]) for name in ports}
 
     def plan(self) -> Plan:
         """The published plan.
@@ -216,10 +266,15 @@ class JobFolder:
     def leased(self, launch: str) -> dict[int, int]:
         """Shards taken within a launch, with the newest generation of their leases."""
         newest: dict[int, int] = {}
-        for name in storage.list_names(self.at("leases", launch)):
-            shard, *generation = name.removesuffix(".json").split(".")
+        for path in self._layout.paths(f"leases/{launch}"):
+            shard, *generation = path.rpartition("/")[2].removesuffix(".json").split(".")
             newest[int(shard)] = max(newest.get(int(shard), 0), int(generation[0]) if generation else 0)
         return newest
+
+    def taken(self, launch: str, group: int) -> set[int]:
+        """Shards of one thousand that are leased within a launch, quarantined or done."""
+        paths = self._layout.paths(f"leases/{launch}", group) + self._layout.paths("quarantine", group)
+        return {*map(number_of, paths), *self._commits.indices_of(group)}
 
     def holder(self, launch: str, shard: int, generation: int) -> dict[str, Any]:
         """Holder of a lease."""
@@ -231,36 +286,40 @@ class JobFolder:
 
     def heartbeat_at(self, launch: str, task: int) -> float | None:
         """Time of a task's last heartbeat by the store's clock; None if unknown."""
-        return storage.written_at(self.at("heartbeats", launch, f"{task}.json"))
+        return storage.written_at(self.at(self._heartbeat_path(launch, task)))
 
     def _lease_url(self, launch: str, shard: int, generation: int) -> str:
         suffix = f".{generation}" if generation else ""
-        return self.at("leases", launch, f"{shard:05d}{suffix}.json")
+        return self.at(self._layout.path(f"leases/{launch}", f"{shard:05d}{suffix}.json"))
+
+    def _heartbeat_path(self, launch: str, task: int) -> str:
+        return self._layout.path(f"heartbeats/{launch}", f"{task}.json")
+
+    def _quarantine_url(self, shard: int) -> str:
+        return self.at(self._layout.path("quarantine", f"{shard:05d}.json"))
 
     def write_heartbeat(self, launch: str, beat: Mapping[str, Any]) -> None:
         """Write a task's heartbeat."""
-        url = self.at("heartbeats", launch, f"{beat['task']}.json")
+        url = self.at(self._heartbeat_path(launch, beat["task"]))
         storage.write_atomic(url, storage.dump_json(dict(beat)), durable=False)
 
     def heartbeats(self, launch: str) -> dict[int, dict[str, Any]]:
         """Task index -> last heartbeat, for a launch."""
-        folder, tasks = self.at("heartbeats", launch), self.started_tasks(launch)
-        return {task: dict(storage.read_json(storage.join(folder, f"{task}.json"))) for task in tasks}
+        single = {task: last for task in self.started_tasks(launch) if (last := self.heartbeat(launch, task))}
+        folded = () if single else folded_heartbeats(self.url, set())
+        return single or {last["task"]: last for token, last in folded if token == launch}
 
     def started_tasks(self, launch: str) -> list[int]:
         """Sorted indices of the tasks of a launch that have written a heartbeat."""
-        names = storage.list_names(self.at("heartbeats", launch))
-        return sorted(int(name.removesuffix(".json")) for name in names)
+        return sorted(map(number_of, self._layout.paths(f"heartbeats/{launch}")))
 
     def heartbeat(self, launch: str, task: int) -> dict[str, Any] | None:
         """Last heartbeat of a task, if any."""
-        return self._read_optional("heartbeats", launch, f"{task}.json")
+        return self._read_optional(self._heartbeat_path(launch, task))
 
     def write_attempt(self, record: Mapping[str, Any]) -> None:
         """Write or rewrite the record of an attempt; failures and stops are written durably."""
-        name = f"{record['shard']:05d}.{record['attempt']}.rank{record['rank']}.json"
-        durable = record["outcome"] not in ("running", "done", "late")
-        storage.write_atomic(self.at("attempts", name), storage.dump_json(dict(record)), durable=durable)
+        self.attempt_files.write(record)
 
     def attempts(self, part: str = "") -> list[dict[str, Any]]:
         """Records of attempts, by shard and start.
@@ -268,13 +327,11 @@ class JobFolder:
         Args:
             part: only those with this in their name: ``00007.`` for a shard, the token of a launch.
         """
-        names = [
-            name
-            for name in storage.list_names(self.at("attempts"))
-            if name.startswith(part) or f".{part}" in name
-        ]
-        records = [storage.read_json(self.at("attempts", name)) for name in names]
-        return sorted(records, key=lambda record: (record["shard"], record["started"], record["rank"]))
+        records = self.attempt_files.read(part)
+        return sorted(
+            records,
+            key=lambda record: (record["shard"], record["started"], record["rank"], record["attempt"]),
+        )
 
     def quarantine_reason(self, shard: int) -> str:
         """Reason to quarantine a shard; empty if it is retried."""
@@ -287,8 +344,11 @@ class JobFolder:
 
     def is_settled(self, shard: int) -> bool:
         """Whether a shard needs no more work: it is done or quarantined, or the job is cancelled."""
-        quarantine_url = self.at("quarantine", f"{shard:05d}.json")
-        return self._commits.has(shard) or storage.exists(quarantine_url) or self.is_cancelled()
+        return self.is_done(shard) or storage.exists(self._quarantine_url(shard)) or self.is_cancelled()
+
+    def is_done(self, shard: int) -> bool:
+        """Whether a shard has a commit record."""
+        return self._commits.has(shard)
 
     def is_cancelled(self) -> bool:
         """Whether the user has cancelled the job."""
@@ -318,13 +378,11 @@ class JobFolder:
 
         Launches before the last reset do not count, nor those that waited for parents.
         """
-        names = storage.list_names(self.at("attempts"))
-        worked = {name.split(".")[1].partition("-")[0] for name in names}
         url = self.at("forgiven.json")
         num_reset = int(storage.read_json(url)["launches"]) if storage.exists(url) else 0
         idle = 0
         for launch in reversed(self.launch_order()[num_reset:]):
-            if launch in worked:
+            if self.attempt_files.has_begun(launch):
                 break
             idle += not self.intent(launch)["after"]
         return idle
@@ -343,9 +401,8 @@ class JobFolder:
         return " ".join(output[-400:].decode(errors="replace").split())
 
     def log_url(self, shard: int, attempt: str, rank: int = 0) -> str:
-        """URL of an attempt's log."""
-        suffix = f".rank{rank}" if rank else ""
-        return self.at("logs", f"{shard:05d}.{attempt}{suffix}.log")
+        """URL under which an attempt writes its log; ``attempt_files.find_log`` also finds a folded one."""
+        return self.at(self.attempt_files.log_path(shard, attempt, rank))
 
     def commit(self, record: Mapping[str, Any]) -> bool:
         """Publish a commit record; False if another attempt was first."""
@@ -374,13 +431,12 @@ class JobFolder:
     def quarantine(self, shard: int, reason: str) -> None:
         """Quarantine a shard: no task attempts it again until it is released."""
         storage.publish_once(
-            self.at("quarantine", f"{shard:05d}.json"), storage.dump_json({"shard": shard, "reason": reason})
+            self._quarantine_url(shard), storage.dump_json({"shard": shard, "reason": reason})
         )
 
     def quarantined(self) -> dict[int, str]:
         """Quarantined shard -> reason."""
-        names = storage.list_names(self.at("quarantine"))
-        records = [storage.read_json(self.at("quarantine", name)) for name in names]
+        records = [storage.read_json(self.at(path)) for path in self._layout.paths("quarantine")]
         return {record["shard"]: record["reason"] for record in records}
 
     def release(self) -> None:
@@ -388,17 +444,20 @@ class JobFolder:
         for record in self.attempts():
             if record["outcome"] in ("error", "lost"):
                 self.write_attempt(record | {"outcome": "forgiven"})
-        for name in storage.list_names(self.at("quarantine")):
-            storage.remove(self.at("quarantine", name))
+        for path in self._layout.paths("quarantine"):
+            storage.remove(self.at(path))
 
     # withdrawal
 
     def withdraw(self, name: str) -> None:
         """Invalidate a record by moving it to ``withdrawn/``; a crash may leave it in both places."""
-        self.__dict__.pop("_plan_header", None)
+        for cached in ("_plan_header", "referable"):
+            self.__dict__.pop(cached, None)
         if name == "manifest.json":
             hide_latest(self.url)
         if storage.exists(self.at(name)):
+            if name == "manifest.json":
+                end_restoring(self.url)
             storage.write_atomic(self.at("withdrawn", name), storage.read_bytes(self.at(name)))
             storage.remove(self.at(name))
 
@@ -406,10 +465,11 @@ class JobFolder:
         """Mark a shard as not done: withdraw its commit record and remove its leases."""
         self._commits.unfold(shard)
         self.withdraw(self.done_url(shard).removeprefix(self.url + "/"))
-        for launch in storage.list_names(self.at("leases")):
-            for name in storage.list_names(self.at("leases", launch)):
-                if name.startswith(f"{shard:05d}."):
-                    storage.remove(self.at("leases", launch, name))
+        remove_leases(self._layout, shard // PER_GROUP, {shard})
+
+    def drop_commits(self, shards: Set[int]) -> None:
+        """Mark shards as not done without keeping their records, which may be a hundred thousand."""
+        self._commits.remove(shards)
 
     # the manifest
 
@@ -429,7 +489,18 @@ class JobFolder:
         claim = storage.dump_json({"launch": launch})
         if storage.publish_once(self.at("submissions", launch, "finished.json"), claim, durable=False):
             self.publish_manifest()
+            self.folding.after_job(num_shards, has_ended=False)
         return True
+
+    def tidy(self) -> None:
+        """Release and fold what the tasks of a complete job have left; none of them may still run."""
+        release_ready(self.url)
+        self.folding.after_job(self.num_shards() or 0, has_ended=True)
+
+    def upgrade(self) -> None:
+        """Record the current format, so that earlier releases refuse folded and released files."""
+        if self.record["format"] != FORMAT:
+            self._write_record(self.record | {"format": FORMAT, "first_format": self._first_format})
 
     def publish_manifest(self) -> bool:
         """Publish the manifest if every shard is done; True if it exists afterwards."""
@@ -440,7 +511,10 @@ class JobFolder:
             return False
         self._commits.sync()
         manifest = merge_commits(self.record, self.commits())
+        if manifest["num_shards"] < num_shards:  # records were withdrawn or folded meanwhile
+            return False
         if storage.publish_once(self.at("manifest.json"), storage.dump_json(manifest, indent=1)):
+            release_ready(self.url)
             show_latest(self.url)
         return True
 

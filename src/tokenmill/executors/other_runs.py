@@ -14,6 +14,7 @@ from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.executors.job import Result
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.quota.marks import refuse_released
 from tokenmill.executors.run_state import driver_of, folders_of
 
 FormatOption = Callable[[str], str]
@@ -66,6 +67,7 @@ def find_result(text: str, where: str, spell: FormatOption) -> Result:
         raise _incomplete(text, run, folders[job], where)
     if port in ports:
         folder = folders[job]
+        refuse_released(folder.url, port, where)
         return Result(folder=folder.url, identity=str(folder.record["identity"]), port=port)
     known = [f"{job}.{name}" for name in ports] or results_of(folders.values())
     wrong = f"job {job!r} that wrote to a port {port!r}" if job in folders else f"job {job!r}"

@@ -70,8 +70,8 @@ def follow(
 
 def outcome_of(folder: JobFolder, attempt: Mapping[str, Any]) -> str:
     """Current outcome of an attempt; ``running`` until it ends."""
-    name = f"{attempt['shard']:05d}.{attempt['attempt']}.rank{attempt['rank']}.json"
-    return str(storage.read_json(folder.at("attempts", name))["outcome"])
+    records = folder.attempts(f"{attempt['shard']:05d}.{attempt['attempt']}.rank{attempt['rank']}.")
+    return str(records[0]["outcome"]) if records else "lost"
 
 
 def _read_from(url: str, position: int | None, first_bytes: int) -> tuple[bytes, int | None]:

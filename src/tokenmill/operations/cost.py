@@ -16,7 +16,7 @@ start-up before the first heartbeat is not counted.
 import copy
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -24,6 +24,7 @@ from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
 from tokenmill.executors.job import Resources
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.quota.folding import folded_heartbeats
 
 WASTED = ("error", "forgiven", "late", "lost")
 """Outcomes of attempts whose work is discarded."""
@@ -123,7 +124,7 @@ class UsageTracker:
     def __init__(self, folder: JobFolder, prices: Prices | None = None) -> None:
         self._folder, self._prices = folder, prices or Prices()
         self._counted: set[str] = set()
-        self._ended_tasks: set[tuple[str, str]] = set()
+        self._ended_tasks: set[tuple[str, int]] = set()
         self._tally = _Tally()
         self._num_polls = 0
         self._resources = folder.job.resources
@@ -132,15 +133,7 @@ class UsageTracker:
 
     def poll(self, *, alive: bool = True) -> Usage:
         """Usage up to now; unless tasks may be ``alive``, attempts that never ended count as lost."""
-        return self._update(self._new_records(), alive=alive)
-
-    def _new_records(self) -> Iterator[dict[str, Any]]:
-        for name in storage.list_names(self._folder.at("attempts")):
-            if name not in self._counted:
-                record = storage.read_json(self._folder.at("attempts", name))
-                yield record
-                if record["outcome"] != "running":
-                    self._counted.add(name)
+        return self._update(self._folder.attempt_files.read_new(self._counted), alive=alive)
 
     def _update(self, records: Iterable[Mapping[str, Any]], *, alive: bool) -> Usage:
         running = self.running = []
@@ -152,21 +145,24 @@ class UsageTracker:
         launches = storage.list_names(self._folder.at("submissions"))
         for launch in launches:
             self._read_heartbeats(launch)
+        for launch, heartbeat in folded_heartbeats(self._folder.url, self._counted):
+            self._tally.add_heartbeat(launch, heartbeat)
         self._num_polls += 1
         self._tally.launches = len(launches)
         dead = [] if alive else [final_record(self._folder, record) for record in running]
         return self._tally.usage(self._resources, self._prices, running if alive else (), dead)
 
     def _read_heartbeats(self, launch: str) -> None:
-        names = storage.list_names(self._folder.at("heartbeats", launch))
-        names = [name for name in names if (launch, name) not in self._ended_tasks]
-        first = self._num_polls * _MAX_HEARTBEATS % max(1, len(names))  # round robin
-        limit = _MAX_HEARTBEATS if self._num_polls else len(names)
-        for name in [*names[first:], *names[:first]][:limit]:
-            heartbeat = storage.read_json(self._folder.at("heartbeats", launch, name))
-            self._tally.add_heartbeat(launch, heartbeat)
-            if heartbeat.get("state") == "ended":
-                self._ended_tasks.add((launch, name))
+        tasks = [
+            task for task in self._folder.started_tasks(launch) if (launch, task) not in self._ended_tasks
+        ]
+        first = self._num_polls * _MAX_HEARTBEATS % max(1, len(tasks))  # round robin
+        limit = _MAX_HEARTBEATS if self._num_polls else len(tasks)
+        for task in [*tasks[first:], *tasks[:first]][:limit]:
+            if heartbeat := self._folder.heartbeat(launch, task):
+                self._tally.add_heartbeat(launch, heartbeat)
+                if heartbeat.get("state") == "ended":
+                    self._ended_tasks.add((launch, task))
 
 
 def usage_of(

@@ -18,6 +18,7 @@ from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.launch import Executor, launches_of
 from tokenmill.executors.leases import start_time
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.quota.marks import released_ports
 from tokenmill.executors.run_state import driver_of, find_shard, folders_of, read_run
 from tokenmill.html.units import duration, moment
 
@@ -141,7 +142,7 @@ class _Facts:
 
     def log(self, record: Mapping[str, Any]) -> str:
         """URL of an attempt's log."""
-        return self.folder.log_url(record["shard"], record["attempt"], record["rank"])
+        return self.folder.attempt_files.find_log(record)
 
     def message(self, shard: int) -> str:
         """Latest progress message of a shard's running attempt, as a sentence suffix."""
@@ -260,6 +261,8 @@ def _complete(facts: _Facts, manifest: Mapping[str, Any]) -> str:
         slowest, shard = max(commits)
         median = statistics.median(seconds for seconds, _ in commits)
         text += f" of {duration(median)} in the median; the slowest, shard {shard}, took {duration(slowest)}"
+    if released := sorted(released_ports(facts.folder.url)):
+        text += f"; released to save space: {', '.join(released)}"
     return text
 
 

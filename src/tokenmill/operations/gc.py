@@ -7,6 +7,8 @@
     .*.partial    files whose writer died
     upload        of an object store: parts of an object that was never completed
 
+Then the records and logs of larger jobs are folded; see ``executors.quota.folding``.
+
 Files of a live launch, and files that a commit record or manifest refers to, are never removed. A launch
 that seems dead may still have a process on a lost node, whose commit would then refer to missing files; so a
 file is removed only if another attempt has done its shard, or its own attempt has ended. Uploads without a
@@ -22,6 +24,8 @@ from tokenmill import storage
 from tokenmill.executors.control.postmortem import is_classified
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.quota.marks import was_restored
+from tokenmill.executors.quota.release import references_of
 from tokenmill.executors.run_state import driver_of, folders_of
 from tokenmill.operations.idle import live_launches
 
@@ -30,6 +34,8 @@ _ENDED = {"error", "forgiven", "late", "stopped"}
 _PROGRESS = ("progress/step-", "progress/scored/", "progress/written/")
 """Path prefixes of checkpoints and partial results; the rest of ``progress/`` may be needed to resume."""
 _OLD_UPLOAD_SECONDS = 86_400.0
+_MIN_FOLDED = 16
+"""Shards, or records of attempts, from which a job's files are folded."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,7 +77,8 @@ def gc(run_url: str, executor: Executor, *, dry_run: bool = False) -> list[Orpha
     """
     folders = folders_of(run_url)
     # files first, launches second: a launch that is recorded in between has no file in the list
-    listed = {name: _files(folder) for name, folder in folders.items()}
+    large = {name for name, folder in folders.items() if _is_large(folder)}
+    listed = {name: _files(folder, is_folded=name in large) for name, folder in folders.items()}
     partials = {name: storage.list_partials(folder.url) for name, folder in folders.items()}
     uploads = {name: storage.list_uploads(folder.url) for name, folder in folders.items()}
     live = live_launches(run_url, folders.values(), executor)
@@ -88,9 +95,20 @@ def gc(run_url: str, executor: Executor, *, dry_run: bool = False) -> list[Orpha
     if not dry_run:
         for orphan in orphans:
             _remove(orphan)
-        for folder in folders.values() if not live else ():
-            folder.fold_commits()
+        for name in sorted(large):
+            _fold(folders[name], live)
     return orphans
+
+
+def _is_large(folder: JobFolder) -> bool:
+    return (folder.num_shards() or 0) >= _MIN_FOLDED or folder.attempt_files.num_single() >= _MIN_FOLDED
+
+
+def _fold(folder: JobFolder, live: set[str]) -> None:
+    if not set(folder.launch_order()) & live:
+        folder.upgrade()
+        is_complete = storage.exists(folder.at("manifest.json"))
+        folder.folding.fold(folder.num_shards() or 0, is_complete=is_complete, has_ended=True)
 
 
 def _remove(orphan: Orphan) -> None:
@@ -109,8 +127,8 @@ def totals(orphans: Iterable[Orphan]) -> dict[str, tuple[int, int]]:
     return by_kind
 
 
-def _files(folder: JobFolder) -> list[storage.FileInfo]:
-    kinds = ("data", "exchange", "heartbeats", "leases", "progress")
+def _files(folder: JobFolder, *, is_folded: bool) -> list[storage.FileInfo]:
+    kinds = ("data", "exchange", *(() if is_folded else ("heartbeats",)), "leases", "progress")
     return [info for kind in kinds for info in storage.list_files(folder.at(kind))]
 
 
@@ -170,6 +188,11 @@ def _read(folder: JobFolder) -> _Ledger:
     if manifest := folder.manifest():
         ledger.named |= {output["path"] for output in manifest["outputs"]}
         ledger.is_complete = len(ledger.done) == manifest["num_shards"]
+    if was_restored(folder.url):  # other jobs may refer to files of commits that were dropped
+        jobs_url, _, own = folder.url.rpartition("/")
+        for name in storage.list_names(jobs_url):
+            references = references_of(storage.join(jobs_url, name))
+            ledger.named |= {output["path"].removeprefix(f"../{own}/") for output in references}
     for record in folder.attempts():
         ledger.attempts.setdefault(record["attempt"], []).append(record)
     return ledger

@@ -16,6 +16,8 @@ from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.executors.commits import merge_commits
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.quota.archives import read_file
+from tokenmill.executors.quota.marks import released_ports
 from tokenmill.executors.run_state import JobStatus, driver_of, job_status, read_run
 from tokenmill.executors.secrets import Redactor
 from tokenmill.operations import cost
@@ -129,6 +131,7 @@ def _job(
         "usage": asdict(usage),
         "counters": result["counters"],
         "figures": result["figures"],
+        "released": sorted(released_ports(folder.url)),
         "num_outputs": len(result["outputs"]),
         "output_bytes": sum(output["bytes"] for output in result["outputs"]),
         "kept_bytes": sum(
@@ -157,9 +160,7 @@ def _failures(folder: JobFolder, attempts: Sequence[Mapping[str, Any]]) -> list[
             **{key: attempt[key] for key in ("shard", "attempt", "rank", "host", "started")},
             "class": attempt.get("class", ""),
             "error": attempt.get("error") or "it ended without a message",
-            "log_tail": log_tail(folder.log_url(attempt["shard"], attempt["attempt"], attempt["rank"]))
-            if index < _MAX_FAILURES
-            else "",
+            "log_tail": log_tail(folder.attempt_files.find_log(attempt)) if index < _MAX_FAILURES else "",
         }
         for index, attempt in enumerate(failed)
     ]
@@ -186,7 +187,9 @@ def mark_lost(
 
 
 def log_tail(url: str, num_lines: int = _LOG_TAIL_LINES) -> str:
-    """Last lines of a log, or a note that it is missing."""
+    """Last lines of a log, single or folded, or a note that it is missing."""
+    if (folded := read_file(url)) is not None:
+        return "\n".join(folded.decode(errors="replace").splitlines()[-num_lines:])
     try:
         with storage.open_input(url) as file:
             end = file.seek(0, 2)

@@ -75,6 +75,7 @@ def print_next(report: Mapping[str, Any], run_dir: str) -> None:
         f"{job['name']}/{port}"
         for job in report["jobs"]
         for port in dict.fromkeys(output["name"].partition("/")[0] for output in job["outputs"])
+        if port not in job.get("released", ())
     ]
     print(f"results: {latest}/")
     print(_wrap(" ".join(ports)))

@@ -3,8 +3,9 @@
     data file   against   commit record   against   plan   against   manifests of the parents
                                 └──────── against ──> manifest
 
-Every byte is read once. Repair moves the records of what is damaged to ``withdrawn/`` and does no work
-itself: a shard without a commit record is not done, so the next ``run`` or ``resume`` does it again.
+Every byte is read once; released ports are skipped. Repair moves the records of what is damaged to
+``withdrawn/`` and does no work itself: a shard without a commit record is not done, so the next ``run`` or
+``resume`` does it again.
 
 Plans and manifests of all jobs downstream are withdrawn too, since they name files that will get other names,
 but their commits are not. Each commit says which inputs it was made from, by checksum. A job downstream is
@@ -13,10 +14,12 @@ remain and nothing is run; if not, they are withdrawn before the new plan is pub
 that happens (``JobFolder.publish_plan``).
 """
 
+import contextlib
 import hashlib
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any
 
 from tokenmill import storage
@@ -24,8 +27,12 @@ from tokenmill.errors import IdentityError, InputError, StorageError
 from tokenmill.executors.commits import merge_commits
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.ledger import JobFolder, input_files
+from tokenmill.executors.plan import InputFile
+from tokenmill.executors.quota.layout import is_reference
+from tokenmill.executors.quota.marks import released_ports, was_restored
+from tokenmill.executors.quota.release import references_of
 from tokenmill.executors.run_state import folders_of
-from tokenmill.executors.sources import digest_of
+from tokenmill.executors.sources import Source, digest_of
 from tokenmill.operations.idle import refuse_live
 
 _BLOCK_BYTES = 1 << 20
@@ -54,6 +61,8 @@ class Verification:
     num_bytes: int = 0
     damages: list[Damage] = field(default_factory=list)
     """Ordered by job and shard."""
+    num_released: int = 0
+    """Outputs that were not checked because they are released."""
 
 
 def verify(
@@ -68,9 +77,14 @@ def verify(
         ConfigError: no such job.
     """
     result = Verification()
-    for name, folder in folders_of(run_url, job).items():
-        if storage.exists(folder.at("job.yaml")):
-            _JobVerifier(name, folder, result, on_progress).run()
+    chosen, checked = {folder.url for folder in folders_of(run_url, job).values()}, set[tuple[str, str]]()
+    for url in list(chosen) if job else ():  # a file that the job refers to is repaired by its owner
+        with contextlib.suppress(StorageError):  # a damaged manifest is reported below
+            owners = {output["path"].split("/")[1] for output in references_of(url)}
+            chosen |= {storage.join(url.rpartition("/")[0], owner) for owner in owners}
+    for name, folder in folders_of(run_url).items():
+        if folder.url in chosen and storage.exists(folder.at("job.yaml")):
+            _JobVerifier(name, folder, result, on_progress, checked).run()
     return result
 
 
@@ -82,6 +96,12 @@ class _JobVerifier:
     folder: JobFolder
     result: Verification
     on_progress: Callable[[Verification], None]
+    checked: set[tuple[str, str]]
+    """URL and recorded checksum of the files that all jobs have checked so far."""
+
+    @cached_property
+    def _released(self) -> set[str]:
+        return released_ports(self.folder.url)
 
     def run(self) -> None:
         """Check plan, commits with their files, and manifest."""
@@ -120,8 +140,11 @@ class _JobVerifier:
         try:
             commit = self.folder.committed(shard)
             outputs = [
-                (str(output["path"]), output["bytes"], output["sha256"]) for output in commit["outputs"]
+                (str(output["path"]), output["bytes"], output["sha256"])
+                for output in commit["outputs"]
+                if str(output["name"]).partition("/")[0] not in self._released
             ]
+            self.result.num_released += len(commit["outputs"]) - len(outputs)
             owner = (commit["shard"], commit["identity"])
         except (StorageError, KeyError, TypeError, ValueError) as error:
             self._report(shard, file, f"cannot be read: {type(error).__name__}: {error}".splitlines()[0])
@@ -135,6 +158,10 @@ class _JobVerifier:
         return commit
 
     def _check_file(self, shard: int, path: str, num_bytes: int, sha256: str) -> None:
+        key = self.folder.at(path), sha256
+        if is_reference(path) and key in self.checked:
+            return
+        self.checked.add(key)
         self.result.num_files += 1
         digest, size = hashlib.sha256(), 0
         try:
@@ -191,14 +218,19 @@ def _changed_parent(folder: JobFolder) -> str:
     except (StorageError, InputError):  # the parent's own check reports it, or a user removed a file
         return ""
     changed = [
-        name
-        for name, files in now.items()
-        if [[file.url, file.name, file.num_bytes] for file in files] != header["files"].get(name)
+        name for name, files in now.items() if _differ(files, header["files"].get(name, ()), parents[name])
     ]
     if not changed and len(now) == len(folder.sources) and "inputs" in header:
         changed = [] if digest_of(now) == header["inputs"] else list(now)
     folders = (result.folder for name in changed for result in parents[name].results)
     return ", ".join(folder.rsplit("/", 1)[-1].rsplit("-", 1)[0] for folder in folders)
+
+
+def _differ(files: Sequence[InputFile], planned: Sequence[Sequence[Any]], source: Source) -> bool:
+    """Whether files are not the planned ones; released files that were computed again have other URLs."""
+    first = 1 if any(was_restored(result.folder) for result in source.results) else 0
+    now = [[file.url, file.name, file.num_bytes][first:] for file in files]
+    return now != [list(file[first:3]) for file in planned]
 
 
 def repair(run_url: str, damages: Sequence[Damage], executor: Executor) -> list[str]:
@@ -227,7 +259,7 @@ def repair(run_url: str, damages: Sequence[Damage], executor: Executor) -> list[
             {damage.shard for damage in damages if damage.job == name and damage.shard is not None}
         )
         for damage in damages:
-            if damage.job == name and damage.is_changed:
+            if damage.job == name and damage.is_changed and not is_reference(damage.file):
                 storage.remove(folder.at(damage.file))
         for shard in shards:
             folder.withdraw_commit(shard)

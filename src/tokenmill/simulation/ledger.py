@@ -163,6 +163,9 @@ class SimulatedFolder(JobFolder):
         """Nothing: records in memory need no folding."""
         return 0
 
+    def tidy(self) -> None:
+        """Nothing: a simulated job has no files to release or fold."""
+
     def commits(self) -> Iterator[dict[str, Any]]:
         """None: a simulated job writes no output."""
         return iter(())

@@ -20,6 +20,7 @@ from tokenmill.data.stats.groups import UNKNOWN, domain_of
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Piece
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.quota.marks import released_ports
 from tokenmill.executors.run_state import folders_of
 from tokenmill.html import page, units
 from tokenmill.operations.funnel import blocks_of
@@ -100,19 +101,19 @@ def inspect_run(run_url: str, job: str, settings: InspectionSettings) -> list[In
         raise ConfigError(
             "there are no documents to look at",
             where=f"{run_url} {job}".strip(),
-            expected="a complete job that writes documents or token shards",
+            expected="a complete job that writes documents or token shards that are not released",
             fix="name another job, or wait until it is complete; see `tokenmill status`",
         )
     return inspections
 
 
 def document_files(folder: JobFolder) -> dict[str, list[Piece]]:
-    """Documents files of a complete job by port, as pieces."""
-    manifest = folder.manifest()
+    """Documents files of a complete job by port, as pieces; without released ports."""
+    manifest, released = folder.manifest(), released_ports(folder.url)
     ports: dict[str, list[Piece]] = {}
     for output in (manifest or {}).get("outputs", ()):
         name = output["name"]
-        if name.endswith(EXTENSION):
+        if name.endswith(EXTENSION) and name.partition("/")[0] not in released:
             files = ports.setdefault(name.partition("/")[0], [])
             size = output["bytes"]
             url = folder.at(output["path"])

@@ -6,6 +6,7 @@ from html import escape
 from typing import Any
 
 from tokenmill.executors.ledger import JobFolder, input_files
+from tokenmill.executors.quota.marks import released_ports
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -39,8 +40,9 @@ class TokenView:
 def token_views(name: str, folder: JobFolder, num_documents: int) -> list[TokenView]:
     """Views of ``num_documents`` per token port of a complete job; none if no input has a tokenizer."""
     ports: dict[str, list[Any]] = {}
+    released = released_ports(folder.url)
     for output in (folder.manifest() or {}).get("outputs", ()):
-        if output["name"].endswith(EXTENSION):
+        if output["name"].endswith(EXTENSION) and output["name"].partition("/")[0] not in released:
             ports.setdefault(output["name"].partition("/")[0], []).append(output)
     tokenizer = _tokenizer_of(folder) if ports else None
     if tokenizer is None:

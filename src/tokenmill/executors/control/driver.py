@@ -39,6 +39,7 @@ from tokenmill.executors.job import Recipe, Resources
 from tokenmill.executors.latest import refresh_latest, show_latest
 from tokenmill.executors.launch import Executor, Launch, Obstacle, Scheduler, launches_of, new_token
 from tokenmill.executors.leases import LaunchMonitor
+from tokenmill.executors.quota.restore import restore_released
 from tokenmill.executors.run_state import JobStatus, job_status
 
 __all__ = ["Driver", "run_recipe"]
@@ -126,6 +127,7 @@ def _prepare(
         if storage.exists(node.folder.at("job.yaml")) and node.folder.job.tolerance != node.job.tolerance
     }
     write_run(recipe, run_url, nodes)
+    restore_released(nodes)
     folders = [node.folder for node in nodes.values()]
     pin_inputs(run_url, folders, retry_failed=retry_failed, is_successor=is_successor)
     for name, node in nodes.items():
@@ -177,6 +179,8 @@ class _JobProgress:
     outgrown: set[str] = field(default_factory=set)
     """Launches that were cancelled for being too small."""
     complete_since: float = 0.0
+    is_tidy: bool = False
+    """The job is complete, and what its tasks have left is released and folded."""
     not_before: float = 0.0
     """No launch before this moment, by this driver's monotonic clock."""
     lost: bool = False
@@ -257,6 +261,8 @@ class Driver:
         running = [launch for launch in progress.launches if launch.token in live]
         if self._is_complete(name):
             self._stop_surplus(progress, running)
+            if not running:
+                self._tidy(name)
             return False
         if node.folder.is_cancelled() or any(self._has_failed(parent) for parent in node.parents):
             self.executor.cancel(running)
@@ -280,9 +286,14 @@ class Driver:
             if self._clock() > self._folded + _FOLD_SECONDS:
                 self._folded = self._clock()
                 folder.fold_commits()
-            if folder.publish_manifest():  # removing thousands of files may take long: gc folds the rest
+            if folder.publish_manifest():
                 self._complete[name] = job_status(folder)
         return name in self._complete
+
+    def _tidy(self, name: str) -> None:
+        if not self._progress[name].is_tidy:
+            self._progress[name].is_tidy = True
+            self.nodes[name].folder.tidy()
 
     def _stop_surplus(self, progress: _JobProgress, running: Sequence[Launch]) -> None:
         """Stop the tasks of a complete job, which can only be duplicating work."""
@@ -478,6 +489,8 @@ class Driver:
             self.executor.nudge([launch for launch in launches if launch.token in live])
             time.sleep(self.executor.poll_seconds)
         self.executor.cancel([launch for launch in launches if launch.token in (live or set())])
+        for name in self._complete:
+            self._tidy(name)
 
     def cancel(self) -> None:
         """Cancel all launches of the run."""

@@ -9,6 +9,7 @@ from tokenmill.executors.graph import Node, lay_out
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor, Launch
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.quota.restore import jobs_to_do
 
 PREVIEW_TOKEN = "0" * 8
 """Placeholder for the launch token in scripts."""
@@ -51,13 +52,15 @@ class JobPreview:
 def preview_recipe(recipe: Recipe, run_url: str, executor: Executor) -> list[JobPreview]:
     """Dry run: what ``run_recipe`` would do; nothing is written or submitted."""
     nodes = lay_out(recipe, storage.absolute(run_url))
-    forecast = Forecast(nodes)
-    return [_preview(recipe, node, forecast.size(name), executor) for name, node in nodes.items()]
+    forecast, to_do = Forecast(nodes), jobs_to_do(nodes)
+    return [
+        _preview(recipe, node, forecast.size(name), executor, complete=name not in to_do)
+        for name, node in nodes.items()
+    ]
 
 
-def _preview(recipe: Recipe, node: Node, size: JobSize, executor: Executor) -> JobPreview:
+def _preview(recipe: Recipe, node: Node, size: JobSize, executor: Executor, *, complete: bool) -> JobPreview:
     job = replace(node.job, resources=granted_resources(node.job, size, executor))
-    complete = node.folder.manifest() is not None
     tasks = num_tasks_of(job, size.shards_to_queue(job), executor)
     hours = 0.0 if complete else tasks * job.resources.segments * job.resources.time_seconds / 3600
     folder = JobFolder(node.folder.url)

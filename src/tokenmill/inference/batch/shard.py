@@ -136,7 +136,9 @@ def _write_documents(rows: Iterator[tuple[BatchRow, Answer]], config: BatchConfi
         kept = stack.enter_context(PortWriter(task, writer.port, writer))
         rejected = None
         if writer.rejected_port:
-            port = PortWriter(task, writer.rejected_port, replace(writer, format="documents"))
+            port = PortWriter(
+                task, writer.rejected_port, replace(writer, format="documents"), skip_empty=True
+            )
             rejected = stack.enter_context(port)
         for row, answer in rows:
             if "reason" not in answer:
