@@ -66,7 +66,11 @@ class Forecast:
             listed = load_header(node.folder.at("plan.jsonl"))["files"].get(over, ())
             return _job_size(job, sum(row[2] for row in listed), num_shards, is_final=True)
         needed = {over, job.sharding.each if job.layout == "array" else ""} & node.sources.keys()
-        files = {key: input_files(node.sources[key], key) for key in needed if _exists(node.sources[key])}
+        files = {
+            key: input_files(node.sources[key], key, node.folder.run_url)
+            for key in needed
+            if _exists(node.sources[key])
+        }
         if over in needed - files.keys():
             num_bytes = self._expected_bytes(node.sources[over])
         else:
