@@ -22,10 +22,20 @@ jobs:
     inputs: {documents: documents, tokenizer: tokenizer.tokenizer}
     config: {heldout_share: 0.001}
     sharding: {over: documents}
+  # The order is computed once, so that a task of the merge reads only what its own outputs need.
+  chunks:
+    entry: tokenmill.tokens.merge.run_chunks
+    inputs: {tokens: tokens.train}
+    config: ${jobs.merge.config}
+  order:
+    entry: tokenmill.tokens.merge.run_order
+    inputs: {chunks: chunks.chunks}
+    config: ${jobs.merge.config}
+    sharding: {mode: whole}
   merge:
     entry: tokenmill.tokens.merge.run
-    inputs: {tokens: tokens.train}
-    config: {target_tokens: 500_000_000, chunk_tokens: 1_000_000, seed: 0}
+    inputs: {tokens: tokens.train, order: order.order}
+    config: {target_tokens: 500_000_000, chunk_tokens: 1_000_000, seed: 0, order: order}
     sharding: {mode: count}
   megatron:
     entry: tokenmill.tokens.megatron.run_export

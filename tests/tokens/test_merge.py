@@ -1,15 +1,18 @@
 """Merging: a permutation, a pure function of the seed, the same files from any number of tasks."""
 
+import hashlib
 import io
 import random
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.executors.job import Job, Piece, Shard, Task
+from tokenmill.tokens import merge
 from tokenmill.tokens.merge import ShardMergeConfig, run
 from tokenmill.tokens.shards import ShardWriter, TokenShard
 
@@ -162,3 +165,94 @@ def test_a_document_longer_than_a_shard(tmp_path: Path) -> None:
 def test_bad_sizes() -> None:
     with pytest.raises(ConfigError, match="not positive"):
         ShardMergeConfig(target_tokens=0)
+
+
+def outputs_of(task: Task) -> tuple[Piece, ...]:
+    return tuple(
+        Piece(
+            url=f"{task.job_url}/{item['path']}", name=item["name"], file_index=0, start=0, end=1, num_bytes=1
+        )
+        for item in task.outputs
+    )
+
+
+def order_of(folder: Path, paths: list[Path], config: ShardMergeConfig) -> tuple[Piece, ...]:
+    """Outputs of the job of the order, after two shards of the job of the chunks."""
+    chunks: tuple[Piece, ...] = ()
+    for index, part in enumerate((paths[:2], paths[2:])):
+        task = task_for(folder / "chunks", part, index, 2)
+        merge.run_chunks(config, task)
+        chunks += outputs_of(task)
+    task = replace(task_for(folder / "order", []), shard=Shard(index=0, inputs={"chunks": chunks}))
+    merge.run_order(config, task)
+    return outputs_of(task)
+
+
+def in_order(
+    folder: Path, paths: list[Path], config: ShardMergeConfig, order: tuple[Piece, ...], num_tasks: int = 1
+) -> dict[str, bytes]:
+    """Outputs of the first task."""
+    task = task_for(folder, paths, 0, num_tasks)
+    task.shard = Shard(index=0, inputs={**task.shard.inputs, "order": order})
+    run(replace(config, order="order"), task)
+    return {piece.name: Path(piece.url).read_bytes() for piece in outputs_of(task)}
+
+
+def test_golden_bytes(tmp_path: Path, paths: list[Path], parts: list[list[list[int]]]) -> None:
+    """The files of a seed are those that earlier releases wrote."""
+    written(paths[0], parts[0], masks=True)
+    files = merged(tmp_path / "merged", paths, ShardMergeConfig(target_tokens=100, chunk_tokens=20, seed=3))
+    digest = hashlib.sha256(b"".join(files[name].read_bytes() for name in sorted(files))).hexdigest()
+    assert digest == "24d38d65fc14435bce4de1629365829505b7c527d01cc08f46731df76fc95fee"
+
+
+@pytest.mark.parametrize(("documents", "chunks"), [(True, True), (False, True), (True, False)])
+def test_a_stored_order_gives_the_same_files(
+    tmp_path: Path,
+    paths: list[Path],
+    parts: list[list[list[int]]],
+    monkeypatch: pytest.MonkeyPatch,
+    documents: bool,
+    chunks: bool,
+) -> None:
+    written(paths[3], parts[3], masks=True)
+    config = ShardMergeConfig(
+        target_tokens=100, chunk_tokens=20, seed=3, shuffle_documents=documents, shuffle_chunks=chunks
+    )
+    wanted = {name: path.read_bytes() for name, path in merged(tmp_path / "own", paths, config).items()}
+    for name, value in (("_WINDOW_CHUNKS", 7), ("_LOCAL_GAP", 9), ("_MAX_READ", 50), ("_LOCAL_BATCH", 45)):
+        monkeypatch.setattr(merge, name, value)
+    assert in_order(tmp_path / "merged", paths, config, order_of(tmp_path, paths, config)) == wanted
+
+
+def test_a_task_opens_only_the_shards_of_its_outputs(tmp_path: Path, paths: list[Path]) -> None:
+    config = ShardMergeConfig(target_tokens=100, chunk_tokens=20, shuffle_chunks=False)
+    wanted = merged(tmp_path / "own", paths, config)["tokens/00000.tokens"].read_bytes()
+    order = order_of(tmp_path, paths, config)
+    for path in paths[1:]:
+        path.unlink()
+    assert in_order(tmp_path / "merged", paths, config, order, 1000) == {"tokens/00000.tokens": wanted}
+
+
+def test_a_stored_order_of_no_documents(tmp_path: Path, paths: list[Path]) -> None:
+    config, empty = ShardMergeConfig(), paths[1:2]
+    wanted = {name: path.read_bytes() for name, path in merged(tmp_path / "own", empty, config).items()}
+    assert in_order(tmp_path / "merged", empty, config, order_of(tmp_path, empty, config)) == wanted
+
+
+def test_an_order_must_fit(tmp_path: Path, paths: list[Path]) -> None:
+    config = ShardMergeConfig()
+    order = order_of(tmp_path, paths, config)
+    with pytest.raises(ConfigError, match=r"different settings[\s\S]*seed 1[\s\S]*seed 0"):
+        in_order(tmp_path / "a", paths, replace(config, seed=1), order)
+    with pytest.raises(ConfigError, match="other token shards"):
+        in_order(tmp_path / "b", paths[1:], config, order)
+    with pytest.raises(InputError, match="no order of a merge"):
+        in_order(tmp_path / "c", paths, config, order[:1])
+    Path(order[0].url).write_bytes(b"short")
+    with pytest.raises(FormatError, match="fewer than 3 chunks"):
+        in_order(tmp_path / "d", paths, config, order)
+    with paths[2].open("wb") as file:
+        ShardWriter(vocab_size=999, tokenizer_sha256=SHA256, end_id=0).write(file)
+    with pytest.raises(ConfigError, match="another tokenizer"):
+        order_of(tmp_path / "e", paths, config)

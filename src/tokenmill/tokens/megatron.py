@@ -23,6 +23,7 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.workload import Workload, workload
 from tokenmill.tokens.shards import ShardOutput, TokenShard
 
 _MAGIC = b"MMIDIDX\x00\x00"
@@ -59,6 +60,7 @@ class MegatronImportConfig:
 
 
 @ports(lambda config: Ports(needs=(config.input,), gives=(config.port,)))
+@workload(lambda config: Workload(over=config.input, seconds_per_gb=4, memory_per_byte=0.1))
 def run_export(config: MegatronExportConfig, task: Task) -> None:
     """Entry: write all shards that the task got as one pair.
 
@@ -79,7 +81,7 @@ def run_export(config: MegatronExportConfig, task: Task) -> None:
     with task.output(f"{config.port}/{task.shard_name}.bin") as file:
         for shard in shards:
             for start in range(0, shard.num_tokens, _BLOCK):
-                file.write(shard.ids[start : start + _BLOCK].astype(dtype).data)
+                file.write(shard.read(start, min(start + _BLOCK, shard.num_tokens)).astype(dtype).data)
     lengths = np.concatenate(
         [np.zeros(0, np.int64), *(np.diff(shard.ends.astype(np.int64), prepend=0) for shard in shards)]
     )
@@ -98,6 +100,7 @@ def write_index(file: Any, lengths: NDArray[np.int64], *, code: int, item_bytes:
 
 
 @ports(lambda config: Ports(needs=(config.input,), gives=(config.port,)))
+@workload(lambda config: Workload(over=config.input, seconds_per_gb=25, memory_per_byte=0.2))
 def run_import(config: MegatronImportConfig, task: Task) -> None:
     """Entry: every n-th pair becomes a token shard of its own.
 

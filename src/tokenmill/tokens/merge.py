@@ -2,32 +2,56 @@
 
     documents of a shard ──► shuffled within it ──► chunks ──► all chunks shuffled ──► shards
 
-The order is a pure function of the seed and of the shards' names and lengths. Each task computes it from the
-documents' lengths alone, then copies the ids of its own shards: numbers i, i + tasks, i + 2 · tasks, …
+The order is a pure function of the seed and of the shards' names and lengths. Three jobs of one config:
 
-Memory: 8 bytes per document of the largest input shard and of the shards that a task writes, 40 per chunk.
+    run_chunks   per shard of input   chunks/NNNNN.jsonl: for each token shard, the sizes of its chunks
+    run_order    whole                order/chunks.bin: (shard, first, last, ids) of all chunks, as int64
+                                      order/order.json: the row at which each output begins
+    run          count                the outputs i, i + count, i + 2 · count, …
+
+``run`` works alone as well, but then every task computes the whole order from all documents' lengths.
+
+A task fetches a batch of chunks shard by shard, then writes it. Shuffled documents are spread over their
+whole shard, so from an object store every batch reads most of each shard that it needs.
 """
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+import functools
+import hashlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import asdict, dataclass
 from itertools import pairwise
+from typing import Any
 
 import numpy as np
+import orjson
 from numpy.typing import NDArray
 
-from tokenmill.errors import ConfigError
-from tokenmill.executors.job import Task
+from tokenmill import storage, values
+from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
+from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.workload import Workload, workload
 from tokenmill.tokens.mixture import key_of, permutation
 from tokenmill.tokens.shards import ShardOutput, TokenShard, open_shards
 
 Array = NDArray[np.int64]
-_COPIED_DOCUMENTS = 4096
+_FORMAT = 1
+"""Version of the files of chunks and of the order."""
+_CHUNKS = "chunks"
+_CHUNK_SETTINGS = ("seed", "chunk_tokens", "shuffle_documents")
+_ORDER_SETTINGS = (*_CHUNK_SETTINGS, "target_tokens", "shuffle_chunks")
+_ROW_BYTES = 32
+_WINDOW_CHUNKS = 1 << 21
+"""Chunks that are put in order at once."""
+_LOCAL_BATCH, _REMOTE_BATCH = 1 << 24, 1 << 27
+"""Ids of the chunks that are fetched before they are written."""
+_LOCAL_GAP, _REMOTE_GAP, _MAX_READ = 1 << 12, 1 << 20, 1 << 24
+"""Ids between two documents that are cheaper to read than to skip, and ids of one read."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ShardMergeConfig:
-    """Options of the merge; use it with sharding ``{mode: count, count: TASKS}``."""
+    """Options of the merge; use it with sharding ``{mode: count}``."""
 
     input: str = "tokens"
     """Name of the input with token shards."""
@@ -43,6 +67,8 @@ class ShardMergeConfig:
     """Shuffle the chunks of all input shards."""
     seed: int = 0
     """Seed of both shuffles."""
+    order: str = values.added("")
+    """Name of the input with the port ``order`` of ``run_order``; empty: every task computes the order."""
 
     def __post_init__(self) -> None:
         for name in ("target_tokens", "chunk_tokens"):
@@ -69,34 +95,98 @@ class Chunks:
         return int(self.output[-1]) + 1 if len(self.output) else 1
 
 
-@ports(lambda config: Ports(needs=(config.input,), gives=(config.port,)))
+@dataclass(frozen=True, kw_only=True)
+class _Header:
+    """Header of the outputs."""
+
+    vocab_size: int
+    tokenizer_sha256: str
+    end_id: int
+    has_mask: bool
+
+
+@ports(lambda config: Ports(needs=(config.input,), gives=(_CHUNKS,)))
+@workload(
+    lambda config: Workload(
+        over=config.input, seconds_per_gb=0.1, max_shard_bytes=200_000_000_000, outputs={_CHUNKS: 1e-5}
+    )
+)
+def run_chunks(config: ShardMergeConfig, task: Task) -> None:
+    """Entry: the chunks of this shard's token shards, from their documents' lengths alone.
+
+    Raises:
+        FormatError: a shard is damaged.
+    """
+    with task.output(f"{_CHUNKS}/{task.shard_name}.jsonl") as file:
+        file.write(orjson.dumps(_settings(config, _CHUNK_SETTINGS)) + b"\n")
+        for piece in task.inputs(config.input):
+            shard = TokenShard(piece.url)
+            _, last, tokens = _chunks_of(shard, piece.name, config).tolist()
+            line = {"name": piece.name, "bytes": piece.num_bytes, "last": last, "tokens": tokens}
+            has_end = shard.end_id is not None or len(shard) > 0
+            file.write(
+                orjson.dumps(line | {"header": asdict(_header_of([shard])), "has_end": has_end}) + b"\n"
+            )
+            task.counters.add("merge/chunks", len(last))
+
+
+@ports(lambda config: Ports(needs=(_CHUNKS,), gives=("order",)))
+@workload(lambda config: Workload(over=_CHUNKS, seconds_per_gb=200, max_shards=1, outputs={"order": 2.5}))
+def run_order(config: ShardMergeConfig, task: Task) -> None:
+    """Entry: shuffle all chunks and assign them to outputs (sharding mode whole).
+
+    Raises:
+        ConfigError: the shards are of different tokenizers, or the chunks of other settings.
+        FormatError: a file of chunks is damaged.
+    """
+    lines = functools.partial(_chunk_lines, task.inputs(_CHUNKS), config)
+    header, digest, total = _survey(line for part in lines() for line in part)
+    starts: list[int] = []
+    num_tokens, last_slot = 0, -1
+    with task.output("order/chunks.bin") as file:
+        for low in range(0, total, _WINDOW_CHUNKS):
+            rows = _window(lines(), low, total, config)
+            ends = num_tokens + np.cumsum(rows[:, 3])
+            slots = (ends - rows[:, 3]) // config.target_tokens
+            starts += (low + np.flatnonzero(np.diff(slots, prepend=last_slot))).tolist()
+            num_tokens, last_slot = int(ends[-1]), int(slots[-1])
+            file.write(rows.astype("<i8", copy=False).data)
+    order = {"header": asdict(header), "shards": digest, "starts": [*(starts or [0]), total]}
+    with task.output("order/order.json") as file:
+        file.write(storage.dump_json(_settings(config, _ORDER_SETTINGS) | order))
+
+
+def _workload(config: ShardMergeConfig) -> Workload:
+    return Workload(
+        over=config.input,
+        seconds_per_gb=8,
+        max_shard_bytes=50_000_000_000,
+        memory_bytes=1_500_000_000,
+        max_shards=Workload.max_shards if config.order else 64,  # each would compute the whole order
+    )
+
+
+@ports(lambda config: Ports(needs=(config.input, *filter(None, [config.order])), gives=(config.port,)))
+@workload(_workload)
 def run(config: ShardMergeConfig, task: Task) -> None:
     """Entry: write this task's share of the merged shards.
 
     Raises:
-        ConfigError: the shards are of different tokenizers.
-        FormatError: a shard is damaged.
+        ConfigError: the shards are of different tokenizers, or the order is of other shards or settings.
+        FormatError: a shard or the order is damaged.
     """
     pieces = task.inputs(config.input)
-    shards = open_shards([piece.url for piece in pieces])
-    names = [piece.name for piece in pieces]
-    chunks = plan(shards, names, config)
-    for number in range(task.shard.index, chunks.num_outputs, task.num_shards):
+    header, starts, rows_of = _stored_order(task, config) if config.order else _own_order(pieces, config)
+    for number in range(task.shard.index, len(starts) - 1, task.num_shards):
+        rows = rows_of(starts[number], starts[number + 1])
         with task.output(f"{config.port}/{number:05d}.tokens") as file:
-            output = ShardOutput(
-                file,
-                vocab_size=shards[0].vocab_size,
-                tokenizer_sha256=shards[0].tokenizer_sha256,
-                end_id=_end_id(shards),
-                has_mask=any(shard.has_mask for shard in shards),
-            )
-            for shard, documents in _runs(shards, names, chunks, number, config):
-                _copy(shard, documents, output)
+            output = ShardOutput(file, **asdict(header))
+            _copy(pieces, rows, config, output)
             output.close()
         task.counters.add("merge/shards", 1)
         task.counters.add("merge/documents", output.num_documents)
         task.counters.add("merge/tokens", output.num_tokens)
-        task.tell(f"shard {number + 1} of {chunks.num_outputs}")
+        task.tell(f"shard {number + 1} of {len(starts) - 1}")
 
 
 def document_order(shard: TokenShard, name: str, config: ShardMergeConfig) -> Array:
@@ -108,62 +198,233 @@ def document_order(shard: TokenShard, name: str, config: ShardMergeConfig) -> Ar
 
 def plan(shards: Sequence[TokenShard], names: Sequence[str], config: ShardMergeConfig) -> Chunks:
     """Assign chunks to output shards; ``names`` are the shards' logical, location-independent names."""
-    table: list[Array] = []
+    rows, output = _planned(shards, names, config)
+    return Chunks(shard=rows[0], first=rows[1], last=rows[2], output=output)
+
+
+def _planned(
+    shards: Sequence[TokenShard], names: Sequence[str], config: ShardMergeConfig
+) -> tuple[Array, Array]:
+    """[4, C] shard, first, last and ids of all chunks in order, and [C] their outputs."""
+    table = [np.zeros((4, 0), np.int64)]
     for number, (shard, name) in enumerate(zip(shards, names, strict=True)):
-        if len(shard):
-            lengths = np.diff(shard.ends.astype(np.int64), prepend=0)[document_order(shard, name, config)]
-            ends = np.cumsum(lengths)
-            chunk = (ends - lengths) // config.chunk_tokens
-            first = np.flatnonzero(np.diff(chunk, prepend=-1))
-            last = np.append(first[1:], len(shard))
-            tokens = ends[last - 1] - ends[first] + lengths[first]
-            table.append(np.stack([np.full(len(first), number), first, last, tokens]))
-    if not table:
-        none = np.zeros(0, np.int64)
-        return Chunks(shard=none, first=none, last=none, output=none)
+        own = _chunks_of(shard, name, config)
+        table.append(np.vstack([np.full(own.shape[1], number), own]))
     rows = np.concatenate(table, axis=1)
     if config.shuffle_chunks:
         order = np.empty(rows.shape[1], np.int64)
         order[permutation(len(order), key_of(config.seed, "chunks"))] = np.arange(len(order))
         rows = rows[:, order]
     before = np.cumsum(rows[3]) - rows[3]
-    output = np.unique(before // config.target_tokens, return_inverse=True)[1]
-    return Chunks(shard=rows[0], first=rows[1], last=rows[2], output=output.reshape(-1))
+    return rows, np.unique(before // config.target_tokens, return_inverse=True)[1].reshape(-1)
 
 
-def _runs(
-    shards: Sequence[TokenShard], names: Sequence[str], chunks: Chunks, number: int, config: ShardMergeConfig
-) -> Iterator[tuple[TokenShard, Array]]:
-    """The documents of an output shard, chunk by chunk."""
-    selected = np.flatnonzero(chunks.output == number)
-    documents: dict[int, Array] = {}
-    for shard in np.unique(chunks.shard[selected]).tolist():  # each shard's order is computed once
-        order = document_order(shards[shard], names[shard], config)
-        for chunk in selected[chunks.shard[selected] == shard].tolist():
-            documents[chunk] = order[chunks.first[chunk] : chunks.last[chunk]].copy()
-    for chunk in selected.tolist():
-        yield shards[int(chunks.shard[chunk])], documents.pop(chunk)
+def _chunks_of(shard: TokenShard, name: str, config: ShardMergeConfig) -> Array:
+    """[3, C]: first document, one past the last, and ids of each chunk of a shard."""
+    if not len(shard):
+        return np.zeros((3, 0), np.int64)
+    lengths = np.diff(shard.ends.astype(np.int64), prepend=0)[document_order(shard, name, config)]
+    ends = np.cumsum(lengths)
+    first = np.flatnonzero(np.diff((ends - lengths) // config.chunk_tokens, prepend=-1))
+    last = np.append(first[1:], len(shard))
+    return np.stack([first, last, ends[last - 1] - ends[first] + lengths[first]])
 
 
-def _copy(shard: TokenShard, documents: Array, output: ShardOutput) -> None:
-    for start in range(0, len(documents), _COPIED_DOCUMENTS):
-        batch = documents[start : start + _COPIED_DOCUMENTS]
-        ends = shard.ends[batch].astype(np.int64)
-        starts = np.where(batch > 0, shard.ends[batch - 1].astype(np.int64), 0)
-        # documents that already follow each other are copied at once
-        breaks = np.flatnonzero(starts[1:] != ends[:-1]) + 1
-        borders = pairwise([0, *breaks.tolist(), len(batch)])
-        ranges = [(int(starts[first]), int(ends[last - 1])) for first, last in borders]
-        ids = np.concatenate([shard.ids[low:high] for low, high in ranges])
-        mask = None
-        if shard.has_mask:
-            mask = np.concatenate([_label_mask(shard, low, high) for low, high in ranges])
-        output.add(ids, np.cumsum(ends - starts), mask)
+def _settings(config: ShardMergeConfig, names: Sequence[str]) -> dict[str, Any]:
+    return {"format": _FORMAT, "settings": {name: getattr(config, name) for name in names}}
+
+
+def _parse(data: bytes, url: str) -> dict[str, Any]:
+    try:
+        return dict(orjson.loads(data))
+    except (ValueError, TypeError) as error:
+        raise _damaged(url, str(error)) from error
+
+
+def _damaged(url: str, got: str) -> FormatError:
+    fix = "check the job's inputs; tokenmill verify RUN --repair finds damaged files"
+    return FormatError("not the chunks or the order of a merge, or damaged", where=url, got=got, fix=fix)
+
+
+def _check_settings(head: dict[str, Any], config: ShardMergeConfig, url: str) -> None:
+    if "format" not in head or "settings" not in head:
+        raise _damaged(url, "no settings")
+    if head["format"] != _FORMAT:
+        raise VersionError(
+            "a file of another version", where=url, expected=str(_FORMAT), got=str(head["format"])
+        )
+    for name, value in head["settings"].items():
+        if value != getattr(config, name):
+            raise ConfigError(
+                "the jobs of a merge have different settings",
+                where=url,
+                expected=f"{name} {getattr(config, name)}",
+                got=f"{name} {value}",
+                fix='give the jobs before the merge its config: config: "${jobs.merge.config}"',
+            )
+
+
+def _chunk_lines(pieces: Sequence[Piece], config: ShardMergeConfig) -> Iterator[list[dict[str, Any]]]:
+    """For each file of chunks, its lines about token shards."""
+    for piece in pieces:
+        first, *lines = storage.read_bytes(piece.url).splitlines() or [b""]
+        _check_settings(_parse(first, piece.url), config, piece.url)
+        yield [_parse(line, piece.url) for line in lines]
+
+
+def _survey(lines: Iterable[dict[str, Any]]) -> tuple[_Header, str, int]:
+    """Header of the outputs, digest of the token shards, and number of their chunks."""
+    first: dict[str, Any] = {}
+    files, end_ids, has_mask, total = [], list[int](), False, 0
+    for line in lines:
+        own = line["header"]
+        first = first or own
+        if any(own[key] != first[key] for key in ("vocab_size", "tokenizer_sha256")):
+            raise ConfigError(
+                "token shards of another tokenizer",
+                where=line["name"],
+                expected=f"vocab_size {first['vocab_size']}, tokenizer {first['tokenizer_sha256'][:12]}",
+                got=f"vocab_size {own['vocab_size']}, tokenizer {own['tokenizer_sha256'][:12]}",
+                fix="tokenize all documents with one tokenizer",
+            )
+        files.append((line["name"], line["bytes"]))
+        end_ids = end_ids or ([own["end_id"]] if line["has_end"] else [])
+        has_mask, total = has_mask or own["has_mask"], total + len(line["last"])
+    header = _Header(**first | {"end_id": end_ids[0] if end_ids else 0, "has_mask": has_mask})
+    return header, _digest(files), total
+
+
+def _digest(files: Sequence[tuple[str, int]]) -> str:
+    return hashlib.sha256(orjson.dumps(files)).hexdigest()
+
+
+def _window(files: Iterable[list[dict[str, Any]]], low: int, total: int, config: ShardMergeConfig) -> Array:
+    """[C, 4]: shard, first, last and ids of the chunks that are written from position ``low`` on."""
+    window = np.empty((min(_WINDOW_CHUNKS, total - low), 4), np.int64)
+    num_shards, num_chunks = 0, 0
+    for lines in files:
+        rows = np.empty((sum(len(line["last"]) for line in lines), 4), np.int64)
+        rows[:, 0] = num_shards + np.repeat(np.arange(len(lines)), [len(line["last"]) for line in lines])
+        rows[:, 1] = [first for line in lines for first in [0, *line["last"]][:-1]]
+        rows[:, 2] = [last for line in lines for last in line["last"]]
+        rows[:, 3] = [tokens for line in lines for tokens in line["tokens"]]
+        positions = np.arange(num_chunks, num_chunks + len(rows))
+        if config.shuffle_chunks:
+            positions = permutation(total, key_of(config.seed, "chunks"), positions)
+        inside = (positions >= low) & (positions < low + len(window))
+        window[positions[inside] - low] = rows[inside]
+        num_shards, num_chunks = num_shards + len(lines), num_chunks + len(rows)
+    return window
+
+
+_Order = tuple[_Header, list[int], Callable[[int, int], Array]]
+"""Header; the first chunk of each output, and the end; (shard, first, last, ids) of a range of chunks."""
+
+
+def _own_order(pieces: Sequence[Piece], config: ShardMergeConfig) -> _Order:
+    shards = open_shards([piece.url for piece in pieces])
+    rows, output = _planned(shards, [piece.name for piece in pieces], config)
+    starts = [0, *(np.flatnonzero(np.diff(output)) + 1).tolist(), len(output)]
+    return _header_of(shards), starts, lambda start, end: rows.T[start:end]
+
+
+def _stored_order(task: Task, config: ShardMergeConfig) -> _Order:
+    urls = {piece.name.rpartition(".")[2]: piece.url for piece in task.inputs(config.order)}
+    if set(urls) != {"json", "bin"}:
+        raise InputError(
+            "no order of a merge in the input",
+            where=f"{task.job.name}, input {config.order}",
+            expected="order.json and chunks.bin",
+            fix="give it the port order of a job with the entry tokenmill.tokens.merge.run_order",
+        )
+    order = _parse(storage.read_bytes(urls["json"]), urls["json"])
+    _check_settings(order, config, urls["json"])
+    if order["shards"] != _digest([(piece.name, piece.num_bytes) for piece in task.inputs(config.input)]):
+        raise ConfigError(
+            "the order is that of other token shards",
+            where=urls["json"],
+            fix=f"give the job of the chunks the same input {config.input} as the job {task.job.name}",
+        )
+
+    def rows_of(start: int, end: int) -> Array:
+        with storage.open_input(urls["bin"]) as file:
+            file.seek(start * _ROW_BYTES)
+            data = file.read((end - start) * _ROW_BYTES)
+        if len(data) != (end - start) * _ROW_BYTES:
+            raise _damaged(urls["bin"], f"fewer than {end} chunks")
+        return np.frombuffer(data, "<i8").reshape(-1, 4)
+
+    return _Header(**order["header"]), order["starts"], rows_of
+
+
+_Part = tuple[NDArray[Any], Array, NDArray[np.bool_] | None]
+"""Ids of a chunk, the ends of its documents, and its mask."""
+
+
+def _copy(pieces: Sequence[Piece], rows: Array, config: ShardMergeConfig, output: ShardOutput) -> None:
+    """Append some chunks to an output."""
+    batch_tokens = _LOCAL_BATCH if storage.is_local(pieces[0].url) else _REMOTE_BATCH
+    for batch in _runs(rows, np.cumsum(rows[:, 3]) // batch_tokens):
+        parts: dict[int, _Part] = {}
+        by_shard = np.argsort(batch[:, 0], kind="stable")
+        for chunks in _runs(by_shard, batch[by_shard, 0]):
+            fetched = _fetch(pieces[int(batch[chunks[0], 0])], batch[chunks], config)
+            parts.update(zip(chunks.tolist(), fetched, strict=True))
+        for chunk in range(len(batch)):
+            output.add(*parts.pop(chunk))
+
+
+def _runs(items: Array, keys: Array) -> list[Array]:
+    """Items cut wherever their key changes."""
+    return np.split(items, np.flatnonzero(np.diff(keys)) + 1) if len(items) else []
+
+
+def _fetch(piece: Piece, rows: Array, config: ShardMergeConfig) -> Iterator[_Part]:
+    """Some chunks of one shard."""
+    shard, gap = TokenShard(piece.url), _LOCAL_GAP if storage.is_local(piece.url) else _REMOTE_GAP
+    documents = np.concatenate([np.arange(first, last) for first, last in rows[:, 1:3].tolist()])
+    if config.shuffle_documents:
+        documents = permutation(len(shard), key_of(config.seed, "documents", piece.name), documents)
+    stored = shard.ends
+    starts = np.where(documents > 0, stored[documents - 1].astype(np.int64), 0)
+    spans = np.stack([starts, stored[documents].astype(np.int64)], axis=1)
+    ids = _gather(shard.read, spans, gap)
+    mask = _gather(functools.partial(_label_mask, shard), spans, gap) if shard.has_mask else None
+    low = 0
+    for ends in np.split(np.cumsum(spans[:, 1] - starts), np.cumsum(rows[:-1, 2] - rows[:-1, 1])):
+        high = int(ends[-1])
+        yield ids[low:high], ends - low, None if mask is None else mask[low:high]
+        low = high
+
+
+def _gather(read: Callable[[int, int], NDArray[Any]], spans: Array, gap: int) -> NDArray[Any]:
+    """Values of some spans, end to end; spans that are at most ``gap`` apart are read at once."""
+    ends = np.cumsum(spans[:, 1] - spans[:, 0])
+    order = np.argsort(spans[:, 0])
+    rows = np.column_stack([spans, ends])[order]
+    is_apart = (rows[1:, 0] - rows[:-1, 1] > gap) | (np.diff(rows[:, 0] // _MAX_READ) > 0)
+    gathered = np.empty(ends[-1], read(0, 0).dtype)
+    for first, last in pairwise([0, *(np.flatnonzero(is_apart) + 1).tolist(), len(rows)]):
+        near = rows[first:last].tolist()
+        offset = near[0][0]
+        block = read(offset, near[-1][1])
+        for low, high, end in near:
+            gathered[end - high + low : end] = block[low - offset : high - offset]
+    return gathered
 
 
 def _label_mask(shard: TokenShard, start: int, end: int) -> NDArray[np.bool_]:
     mask = shard.counted(start, end)
     return np.ones(end - start, bool) if mask is None else mask
+
+
+def _header_of(shards: Sequence[TokenShard]) -> _Header:
+    return _Header(
+        vocab_size=shards[0].vocab_size,
+        tokenizer_sha256=shards[0].tokenizer_sha256,
+        end_id=_end_id(shards),
+        has_mask=any(shard.has_mask for shard in shards),
+    )
 
 
 def _end_id(shards: Sequence[TokenShard]) -> int:
