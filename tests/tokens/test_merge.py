@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.executors.job import Job, Piece, Shard, Task
 from tokenmill.tokens import merge
@@ -256,3 +257,15 @@ def test_an_order_must_fit(tmp_path: Path, paths: list[Path]) -> None:
         ShardWriter(vocab_size=999, tokenizer_sha256=SHA256, end_id=0).write(file)
     with pytest.raises(ConfigError, match="another tokenizer"):
         order_of(tmp_path / "e", paths, config)
+
+
+def test_shards_in_a_store_give_the_same_files(tmp_path: Path, paths: list[Path]) -> None:
+    config = ShardMergeConfig(target_tokens=100, chunk_tokens=20, seed=3)
+    wanted = {name: path.read_bytes() for name, path in merged(tmp_path / "local", paths, config).items()}
+    task = task_for(tmp_path / "remote", paths)
+    pieces = tuple(replace(piece, url=f"memory:/{piece.url}") for piece in task.inputs("tokens"))
+    for piece, path in zip(pieces, paths, strict=True):
+        storage.write_atomic(piece.url, path.read_bytes())
+    task.shard = Shard(index=0, inputs={"tokens": pieces})
+    run(config, task)
+    assert {piece.name: Path(piece.url).read_bytes() for piece in outputs_of(task)} == wanted

@@ -108,7 +108,7 @@ class _Header:
 @ports(lambda config: Ports(needs=(config.input,), gives=(_CHUNKS,)))
 @workload(
     lambda config: Workload(
-        over=config.input, seconds_per_gb=0.1, max_shard_bytes=200_000_000_000, outputs={_CHUNKS: 1e-5}
+        over=config.input, seconds_per_gb=0.15, max_shard_bytes=200_000_000_000, outputs={_CHUNKS: 1e-5}
     )
 )
 def run_chunks(config: ShardMergeConfig, task: Task) -> None:
@@ -159,7 +159,7 @@ def run_order(config: ShardMergeConfig, task: Task) -> None:
 def _workload(config: ShardMergeConfig) -> Workload:
     return Workload(
         over=config.input,
-        seconds_per_gb=8,
+        seconds_per_gb=10,
         max_shard_bytes=50_000_000_000,
         memory_bytes=1_500_000_000,
         max_shards=Workload.max_shards if config.order else 64,  # each would compute the whole order

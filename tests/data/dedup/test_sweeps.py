@@ -94,15 +94,15 @@ def test_numbers_of_64_bits(prepare: Prepare, monkeypatch: pytest.MonkeyPatch) -
     assert outcome(cluster(560))[0]["clusters/00000.table"] == wanted["clusters/00000.table"]
 
 
-def test_memory_does_not_grow_with_the_documents(prepare: Prepare) -> None:
-    peaks = []
-    for size in (SIZE, 30_000, 300_000):  # the first loads the kernels
-        cluster = prepare(size, np.random.default_rng(2).integers(0, size, (size // 2, 2)))
-        tracemalloc.start()
-        cluster(800_000 if size > SIZE else 800)
-        peaks.append(tracemalloc.get_traced_memory()[1])
-        tracemalloc.stop()
-    assert peaks[2] < 1.5 * peaks[1]
+def test_no_array_of_all_documents_is_held(prepare: Prepare) -> None:
+    prepare(SIZE, shapes()["many"])(800)  # loads the kernels
+    size = 300_000
+    cluster = prepare(size, np.random.default_rng(2).integers(0, size, (size // 2, 2)))
+    tracemalloc.start()
+    cluster(400_000)
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert peak < 4 * size  # less than the parents alone
 
 
 @pytest.mark.parametrize("memory_bytes", [ALL, 800])

@@ -85,19 +85,23 @@ def _cluster_in_ranges(task: Task, files: SignatureFiles, pairs: Sequence[Piece]
 
 
 def _read_pairs(pieces: Sequence[Piece], total: int | None) -> Iterator[Pairs]:
-    """Pairs in blocks; raises FormatError for a document that is not among the ``total``."""
     for piece in pieces:
         with storage.open_input(piece.url) as file:
             for pairs in TableFile(file, "pairs", piece.url).blocks(_BLOCK_PAIRS):
-                if total is not None and int(pairs.max()) >= total:
-                    raise FormatError(
-                        "pairs of other signatures",
-                        where=piece.url,
-                        expected=f"numbers of documents below {total}",
-                        got=str(pairs.max()),
-                        fix="give this job the signatures that the job of the pairs reads",
-                    )
+                _check_pairs(pairs, total, piece.url)
                 yield pairs
+
+
+def _check_pairs(pairs: Pairs, total: int | None, url: str) -> None:
+    """Raise FormatError for a document that is not among the ``total``: the kernels check no bounds."""
+    if total is not None and int(pairs.max()) >= total:
+        raise FormatError(
+            "pairs of other signatures",
+            where=url,
+            expected=f"numbers of documents below {total}",
+            got=str(pairs.max()),
+            fix="give this job the signatures that the job of the pairs reads",
+        )
 
 
 class PairsReader:

@@ -288,6 +288,12 @@ class SignatureFiles:
             with storage.open_input(self._pieces[index].url) as file:
                 signed = SignatureFile(file, self._pieces[index].url)
                 for run in of_file:
-                    high, shift = min(last, run.first + run.count), run.start - run.first
-                    for start in range(max(first, run.first), high, most):
-                        yield start, signed.documents(start + shift, min(start + most, high) + shift)
+                    yield from _blocks_of(signed, run, first, last, most)
+
+
+def _blocks_of(
+    signed: SignatureFile, run: KeyRun, first: int, last: int, most: int
+) -> Iterator[tuple[int, Rows]]:
+    high, shift = min(last, run.first + run.count), run.start - run.first
+    for start in range(max(first, run.first), high, most):
+        yield start, signed.documents(start + shift, min(start + most, high) + shift)

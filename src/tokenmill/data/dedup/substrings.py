@@ -37,7 +37,7 @@ from tokenmill.data.dedup.suffixes import (
     tail_hashes,
     write_suffixes,
 )
-from tokenmill.data.dedup.tables import Rows, comparison_flags, rows_of_files, write_table
+from tokenmill.data.dedup.tables import Rows, comparison_flags, distinct, rows_of_files, write_table
 from tokenmill.data.document import Document, batched
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.pipeline import excerpt, pieces_of, run_blocks
@@ -345,7 +345,7 @@ def _all_but_first(windows: _Windows) -> Rows:
     keys, locations = np.empty(len(windows.places), np.uint64), np.empty(len(windows.places), np.uint64)
     for index, indices in windows.by_file:
         keys[indices], locations[indices] = windows.files[index].locate(windows.places[indices])
-    documents = np.unique(keys)
+    documents = distinct(keys)
     locations |= np.searchsorted(documents, keys).astype(np.uint64) << _POSITION_BITS
     is_head = np.append(True, windows.groups[1:] != windows.groups[:-1])[: len(locations)]
     heads = np.flatnonzero(is_head)

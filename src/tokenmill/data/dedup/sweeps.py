@@ -24,6 +24,7 @@ import numpy.typing as npt
 from tokenmill.data.dedup.components import Pairs, attach, flatten_range
 from tokenmill.data.dedup.signatures import Ids, Rows, SignatureFiles
 from tokenmill.data.dedup.survivors import Clusters, Marks, adopt, local_clusters, merge, state_rows
+from tokenmill.data.dedup.tables import distinct
 from tokenmill.errors import StorageError
 
 __all__ = ["Sweeps", "range_documents"]
@@ -166,7 +167,8 @@ class Sweeps:
             pairs = _Mailboxes(scratch, self._width, self._dtype, 2)
             for block in blocks:
                 rows = np.empty(block.shape, self._dtype)
-                rows[:, 0], rows[:, 1] = np.maximum(*block.T), np.minimum(*block.T)
+                left, right = block[:, 0], block[:, 1]
+                rows[:, 0], rows[:, 1] = np.maximum(left, right), np.minimum(left, right)
                 pairs.post(rows)
             for index in reversed(range(-(-self._total // self._width))):
                 self._pass_down(index, *self._trees(index, pairs))
@@ -187,7 +189,7 @@ class Sweeps:
         touched = marks.copy()
         for rows in self._partial.read(index):
             touched[_places(rows, first)] = True
-        away = np.unique(parents[parents < first])
+        away = distinct(parents[parents < first])
         facts = functools.partial(self._files.documents, first, last)
         clusters = local_clusters(parents, first, away, facts, marks=marks, touched=touched)
         for rows in self._partial.read(index):

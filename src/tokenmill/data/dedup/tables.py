@@ -193,6 +193,15 @@ def rows_of_shard(kind: str, columns: int, tables: Iterable[Piece], task: Task) 
     return np.concatenate(parts)
 
 
+def distinct(values: npt.NDArray[Any]) -> npt.NDArray[Any]:
+    """``np.unique`` by sorting: its hash table takes many times as long for millions of integers."""
+    ordered = np.sort(values)
+    is_new = np.ones(len(ordered), bool)
+    is_new[1:] = ordered[1:] != ordered[:-1]
+    kept: npt.NDArray[Any] = ordered[is_new]
+    return kept
+
+
 def sort_rows(rows: Rows) -> Rows:
     """Distinct rows, sorted by the first two columns."""
     if not len(rows):
