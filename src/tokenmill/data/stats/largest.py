@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from tokenmill.data.stats.shard_tallies import Listing, TallyFile
+from tokenmill.data.stats.shard_tallies import GroupListing, TallyFile
 from tokenmill.data.stats.tally import Tallies
 
 __all__ = ["Largest", "largest_groups"]
@@ -42,7 +42,7 @@ class _Candidates:
         self._excess: dict[str, int] = {}  # documents above the cutoffs of the files that list a group
         self.documents, self.cutoffs, self.forgotten = 0, 0, 0
 
-    def add(self, listing: Listing) -> None:
+    def add(self, listing: GroupListing) -> None:
         """Add the groups of a file."""
         self.documents += listing.documents
         self.cutoffs += listing.cutoff

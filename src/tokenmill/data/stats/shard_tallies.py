@@ -26,7 +26,7 @@ from tokenmill.data.stats.measures import MEASURES
 from tokenmill.data.stats.tally import MeasureTally, Tallies, measures_of
 from tokenmill.errors import FormatError, VersionError
 
-__all__ = ["Listing", "ShardValues", "TallyFile"]
+__all__ = ["GroupListing", "ShardValues", "TallyFile"]
 
 _FORMAT = 2
 _MAX_ROWS = 8
@@ -35,7 +35,7 @@ _ZSTD_LEVEL = 6
 
 
 @dataclass(frozen=True, kw_only=True)
-class Listing:
+class GroupListing:
     """The groups of one kind that a file lists."""
 
     kind: str
@@ -80,12 +80,12 @@ class ShardValues:
                 sink.write(compressor.compress(orjson.dumps(self._line(order[end - count : end])) + b"\n"))
         sink.write(compressor.flush())
 
-    def _listing(self, kind: str, max_groups: int) -> Listing:
+    def _listing(self, kind: str, max_groups: int) -> GroupListing:
         counts = np.bincount(np.frombuffer(self._groups[kind], np.uint32)).tolist()
         most = max_groups or len(counts)
         sizes = ((-count, group) for group, count in zip(self._numbers[kind], counts, strict=True))
         ranked = heapq.nsmallest(most + 1, sizes)
-        return Listing(
+        return GroupListing(
             kind=kind,
             groups=[group for _, group in ranked[:most]],
             counts=[-size for size, _ in ranked[:most]],
@@ -158,7 +158,7 @@ class TallyFile:
                 "tallies of another version", where=url, expected=str(_FORMAT), got=str(head["format"])
             )
         self._measures: list[str] = head["measures"]
-        self.listings = [Listing(**item) for item in head["kinds"]]
+        self.listings = [GroupListing(**item) for item in head["kinds"]]
 
     def add_to(self, tallies: Tallies, wanted: Set[tuple[str, str]]) -> None:
         """Add the documents of the ``wanted`` (kind, group) that the file lists."""
@@ -183,8 +183,8 @@ class TallyFile:
                 tallies.add_group(key, count, measures_of(line["measures"]))
 
 
-def _listings_of(tallies: Tallies) -> Iterator[Listing]:
+def _listings_of(tallies: Tallies) -> Iterator[GroupListing]:
     for kind in sorted({kind for kind, _ in tallies.documents}):
         sizes = {group: count for (other, group), count in tallies.documents.items() if other == kind}
         counts = list(sizes.values())
-        yield Listing(kind=kind, groups=list(sizes), counts=counts, cutoff=0, documents=sum(counts))
+        yield GroupListing(kind=kind, groups=list(sizes), counts=counts, cutoff=0, documents=sum(counts))
