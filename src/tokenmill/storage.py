@@ -12,7 +12,6 @@ Each keeps the old state if the writer dies at any line. For the guarantees on o
 
 import codecs
 import contextlib
-import errno
 import functools
 import hashlib
 import io
@@ -27,7 +26,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 from tokenmill import paths
 from tokenmill.errors import FormatError, MissingExtraError, StorageError
-from tokenmill.object_store import FileInfo, Upload
+from tokenmill.object_store import FileInfo, Upload, local
 from tokenmill.object_store.names import FileRange
 from tokenmill.object_store.ranges import OpenedFile, RangeReader, input_errors
 from tokenmill.object_store.versions import FileState
@@ -389,62 +388,8 @@ def _storage_errors(url: str, action: str) -> Iterator[None]:
         yield
     except OSError as error:
         raise StorageError(
-            f"could not {action}", where=url, got=f"{type(error).__name__}: {error}", fix=_fix_of(error)
+            f"could not {action}", where=url, got=f"{type(error).__name__}: {error}", fix=local.fix_of(error)
         ) from error
-
-
-def _fix_of(error: OSError) -> str:
-    """Suggested fix for a file system error; empty if there is none."""
-    if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return "free space, then run again"
-    if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR):
-        return "name a folder in which you may write"
-    return ""
-
-
-def _sync_folder(path: str) -> None:
-    """Make the name of a file durable."""
-    descriptor = os.open(os.path.dirname(path) or ".", os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
-def _unlink(path: str) -> None:
-    with contextlib.suppress(FileNotFoundError):
-        os.unlink(path)
-
-
-def _create(path: str) -> int:
-    """Descriptor of a new file for writing; a missing folder is created."""
-    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-    try:
-        return os.open(path, flags, 0o666)
-    except FileNotFoundError:
-        os.makedirs(os.path.dirname(path), exist_ok=True)
-        return os.open(path, flags, 0o666)
-
-
-def _write_partial(path: str, data: bytes, durable: bool) -> str:
-    """Write a hidden temporary file beside ``path``; with ``durable`` fsync it."""
-    # strings and descriptors, not Path and open: these few lines are a third of what a small shard costs
-    start = path.rfind("/") + 1
-    partial = f"{path[:start]}.{path[start : start + 100]}.{os.urandom(6).hex()}.partial"
-    try:
-        descriptor = _create(partial)
-        try:
-            left = memoryview(data)
-            while left:
-                left = left[os.write(descriptor, left) :]
-            if durable:
-                os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
-    except BaseException:
-        _unlink(partial)
-        raise
-    return partial
 
 
 def write_atomic(url: str, data: bytes, *, durable: bool = True) -> None:
@@ -464,9 +409,9 @@ def write_atomic(url: str, data: bytes, *, durable: bool = True) -> None:
             filesystem.pipe_file(path, data)
             return
         target = _path_of(url)
-        os.replace(_write_partial(target, data, durable), target)
+        os.replace(local.write_partial(target, data, durable), target)
         if durable:
-            _sync_folder(target)
+            local.sync_folder(target)
 
 
 def publish_once(url: str, data: bytes, *, durable: bool = True, sync_name: bool = True) -> bool:
@@ -489,7 +434,7 @@ def publish_once(url: str, data: bytes, *, durable: bool = True, sync_name: bool
     """
     with _storage_errors(url, "publish a record"):
         if is_local(url):
-            return _publish_local(_path_of(url), data, durable, durable and sync_name)
+            return local.publish(_path_of(url), data, durable, durable and sync_name)
         if store := _s3(url):
             return store.publish(url, data)
         return _publish_remote(url, data)
@@ -503,7 +448,7 @@ def sync_names(url: str) -> None:
     """
     if is_local(url):
         with _storage_errors(url, "sync a folder"):
-            _sync_folder(os.path.join(_path_of(url), "any"))
+            local.sync_folder(os.path.join(_path_of(url), "any"))
 
 
 def is_exclusive(url: str) -> bool:
@@ -547,36 +492,10 @@ def _publish_remote(url: str, data: bytes) -> bool:
     return True
 
 
-def _publish_local(target: str, data: bytes, durable: bool, sync_name: bool) -> bool:
-    if os.path.exists(target):
-        return False
-    partial = _write_partial(target, data, durable)
-    try:
-        os.link(partial, target)
-    except OSError as error:
-        if os.stat(partial).st_nlink != 2:  # else it succeeded, and only the file server's reply was lost
-            if isinstance(error, FileExistsError):
-                return False
-            if error.errno in (errno.EPERM, errno.ENOTSUP, errno.ENOSYS):  # the partial file could be written
-                raise StorageError(
-                    "the file system has no hard links, by which tasks agree on who does what",
-                    where=os.path.dirname(target),
-                    got=error.strerror or "",
-                    fix="choose a --run-dir on another one (NFS, Lustre, GPFS, a local disk); for a mounted "
-                    "bucket give its s3:// or gs:// address. Inputs may stay here",
-                ) from error
-            raise
-    finally:
-        _unlink(partial)
-    if sync_name:
-        _sync_folder(target)
-    return True
-
-
 def remove(url: str) -> None:
     """Remove a file if it exists."""
     if is_local(url):
-        _unlink(_path_of(url))
+        local.unlink(_path_of(url))
         return
     if store := _s3(url):
         store.remove(url)
@@ -609,7 +528,7 @@ class OutputFile(io.RawIOBase):
         self._digest = hashlib.sha256()
         with _storage_errors(url, "create a file"):
             if is_local(url):
-                self._file: BinaryIO = os.fdopen(_create(_path_of(url)), "wb")
+                self._file: BinaryIO = os.fdopen(local.create(_path_of(url)), "wb")
             elif store := _s3(url):
                 self._file = cast("BinaryIO", store.create(url))
             else:

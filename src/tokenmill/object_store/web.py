@@ -1,7 +1,7 @@
 """Files of web servers, read by ranges (RFC 9110, section 14); a broken connection continues where it was."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from dataclasses import replace
 from http.client import HTTPResponse
 
@@ -60,21 +60,28 @@ class WebFile:
         """The bytes [position, end) as they arrive, over as many responses as it takes."""
         retries = self._retries()
         while position < end:
-            before, problem = position, "the response ends too early"
+            before = position
             with self._open(position, end, retries) as response:
                 check(state := self._state_of(response))
                 end = min(end, state.num_bytes)
-                try:
-                    for data in self._body(response, position, end):
-                        position += len(data)
-                        self._furthest = max(self._furthest, position)
-                        yield data
-                except BROKEN as error:
-                    problem = f"{type(error).__name__}: {error}"
+                position, problem = yield from self._receive(response, position, end)
             if position > before:
                 retries.reset()
             elif position < end:
                 retries.wait(problem)
+
+    def _receive(
+        self, response: HTTPResponse, position: int, end: int
+    ) -> Generator[bytes, None, tuple[int, str]]:
+        """Yield what a response has of [position, end); returns the position after it, and why it ended."""
+        try:
+            for data in self._body(response, position, end):
+                position += len(data)
+                self._furthest = max(self._furthest, position)
+                yield data
+        except BROKEN as error:
+            return position, f"{type(error).__name__}: {error}"
+        return position, "the response ends too early"
 
     def _body(self, response: HTTPResponse, start: int, end: int) -> Iterator[bytes]:
         """The bytes [start, end) of the file, as far as a response has them."""

@@ -1,0 +1,91 @@
+"""Atomic and durable writes on a POSIX file system: what ``storage`` does for paths in place of a store."""
+
+import contextlib
+import errno
+import os
+
+from tokenmill.errors import StorageError
+
+__all__ = ["create", "fix_of", "publish", "sync_folder", "unlink", "write_partial"]
+
+
+def fix_of(error: OSError) -> str:
+    """Suggested fix for a file system error; empty if there is none."""
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return "free space, then run again"
+    if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR):
+        return "name a folder in which you may write"
+    return ""
+
+
+def sync_folder(path: str) -> None:
+    """Make the name of a file durable."""
+    descriptor = os.open(os.path.dirname(path) or ".", os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def unlink(path: str) -> None:
+    """Remove a file if it exists."""
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(path)
+
+
+def create(path: str) -> int:
+    """Descriptor of a new file for writing; a missing folder is created."""
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+    try:
+        return os.open(path, flags, 0o666)
+    except FileNotFoundError:
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        return os.open(path, flags, 0o666)
+
+
+def write_partial(path: str, data: bytes, durable: bool) -> str:
+    """Write a hidden temporary file beside ``path``; with ``durable`` fsync it."""
+    # strings and descriptors, not Path and open: these few lines are a third of what a small shard costs
+    start = path.rfind("/") + 1
+    partial = f"{path[:start]}.{path[start : start + 100]}.{os.urandom(6).hex()}.partial"
+    try:
+        descriptor = create(partial)
+        try:
+            left = memoryview(data)
+            while left:
+                left = left[os.write(descriptor, left) :]
+            if durable:
+                os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+    except BaseException:
+        unlink(partial)
+        raise
+    return partial
+
+
+def publish(target: str, data: bytes, durable: bool, sync_name: bool) -> bool:
+    """Create a file by a hard link unless it exists; see ``storage.publish_once``."""
+    if os.path.exists(target):
+        return False
+    partial = write_partial(target, data, durable)
+    try:
+        os.link(partial, target)
+    except OSError as error:
+        if os.stat(partial).st_nlink != 2:  # else it succeeded, and only the file server's reply was lost
+            if isinstance(error, FileExistsError):
+                return False
+            if error.errno in (errno.EPERM, errno.ENOTSUP, errno.ENOSYS):  # the partial file could be written
+                raise StorageError(
+                    "the file system has no hard links, by which tasks agree on who does what",
+                    where=os.path.dirname(target),
+                    got=error.strerror or "",
+                    fix="choose a --run-dir on another one (NFS, Lustre, GPFS, a local disk); for a mounted "
+                    "bucket give its s3:// or gs:// address. Inputs may stay here",
+                ) from error
+            raise
+    finally:
+        unlink(partial)
+    if sync_name:
+        sync_folder(target)
+    return True
