@@ -6,7 +6,7 @@ import fsspec
 import pytest
 from remote_inputs import DUMP, dump, ids, lines, outputs, read
 
-from tokenmill import storage
+from tokenmill import recipes, storage
 from tokenmill.config import parse_override
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.executors.inputs import listing
@@ -70,6 +70,13 @@ def test_of_many_archives_only_a_sample_is_asked_for(web, tmp_path, monkeypatch)
     assert len(web.requests) == 2 + 2
     assert read(f"commoncrawl://{DUMP}", tmp_path / "run").exit_code == 0
     assert ids(tmp_path / "run") == list(range(200))
+
+
+def test_a_recipe_that_needs_no_inputs_asks_no_server(web, hub):
+    texts = (f"commoncrawl://{DUMP}#first=2", f"{web.url}/a.paths", "hf://datasets/team/web#split=test")
+    recipe = recipes.load_recipe("fineweb", [f"inputs.crawl=[{', '.join(texts)}]"], need_inputs=False)
+    assert recipe.inputs["crawl"] == texts
+    assert web.requests == hub.requests == []
 
 
 def test_an_unknown_dump_names_the_nearest(web):

@@ -13,7 +13,7 @@ import tokenmill
 from tokenmill import storage
 from tokenmill.config import Place
 from tokenmill.errors import ConfigError, InputError, NetworkError
-from tokenmill.executors.inputs.crawl import is_paths_file
+from tokenmill.executors.inputs.crawl import SCHEME, is_paths_file
 from tokenmill.executors.inputs.listing import list_input
 from tokenmill.executors.inputs.options import split_options
 from tokenmill.executors.job import Result
@@ -143,6 +143,10 @@ class InputFinder:
         return tuple(self._url(name, text, where, functools.partial(spell, text)) for text in paths)
 
     def _url_unchecked(self, text: str) -> str:
+        location = split_options(text)[0]
+        is_named = location.startswith(SCHEME) or is_paths_file(location)
+        if is_named or storage.is_web(location) or storage.is_hub(location):  # no run is there: ask no server
+            return input_url(location) + text.removeprefix(location)
         with contextlib.suppress(InputError, NetworkError):
             return self._url("", text, "", str)
         return input_url(text)
