@@ -77,6 +77,12 @@ def test_a_pilot_predicts_documents_tokens_and_bytes_and_leaves_the_run_alone(tm
         ),
     ]:
         assert one["low"] <= value <= one["high"] < 1.5 * one["low"]
+    rejected = sum(
+        output["bytes"] for output in real["half"]["outputs"] if output["name"].startswith("rejected/")
+    )
+    assert found["bytes"]["expected"] - found["peak_bytes_with_release"]["expected"] == pytest.approx(
+        rejected, rel=0.2
+    )
     assert tokenizer["bytes"]["expected"] == pytest.approx(real["tokenizer"]["outputs"][0]["bytes"], rel=0.05)
 
     full = SimpleNamespace(f_bavail=1, f_frsize=4096, f_files=100, f_favail=1)

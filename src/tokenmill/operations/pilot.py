@@ -12,6 +12,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.control.forecast import Forecast
 from tokenmill.executors.graph import Node, lay_out
 from tokenmill.executors.job import Job, Recipe
+from tokenmill.executors.quota.layout import is_reference
 from tokenmill.executors.sizes import measured_input
 from tokenmill.operations.funnel import blocks_of
 
@@ -121,6 +122,7 @@ def _around(recipe: Recipe, usable: Mapping[str, Job], roots: set[str]) -> list[
 
 
 def _sampled(job: Job, sample: Mapping[str, float], num_bytes: float, *, is_root: bool) -> Job:
+    job = replace(job, release=())  # its outputs are there to be looked at
     sharding = replace(job.sharding, sample=sample)
     if job.layout == "gang":
         return replace(job, sharding=sharding)
@@ -162,7 +164,7 @@ def _measure(node: Node) -> Measurement:
     ]
     written = [(sum(output["bytes"] for output in commit["outputs"]), size) for commit, size in rows]
     outputs = manifest["outputs"]
-    stored = [output for output in outputs if output["path"].startswith("data/")]
+    stored = [output for output in outputs if not is_reference(output["path"])]
     if job.sharding.sample.get(over) and manifest["counters"].get("read/documents") == 0:
         raise InputError(
             "no record begins in the sample",

@@ -12,6 +12,7 @@ from tokenmill.executors.control.forecast import Forecast, JobSize, num_tasks_of
 from tokenmill.executors.graph import Node
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.launch import Executor
+from tokenmill.executors.quota.intermediates import releases, with_release
 from tokenmill.executors.sizes import expected_shards, measured_input
 from tokenmill.executors.workload import Workload
 from tokenmill.html import units
@@ -107,13 +108,17 @@ def predict(
 ) -> Prediction:
     """Predict the run of a recipe, laid out as ``nodes``, from the measurements of its pilot."""
     jobs = _predict_jobs(nodes, measured, executor)
+    # a job that passes its input on holds its parent's files
+    holders = {name for name, one in measured.items() if one.outputs.keys() - one.stored.keys()}
+    released = releases(with_release(recipe).jobs)
+    readers = {key: names for key, names in released.items() if not holders.intersection(names)}
     return Prediction(
         jobs=jobs,
         left_out=[name for name in nodes if name not in jobs],
         core_hours=_total([job.core_hours for job in jobs.values()]),
         wall_seconds=_wall_seconds(nodes, jobs),
         stored_bytes=_total([job.stored_bytes for job in jobs.values()]),
-        peak_bytes=_peak_bytes(jobs, {}),
+        peak_bytes=_peak_bytes(jobs, readers),
         files=_total([job.files for job in jobs.values()]),
     )
 
