@@ -11,6 +11,7 @@ import hashlib
 import logging
 import os
 import re
+import signal
 import socket
 import sys
 import threading
@@ -62,6 +63,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         limit = folder.intent(options.launch).get("time_seconds", folder.job.resources.time_seconds)
         stop = Stop(limit, options.signal_seconds)
         stop.install_handlers()
+        if options.code:  # the notice of a gang in apptainer: see backends.slurm.container
+            signal.signal(signal.SIGWINCH, stop.request)
         place = slurm_position(options.launch, options.first_task, options.num_tasks, options.segment)
         if folder.job.layout == "array" and not variable("SLURM_ARRAY_TASK_ID"):  # the cluster has no arrays
             place = replace(place, index=options.first_task, num_tasks=options.num_tasks)

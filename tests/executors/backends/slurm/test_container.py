@@ -25,7 +25,7 @@ from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import GangPart, Job, Recipe, Resources
-from tokenmill.executors.launch import Launch, record_intent
+from tokenmill.executors.launch import Launch
 from tokenmill.executors.run_state import folders_of
 
 PYXIS_FLAGS = re.compile(
@@ -269,12 +269,13 @@ def test_bad_options_are_named(values: dict[str, Any], message: str) -> None:
 def start(job: Job, site: Site, here: Path) -> tuple[Launch, "subprocess.Popen[str]"]:
     """Run the batch script of a job's first task as SLURM would."""
     program(here / "bin/srun", SRUN)
+    program(here / "bin/sbatch", "#!/bin/bash\necho Submitted batch job 7\n")
     recipe, run = recipe_of(job, here), f"{here}/run, 1"
     nodes = lay_out(recipe, run)
     write_run(recipe, run, nodes)
     launch = Launch(token="0" * 8, folder=nodes["j"].folder, num_tasks=1)
-    record_intent(launch, "slurm")
-    [script] = SlurmExecutor(site).preview(launch)
+    SlurmExecutor(site).launch(launch)
+    script = Path(launch.url, "chunk0.sbatch").read_text()
     task = {"SLURM_PROCID": "0", "SLURM_NTASKS": "1", "SLURM_LOCALID": "0"}
     with open(f"{launch.url}/chunk0.1.out", "w", encoding="utf-8") as log:
         return launch, subprocess.Popen(
@@ -287,9 +288,10 @@ def start(job: Job, site: Site, here: Path) -> tuple[Launch, "subprocess.Popen[s
     [
         ("apptainer", ARRAY, signal.SIGUSR1),
         ("apptainer", GANG, signal.SIGTERM),
+        ("apptainer", GANG, signal.SIGWINCH),
         ("pyxis", ARRAY, signal.SIGUSR1),
     ],
-    ids=["array", "gang", "pyxis"],
+    ids=["array", "gang", "notice", "pyxis"],
 )
 def test_signals_reach_the_worker(runtime: str, job: Job, number: int, here: Path) -> None:
     launch, process = start(replace(job, config={"waits": True}), site_with(here, runtime), here)
@@ -317,7 +319,6 @@ def test_a_container_that_starts_no_worker_is_not_launched_again(
     python: str, num_launches: int, message: str, here: Path
 ) -> None:
     program(here / "python", f"#!/bin/bash\n{python.format(python=sys.executable)}\n")
-    program(here / "bin/sbatch", "#!/bin/bash\necho Submitted batch job 7\n")
     site = site_with(here, "apptainer", python=f"{here}/python")
     launch, process = start(ARRAY, site, here)
     assert process.wait() != 0
@@ -329,6 +330,16 @@ def test_a_container_that_starts_no_worker_is_not_launched_again(
         SlurmExecutor(site).launch(replace(launch, token="2" * 8))
     assert caught.value.fix.endswith("tokenmill resume")
     assert len(launch.folder.launch_order()) == num_launches
+
+
+def test_the_process_that_serves_an_image_outlives_signals(here: Path) -> None:
+    site = site_with(here, "apptainer")
+    assert f"#SBATCH --signal={signal.SIGWINCH.value}@90\n" in script_of(GANG, site, here)
+    assert "#SBATCH --signal=B:USR1@90\n" in script_of(ARRAY, site, here)
+    program(here / "bin/squashfuse_ll", '#!/bin/sh\nkill -USR1 $$; kill -TERM $$; echo "serves $1"\n')
+    program(here / "bin/apptainer", "#!/bin/sh\nexec env -i \"$(command -v squashfuse_ll)\" 'my image'\n")
+    launch, process = start(GANG, site, here)
+    assert (process.wait(), launch.folder.output_tail(launch.token)) == (0, "serves my image")
 
 
 def test_an_image_that_only_nodes_should_have_is_checked_there(here: Path) -> None:

@@ -75,6 +75,14 @@ def test_all_that_a_run_names_is_mounted_in_a_dry_run_as_in_a_real_one(root: Pat
     assert below(root, host_view(APPTAINER, Site(name="s"), str(root / "a/run")).mounts) == expected
 
 
+def test_the_files_of_a_paths_file_are_mounted(root: Path) -> None:
+    files = [touch(root / "b" / name / "0.warc") for name in ("one", "two")]
+    (root / "crawl.paths").write_text("\n".join(files))
+    job = Job(name="j", entry="x.y", inputs={"a": "crawl"})
+    recipe = Recipe(name="r", inputs={"crawl": (f"{root}/crawl.paths#first=1",)}, jobs=(job,))
+    assert mounted(root, recipe) == ["a/run", "b/one/0.warc", "crawl.paths", "here"]
+
+
 def test_of_variables_only_code_caches_and_credentials_are_mounted(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,16 +6,24 @@
 
 Batch scripts, ``srun`` and drivers stay on the host, and workers call none of SLURM's programs. So an image
 needs no SLURM, whose version, configuration and key would have to be those of the cluster (NVIDIA/pyxis#31).
+
+Apptainer serves an image file by a process, ``squashfuse_ll``. Before 23.11, and without cgroups, SLURM
+signals all processes of a step: USR1 or TERM would take the image from a worker that is about to save. So the
+notice of a gang is a signal that processes ignore by default, and where ``PATH`` decides which
+``squashfuse_ll`` is run, a wrapper makes it ignore those two.
 """
 
 import json
 import os
 import re
 import shlex
+import signal
+import stat
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from tokenmill import storage
 from tokenmill.errors import ConfigError
 
 __all__ = [
@@ -25,7 +33,9 @@ __all__ = [
     "container_words",
     "gpu_export",
     "missing_image",
+    "notice_signal",
     "refuse_other_forms",
+    "write_wrapper",
 ]
 
 _APPTAINERS = ("apptainer", "singularity")
@@ -39,6 +49,13 @@ _OWN_PYXIS_FLAGS = {"container-image": "image", "container-mounts": "mounts"}
 _IMAGE_VARIABLES = ("PATH", "HOME")
 """Variables whose values on the host never replace those in the container."""
 _NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
+_FUSE = "squashfuse_ll"
+_WRAPPER = """#!/bin/sh
+# Keeps the image of a container mounted while its worker answers these signals.
+trap '' USR1 TERM
+exec "$0.host" "$@"
+"""
+"""Apptainer gives it no variable of the job, so the batch script links the node's program beside it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -115,6 +132,8 @@ class HostView:
     """Working directory of the batch job."""
     code: str = ""
     """Digest of the driver's tokenmill, which workers compare with theirs."""
+    wrappers: str = ""
+    """Folder that all nodes see, for ``write_wrapper``."""
 
 
 def container_words(
@@ -160,7 +179,7 @@ def gpu_export(container: Container, variables: Sequence[str], *, has_gpus: bool
     return f",NVIDIA_VISIBLE_DEVICES={'all' if has_gpus else 'void'}"
 
 
-def container_lines(container: Container, variables: Sequence[str]) -> list[str]:
+def container_lines(container: Container, view: HostView, variables: Sequence[str]) -> list[str]:
     """Shell lines before the command; arguments as for ``container_words``."""
     lines = []
     if path := container.image_path:
@@ -168,11 +187,31 @@ def container_lines(container: Container, variables: Sequence[str]) -> list[str]
         lines.append(f"test -e {shlex.quote(path)} || {{ echo {message} >&2; exit 1; }}")
     if container.runtime == "pyxis":
         lines.append('export NVIDIA_DRIVER_CAPABILITIES="${NVIDIA_DRIVER_CAPABILITIES:-compute,utility}"')
+    if container.runtime in _APPTAINERS and view.wrappers and ":" not in view.wrappers:
+        lines += [
+            f"wrappers={shlex.quote(view.wrappers)}",
+            f"fuse=$(type -P {_FUSE} || true) link=$wrappers/{_FUSE}.host",
+            'test -z "$fuse" || test "$fuse" -ef "$link" || ln -sf "$fuse" "$link"',
+            'test ! "$fuse" -ef "$link" || export PATH="$wrappers:$PATH"',
+        ]
     if container.runtime in _APPTAINERS and (names := _replacing(variables)):
         own = container.runtime.upper()
         lines.append(f"export {own}_NO_EVAL=1")  # else a shell in the container evaluates the values
         lines += [f'test -z "${{{name}+set}}" || export {own}ENV_{name}="${name}"' for name in names]
     return lines
+
+
+def write_wrapper(container: Container, view: HostView) -> None:
+    """Write the program that ``container_lines`` puts on ``PATH``, if the runtime needs it."""
+    path = os.path.join(view.wrappers, _FUSE)
+    if container.runtime in _APPTAINERS and not os.access(path, os.X_OK):
+        storage.write_atomic(path, _WRAPPER.encode())
+        os.chmod(path, os.stat(path).st_mode | stat.S_IXUSR)
+
+
+def notice_signal(container: Container | None) -> str:
+    """Signal by which SLURM announces the end of a step; sbatch knows WINCH by its number only."""
+    return str(signal.SIGWINCH.value) if container and container.runtime in _APPTAINERS else "USR1"
 
 
 def _replacing(variables: Sequence[str]) -> list[str]:

@@ -50,7 +50,7 @@ _FAULTS = (
         "put it where all nodes can read it, and give that path as container.image",
     ),
     _Fault(
-        r"executable file not found|execve\(\): .*No such file|exec: .*: not found",
+        r"executable file not found|execve\(\): .*No such file|line \d+: exec: .*: not found",
         "the runtime is not on the node, or Python is not in the image",
         "load the runtime's module under setup, or correct container.python",
     ),

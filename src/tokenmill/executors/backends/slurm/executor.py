@@ -19,7 +19,7 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
 from tokenmill.executors.backends.slurm import limits
 from tokenmill.executors.backends.slurm.client import OWN_JOBS, cancel_jobs, run_client, submit, warn_once
-from tokenmill.executors.backends.slurm.container import HostView, missing_image
+from tokenmill.executors.backends.slurm.container import HostView, missing_image, write_wrapper
 from tokenmill.executors.backends.slurm.container_faults import check_last_start, image_error
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.mounts import host_view
@@ -143,12 +143,12 @@ class SlurmExecutor:
             self._views[url] = host_view(self.site.container, self.site, run_url, launch.recipe)
         return self._views.get(url)
 
-    def _check_container(self, launch: Launch) -> None:
-        if self.site.container:
-            if missing_image(self.site.container):
-                raise image_error(self.site.container, self.site)
+    def _prepare_container(self, launch: Launch) -> None:
+        if (container := self.site.container) and (view := self._view(launch)):
+            if missing_image(container):
+                raise image_error(container, self.site)
             check_last_start(launch.folder, self.site)
-            self._view(launch)  # its errors come before the launch is recorded
+            write_wrapper(container, view)
 
     def preview(self, launch: Launch) -> list[str]:
         """The batch scripts, exactly as they would be submitted (parents' ids are known only then)."""
@@ -167,7 +167,7 @@ class SlurmExecutor:
                 cancelled.
         """
         check_folder(launch.folder)
-        self._check_container(launch)
+        self._prepare_container(launch)
         if launch.after and launch.folder.url in self._deferred:
             raise QueueFullError("the job is queued when its parents are complete", where=launch.folder.url)
         chunks, job_id = chunks_of(launch, self.max_array_size), ""

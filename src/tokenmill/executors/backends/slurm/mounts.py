@@ -21,6 +21,9 @@ from tokenmill.executors import secrets, worker
 from tokenmill.executors.backends.slurm.container import Container, HostView
 from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.graph import lay_out
+from tokenmill.executors.inputs import crawl
+from tokenmill.executors.inputs.listing import list_input, read_pin
+from tokenmill.executors.inputs.options import split_options
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.run_state import folders_of
 from tokenmill.executors.sources import Source
@@ -60,20 +63,30 @@ def host_view(container: Container, site: Site, run_url: str, recipe: Recipe | N
     workdir = os.getcwd()
     sources = {source for _, of_job in jobs for source in of_job.values()}
     needed = [storage.absolute(run_url), *secrets.merged(files, site.secrets).values()]
-    needed += [path for source in sources for path in _of_source(source)]
+    needed += [path for source in sources for path in _of_source(source, run_url)]
     needed += [workdir, *_of_variables(site), *(path for job, _ in jobs for path in _of_config(job, workdir))]
-    return HostView(mounts=mounts_of(needed, container), workdir=workdir, code=worker.code_digest())
+    return HostView(
+        mounts=mounts_of(needed, container),
+        workdir=workdir,
+        code=worker.code_digest(),
+        wrappers=storage.join(storage.absolute(run_url), "container"),
+    )
 
 
-def _of_source(source: Source) -> Iterator[str]:
-    """Local paths of an input, and all its files: each may be a link to elsewhere."""
+def _of_source(source: Source, run_url: str) -> Iterator[str]:
+    """Local paths of an input, and all its files: a link or a paths file may lead elsewhere."""
     for part in (source, *source.parts):
         if part.folder and storage.is_local(part.folder):
             yield storage.absolute(part.folder.rpartition("/jobs/")[0])
-        for path in filter(storage.is_local, part.paths):
-            fixed = _fixed_part(storage.absolute(path))
+        for text in part.paths:
+            if not storage.is_local(text) and not text.startswith(crawl.SCHEME):  # a mirror may be a folder
+                continue
+            files = read_pin(run_url, text) or list_input(text)
+            fixed = _fixed_part(storage.absolute(split_options(text)[0])) if storage.is_local(text) else ""
             yield from [fixed] if os.path.exists(fixed) else []
-            yield from (storage.absolute(file.url) for file in storage.list_files(path))
+            for path in (file.url.removeprefix("file://") for file in files if storage.is_local(file.url)):
+                is_covered = fixed and path.startswith(f"{fixed}/") and not _SYSTEM.fullmatch(fixed)
+                yield os.path.dirname(path) if is_covered and not os.path.islink(path) else path
 
 
 def _fixed_part(path: str) -> str:
@@ -130,7 +143,9 @@ def mounts_of(paths: Iterable[str], container: Container) -> tuple[str, ...]:
         ConfigError: that folder belongs to the image.
     """
     spellings = functools.cache(lambda path: _spellings(path, spellings))
-    wanted = {spelling for path in paths for visited in _visited(path) for spelling in spellings(visited)}
+    wanted = {
+        spelling for path in set(paths) for visited in _visited(path) for spelling in spellings(visited)
+    }
     mounts = _outermost(_mountable(path, container) for path in _outermost(wanted))
     siblings = Counter(os.path.dirname(path) for path in mounts)
     mounts = _outermost(

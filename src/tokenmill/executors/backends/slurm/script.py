@@ -19,6 +19,7 @@ from tokenmill.executors.backends.slurm.container import (
     container_lines,
     container_words,
     gpu_export,
+    notice_signal,
 )
 from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.job import GangPart, Resources
@@ -112,7 +113,7 @@ def batch_script(
     lines += [header_line(*flag) for flag in sorted((header | own).items())]
     if setup := setup_lines(site):
         lines += ["", "# setup", *setup]
-    if site.container and (start := container_lines(site.container, _variables(site))):
+    if site.container and (start := container_lines(site.container, view or HostView(), _variables(site))):
         lines += ["", "# container", *start]
     # the variable lets entries use submitit.JobEnvironment
     lines += ["", "# command", "export SUBMITIT_EXECUTOR=slurm", _command(launch, chunk, site, view), ""]
@@ -124,13 +125,14 @@ def _flags(
 ) -> dict[str, Any]:
     gang = launch.folder.job.layout == "gang"
     output = f"chunk{chunk.number}.{'%j' if gang or chunk.is_single else '%A_%a'}.out"
+    # without srun the batch shell becomes the worker, or its runtime; else the step is signalled
+    notice = notice_signal(site.container) if gang or _has_pyxis(site) else "B:USR1"
     flags: dict[str, Any] = {
         "comment": f"{NAME_PREFIX}:{launch.token}",
         "export": exported(site),
         "open-mode": "append",
         "output": f"{escaped(launch.url)}/{output}",
-        # without srun the batch shell becomes the worker, or its runtime; else the step is signalled
-        "signal": f"{'' if gang or _has_pyxis(site) else 'B:'}USR1@{site.signal_seconds}",
+        "signal": f"{notice}@{site.signal_seconds}",
         # Either SLURM or the driver restarts, never both. SLURM requeues a gang after preemption or node
         # failure, so it keeps its place in the queue; the driver relaunches a gang that exited by itself,
         # and all lost shards of an array.
