@@ -26,7 +26,9 @@ from tokenmill.executors.changes import is_outdated, renew_plan, warn_of_changes
 from tokenmill.executors.control.driver_lock import DriverLock, lock_run
 from tokenmill.executors.control.forecast import Forecast, JobSize
 from tokenmill.executors.control.postmortem import (
+    MAX_IDLE_LAUNCHES,
     classify_losses,
+    failure_of,
     hosts_to_avoid,
     is_classified,
     losses,
@@ -45,8 +47,6 @@ from tokenmill.executors.run_state import JobStatus, job_status
 __all__ = ["Driver", "run_recipe"]
 
 _log = logging.getLogger("tokenmill.driver")
-_MAX_IDLE_LAUNCHES = 3
-"""Launches in a row of a job in which no task began an attempt."""
 _MAX_BACKOFF_SECONDS = 300.0
 _OBSTACLE_POLLS = 3
 """Polls in a row that must show the same obstacle: SLURM revises its reasons."""
@@ -416,7 +416,7 @@ class Driver:
             if self._is_complete(node.job.name):
                 return True
         idle = node.folder.num_idle_launches()
-        if idle >= _MAX_IDLE_LAUNCHES:
+        if idle >= MAX_IDLE_LAUNCHES:
             progress.lost = True
             return False
         self._lock.check()
@@ -498,26 +498,11 @@ class Driver:
 
     def failures(self) -> list[str]:
         """One line per job that cannot continue by itself."""
-        lines = []
-        for name, progress in self._progress.items():
-            status = job_status(self.nodes[name].folder)
-            if status.failed:
-                reason = f"{status.failed} of {status.num_shards} shards failed: {status.message}"
-                if self.nodes[name].job.layout == "gang":  # it has one shard
-                    reason = status.message.removeprefix("shard 0: ")
-                lines.append(f"{name}: {reason}")
-            elif progress.refusal:
-                lines.append(f"{name}: {progress.refusal}")
-            elif progress.lost:
-                last = progress.launches[-1]
-                reason = last.folder.output_tail(last.token) or "nothing was printed"
-                lines.append(
-                    f"{name}: {_MAX_IDLE_LAUNCHES} launches in a row ended before a task began to work; "
-                    f"see {last.url}: {reason}"
-                )
-            elif self.nodes[name].folder.is_cancelled() and status.state != "complete":
-                lines.append(f"{name}: cancelled")
-        return lines
+        reasons = {
+            name: failure_of(self.nodes[name].folder, one.refusal, one.launches if one.lost else ())
+            for name, one in self._progress.items()
+        }
+        return [f"{name}: {reason}" for name, reason in reasons.items() if reason]
 
     def refusals(self) -> list[SubmissionError]:
         """Reasons for which the scheduler will not run some jobs."""

@@ -12,8 +12,12 @@ from tokenmill.executors.failures import (
     quarantine_reason,
 )
 from tokenmill.executors.job import Resources
+from tokenmill.executors.launch import Launch
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.run_state import job_status
 
+MAX_IDLE_LAUNCHES = 3
+"""Launches in a row of a job in which no task began an attempt."""
 _JUDGED = "judged.json"
 
 
@@ -96,3 +100,21 @@ def hosts_to_avoid(folder: JobFolder) -> tuple[str, ...]:
     """Nodes on which attempts at several shards failed, or that ended a gang several times."""
     is_gang = folder.job.layout == "gang"
     return tuple((bad_hosts_of_gang if is_gang else bad_hosts)(folder.attempts()))
+
+
+def failure_of(folder: JobFolder, refusal: Exception | None, idle: Sequence[Launch]) -> str:
+    """Why a job cannot continue by itself; empty if it can. ``idle`` are its launches, if it was given up."""
+    status = job_status(folder)
+    if status.failed and folder.job.layout == "gang":  # it has one shard
+        return status.message.removeprefix("shard 0: ")
+    if status.failed:
+        return f"{status.failed} of {status.num_shards} shards failed: {status.message}"
+    if refusal:
+        return str(refusal)
+    if idle:
+        reason = folder.output_tail(idle[-1].token) or "nothing was printed"
+        return (
+            f"{MAX_IDLE_LAUNCHES} launches in a row ended before a task began to work; "
+            f"see {idle[-1].url}: {reason}"
+        )
+    return "cancelled" if folder.is_cancelled() and status.state != "complete" else ""
