@@ -34,7 +34,7 @@ class ClustersConfig:
     """Name of the input with the pairs."""
     signatures: str = "signatures"
     """Name of the input with the signatures that the pairs were made of."""
-    memory_bytes: int = values.added(500_000_000)
+    memory_bytes: int = values.added(400_000_000)
     """Memory for documents in one task, in bytes: more are clustered range by range, through scratch files.
     The ranks of a gang hold their whole share."""
 
@@ -77,11 +77,9 @@ def _cluster_in_ranges(task: Task, files: SignatureFiles, pairs: Sequence[Piece]
     with contextlib.closing(Sweeps(files, width, folder)) as sweeps:
         sweeps.descend(_read_pairs(pairs, files.numbering.total))
         task.tell(f"{sweeps.num_members:,} documents are in clusters")
-        ranges = (
-            (first, clusters, functools.partial(files.documents, first, first + len(clusters.labels)))
-            for first, clusters in sweeps.ascend()
+        _write(
+            task, sweeps.ascend(), sweeps.num_members, sweeps.num_survivors, files.numbering.dtype.itemsize
         )
-        _write(task, ranges, sweeps.num_members, sweeps.num_survivors, files.numbering.dtype.itemsize)
 
 
 def _read_pairs(pieces: Sequence[Piece], total: int | None) -> Iterator[Pairs]:
@@ -161,6 +159,7 @@ def _write(
                 write_leaving(documents[rows[:, 2] < SURVIVES].reshape(-1, 1))
             by_power += np.bincount(np.frexp(clusters.own_sizes)[1] - 1, minlength=_NUM_POWERS)
             num_earlier += int(clusters.own_earlier.sum())
+            del clusters  # before the next range is loaded
     task.counters.add("clusters/clusters", int(by_power[1:].sum()))
     task.counters.add("clusters/leaving", num_leaving)
     task.counters.add("clusters/of_earlier_documents", num_earlier)

@@ -23,7 +23,15 @@ import numpy.typing as npt
 
 from tokenmill.data.dedup.components import Pairs, attach, flatten_range
 from tokenmill.data.dedup.signatures import Ids, Rows, SignatureFiles
-from tokenmill.data.dedup.survivors import Clusters, Marks, adopt, local_clusters, merge, state_rows
+from tokenmill.data.dedup.survivors import (
+    Clusters,
+    Marks,
+    SortKeyBlocks,
+    adopt,
+    local_clusters,
+    merge,
+    state_rows,
+)
 from tokenmill.data.dedup.tables import distinct
 from tokenmill.errors import StorageError
 
@@ -204,8 +212,8 @@ class Sweeps:
         self.num_survivors += int(np.count_nonzero(~clusters.own_earlier))
         self._stored[index] = self._scratch.write(*_own_arrays(clusters)), len(away), len(clusters.earlier)
 
-    def ascend(self) -> Iterator[tuple[int, Clusters]]:
-        """First document and final clusters of each range, in order."""
+    def ascend(self) -> Iterator[tuple[int, Clusters, SortKeyBlocks]]:
+        """First document, final clusters and sort keys of each range, in order."""
         replies = _Mailboxes(self._scratch, self._width, np.uint64, 7)
         for index in sorted(self._stored):
             first, last = self._bounds(index)
@@ -223,7 +231,8 @@ class Sweeps:
             for rows in self._partial.read(index):
                 indices = clusters.labels[_places(rows, first)].astype(np.int64) - 1
                 replies.post(np.column_stack([rows[:, -1], state_rows(clusters, indices)]))
-            yield first, clusters
+            yield first, clusters, functools.partial(self._files.documents, first, last)
+            del clusters
 
     def _bounds(self, index: int) -> tuple[int, int]:
         return index * self._width, min((index + 1) * self._width, self._total)

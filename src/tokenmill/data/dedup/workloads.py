@@ -43,7 +43,7 @@ _MAX_BLOOM_BYTES = 500_000_000_000
 # CPU seconds per GB, memory per byte, bytes written per byte
 _HASHES = {
     "lines": (500.0, 2.0, 0.35),
-    "sentences": (250.0, 3.0, 0.6),
+    "sentences": (300.0, 3.0, 0.6),
     "tokens": (400.0, 11.0, 3.5),
     "bytes": (500.0, 25.0, 12.0),
 }
@@ -54,8 +54,8 @@ _REPEATS = {
 }
 # CPU seconds per GB, share of the bytes that is kept, share in dropped documents
 _REMOVALS = {
-    "documents": (70.0, 0.73, 0.27),
-    "lines": (550.0, 0.7, 0.01),
+    "documents": (110.0, 0.73, 0.27),
+    "lines": (900.0, 0.7, 0.01),
     "sentences": (200.0, 0.85, 0.05),
     "tokens": (200.0, 0.8, 0.05),
     "bytes": (100.0, 0.8, 0.05),
@@ -95,7 +95,7 @@ def together(over: str, num_bands: int, rows_per_band: int) -> Workload:
 
 def exact_hashes(over: str) -> Workload:
     """Workload of hashes of contents, URLs or ids."""
-    return _signatures(over, 45.0, 20)
+    return _signatures(over, 55.0, 20)
 
 
 def buckets(over: str, memory_bytes: int) -> Workload:

@@ -78,7 +78,7 @@ class SummaryConfig:
 def _workload(config: StatisticsConfig) -> Workload:
     return Workload(
         over=config.reader.input,
-        seconds_per_gb=1500 if config.tokenizer_input else 1200,
+        seconds_per_gb=1800 if config.tokenizer_input else 1500,
         memory_per_byte=0.5,
         outputs={"tallies": 0.01, "values": 0.13 if config.values else 0},
     )

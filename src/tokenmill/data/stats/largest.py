@@ -6,7 +6,6 @@ most a file's cutoff of documents in a shard whose file does not list it.
 Cao and Wang 2004, "Efficient top-k query calculation in distributed networks", PODC.
 """
 
-import heapq
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -57,8 +56,8 @@ class _Candidates:
 
     def largest(self, most: int) -> list[str]:
         """Groups by descending size, then by name."""
-        ranked = heapq.nsmallest(most, ((-count, group) for group, count in self._counts.items()))
-        return [group for _, group in ranked]
+        ranked = sorted(sorted(self._counts), key=self._counts.__getitem__, reverse=True)  # stable
+        return ranked[:most]
 
     def others_at_most(self, shown: Sequence[str]) -> int:
         """Bound on the documents of any group but these."""
