@@ -30,6 +30,7 @@ NEEDED = {
     "alignment.reinforcement.rollouts.run": {"trainer": "policy", "definition": {}},
     "tokens.megatron.run_import": {"vocab_size": 9, "end_id": 0, "tokenizer_sha256": ""},
     "data.dataset_folder.run_folder": {"folder": "x"},
+    "data.fetch.run": {"folder": "x"},
     "inference.writing.run": {"prompts": ("a",)},
     "training.sweep.run": {"lines": {"a": ("first",)}},
     "evaluation.analysis.compare.run": {"variants": {"a": ("first",), "b": ("second",)}},
