@@ -51,7 +51,7 @@ ReleaseOption = Annotated[
     bool,
     typer.Option(
         "--release",
-        help="Remove rejected documents at once, and other intermediate data when its readers are complete.",
+        help="Store no rejected documents, and remove other intermediate data when its readers are complete.",
     ),
 ]
 

@@ -180,9 +180,8 @@ def run_blocks(
     with contextlib.ExitStack() as stack:
         kept = rejected = None
         if _changes_nothing(task, steps, reader, writer):
-            for piece in pieces:
-                if piece.start == 0:  # a file may be cut into pieces of several shards
-                    task.refer(piece, f"{writer.port}/{piece.name.partition('/')[2]}")
+            for piece in (piece for piece in pieces if piece.start == 0):  # other shards have the rest
+                task.refer(piece, f"{writer.port}/{piece.name.partition('/')[2]}")
         else:
             kept = stack.enter_context(PortWriter(task, writer.port, writer))
         if writer.rejected_port:

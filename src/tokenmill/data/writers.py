@@ -132,7 +132,7 @@ class PortWriter:
     def _open(self) -> None:
         part = f"-{self._number:05d}" if self._config.max_file_bytes else ""
         extension = EXTENSION if self._config.format == "documents" else f".{self._config.format}"
-        self._output: TaskOutput = self._task.output(f"{self._stem}{part}{extension}")
+        self._output: TaskOutput = self._task.output(f"{self._stem}{part}{extension}", is_write_only=True)
         self._sink = _open_writer(self._output, self._config)
         self._has_file = True
 

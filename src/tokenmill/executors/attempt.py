@@ -30,7 +30,7 @@ from tokenmill.executors.job import Job, Shard, Task, TaskStopped, cpu_seconds
 from tokenmill.executors.leases import Heartbeat, Overtaken, peak_rss_bytes
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.quota.full import full_disk_error
-from tokenmill.executors.quota.release import release_unread
+from tokenmill.executors.quota.release import mark_unread, release_unread
 from tokenmill.telemetry import Counters, Report
 
 _PEER_SECONDS = 600.0
@@ -103,14 +103,15 @@ def run_attempt(
             stop_requested=stop,
             redact=folder.redactor.text,
             referable=folder.referable,
+            unread=mark_unread(folder.url) if job.release else frozenset(),
         )
         task.world = place.world or _file_world(task)
         end = functools.partial(_exit_on_hang, folder, record, task)
         with _watch(folder, task, end) if job.layout == "gang" and not place.in_driver else nullcontext():
             outcome, error = _call(folder, task, record, heart)
         log.info("outcome: %s", outcome)
-    if outcome == "done" and job.release and not place.rank:
-        release_unread(folder.url, task.outputs)
+    if outcome == "done" and not place.rank:
+        release_unread(folder.url, task.unread, task.outputs)
     _write_end(folder, record, task, outcome, error)
     return outcome
 

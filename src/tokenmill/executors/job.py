@@ -11,6 +11,8 @@ where ``Config`` is a frozen dataclass. The worker calls it once per shard attem
 
 import contextlib
 import difflib
+import hashlib
+import io
 import logging
 import re
 import resource
@@ -416,6 +418,8 @@ class Task:
     """Durations of activities, for hang detection."""
     referable: Mapping[str, frozenset[str]] = field(default_factory=dict)
     """Inputs whose files ``refer`` accepts -> the extensions of all their files."""
+    unread: frozenset[str] = frozenset()
+    """Ports that are released and that no job reads."""
     _num_opened: Counter[str] = field(default_factory=Counter, init=False, repr=False)
 
     @property
@@ -432,18 +436,20 @@ class Task:
         """Pieces of an input, in order of file and offset."""
         return self.shard.inputs.get(name, ())
 
-    def output(self, name: str) -> "TaskOutput":
+    def output(self, name: str, *, is_write_only: bool = False) -> "TaskOutput":
         """Open an output for writing; use as a context manager.
 
         Args:
             name: logical name ``port/rest``, for example ``documents/00003.jsonl.zst``. Two shards must not
                 write the same name.
+            is_write_only: the entry will not open the file again, so for an ``unread`` port none is stored.
         """
         folder, _, base = name.rpartition("/")
         stem, dot, extension = base.partition(".")
         subfolder = output_subfolder(self.shard.index, self.num_shards, self._num_opened[folder])
         self._num_opened[folder] += 1
-        return TaskOutput(self, name, f"data/{folder}/{subfolder}{stem}.{self.attempt}{dot}{extension}")
+        kind = _UnstoredOutput if is_write_only and name.partition("/")[0] in self.unread else TaskOutput
+        return kind(self, name, f"data/{folder}/{subfolder}{stem}.{self.attempt}{dot}{extension}")
 
     def refer(self, piece: Piece, name: str) -> None:
         """Make the whole file of a piece an output without copying it; its input must be ``referable``."""
@@ -525,3 +531,26 @@ class TaskOutput(storage.OutputFile):
         self._task.outputs.append(
             {"name": self._name, "path": self._path, "bytes": self.num_bytes, "sha256": self.sha256}
         )
+
+
+class _UnstoredOutput(TaskOutput):
+    """An output that is recorded with its size and checksum, as if it had been released at once."""
+
+    def __init__(self, task: Task, name: str, path: str) -> None:
+        io.RawIOBase.__init__(self)
+        self.url, self.num_bytes, self._digest = storage.join(task.job_url, path), 0, hashlib.sha256()
+        self._task, self._name, self._path = task, name, path
+        self._file = io.BytesIO()
+        self._file.close()
+
+    def write(self, data: Any) -> int:
+        self._digest.update(data)
+        size = memoryview(data).nbytes
+        self.num_bytes += size
+        return size
+
+    def show(self, *, durable: bool = False) -> None:
+        """Nothing to flush."""
+
+    def discard(self) -> None:
+        io.RawIOBase.close(self)

@@ -62,6 +62,7 @@ class JobFolder:
         self._layout = FileLayout(self.url, lambda: self._first_format == 1)
         self.attempt_files = AttemptFiles(self._layout)
         self.folding = Folding(self._layout, self._commits)
+        self._is_tidy = False
         self._intents: dict[str, dict[str, Any]] = {}
 
     def at(self, *parts: str) -> str:
@@ -494,8 +495,10 @@ class JobFolder:
 
     def tidy(self) -> None:
         """Release and fold what the tasks of a complete job have left; none of them may still run."""
-        release_ready(self.url)
-        self.folding.after_job(self.num_shards() or 0, has_ended=True)
+        if not self._is_tidy:  # the driver asks at every poll
+            self._is_tidy = True
+            release_ready(self.url)
+            self.folding.after_job(self.num_shards() or 0, has_ended=True)
 
     def upgrade(self) -> None:
         """Record the current format, so that earlier releases refuse folded and released files."""

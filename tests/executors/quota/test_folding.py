@@ -75,6 +75,7 @@ def test_a_large_job_folds_as_it_goes(tmp_path: Path, monkeypatch: pytest.Monkey
     assert [json.loads(path.read_text())["shard"] for path in sorted(latest.glob("*/*"))] == list(range(1150))
 
 
+@pytest.mark.slow
 def test_tasks_that_fold_at_once_do_every_shard_and_lose_no_record(tmp_path: Path) -> None:
     run_recipe(numbers(320), str(tmp_path), ProcessesExecutor(3))
     folder = folders_of(str(tmp_path))["numbered"]

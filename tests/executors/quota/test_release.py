@@ -121,6 +121,11 @@ def test_a_released_run_is_complete_and_has_the_same_results(mill: Mill) -> None
     )
 
 
+def test_rejected_documents_that_are_released_are_never_stored(mill: Mill) -> None:
+    mill("run", "--release")
+    assert not list(Path("run").glob("jobs/*/data/rejected"))
+
+
 def test_gc_releases_afterwards_what_its_dry_run_says(mill: Mill) -> None:
     mill("run")
     before = stored()

@@ -179,8 +179,6 @@ class _JobProgress:
     outgrown: set[str] = field(default_factory=set)
     """Launches that were cancelled for being too small."""
     complete_since: float = 0.0
-    is_tidy: bool = False
-    """The job is complete, and what its tasks have left is released and folded."""
     not_before: float = 0.0
     """No launch before this moment, by this driver's monotonic clock."""
     lost: bool = False
@@ -262,7 +260,7 @@ class Driver:
         if self._is_complete(name):
             self._stop_surplus(progress, running)
             if not running:
-                self._tidy(name)
+                node.folder.tidy()
             return False
         if node.folder.is_cancelled() or any(self._has_failed(parent) for parent in node.parents):
             self.executor.cancel(running)
@@ -289,11 +287,6 @@ class Driver:
             if folder.publish_manifest():
                 self._complete[name] = job_status(folder)
         return name in self._complete
-
-    def _tidy(self, name: str) -> None:
-        if not self._progress[name].is_tidy:
-            self._progress[name].is_tidy = True
-            self.nodes[name].folder.tidy()
 
     def _stop_surplus(self, progress: _JobProgress, running: Sequence[Launch]) -> None:
         """Stop the tasks of a complete job, which can only be duplicating work."""
@@ -490,7 +483,7 @@ class Driver:
             time.sleep(self.executor.poll_seconds)
         self.executor.cancel([launch for launch in launches if launch.token in (live or set())])
         for name in self._complete:
-            self._tidy(name)
+            self.nodes[name].folder.tidy()
 
     def cancel(self) -> None:
         """Cancel all launches of the run."""

@@ -9,7 +9,7 @@ so no driver is needed.
 
 import contextlib
 import logging
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,6 +25,7 @@ from tokenmill.executors.quota.marks import mark_url, released_ports
 
 __all__ = [
     "ReleasedPort",
+    "mark_unread",
     "references_of",
     "release_ports",
     "release_ready",
@@ -63,14 +64,23 @@ def release_ports(run_url: str, jobs: Sequence[Job], *, dry_run: bool = False) -
     return list(_release(jobs, _recorded(storage.absolute(run_url))[1], is_early=True, dry_run=dry_run))
 
 
-def release_unread(job_url: str, outputs: Sequence[Output]) -> None:
-    """Release a committed shard's outputs that no job reads; after a failure the complete job does it."""
+def mark_unread(job_url: str) -> frozenset[str]:
+    """Mark and return the ports of a job that are released and that no job reads; none after a failure."""
     with _logging_errors():
         jobs, urls = _recorded(job_url.rpartition("/jobs/")[0])
-        for (name, port), readers in releases(jobs).items():
-            if urls[name] == job_url and not readers and (own := _own_files(outputs, port)):
-                _remove(job_url, port, own)
-                _mark(job_url, port, is_whole=False)
+        unread = [key for key, readers in releases(jobs).items() if not readers]
+        ports = frozenset(port for name, port in unread if urls[name] == job_url)
+        for port in ports:
+            _mark(job_url, port, is_whole=False)
+        return ports
+    return frozenset()
+
+
+def release_unread(job_url: str, ports: Iterable[str], outputs: Sequence[Output]) -> None:
+    """Remove a committed shard's outputs of these ports; after a failure the complete job does it."""
+    with _logging_errors():
+        for port in ports:
+            _remove(job_url, port, _own_files(outputs, port))
 
 
 def references_of(job_url: str) -> list[Output]:
