@@ -33,7 +33,7 @@ _T = (12.7, 4.3, 3.2, 2.8, 2.6, 2.4, 2.4, 2.3, 2.3, 2.2)
 
 @dataclass(frozen=True, kw_only=True)
 class Measurement:
-    """What one job of a pilot read, took and wrote."""
+    """Input, time and output of one job of a pilot."""
 
     input_bytes: float
     """Stored bytes of its measured input."""

@@ -103,7 +103,7 @@ def hosts_to_avoid(folder: JobFolder) -> tuple[str, ...]:
 
 
 def failure_of(folder: JobFolder, refusal: Exception | None, idle: Sequence[Launch]) -> str:
-    """Why a job cannot continue by itself; empty if it can. ``idle`` are its launches, if it was given up."""
+    """Reason why a job cannot continue; empty if it can. ``idle`` are its launches, if it was given up."""
     status = job_status(folder)
     if status.failed and folder.job.layout == "gang":  # it has one shard
         return status.message.removeprefix("shard 0: ")

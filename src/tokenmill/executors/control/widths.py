@@ -52,7 +52,7 @@ class LaunchSizer:
         return num_tasks_of(job, left, self._executor)
 
     def falls_short(self, name: str, launch: Launch) -> str:
-        """What a launch that was queued before its parents were complete lacks; empty if it will do."""
+        """Tasks or memory that a launch lacks which was queued behind its parents; empty if it will do."""
         node = self._nodes[name]
         intent = node.folder.intent(launch.token)
         if launch.token in self._wide_enough or node.job.layout == "gang" or not intent.get("after"):

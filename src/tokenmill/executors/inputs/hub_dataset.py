@@ -136,7 +136,7 @@ def _patterns_of(data_files: Any, where: str) -> Splits:
         patterns = path if isinstance(path, list) else [path]
         if split is None or not patterns or not all(isinstance(each, str) for each in patterns):
             raise _bad_header(where, f"data_files: {row}")
-        splits.setdefault(str(split), []).extend(patterns)
+        splits.setdefault(str(split), []).extend(map(str, patterns))
     return splits
 
 
