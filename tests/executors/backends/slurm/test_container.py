@@ -177,6 +177,16 @@ def test_only_tasks_with_gpus_get_them(runtime: str, values: dict[str, Any], mar
     assert ("NVIDIA_VISIBLE_DEVICES=void" in script_of(ARRAY, site, here)) == (runtime == "pyxis")
 
 
+def test_only_the_site_overrides_the_devices_of_pyxis(here: Path) -> None:
+    site = site_with(here, "pyxis")
+    assert "\nunset NVIDIA_VISIBLE_DEVICES\n" in script_of(ARRAY, site, here)  # srun would prefer a module's
+    script = script_of(ARRAY, replace(site, variables={"NVIDIA_VISIBLE_DEVICES": "0"}), here)
+    assert re.findall(r"\w+ NVIDIA_VISIBLE_DEVICES\S*|--export=ALL\S*", script) == [
+        "export NVIDIA_VISIBLE_DEVICES=0",
+        "--export=ALL",
+    ]
+
+
 def test_a_prefix_comes_with_its_own_options(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PYTHONPATH")
     options = {"mount_option": "--bind", "workdir_option": "--cd", "args": ("--write",), "image": "x:1"}

@@ -49,6 +49,7 @@ _OWN_PYXIS_FLAGS = {"container-image": "image", "container-mounts": "mounts"}
 _IMAGE_VARIABLES = ("PATH", "HOME")
 """Variables whose values on the host never replace those in the container."""
 _NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
+_DEVICES = "NVIDIA_VISIBLE_DEVICES"
 _FUSE = "squashfuse_ll"
 _WRAPPER = """#!/bin/sh
 # Keeps the image of a container mounted while its worker answers these signals.
@@ -174,9 +175,9 @@ def gpu_export(container: Container, variables: Sequence[str], *, has_gpus: bool
 
     An image's own value would be wrong on one kind of node. SLURM limits ``all`` to the job's GPUs.
     """
-    if container.runtime != "pyxis" or (has_gpus and "NVIDIA_VISIBLE_DEVICES" in variables):
+    if container.runtime != "pyxis" or _DEVICES in variables:
         return ""
-    return f",NVIDIA_VISIBLE_DEVICES={'all' if has_gpus else 'void'}"
+    return f",{_DEVICES}={'all' if has_gpus else 'void'}"
 
 
 def container_lines(container: Container, view: HostView, variables: Sequence[str]) -> list[str]:
@@ -187,6 +188,7 @@ def container_lines(container: Container, view: HostView, variables: Sequence[st
         lines.append(f"test -e {shlex.quote(path)} || {{ echo {message} >&2; exit 1; }}")
     if container.runtime == "pyxis":
         lines.append('export NVIDIA_DRIVER_CAPABILITIES="${NVIDIA_DRIVER_CAPABILITIES:-compute,utility}"')
+        lines += [] if _DEVICES in variables else [f"unset {_DEVICES}"]  # ALL precedes values of --export
     if container.runtime in _APPTAINERS and view.wrappers and ":" not in view.wrappers:
         lines += [
             f"wrappers={shlex.quote(view.wrappers)}",
