@@ -238,7 +238,7 @@ def refuse_other_forms(python: str, flags: Mapping[str, str | bool], srun_args: 
             got=python,
             fix=f"replace it by\n    container: {json.dumps(_of_command(shlex.split(python)))}",
         )
-    given = {
+    given: dict[str, Mapping[str, str | bool]] = {
         "flags": {name.replace("_", "-"): value for name, value in flags.items() if value},
         "srun_args": _options(srun_args),
     }
