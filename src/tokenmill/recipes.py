@@ -88,7 +88,8 @@ def load_recipe(path: str, overrides: Sequence[str] = (), *, need_inputs: bool =
     optional = _optional_inputs(values.mapping)
     values = config.override(values, overrides)
     recipe = _recipe_values(values)
-    all_jobs, all_inputs = with_imports(*given.with_given_tokenizers(recipe.jobs, recipe.inputs, overrides))
+    replaced = given.with_given_tokenizers(recipe.jobs, recipe.inputs, overrides, need_inputs=need_inputs)
+    all_jobs, all_inputs = with_imports(*replaced)
     optional &= all_inputs.keys()
     recipe = dataclasses.replace(recipe, jobs=all_jobs, inputs=all_inputs)
     jobs = {

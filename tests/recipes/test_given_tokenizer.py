@@ -176,3 +176,19 @@ def test_mismatches_between_jobs_and_inputs(
     except TokenmillError as error:
         found = f"refused: {error}"
     assert re.match(outcome, found, re.DOTALL) if outcome else not found, found
+
+
+def test_a_tokenizer_on_the_hub(files: Path, tmp_path: Path, hub: Any) -> None:
+    contents = {path.name: path.read_bytes() for path in (files / "model").iterdir() if path.is_file()}
+    hub.commit("team/llama", contents)
+    settings = [f"inputs.documents={files}/text.jsonl", "inputs.tokenizer=hf://team/llama"]
+    recipes.load_recipe("tokens", settings, need_inputs=False)
+    assert not hub.requests
+    recipe = recipes.load_recipe("tokens", settings)
+    fit_recipe(recipe, "tokens", str(tmp_path / "run"))
+    assert len(recipe.inputs["given-tokenizer"]) == 3
+    assert "tokenizer.json" in str(hub.requests)
+    assert "safetensors" not in str(hub.requests)
+    hub.gated.add("team/llama")
+    with pytest.raises(InputError, match=r"gated(.|\n)*HF_TOKEN"):
+        fit_recipe(recipes.load_recipe("tokens", settings), "tokens", str(tmp_path / "run"))

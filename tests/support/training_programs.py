@@ -1,15 +1,18 @@
 """A small training run, and programs that the tests run on every rank."""
 
 import logging
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from tokenmill import storage
 from tokenmill.executors.job import Job, Piece, Shard, Task, TaskStopped
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
@@ -233,6 +236,24 @@ def train(
     except TaskStopped:
         return Outcome(stopped=True, outputs=task.outputs, figures=[])
     return Outcome(stopped=False, outputs=task.outputs, figures=task.report.figures)
+
+
+def train_on_s3(
+    rank: int,
+    variables: Mapping[str, str],
+    folder: str,
+    inputs: Mapping[str, Sequence[str]],
+    config: TrainerConfig,
+) -> tuple[Outcome, int]:
+    """One of two ranks with a store in its environment; also returns its number of requests for footers."""
+    storage.s3_of.cache_clear()
+    try:
+        spy = mock.patch.object(storage, "read_range", wraps=storage.read_range)
+        with mock.patch.dict(os.environ, variables), spy as read:
+            outcome = train(rank, folder, inputs, config, "a0", {}, 2)
+        return outcome, sum(call.args[1] < 0 for call in read.call_args_list)
+    finally:
+        storage.s3_of.cache_clear()
 
 
 def changed(**values: Any) -> TrainerConfig:

@@ -6,7 +6,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from training_programs import MODEL, changed, write_tokens
+from lib.ranks import pool, succeeded
+from lib.s3_servers import environment
+from training_programs import MODEL, changed, train_on_s3, write_tokens
 from training_runs import Inputs, metrics, one
 
 from tokenmill import storage
@@ -61,3 +63,19 @@ def test_a_model_with_more_ids_than_its_tokenizer_trains_further(tmp_path: Path)
         one(tmp_path / "scratch", inputs, config)
     inputs["checkpoint"] = [str(path) for path in (tmp_path / "first/progress/step-000002").iterdir()]
     assert len(losses(tmp_path / "further", inputs, config)) == 2
+
+
+def test_ranks_share_the_reading_of_footers(tmp_path: Path, s3_url: str, s3_proxy: Any) -> None:
+    paths = [
+        write_tokens(tmp_path / f"{number}.tokens", seed=number, num_documents=9) for number in range(70)
+    ]
+    urls = [f"{s3_url}/{Path(path).name}" for path in paths]
+    for path, url in zip(paths, urls, strict=True):
+        storage.write_atomic(url, Path(path).read_bytes())
+    config, variables = changed(num_steps=2), environment(s3_proxy.endpoint)
+    results = succeeded(pool(2).each(train_on_s3, variables, str(tmp_path / "s3"), {"tokens": urls}, config))
+    assert [num_footers for _, num_footers in results] == [36, 36], "half of them, and the first"
+    record = metrics(results[0][0], tmp_path / "s3")[0]
+    assert record["loss"] == pytest.approx(
+        losses(tmp_path / "disk", {"tokens": paths}, config)[0][0], rel=1e-12
+    )

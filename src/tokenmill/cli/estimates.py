@@ -136,7 +136,8 @@ def _check_jobs(
     for name, node in nodes.items():  # after a repair a parent may be due again, and its results unknown
         if name in complete and written.keys() >= set(node.parents):
             written[name] = node
-    origins, refused = _origins(recipe, written), {}
+    origins = _origins(recipe, written)
+    refused: dict[str, JobEstimate] = {}
     for job in recipe.jobs:
         function, cls = config.load_entry(job.entry)
         if job.name in complete or (check := checker_of(function)) is None:

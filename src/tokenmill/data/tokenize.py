@@ -194,7 +194,8 @@ class _Sample:
         self.num_bytes, self.num_documents = 0, 0
 
     def __iter__(self) -> Iterator[Document]:
-        account, unfinished = account_of(self._task), []
+        account = account_of(self._task)
+        unfinished: list[tuple[list[Piece], int]] = []
         parts = _spread(self._task.inputs(self._config.documents_input), self._max_bytes)
         for number, part in enumerate(parts, 1):
             before, limit = self.num_documents, self._max_bytes * number // len(parts)

@@ -66,7 +66,7 @@ def _external(origin: InputOrigin) -> KnownModel | None:
     """A Hugging Face folder, by its config.json."""
     if not (url := origin.files().get("config.json")):
         return None
-    config = {}
+    config: dict[str, Any] = {}
     with contextlib.suppress(ValueError, TypeError):
         config = dict(json.loads(storage.read_bytes(url)))
     if "hidden_size" not in config:  # another form, whose sizes only the import understands

@@ -1,4 +1,4 @@
-"""Ranged GETs that repeat an earlier request with another key and range, at a third of the CPU time.
+"""Ranged GETs that repeat an earlier request with another key and range, at half the CPU time.
 
 botocore spends milliseconds on each request to validate it, resolve its endpoint and parse its response. A
 training asks for the footers of thousands of shards at its start, and for a range with every sample. So the

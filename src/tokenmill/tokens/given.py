@@ -31,9 +31,11 @@ def replacing_inputs(jobs: _Jobs, inputs: Mapping[str, object]) -> list[str]:
 
 
 def with_given_tokenizers(
-    jobs: _Jobs, inputs: Mapping[str, _Paths], overrides: Sequence[str] = ()
+    jobs: _Jobs, inputs: Mapping[str, _Paths], overrides: Sequence[str] = (), *, need_inputs: bool = True
 ) -> tuple[dict[str, Mapping[str, Any]], dict[str, Any]]:
     """Jobs and inputs of a recipe, with an import in place of each training whose tokenizer is given.
+
+    Without ``need_inputs`` no server is asked for its files.
 
     Raises:
         ConfigError: an override sets an option of a training that does not take place.
@@ -49,7 +51,9 @@ def with_given_tokenizers(
                 got=f"inputs.{name}={given}",
                 fix="leave out one of the two",
             )
-        new_inputs[PREFIX + name] = _without_weights(given) if isinstance(given, str) else given
+        if isinstance(given, str) and (need_inputs or storage.is_local(given)):
+            given = _without_weights(given)
+        new_inputs[PREFIX + name] = given
         new_jobs[name] = {
             "entry": IMPORTER,
             "inputs": {"tokenizer": PREFIX + name},

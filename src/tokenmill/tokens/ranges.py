@@ -20,12 +20,13 @@ from numpy.typing import NDArray
 
 from tokenmill import storage
 from tokenmill.errors import StorageError
+from tokenmill.object_store.names import FileRange
 
 __all__ = ["MAX_CACHED_BYTES", "MAX_MAPS", "NUM_READERS", "RangedFile", "map_reads", "open_ranges"]
 
 MAX_MAPS = 64
 """Local files that stay mapped; each map holds a descriptor."""
-MAX_CACHED_BYTES = 64 << 20
+MAX_CACHED_BYTES = 32 << 20
 """Bytes of remote objects that stay in memory."""
 NUM_READERS = 16
 """Threads that wait for a store at the same time."""
@@ -56,18 +57,21 @@ class RangedFile(Protocol):
         """
 
 
-def open_ranges(url: str, *, tail_bytes: int) -> RangedFile:
-    """Open a file by reading its last bytes, in one request; raises InputError if there is none."""
-    return _LocalFile(url, tail_bytes) if storage.is_local(url) else _RemoteFile(url, tail_bytes)
+def open_ranges(url: str, *, tail_bytes: int, tail: FileRange | None = None) -> RangedFile:
+    """Open a file by reading its last bytes, unless they are given; raises InputError if there is none."""
+    if storage.is_local(url):
+        return _LocalFile(url, tail_bytes)
+    return _RemoteFile(url, tail or storage.read_range(url, -tail_bytes, tail_bytes))
 
 
 def map_reads(read: Callable[[_Item], _Result], items: Sequence[_Item], *, is_remote: bool) -> list[_Result]:
     """Results of ``read`` in order; reads from a store overlap."""
     if not is_remote or len(items) < 2:
         return [read(item) for item in items]
+    first = read(items[0])  # alone: threads that all find no connection would each make a client
     pool = ThreadPoolExecutor(NUM_READERS, "reader")
     try:
-        return list(pool.map(read, items))
+        return [first, *pool.map(read, items[1:])]
     finally:
         pool.shutdown(cancel_futures=True)
 
@@ -143,10 +147,9 @@ _cache = _Cache()
 
 
 class _RemoteFile:
-    def __init__(self, url: str, tail_bytes: int) -> None:
-        found = storage.read_range(url, -tail_bytes, tail_bytes)
-        self.num_bytes, self.tail = found.num_bytes, found.data
-        self._url, self._version, self._key = url, found.version, object()
+    def __init__(self, url: str, tail: FileRange) -> None:
+        self.num_bytes, self.tail = tail.num_bytes, tail.data
+        self._url, self._version, self._key = url, tail.version, object()
 
     def head(self, count: int) -> bytes:
         return self._fetch(0, min(count, self.num_bytes))

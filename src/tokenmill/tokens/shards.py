@@ -22,14 +22,15 @@ import contextlib
 import functools
 import struct
 import zlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
 from tokenmill import storage
-from tokenmill.errors import ConfigError, FormatError, VersionError
+from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
+from tokenmill.object_store.names import FileRange
 from tokenmill.tokens.ranges import map_reads, open_ranges
 
 FORMAT_VERSION = 2
@@ -208,6 +209,7 @@ class TokenShard:
     Args:
         url: the file.
         like: a shard whose tokenizer this one must have; that is then checked at the first read.
+        footer: from ``read_footers``.
 
     Raises:
         InputError: no such file.
@@ -220,8 +222,10 @@ class TokenShard:
         tokenizer_sha256: identity of the tokenizer: SHA-256 in hexadecimal.
     """
 
-    def __init__(self, url: str, *, like: "TokenShard | None" = None) -> None:
-        self.url, self._file = url, open_ranges(url, tail_bytes=_FOOTER.size)
+    def __init__(
+        self, url: str, *, like: "TokenShard | None" = None, footer: FileRange | None = None
+    ) -> None:
+        self.url, self._file = url, open_ranges(url, tail_bytes=_FOOTER.size, tail=footer)
         self._like: TokenShard | None = None
         if like is not None and like.end_id is not None:
             with contextlib.suppress(FormatError):  # its own head then shows what it is
@@ -394,13 +398,32 @@ def _document_at(source: TokenSource, position: int) -> int:
     return low + int(np.searchsorted(_ends(source, low, high), np.uint64(position), side="right"))
 
 
-def open_shards(urls: Sequence[str], *, vocab_size: int = 0, tokenizer_sha256: str = "") -> list[TokenShard]:
+def read_footers(urls: Sequence[str]) -> dict[str, FileRange]:
+    """URL -> end of each shard that exists, so that one process can read it for many."""
+
+    def read(url: str) -> FileRange | None:
+        with contextlib.suppress(InputError):  # every process that opens it reports it
+            return storage.read_range(url, -_FOOTER.size, _FOOTER.size)
+        return None
+
+    found = map_reads(read, urls, is_remote=True)
+    return {url: footer for url, footer in zip(urls, found, strict=True) if footer is not None}
+
+
+def open_shards(
+    urls: Sequence[str],
+    *,
+    vocab_size: int = 0,
+    tokenizer_sha256: str = "",
+    footers: Mapping[str, FileRange] | None = None,
+) -> list[TokenShard]:
     """Open shards that belong together, any number of them.
 
     Args:
         urls: the files, in order.
         vocab_size: expected vocabulary size; 0: any.
         tokenizer_sha256: expected tokenizer digest; empty: any.
+        footers: results of ``read_footers``, which save requests.
 
     Raises:
         ConfigError: the shards were made by another tokenizer than the reader's, or by different ones.
@@ -411,7 +434,10 @@ def open_shards(urls: Sequence[str], *, vocab_size: int = 0, tokenizer_sha256: s
     is_remote = not all(map(storage.is_local, urls))
     shards = [TokenShard(url) for url in urls[:1]]
     like = shards[0] if is_remote and len(urls) > _MAX_REMOTE_HEADS else None
-    shards += map_reads(lambda url: TokenShard(url, like=like), urls[1:], is_remote=is_remote)
+    known = footers or {}
+    shards += map_reads(
+        lambda url: TokenShard(url, like=like, footer=known.get(url)), urls[1:], is_remote=is_remote
+    )
     check_tokenizer(shards, vocab_size=vocab_size, tokenizer_sha256=tokenizer_sha256)
     return shards
 

@@ -8,18 +8,34 @@ from tokenmill.checkpoint import State
 from tokenmill.errors import InputError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.models.presets import preset
+from tokenmill.object_store.names import FileRange
+from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.tokens.block_packing import is_large
 from tokenmill.tokens.ranges import NUM_READERS
-from tokenmill.tokens.shards import TokenSource, check_tokenizer
+from tokenmill.tokens.shards import TokenSource, check_tokenizer, read_footers
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
 from tokenmill.training.loader import Loader, PackedStream, ShortStream, Stream, TokenStream
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.values import plain
 
-__all__ = ["TrainingData"]
+__all__ = ["TrainingData", "gather_footers", "shared_shards"]
 
 _IN_BLOCKS = "packs_in_blocks"
 """Counter of a checkpoint: whether best_fit packs large inputs in blocks. Earlier releases never did."""
+_MIN_SHARED_SHARDS = 64
+
+
+def shared_shards(config: TrainerConfig, task: Task) -> list[str]:
+    """Shards in a store whose footers the ranks read together; none if each may as well read all."""
+    pieces = [piece for name in (*config.mixture, config.heldout_input) for piece in task.inputs(name)]
+    urls = [piece.url for piece in pieces if not storage.is_local(piece.url)]
+    return urls if task.world_size > 1 and len(urls) >= _MIN_SHARED_SHARDS else []
+
+
+def gather_footers(urls: Sequence[str], everyone: Group) -> dict[str, FileRange]:
+    """Footers of shards, on all ranks, with one request a shard whatever the number of ranks."""
+    shares = gather_objects(read_footers(urls[everyone.rank :: everyone.size]), everyone)
+    return {url: footer for share in shares for url, footer in share.items()}
 
 
 class TrainingData:

@@ -1,8 +1,9 @@
 """The training loop of one rank: steps, held-out loss, checkpoints and metrics."""
 
 import contextlib
+import functools
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -11,6 +12,7 @@ from tokenmill.checkpoint import Checkpoint, State
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.kernels.jit import triton_kernels
+from tokenmill.object_store.names import FileRange
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.devices import DTYPES, choose_device
 from tokenmill.telemetry import NoTracker, Tracker
@@ -49,7 +51,7 @@ from tokenmill.training.parallel_config import check
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.lr import learning_rate
 from tokenmill.training.trainer_config import TrainerConfig
-from tokenmill.training.training_data import TrainingData
+from tokenmill.training.training_data import TrainingData, gather_footers, shared_shards
 
 Opener = Callable[[str, Sequence[Piece]], Sequence[TokenSource]]
 """Name of an input and its files -> sources of ids, in order."""
@@ -76,8 +78,28 @@ def train(
     """
     mesh = config.parallel.mesh(task.world_size)
     config.batches.check_division(microbatch_size=config.microbatch_size, dp=mesh.dp)
-    data = TrainingData(config, task, opener or open_pieces)
-    counts = {stage.batch_size // (config.microbatch_size * mesh.dp) for stage in config.batches.stages}
+    shared = [] if opener else shared_shards(config, task)
+    data = None if shared else _open_data(config, task, opener or open_pieces)
+    device = choose_device(config.device, task.local_rank)
+    with (
+        compute_settings(device, num_threads=config.num_threads, products=config.products),
+        triton_kernels(is_on=config.triton),
+        connect(task, mesh, device, timeout_seconds=config.gang_timeout_seconds) as world,
+    ):
+        if data is None:
+            footers = gather_footers(shared, world.everyone)
+            data = _open_data(config, task, functools.partial(open_pieces, footers=footers))
+        with contextlib.closing(data.loader):
+            config = resolve_auto(config, task, world, data.identity(config))
+            if tracker is None and config.trackers and task.rank == 0:
+                tracker = open_trackers(config.trackers, task.progress_url, project=task.job.name)
+            _TrainingLoop(config, task, world, data, tracker or NoTracker(), hook).run()
+
+
+def _open_data(config: TrainerConfig, task: Task, opener: Opener) -> TrainingData:
+    """The data, and with it the model, which is checked against the layout."""
+    data, dp = TrainingData(config, task, opener), config.parallel.mesh(task.world_size).dp
+    counts = {stage.batch_size // (config.microbatch_size * dp) for stage in config.batches.stages}
     check(config.parallel, data.model, seq_len=config.seq_len, num_microbatches=sorted(counts))
     if config.mask_documents and data.model.mamba is not None:
         raise ConfigError(
@@ -86,22 +108,14 @@ def train(
             expected="a model of attention alone",
             fix="--set jobs.JOB.config.mask_documents=false",
         )
-    device = choose_device(config.device, task.local_rank)
-    with (
-        compute_settings(device, num_threads=config.num_threads, products=config.products),
-        triton_kernels(is_on=config.triton),
-        contextlib.closing(data.loader),
-        connect(task, mesh, device, timeout_seconds=config.gang_timeout_seconds) as world,
-    ):
-        config = resolve_auto(config, task, world, data.identity(config))
-        if tracker is None and config.trackers and task.rank == 0:
-            tracker = open_trackers(config.trackers, task.progress_url, project=task.job.name)
-        _TrainingLoop(config, task, world, data, tracker or NoTracker(), hook).run()
+    return data
 
 
-def open_pieces(name: str, pieces: Sequence[Piece]) -> list[TokenShard]:
-    """The token shards of an input."""
-    return open_shards([piece.url for piece in pieces])
+def open_pieces(
+    name: str, pieces: Sequence[Piece], *, footers: Mapping[str, FileRange] | None = None
+) -> list[TokenShard]:
+    """The token shards of an input; ``footers`` as for ``open_shards``."""
+    return open_shards([piece.url for piece in pieces], footers=footers)
 
 
 class _TrainingLoop:
@@ -264,7 +278,9 @@ class _TrainingLoop:
     def _find(self, find: Callable[[Task, RunIdentity], PreviousRun | None]) -> PreviousRun | None:
         """Another training of this run folder, as rank 0 finds it."""
         everyone = self._world.everyone
-        return gather_objects(find(self._task, self._identity) if everyone.rank == 0 else None, everyone)[0]
+        local = find(self._task, self._identity) if everyone.rank == 0 else None
+        found: PreviousRun | None = gather_objects(local, everyone)[0]
+        return found
 
     def _restore(self, *, last_step: int = 0) -> int:
         """Resume from the newest checkpoint and return its step; skip the data from it to ``last_step``."""

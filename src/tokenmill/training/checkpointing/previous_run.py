@@ -136,7 +136,8 @@ def _longest(current: _Current) -> PreviousRun | None:
 
 
 def _successor(current: _Current) -> PreviousRun | None:
-    steps, runs = list_steps(storage.join(current.url, "progress")), []
+    steps = list_steps(storage.join(current.url, "progress"))
+    runs: list[PreviousRun | None] = []
     for folder in _sibling_folders(current) if steps else ():
         with contextlib.suppress(FormatError):  # this run has checkpoints of its own
             runs.append(_compare(current, folder))
