@@ -245,10 +245,18 @@ def test_a_driver_that_is_a_job_stays_on_the_host(here: Path) -> None:
         ),
     ],
 )
-def test_other_forms_are_refused_with_the_same_container(values: dict[str, Any], expected: Container) -> None:
-    with pytest.raises(ConfigError, match="container") as caught:
-        config.build(Site, {"name": "s", **values}, "s.yaml")
-    typed = yaml.safe_load(caught.value.fix.splitlines()[-1])
+def test_other_forms_name_the_same_container(
+    values: dict[str, Any], expected: Container, monkeypatch
+) -> None:
+    said = []
+    monkeypatch.setattr("tokenmill.executors.backends.slurm.executor.warn_once", said.append)
+    if values.keys() == {"python"}:
+        with pytest.raises(ConfigError, match="container") as caught:
+            config.build(Site, {"name": "s", **values}, "s.yaml")
+        said.append(caught.value.fix)
+    else:  # a site of an earlier release keeps working
+        SlurmExecutor(config.build(Site, {"name": "s", **values}, "s.yaml"))
+    typed = yaml.safe_load(said[0].splitlines()[-1])
     assert config.build(Site, {"name": "s", **typed}, "s.yaml").container == expected
 
 

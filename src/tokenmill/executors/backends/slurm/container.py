@@ -34,7 +34,7 @@ __all__ = [
     "gpu_export",
     "missing_image",
     "notice_signal",
-    "refuse_other_forms",
+    "other_form",
     "write_wrapper",
 ]
 
@@ -228,11 +228,11 @@ def missing_image(container: Container) -> str:
     return path if path and not container.image_on_nodes and not os.path.exists(path) else ""
 
 
-def refuse_other_forms(python: str, flags: Mapping[str, str | bool], srun_args: Sequence[str]) -> None:
-    """Raise ``ConfigError`` for a container in other keys of a site; the fix is the same as ``container``."""
+def other_form(python: str, flags: Mapping[str, str | bool], srun_args: Sequence[str]) -> ConfigError | None:
+    """Fault of a container in other keys of a site, if there is one; the fix is the same as ``container``."""
     words = python.split()
     if len(words) > 2 and os.path.basename(words[0]) in (*_APPTAINERS, *_OTHER_RUNTIMES):
-        raise ConfigError(
+        return ConfigError(
             "python is one program, and the command of a container would get no mounts and no GPUs",
             where="python",
             got=python,
@@ -244,7 +244,7 @@ def refuse_other_forms(python: str, flags: Mapping[str, str | bool], srun_args: 
     }
     for key, options in given.items():
         if "container-image" in options:
-            raise ConfigError(
+            return ConfigError(
                 "a container among the flags of sbatch would hold srun and the driver, which need the host"
                 if key == "flags"
                 else "a container among the arguments of srun would hold gangs only",
@@ -253,6 +253,7 @@ def refuse_other_forms(python: str, flags: Mapping[str, str | bool], srun_args: 
                 fix=f"replace its container flags{', and python,' if python else ''} by\n"
                 f"    container: {json.dumps(_of_pyxis(options, python))}",
             )
+    return None
 
 
 def _options(words: Sequence[str]) -> dict[str, str | bool]:

@@ -19,7 +19,7 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
 from tokenmill.executors.backends.slurm import limits
 from tokenmill.executors.backends.slurm.client import OWN_JOBS, cancel_jobs, run_client, submit, warn_once
-from tokenmill.executors.backends.slurm.container import HostView, missing_image, write_wrapper
+from tokenmill.executors.backends.slurm.container import HostView, missing_image, other_form, write_wrapper
 from tokenmill.executors.backends.slurm.container_faults import check_last_start, image_error
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.mounts import host_view
@@ -63,6 +63,8 @@ class SlurmExecutor:
         self._deferred: set[str] = set()
         self._queue: dict[str, list[list[str]]] = {}
         self._views: dict[str, HostView] = {}
+        if fault := other_form(site.python, site.flags, site.srun_args):
+            warn_once(f"site {site.name}: {fault}")
 
     @cached_property
     def fitted_site(self) -> Site:

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors.backends.slurm.container import Container, refuse_other_forms
+from tokenmill.executors.backends.slurm.container import Container, other_form
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,7 +77,10 @@ class Site:
     """Price of a GPU-hour, in the same currency."""
 
     def __post_init__(self) -> None:
-        refuse_other_forms(self.python, self.flags, self.srun_args)
+        # the flags of pyxis alone do work for some recipes, so the executor only warns of them
+        fault = other_form(self.python, self.flags, self.srun_args)
+        if fault and (fault.where == "python" or self.container):
+            raise fault
         for flag in {"job-name", "array", "wrap"} & {name.replace("_", "-") for name in self.flags}:
             raise ConfigError(
                 "a flag that tokenmill needs to start its jobs and find them again",
