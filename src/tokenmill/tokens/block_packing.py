@@ -48,7 +48,7 @@ class BlockPacking:
         self._shards, self._seq_len = shards, seq_len
         token_ends = np.cumsum([shard.num_tokens for shard in shards]).tolist()
         wanted = _BLOCK_DOCUMENTS * token_ends[-1] // (sum(map(count_documents, shards)) * seq_len)
-        self._block_tokens = seq_len * min(_MAX_BLOCK_SEQUENCES, max(_MIN_BLOCK_SEQUENCES, wanted))
+        self._block_tokens: int = seq_len * min(_MAX_BLOCK_SEQUENCES, max(_MIN_BLOCK_SEQUENCES, wanted))
         self._per_token = self._measure(token_ends)
         # the last piece of a block reaches into the next one
         self._per_block = self._num_sequences(self._block_tokens, beyond=seq_len)

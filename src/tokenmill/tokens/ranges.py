@@ -35,7 +35,8 @@ _MAX_PAGED_BYTES = 1 << 20
 _MAX_REQUEST_BYTES = 64 << 20
 
 _Bytes = NDArray[np.uint8]
-_Item, _Result = TypeVar("_Item"), TypeVar("_Result")
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
 
 
 class RangedFile(Protocol):
