@@ -1,5 +1,6 @@
 """The notice that a changed config gives jobs new result folders."""
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -7,7 +8,7 @@ import pytest
 
 from tokenmill.cli.changes import changed_jobs
 from tokenmill.executors.graph import lay_out, write_run
-from tokenmill.executors.job import Job, Recipe
+from tokenmill.executors.job import Job, Recipe, Sharding
 
 
 def recipe(**config: Any) -> Recipe:
@@ -41,3 +42,17 @@ def test_a_changed_config_is_reported_once(tmp_path: Path, config: dict[str, Any
     assert sentence in reported
     write_run(recipe(**config), url, lay_out(recipe(**config), url))
     assert "had these values earlier" in changed_jobs(recipe(), url)[0]
+
+
+@pytest.mark.parametrize(
+    ("values", "change"),
+    [
+        ({"inputs": {"order": "text"}}, "inputs.order was None, is text"),
+        ({"sharding": Sharding(target_bytes=5)}, "sharding.target_bytes was 64000000, is 5"),
+    ],
+)
+def test_other_inputs_and_other_shards_are_reported(values, change, tmp_path):
+    old, url = recipe(), str(tmp_path)
+    write_run(old, url, lay_out(old, url))
+    new = replace(old, jobs=(old.jobs[0], replace(old.jobs[1], **values)))
+    assert f"({change}): it begins anew" in changed_jobs(new, url)[0]

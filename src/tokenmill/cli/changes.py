@@ -1,4 +1,4 @@
-"""Jobs whose config or number of ranks has changed since their run folder was last used."""
+"""Jobs whose config, inputs, sharding or number of ranks has changed since their run folder was last used."""
 
 import contextlib
 from collections.abc import Iterator, Mapping
@@ -25,6 +25,8 @@ def changed_jobs(recipe: Recipe, run_dir: str) -> list[str]:
         if name not in before:
             continue
         changes = dict(_changes(before[name]["config"], node.job.config))
+        changes |= _changes(before[name]["inputs"], node.job.inputs, "inputs")
+        changes |= _changes({"sample": {}} | before[name]["sharding"], vars(node.job.sharding), "sharding")
         if node.job.layout == "gang":
             changes |= _changes(
                 before[name]["resources"]["tasks"], node.job.resources.tasks, "resources.tasks"
