@@ -229,4 +229,5 @@ def attempts_of(run_dir: Path) -> Iterator[dict[str, Any]]:
     for path in run_dir.rglob("done/**/*.json"):
         yield json.loads(path.read_text())
     for path in run_dir.rglob("done/*.jsonl"):
-        yield from map(json.loads, path.read_text().splitlines())
+        records = map(json.loads, path.read_text().splitlines())
+        yield from (record for record in records if "shard" in record)  # the first line may count them

@@ -9,7 +9,7 @@ from tokenmill import recipes, storage
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
 from tokenmill.executors.quota.intermediates import with_release
-from tokenmill.executors.quota.release import release_ports
+from tokenmill.executors.quota.release import ReleasedPort, release_ports
 from tokenmill.executors.run_state import folders_of, read_run
 from tokenmill.html import units
 from tokenmill.operations.gc import gc as collect
@@ -29,7 +29,8 @@ def gc(
     output: Output,
 ) -> None:
     """Remove files left by dead attempts, and fold the records and logs of finished shards into few files."""
-    run, released = read_run(run_dir), []
+    run = read_run(run_dir)
+    released: list[ReleasedPort] = []
     executor = make_executor(load_placement(run_dir, placement))
     if release:  # first: under a full quota it makes room for the archives
         jobs = with_release(recipes.recipe_of_run(run["recipe"], storage.join(run_dir, "run.json"))).jobs

@@ -178,7 +178,8 @@ def run_blocks(
     pieces = pieces_of(task, reader.input)
     documents = read_documents(pieces, reader, account)
     with contextlib.ExitStack() as stack:
-        kept = rejected = None
+        kept: PortWriter | None = None
+        rejected: PortWriter | None = None
         if _changes_nothing(task, steps, reader, writer):
             for piece in (piece for piece in pieces if piece.start == 0):  # other shards have the rest
                 task.refer(piece, f"{writer.port}/{piece.name.partition('/')[2]}")

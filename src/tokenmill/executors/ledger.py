@@ -307,8 +307,9 @@ class JobFolder:
     def heartbeats(self, launch: str) -> dict[int, dict[str, Any]]:
         """Task index -> last heartbeat, for a launch."""
         single = {task: last for task in self.started_tasks(launch) if (last := self.heartbeat(launch, task))}
-        folded = () if single else folded_heartbeats(self.url, set())
-        return single or {last["task"]: last for token, last in folded if token == launch}
+        return single or {
+            last["task"]: last for token, last in folded_heartbeats(self.url, set()) if token == launch
+        }
 
     def started_tasks(self, launch: str) -> list[int]:
         """Sorted indices of the tasks of a launch that have written a heartbeat."""

@@ -65,15 +65,15 @@ def release_ports(run_url: str, jobs: Sequence[Job], *, dry_run: bool = False) -
 
 
 def mark_unread(job_url: str) -> frozenset[str]:
-    """Mark and return the ports of a job that are released and that no job reads; none after a failure."""
+    """Mark and return the ports of a job that are released and that no job reads; a failure is logged."""
+    marked = set()
     with _logging_errors():
         jobs, urls = _recorded(job_url.rpartition("/jobs/")[0])
-        unread = [key for key, readers in releases(jobs).items() if not readers]
-        ports = frozenset(port for name, port in unread if urls[name] == job_url)
-        for port in ports:
-            _mark(job_url, port, is_whole=False)
-        return ports
-    return frozenset()
+        for (name, port), readers in releases(jobs).items():
+            if urls[name] == job_url and not readers:
+                _mark(job_url, port, is_whole=False)
+                marked.add(port)
+    return frozenset(marked)
 
 
 def release_unread(job_url: str, ports: Iterable[str], outputs: Sequence[Output]) -> None:
