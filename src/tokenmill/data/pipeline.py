@@ -202,7 +202,7 @@ def _changes_nothing(task: Task, blocks: Sequence[Block], reader: ReaderConfig, 
         and (sharding.over == name or len(task.job.inputs) == 1)
     )
     return (
-        task.referable.get(name) == {EXTENSION}
+        task.referable.get(name) == frozenset([EXTENSION])
         and (is_cut or task.num_shards == 1)  # else several shards read the same file
         and task.world_size == 1
         and all(isinstance(block, Decontaminate) and not len(block.index.ngrams) for block in blocks)

@@ -114,7 +114,7 @@ class _ArrayTask:
             index = (first.index + offset) % len(plan)
             if index // PER_GROUP != group or conflicts >= MAX_LEASE_CONFLICTS:  # the listing is stale
                 group, conflicts = index // PER_GROUP, 0
-                taken = folder.taken(place.launch, group)
+                taken = folder.taken_shards(place.launch, group)
             if index in taken:
                 continue
             # folding removes the leases of shards that are done

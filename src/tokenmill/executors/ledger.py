@@ -272,7 +272,7 @@ class JobFolder:
             newest[int(shard)] = max(newest.get(int(shard), 0), int(generation[0]) if generation else 0)
         return newest
 
-    def taken(self, launch: str, group: int) -> set[int]:
+    def taken_shards(self, launch: str, group: int) -> set[int]:
         """Shards of one thousand that are leased within a launch, quarantined or done."""
         paths = self._layout.paths(f"leases/{launch}", group) + self._layout.paths("quarantine", group)
         return {*map(number_of, paths), *self._commits.indices_of(group)}

@@ -167,7 +167,7 @@ def test_a_shard_lists_only_its_thousand(tmp_path: Path, monkeypatch: pytest.Mon
     folder, listed, list_names = by_hand(tmp_path), [], storage.list_names
     monkeypatch.setattr(storage, "list_names", lambda url: listed.append(url) or list_names(url))
     assert folder.last_class(2007) == folder.quarantine_reason(2007) == ""
-    assert folder.taken("aaaa", 2) == {2005, 2006}
+    assert folder.taken_shards("aaaa", 2) == {2005, 2006}
     assert all(url.endswith("/00002") for url in listed)
 
 
@@ -184,7 +184,7 @@ def test_a_job_of_format_1_keeps_its_paths(tmp_path: Path) -> None:
     assert (folder.record["format"], os.listdir(folder.at("attempts"))) == (2, [])
     assert len(folder.attempts("02005.")) == 1
     assert folder.is_settled(2006)
-    assert folder.taken("aaaa", 2) == {2005, 2006}
+    assert folder.taken_shards("aaaa", 2) == {2005, 2006}
 
 
 def test_ranks_of_a_large_gang_have_a_folder_for_each_attempt(tmp_path: Path) -> None:
