@@ -59,3 +59,15 @@ def test_in_a_new_run_the_former_value_is_another_job(tmp_path):
     nodes = begin(recipe_of(plain(Config()), FORMER), tmp_path)
     assert not set(identities(nodes)) & set(identities(chosen))
     assert nodes["a"].job.config == plain(Config())
+
+
+def test_an_option_that_a_release_did_not_have_was_not_set_by_its_user(tmp_path):
+    earlier = begin(recipe_of({"a": 1}, {}), tmp_path)
+    today = recipe_of({"a": 1, "new": 5}, {"a": 1})
+    assert lay_out(today, str(tmp_path))["a"].identity != earlier["a"].identity
+    [path] = tmp_path.glob("jobs/a-*/job.yaml")
+    record = json.loads(path.read_text())
+    del record["job"]["sized"]
+    path.write_text(json.dumps(record))
+    for _ in range(2):
+        assert identities(begin(today, tmp_path)) == identities(earlier)

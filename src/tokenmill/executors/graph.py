@@ -93,8 +93,14 @@ def _as_begun(job: Job, input_identities: Mapping[str, str], run_url: str) -> Jo
         return job
     former = replace(job, config=job.former_config)
     folder = _folder(run_url, job, identity_of(former, input_identities))
-    # an empty former_config marks values that a user set, which must not outlast their --set
-    is_earlier = storage.exists(folder.at("job.yaml")) and folder.job.former_config != {}
+    if not storage.exists(folder.at("job.yaml")):
+        return job
+    # an empty former_config marks values that a user set, which must not outlast their --set; but no user of
+    # a release without ``sized`` can have set an option that came with it
+    has_only_new_options = all(job.config.get(key) == value for key, value in job.former_config.items())
+    is_earlier = folder.job.former_config != {} or (
+        has_only_new_options and "sized" not in folder.record["job"]
+    )
     return former if is_earlier else job
 
 
