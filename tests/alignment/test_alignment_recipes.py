@@ -1,20 +1,19 @@
 """The recipes, from the command line."""
 
 import json
-import subprocess
-import sys
 
 import pytest
 from lib.alignment_jobs import small_recipe
+from typer.testing import CliRunner
 
+from tokenmill.cli import app
 from tokenmill.errors import ConfigError
 from tokenmill.recipes import load_recipe
 
 
 def tokenmill(*words, text=""):
-    command = [sys.executable, "-m", "tokenmill.cli", *map(str, words)]
-    done = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    done = CliRunner().invoke(app, list(map(str, words)), input=text)
+    assert done.exit_code == 0, done.output
     return done.stdout
 
 

@@ -47,6 +47,7 @@ def test_any_seek_and_read_gives_the_bytes_of_the_file(web, server, monkeypatch)
     web.cut_bytes = 50_000 * (server == "cutting")
     web.has_ranges, web.has_lengths = not server.startswith("no "), server != "no lengths"
     url, draw = serve(web, "ä b.bin", DATA), random.Random(1)
+    before = storage.requests().get("get", 0)  # those of other tests to S3
     with storage.open_input(url, span=(500_000, 900_000)) as file:
         for _ in range(12):
             start, count = draw.randrange(len(DATA) + 200_000), draw.choice([1, 5000, 200_000])
@@ -56,7 +57,7 @@ def test_any_seek_and_read_gives_the_bytes_of_the_file(web, server, monkeypatch)
     assert storage.read_bytes(url) == DATA
     assert storage.read_range(url, -5, 5).data == DATA[-5:]
     assert storage.read_bytes(serve(web, "empty", b"")) == b""
-    assert storage.requests()["get"] == len(web.requests)
+    assert storage.requests()["get"] - before == len(web.requests)
 
 
 def test_a_broken_connection_continues_where_it_was(web, waits):
