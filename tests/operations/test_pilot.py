@@ -6,6 +6,7 @@ import random
 from dataclasses import replace
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import typer.testing
 import yaml
@@ -15,8 +16,9 @@ from tokenmill.cli import app
 from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.run_state import folders_of
+from tokenmill.executors.workload import Workload
 from tokenmill.operations.pilot import Measurement, _line, pilot_recipe
-from tokenmill.operations.prediction import predict
+from tokenmill.operations.prediction import _duplicates, predict
 
 PIPELINE = "tokenmill.data.pipeline.run"
 JOBS = {
@@ -141,6 +143,9 @@ def test_time_follows_the_bytes_and_the_start_of_a_task_does_not(terabyte, tmp_p
     assert found.core_hours == pytest.approx((1000 / 1.2 + 1, 1001, 1201))
     assert found.stored_bytes.expected == pytest.approx(1e11)
     assert found.files.expected == 2 * found.jobs["half"].size.num_shards
+    headers = replace(sample, file_bytes={"documents": 1e7 / 16})
+    found = predict(recipe, lay_out(recipe, run), {"half": headers}, LocalExecutor())
+    assert found.stored_bytes.expected == pytest.approx(1e7 / 16 * found.jobs["half"].size.num_shards)
     # a single shard cannot tell the two apart, and the declared rate of 1,660 s a GB counts
     cold = predict(recipe, lay_out(recipe, run), {"half": replace(sample, is_warm=False)}, LocalExecutor())
     assert cold.core_hours.expected == pytest.approx(1660 / 3.6, rel=0.001)
@@ -151,3 +156,18 @@ def test_the_time_of_a_shard_is_told_from_that_of_its_bytes():
         (1.5, 0.01, 0), abs=1e-9
     )
     assert _line([(2.0, 100)] * 4) == (0, 0.02, 0)
+
+
+@pytest.mark.parametrize(("share", "exponent"), [(0.05, 1.6), (0.01, 1.3)])
+def test_duplicates_that_a_sample_lacks_are_extrapolated(share, exponent):
+    rng = np.random.default_rng(0)
+    documents = rng.zipf(exponent, 200_000)
+    counts = np.unique(documents[: int(share * len(documents))], return_counts=True)[1]
+    sample = SimpleNamespace(
+        input_bytes=counts.sum(), outputs={"documents": len(counts)}, documents=len(counts)
+    )
+    workload = Workload(outputs={"documents": 0.7}, drops_duplicates=True)
+    kept = _duplicates(workload, sample, 1 / share, (counts > 1).sum()).times(len(counts) / share)
+    distinct = len(np.unique(documents))
+    assert kept.low < distinct < kept.high / 2
+    assert kept.expected == pytest.approx(distinct, rel=0.2)

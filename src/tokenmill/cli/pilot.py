@@ -91,7 +91,7 @@ def show_prediction(output: Output, found: Prediction, run_dir: str, placement: 
         print_table(
             ["whole run", "expected", "range"], [_row(key, one) for key, one in totals.items() if one.high]
         )
-        print("\nWall time: all tasks at once, no wait in the queue. A sample shows too few duplicates.")
+        print("\nWall time: all tasks at once, no wait in the queue. Duplicates are extrapolated.")
         if found.left_out:
             print(f"Not in the pilot: {', '.join(found.left_out)}; `tokenmill plan` predicts trainings.")
         print(f"The pilot is a run of its own: tokenmill inspect {shlex.quote(pilot_url(run_dir))}")

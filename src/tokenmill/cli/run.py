@@ -118,7 +118,7 @@ def releasing(recipe: Recipe) -> Recipe:
     """Recipe whose intermediate results are released; prints which these are."""
     recipe = with_release(recipe)
     ports = ", ".join(f"{job}.{port}" for job, port in releases(recipe.jobs))
-    keep = "; to keep one: --set 'jobs.JOB.keep=[PORT]'"
+    keep = "; files that a result refers to stay. To keep one: --set 'jobs.JOB.keep=[PORT]'"
     print(
         f"released during the run: {ports + keep if ports else 'nothing, all is a result'}", file=sys.stderr
     )

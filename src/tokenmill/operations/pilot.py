@@ -4,7 +4,7 @@ import math
 import statistics
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill import storage
@@ -61,6 +61,10 @@ class Measurement:
     documents: float
     """Documents that it kept; 0 if it does not count any."""
     tokens: float
+    file_bytes: Mapping[str, float] = field(default_factory=dict)
+    """Port -> bytes that a shard stores whatever its size: headers, and the start of a compression."""
+    clusters: float = 0.0
+    """Clusters of duplicates that it found."""
 
 
 def pilot_recipe(recipe: Recipe, run_url: str, share: float, is_left_out: Callable[[Job], bool]) -> Recipe:
@@ -187,7 +191,13 @@ def _measure(node: Node) -> Measurement:
         num_files=len(stored),
         documents=_documents(job, manifest),
         tokens=_counted(manifest, "tokens"),
+        file_bytes={port: _file_bytes(port, rows) for port in _by_port(stored)},
+        clusters=manifest["counters"].get("clusters/clusters", 0),
     )
+
+
+def _file_bytes(port: str, rows: Sequence[tuple[Mapping[str, Any], float]]) -> float:
+    return _line([(_by_port(commit["outputs"]).get(port, 0), size) for commit, size in rows])[0]
 
 
 def _first_attempts(attempts: Sequence[Mapping[str, Any]]) -> set[str]:
@@ -196,11 +206,11 @@ def _first_attempts(attempts: Sequence[Mapping[str, Any]]) -> set[str]:
 
 
 def _line(pairs: Sequence[tuple[float, float]]) -> tuple[float, float, float]:
-    """Intercept, slope and the slope's relative error, of seconds over bytes; through 0 for like sizes."""
-    seconds, sizes = zip(*pairs, strict=True)
-    if len(pairs) < _MIN_POINTS or max(sizes) < 2 * min(sizes):
+    """Intercept, slope and the slope's relative error, of a figure over bytes; through 0 for like sizes."""
+    figures, sizes = zip(*pairs, strict=True)
+    if len(pairs) < _MIN_POINTS or max(sizes) <= 2 * min(sizes):
         return 0.0, *_ratio(pairs)
-    slope, intercept = statistics.linear_regression(sizes, seconds)
+    slope, intercept = statistics.linear_regression(sizes, figures)
     if slope <= 0 or intercept <= 0:
         return 0.0, *_ratio(pairs)
     squares = sum((value - intercept - slope * size) ** 2 for value, size in pairs)

@@ -140,6 +140,8 @@ def _predict_jobs(
             scale = _ONE.times(size.input_bytes / sample.input_bytes if sample.input_bytes else 1.0)
             is_all = math.isclose(scale.expected, 1.0)
             spread = _ONE if is_all else _within(max(sample.yield_error, _MIN_YIELD_ERROR))
+        clusters = sum(measured[other].clusters for other in node.parents)
+        spread = spread.times(_duplicates(job.workload or Workload(), sample, scale.expected, clusters))
         num_bytes = scale.expected * sample.input_bytes
         num_shards = size.num_shards if size.is_exact else expected_shards(job, num_bytes)
         size = replace(size, input_bytes=num_bytes, num_shards=num_shards)
@@ -156,7 +158,7 @@ def _job(
 ) -> JobPrediction:
     """Prediction for a job whose input is ``scale`` times the pilot's."""
     workload = job.workload or Workload()
-    growth = scale.times(spread).times(_duplicates(workload, sample, scale))
+    growth = scale.times(spread)
     read = Range(
         *(size.num_shards * workload.read_bytes(end * sample.input_bytes / size.num_shards) for end in scale)
     )
@@ -180,11 +182,20 @@ def _job(
         tasks=tasks,
         core_hours=_total([work, _ONE.times(start * workers)]).times(cores / 3600),
         wall_seconds=_total([work.times(turns), _ONE.times(start)]),
-        stored={port: (growth if _grows(job, port) else _ONE).times(n) for port, n in sample.stored.items()},
+        stored={port: _stored(job, port, sample, growth, size.num_shards) for port in sample.stored},
         files=(_ONE if size.is_exact else scale.times(1 / scale.expected)).times(files),
         documents=growth.times(sample.documents),
         tokens=growth.times(sample.tokens),
         growth=growth,
+    )
+
+
+def _stored(job: Job, port: str, sample: Measurement, growth: Range, num_shards: int) -> Range:
+    if not _grows(job, port):
+        return _ONE.times(sample.stored[port])
+    fixed = sample.file_bytes.get(port, 0.0)
+    return _total(
+        [growth.times(sample.stored[port] - fixed * sample.num_shards), _ONE.times(fixed * num_shards)]
     )
 
 
@@ -199,12 +210,17 @@ def _pace(workload: Workload, sample: Measurement) -> tuple[Range, float]:
     return rate, (measured - rate.expected) * sample.input_bytes / sample.num_shards
 
 
-def _duplicates(workload: Workload, sample: Measurement, scale: Range) -> Range:
-    """A sample lacks most partners of its duplicates, so the whole may keep as little as is typical."""
-    if not workload.drops_duplicates or scale.expected <= 1 or not sample.outputs or not workload.outputs:
+def _duplicates(workload: Workload, sample: Measurement, scale: float, clusters: float) -> Range:
+    """Share that the whole input keeps over the share that its sample kept, which lacks most duplicates.
+
+    Distinct documents grow as a power of all documents (Heaps' law). The exponent is the share of distinct
+    ones that the sample has only once (Good 1953). The low end is no more than what is typically kept.
+    """
+    if not workload.drops_duplicates or scale <= 1 or not sample.outputs or not workload.outputs:
         return _ONE
     kept = max(sample.outputs.values()) / max(1.0, sample.input_bytes)
-    return Range(min(1.0, max(workload.outputs.values()) / kept) if kept else 1.0, 1.0, 1.0)
+    expected = scale ** -min(1.0, clusters / max(1.0, sample.documents))
+    return Range(min(expected**2, max(workload.outputs.values()) / kept if kept else 1.0), expected, 1.0)
 
 
 def _wall_seconds(nodes: Mapping[str, Node], jobs: Mapping[str, JobPrediction]) -> Range:
