@@ -159,7 +159,9 @@ def _measure(node: Node) -> Measurement:
         sizes = [size / len(sizes) for size in sizes]
     firsts = _first_attempts(folder.attempts())
     rows = list(zip(commits, sizes, strict=True))
-    warm = [row for row in rows if row[0]["attempt"] not in firsts]
+    # a shard without a document starts no extractor and loads no model
+    busy = [row for row in rows if row[0]["counters"].get("read/documents") != 0]
+    warm = [row for row in busy if row[0]["attempt"] not in firsts]
     timed = warm or rows
     fixed, rate, time_error = _line([(commit["cpu_seconds"], size) for commit, size in timed])
     wait = statistics.fmean(max(0.0, commit["seconds"] - commit["cpu_seconds"]) for commit, _ in timed)
