@@ -15,6 +15,7 @@
     │   └── QueueFullError too many jobs are queued; a retry may succeed
     ├── EndpointError      a served model did not answer
     ├── JobError           a job ended without all its shards
+    ├── NodeError          this node is faulty; another one may do the same work
     ├── GangError          ranks of one gang do not agree
     │   ├── WorldError     they are not the ranks that the job asks for
     │   ├── HangError      they show no progress
@@ -39,6 +40,7 @@ __all__ = [
     "JobError",
     "MissingExtraError",
     "NetworkError",
+    "NodeError",
     "QueueFullError",
     "StartError",
     "StorageError",
@@ -145,6 +147,10 @@ class EndpointError(TokenmillError):
 
 class JobError(TokenmillError):
     """A job ended without all its shards."""
+
+
+class NodeError(TokenmillError):
+    """This node is faulty, in its GPU, its view of the run folder or its network; another one may work."""
 
 
 class GangError(TokenmillError):

@@ -105,6 +105,7 @@ def run_attempt(
             referable=folder.referable,
             unread=mark_unread(folder.url) if job.release else frozenset(),
         )
+        task.host = place.host
         task.world = place.world or _file_world(task)
         end = functools.partial(_exit_on_hang, folder, record, task)
         with _watch(folder, task, end) if job.layout == "gang" and not place.in_driver else nullcontext():

@@ -16,6 +16,7 @@ import io
 import logging
 import re
 import resource
+import socket
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -24,6 +25,7 @@ from typing import Any, Literal
 from tokenmill import storage
 from tokenmill.errors import ConfigError
 from tokenmill.executors.budget import BudgetSplit
+from tokenmill.executors.events import Event, EventKind, record_event
 from tokenmill.executors.gangs.pace import Pace
 from tokenmill.executors.gangs.world import TaskWorld
 from tokenmill.executors.quota.layout import output_subfolder, reference_to
@@ -397,6 +399,8 @@ class Task:
     """Ranks in the gang; 1 in an array."""
     local_rank: int = 0
     """Rank within the node."""
+    host: str = field(default_factory=socket.gethostname, init=False)
+    """Name of this node; on SLURM the scheduler's, which may differ from the host name."""
     counters: Counters = field(default_factory=Counters)
     """Merged over shards into the job's report."""
     report: Report = field(default_factory=Report)
@@ -483,6 +487,20 @@ class Task:
         if self.rank == 0:
             value = {"shard": self.shard.index, "text": self.redact(text), "left_seconds": left_seconds}
             storage.write_atomic(storage.join(self.job_url, "now.json"), storage.dump_json(value))
+
+    def alert(self, kind: EventKind, text: str, *, key: str = "", **details: Any) -> None:
+        """Log a warning and record it as an event, which the run's notification targets receive.
+
+        Args:
+            kind: what happened.
+            text: a sentence for the operator.
+            key: alerts of one kind with the same key are sent once for the job, whichever rank raises them.
+            details: plain values for programs, such as ``step``.
+        """
+        self.log.warning("%s", text)
+        details = {"attempt": self.attempt, **details}
+        event = Event(kind=kind, text=self.redact(text), job=self.job.name, key=key, details=details)
+        record_event(self.job_url.rpartition("/jobs/")[0], event)
 
     @contextlib.contextmanager
     def doing(self, kind: str, name: str) -> Iterator[None]:

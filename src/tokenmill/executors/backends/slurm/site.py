@@ -39,6 +39,8 @@ class Site:
     """Quality of service."""
     constraint: str = ""
     """Node features that jobs need."""
+    network_interface: str = ""
+    """Interface over which the ranks of a gang connect, such as ib0; empty: one that the others reach."""
     environment: tuple[str, ...] = ()
     """Names of variables passed from the submitting shell to jobs; nothing else is passed."""
     variables: Mapping[str, str] = field(default_factory=dict)

@@ -1,0 +1,56 @@
+"""The state of a training attempt, for operators: its step, its last checkpoint, and where its time went.
+
+    <job>/status/<attempt>.json
+
+Rank 0 rewrites the file every few seconds. The files of earlier attempts stay, since goodput needs them.
+"""
+
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field
+
+from tokenmill import storage
+
+__all__ = ["TrainingStatus", "read_training_statuses", "write_training_status"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingStatus:
+    """One attempt of a training as rank 0 last saw it; times are seconds since the epoch by its clock."""
+
+    attempt: str
+    began: float
+    """Time at which the first step of this attempt began."""
+    updated: float
+    """Time of this record."""
+    first_step: int
+    """Steps that were done when the attempt began, so the step of the checkpoint that it loaded."""
+    step: int
+    """Last completed step."""
+    num_steps: int
+    loss: float | None = None
+    """Loss of the last step; None if it is unknown or not finite."""
+    tokens_per_second: float | None = None
+    """Recent speed of the whole gang."""
+    checkpoint_step: int = 0
+    """Step of the newest complete checkpoint; 0 if there is none."""
+    checkpoint_time: float | None = None
+    """Time at which that checkpoint became complete, also if an earlier attempt wrote it."""
+    checkpoint_bytes: int = 0
+    """Size of that checkpoint."""
+    seconds: Mapping[str, float] = field(default_factory=dict)
+    """Time of this attempt since ``began`` by activity: ``steps`` that still count, ``rolled_back`` steps,
+    ``checkpoints`` as far as they held up the steps, and ``evaluation``."""
+
+
+def write_training_status(job_url: str, status: TrainingStatus) -> None:
+    """Store the status of an attempt in its job's folder."""
+    url = storage.join(job_url, "status", f"{status.attempt}.json")
+    storage.write_atomic(url, storage.dump_json(asdict(status)), durable=False)
+
+
+def read_training_statuses(job_url: str) -> list[TrainingStatus]:
+    """Return the statuses of all attempts of a job, oldest first; none for a job that is no training."""
+    folder = storage.join(job_url, "status")
+    names = [name for name in storage.list_names(folder) if name.endswith(".json")]
+    statuses = [TrainingStatus(**storage.read_json(storage.join(folder, name))) for name in names]
+    return sorted(statuses, key=lambda status: status.began)
