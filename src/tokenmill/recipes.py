@@ -390,7 +390,15 @@ def _sized_job(name: str, mapping: Mapping[str, Any], place: Place) -> _CheckedJ
     function, _ = config.load_entry(checked.job.entry)
     named = {*(mapping.get("sharding") or ()), *(mapping.get("resources") or ())}
     job = leave_open(checked.job, checked.job.workload or workload_of(function, checked.config), named)
-    return dataclasses.replace(checked, job=job)
+    return dataclasses.replace(checked, job=_with_node_groups(job, checked.config))
+
+
+def _with_node_groups(job: Job, built: object) -> Job:
+    """A gang whose tensor and expert parallel groups are to share a node, unless the recipe names groups."""
+    groups = getattr(getattr(built, "parallel", None), "node_groups", ())
+    if job.layout != "gang" or job.resources.node_groups or not groups:
+        return job
+    return dataclasses.replace(job, resources=dataclasses.replace(job.resources, node_groups=groups))
 
 
 def _with_config(job: Job, place: Place) -> _CheckedJob:

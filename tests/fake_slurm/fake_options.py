@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from fake_queue import FakeError
 
 FLAGS: dict[str, set[str]] = {
-    "sbatch": {"parsable", "requeue", "no-requeue", "hold", "exclusive"},
+    "sbatch": {"parsable", "requeue", "no-requeue", "hold", "exclusive", "no-kill"},
     "squeue": {"me", "noheader", "array", "all"},
     "sacct": {"noheader", "parsable", "parsable2", "allocations", "allusers", "duplicates", "array"},
     "scancel": {"me", "quiet", "batch", "full"},

@@ -1,12 +1,15 @@
 """Entries of gangs for tests: collectives, and a rank that hangs."""
 
 import hashlib
+import os
+import signal
 import time
 from dataclasses import dataclass
 
 import numpy as np
 
 from tokenmill import storage
+from tokenmill.errors import GangError
 from tokenmill.executors.job import Task, TaskStopped
 
 
@@ -102,3 +105,45 @@ def hold(task: Task, step: int) -> None:
     while reported and not task.stop_requested():
         assert time.monotonic() < deadline, "nobody announced the end"
         time.sleep(0.02)
+
+
+@dataclass(frozen=True, kw_only=True)
+class FaultyConfig:
+    """Values of ``faulty``."""
+
+    fault: str = ""
+    """ecc, bug, kill or slow."""
+    node: str = ""
+    """The fault shows on this node; empty: on the node of the last rank in the first attempt."""
+    is_everywhere: bool = False
+    """The fault shows in the last rank, wherever it runs."""
+
+
+def faulty(config: FaultyConfig, task: Task) -> None:
+    """Fail in one rank while the others wait for it; then write down where every rank has run."""
+    marker = storage.join(task.job_url, "faulty-node.json")
+    is_last = task.rank == task.world_size - 1
+    if is_last:
+        storage.publish_once(marker, storage.dump_json(config.node or task.host))
+    task.world.barrier()
+    is_hit = is_last if config.is_everywhere else task.host == storage.read_json(marker)
+    hits = task.world.all_reduce(np.array([int(is_hit)], np.int64))
+    if is_hit and config.fault == "ecc":
+        raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
+    if is_hit and config.fault == "bug":
+        raise ZeroDivisionError(f"rank {task.rank} divides by zero")
+    if is_hit and config.fault == "kill":
+        os.kill(os.getpid(), signal.SIGKILL)
+    if is_hit and config.fault == "slow":
+        task.alert("straggler", f"rank {task.rank} is slow", host=task.host, replace=True)
+    deadline = time.monotonic() + 60
+    while hits[0] and config.fault:
+        if task.stop_requested():
+            if config.fault != "slow":
+                raise GangError("a peer is gone")
+            task.world.barrier()
+            raise TaskStopped
+        assert time.monotonic() < deadline, "the step was not ended"
+        time.sleep(0.02)
+    with task.output(f"hosts/{task.rank}.json") as file:
+        file.write(storage.dump_json(task.host))

@@ -39,6 +39,7 @@ COMMANDS = {
     "resume": "continue a run, and try failed shards again",
     "drive": "drive a run whose driver has ended",
     "cancel": "stop running and queued tasks",
+    "nodes": "list the nodes that a run avoids; --exclude, --clear",
     "report": "write report.json and report.html",
     "inspect": "show what was kept and dropped, by domain; --search",
     "tokens": "show a token shard or a run's examples as text; --verify",

@@ -109,7 +109,12 @@ RecipeArgument = Annotated[
 ]
 RunArgument = Annotated[str, typer.Argument(help="Folder of the run.")]
 RunOption = Annotated[str, typer.Option("--run-dir", help="Folder of the run; new, or to continue.")]
-DetachOption = Annotated[bool, typer.Option("--detach", help="Submit to SLURM and return.")]
+DetachOption = Annotated[
+    bool,
+    typer.Option(
+        "--detach", help="Submit to SLURM and return; a small job behind the queued ones continues the run."
+    ),
+]
 ControllerOption = Annotated[
     str,
     typer.Option(

@@ -8,7 +8,8 @@ from tokenmill.cli.command import ControllerOption, Output, RunArgument, command
 from tokenmill.cli.notifications import NotifyOptions, load_notify_options
 from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
 from tokenmill.cli.run import DriverArguments, drive_run, with_secrets
-from tokenmill.executors.control.controller import check_kind, hand_over
+from tokenmill.executors import worker
+from tokenmill.executors.control.controller import check_kind, hand_over, with_standby
 from tokenmill.executors.run_state import read_run
 
 
@@ -37,6 +38,7 @@ def drive(
     work = DriverArguments(
         recipe=loaded, executor=executor, detach=controller == "gate", relay=lambda: is_ending
     )
-    drive_run(work, run_dir, placement, load_notify_options(run_dir, telling), output)
-    if controller == "gate" or is_ending:
-        hand_over(run_dir, controller, executor)
+    with with_standby(run_dir, controller, executor, worker.variable("SLURM_JOB_ID")):
+        drive_run(work, run_dir, placement, load_notify_options(run_dir, telling), output)
+        if controller == "gate" or is_ending:
+            hand_over(run_dir, controller, executor)

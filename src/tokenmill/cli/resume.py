@@ -14,11 +14,12 @@ from tokenmill.cli.run import (
     DriverArguments,
     ReleaseOption,
     drive_run,
+    leave_run,
     releasing,
     serve_torchrun_rank,
     with_secrets,
 )
-from tokenmill.executors.control.controller import check_kind, hand_over
+from tokenmill.executors.control.controller import check_kind
 from tokenmill.executors.run_state import read_run
 
 
@@ -43,5 +44,5 @@ def resume(
     detach = detach or controller != "process"
     work = DriverArguments(recipe=loaded, executor=executor, detach=detach, retry_failed=True)
     drive_run(work, run_dir, placement, load_notify_options(run_dir, telling), output)
-    if controller != "process":
-        hand_over(run_dir, controller, executor)
+    if detach:
+        leave_run(run_dir, controller, executor)

@@ -33,7 +33,7 @@ from tokenmill.errors import JobError, StorageError
 from tokenmill.executors import secrets, worker
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.torchrun import TorchrunExecutor, serve_if_rank
-from tokenmill.executors.control.controller import check_kind, hand_over
+from tokenmill.executors.control.controller import check_kind, hand_over, leave_gate
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
@@ -143,8 +143,16 @@ def start_run(
         if changes:  # repeat the hint, which has scrolled away
             print(changes[-1], file=sys.stderr)
         raise
-    if manner.controller != "process":
-        hand_over(run_dir, manner.controller, executor)
+    if detach:
+        leave_run(run_dir, manner.controller, executor)
+
+
+def leave_run(run_dir: str, controller: str, executor: Executor) -> None:
+    """Queue the job that continues a run whose driver has detached."""
+    if controller != "process":
+        hand_over(run_dir, controller, executor)
+    elif sentence := leave_gate(run_dir, executor):
+        print(sentence, file=sys.stderr)
 
 
 def releasing(recipe: Recipe) -> Recipe:

@@ -1,11 +1,10 @@
 """Size and resources of the doctor's gang: a rank for every GPU of each node, as found or as given."""
 
-import re
 from dataclasses import dataclass, replace
 
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.gpus import visible_gpus
-from tokenmill.executors.backends.slurm.limits import MEGABYTE, ClusterFacts, Fields
+from tokenmill.executors.backends.slurm.limits import MEGABYTE, ClusterFacts, Fields, count_gpus
 from tokenmill.executors.backends.slurm.script import flags_of
 from tokenmill.executors.backends.slurm.site import Site
 
@@ -45,30 +44,20 @@ class GangSize:
         return replace(site, flags={**site.flags, **flags})
 
 
-def _count(gres: str, gpu_type: str = "") -> int:
-    """GPUs of a type, or of any, in a list of generic resources.
-
-    >>> _count("gpu:a100:4(S:0-1),gpu:v100:2,shard:8"), _count("gpu:a100:4,gpu:v100:2", "v100")
-    (6, 2)
-    """
-    found = re.findall(r"\bgpu:(?:([^:,(]+):)?(\d+)", gres)
-    return sum(int(count) for kind, count in found if gpu_type in ("", kind))
-
-
 def _gpu_nodes(site: Site, cluster: ClusterFacts) -> list[Fields]:
     named = flags_of(site, has_gpus=True).get("partition") or site.gpu_partition or site.partition
     partitions = (str(named) or cluster.default_partition).split(",")
     return [
         each
         for each in cluster.nodes
-        if each["partition"] in partitions and _count(each["gres"], site.gpu_type)
+        if each["partition"] in partitions and count_gpus(each["gres"], site.gpu_type)
     ]
 
 
 def _gpus_per_node(site: Site, nodes: list[Fields], given: int | None) -> int:
     """As given, else as the site's flags ask for, else as the smallest node with GPUs has."""
     flags = flags_of(site, has_gpus=True)
-    asked = _count(str(flags.get("gres", ""))) or _count(f"gpu:{flags.get('gpus-per-node', '')}")
+    asked = count_gpus(str(flags.get("gres", ""))) or count_gpus(f"gpu:{flags.get('gpus-per-node', '')}")
     if asked and given and given > asked:
         raise ConfigError(
             "the site's flags ask for fewer GPUs",
@@ -77,7 +66,7 @@ def _gpus_per_node(site: Site, nodes: list[Fields], given: int | None) -> int:
             got=str(given),
             fix=f"leave it out, or change the flags of site {site.name}",
         )
-    found = min((_count(each["gres"], site.gpu_type) for each in nodes), default=0)
+    found = min((count_gpus(each["gres"], site.gpu_type) for each in nodes), default=0)
     return (asked or found) if given is None else given
 
 

@@ -23,13 +23,14 @@ from tokenmill.executors.leases import (
     straggler_seconds,
 )
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.nodes.blame import blame_own_node
 from tokenmill.executors.quota.folding import folds_early
 from tokenmill.executors.quota.layout import PER_GROUP
 from tokenmill.executors.stop import Stop
 
 _MAX_FAILURES = 5
 """Failures without a success after which a task suspects its node and leaves the rest to others."""
-_NODE_CLASSES = ("error", "disk", "network")
+_NODE_CLASSES = ("error", "disk", "network", "storage")
 """Classes of failures that another node might not see."""
 _RETRY_ELSEWHERE = ("oom", "disk")
 """Classes of failures that this task would only repeat."""
@@ -63,6 +64,7 @@ class _ArrayTask:
         self._straggler_seconds = float("inf")
         self._num_tried, self._seconds_tried = 0, 0.0
         self._num_done = self._num_failures = self._num_full = 0
+        self._is_faulty = False
         self._groups: set[int] = set()
         """Thousands in which this task has done a shard."""
 
@@ -72,7 +74,9 @@ class _ArrayTask:
         while failed and not self._stop.requested() and not self._suspects_node():
             failed = self._retryable([shard for shard in failed if self._try(shard) == "error"])
         self._folder.folding.after_task(self._groups, self._folder.num_shards() or 0)
-        if self._num_full >= _MAX_FAILURES:
+        if self._is_faulty:
+            _log.warning("node %s is faulty: the rest is for others", self._place.host)
+        elif self._num_full >= _MAX_FAILURES:
             _log.warning("%d attempts in a row found the disk full: this task ends", self._num_full)
         elif self._suspects_node():
             _log.warning("%d attempts failed, none succeeded: the rest is for others", self._num_failures)
@@ -96,7 +100,9 @@ class _ArrayTask:
             pause = min(1.5 * pause, MAX_PAUSE_SECONDS)
 
     def _suspects_node(self) -> bool:
-        if self._num_full >= _MAX_FAILURES:  # more shards would be computed only to be thrown away
+        if (
+            self._is_faulty or self._num_full >= _MAX_FAILURES
+        ):  # more shards would be computed only to be thrown away
             return True
         return self._num_failures >= _MAX_FAILURES and not self._num_done and self._place.num_tasks > 1
 
@@ -145,7 +151,7 @@ class _ArrayTask:
         return not limit or self._num_tried < limit
 
     def _may_begin(self) -> bool:
-        return self._has_quota() and self._stop.leaves(self._mean_seconds())
+        return not self._is_faulty and self._has_quota() and self._stop.leaves(self._mean_seconds())
 
     def _mean_seconds(self) -> float:
         return self._seconds_tried / max(1, self._num_tried)
@@ -159,6 +165,8 @@ class _ArrayTask:
         _log.info("shard %d: %s in %.2f s", shard.index, outcome, seconds)
         self._num_done += outcome == "done"
         kind = self._folder.last_class(shard.index) if outcome == "error" else ""
+        if kind == "hardware" and self._place.on_slurm:
+            self._is_faulty = blame_own_node(self._folder, shard.index, self._place.host)
         self._num_failures += kind in _NODE_CLASSES
         self._num_full = self._num_full + 1 if kind == "disk" else 0
         if outcome == "done":

@@ -62,6 +62,10 @@ class TaskPosition:
     """Index of a gang's submission in the launch's chain of submissions."""
     restart: int = 0
     """Number of times the scheduler has requeued this submission of a gang."""
+    step: int | None = None
+    """Number of times a supervisor has restarted the gang in this allocation; None without a supervisor."""
+    on_slurm: bool = False
+    """Whether SLURM has started the task, so that another node can take its work."""
     world: TaskWorld | None = None
     """The executor's connection between ranks; None: they communicate through files."""
     in_driver: bool = False
@@ -107,7 +111,7 @@ def run_attempt(
         )
         task.host = place.host
         task.world = place.world or _file_world(task)
-        end = functools.partial(_exit_on_hang, folder, record, task)
+        end = functools.partial(_exit_on_hang, folder, record, task, place)
         with _watch(folder, task, end) if job.layout == "gang" and not place.in_driver else nullcontext():
             outcome, error = _call(folder, task, record, heart)
         log.info("outcome: %s", outcome)
@@ -119,8 +123,10 @@ def run_attempt(
 
 def attempt_name(place: TaskPosition, layout: str) -> str:
     """Name of a new attempt: unique, and for a gang the same on all its ranks."""
-    unique = f"s{place.segment}r{place.restart}" if layout == "gang" else os.urandom(3).hex()
-    return f"{place.launch}-{unique}"
+    if layout != "gang":
+        return f"{place.launch}-{os.urandom(3).hex()}"
+    step = f"n{place.step}" if place.step else ""
+    return f"{place.launch}-s{place.segment}r{place.restart}{step}"
 
 
 def _new_record(folder: JobFolder, shard: Shard, place: TaskPosition, attempt: str) -> dict[str, Any]:
@@ -244,12 +250,17 @@ def _watch(folder: JobFolder, task: Task, end: Callable[[HangError], None]) -> A
     return watch_for_hang(task, end, storage.local_path(url) if storage.is_local(url) else None)
 
 
-def _exit_on_hang(folder: JobFolder, record: Mapping[str, Any], task: Task, error: GangError) -> None:
+def _exit_on_hang(
+    folder: JobFolder, record: Mapping[str, Any], task: Task, place: TaskPosition, error: GangError
+) -> None:
     """Record the hang and exit the process: the entry's thread may be stuck in native code."""
-    _write_end(folder, record, task, "error", error)
-    if reason := folder.quarantine_reason(task.shard.index):
-        folder.quarantine(task.shard.index, reason)
-    os._exit(1)
+    try:
+        _write_end(folder, record, task, "error", error)
+        # On SLURM a node may be at fault, which the supervisor or the driver decides.
+        if not place.on_slurm and (reason := folder.quarantine_reason(task.shard.index)):
+            folder.quarantine(task.shard.index, reason)
+    finally:
+        os._exit(1)
 
 
 def _call(

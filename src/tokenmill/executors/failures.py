@@ -2,6 +2,7 @@ r"""Failure classes and the retry policy: pure functions of attempt records.
 
     class       what happened                                what follows
     mistake     an error that another attempt would repeat   quarantine
+    hardware    the node is faulty, by its own account       as error; on SLURM the node is excluded first
     error       the entry raised                             quarantine after max_attempts
     disk        no space was left                            as error, but not tried again by the same task
     hang        a gang showed no progress                    as error
@@ -13,6 +14,7 @@ r"""Failure classes and the retry policy: pure functions of attempt records.
     cancelled   the task was cancelled                        |  nothing of it counts as the user's
     launch      the scheduler could not start it              |  own error
     network     a server stayed busy or silent                |
+    storage     the file system gave I/O errors               |
     killed      a signal ended the process                    |
     lost        its heartbeat expired                        /
 
@@ -35,6 +37,7 @@ from tokenmill.errors import (
     InputError,
     MissingExtraError,
     NetworkError,
+    NodeError,
     StartError,
     WorldError,
 )
@@ -44,9 +47,9 @@ MISTAKES = (ConfigError, FormatError, InputError, MissingExtraError, WorldError)
 """Errors that another attempt at the same input would only repeat."""
 _GANG_CLASSES = {WorldError: "mistake", HangError: "hang", StartError: "launch"}
 """Other gang errors mean that a peer is gone; if it failed by its own error, it has recorded that."""
-OWN = ("mistake", "error", "disk", "hang")
+OWN = ("mistake", "hardware", "error", "disk", "hang")
 """Classes that count as errors of the entry."""
-LOST = ("node", "preempted", "cancelled", "launch", "network", "killed", "lost")
+LOST = ("node", "preempted", "cancelled", "launch", "network", "storage", "killed", "lost")
 """Classes that are not blamed on the shard until they recur ``max_lost`` times."""
 CLASSES = (*OWN, "oom", "timeout", "cut", *LOST)
 STATES: Mapping[str, str] = {
@@ -69,23 +72,44 @@ _BAD_SHARDS = 3
 """Different shards that fail on one node before it is avoided."""
 _BAD_ATTEMPTS = 2
 """Attempts of a gang that end because of ranks on one node before it is avoided."""
-_NOT_THE_NODE = ("mistake", "cancelled", "preempted", "network", "timeout", "cut")
+NOT_THE_NODE = ("mistake", "cancelled", "preempted", "network", "timeout", "cut", "oom")
+"""Classes that would have been the same on any node."""
+_OUTAGE_ERRORS = (errno.EIO, errno.ESTALE, errno.ENOTCONN, errno.EHOSTDOWN, errno.ESHUTDOWN)
+"""Errors of NFS, Lustre and FUSE clients whose server is away, or has evicted them."""
+_FAULTY_GPU = re.compile(
+    r"uncorrectable (ECC|NVLink) error|fallen off the bus|CUDA-capable device\S* is/are busy or unavailable"
+)
+"""CUDA's messages for faults that no program causes; an illegal memory access, for example, is not one."""
 
 
 def error_class(error: BaseException) -> str:
     """Class of an exception raised by an entry."""
     if isinstance(error, MemoryError):
         return "oom"
+    if isinstance(error, NodeError) or _FAULTY_GPU.search(str(error)):
+        return "hardware"
     if isinstance(error, GangError):
         return _GANG_CLASSES.get(type(error), "lost")
+    return _storage_class(error) or ("mistake" if isinstance(error, MISTAKES) else "error")
+
+
+def _storage_class(error: BaseException) -> str:
+    """Class of an error that the storage or the network has caused; else empty."""
     seen: BaseException | None = error
     while seen is not None:
         if isinstance(seen, OSError) and seen.errno in (errno.ENOSPC, errno.EDQUOT):
             return "disk"
         if isinstance(seen, NetworkError):
             return "network"
+        if isinstance(seen, OSError) and seen.errno in _OUTAGE_ERRORS:
+            return "storage"
         seen = seen.__cause__
-    return "mistake" if isinstance(error, MISTAKES) else "error"
+    return ""
+
+
+def is_outage(error: BaseException) -> bool:
+    """Whether an error comes from storage that is away or full, so that waiting may cure it."""
+    return bool(_storage_class(error))
 
 
 def state_class(state: str, exit_code: str) -> str:
@@ -146,7 +170,8 @@ def quarantine_reason(records: Iterable[Mapping[str, Any]], resources: Resources
 
 
 def _lost_reason(lost: Sequence[Mapping[str, Any]], failed: Sequence[Mapping[str, Any]]) -> str:
-    if lost and lost[-1]["class"] == "network":  # its error has the fix
+    if lost and lost[-1]["outcome"] == "error" and lost[-1]["class"] in ("network", "storage", "node"):
+        # its error has the fix
         return _with_rank(lost[-1])
     counts = Counter(str(record["class"]) for record in lost)
     kinds = ", ".join(f"{_times(count)} {kind}" for kind, count in sorted(counts.items()))
@@ -266,7 +291,7 @@ def bad_hosts_of_gang(records: Sequence[Mapping[str, Any]]) -> list[str]:
         hosts[str(record["attempt"])].add(str(record["host"]))
     attempts: dict[str, set[str]] = defaultdict(set)
     for record in at_fault(records):
-        if record.get("class") not in _NOT_THE_NODE:
+        if record.get("class") not in NOT_THE_NODE:
             attempts[str(record["attempt"])].add(str(record["host"]))
     blamed = Counter(host for name, bad in attempts.items() if bad < hosts[name] for host in bad)
     return sorted(host for host, count in blamed.items() if count >= _BAD_ATTEMPTS)

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from tokenmill import storage
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, StorageError
 from tokenmill.executors.budget import BudgetSplit
 from tokenmill.executors.events import Event, EventKind, record_event
 from tokenmill.executors.gangs.pace import Pace
@@ -149,6 +149,13 @@ class Resources:
     hang_seconds: float = 0.0
     """End an attempt of a gang that shows no progress (a step of a training, ``Task.tell``, an output) for so
     long; 0: never."""
+    tasks_per_node: int = 0
+    """Ranks of a gang on each node of a SLURM cluster; 0: it follows from the nodes and ``node_groups``."""
+    spare_nodes: int = 0
+    """Further nodes that a gang holds idle, so that it restarts at once when a node fails or is slow."""
+    node_groups: tuple[int, ...] = ()
+    """Sizes of the groups of consecutive ranks that should share a node. Unless a recipe gives them, they
+    are the tensor and the expert parallel groups of the job's config."""
 
     def __post_init__(self) -> None:
         # records hold plain values
@@ -166,6 +173,28 @@ class Resources:
             )
         if self.segments < 1:
             raise ConfigError("a gang needs a segment", where="resources.segments", got=str(self.segments))
+        object.__setattr__(self, "node_groups", tuple(self.node_groups))
+        self._check_nodes()
+
+    def _check_nodes(self) -> None:
+        for key in ("tasks_per_node", "spare_nodes"):
+            number, where = getattr(self, key), f"resources.{key}"
+            if number < 0:
+                raise ConfigError("a negative number", where=where, expected="0 or more", got=str(number))
+            if number and self.parts:
+                fix = f"--set jobs.JOB.{where}=0"
+                raise ConfigError("SLURM chooses the nodes of a gang with parts", where=where, fix=fix)
+        if min(self.node_groups, default=1) < 1:
+            got = str(list(self.node_groups))
+            raise ConfigError("an empty group", where="resources.node_groups", expected="1 or more", got=got)
+        if self.tasks_per_node and max(1, self.tasks) % self.tasks_per_node:
+            raise ConfigError(
+                "the ranks do not fill whole nodes",
+                where="resources.tasks_per_node",
+                expected=f"a divisor of tasks, {max(1, self.tasks)}",
+                got=str(self.tasks_per_node),
+                fix="--set jobs.JOB.resources.tasks_per_node=0 lets tokenmill choose",
+            )
 
     @property
     def mean_cpus(self) -> float:
@@ -248,7 +277,13 @@ class Job:
         recorded: object = self.workload
         if isinstance(recorded, Mapping):
             object.__setattr__(self, "workload", Workload(**recorded))
-        for name, is_set in (("parts", self.resources.parts), ("segments", self.resources.segments > 1)):
+        of_gangs = {
+            "parts": bool(self.resources.parts),
+            "segments": self.resources.segments > 1,
+            "spare_nodes": self.resources.spare_nodes > 0,
+            "tasks_per_node": self.resources.tasks_per_node > 0,
+        }
+        for name, is_set in of_gangs.items():
             if is_set and self.layout != "gang":
                 raise ConfigError(
                     f"only a gang has {name}",
@@ -486,7 +521,8 @@ class Task:
         self.signs += 1
         if self.rank == 0:
             value = {"shard": self.shard.index, "text": self.redact(text), "left_seconds": left_seconds}
-            storage.write_atomic(storage.join(self.job_url, "now.json"), storage.dump_json(value))
+            with contextlib.suppress(StorageError):  # a line of progress is not worth the work since a save
+                storage.write_atomic(storage.join(self.job_url, "now.json"), storage.dump_json(value))
 
     def alert(self, kind: EventKind, text: str, *, key: str = "", **details: Any) -> None:
         """Log a warning and record it as an event, which the run's notification targets receive.

@@ -141,6 +141,17 @@ class Scheduler(Protocol):
         """Obstacle of a launch, as of the last call of ``live``."""
 
 
+@runtime_checkable
+class ChoosesNodes(Protocol):
+    """Further methods of an executor that can keep tasks away from nodes."""
+
+    def avoid(self, launches: Sequence[Launch], excluded: Sequence[str], cleared: Sequence[str]) -> bool:
+        """Pass a change of the excluded nodes on to queued tasks; False if it has to be tried again."""
+
+    def failed_hosts(self, launch: Launch) -> list[str]:
+        """Nodes on which the batch scripts of an ended launch failed, where known."""
+
+
 def new_token() -> str:
     """Token of a new launch."""
     return os.urandom(4).hex()

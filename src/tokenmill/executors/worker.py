@@ -50,6 +50,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--first-task", type=int, default=0)
     parser.add_argument("--num-tasks", type=int, default=1)
     parser.add_argument("--segment", type=int, default=0)
+    parser.add_argument("--step", type=int, help="restarts by the gang's supervisor, if it has one")
     parser.add_argument("--signal-seconds", type=float, default=0.0)
     parser.add_argument("--code", default="", help="in a container: digest of the driver's tokenmill")
     options = parser.parse_args(arguments)
@@ -68,7 +69,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         place = slurm_position(options.launch, options.first_task, options.num_tasks, options.segment)
         if folder.job.layout == "array" and not variable("SLURM_ARRAY_TASK_ID"):  # the cluster has no arrays
             place = replace(place, index=options.first_task, num_tasks=options.num_tasks)
-        return work(folder, place, stop)
+        return work(folder, replace(place, step=options.step, on_slurm=True), stop)
     except TokenmillError as error:
         print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
         return EXIT_FAILED

@@ -87,6 +87,11 @@ class ParallelConfig:
         """``recompute``; none for auto."""
         return "none" if self.recompute == "auto" else self.recompute
 
+    @property
+    def node_groups(self) -> tuple[int, ...]:
+        """Sizes of the groups of consecutive ranks that exchange activations in every layer."""
+        return tuple(sorted({self.tp, self.tp * self.ep} - {1}))
+
     def shard_size(self, mesh: Mesh) -> int:
         """Ranks over which a model state is sharded; 1 without sharding."""
         return 1 if self.sharding_kind == "none" else self.shard_group_size or mesh.dp * mesh.cp

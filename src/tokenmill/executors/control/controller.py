@@ -5,21 +5,25 @@
     gate      no driver runs: a short job waits until all queued jobs have ended, reads the records, and
               submits the remaining work and the next gate, unless the run is complete or has failed
 
+A controller that starts first queues a standby, which SLURM starts only if the controller fails or is killed.
+
 Either kind applies the same rule to the same records as a driver in a terminal, which may be started at any
 time as well: the driver lock admits only one.
 """
 
+import contextlib
+import hashlib
 import os
 import shlex
 import sys
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
 
 from tokenmill import storage
 from tokenmill.config import unknown
-from tokenmill.errors import ConfigError, QueueFullError
-from tokenmill.executors.backends.slurm.client import cancel_jobs, submit, warn_once
+from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
+from tokenmill.executors.backends.slurm.client import cancel_jobs, run_client, submit, warn_once
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.script import (
     NAME_PREFIX,
@@ -30,7 +34,10 @@ from tokenmill.executors.backends.slurm.script import (
     setup_lines,
     with_site,
 )
+from tokenmill.executors.failures import error_class
+from tokenmill.executors.job import Resources
 from tokenmill.executors.launch import Executor, launches_of
+from tokenmill.executors.nodes.exclusions import excluded_nodes
 from tokenmill.executors.run_state import folders_of
 
 KINDS = ("process", "job", "gate")
@@ -47,6 +54,10 @@ class Controller:
     """job or gate."""
     token: str
     """Unique name: eight hexadecimal digits."""
+    is_standby: bool = False
+    """Whether it starts only if the jobs that it waits for fail."""
+    exclude: tuple[str, ...] = ()
+    """Nodes to avoid."""
 
     @property
     def name(self) -> str:
@@ -76,7 +87,11 @@ def controller_script(controller: Controller, executor: SlurmExecutor, after: Se
         "partition": site.partition,
         "account": site.account,
         "qos": site.qos,
-        "dependency": f"afterany:{':'.join(after)}" if after else "",
+        "dependency": f"{'afternotok' if controller.is_standby else 'afterany'}:{':'.join(after)}"
+        if after
+        else "",
+        "kill-on-invalid-dep": "yes" if controller.is_standby else "",
+        "exclude": ",".join(controller.exclude),
         "requeue": True,  # restart the driver if its node fails
     }
     header = [header_line(*flag) for flag in with_site(flags, site, has_gpus=False).items()]
@@ -92,23 +107,85 @@ def start_controller(run_url: str, kind: str, executor: SlurmExecutor, after: Se
         ConfigError: the folder is out of reach of compute nodes.
         SubmissionError: SLURM refused.
     """
-    if not storage.is_local(run_url):
-        raise ConfigError("a controller needs a run folder on a shared file system", got=run_url)
-    controller = Controller(run_url=storage.absolute(run_url), kind=kind, token=os.urandom(4).hex())
-    path = storage.join(controller.url, "controller.sbatch")
-    intent = {"kind": kind, "name": controller.name, "after": list(after)}
-    storage.write_atomic(storage.join(controller.url, "intent.json"), storage.dump_json(intent))
-    storage.write_atomic(path, controller_script(controller, executor, after).encode())
-    job_id = ""
-    while not job_id:
+    controller = _new_controller(run_url, kind, executor)
+    while True:
         try:
-            job_id = submit(controller.name, str(storage.local_path(path)), f"{kind} controller")
+            return _submit(controller, executor, after)
         except QueueFullError as error:
             warn_once(f"the controller waits for room in the queue: {error.got}")
             time.sleep(executor.poll_seconds)
+
+
+def _new_controller(run_url: str, kind: str, executor: SlurmExecutor) -> Controller:
+    if not storage.is_local(run_url):
+        raise ConfigError("a controller needs a run folder on a shared file system", got=run_url)
+    run_url = storage.absolute(run_url)
+    exclude = executor.affordable_exclusions(Resources(), excluded_nodes(run_url), num_needed=1)
+    return Controller(run_url=run_url, kind=kind, token=os.urandom(4).hex(), exclude=exclude)
+
+
+def _submit(controller: Controller, executor: SlurmExecutor, after: Sequence[str]) -> str:
+    path = storage.join(controller.url, "controller.sbatch")
+    intent = {"kind": controller.kind, "name": controller.name, "after": list(after)}
+    storage.write_atomic(storage.join(controller.url, "intent.json"), storage.dump_json(intent))
+    storage.write_atomic(path, controller_script(controller, executor, after).encode())
+    job_id = submit(controller.name, str(storage.local_path(path)), f"{controller.kind} controller")
     receipt = {"job_id": job_id, "name": controller.name}
     storage.write_atomic(storage.join(controller.url, "receipt.json"), storage.dump_json(receipt))
     return job_id
+
+
+@contextlib.contextmanager
+def with_standby(run_url: str, kind: str, executor: Executor, job_id: str) -> Iterator[None]:
+    """Keep a standby queued while the controller with this job id runs the block.
+
+    The standby stays only if the block is interrupted or loses the storage. Any other error would recur.
+    """
+    if kind == "process" or not job_id or not isinstance(executor, SlurmExecutor):
+        yield
+        return
+    # A requeued controller finds its standby under the same name.
+    token = hashlib.sha256(f"{storage.absolute(run_url)} {job_id}".encode()).hexdigest()[:8]
+    standby = replace(_new_controller(run_url, kind, executor), token=token, is_standby=True)
+    try:
+        if not _are_queued([standby.name]):
+            _submit(standby, executor, [job_id])
+    except SubmissionError as error:
+        warn_once(f"the controller has no standby: {error.what}: {error.got}")
+    is_needed = False
+    try:
+        yield
+    except BaseException as error:
+        is_needed = isinstance(error, KeyboardInterrupt) or error_class(error) == "storage"
+        raise
+    finally:
+        if not is_needed:
+            with contextlib.suppress(SubmissionError):  # it then finds nothing to do
+                cancel_jobs([standby.name])
+
+
+def leave_gate(run_url: str, executor: Executor) -> str:
+    """Queue a gate behind a detached run, unless it has a controller; return what the user can expect."""
+    assert isinstance(executor, SlurmExecutor), "only a queue can be left alone"
+    after = _awaited_ids(run_url, executor)
+    if after is None:
+        return ""
+    try:
+        if not _are_queued(controller_names(run_url)):
+            _submit(_new_controller(run_url, "gate", executor), executor, after)
+    except SubmissionError as error:
+        return (
+            "warning: this run will NOT continue after a failure or its last time limit, since SLURM "
+            f"refused the small job that submits what is left ({error.got or error.what}). Then type: "
+            f"tokenmill resume {shlex.quote(run_url)} --detach"
+        )
+    return "the run continues to its end: a small job behind the queued ones submits whatever is left"
+
+
+def _are_queued(names: Sequence[str]) -> bool:
+    """Whether SLURM has a pending or running job with one of these names."""
+    query = ["squeue", "--all", "--noheader", "--states=PENDING,RUNNING", "--format=%j"]
+    return bool(names) and bool(run_client([*query, f"--name={','.join(names)}"]).strip())
 
 
 def check_kind(kind: str, executor: Executor) -> None:
@@ -134,14 +211,21 @@ def hand_over(run_url: str, kind: str, executor: Executor) -> str:
         SubmissionError: SLURM refused, or does not answer.
     """
     assert isinstance(executor, SlurmExecutor), "check_kind has refused others"
-    folders = [folder for folder in folders_of(run_url).values() if folder.manifest() is None]
-    if not folders:
+    after = _awaited_ids(run_url, executor)
+    if after is None:
         return ""
+    return start_controller(run_url, kind, executor, after if kind == "gate" else [])
+
+
+def _awaited_ids(run_url: str, executor: SlurmExecutor) -> list[str] | None:
+    """Ids of the run's queued and running jobs; None if the run is complete or cancelled."""
+    folders = [folder for folder in folders_of(run_url).values() if folder.manifest() is None]
+    if all(folder.is_cancelled() for folder in folders):
+        return None
     launches = [launch for folder in folders for launch in launches_of(folder)]
     live = executor.live(launches)
     waited = [launch for launch in launches if live is None or launch.token in live]
-    ids = [job_id for launch in waited for job_id in executor.job_ids(launch)] if kind == "gate" else []
-    return start_controller(run_url, kind, executor, ids)
+    return [job_id for launch in waited for job_id in executor.job_ids(launch)]
 
 
 def controller_names(run_url: str) -> list[str]:

@@ -17,17 +17,20 @@ import random
 import shlex
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, JobError, QueueFullError, SubmissionError
 from tokenmill.executors.backends.gpus import SharesGpus
 from tokenmill.executors.changes import is_outdated, renew_plan, warn_of_changes
-from tokenmill.executors.control.background_reports import with_reports
 from tokenmill.executors.control.driver_lock import DriverLock, lock_run
 from tokenmill.executors.control.forecast import Forecast, JobSize
+from tokenmill.executors.control.job_progress import JobProgress
+from tokenmill.executors.control.polling import poll_until_done
 from tokenmill.executors.control.postmortem import (
     MAX_IDLE_LAUNCHES,
+    acquit_idle_launches,
+    blame_idle_launch,
     classify_losses,
     failure_of,
     hosts_to_avoid,
@@ -41,9 +44,9 @@ from tokenmill.executors.inputs.pins import pin_inputs
 from tokenmill.executors.job import Recipe, Resources
 from tokenmill.executors.latest import refresh_latest, show_latest
 from tokenmill.executors.launch import (
+    ChoosesNodes,
     Executor,
     Launch,
-    Obstacle,
     Scheduler,
     launches_of,
     new_token,
@@ -62,11 +65,6 @@ _FULL_QUEUE_POLLS = 4
 """Polls between two tries at a full queue."""
 _FOLD_SECONDS = 30.0
 _LEFTOVER_SECONDS = 5.0
-_MAX_PAUSE_SECONDS = 30.0
-_PAUSE_FACTOR = 3.0
-"""Ratio of the pause to the duration of a poll, which is a hundred requests on an object store."""
-_STORE_PAUSE_SECONDS = 2.0
-"""Minimum pause for runs on an object store, where every poll costs money."""
 
 
 def run_recipe(
@@ -106,7 +104,7 @@ def run_recipe(
         _prepare(recipe, run_url, nodes, retry_failed=retry_failed, is_successor=relay is not None)
         complete = refresh_latest(run_url)
         driver = Driver(nodes, executor, lock)
-        _drive(driver, on_change, (lambda: driver.is_queued) if detach else relay)
+        poll_until_done(driver, run_url, on_change, (lambda: driver.is_queued) if detach else relay)
         for name in nodes.keys() - complete:  # attempts that have just ended may have left files
             show_latest(nodes[name].folder.url)
     folder = shlex.quote(run_url)
@@ -148,57 +146,6 @@ def _prepare(
             node.folder.release()
 
 
-def _drive(
-    driver: "Driver",
-    on_change: Callable[[Sequence[JobStatus]], None],
-    should_detach: Callable[[], bool] | None,
-) -> None:
-    is_local = all(storage.is_local(node.folder.url) for node in driver.nodes.values())
-    min_pause = max(driver.executor.poll_seconds, 0.0 if is_local else _STORE_PAUSE_SECONDS)
-    tick = with_reports(driver.tick, lambda: on_change(driver.statuses()), driver.executor)
-    try:
-        began = time.monotonic()
-        while tick():
-            on_change(driver.statuses())
-            if should_detach is not None and should_detach():
-                return
-            poll_seconds = time.monotonic() - began - driver.launch_seconds
-            time.sleep(max(min_pause, min(_MAX_PAUSE_SECONDS, _PAUSE_FACTOR * poll_seconds)))
-            began, driver.launch_seconds = time.monotonic(), 0.0
-        if not driver.executor.queues:
-            driver.end_leftovers()
-    except BaseException:
-        if not driver.executor.queues:  # a queue continues without its driver; processes do not
-            driver.cancel()
-        raise
-    finally:
-        on_change(driver.statuses())
-
-
-@dataclass(kw_only=True)
-class _JobProgress:
-    """The driver's state of a job between ticks; all of it can be rebuilt from the job's folder."""
-
-    launches: list[Launch]
-    classified: set[str] = field(default_factory=set)
-    """Launches whose attempts all have an outcome."""
-    gone_since: dict[str, float] = field(default_factory=dict)
-    """Launch -> time at which it was first missing, by this driver's monotonic clock."""
-    presumed_dead: set[str] = field(default_factory=set)
-    """Launches that the scheduler still lists but whose tasks send no heartbeats."""
-    outgrown: set[str] = field(default_factory=set)
-    """Launches that were cancelled for being too small."""
-    complete_since: float = 0.0
-    not_before: float = 0.0
-    """No launch before this moment, by this driver's monotonic clock."""
-    lost: bool = False
-    """Too many launches made no attempt, or the scheduler will not run the job."""
-    refusal: SubmissionError | None = None
-    """The scheduler's reason for that."""
-    obstacles: dict[str, tuple[Obstacle | None, int]] = field(default_factory=dict)
-    """Launch -> its obstacle, and the polls in a row that have shown it."""
-
-
 class Driver:
     """Applies the rule to a run until nothing is left to do.
 
@@ -227,9 +174,12 @@ class Driver:
         self.executor = executor
         self._scheduler = executor if isinstance(executor, Scheduler) else None
         self._gpus = executor if isinstance(executor, SharesGpus) else None
+        self._chooser = executor if isinstance(executor, ChoosesNodes) else None
+        self._excluded: tuple[str, ...] = ()
+        """The excluded nodes that the queued jobs know of."""
         self._lock = reign or DriverLock()
         self._progress = {
-            name: _JobProgress(launches=launches_of(node.folder)) for name, node in nodes.items()
+            name: JobProgress(launches=launches_of(node.folder)) for name, node in nodes.items()
         }
         self._complete: dict[str, JobStatus] = {}
         self._scheduler_silent = False
@@ -255,10 +205,38 @@ class Driver:
             self._scheduler_silent = True
             return True
         self._scheduler_silent = False
+        self._update_exclusions(live)
         busy = [name for name in self.nodes if self._advance(name, live)]
         launched = [any(launch.token in live for launch in self._progress[name].launches) for name in busy]
         self.is_queued = bool(busy) and all(launched)
         return bool(busy)
+
+    def recover(self) -> None:
+        """Read the launches again after I/O errors, which may have interrupted a submission.
+
+        Launches that ended meanwhile failed from the storage, so they count against neither job nor node.
+        """
+        for name, node in self.nodes.items():
+            if name not in self._complete:
+                progress = self._progress[name]
+                known = {launch.token for launch in progress.launches}
+                progress.launches += [each for each in launches_of(node.folder) if each.token not in known]
+                progress.excused |= {launch.token for launch in progress.launches}
+                node.folder.reset_idle_launches()
+
+    def has_gang_on_cluster(self) -> bool:
+        """Whether a gang is queued or running, whose allocation is worth waiting for space on the disk."""
+        gangs = [name for name, node in self.nodes.items() if node.job.layout == "gang"]
+        is_launched = any(self._progress[name].launches for name in gangs if name not in self._complete)
+        return self.executor.queues and is_launched
+
+    def _update_exclusions(self, live: set[str]) -> None:
+        """Let the queued jobs know of nodes that were excluded or cleared since the last tick."""
+        launches = [launch for launch in self._launches() if launch.token in live]
+        if self._chooser and launches and (excluded := hosts_to_avoid(launches[0].folder)) != self._excluded:
+            cleared = [node for node in self._excluded if node not in excluded]
+            if self._chooser.avoid(launches, excluded, cleared):
+                self._excluded = excluded
 
     def _launches(self) -> list[Launch]:
         return [launch for progress in self._progress.values() for launch in progress.launches]
@@ -298,7 +276,7 @@ class Driver:
                 self._complete[name] = job_status(folder)
         return name in self._complete
 
-    def _stop_surplus(self, progress: _JobProgress, running: Sequence[Launch]) -> None:
+    def _stop_surplus(self, progress: JobProgress, running: Sequence[Launch]) -> None:
         """Stop the tasks of a complete job, which can only be duplicating work."""
         if not running:
             return
@@ -315,10 +293,12 @@ class Driver:
             return True
         return any(self._has_failed(parent) for parent in node.parents if parent not in self._complete)
 
-    def _is_alive(self, progress: _JobProgress, launch: Launch) -> bool:
+    def _is_alive(self, progress: JobProgress, launch: Launch) -> bool:
         """False if all heartbeats of a launch have expired and no task is still pending."""
         if launch.token in progress.presumed_dead:
             return False
+        if launch.folder.job.layout == "gang":  # it is silent between attempts, and has a hang watchdog
+            return True
         folder, lease_seconds = launch.folder, launch.asked.lease_seconds
         left = functools.partial(self.executor.tasks_left, launch)
         if self._monitor.is_alive(folder, launch.token, launch.num_tasks, lease_seconds, left):
@@ -328,7 +308,7 @@ class Driver:
         self.executor.cancel([launch])
         return False
 
-    def _clear_obstacle(self, progress: _JobProgress, launch: Launch) -> None:
+    def _clear_obstacle(self, progress: JobProgress, launch: Launch) -> None:
         """Cancel a launch that the scheduler holds or can never start; warn if the user has to act."""
         obstacle = self._scheduler.obstacle(launch) if self._scheduler else None
         before, count = progress.obstacles.get(launch.token, (None, 0))
@@ -363,7 +343,7 @@ class Driver:
             outgrown.add(launch.token)
             self.executor.cancel([launch])
 
-    def _are_settled(self, progress: _JobProgress, live: set[str]) -> bool:
+    def _are_settled(self, progress: JobProgress, live: set[str]) -> bool:
         """Whether all ended launches have been out of the queue for ``settle_seconds``."""
         now = self._clock()
         known = live - progress.presumed_dead
@@ -375,12 +355,15 @@ class Driver:
         settle = self.executor.settle_seconds
         return all(now - since >= settle for since in progress.gone_since.values())
 
-    def _classify_losses(self, node: Node, progress: _JobProgress, live: set[str]) -> None:
+    def _classify_losses(self, node: Node, progress: JobProgress, live: set[str]) -> None:
         """Classify the attempts of ended launches that recorded no outcome."""
         for launch in progress.launches:
             if launch.token in progress.classified or launch.token in live - progress.presumed_dead:
                 continue
             if not is_classified(node.folder, launch.token):
+                if self._chooser and launch.token not in progress.excused:
+                    failed_hosts = functools.partial(self._chooser.failed_hosts, launch)
+                    blame_idle_launch(node.folder, launch.token, failed_hosts)
                 lost = classify_losses(
                     node.folder, launch.token, self.executor.ends(launch), self._bounded(node)
                 )
@@ -389,7 +372,7 @@ class Driver:
                     _log.warning("job %s, launch %s: attempts lost: %s", node.job.name, launch.token, counts)
             progress.classified.add(launch.token)
 
-    def _should_launch(self, node: Node, progress: _JobProgress) -> bool:
+    def _should_launch(self, node: Node, progress: JobProgress) -> bool:
         """Whether to launch; with quarantined shards, only while launches make progress on the others.
 
         If a launch only quarantined shards, the next would do the same.
@@ -420,6 +403,7 @@ class Driver:
                 return True
         idle = node.folder.num_idle_launches()
         if idle >= MAX_IDLE_LAUNCHES:
+            progress.idle_nodes = acquit_idle_launches(node.folder)
             progress.lost = True
             return False
         self._lock.check()
@@ -457,7 +441,7 @@ class Driver:
             resources=next_resources(node.folder, self._remaining(node), self._bounded(node))
             if again
             else None,
-            exclude=hosts_to_avoid(node.folder) if again else (),
+            exclude=hosts_to_avoid(node.folder) if self._chooser else (),
             epoch=self._lock.epoch,
         )
 
@@ -502,7 +486,9 @@ class Driver:
     def failures(self) -> list[str]:
         """One line per job that cannot continue by itself."""
         reasons = {
-            name: failure_of(self.nodes[name].folder, one.refusal, one.launches if one.lost else ())
+            name: failure_of(
+                self.nodes[name].folder, one.refusal, one.launches if one.lost else (), one.idle_nodes
+            )
             for name, one in self._progress.items()
         }
         return [f"{name}: {reason}" for name, reason in reasons.items() if reason]
@@ -512,7 +498,7 @@ class Driver:
         return [progress.refusal for progress in self._progress.values() if progress.refusal]
 
 
-def _refuse(name: str, progress: _JobProgress, error: SubmissionError) -> None:
+def _refuse(name: str, progress: JobProgress, error: SubmissionError) -> None:
     """Give up one job and its children; the others continue."""
     progress.lost, progress.refusal = True, error
     _log.warning("job %s: %s: %s", name, error.what, error.got)

@@ -1,12 +1,11 @@
 """Analysis of an ended launch: classes of its lost attempts, and resources and nodes for the next launch."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
 from tokenmill.executors.failures import (
     bad_hosts,
-    bad_hosts_of_gang,
     death_class,
     grow_resources,
     quarantine_reason,
@@ -14,11 +13,21 @@ from tokenmill.executors.failures import (
 from tokenmill.executors.job import Resources
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.nodes.blame import judge_attempt, read_verdicts, report_stop
+from tokenmill.executors.nodes.exclusions import (
+    Exclusion,
+    clear_node,
+    exclude_node,
+    excluded_nodes,
+    read_exclusions,
+)
+from tokenmill.executors.nodes.suspects import StepEnd
 from tokenmill.executors.run_state import job_status
 
 MAX_IDLE_LAUNCHES = 3
 """Launches in a row of a job in which no task began an attempt."""
 _JUDGED = "judged.json"
+_NO_START = "a job ended there before it began to work"
 
 
 def is_classified(folder: JobFolder, launch: str) -> bool:
@@ -50,12 +59,20 @@ def classify_losses(
     """
     counts: dict[str, int] = {}
     failed: set[int] = set()
-    for record in folder.attempts(launch):
+    of_launch = folder.attempts(launch)
+    for record in of_launch:
         if record["outcome"] == "running":
             kind = _mark_lost(folder, record, ends.get(str(record.get("scheduler_id")), ""))
             counts[kind] = counts.get(kind, 0) + 1
         if record["outcome"] in ("running", "error"):
             failed.add(record["shard"])
+    if folder.job.layout == "gang":  # its supervisor may have classified attempts already
+        failed |= {record["shard"] for record in of_launch if record["outcome"] == "lost"}
+    if failed - folder.done():
+        _blame_nodes(folder, launch, of_launch)
+    if folder.job.layout == "gang" and folder.intent(launch).get("executor") == "slurm":
+        for attempt in {record["attempt"] for record in of_launch if record["outcome"] == "stopped"}:
+            report_stop(folder, attempt)  # unless its supervisor has, or the attempt has a verdict
     failed -= folder.done() | set(folder.quarantined())
     for shard, records in _by_shard(folder, failed).items():
         if reason := quarantine_reason(records, folder.job.resources):
@@ -65,6 +82,48 @@ def classify_losses(
             folder.quarantine(shard, f"{reason.partition(';')[0]}; {fix}")
     storage.write_atomic(folder.at("submissions", launch, _JUDGED), storage.dump_json(counts))
     return counts
+
+
+def _blame_nodes(folder: JobFolder, launch: str, records: Sequence[Mapping[str, Any]]) -> None:
+    """Exclude the nodes that the failed attempts of a launch point to, before the job is blamed."""
+    on_cluster = folder.intent(launch).get("executor") == "slurm"
+    failed = [record for record in records if record["outcome"] in ("running", "error", "lost")]
+    if folder.job.layout == "gang":
+        judged = {verdict.attempt for verdict in read_verdicts(folder)}
+        for attempt in dict.fromkeys(
+            record["attempt"] for record in failed if record["attempt"] not in judged
+        ):
+            judge_attempt(folder, attempt, StepEnd(), on_cluster=on_cluster)
+    elif on_cluster:
+        for node in sorted(set(bad_hosts(folder.attempts())) & {record["host"] for record in failed}):
+            reason = "several shards failed there and none was done, while other nodes did some"
+            exclude_node(
+                folder.run_url, Exclusion(node=node, reason=reason, job=folder.job.name, evidence=launch)
+            )
+
+
+def blame_idle_launch(folder: JobFolder, launch: str, failed_hosts: Callable[[], Sequence[str]]) -> None:
+    """Exclude the nodes of a launch that ended before any task began, as on a node without the run folder.
+
+    Such a node is always idle, so SLURM would hand it out again.
+    """
+    is_supervised = storage.exists(folder.at("submissions", launch, "supervised.json"))
+    if is_supervised or folder.intent(launch).get("after") or folder.attempt_files.has_begun(launch):
+        return
+    reason = f"{_NO_START}: {folder.output_tail(launch) or 'nothing was printed'}"
+    for node in failed_hosts():
+        exclude_node(
+            folder.run_url, Exclusion(node=node, reason=reason, job=folder.job.name, evidence=launch)
+        )
+
+
+def acquit_idle_launches(folder: JobFolder) -> list[str]:
+    """Clear and return the nodes of the last idle launches: a job that starts nowhere is at fault."""
+    tokens = folder.launch_order()[-MAX_IDLE_LAUNCHES:]
+    exclusions = [each for each in read_exclusions(folder.run_url) if each.evidence[:8] in tokens]
+    for exclusion in exclusions:
+        clear_node(folder.run_url, exclusion.node)
+    return [exclusion.node for exclusion in exclusions]
 
 
 def _by_shard(folder: JobFolder, shards: set[int]) -> dict[int, list[dict[str, Any]]]:
@@ -77,7 +136,9 @@ def _by_shard(folder: JobFolder, shards: set[int]) -> dict[int, list[dict[str, A
 
 def _mark_lost(folder: JobFolder, record: Mapping[str, Any], reported: str) -> str:
     heartbeat = folder.heartbeat(record["launch"], record.get("task", 0))
-    kind = death_class(record, heartbeat, reported, folder.intent(record["launch"]))
+    # The heartbeat of a gang is rank 0's, which shows neither the memory nor the time of another rank.
+    own = None if folder.job.layout == "gang" else heartbeat
+    kind = death_class(record, own, reported, folder.intent(record["launch"]))
     on_shard = heartbeat if heartbeat is not None and heartbeat["shard"] == record["shard"] else None
     outcome = {
         "outcome": "lost",
@@ -97,13 +158,17 @@ def next_resources(folder: JobFolder, shards: Sequence[int], bounded: Resources 
 
 
 def hosts_to_avoid(folder: JobFolder) -> tuple[str, ...]:
-    """Nodes on which attempts at several shards failed, or that ended a gang several times."""
-    is_gang = folder.job.layout == "gang"
-    return tuple((bad_hosts_of_gang if is_gang else bad_hosts)(folder.attempts()))
+    """Nodes that the job's run has excluded, oldest first."""
+    return tuple(excluded_nodes(folder.run_url))
 
 
-def failure_of(folder: JobFolder, refusal: Exception | None, idle: Sequence[Launch]) -> str:
-    """Reason why a job cannot continue; empty if it can. ``idle`` are its launches, if it was given up."""
+def failure_of(
+    folder: JobFolder, refusal: Exception | None, idle: Sequence[Launch], idle_nodes: Sequence[str] = ()
+) -> str:
+    """Reason why a job cannot continue; empty if it can.
+
+    ``idle`` are its launches if it was given up, and ``idle_nodes`` the nodes on which the last ones ended.
+    """
     status = job_status(folder)
     if status.failed and folder.job.layout == "gang":  # it has one shard
         return status.message.removeprefix("shard 0: ")
@@ -112,9 +177,20 @@ def failure_of(folder: JobFolder, refusal: Exception | None, idle: Sequence[Laun
     if refusal:
         return str(refusal)
     if idle:
-        reason = folder.output_tail(idle[-1].token) or "nothing was printed"
-        return (
-            f"{MAX_IDLE_LAUNCHES} launches in a row ended before a task began to work; "
-            f"see {idle[-1].url}: {reason}"
-        )
+        where = f" on {', '.join(idle_nodes)}" if idle_nodes else ""
+        what = f"{MAX_IDLE_LAUNCHES} launches in a row ended before a task began to work{where}"
+        return f"{what}; {_idle_reason(folder, idle[-1])}"
     return "cancelled" if folder.is_cancelled() and status.state != "complete" else ""
+
+
+def _idle_reason(folder: JobFolder, launch: Launch) -> str:
+    if output := folder.output_tail(launch.token):
+        return f"see {launch.url}: {output}"
+    has_log = any(name.endswith(".out") for name in storage.list_names(launch.url))
+    if has_log or folder.intent(launch.token).get("executor") != "slurm":
+        return f"see {launch.url}: nothing was printed"
+    return (
+        f"nothing was printed, and SLURM has not even created its log in {launch.url}. Unless the jobs were "
+        "cancelled in the queue, the compute nodes cannot write there: choose a --run-dir on a file system "
+        "that they share with this host and mount writable, not /tmp or a read-only home"
+    )

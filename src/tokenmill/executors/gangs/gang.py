@@ -1,14 +1,18 @@
 """One rank of a gang: one attempt at the gang's only shard, together with the other ranks.
 
 A segment that finds the shard done or quarantined exits at once. After a signal, ranks save and stop, and the
-next segment or launch resumes from there. An error of one rank ends the attempt for all.
+next segment or launch resumes from there. An error of one rank ends the attempt for all. On SLURM the ranks
+leave it to their supervisor or the driver whether the job has attempts left, since a node may be at fault.
 """
 
+import contextlib
 import logging
 import os
+from collections.abc import Iterator
 
 from tokenmill.executors.attempt import TaskPosition, attempt_name, run_attempt, shard_of
 from tokenmill.executors.failures import OWN
+from tokenmill.executors.leases import Heartbeat
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.stop import Stop
 
@@ -29,14 +33,17 @@ def work_gang(folder: JobFolder, place: TaskPosition, stop: Stop) -> str:
         return "error"
     if place.rank == 0:  # the lease is uncontested; it marks the shard as running
         folder.lease(place.launch, shard.index, {"task": 0, "pid": os.getpid()})
+    if place.rank == 0 and place.step is None:
         close_predecessors(folder, place)
         if reason := folder.quarantine_reason(shard.index):
             folder.quarantine(shard.index, reason)
             return "error"
-    outcome = run_attempt(folder, shard, place, stop.requested)
+    with _heartbeat(folder, place, shard.index):
+        outcome = run_attempt(folder, shard, place, stop.requested)
     _log.info("rank %d: %s", place.rank, outcome)
     if (
         outcome == "error"
+        and not place.on_slurm
         and _is_at_fault(folder, place)
         and (reason := folder.quarantine_reason(shard.index))
     ):
@@ -46,13 +53,22 @@ def work_gang(folder: JobFolder, place: TaskPosition, stop: Stop) -> str:
     return outcome
 
 
+@contextlib.contextmanager
+def _heartbeat(folder: JobFolder, place: TaskPosition, shard: int) -> Iterator[None]:
+    """Let rank 0 show that a gang on SLURM lives, to operators who cannot ask the scheduler."""
+    if place.rank or not place.on_slurm:
+        yield
+        return
+    with Heartbeat(folder, place.launch, 0, place.host) as heartbeat, heartbeat.working_on(shard):
+        heartbeat.beat()
+        yield
+
+
 def _is_at_fault(folder: JobFolder, place: TaskPosition) -> bool:
     """False for a rank that only lost its peers: the driver will classify their failure."""
     name = attempt_name(place, "gang")
-    return any(
-        (record["attempt"], record["rank"]) == (name, place.rank) and record.get("class", "error") in OWN
-        for record in folder.attempts(place.launch)
-    )
+    own = folder.attempts(f"{0:05d}.{name}.rank{place.rank}.")
+    return any(record.get("class", "error") in OWN for record in own)
 
 
 def close_predecessors(folder: JobFolder, place: TaskPosition) -> None:

@@ -24,7 +24,7 @@ from types import FrameType
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.errors import HangError
+from tokenmill.errors import HangError, TokenmillError
 from tokenmill.executors.gangs.pace import TimedActivity
 from tokenmill.executors.job import Task
 
@@ -155,14 +155,21 @@ class _Watchdog:
             faulthandler.dump_traceback_later(_SILENT_POLLS * poll, file=self.descriptor)
             passed = min(time.monotonic() - before, 2 * poll)  # more: the process was suspended meanwhile
             before = time.monotonic()
-            signs = self.signs(last) if self.seconds else 0
+            try:
+                signs = self.signs(last) if self.seconds else 0
+                is_alarmed = self.task.published("alarm") is not None
+            except (OSError, TokenmillError):  # the storage is away, and the watch must outlive that
+                continue
             silent = silent + passed if signs == last and signs else 0.0  # startup has its own deadlines
             last = signs
             reason = self.is_late(passed)
             if self.seconds and silent > self.seconds:
                 reason = f"no progress for {self.seconds:g} s"
-            if reason or self.task.published("alarm"):
-                self.give_up(reason)
+            if reason or is_alarmed:
+                try:
+                    self.give_up(reason)
+                except (OSError, TokenmillError) as error:  # the ranks cannot compare notes, but must end
+                    self.end(hang_error(self.task, f"{reason or 'another rank hangs'}; {error}", []))
                 break
         faulthandler.cancel_dump_traceback_later()
 

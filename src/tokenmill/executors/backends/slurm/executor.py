@@ -23,6 +23,7 @@ from tokenmill.executors.backends.slurm.container import HostView, missing_image
 from tokenmill.executors.backends.slurm.container_faults import check_last_start, image_error
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.mounts import host_view
+from tokenmill.executors.backends.slurm.queued import nodes_of_partitions, update_exclusions
 from tokenmill.executors.backends.slurm.script import (
     NAME_PREFIX,
     LaunchChunk,
@@ -31,11 +32,13 @@ from tokenmill.executors.backends.slurm.script import (
     job_name,
     parts_of,
 )
+from tokenmill.executors.backends.slurm.shape import count_needed_nodes, find_partitions, with_shape
 from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.backends.slurm.states import ends_of, obstacle_of, ran_out_of_memory
 from tokenmill.executors.job import Resources
 from tokenmill.executors.launch import Launch, Obstacle, record_intent
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.nodes.exclusions import affordable
 
 __all__ = ["NAME_PREFIX", "SlurmExecutor", "batch_script", "check_folder", "chunks_of", "job_name"]
 
@@ -86,7 +89,39 @@ class SlurmExecutor:
         return obstacle_of(self._queue.get(launch.token, []))
 
     def _fitted(self, launch: Launch) -> Launch:
-        return replace(launch, resources=limits.fitted(launch.asked, self.site, self._cluster))
+        """The launch as it is requested: within the limits, shaped, and with nodes enough to start."""
+        job, site, cluster = launch.folder.job, self.site, self._cluster
+        resources = limits.fitted(launch.asked, site, cluster)
+        if job.layout == "gang":
+            resources = with_shape(resources, job.name, site, cluster)
+        is_wide = job.layout == "gang" and launch.exclude
+        num_needed = count_needed_nodes(resources, site, cluster) if is_wide else 1
+        exclude = self.affordable_exclusions(resources, launch.exclude, num_needed=num_needed)
+        return replace(launch, resources=resources, exclude=exclude)
+
+    def affordable_exclusions(
+        self, resources: Resources, excluded: Sequence[str], *, num_needed: int
+    ) -> tuple[str, ...]:
+        """The excluded nodes that a job with these resources and so many nodes can do without."""
+        if not excluded:
+            return ()
+        nodes = nodes_of_partitions(find_partitions(resources, self.site, self._cluster))
+        return tuple(affordable(excluded, nodes=nodes, num_needed=num_needed))
+
+    def avoid(self, launches: Sequence[Launch], excluded: Sequence[str], cleared: Sequence[str]) -> bool:
+        """As ``ChoosesNodes.avoid``."""
+        chunks = [(launch, chunk) for launch in launches for chunk in chunks_of(launch, self.max_array_size)]
+        return update_exclusions([job_name(launch, chunk) for launch, chunk in chunks], excluded, cleared)
+
+    def failed_hosts(self, launch: Launch) -> list[str]:
+        """As ``ChoosesNodes.failed_hosts``; from the controller, which remembers a job for ``MinJobAge``."""
+        names = ",".join(job_name(launch, chunk) for chunk in chunks_of(launch, self.max_array_size))
+        command = ["squeue", "--all", "--noheader", "--states=all", f"--name={names}", "--format=%T|%B"]
+        try:
+            rows = [line.strip().partition("|") for line in run_client(command).splitlines()]
+        except SubmissionError:
+            return []
+        return sorted({host for state, _, host in rows if state == "FAILED" and host not in ("", "n/a")})
 
     @cached_property
     def max_array_size(self) -> int:

@@ -50,6 +50,16 @@ def seconds_of(text: str) -> float:
     return 86_400 * int(match[1] or 0) + seconds or math.inf
 
 
+def count_gpus(gres: str, gpu_type: str = "") -> int:
+    """GPUs of a type, or of any, in a list of generic resources.
+
+    >>> count_gpus("gpu:a100:4(S:0-1),gpu:v100:2,shard:8"), count_gpus("gpu:a100:4,gpu:v100:2", "v100")
+    (6, 2)
+    """
+    found = re.findall(r"\bgpu:(?:([^:,(]+):)?(\d+)", gres)
+    return sum(int(count) for kind, count in found if gpu_type in ("", kind))
+
+
 def _number(text: str) -> float:
     """A limit; 0 and words such as UNLIMITED mean none."""
     return int(text) or math.inf if text.isdigit() else math.inf
@@ -91,6 +101,12 @@ class ClusterFacts:
         """Node types: partition, cpus, memory in MiB, gres."""
         lines = _lines("sinfo", "--all", "--exact", "--noheader", "--format=%R|%c|%m|%G")
         return _rows("partition,cpus,memory,gres", lines)
+
+    @functools.cached_property
+    def node_types(self) -> list[Fields]:
+        """As ``nodes``, with the count and the features of each type."""
+        lines = _lines("sinfo", "--all", "--exact", "--noheader", "--format=%R|%c|%m|%G|%D|%f")
+        return _rows("partition,cpus,memory,gres,count,features", lines)
 
     @functools.cached_property
     def associations(self) -> list[Fields]:

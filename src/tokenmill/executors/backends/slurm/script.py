@@ -5,6 +5,8 @@ A gang with several parts is one heterogeneous job, with consecutive ranks::
     #SBATCH ...part 0...        srun --het-group=0 --ntasks=1 ... worker
     #SBATCH hetjob               :   --het-group=1 --ntasks=4 ... worker
     #SBATCH ...part 1...
+
+The batch script of a gang runs ``supervisor``, which runs that ``srun`` as often as the ranks need a restart.
 """
 
 import re
@@ -103,6 +105,8 @@ def batch_script(
     minutes = max(1, -(-launch.asked.time_seconds // 60))
     flags = _flags(launch, chunk, site, parent_ids, previous)
     own = part_flags({**flags, "time": str(minutes)}, first if gang else replace(first, ranks=1), site)
+    if gang:
+        own |= _shape_flags(launch.asked)
     header: Flags = {name: flags[name] for name in ("open-mode", "output", "signal")}  # sites cannot unset
     header["job-name"] = job_name(launch, chunk)
     if not gang:
@@ -133,10 +137,11 @@ def _flags(
         "open-mode": "append",
         "output": f"{escaped(launch.url)}/{output}",
         "signal": f"{notice}@{site.signal_seconds}",
-        # Either SLURM or the driver restarts, never both. SLURM requeues a gang after preemption or node
-        # failure, so it keeps its place in the queue; the driver relaunches a gang that exited by itself,
-        # and all lost shards of an array.
+        # Either SLURM or the driver restarts, never both. SLURM requeues a gang after preemption or the
+        # failure of its batch host; the driver relaunches a gang whose supervisor has given up, and all lost
+        # shards of an array.
         "requeue" if gang else "no-requeue": True,
+        "no-kill": gang and not launch.asked.parts,  # the job outlives a node, and its supervisor decides
         "account": site.account,
         "qos": site.qos,
         "exclude": ",".join(launch.exclude),
@@ -148,6 +153,21 @@ def _flags(
         flags["kill-on-invalid-dep"] = "yes"  # else a child of a failed parent waits for ever
     flags["dependency"] = ",".join(waits)
     return flags
+
+
+def _shape_flags(resources: Resources) -> Flags:
+    """Flags for equally many ranks on each node of a gang, its spare nodes included."""
+    per_node = resources.tasks_per_node
+    if not per_node:
+        return {}
+    num_nodes = max(1, resources.tasks) // per_node + resources.spare_nodes
+    return {"nodes": str(num_nodes), "ntasks": str(num_nodes * per_node), "ntasks-per-node": str(per_node)}
+
+
+def sets_shape(site: Site, *, has_gpus: bool) -> bool:
+    """Whether the site's flags fix the nodes of a gang, or the tasks on each."""
+    flags = flags_of(site, has_gpus=has_gpus)
+    return any(flags.get(name) for name in ("nodes", "ntasks-per-node", "ntasks"))
 
 
 def escaped(path: str) -> str:
@@ -167,13 +187,31 @@ def _command(launch: Launch, chunk: LaunchChunk, site: Site, view: HostView | No
     parts = parts_of(launch.asked)
     if launch.folder.job.layout == "gang":
         words += ["--segment", str(chunk.segment)]
-        return "\n".join(
-            [*gpu_lines(parts, site), "exec " + shlex.join(srun_words(parts, site, words, view))]
-        )
+        srun = shlex.join(srun_words(parts, site, words, view))
+        return "\n".join([*gpu_lines(parts, site), *_supervised(srun, launch, chunk, site)])
     if _has_pyxis(site):
         task = replace(parts[0], ranks=1)
         return "exec " + shlex.join(srun_words([task], replace(site, srun_args=()), words, view))
     return "exec " + shlex.join([*_container_words(parts[0], site, view), *words])
+
+
+def _supervised(srun: str, launch: Launch, chunk: LaunchChunk, site: Site) -> list[str]:
+    """Shell lines that run the srun command of a gang under its supervisor."""
+    python = site.python or sys.executable
+    module = "tokenmill.executors.backends.slurm.supervisor"
+    words = [
+        *(python, "-u", "-m", module, "--job-folder", launch.folder.url, "--launch", launch.token),
+        *("--segment", str(chunk.segment), "--signal-seconds", str(site.signal_seconds)),
+        *("--notice", notice_signal(site.container), "--poll-seconds", f"{site.poll_seconds:g}"),
+        *("--spare-nodes", str(launch.asked.spare_nodes)),
+    ]
+    command = f"exec {shlex.join(words)} -- \\\n    {srun}"
+    if site.container is None:
+        return [command]
+    # The supervisor runs outside of the container, and the nodes of such a site may have no tokenmill there.
+    note = f"{python} cannot import tokenmill on this node, so the ranks are not restarted in the allocation"
+    has_module = shlex.join([python, "-c", f"import {module}"])
+    return [f"{has_module} 2>/dev/null && {command}", f"echo {shlex.quote(note)}", f"exec {srun}"]
 
 
 def _has_pyxis(site: Site) -> bool:

@@ -58,4 +58,9 @@ def ran_out_of_memory(log: Path) -> bool:
     """Whether the tail of a job's log has SLURM's out-of-memory message; works without accounting."""
     with log.open("rb") as file:
         file.seek(max(0, log.stat().st_size - _LOG_BYTES))
-        return _OUT_OF_MEMORY.search(file.read()) is not None
+        return reports_out_of_memory(file.read())
+
+
+def reports_out_of_memory(output: bytes) -> bool:
+    """Whether the output of a job has SLURM's out-of-memory message."""
+    return _OUT_OF_MEMORY.search(output) is not None

@@ -1,0 +1,97 @@
+"""``tokenmill nodes``."""
+
+import getpass
+import sys
+import time
+from dataclasses import asdict
+from typing import Annotated
+
+import typer
+
+from tokenmill import storage
+from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
+from tokenmill.errors import ConfigError
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.slurm.hostlist import expand_hostlist
+from tokenmill.executors.backends.slurm.queued import nodes_of_partitions
+from tokenmill.executors.launch import launches_of
+from tokenmill.executors.nodes.exclusions import (
+    Exclusion,
+    check_node_name,
+    clear_node,
+    exclude_node,
+    excluded_nodes,
+    read_exclusions,
+)
+from tokenmill.executors.run_state import folders_of, read_run
+from tokenmill.operations.tables import print_table
+from tokenmill.values import unknown
+
+__all__ = ["nodes"]
+
+
+@command
+def nodes(
+    run_dir: RunArgument,
+    exclude: Annotated[
+        str,
+        typer.Option(
+            "--exclude",
+            metavar="NODES",
+            help="Avoid these nodes too, such as gpu[03,07]. A running gang leaves them if it has spares.",
+        ),
+    ] = "",
+    clear: Annotated[
+        str, typer.Option("--clear", metavar="NODES", help="Use these nodes again; `all` clears the list.")
+    ] = "",
+    *,
+    placement: PlacementOptions,
+    output: Output,
+) -> None:
+    """List the nodes that a run avoids, with the reasons; add nodes, or clear those that are repaired."""
+    read_run(run_dir)
+    run_url = storage.absolute(run_dir)
+    if exclude or clear:
+        _change(run_url, exclude, clear, load_placement(run_dir, placement))
+    exclusions = read_exclusions(run_url)
+    rows = [
+        (each.node, time.strftime("%Y-%m-%d %H:%M", time.localtime(each.time)), each.job or "-", each.reason)
+        for each in exclusions
+    ]
+
+    def text() -> None:
+        if rows:
+            print_table(["node", "excluded", "job", "reason"], rows)
+        else:
+            print("no node is excluded")
+
+    output.show([asdict(each) for each in exclusions], text, quiet=",".join(each.node for each in exclusions))
+
+
+def _change(run_url: str, exclude: str, clear: str, placement: PlacementOptions) -> None:
+    """Change the list, and pass the change on to the run's queued jobs."""
+    executor = make_executor(placement)
+    if not isinstance(executor, SlurmExecutor):
+        raise ConfigError("only a run on SLURM can choose its nodes", where=run_url, got=executor.name)
+    before = excluded_nodes(run_url)
+    added = expand_hostlist(exclude)
+    cleared = before if clear == "all" else expand_hostlist(clear)
+    known = nodes_of_partitions(None) if added else set()
+    for node in added:
+        check_node_name(node)
+        if known and node not in known:
+            raise unknown("node", node, sorted(known), "--exclude")
+    for node in cleared:
+        if node not in before:
+            raise unknown("excluded node", node, before, "--clear")
+    for node in cleared:
+        clear_node(run_url, node)
+    for node in added:
+        exclude_node(run_url, Exclusion(node=node, reason=f"excluded by {getpass.getuser()}"))
+    folders = [folder for folder in folders_of(run_url).values() if folder.manifest() is None]
+    launches = [launch for folder in folders for launch in launches_of(folder)]
+    if not executor.avoid(launches, excluded_nodes(run_url), cleared):
+        print(
+            "SLURM has not changed the queued jobs; the run's driver or its next start does", file=sys.stderr
+        )

@@ -1,0 +1,315 @@
+"""The supervisor of a gang: the batch script's process, which restarts the ranks inside the allocation.
+
+    check the nodes -> choose nodes -> srun -> done, stopped or cancelled: exit
+          ^                              |
+          +---- judge the attempt <------+ failed
+
+A fault then costs neither the other nodes nor a place in the queue. The job is submitted with ``--no-kill``,
+so SLURM only takes a failed node out of it. The failure of the batch host, where this process runs, still
+ends the job; so while there is a spare node, the batch host is that spare.
+
+It gives the allocation up when too few good nodes are left, when the ranks need more memory, and when the
+job has no attempts left. The next segment or the driver then takes over.
+"""
+
+import argparse
+import contextlib
+import logging
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from types import FrameType
+from typing import TypeVar
+
+from tokenmill import storage
+from tokenmill.errors import SubmissionError, TokenmillError
+from tokenmill.executors import worker
+from tokenmill.executors.attempt import TaskPosition, attempt_name
+from tokenmill.executors.backends.slurm.allocation import Allocation, find_first_exits, read_log, size_of_log
+from tokenmill.executors.backends.slurm.client import run_client
+from tokenmill.executors.backends.slurm.node_choice import NodeChooser
+from tokenmill.executors.backends.slurm.queued import update_exclusions
+from tokenmill.executors.backends.slurm.states import reports_out_of_memory
+from tokenmill.executors.backends.slurm.step_watch import StepWatch
+from tokenmill.executors.failures import is_outage, quarantine_reason
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.nodes.blame import (
+    Verdict,
+    judge_attempt,
+    rank_records,
+    read_verdicts,
+    report_stop,
+    since_progress,
+)
+from tokenmill.executors.nodes.exclusions import excluded_nodes
+from tokenmill.executors.nodes.suspects import StepEnd
+
+__all__ = ["main"]
+
+MAX_PAUSE_SECONDS = 300.0
+MAX_STARTS_WITHOUT_RANKS = 2
+"""Steps in a row in which no rank began, after which the driver has to find out why."""
+_RETRY_SECONDS = 2.0
+_log = logging.getLogger("tokenmill.worker")
+Result = TypeVar("Result")
+
+
+class _EndingError(Exception):
+    """The job ends while the supervisor waits."""
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Entry of a gang's batch script; returns the exit code of a worker."""
+    parser = argparse.ArgumentParser(prog="tokenmill.executors.backends.slurm.supervisor")
+    parser.add_argument("--job-folder", required=True)
+    parser.add_argument("--launch", required=True)
+    parser.add_argument("--segment", type=int, default=0)
+    parser.add_argument("--signal-seconds", type=float, default=0.0)
+    parser.add_argument("--notice", default="USR1", help="signal that makes the ranks save and stop")
+    parser.add_argument("--poll-seconds", type=float, default=10.0)
+    parser.add_argument("--spare-nodes", type=int, default=0)
+    parser.add_argument("srun", nargs="+", help="the command that starts the ranks, after --")
+    worker.log_to_stdout()
+    try:
+        return _Supervisor(parser.parse_args(arguments)).run()
+    except _EndingError:
+        return worker.EXIT_STOPPED
+    except TokenmillError as error:
+        print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
+        return worker.EXIT_FAILED
+
+
+class _Supervisor:
+    def __init__(self, options: argparse.Namespace) -> None:
+        self._options = options
+        self._folder = JobFolder(options.job_folder)
+        self._url = self._folder.at("submissions", options.launch)
+        self._began = time.monotonic()
+        self._deadline = float("inf")
+        self._is_signalled = False
+        self._process: subprocess.Popen[bytes] | None = None
+        self._allocation = Allocation(worker.variable("SLURM_JOB_ID"), lambda: self._is_signalled)
+        self._output = Path(
+            storage.local_path(self._url), f"chunk{options.segment}.{self._allocation.job_id}.out"
+        )
+        self._watch = StepWatch(self._folder, options.launch, options.poll_seconds)
+        self._chooser = NodeChooser(self._folder, options.launch, options.spare_nodes, self._pause)
+        self._attempt = ""
+        self._nodes: list[str] = []
+
+    def run(self) -> int:
+        for number in (signal.SIGTERM, signal.SIGUSR1):
+            signal.signal(number, self._on_signal)
+        self._patiently(self._take_over)
+        try:
+            step = 0
+            while (code := self._start_step(step)) is None:
+                step += 1
+        finally:
+            self._watch.report("ended")
+            self._watch.send_alerts(wait=True)
+        return code
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        self._is_signalled = True
+        if self._process is not None and number == signal.SIGUSR1:  # SLURM sends SIGTERM to srun itself
+            self._process.send_signal(number)
+
+    def _is_ending(self) -> bool:
+        return self._is_signalled or time.monotonic() > self._deadline
+
+    def _pause(self, seconds: float) -> None:
+        """Sleep; raises ``_EndingError`` if the job ends meanwhile."""
+        end = time.monotonic() + seconds
+        while not self._is_ending():
+            if (left := end - time.monotonic()) <= 0:
+                return
+            time.sleep(min(left, _RETRY_SECONDS))
+        raise _EndingError
+
+    def _patiently(self, action: Callable[[], Result]) -> Result:
+        """Repeat an action while the run folder is away or full: the allocation is worth waiting for."""
+        while True:
+            try:
+                return action()
+            except (OSError, TokenmillError) as error:
+                if not is_outage(error):
+                    raise
+                self._watch.note_outage(error)
+            self._chooser.check_own_node(self._allocation.nodes())
+            self._pause(min(_RETRY_SECONDS, self._options.poll_seconds))
+
+    def _take_over(self) -> None:
+        """Read the time limit, and judge an attempt that was killed together with its supervisor."""
+        folder, options = self._folder, self._options
+        limit = float(folder.intent(options.launch).get("time_seconds", folder.job.resources.time_seconds))
+        granted = 60 * -(-limit // 60)  # SLURM counts whole minutes
+        if granted > options.signal_seconds:
+            self._deadline = self._began + granted - options.signal_seconds
+        # The driver blames the batch host of a launch that has left neither this nor an attempt.
+        storage.write_atomic(storage.join(self._url, "supervised.json"), b"{}", durable=False)
+        attempt = self._watch.last_attempt()
+        records = rank_records(folder, attempt) if attempt and not folder.done() else []
+        if _has_failed(records):
+            self._judge(attempt, StepEnd(is_interrupted=True))
+        elif records:
+            report_stop(folder, attempt)
+
+    def _start_step(self, step: int) -> int | None:
+        """Start the ranks once and wait for them; return an exit code, or None if they are to restart."""
+        if (code := self._patiently(self._settled_code)) is not None:
+            return code
+        options = self._options
+        restart = int(worker.variable("SLURM_RESTART_COUNT") or 0)
+        place = TaskPosition(launch=options.launch, segment=options.segment, restart=restart, step=step)
+        attempt = attempt_name(place, "gang")
+        nodes = self._patiently(lambda: self._chooser.choose(self._allocation.nodes, attempt))
+        self._patiently(self._update_segments)
+        if nodes is None:
+            return self._give_up("too few good nodes are left in the allocation")
+        self._attempt, self._nodes = attempt, nodes
+        self._patiently(lambda: self._watch.begin(attempt, nodes, self._chooser.spares))
+        _log.info("attempt %s starts on %s", attempt, ",".join(nodes))
+        log_start = size_of_log(self._output)
+        code = self._run_ranks(step)
+        if code == 0:
+            return worker.EXIT_DONE
+        remaining = self._allocation.nodes()
+        if not remaining:  # the job is cancelled, preempted or over; that is no failure of the attempt
+            return worker.EXIT_STOPPED
+        log = read_log(self._output, log_start)
+        first_nodes, first_exit = find_first_exits(log)
+        end = StepEnd(
+            nodes=tuple(nodes),
+            failed_nodes=tuple(node for node in nodes if node not in remaining),
+            first_nodes=first_nodes,
+            first_exit=first_exit,
+            is_out_of_memory=reports_out_of_memory(log.encode()),
+        )
+        return self._patiently(lambda: self._after_step(code, end))
+
+    def _run_ranks(self, step: int) -> int:
+        """Run srun, and ask the ranks to stop if there is a reason; return its exit code."""
+        command = _step_command(self._options.srun, step, self._nodes if self._options.spare_nodes else ())
+        is_asked = False
+        with subprocess.Popen(command) as self._process:
+            while True:
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    return self._process.wait(self._options.poll_seconds)
+                # SLURM's own notice is lost if it came between two steps.
+                should_stop = self._watch.poll() or (step > 0 and time.monotonic() > self._deadline)
+                if should_stop and not is_asked:
+                    is_asked = self._allocation.signal_steps(self._options.notice)
+
+    def _after_step(self, code: int, end: StepEnd) -> int | None:
+        """Decide what follows an attempt that did not succeed; as ``_start_step``."""
+        self._watch.check_storage()
+        if (settled := self._settled_code()) is not None:
+            return settled
+        records = rank_records(self._folder, self._attempt)
+        has_stopped = code == worker.EXIT_STOPPED or any(record["outcome"] == "stopped" for record in records)
+        if has_stopped and not _has_failed(records) and not end.failed_nodes:
+            return self._after_stop()
+        verdict = self._judge(self._attempt, replace(end, is_outage=self._watch.saw_outage))
+        if (settled := self._settled_code()) is not None:
+            return settled
+        if verdict.kind == "oom":
+            self._cancel_segments()  # they ask for the same memory
+            return self._give_up("the ranks need more memory")
+        streak = since_progress(read_verdicts(self._folder))
+        last = streak[-MAX_STARTS_WITHOUT_RANKS:]
+        has_no_ranks = all(each.progress is None and not each.excluded for each in last)
+        if has_no_ranks and len(last) == MAX_STARTS_WITHOUT_RANKS and verdict.kind != "storage":
+            return self._give_up("no rank begins")
+        self._watch.report("restarting", f"the last attempt ended {verdict.text}")
+        self._watch.send_alerts()
+        self._pause(_backoff(streak, self._options.poll_seconds))
+        return None
+
+    def _after_stop(self) -> int | None:
+        """Report ranks that saved and stopped; they restart here only if a node was to be replaced."""
+        if self._watch.replaced_nodes and not self._is_ending():
+            report_stop(
+                self._folder, self._attempt, f"to replace {self._watch.replaced_nodes} with a spare node"
+            )
+            return None
+        report_stop(self._folder, self._attempt)
+        return worker.EXIT_STOPPED
+
+    def _judge(self, attempt: str, end: StepEnd) -> Verdict:
+        """Judge a failed attempt, and quarantine the job if that was its last."""
+        folder = self._folder
+        verdict = judge_attempt(folder, attempt, end)
+        _log.warning("attempt %s ended %s", attempt, verdict.text)
+        streak = since_progress(read_verdicts(folder))
+        records = [record for each in streak for record in rank_records(folder, each.attempt)]
+        if reason := quarantine_reason(records, folder.job.resources):
+            folder.quarantine(0, reason)
+        return verdict
+
+    def _settled_code(self) -> int | None:
+        """Return the exit code for a job that needs no more attempts; None if it does."""
+        folder = self._folder
+        if folder.done():
+            folder.publish_manifest()
+            return worker.EXIT_DONE
+        is_cancelled = folder.is_cancelled()
+        if not (is_cancelled or folder.quarantined()):
+            return None
+        self._cancel_segments()
+        return worker.EXIT_STOPPED if is_cancelled else worker.EXIT_FAILED
+
+    def _later_segments(self) -> list[str]:
+        """Return the names of the queued segments that follow this one."""
+        numbers = range(self._options.segment + 1, self._folder.job.resources.segments)
+        urls = [storage.join(self._url, f"receipt{number}.json") for number in numbers]
+        return [storage.read_json(url)["name"] for url in urls if storage.exists(url)]
+
+    def _update_segments(self) -> None:
+        if excluded := excluded_nodes(self._folder.run_url):
+            update_exclusions(self._later_segments(), excluded)
+
+    def _cancel_segments(self) -> None:
+        for name in reversed(self._later_segments()):  # else each would release the next
+            with contextlib.suppress(SubmissionError):  # a segment that stays finds the same and ends
+                run_client(["scancel", "--me", f"--name={name}"])
+
+    def _give_up(self, reason: str) -> int:
+        _log.warning("this submission ends: %s", reason)
+        return worker.EXIT_FAILED
+
+
+def _has_failed(records: Sequence[dict[str, object]]) -> bool:
+    return any(record["outcome"] in ("running", "error", "lost") for record in records)
+
+
+def _step_command(srun: Sequence[str], step: int, nodes: Sequence[str]) -> list[str]:
+    """Return the srun command of a step, on these nodes if some are given."""
+    command: list[str] = []
+    for word in srun:
+        if word in ("srun", ":") and (not command or word == ":"):
+            # Without --overlap, srun waits for the remains of the last step, for ever on a dead node.
+            command += [word, *(["--overlap"] if step else [])]
+        elif word == "--segment":  # every component of a heterogeneous job has a worker's command
+            command += ["--step", str(step), word]
+        else:
+            command.append(word)
+    if nodes:
+        command[1:1] = [f"--nodes={len(nodes)}", f"--nodelist={','.join(nodes)}"]
+    return command
+
+
+def _backoff(streak: Sequence[Verdict], poll_seconds: float) -> float:
+    """Return the pause before a restart: none at first, then growing while the storage keeps failing."""
+    num_waits = sum(verdict.kind in ("storage", "disk", "network") for verdict in streak) - 1
+    if num_waits < 1 or streak[-1].kind not in ("storage", "disk", "network"):
+        return 0.0
+    return min(MAX_PAUSE_SECONDS, poll_seconds * 2.0**num_waits)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,68 @@
+"""The driver's patience with a run folder that is away or full, as when a file server fails over."""
+
+import logging
+import time
+from collections.abc import Callable
+
+from tokenmill.executors.events import Event, EventKind, record_event
+from tokenmill.executors.failures import error_class, is_outage
+
+__all__ = ["Outage"]
+
+MAX_OUTAGE_SECONDS = 12 * 3600.0
+"""Patience of a driver on a cluster, whose jobs may outlive the outage; it covers a night without staff."""
+MAX_LOCAL_OUTAGE_SECONDS = 120.0
+"""Patience of a driver whose own processes do the work, and fail from the same errors."""
+_log = logging.getLogger("tokenmill.driver")
+
+
+class Outage:
+    """Decides whether the driver waits out an error, and reports the beginning and the end of the wait.
+
+    The first warning carries its event as the log record's attribute ``event``, so that a handler can send
+    the alert while the run folder is of no use.
+
+    Args:
+        run_url: folder of the run.
+        queues: whether the jobs run without the driver.
+        clock: monotonic seconds.
+    """
+
+    def __init__(
+        self,
+        run_url: str,
+        *,
+        queues: bool,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._run_url = run_url
+        self._max_seconds = MAX_OUTAGE_SECONDS if queues else MAX_LOCAL_OUTAGE_SECONDS
+        self._clock = clock
+        self._began = 0.0
+        self._event: Event | None = None
+
+    @property
+    def is_on(self) -> bool:
+        """Whether the driver is waiting for the run folder."""
+        return self._event is not None
+
+    def tolerates(self, error: BaseException, *, waits_for_space: bool) -> bool:
+        """Return whether the driver should try again after an error."""
+        is_full = error_class(error) == "disk"
+        if not is_outage(error) or (is_full and not waits_for_space):
+            return False
+        if self._event is None:
+            self._began = self._clock()
+            what = "is full or over its quota" if is_full else "cannot be reached"
+            cause = getattr(error, "got", "") or str(error)
+            text = f"the run folder {what} ({cause}); the driver waits for it"
+            kind: EventKind = "low_disk" if is_full else "storage_outage"
+            self._event = Event(kind=kind, text=text, key=f"driver {time.time()}")
+            _log.warning("%s", text, extra={"event": self._event})
+        return self._clock() - self._began < self._max_seconds
+
+    def end(self) -> None:
+        """Report that the run folder works again, if it did not."""
+        if self._event is not None and record_event(self._run_url, self._event):
+            _log.warning("the run folder is back after %.0f s", self._clock() - self._began)
+            self._event = None

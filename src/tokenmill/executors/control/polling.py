@@ -1,0 +1,85 @@
+"""The driver's loop: ticks with pauses between, which outlive a run folder that is away for a while."""
+
+import contextlib
+import time
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from tokenmill import storage
+from tokenmill.errors import TokenmillError
+from tokenmill.executors.control.background_reports import with_reports
+from tokenmill.executors.control.outage import Outage
+from tokenmill.executors.launch import Executor
+from tokenmill.executors.run_state import JobStatus
+
+__all__ = ["poll_until_done"]
+
+_MAX_PAUSE_SECONDS = 30.0
+_PAUSE_FACTOR = 3.0
+"""Ratio of the pause to the duration of a poll, which is a hundred requests on an object store."""
+_STORE_PAUSE_SECONDS = 2.0
+"""Minimum pause for runs on an object store, where every poll costs money."""
+
+
+class _Driver(Protocol):
+    """The part of ``driver.Driver`` that the loop uses."""
+
+    executor: Executor
+    launch_seconds: float
+
+    def tick(self) -> bool: ...
+    def statuses(self) -> list[JobStatus]: ...
+    def recover(self) -> None: ...
+    def has_gang_on_cluster(self) -> bool: ...
+    def end_leftovers(self) -> None: ...
+    def cancel(self) -> None: ...
+
+
+def poll_until_done(
+    driver: _Driver,
+    run_url: str,
+    on_change: Callable[[Sequence[JobStatus]], None],
+    should_detach: Callable[[], bool] | None,
+) -> None:
+    """Tick until nothing is left to do or ``should_detach`` returns true; arguments as in ``run_recipe``."""
+    try:
+        if _poll(driver, run_url, on_change, should_detach) and not driver.executor.queues:
+            driver.end_leftovers()
+    except BaseException:
+        if not driver.executor.queues:  # a queue continues without its driver; processes do not
+            driver.cancel()
+        with contextlib.suppress(OSError, TokenmillError):  # it must not hide the first error
+            on_change(driver.statuses())
+        raise
+    on_change(driver.statuses())
+
+
+def _poll(
+    driver: _Driver,
+    run_url: str,
+    on_change: Callable[[Sequence[JobStatus]], None],
+    should_detach: Callable[[], bool] | None,
+) -> bool:
+    """Return True when nothing is left to do, and False to detach."""
+    executor = driver.executor
+    min_pause = max(executor.poll_seconds, 0.0 if storage.is_local(run_url) else _STORE_PAUSE_SECONDS)
+    tick = with_reports(driver.tick, lambda: on_change(driver.statuses()), executor)
+    outage = Outage(run_url, queues=executor.queues)
+    while True:
+        began = time.monotonic()
+        driver.launch_seconds = 0.0
+        try:
+            if outage.is_on:
+                driver.recover()
+            is_busy = tick()
+            outage.end()
+            if not is_busy:
+                return True
+            on_change(driver.statuses())
+        except (OSError, TokenmillError) as error:
+            if not outage.tolerates(error, waits_for_space=driver.has_gang_on_cluster()):
+                raise
+        if should_detach is not None and should_detach() and not outage.is_on:
+            return False
+        poll_seconds = time.monotonic() - began - driver.launch_seconds
+        time.sleep(max(min_pause, min(_MAX_PAUSE_SECONDS, _PAUSE_FACTOR * poll_seconds)))

@@ -1,0 +1,10 @@
+"""Faulty nodes: which node a failure is blamed on, and the nodes that a run avoids.
+
+    a gang fails -> suspects (which ranks ended first) -> blame (node or job) -> exclusions (of the run)
+
+>>> from tokenmill.executors.nodes.exclusions import affordable
+>>> affordable(["n2", "n3"], nodes={"n1", "n2", "n3"}, num_needed=2)
+['n3']
+"""
+
+__all__: list[str] = []

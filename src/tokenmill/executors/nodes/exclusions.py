@@ -1,0 +1,114 @@
+"""The nodes that a run avoids, in all its jobs and until an operator clears them.
+
+<run>/nodes/<node>.json
+"""
+
+import re
+import time
+from collections.abc import Sequence, Set
+from dataclasses import asdict, dataclass, field
+
+from tokenmill import storage
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.events import Event, record_event
+
+__all__ = [
+    "Exclusion",
+    "affordable",
+    "check_node_name",
+    "clear_node",
+    "exclude_node",
+    "excluded_nodes",
+    "read_exclusions",
+]
+
+_NODE_NAME = re.compile(r"\w[\w.-]*", re.ASCII)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Exclusion:
+    """A node that the run avoids."""
+
+    node: str
+    """The scheduler's name of the node."""
+    reason: str
+    job: str = ""
+    """Job that failed there; empty if an operator excluded the node."""
+    evidence: str = ""
+    """Name of the attempt or the launch that failed there."""
+    time: float = field(default_factory=time.time)
+    """Seconds since the epoch."""
+
+
+def check_node_name(node: str) -> None:
+    """Raise ``ConfigError`` for a name that is unsafe in a path or in a batch script."""
+    if not _NODE_NAME.fullmatch(node):
+        raise ConfigError(
+            "not the name of a node",
+            expected="letters, digits, dots, _ and -, as `sinfo --Node` prints them",
+            got=repr(node),
+        )
+
+
+def exclude_node(run_url: str, exclusion: Exclusion) -> None:
+    """Record that the run avoids a node, and raise the alert; an earlier record of the node is replaced."""
+    check_node_name(exclusion.node)
+    if not run_url:  # a job folder outside of any run
+        return
+    storage.write_atomic(_url(run_url, exclusion.node), storage.dump_json(asdict(exclusion), indent=1))
+    event = Event(
+        kind="excluded_node",
+        text=f"node {exclusion.node} is excluded from the run: {exclusion.reason}",
+        job=exclusion.job,
+        key=f"{exclusion.node} {exclusion.evidence or exclusion.time}",
+        details={"host": exclusion.node},
+    )
+    record_event(run_url, event)
+
+
+def clear_node(run_url: str, node: str) -> None:
+    """Let the run use a node again."""
+    check_node_name(node)
+    if run_url:
+        storage.remove(_url(run_url, node))
+
+
+def read_exclusions(run_url: str) -> list[Exclusion]:
+    """Return the exclusions of a run, oldest first."""
+    exclusions = []
+    for name in storage.list_names(storage.join(run_url, "nodes")) if run_url else ():
+        url = storage.join(run_url, "nodes", name)
+        try:
+            if name.endswith(".json"):
+                exclusions.append(Exclusion(**storage.read_json(url)))
+        except InputError:
+            if storage.exists(url):  # else it was cleared a moment ago
+                raise
+    return sorted(exclusions, key=lambda exclusion: (exclusion.time, exclusion.node))
+
+
+def excluded_nodes(run_url: str) -> list[str]:
+    """Return the names of the excluded nodes, oldest first."""
+    return [exclusion.node for exclusion in read_exclusions(run_url)]
+
+
+def affordable(excluded: Sequence[str], *, nodes: Set[str], num_needed: int) -> list[str]:
+    """Return the excluded nodes that a job can do without.
+
+    A job that excludes too many nodes could never start. So the nodes that have been excluded for the
+    longest time, which are the likeliest to have been repaired, are used again.
+
+    Args:
+        excluded: names, oldest first.
+        nodes: all nodes that the job could run on; empty if they are unknown.
+        num_needed: nodes that the job takes.
+    """
+    if not nodes:
+        return list(excluded)
+    known = [node for node in excluded if node in nodes]  # SLURM refuses a name that it does not know
+    num_lacking = num_needed - (len(nodes) - len(known))
+    return known[max(0, num_lacking) :]
+
+
+def _url(run_url: str, node: str) -> str:
+    return storage.join(run_url, "nodes", f"{node}.json")

@@ -1,0 +1,130 @@
+"""The cause of a gang's failed attempt, and the nodes that it points to: a pure function of the evidence.
+
+When one rank fails, all others fail too, so the evidence is ranked:
+
+1. The scheduler has lost a node.
+2. A rank found its own node faulty.
+3. The hang watchdog named the ranks that the others wait for.
+4. A rank raised an error of its own, unlike those that only lost their peers.
+5. The ranks that ended first, by the scheduler's output.
+6. The nodes whose ranks never began, or recorded no end.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from tokenmill.executors.failures import CLASSES, NOT_THE_NODE
+
+__all__ = ["Cause", "StepEnd", "find_cause", "summary"]
+
+MAX_SUMMARY_CHARACTERS = 400
+Record = Mapping[str, Any]
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepEnd:
+    """The scheduler's view of how an attempt ended; everything is empty where it is unknown."""
+
+    nodes: tuple[str, ...] = ()
+    """Nodes on which the ranks were started."""
+    failed_nodes: tuple[str, ...] = ()
+    """Those that the scheduler has lost."""
+    first_nodes: tuple[str, ...] = ()
+    """Those whose ranks ended before the scheduler ended the others."""
+    first_exit: str = ""
+    """The scheduler's words for that end, such as ``Segmentation fault``."""
+    is_outage: bool = False
+    """Whether the run folder was away or full meanwhile, which explains any failure."""
+    is_out_of_memory: bool = False
+    """Whether the scheduler has killed a rank for its memory."""
+    is_interrupted: bool = False
+    """Whether the whole submission ended under the ranks, so that their records blame no node."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Cause:
+    """The reason for which an attempt failed."""
+
+    kind: str
+    """Failure class; see ``failures``."""
+    error: str
+    """One line, which does not name the node if the same error could recur on another."""
+    nodes: tuple[str, ...] = ()
+    """Nodes under suspicion; none if the failure is not one of some nodes."""
+    is_certain: bool = False
+    """Whether one such failure is enough to exclude them."""
+
+
+def summary(error: str) -> str:
+    """Return an error with its details on one line of limited length."""
+    lines = [line.strip() for line in error.splitlines() if not line.startswith(("  where:", "  fix:"))]
+    return "; ".join(filter(None, lines))[:MAX_SUMMARY_CHARACTERS]
+
+
+def find_cause(records: Sequence[Record], end: StepEnd) -> Cause:
+    """Return the cause of an attempt that failed, given the records of its ranks."""
+    failed = [record for record in records if record["outcome"] in ("error", "lost", "running")]
+    own = [record for record in failed if _has_own_error(record)]
+    worst = min(own, key=lambda record: CLASSES.index(record.get("class") or "error"), default=None)
+    if end.failed_nodes:
+        return Cause(kind="node", error="the node failed", nodes=end.failed_nodes)
+    if end.is_out_of_memory:
+        return Cause(kind="oom", error="a rank ran out of memory")
+    if any(record.get("class") == "disk" for record in own):
+        return Cause(kind="disk", error="the disk or the quota is full")
+    if end.is_outage:
+        return Cause(kind="storage", error="the run folder could not be written")
+    nodes = {*end.nodes, *(str(record["host"]) for record in records)}
+    if worst is None:
+        return _cause_without_error(records, end, nodes)
+    kind = str(worst.get("class") or "error")
+    culprits = [record for record in own if (record.get("class") or "error") == kind]
+    if kind == "hang":
+        named = {rank for record in records for rank in record.get("hangs", ())}
+        culprits = [record for record in records if record["rank"] in named]
+    suspects = _hosts(culprits)
+    # A faulty GPU is blamed even if the gang has one node. Any other error must spare some node.
+    is_local = len(suspects) < len(nodes) or (kind == "hardware" and len(nodes) == 1)
+    return Cause(
+        kind=kind,
+        error=summary(str(worst.get("error", ""))),
+        nodes=suspects if is_local and kind not in NOT_THE_NODE else (),
+        is_certain=kind == "hardware",
+    )
+
+
+def _has_own_error(record: Record) -> bool:
+    return record["outcome"] == "error" and not str(record.get("error")).startswith(
+        ("GangError", "StartError")
+    )
+
+
+def _cause_without_error(records: Sequence[Record], end: StepEnd, nodes: set[str]) -> Cause:
+    """Return the cause of an attempt in which no rank recorded an error of its own."""
+    reported = next((str(record["class"]) for record in records if record["outcome"] == "lost"), "")
+    if reported in (*NOT_THE_NODE, "oom"):
+        return Cause(kind=reported, error=f"the scheduler ended it ({reported})")
+    if end.is_interrupted:
+        return Cause(
+            kind="lost", error="its submission was requeued, preempted or killed, or lost its batch host"
+        )
+    began = set(_hosts(records))
+    silent = set(_hosts(record for record in records if record["outcome"] in ("running", "lost")))
+    first = set(end.first_nodes) & (silent | (nodes - began))
+    suspects = first or nodes - began or silent
+    if not suspects:  # every rank has only lost its peers
+        errors = (str(record["error"]) for record in records if record["outcome"] == "error")
+        return Cause(kind="lost", error=summary(next(errors, "its ranks ended")))
+    has_begun = bool(suspects & began)
+    what = "a rank ended unexpectedly" if has_begun else "its ranks did not start"
+    return Cause(
+        kind=reported or ("killed" if has_begun else "launch"),
+        error=f"{what} ({end.first_exit})" if first and end.first_exit else what,
+        nodes=tuple(sorted(suspects)) if len(suspects) < len(nodes) else (),
+        is_certain=not has_begun,
+    )
+
+
+def _hosts(records: Iterable[Record]) -> tuple[str, ...]:
+    return tuple(sorted({str(record["host"]) for record in records}))
