@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tokenmill.errors import GangError, HangError, InputError, StartError, StorageError, WorldError
+from tokenmill.errors import GangError, HangError, InputError, NodeError, StartError, StorageError, WorldError
 from tokenmill.executors.failures import (
     CLASSES,
     LOST,
@@ -38,7 +38,12 @@ def wrapped(number: int) -> StorageError:
         (InputError("x"), "mistake"),
         (OSError(errno.ENOSPC, "x"), "disk"),
         (wrapped(errno.EDQUOT), "disk"),
-        (wrapped(errno.EIO), "error"),
+        (wrapped(errno.EIO), "storage"),
+        (wrapped(errno.ESTALE), "storage"),
+        (wrapped(errno.EACCES), "error"),
+        (NodeError("x"), "hardware"),
+        (RuntimeError("CUDA error: uncorrectable ECC error encountered"), "hardware"),
+        (RuntimeError("CUDA error: an illegal memory access was encountered"), "error"),
         (ValueError("x"), "error"),
         (GangError("a rank is gone"), "lost"),
         (WorldError("x"), "mistake"),

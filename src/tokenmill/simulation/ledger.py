@@ -131,7 +131,8 @@ class SimulatedFolder(JobFolder):
         """Records of attempts, by shard and start."""
         self.reads += 1
         if part.endswith("."):
-            tries = self.by_shard.get(int(part[:-1]), [])
+            shard, _, attempt = part[:-1].partition(".")
+            tries = [each for each in self.by_shard.get(int(shard), []) if attempt in ("", each["attempt"])]
         else:
             tries = [record for record in self.tries.values() if part in str(record["attempt"])]
         self.reads += len(tries)

@@ -88,6 +88,14 @@ class Gates:
         assert len(controller_names(str(run))) >= 2
         assert sum(record["outcome"] != "done" for record in attempts(run, "upper")) >= 1
 
+    def test_a_detached_run_continues_to_its_end(self, text_folder: Path, tmp_path: Path) -> None:
+        run = tmp_path / "run"
+        site = prepare(text_folder, run, shards=2, tasks=1, kill_flag=str(tmp_path / "flag"))
+        (tmp_path / "flag").touch()  # the only task dies, so the first submission cannot be enough
+        invoke("resume", str(run), "--executor", "slurm", "--site", str(site), "--detach")
+        wait_for(run, "complete")
+        assert len(list(run.glob("jobs/upper-*/submissions/*"))) == 2
+
     def test_a_failed_run_ends_its_gates(self, text_folder: Path, tmp_path: Path) -> None:
         run = tmp_path / "run"
         site = prepare(text_folder, run, shards=6, tasks=2, fail_on="line 0 000")
@@ -100,7 +108,7 @@ class Gates:
         while not any(wanted in path.read_text() for path in run.glob("controllers/*/*.out")):
             assert time.monotonic() < deadline, [p.read_text() for p in run.glob("controllers/*/*.out")]
             time.sleep(0.2)
-        assert len(controller_names(str(run))) <= 2
+        assert len(list(run.glob("controllers/*/*.out"))) <= 2
 
 
 class TestFakeSlurm(Gates):
@@ -112,6 +120,20 @@ class TestFakeSlurm(Gates):
 @pytest.mark.slurm
 @pytest.mark.usefixtures("real_slurm")
 class TestRealSlurm(Gates):
+    def test_the_standby_replaces_a_killed_controller(self, text_folder: Path, tmp_path: Path) -> None:
+        run = tmp_path / "run"
+        site = prepare(text_folder, run, shards=4, tasks=1, seconds=1.0)
+        invoke("resume", str(run), "--executor", "slurm", "--site", str(site), "--controller", "job")
+        deadline = time.monotonic() + 60
+        while not (run / "driver.json").exists():
+            assert time.monotonic() < deadline, "the controller job did not start"
+            time.sleep(0.02)
+        os.kill(storage.read_json(str(run / "driver.json"))["pid"], 9)
+        while not (run / "report.json").exists() or len(list(run.glob("controllers/*/*.out"))) < 2:
+            assert time.monotonic() < deadline, "no standby took over"
+            time.sleep(0.1)
+        wait_for(run, "complete")
+
     def test_a_driver_near_its_limit_hands_over(self, text_folder: Path, tmp_path: Path) -> None:
         run_recipe(make_recipe(text_folder, shards=20, tasks=2), str(tmp_path / "reference"), LocalExecutor())
         run = tmp_path / "run"
@@ -126,4 +148,4 @@ class TestRealSlurm(Gates):
         os.kill(first["pid"], 10)  # USR1: as SLURM does before the time limit
         wait_for(run, "complete")
         assert outputs(run) == outputs(tmp_path / "reference")
-        assert len(controller_names(str(run))) == 2
+        assert len(list(run.glob("controllers/*/*.out"))) == 2, "no standby has started"

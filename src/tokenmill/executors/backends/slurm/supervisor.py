@@ -15,6 +15,8 @@ job has no attempts left. The next segment or the driver then takes over.
 import argparse
 import contextlib
 import logging
+import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -73,9 +75,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--poll-seconds", type=float, default=10.0)
     parser.add_argument("--spare-nodes", type=int, default=0)
     parser.add_argument("srun", nargs="+", help="the command that starts the ranks, after --")
+    options = parser.parse_args(arguments)
     worker.log_to_stdout()
+    is_job = bool(worker.variable("SLURM_JOB_ID"))
+    if not is_job or shutil.which("squeue") is None:
+        if is_job:
+            _log.warning("squeue is not on PATH here, so the ranks are not restarted in the allocation")
+        os.execvp(options.srun[0], options.srun)  # noqa: S606 - the batch script's own command
     try:
-        return _Supervisor(parser.parse_args(arguments)).run()
+        return _Supervisor(options).run()
     except _EndingError:
         return worker.EXIT_STOPPED
     except TokenmillError as error:

@@ -11,6 +11,7 @@
 #SBATCH --job-name=tokenmill-train-00000000-c0
 #SBATCH --kill-on-invalid-dep=yes
 #SBATCH --mem-per-cpu=7629M
+#SBATCH --no-kill
 #SBATCH --ntasks=4
 #SBATCH --open-mode=append
 #SBATCH --output='/scratch/run 1/100%%/jobs/train-0123456789/submissions/00000000/chunk0.%j.out'
@@ -29,4 +30,5 @@ export OMP_NUM_THREADS=1
 # command
 export SUBMITIT_EXECUTOR=slurm
 unset ${!SLURM_GPUS_PER_TASK*} ${!SLURM_TRES_PER_TASK*} ${!SLURM_TRES_BIND*}
-exec srun --export=ALL --kill-on-bad-exit=1 --ntasks=4 --cpus-per-task=8 --mpi=none /opt/python/bin/python -u -m tokenmill.executors.worker --job-folder '/scratch/run 1/100%/jobs/train-0123456789' --launch 00000000 --first-task 0 --num-tasks 4 --signal-seconds 90 --segment 0
+exec /opt/python/bin/python -u -m tokenmill.executors.backends.slurm.supervisor --job-folder '/scratch/run 1/100%/jobs/train-0123456789' --launch 00000000 --segment 0 --signal-seconds 90 --notice USR1 --poll-seconds 10 --spare-nodes 0 -- \
+    srun --export=ALL --kill-on-bad-exit=1 --ntasks=4 --cpus-per-task=8 --mpi=none /opt/python/bin/python -u -m tokenmill.executors.worker --job-folder '/scratch/run 1/100%/jobs/train-0123456789' --launch 00000000 --first-task 0 --num-tasks 4 --signal-seconds 90 --segment 0

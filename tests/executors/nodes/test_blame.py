@@ -1,0 +1,128 @@
+"""Which node a failed attempt of a gang is blamed on, and when the job is blamed instead."""
+
+import pytest
+
+from tokenmill.executors.events import read_events
+from tokenmill.executors.graph import lay_out, write_run
+from tokenmill.executors.job import Job, Recipe, Resources, Sharding
+from tokenmill.executors.nodes.blame import judge_attempt
+from tokenmill.executors.nodes.exclusions import affordable, excluded_nodes
+from tokenmill.executors.nodes.suspects import StepEnd, find_cause
+
+PEER = {"outcome": "error", "class": "lost", "error": "GangError: a rank is gone"}
+KILLED = {"outcome": "running"}
+BUG = {"outcome": "error", "class": "error", "error": "ValueError: bad"}
+ECC = {"outcome": "error", "class": "hardware", "error": "RuntimeError: uncorrectable ECC error"}
+HANG = {"outcome": "error", "class": "hang", "error": "HangError: the gang hangs", "hangs": [1]}
+FULL = {"outcome": "error", "class": "disk", "error": "StorageError: full"}
+MISTAKE = {"outcome": "error", "class": "mistake", "error": "ConfigError: bad"}
+NODES = ("a", "b", "c")
+
+
+def ranks(*outcomes, hosts=NODES, attempt="0a-s0r0", progress=()):
+    common = {
+        "shard": 0,
+        "attempt": attempt,
+        "launch": "0a",
+        "world_size": len(outcomes),
+        "progress": list(progress),
+    }
+    return [
+        {**common, "rank": rank, "host": hosts[rank], "started": float(len(attempt)), **outcome}
+        for rank, outcome in enumerate(outcomes)
+        if outcome is not None
+    ]
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "end", "expected"),
+    [
+        ((KILLED, ECC, PEER), {}, ("hardware", ("b",), True)),
+        ((KILLED, BUG, KILLED), {}, ("error", ("b",), False)),
+        ((BUG, BUG, BUG), {}, ("error", (), False)),
+        ((ECC, ECC, ECC), {}, ("hardware", (), True)),
+        ((MISTAKE, PEER, PEER), {}, ("mistake", (), False)),
+        ((HANG, KILLED, HANG), {}, ("hang", ("b",), False)),
+        ((PEER, KILLED, PEER), {}, ("killed", ("b",), False)),
+        ((KILLED, KILLED, KILLED), {"first_nodes": ("c",)}, ("killed", ("c",), False)),
+        ((KILLED, KILLED, KILLED), {}, ("killed", (), False)),
+        ((PEER, KILLED, KILLED), {"first_nodes": ("a",), "failed_nodes": ("c",)}, ("node", ("c",), False)),
+        ((PEER, None, PEER), {}, ("launch", ("b",), True)),
+        ((None, None, None), {"first_nodes": ("b",)}, ("launch", ("b",), True)),
+        ((BUG, None, None), {}, ("error", ("a",), False)),
+        ((PEER, BUG, PEER), {"is_outage": True}, ("storage", (), False)),
+        ((PEER, FULL, PEER), {}, ("disk", (), False)),
+        ((PEER, KILLED, PEER), {"is_out_of_memory": True}, ("oom", (), False)),
+        ((PEER, KILLED, PEER), {"is_interrupted": True}, ("lost", (), False)),
+    ],
+)
+def test_the_cause_of_an_attempt(outcomes, end, expected):
+    cause = find_cause(ranks(*outcomes), StepEnd(nodes=NODES, **end))
+    assert (cause.kind, cause.nodes, cause.is_certain) == expected
+
+
+@pytest.fixture
+def folder(tmp_path):
+    job = Job(
+        name="g",
+        entry="gang_entries.faulty",
+        layout="gang",
+        sharding=Sharding(mode="whole"),
+        resources=Resources(tasks=2),
+    )
+    recipe = Recipe(name="r", inputs={}, jobs=(job,))
+    nodes = lay_out(recipe, str(tmp_path))
+    write_run(recipe, str(tmp_path), nodes)
+    return nodes["g"].folder
+
+
+def fail(folder, outcome, host, progress=()):
+    """Let the rank on a host fail; return why the job is given up, if it is."""
+    attempt = f"0a-s0r0n{'1' * (len(folder.attempts()) // 2 + 1)}"
+    for record in ranks(PEER, outcome, hosts=("good", host), attempt=attempt, progress=progress):
+        folder.write_attempt(record)
+    judge_attempt(folder, attempt, StepEnd())
+    return folder.quarantine_reason(0)
+
+
+def test_a_node_is_suspected_for_the_whole_run(folder):
+    assert not fail(folder, BUG, "b")
+    assert excluded_nodes(folder.run_url) == []
+    folder.release()  # as resume does
+    assert not fail(folder, KILLED, "b", progress=["step-000100"])
+    assert excluded_nodes(folder.run_url) == ["b"]
+
+
+def test_the_same_error_after_progress_is_another_node_s(folder):
+    assert not fail(folder, BUG, "b")
+    assert not fail(folder, BUG, "b")
+    assert not fail(folder, BUG, "c", progress=["step-000100"])
+    assert excluded_nodes(folder.run_url) == ["b"]
+
+
+def test_a_fault_of_every_node_ends_the_job_and_clears_the_nodes(folder):
+    assert not fail(folder, ECC, "b")
+    assert not fail(folder, ECC, "c")
+    assert excluded_nodes(folder.run_url) == ["b", "c"]
+    assert fail(folder, ECC, "d") == "rank 1 of 2 on d: RuntimeError: uncorrectable ECC error"
+    assert excluded_nodes(folder.run_url) == []
+
+
+def test_a_full_disk_is_waited_for_up_to_max_lost_times(folder):
+    reasons = [fail(folder, FULL, "b") for _ in range(Resources().max_lost)]
+    assert reasons == [""] * (len(reasons) - 1) + ["rank 1 of 2 on b: StorageError: full"]
+    assert excluded_nodes(folder.run_url) == []
+
+
+def test_an_attempt_is_judged_once(folder):
+    fail(folder, HANG, "b")
+    judge_attempt(folder, "0a-s0r0n1", StepEnd())
+    assert excluded_nodes(folder.run_url) == []
+    assert sorted(event.kind for event in read_events(folder.run_url).values()) == ["restart", "stall"]
+
+
+@pytest.mark.parametrize(
+    ("num_needed", "expected"), [(1, ["c", "a"]), (2, ["c", "a"]), (3, ["a"]), (4, []), (9, [])]
+)
+def test_the_longest_excluded_nodes_are_used_again_if_too_few_are_left(num_needed, expected):
+    assert affordable(["c", "elsewhere", "a"], nodes={"a", "b", "c", "d"}, num_needed=num_needed) == expected
