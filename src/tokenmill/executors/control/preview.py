@@ -13,6 +13,7 @@ from tokenmill.executors.quota.restore import jobs_to_do
 
 PREVIEW_TOKEN = "0" * 8
 """Placeholder for the launch token in scripts."""
+_NUM_TASKS = re.compile(r"^#SBATCH --ntasks=(\d+)$", re.MULTILINE)
 _ARRAY = re.compile(r"^#SBATCH --array=0-(\d+)", re.MULTILINE)
 
 
@@ -62,11 +63,14 @@ def preview_recipe(recipe: Recipe, run_url: str, executor: Executor) -> list[Job
 def _preview(recipe: Recipe, node: Node, size: JobSize, executor: Executor, *, complete: bool) -> JobPreview:
     job = replace(node.job, resources=granted_resources(node.job, size, executor))
     tasks = num_tasks_of(job, size.shards_to_queue(job), executor)
-    hours = 0.0 if complete else tasks * job.resources.segments * job.resources.time_seconds / 3600
     folder = JobFolder(node.folder.url)
     folder.job = job  # job.yaml need not exist
     launch = Launch(token=PREVIEW_TOKEN, folder=folder, num_tasks=tasks, recipe=recipe)
     scripts = () if complete else tuple(executor.preview(launch))
+    num_held = tasks
+    if job.resources.spare_nodes and scripts and (held := _NUM_TASKS.search(scripts[0])):
+        num_held = int(held[1])  # spare nodes cost as much as those that work
+    hours = 0.0 if complete else num_held * job.resources.segments * job.resources.time_seconds / 3600
     arrays = [match for script in scripts if (match := _ARRAY.search(script))]
     return JobPreview(
         name=job.name,

@@ -79,3 +79,4 @@ def test_llama_70b_asks_for_whole_nodes(tmp_path, fake_slurm):
     lines = job.scripts[0].splitlines()
     assert {"#SBATCH --nodes=66", "#SBATCH --ntasks-per-node=8", "#SBATCH --ntasks=528"} <= set(lines)
     assert " --ntasks=512 " in lines[-1]
+    assert job.gpu_hours == 528 * 8 * 48

@@ -12,10 +12,21 @@ from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends.slurm.client import run_client
 from tokenmill.executors.backends.slurm.hostlist import expand_hostlist
 
-__all__ = ["Allocation", "check_nodes", "find_first_exits", "read_log", "size_of_log"]
+__all__ = [
+    "OVERLAP",
+    "Allocation",
+    "check_nodes",
+    "find_first_exits",
+    "is_terminating",
+    "read_log",
+    "size_of_log",
+]
 
 CHECK_SECONDS = 20.0
 """Time in which a node must answer the check; a healthy one needs a fraction of a second."""
+OVERLAP = ("--overlap", "--mem=0")
+"""Flags of a step that shares the job's resources with earlier steps, which a dead node keeps from ending.
+Memory is shared only by a step that asks for 0, which means all of the job's; see srun(1)."""
 _RETRY_SECONDS = 2.0
 _MAX_LOG_BYTES = 1 << 20
 _CHECK = (
@@ -26,6 +37,7 @@ _CHECK = (
 """Shell code, so that the check needs neither Python nor anything else from the shared file system."""
 _LAUNCH_FAILED = re.compile(r"launch for \S+ failed on node (\S+?):? (.*)")
 _EXIT = re.compile(r"srun: error: (\S+): tasks? [\d,-]+: (.+)")
+_TERMINATING = re.compile(r"Terminating (?:StepId|job step)")
 _log = logging.getLogger("tokenmill.worker")
 
 
@@ -78,7 +90,7 @@ def check_nodes(nodes: Sequence[str], folder: str) -> dict[str, str] | None:
     Returns None if no node has answered, so that the fault is more likely srun's or the controller's.
     """
     size = [f"--nodes={len(nodes)}", f"--ntasks={len(nodes)}", "--ntasks-per-node=1"]
-    flags = ["--overlap", "--kill-on-bad-exit=0", "--mpi=none", "--job-name=node-check"]
+    flags = [*OVERLAP, "--kill-on-bad-exit=0", "--mpi=none", "--job-name=node-check"]
     command = ["srun", *size, f"--nodelist={','.join(nodes)}", *flags, "/bin/sh", "-c", _CHECK, folder]
     output = _output_within(command, CHECK_SECONDS)
     answers = dict(re.findall(r"^node-check (\S+) (.*)$", output, re.MULTILINE))
@@ -126,6 +138,11 @@ def read_log(path: Path, start: int) -> str:
     return ""
 
 
+def is_terminating(log: str) -> bool:
+    """Return whether srun has begun to end its step, because a rank has failed."""
+    return _TERMINATING.search(log) is not None
+
+
 def find_first_exits(log: str) -> tuple[tuple[str, ...], str]:
     r"""Return the nodes whose ranks ended before srun ended the others, and srun's words for the first end.
 
@@ -136,6 +153,6 @@ def find_first_exits(log: str) -> tuple[tuple[str, ...], str]:
     ... )
     (('n2',), 'Segmentation fault')
     """
-    exits = _EXIT.findall(re.split(r"Terminating (?:StepId|job step)", log, maxsplit=1)[0])
+    exits = _EXIT.findall(_TERMINATING.split(log, maxsplit=1)[0])
     nodes = dict.fromkeys(node for hostlist, _ in exits for node in expand_hostlist(hostlist))
     return tuple(nodes), exits[0][1].strip() if exits else ""

@@ -2,7 +2,7 @@
 
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from tokenmill import storage
 from tokenmill.errors import NodeError
@@ -51,26 +51,43 @@ class NodeChooser:
     def choose(self, list_nodes: Callable[[], list[str]], attempt: str) -> list[str] | None:
         """Check the nodes that ``list_nodes`` returns and choose; None if too few are good."""
         self._alone_since = None
-        nodes = list_nodes()
         granted = int(worker.variable("SLURM_JOB_NUM_NODES") or 0) if self._num_spares else 0
-        self._num_needed = self._num_needed or max(granted, len(nodes)) - self._num_spares
-        faulty = self._find_faulty(list_nodes, attempt)
-        nodes = [node for node in list_nodes() if node not in faulty]
+        self._num_needed = self._num_needed or max(granted, len(list_nodes())) - self._num_spares
+        faulty: set[str] = set()
+        while True:
+            usable = self._usable([node for node in list_nodes() if node not in faulty])
+            if len(usable) < max(1, self._num_needed):
+                return None
+            if not (found := self._find_faulty(usable, attempt)):
+                break
+            faulty |= found
+        self._last = sorted(usable[: self._num_needed])
+        self.spares = usable[self._num_needed :]
+        return self._last
+
+    def find_dead(self, nodes: Sequence[str], attempt: str) -> list[str]:
+        """Exclude and return those nodes of a step that do not answer, while the batch host does."""
+        faulty = check_nodes(list(dict.fromkeys([*nodes, self._batch_host])), self._path) or {}
+        if self._batch_host in faulty:  # then the storage is the likelier cause
+            return []
+        self._exclude(faulty, attempt)
+        return list(faulty)
+
+    def _usable(self, nodes: Sequence[str]) -> list[str]:
+        """Return the nodes that may get ranks, the best first."""
         excluded = excluded_nodes(self._folder.run_url)
-        good = [node for node in nodes if node not in excluded]
+        usable = [node for node in nodes if node not in excluded]
         # Nodes that have worked stay, with their caches. The batch host is the last to get ranks.
-        good.sort(key=lambda node: (node == self._batch_host, node not in self._last))
-        if len(good) < self._num_needed:
+        usable.sort(key=lambda node: (node == self._batch_host, node not in self._last))
+        if len(usable) < self._num_needed:
             cluster = nodes_of_partitions(worker.variable("SLURM_JOB_PARTITION"))
             avoided = affordable(excluded, nodes=cluster, num_needed=self._num_needed)
-            good += [node for node in excluded if node in nodes and node not in avoided]
-        if len(good) < self._num_needed or not good:
-            return None
-        self._last = [node for node in nodes if node in good[: self._num_needed]]
-        self.spares = good[self._num_needed :]
-        if reused := [node for node in self._last if node in excluded]:
-            _log.warning("the partition has too few other nodes, so %s is used again", ", ".join(reused))
-        return self._last
+            if reused := [node for node in excluded if node in nodes and node not in avoided]:
+                _log.warning(
+                    "the partition has too few other nodes, so %s may be used again", ", ".join(reused)
+                )
+                usable += reused
+        return usable
 
     def check_own_node(self, nodes: Sequence[str]) -> None:
         """Raise ``NodeError`` if the batch host has long been without the run folder while others have it."""
@@ -83,28 +100,23 @@ class NodeChooser:
         if time.monotonic() > self._alone_since + MAX_ALONE_SECONDS:
             raise NodeError("this node has lost the run folder", where=f"{self._batch_host}, {self._path}")
 
-    def _find_faulty(self, list_nodes: Callable[[], list[str]], attempt: str) -> set[str]:
+    def _find_faulty(self, nodes: Sequence[str], attempt: str) -> set[str]:
         """Return the nodes that fail their check, and exclude them."""
-        found: set[str] = set()
+        if list(nodes) == [self._batch_host]:  # the supervisor writes from there itself
+            return set()
         num_failed = 0
-        while True:
-            nodes = [node for node in list_nodes() if node not in found]
-            # A gang on the batch host alone needs no step for this: the supervisor writes there itself.
-            faulty = check_nodes(nodes, self._path) if len(nodes) > 1 else None
-            if not faulty:
-                return found
+        while faulty := check_nodes(nodes, self._path):
+            # If the batch host fails too, this raises, and the supervisor waits for the storage.
+            storage.write_atomic(storage.join(self._path, "supervised.json"), b"{}")
             num_failed += 1
-            if 2 * len(faulty) > len(nodes) and self._batch_host in faulty:
-                _log.warning(
-                    "most nodes fail their check, so the storage is at fault: %s", faulty[self._batch_host]
-                )
-                num_failed = 0
-            if num_failed < NUM_CHECKS:
-                self._pause(_RECHECK_SECONDS)
-                continue
-            for node, reason in faulty.items():
-                _log.warning("node %s fails its check: %s", node, reason)
-                exclusion = Exclusion(node=node, reason=reason, job=self._folder.job.name, evidence=attempt)
-                exclude_node(self._folder.run_url, exclusion)
-            found |= faulty.keys()
-            num_failed = 0
+            if num_failed == NUM_CHECKS:
+                self._exclude(faulty, attempt)
+                return set(faulty)
+            self._pause(_RECHECK_SECONDS)
+        return set()
+
+    def _exclude(self, faulty: Mapping[str, str], attempt: str) -> None:
+        for node, reason in faulty.items():
+            _log.warning("node %s fails its check: %s", node, reason)
+            exclusion = Exclusion(node=node, reason=reason, job=self._folder.job.name, evidence=attempt)
+            exclude_node(self._folder.run_url, exclusion)

@@ -31,7 +31,14 @@ from tokenmill import storage
 from tokenmill.errors import SubmissionError, TokenmillError
 from tokenmill.executors import worker
 from tokenmill.executors.attempt import TaskPosition, attempt_name
-from tokenmill.executors.backends.slurm.allocation import Allocation, find_first_exits, read_log, size_of_log
+from tokenmill.executors.backends.slurm.allocation import (
+    OVERLAP,
+    Allocation,
+    find_first_exits,
+    is_terminating,
+    read_log,
+    size_of_log,
+)
 from tokenmill.executors.backends.slurm.client import run_client
 from tokenmill.executors.backends.slurm.node_choice import NodeChooser
 from tokenmill.executors.backends.slurm.queued import update_exclusions
@@ -56,6 +63,8 @@ MAX_PAUSE_SECONDS = 300.0
 MAX_STARTS_WITHOUT_RANKS = 2
 """Steps in a row in which no rank began, after which the driver has to find out why."""
 _RETRY_SECONDS = 2.0
+_TERMINATION_SECONDS = 5.0
+"""Time that a failed step has to end before its nodes are checked."""
 _log = logging.getLogger("tokenmill.worker")
 Result = TypeVar("Result")
 
@@ -183,7 +192,7 @@ class _Supervisor:
         self._patiently(lambda: self._watch.begin(attempt, nodes, self._chooser.spares))
         _log.info("attempt %s starts on %s", attempt, ",".join(nodes))
         log_start = size_of_log(self._output)
-        code = self._run_ranks(step)
+        code, dead = self._run_ranks(step, log_start)
         if code == 0:
             return worker.EXIT_DONE
         remaining = self._allocation.nodes()
@@ -193,25 +202,39 @@ class _Supervisor:
         first_nodes, first_exit = find_first_exits(log)
         end = StepEnd(
             nodes=tuple(nodes),
-            failed_nodes=tuple(node for node in nodes if node not in remaining),
+            failed_nodes=tuple(node for node in nodes if node not in remaining or node in dead),
             first_nodes=first_nodes,
             first_exit=first_exit,
             is_out_of_memory=reports_out_of_memory(log.encode()),
         )
         return self._patiently(lambda: self._after_step(code, end))
 
-    def _run_ranks(self, step: int) -> int:
-        """Run srun, and ask the ranks to stop if there is a reason; return its exit code."""
+    def _run_ranks(self, step: int, log_start: int) -> tuple[int, list[str]]:
+        """Run srun and stop the ranks if there is a reason; return its exit code, and nodes found dead."""
         command = _step_command(self._options.srun, step, self._nodes if self._options.spare_nodes else ())
         is_asked = False
+        next_check = float("inf")
         with subprocess.Popen(command) as self._process:
             while True:
                 with contextlib.suppress(subprocess.TimeoutExpired):
-                    return self._process.wait(self._options.poll_seconds)
+                    return self._process.wait(self._options.poll_seconds), []
                 # SLURM's own notice is lost if it came between two steps.
                 should_stop = self._watch.poll() or (step > 0 and time.monotonic() > self._deadline)
                 if should_stop and not is_asked:
                     is_asked = self._allocation.signal_steps(self._options.notice)
+                if next_check == float("inf") and is_terminating(read_log(self._output, log_start)):
+                    next_check = time.monotonic() + _TERMINATION_SECONDS
+                if time.monotonic() > next_check and not self._is_signalled:
+                    if dead := self._find_dead():
+                        self._process.kill()
+                        return worker.EXIT_FAILED, dead
+                    next_check = time.monotonic() + _TERMINATION_SECONDS
+
+    def _find_dead(self) -> list[str]:
+        """Return the nodes that an ending srun waits for in vain, until SlurmdTimeout: five minutes."""
+        with contextlib.suppress(OSError, TokenmillError):
+            return self._chooser.find_dead(self._nodes, self._attempt)
+        return []
 
     def _after_step(self, code: int, end: StepEnd) -> int | None:
         """Decide what follows an attempt that did not succeed; as ``_start_step``."""
@@ -297,11 +320,12 @@ def _has_failed(records: Sequence[dict[str, object]]) -> bool:
 
 def _step_command(srun: Sequence[str], step: int, nodes: Sequence[str]) -> list[str]:
     """Return the srun command of a step, on these nodes if some are given."""
+    has_memory = any(word.startswith("--mem") and not word.startswith("--mem-bind") for word in srun)
+    overlap = OVERLAP[:1] if has_memory else OVERLAP  # srun refuses two flags for memory
     command: list[str] = []
     for word in srun:
         if word in ("srun", ":") and (not command or word == ":"):
-            # Without --overlap, srun waits for the remains of the last step, for ever on a dead node.
-            command += [word, *(["--overlap"] if step else [])]
+            command += [word, *(overlap if step else ())]
         elif word == "--segment":  # every component of a heterogeneous job has a worker's command
             command += ["--step", str(step), word]
         else:
