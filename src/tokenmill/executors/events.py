@@ -10,14 +10,15 @@ import hashlib
 import logging
 import os
 import time
-from collections.abc import Collection, Mapping
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any, Literal
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
 
-__all__ = ["Event", "EventKind", "read_events", "record_event"]
+__all__ = ["Event", "EventKind", "count_events", "read_events", "record_event"]
 
 EventKind = Literal[
     "restart",
@@ -67,13 +68,26 @@ def record_event(run_url: str, event: Event) -> bool:
     return True
 
 
-def read_events(run_url: str, known: Collection[str] = ()) -> dict[str, Event]:
-    """Return the events of a run by their names, oldest first, without reading the ``known`` names."""
+def count_events(run_url: str) -> Counter[str]:
+    """Return the numbers of a run's events by kind, from one listing."""
+    return Counter(name.partition("-")[0] for name in storage.list_names(storage.join(run_url, "events")))
+
+
+def read_events(
+    run_url: str, known: Collection[str] = (), on_error: Callable[[str], None] | None = None
+) -> dict[str, Event]:
+    """Return the events of a run by their names, oldest first, without reading the ``known`` names.
+
+    With ``on_error`` an unreadable event does not hide the others: it is left out and described to that.
+    """
     folder = storage.join(run_url, "events")
     names = [name.removesuffix(".json") for name in storage.list_names(folder) if name.endswith(".json")]
-    events = {
-        name: Event(**storage.read_json(storage.join(folder, f"{name}.json")))
-        for name in names
-        if name not in known
-    }
+    events = {}
+    for name in (name for name in names if name not in known):
+        try:
+            events[name] = Event(**storage.read_json(storage.join(folder, f"{name}.json")))
+        except (TokenmillError, OSError, TypeError) as error:
+            if on_error is None:
+                raise
+            on_error(f"the event {name} cannot be read: {' '.join(str(error).split())}")
     return dict(sorted(events.items(), key=lambda item: (item[1].time, item[0])))

@@ -5,12 +5,13 @@
 Rank 0 rewrites the file every few seconds. The files of earlier attempts stay, since goodput needs them.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import asdict, dataclass, field
 
 from tokenmill import storage
+from tokenmill.errors import TokenmillError
 
-__all__ = ["TrainingStatus", "read_training_statuses", "write_training_status"]
+__all__ = ["TrainingStatus", "read_training_statuses", "training_status_url", "write_training_status"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,15 +43,33 @@ class TrainingStatus:
     ``checkpoints`` as far as they held up the steps, and ``evaluation``."""
 
 
+def training_status_url(job_url: str, attempt: str) -> str:
+    """Return the URL of an attempt's status."""
+    return storage.join(job_url, "status", f"{attempt}.json")
+
+
 def write_training_status(job_url: str, status: TrainingStatus) -> None:
     """Store the status of an attempt in its job's folder."""
-    url = storage.join(job_url, "status", f"{status.attempt}.json")
+    url = training_status_url(job_url, status.attempt)
     storage.write_atomic(url, storage.dump_json(asdict(status)), durable=False)
 
 
-def read_training_statuses(job_url: str) -> list[TrainingStatus]:
-    """Return the statuses of all attempts of a job, oldest first; none for a job that is no training."""
+def read_training_statuses(
+    job_url: str, known: Collection[str] = (), on_error: Callable[[str], None] | None = None
+) -> list[TrainingStatus]:
+    """Return the statuses of a training's attempts but the ``known`` ones, oldest first; else none.
+
+    With ``on_error`` an unreadable file, such as one that a crash left empty, is left out and named to that.
+    """
     folder = storage.join(job_url, "status")
     names = [name for name in storage.list_names(folder) if name.endswith(".json")]
-    statuses = [TrainingStatus(**storage.read_json(storage.join(folder, name))) for name in names]
+    names = [name for name in names if name.removesuffix(".json") not in known]
+    statuses = []
+    for name in names:
+        try:
+            statuses.append(TrainingStatus(**storage.read_json(storage.join(folder, name))))
+        except (TokenmillError, OSError, TypeError):
+            if on_error is None:
+                raise
+            on_error(name)
     return sorted(statuses, key=lambda status: status.began)

@@ -24,10 +24,14 @@ class AttemptFiles:
 
     def write(self, record: Mapping[str, Any]) -> None:
         """Write or rewrite a record; failures and stops are written durably."""
-        shard, attempt, rank = record["shard"], record["attempt"], record["rank"]
-        path = self._layout.rank_path(_RECORDS, f"{shard:05d}.{attempt}.rank{rank}.json", attempt, rank)
+        url = self.record_url(record["shard"], record["attempt"], record["rank"])
         durable = record["outcome"] not in ("running", "done", "late")
-        storage.write_atomic(storage.join(self._url, path), storage.dump_json(dict(record)), durable=durable)
+        storage.write_atomic(url, storage.dump_json(dict(record)), durable=durable)
+
+    def record_url(self, shard: int, attempt: str, rank: int) -> str:
+        """URL under which a record is written."""
+        name = f"{shard:05d}.{attempt}.rank{rank}.json"
+        return storage.join(self._url, self._layout.rank_path(_RECORDS, name, attempt, rank))
 
     def log_path(self, shard: int, attempt: str, rank: int) -> str:
         """Path under which a log is written."""
@@ -51,19 +55,36 @@ class AttemptFiles:
         group = int(shard) // PER_GROUP if is_shard else None
         return (record for _, record in self._records(is_wanted, group, set()))
 
-    def read_new(self, ended: set[str]) -> Iterator[dict[str, Any]]:
-        """Records that earlier calls with the same set ``ended`` have not returned as ended."""
-        for path, record in self._records(lambda path: path not in ended, None, ended):
+    def read_new(self, ended: set[str], *, only_rank0: bool = False) -> Iterator[dict[str, Any]]:
+        """Records that earlier calls with the same set ``ended`` have not returned as ended.
+
+        ``only_rank0`` is for gangs: the folders of their higher ranks are not even listed.
+        """
+        suffix = ".rank0.json" if only_rank0 else ""
+
+        def is_wanted(path: str) -> bool:
+            return path.endswith(suffix) and path not in ended
+
+        for path, record in self._records(is_wanted, None, ended, only_top=only_rank0):
             yield record
             if record["outcome"] != "running":
                 ended.add(path)
 
     def _records(
-        self, is_wanted: Callable[[str], bool], group: int | None, exhausted: set[str]
+        self,
+        is_wanted: Callable[[str], bool],
+        group: int | None,
+        exhausted: set[str],
+        *,
+        only_top: bool = False,
     ) -> Iterator[tuple[str, dict[str, Any]]]:
         """Path and record; archives of ended attempts alone are added to ``exhausted``, and then skipped."""
         found: set[str] = set()
-        for path, data in read_present(self._url, filter(is_wanted, self._layout.paths(_RECORDS, group))):
+        if only_top:
+            paths = [f"{_RECORDS}/{name}" for name in storage.list_names(storage.join(self._url, _RECORDS))]
+        else:
+            paths = self._layout.paths(_RECORDS, group)
+        for path, data in read_present(self._url, filter(is_wanted, paths)):
             found.add(path)
             yield path, self._parse(path, data)
         keys = self._archives.groups() if group is None else [group_name(group)]
