@@ -1,5 +1,6 @@
 """Garbage collection removes unreferenced files, and nothing else."""
 
+import errno
 import os
 import random
 import socket
@@ -20,6 +21,7 @@ from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.leases import start_time
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import folders_of
+from tokenmill.object_store.ranges import input_errors
 from tokenmill.operations.gc import gc, totals
 from tokenmill.operations.verify import repair, verify
 
@@ -99,6 +101,58 @@ def test_each_kind_of_remains(tmp_path: Path) -> None:
     }
     assert removed(tmp_path / "run") == set()
     assert verify(str(tmp_path / "run")).damages == []
+
+
+def test_records_of_a_long_training_stay_and_its_dumps_and_requests_go_at_its_end(tmp_path: Path) -> None:
+    run = tmp_path / "run"
+    folder = make_run(run, {"train": 1}, {})["train"]
+    folder.ensure_plan()
+    for path in (
+        "events/stall-1.json",
+        "events/.a.partial",
+        "alerts/1/stall-1",
+        "nodes/n1.json",
+        "code/a.py",
+    ):
+        storage.write_atomic(str(run / path), b"{}")
+    late = {write(folder, path) for path in ("flight_recorder/a-s0r0/rank_0", "save-1.request")}
+    for path in ("status/a-s0r0.json", "progress/skipped-000001-ab/index.json"):
+        write(folder, path)
+    assert removed(run) == {"events/.a.partial"}
+    commit(folder, 0, "a-s0r0")
+    assert folder.publish_manifest()
+    assert removed(run) == late
+    assert verify(str(run)).damages == []
+
+
+@pytest.mark.parametrize("number", [errno.EACCES, errno.EIO])
+@pytest.mark.parametrize("step", [1, 2])
+def test_an_unreadable_checkpoint_is_neither_removed_nor_withdrawn(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, step: int
+) -> None:
+    run = tmp_path / "run"
+    folder = make_run(run, {"train": 1}, {})["train"]
+    folder.ensure_plan()
+    old, final = (write(folder, f"progress/step-00000{each}/rank-0.bin") for each in (1, 2))
+    commit(folder, 0, "a-s0r0", (final,))
+    assert folder.publish_manifest()
+    before = files(run)
+    open_input = storage.open_input
+
+    def refuse(url: str, **options: Any) -> Any:
+        if f"step-00000{step}" not in url:
+            return open_input(url, **options)
+        with input_errors(url):
+            raise OSError(number, os.strerror(number))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(storage, "open_input", refuse)
+        damages = verify(str(run)).damages
+        assert [damage.is_unreadable for damage in damages] == ([True] if step == 2 else [])
+        assert repair(str(run), damages, LocalExecutor()) == []
+        assert removed(run) == set()
+    assert files(run) == before
+    assert removed(run) == {old}
 
 
 def test_totals_are_by_kind(tmp_path: Path) -> None:

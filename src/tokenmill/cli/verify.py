@@ -25,20 +25,26 @@ def verify(
     placement: PlacementOptions,
     output: Output,
 ) -> None:
-    """Read every committed file and compare it with its record; exit code 1 if one is damaged."""
+    """Read every committed file and compare it with its record; exit code 1 if one is not intact."""
     result = verify_run(run_dir, job, verify_progress(silent=output.quiet or output.json))
     damages = result.damages
     withdrawn: list[str] = []
-    if repair and damages:
+    num_unreadable = sum(damage.is_unreadable for damage in damages)
+    if repair and len(damages) > num_unreadable:
         withdrawn = withdraw(run_dir, damages, make_executor(load_placement(run_dir, placement)))
         withdrawn.append(f"`tokenmill resume {shlex.quote(run_dir)}` makes it again")
     lines = [f"{one.job}{'' if one.shard is None else f'/{one.shard}'} {one.file}" for one in damages]
     messages = [f"{line} {one.problem}" for line, one in zip(lines, damages, strict=True)] + withdrawn
     released = f"; {result.num_released} more are released" if result.num_released else ""
-    messages.append(
-        f"{result.num_files} files, {units.size(result.num_bytes)}, {len(damages)} damaged{released}"
-    )
+    found = f"{len(damages) - num_unreadable} damaged"
+    if num_unreadable:
+        found += f", {num_unreadable} unreadable"
+        messages.append(
+            "unreadable files may be intact, so --repair leaves them: check permissions and storage. "
+            "To have one made again, remove it and repair"
+        )
+    messages.append(f"{result.num_files} files, {units.size(result.num_bytes)}, {found}{released}")
     value = {"run": run_dir, **asdict(result), "withdrawn": withdrawn}
     output.show(value, lambda: print(*messages, sep="\n"), quiet="\n".join(lines))
-    if damages and not repair:
+    if num_unreadable or (damages and not repair):
         raise typer.Exit(1)

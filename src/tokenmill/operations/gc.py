@@ -1,11 +1,17 @@
 """Garbage collection of the files left by dead attempts, launches and writers.
 
-    data/         files of attempts that were not committed
-    exchange/     messages between the ranks of an ended attempt
-    leases/       of ended launches
-    progress/     checkpoints and scored items of a complete job, except its outputs
-    .*.partial    files whose writer died
-    upload        of an object store: parts of an object that was never completed
+    data/              files of attempts that were not committed
+    exchange/          messages between the ranks of an ended attempt
+    leases/            of ended launches
+    progress/          checkpoints and scored items of a complete job, except its outputs
+    flight_recorder/   NCCL's dumps, once the job is complete
+    *.request          requests of operators that a complete job will not serve
+    .*.partial         files whose writer died
+    upload             of an object store: parts of an object that was never completed
+
+The run's events, marks of alerts, excluded nodes and code stay, and so do a job's statuses and the
+checkpoints that it has set aside. While any file of a job's checkpoints is unreadable, all of them stay: the
+job may have left that one out of its outputs, or the others may be the last that load.
 
 Then the records and logs of larger jobs are folded; see ``executors.quota.folding``.
 
@@ -15,12 +21,14 @@ file is removed only if another attempt has done its shard, or its own attempt h
 known attempt are aborted after a day.
 """
 
+import logging
 import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.errors import TokenmillError
 from tokenmill.executors.control.postmortem import is_classified
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.ledger import JobFolder
@@ -31,11 +39,15 @@ from tokenmill.operations.idle import live_launches
 
 _ENDED = {"error", "forgiven", "late", "stopped"}
 """Outcomes of attempts that will not commit any more."""
-_PROGRESS = ("progress/step-", "progress/scored/", "progress/written/")
+_CHECKPOINTS = "progress/step-"
+_PROGRESS = (_CHECKPOINTS, "progress/scored/", "progress/written/")
 """Path prefixes of checkpoints and partial results; the rest of ``progress/`` may be needed to resume."""
+_RUN_RECORDS = ("alerts", "events", "nodes")
+"""Folders of a run in which a dead writer may have left a partial file."""
 _OLD_UPLOAD_SECONDS = 86_400.0
 _MIN_FOLDED = 16
 """Shards, or records of attempts, from which a job's files are folded."""
+_log = logging.getLogger("tokenmill.gc")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,7 +57,7 @@ class Orphan:
     job: str
     """Name of the job; empty for a file of the run itself."""
     kind: str
-    """data, exchange, leases, progress, partial or upload."""
+    """data, exchange, leases, progress, flight_recorder, request, partial or upload."""
     url: str
     num_bytes: int
     """Size in bytes; 0 for an upload, whose parts a store does not count."""
@@ -91,6 +103,7 @@ def gc(run_url: str, executor: Executor, *, dry_run: bool = False) -> list[Orpha
     if not live and driver_of(run_url) is None:
         base = storage.absolute(run_url)
         own = [info for info in storage.list_partials(base) if info.url.rsplit("/", 1)[0] == base]
+        own += [info for name in _RUN_RECORDS for info in storage.list_partials(storage.join(base, name))]
         orphans += _orphans("", "partial", own)
     if not dry_run:
         for orphan in orphans:
@@ -129,7 +142,9 @@ def totals(orphans: Iterable[Orphan]) -> dict[str, tuple[int, int]]:
 
 def _files(folder: JobFolder, *, is_folded: bool) -> list[storage.FileInfo]:
     kinds = ("data", "exchange", *(() if is_folded else ("heartbeats",)), "leases", "progress")
-    return [info for kind in kinds for info in storage.list_files(folder.at(kind))]
+    requests = [name for name in storage.list_names(folder.url) if name.endswith(".request")]
+    names = [*kinds, "flight_recorder", *requests]
+    return [info for name in names for info in storage.list_files(folder.at(name))]
 
 
 def _orphans(job: str, kind: str, infos: Iterable[storage.FileInfo]) -> list[Orphan]:
@@ -143,7 +158,9 @@ def find_orphans(
 
     ``live`` has the tokens of launches that may still have running tasks.
     """
+    infos = list(infos)
     ledger = _read(folder)
+    may_remove_progress = ledger.is_complete and _are_checkpoints_readable(job, folder, infos)
     rules: Mapping[str, Callable[[list[str]], bool]] = {
         "data": lambda parts: _is_dead(_attempt_of(parts[-1]), ledger, live),
         "exchange": lambda parts: _launch_of(parts[1]) not in live,
@@ -151,7 +168,8 @@ def find_orphans(
             parts[1] not in live and (ledger.is_complete or is_classified(folder, parts[1]))
         ),
         "leases": lambda parts: parts[1] not in live,
-        "progress": lambda parts: ledger.is_complete and "/".join(parts).startswith(_PROGRESS),
+        "progress": lambda parts: may_remove_progress and "/".join(parts).startswith(_PROGRESS),
+        "flight_recorder": lambda parts: ledger.is_complete,
     }
     orphans: list[Orphan] = []
     for info in infos:
@@ -159,7 +177,26 @@ def find_orphans(
         parts = path.split("/")
         if path not in ledger.named and len(parts) > 1 and parts[0] in rules and rules[parts[0]](parts):
             orphans += _orphans(job, parts[0], [info])
+        elif len(parts) == 1 and path.endswith(".request") and ledger.is_complete:
+            orphans += _orphans(job, "request", [info])
     return orphans
+
+
+def _are_checkpoints_readable(job: str, folder: JobFolder, infos: Iterable[storage.FileInfo]) -> bool:
+    """Whether every folder of a job's checkpoints can be listed, and every file opened and read."""
+    progress = folder.at("progress")
+    prefix = folder.at(_CHECKPOINTS)
+    try:
+        for url in (storage.join(progress, name) for name in storage.list_names(progress)):
+            if url.startswith(prefix):
+                storage.list_names(url)  # the search for files passes over a folder that it cannot list
+        for info in infos:
+            if info.url.startswith(prefix) and info.num_bytes:
+                storage.read_range(info.url, 0, 1)
+    except (TokenmillError, OSError) as error:
+        _log.warning("job %s: its checkpoints stay, since one is unreadable: %s", job, error)
+        return False
+    return True
 
 
 def find_uploads(

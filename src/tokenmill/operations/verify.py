@@ -5,7 +5,8 @@
 
 Every byte is read once; released ports are skipped. Repair moves the records of what is damaged to
 ``withdrawn/`` and does no work itself: a shard without a commit record is not done, so the next ``run`` or
-``resume`` does it again.
+``resume`` does it again. A file that cannot be read (permissions, I/O errors) may be intact, so it is
+reported and never repaired. Files that no commit record names, such as events and statuses, are not checked.
 
 Plans and manifests of all jobs downstream are withdrawn too, since they name files that will get other names,
 but their commits are not. Each commit says which inputs it was made from, by checksum. A job downstream is
@@ -51,6 +52,8 @@ class Damage:
     problem: str
     is_changed: bool = False
     """The file was read, and its bytes are not those of the commit record."""
+    is_unreadable: bool = False
+    """The file could not be read, so its bytes may be right; repair leaves it alone."""
 
 
 @dataclass(kw_only=True)
@@ -115,6 +118,17 @@ class _JobVerifier:
         damage = Damage(job=self.name, shard=shard, file=file, problem=problem, is_changed=is_changed)
         self.result.damages.append(damage)
 
+    def _report_error(self, shard: int | None, file: str, problem: str, error: Exception) -> None:
+        """Report a record that could not be used, with the first line of the error."""
+        damage = Damage(
+            job=self.name,
+            shard=shard,
+            file=file,
+            problem=problem.splitlines()[0],
+            is_unreadable=_is_unreadable(error),
+        )
+        self.result.damages.append(damage)
+
     def _check_plan(self) -> int | None:
         """Number of shards; None without a valid plan."""
         if not storage.exists(self.folder.at(_PLAN)):
@@ -123,8 +137,17 @@ class _JobVerifier:
             return None
         try:
             num_shards, planned = self.folder.num_shards(), list(self.folder.plan())
-        except (ValueError, KeyError, TypeError, IndexError, StorageError, IdentityError) as error:
-            self._report(None, _PLAN, f"cannot be read: {type(error).__name__}: {error}".splitlines()[0])
+        except (
+            ValueError,
+            KeyError,
+            TypeError,
+            IndexError,
+            IdentityError,
+            InputError,
+            StorageError,
+            OSError,
+        ) as error:
+            self._report_error(None, _PLAN, f"cannot be read: {type(error).__name__}: {error}", error)
             return None
         if [shard.index for shard in planned] != list(range(num_shards or 0)):
             self._report(None, _PLAN, f"holds {len(planned)} shards; its first line says {num_shards}")
@@ -146,8 +169,8 @@ class _JobVerifier:
             ]
             self.result.num_released += len(commit["outputs"]) - len(outputs)
             owner = (commit["shard"], commit["identity"])
-        except (StorageError, KeyError, TypeError, ValueError) as error:
-            self._report(shard, file, f"cannot be read: {type(error).__name__}: {error}".splitlines()[0])
+        except (KeyError, TypeError, ValueError, InputError, StorageError, OSError) as error:
+            self._report_error(shard, file, f"cannot be read: {type(error).__name__}: {error}", error)
             return None
         if owner != (shard, self.folder.record["identity"]):
             self._report(shard, file, "belongs to another shard or job")
@@ -171,9 +194,11 @@ class _JobVerifier:
                 self.result.num_bytes += len(block)
                 self.on_progress(self.result)
         except InputError as error:
-            self._report(shard, path, "is gone" if "not found" in error.what else "cannot be read")
+            self._report_error(
+                shard, path, "is gone" if "not found" in error.what else "cannot be read", error
+            )
         except OSError as error:
-            self._report(shard, path, f"cannot be read: {error}")
+            self._report_error(shard, path, f"cannot be read: {error}", error)
         else:
             if size != num_bytes:
                 problem = f"has the wrong size: {size} bytes, not {num_bytes}"
@@ -186,8 +211,8 @@ class _JobVerifier:
         try:
             manifest = self.folder.manifest()
             merged = json.loads(storage.dump_json(merge_commits(self.folder.record, iter(commits))))
-        except (StorageError, KeyError, TypeError, ValueError) as error:
-            self._report(None, _MANIFEST, f"cannot be made or read: {error}".splitlines()[0])
+        except (KeyError, TypeError, ValueError, InputError, StorageError, OSError) as error:
+            self._report_error(None, _MANIFEST, f"cannot be made or read: {error}", error)
             return
         if manifest is None:
             return
@@ -197,6 +222,12 @@ class _JobVerifier:
             if manifest.get(key) != merged[key]:
                 self._report(None, _MANIFEST, f"does not agree with the commit records: {key}")
                 return
+
+
+def _is_unreadable(error: BaseException) -> bool:
+    """Whether an error says nothing about a file's bytes, nor that the file is gone."""
+    cause = error.__cause__ if isinstance(error, InputError | StorageError) else error
+    return isinstance(cause, OSError) and not isinstance(cause, FileNotFoundError | IsADirectoryError)
 
 
 def _blocks(url: str) -> Iterator[bytes]:
@@ -237,7 +268,8 @@ def repair(run_url: str, damages: Sequence[Damage], executor: Executor) -> list[
     """Withdraw the records of damaged files; returns a message for each affected job.
 
     Jobs downstream come first and commits last: after death at any line ``verify`` still finds the damage.
-    Corrupt files are removed, so that no entry resumes from a damaged checkpoint.
+    Corrupt files are removed, so that no entry resumes from a damaged checkpoint. Nothing is withdrawn for
+    a file that is only unreadable.
 
     Raises:
         IdentityError: something may still work on the run.
@@ -245,6 +277,7 @@ def repair(run_url: str, damages: Sequence[Damage], executor: Executor) -> list[
     """
     folders = folders_of(run_url)
     refuse_live(run_url, folders.values(), executor)
+    damages = [damage for damage in damages if not damage.is_unreadable]
     damaged = {damage.job for damage in damages}
     downstream = _downstream(folders, damaged)
     for name in reversed(list(folders)):
