@@ -1,5 +1,6 @@
 """Prometheus metrics, notifications, prices, and the output of a watcher."""
 
+import errno
 import json
 import os
 import signal
@@ -9,11 +10,17 @@ import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner, Result
 
-from tokenmill import cli
+from tokenmill import cli, storage
+from tokenmill.cli.notifications import Notifier, NotifyOptions
+from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.events import Event, record_event
+from tokenmill.executors.run_state import recipe_status
+from tokenmill.executors.secrets import Redactor
 
 RECIPES = Path(__file__).parents[1] / "support"
 
@@ -109,6 +116,116 @@ def test_wrong_targets_stop_the_run_before_it_starts(world):
     assert result.exit_code == 1
     assert "mailto:ADDRESS" in result.stderr
     assert not (world / "run").exists()
+
+
+def happen(text: str, kind: str = "restart") -> Event:
+    event = Event(kind=kind, job="split", text=text, key=text, details={"host": "n7"})
+    assert record_event("run", event)
+    return event
+
+
+def texts(received: list[dict]) -> list[str]:
+    return [value["events"][0]["text"] if value["event"] == "alert" else value["state"] for value in received]
+
+
+def test_drivers_and_the_command_send_each_event_once(world, webhook, monkeypatch):
+    url, received = webhook
+    (world / "hook").write_text(url)
+    assert run("--notify", "file:hook").exit_code == 0
+    first = happen("first")
+    assert invoke("resume", "run").exit_code == 0
+    happen("second")
+    monkeypatch.chdir(world / "run")  # as cron has another working directory
+    lines = invoke("alerts", ".").stdout.splitlines()
+    assert lines[0].endswith("restart in split: first")
+    assert lines[1].endswith("restart in split: second  (unsent)")
+    for _ in range(2):
+        sent = invoke("alerts", ".", "--send", "--quiet")
+        assert (sent.exit_code, sent.output) == (0, "")
+    assert texts(received) == ["complete", "first", "complete", "second"]
+    expected = {
+        "event": "alert",
+        "kind": "restart",
+        "job": "split",
+        "run": f"{world}/run",
+        "time": first.time,
+    }
+    assert received[1].items() >= (expected | {"details": {"host": "n7"}}).items()
+    assert received[1]["text"] == received[1]["content"]
+    assert received[1]["text"].startswith("restart in split: first\n")
+
+
+def test_the_command_fails_if_a_target_is_out_of_reach_and_an_unreadable_event_hides_none(
+    world, webhook, monkeypatch
+):
+    url, received = webhook
+    monkeypatch.setenv("HOOK", url)
+    assert run("--notify", "env:HOOK").exit_code == 0
+    happen("first")
+    monkeypatch.delenv("HOOK")
+    result = invoke("alerts", "run", "--send")
+    assert result.exit_code == 1
+    assert "env:HOOK" in result.stderr
+    monkeypatch.setenv("HOOK", url)
+    (world / "run" / "events" / "stall-0.json").write_text("{")
+    assert "the event stall-0 cannot be read" in invoke("alerts", "run", "--send").stderr
+    assert texts(received) == ["complete", "first"]
+    assert invoke("alerts", "nowhere").exit_code == 1
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_a_driver_finds_prints_and_sends_little_disk(world, webhook, monkeypatch, is_full):
+    url, received = webhook
+    is_checked = threading.Event()
+    if is_full:
+        monkeypatch.setattr("tokenmill.operations.alerts.relay.record_event", lambda *given: False)
+    disk = SimpleNamespace(f_frsize=1, f_blocks=10**9, f_bavail=1000, f_files=0, f_favail=0)
+    monkeypatch.setattr(os, "statvfs", lambda path: is_checked.set() or disk)
+    follow = Notifier.follow
+    monkeypatch.setattr(Notifier, "follow", lambda *given: follow(*given) or is_checked.wait(60))
+    result = run("--notify", url)
+    assert result.stderr.count("alert: low disk: The disk of the run folder has only 1.00 kB free") == 1
+    assert [value.get("kind") for value in received] == ["low_disk", None]
+
+
+def test_alerts_and_the_end_leave_while_the_folder_is_away(world, webhook, monkeypatch):
+    url, received = webhook
+    assert run().exit_code == 0
+    statuses = recipe_status("run")
+    outage = OSError(errno.EIO, "Input/output error")
+
+    def fail(*arguments, **options):
+        raise outage
+
+    notifier = Notifier("run", NotifyOptions(notify=[url]), LocalExecutor(), Redactor())
+    for name in ("exists", "list_names", "read_bytes", "write_atomic", "publish_once"):
+        monkeypatch.setattr(storage, name, fail)
+    notifier.follow(statuses)
+    notifier.alert(Event(kind="storage_outage", text="away", key="1"))
+    with pytest.raises(OSError, match="Input/output"), notifier:
+        fail()
+    assert texts(received) == ["away", "complete"]
+    assert received[1]["failures"] == [str(outage)]
+
+
+def test_an_alert_neither_waits_for_a_hung_folder_nor_is_repeated_once_recorded(world, webhook, monkeypatch):
+    url, received = webhook
+    assert run().exit_code == 0
+    statuses = recipe_status("run")
+    is_back = threading.Event()
+    list_names = storage.list_names
+    with Notifier("run", NotifyOptions(notify=[url]), LocalExecutor(), Redactor()) as notifier:
+        monkeypatch.setattr(storage, "list_names", lambda url: is_back.wait(120) and list_names(url))
+        notifier.follow(statuses)
+        notifier.alert(Event(kind="storage_outage", job="split", text="away", key="back"))
+        deadline = time.monotonic() + 60
+        while not received:
+            assert time.monotonic() < deadline
+            time.sleep(0.01)
+        is_back.set()
+        happen("back", "storage_outage")
+    assert invoke("resume", "run", "--notify", url).exit_code == 0
+    assert texts(received) == ["away", "complete", "complete"]
 
 
 def test_numbers_for_prometheus(world):

@@ -10,9 +10,10 @@ import pytest
 
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.site import Mail
+from tokenmill.executors.events import Event
 from tokenmill.executors.secrets import Redactor
 from tokenmill.operations import notify
-from tokenmill.operations.notify import Notice, channels, send_all
+from tokenmill.operations.notify import Alert, Notice, channels, send_all
 
 NOTICE = Notice(
     run="/runs/é 1",
@@ -136,6 +137,40 @@ def test_mail_by_a_program(sendmail, tmp_path):
     body = email.message_from_string(text, policy=email.policy.default).get_content()
     assert "count: shard 1: no ***" in body
     assert "upper: complete 9/9" in body
+
+
+def alert_of(*texts, **details):
+    return Alert(
+        run="/runs/a", events=[Event(kind="stall", job="j", text=text, details=details) for text in texts]
+    )
+
+
+def test_an_alert_mentions_no_user_fits_a_chat_and_is_strict_json(server):
+    text = "<!channel> @everyone <@U1> a & b, open  sesame " + "x" * 3000
+    alert = alert_of(text, *"abcdef", loss=float("nan"), key="open  sesame")
+    assert reported([server.url], redactor=Redactor(["open  sesame"]), notice=alert) == (1, [])
+    [(_, _, value)] = server.received
+    assert value["text"].startswith(
+        "stall in j: &lt;!channel&gt; @\u200beveryone &lt;@\u200bU1&gt; a &amp; b, ***"
+    )
+    assert "and 2 more" in value["text"]
+    assert len(value["content"]) <= 2000
+    assert value["allowed_mentions"] == {"parse": []}
+    assert value["details"] == {"loss": None, "key": "***"}
+    assert len(value["events"]) == 7
+    assert "sesame" not in json.dumps(value)
+
+
+@pytest.mark.parametrize(
+    "text", ["a\r\nBcc: x@example.org", "=?utf-8?q?a=0ABcc:_x@example.org?=", "\udcff\u2028"]
+)
+def test_the_text_of_an_alert_adds_no_header_to_a_mail(sendmail, tmp_path, text):
+    mail = Mail(program=str(sendmail), sender="runs@example.org")
+    assert reported(["mailto:me@example.org"], mail, notice=alert_of(text, "second")) == (1, [])
+    sent = email.message_from_bytes((tmp_path / "mail").read_bytes(), policy=email.policy.default)
+    assert "Bcc" not in sent
+    assert sent["Subject"].strip().startswith("[tokenmill] a: 2 times stall in j: ")
+    assert "stall in j: second" in sent.get_content()
 
 
 def test_mail_that_does_not_leave(sendmail):

@@ -1,27 +1,38 @@
-"""Prometheus metrics during a run, and notifications when it ends."""
+"""Alerts and Prometheus metrics during a run, and notifications when it ends."""
 
+import contextlib
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any, Self
 
 import typer
 
-from tokenmill import config, storage
-from tokenmill.cli.placement import site_of
+from tokenmill import config, recipes, storage
+from tokenmill.cli.placement import PlacementOptions, load_placement, site_of
 from tokenmill.cli.prometheus import PrometheusOption, write_metrics
-from tokenmill.errors import ConfigError, JobError
+from tokenmill.errors import ConfigError, JobError, TokenmillError
+from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.events import Event
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.run_state import read_run
+from tokenmill.executors.run_state import JobStatus, read_run
 from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.worker import variable
+from tokenmill.operations.alerts.log import event_line
+from tokenmill.operations.alerts.relay import Relay
 from tokenmill.operations.cost import total
 from tokenmill.operations.job_labels import overall_state
 from tokenmill.operations.watch import JobView
 
 if TYPE_CHECKING:
+    from tokenmill.operations.alerts.outbox import Outbox
     from tokenmill.operations.notify import Channel
+
+_URLS = ("http:", "https:")
+_FLUSH_SECONDS = 45.0
+"""Time for the last alerts of a driver; a controller must still submit its successor within its notice."""
+_INTERRUPTED_FLUSH_SECONDS = 3.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,8 +45,8 @@ class NotifyOptions:
         typer.Option(
             "--notify",
             metavar="TARGET",
-            help="Notify TARGET when the run has ended: mailto:ADDRESS, a webhook's URL, or file:PATH or "
-            "env:NAME that holds one; repeatable.",
+            help="Send alerts and the end of the run to TARGET: mailto:ADDRESS, a webhook's URL, or "
+            "file:PATH or env:NAME that holds one; repeatable.",
         ),
     ] = None
 
@@ -44,9 +55,15 @@ def _url(run_dir: str) -> str:
     return storage.join(run_dir, "telling.json")
 
 
+def _absolute(target: str) -> str:
+    """The target as it is valid in any working directory."""
+    kind, _, path = target.partition(":")
+    return f"file:{storage.absolute(path)}" if kind == "file" else target
+
+
 def save_notify_options(run_dir: str, telling: NotifyOptions) -> None:
     """Save the options for ``resume``, except webhook URLs, which are secrets."""
-    kept = [target for target in telling.notify or () if not target.startswith(("http:", "https:"))]
+    kept = [_absolute(target) for target in telling.notify or () if not target.startswith(_URLS)]
     path = storage.absolute(telling.prometheus) if telling.prometheus else ""
     value = asdict(replace(telling, prometheus=path, notify=kept))
     storage.write_atomic(_url(run_dir), storage.dump_json(value))
@@ -61,82 +78,187 @@ def load_notify_options(run_dir: str, telling: NotifyOptions) -> NotifyOptions:
 
 
 def warn_if_detached(telling: NotifyOptions, executor: Executor) -> None:
-    """Warn that a run without a driver sends no notifications."""
+    """Warn that a run without a driver sends no notification of its end."""
     if telling.notify or site_of(executor).notify:
-        _warn("with --detach no notifications are sent, since no driver stays; --controller job sends them")
+        _warn(
+            "with --detach no notifications are sent of the run's end, since no driver stays; --controller "
+            "job sends them. `tokenmill alerts RUN --send` sends alerts from a host that reaches the targets"
+        )
+
+
+def warn_of_unsaved_targets(telling: NotifyOptions) -> None:
+    """Warn that later drivers will not know the webhooks that were given as URLs."""
+    if any(target.startswith(_URLS) for target in telling.notify or ()):
+        _warn(
+            "a webhook's URL is a secret and is not saved, so it gets nothing after this command has ended; "
+            "write it into a file and give --notify file:PATH"
+        )
+
+
+class Warnings:
+    """Prints each distinct warning once, without secrets."""
+
+    def __init__(self, redactor: Redactor) -> None:
+        self._redactor = redactor
+        self.lines: set[str] = set()
+
+    def __call__(self, line: str) -> None:
+        """Print a warning unless it has been printed."""
+        if line not in self.lines:
+            self.lines.add(line)
+            _warn(self._redactor.text(line))
+
+
+def _open_channels(targets: Sequence[str], site: Site, warn: Callable[[str], None] | None) -> list["Channel"]:
+    """Channels of the targets and of the site's; without ``warn`` an invalid target raises ConfigError."""
+    found: dict[str, Channel] = {}
+    for target in dict.fromkeys([*targets, *site.notify]):
+        from tokenmill.operations import notify  # mail and HTTP take a while to import
+
+        try:
+            [channel] = notify.channels([target], site.mail, variable)
+        except ConfigError as error:
+            if warn is None:
+                raise
+            warn(f"no notification: {' '.join(str(error).split())}")
+        else:
+            found.setdefault(channel.key, channel)
+    return list(found.values())
+
+
+def _open_outboxes(
+    run_url: str, channels: Sequence["Channel"], redactor: Redactor, warn: Callable[[str], None]
+) -> list["Outbox"]:
+    if not channels:
+        return []
+    from tokenmill.operations.alerts.outbox import Outbox  # it imports mail and HTTP
+
+    return [Outbox(run_url, channel, redactor, warn) for channel in channels]
+
+
+def open_saved_outboxes(run_url: str, redactor: Redactor, warn: Callable[[str], None]) -> list["Outbox"]:
+    """Outboxes of the targets that a run has saved, and of its site's; ``warn`` names the unusable ones."""
+    site = Site(name="")
+    if site_file := load_placement(run_url, PlacementOptions()).site:
+        try:
+            site = recipes.load_site(site_file)
+        except TokenmillError as error:
+            warn(f"no notification of the site's targets: {' '.join(str(error).split())}")
+    targets = load_notify_options(run_url, NotifyOptions()).notify or ()
+    return _open_outboxes(run_url, _open_channels(targets, site, warn), redactor, warn)
 
 
 class Notifier:
-    """Sends notifications and writes metrics of one run; a failure is a single warning, not an error.
+    """Sends alerts and notifications and writes metrics of one run; a failure is a warning, not an error.
 
-    The executor's site may add targets.
+    The executor's site may add targets. A driver uses it as a context manager and calls ``follow`` at every
+    poll. On exit it sends the remaining alerts and, if the run is over or the driver fails, the notification
+    of the end; that needs no access to the run folder.
 
     Raises:
         ConfigError: a target of a new run is invalid; for a run that continues this is a warning.
     """
 
     def __init__(self, run_dir: str, telling: NotifyOptions, executor: Executor, redactor: Redactor) -> None:
-        self._run_dir, self._path, self._redactor = run_dir, telling.prometheus, redactor
-        site = site_of(executor)
-        targets = list(dict.fromkeys([*(telling.notify or ()), *site.notify]))
+        self._run_url = storage.absolute(run_dir)
+        self.options = telling
+        self.redactor = redactor
+        self._warn = Warnings(redactor)
         is_new = not storage.exists(storage.join(run_dir, "run.json"))
-        self._channels: list[Channel] = []
-        for target in targets:
-            from tokenmill.operations import notify  # mail and HTTP take a while to import
-
-            try:
-                self._channels += notify.channels([target], site.mail, variable)
-            except ConfigError as error:
-                if is_new:
-                    raise
-                _warn(f"no notification: {' '.join(str(error).split())}")
+        self._channels = _open_channels(
+            telling.notify or (), site_of(executor), None if is_new else self._warn
+        )
+        outboxes = _open_outboxes(self._run_url, self._channels, redactor, self._warn)
+        self._relay = Relay(self._run_url, outboxes, self._warn, self._print_event)
+        self._run: dict[str, Any] = {}
+        self._statuses: Sequence[JobStatus] = ()
+        self._views: Sequence[JobView] = ()
         self._warned = False
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        is_interrupted = isinstance(error, KeyboardInterrupt)
+        self._relay.close(_INTERRUPTED_FLUSH_SECONDS if is_interrupted else _FLUSH_SECONDS)
+        is_over = error is not None or all(status.state == "complete" for status in self._statuses)
+        if self._statuses and is_over and not is_interrupted:
+            self._notify_of_end(error)
 
     @property
     def wants_views(self) -> bool:
         """Whether ``tick`` needs views."""
-        return bool(self._path)
+        return bool(self.options.prometheus)
+
+    def follow(self, statuses: Sequence[JobStatus]) -> None:
+        """Keep the states of the jobs for the end, and send alerts in the background from now on."""
+        self._statuses = list(statuses)
+        self._read_run()
+        self._relay.start()
+
+    def alert(self, event: Event) -> None:
+        """Print and send an event without touching the run folder or waiting; it is retried until the exit.
+
+        If the event is recorded later, with the same kind, job and key, it is not sent again.
+        """
+        self._relay.alert(event)
 
     def tick(self, views: Sequence[JobView]) -> None:
-        """Write the Prometheus metrics."""
-        if not self._path:
+        """Keep the views for the end, and write the Prometheus metrics."""
+        self._views = views
+        self._statuses = [view.status for view in views]
+        if not self.options.prometheus:
             return
         try:
-            write_metrics(self._path, self._run_dir, views)
+            write_metrics(self.options.prometheus, self._run_url, views)
         except ConfigError as error:
             if not self._warned:
                 _warn(str(error))
             self._warned = True
 
     def end(self, views: Sequence[JobView], error: BaseException | None = None) -> None:
-        """Notify all targets that the run has ended, with the reasons if it is incomplete."""
+        """Notify all targets that the run has ended; for callers that use no context."""
         self.tick(views)
+        self._read_run()
+        self._relay.close(_FLUSH_SECONDS)
+        self._notify_of_end(error)
+
+    def _read_run(self) -> None:
+        with contextlib.suppress(TokenmillError, OSError):  # the notification does without it
+            self._run = self._run or read_run(self._run_url)
+
+    def _print_event(self, event: Event) -> None:
+        line = event_line(replace(event, text=self.redactor.text(event.text)))
+        with contextlib.suppress(OSError):  # a controller's output is in the run folder, which may be away
+            print(f"{time.strftime('%H:%M:%S')} alert: {line}", file=sys.stderr, flush=True)
+
+    def _notify_of_end(self, error: BaseException | None) -> None:
+        """Send the state of the run as it was last seen, with the reasons if it is incomplete."""
         if not self._channels:
             return
         from tokenmill.operations import notify
 
-        states = [view.status.state for view in views]
-        state = overall_state(states)
+        state = overall_state([status.state for status in self._statuses])
         failures = [
-            f"{view.status.name}: {view.status.message or view.status.state}".replace("\n", " ")
-            for view in views
-            if view.status.state in ("failed", "cancelled")
+            f"{status.name}: {status.message or status.state}".replace("\n", " ")
+            for status in self._statuses
+            if status.state in ("failed", "cancelled")
         ]
         if error is not None and (not isinstance(error, JobError) or not failures):
             failures.append(" ".join(str(error).split()))
         keys = ("name", "state", "num_shards", "done", "failed", "message")
-        run = read_run(self._run_dir)
         notice = notify.Notice(
-            run=storage.absolute(self._run_dir),
-            recipe=str(run["name"]),
+            run=self._run_url,
+            recipe=str(self._run.get("name", self._run_url.rpartition("/")[2])),
             state="failed" if state not in ("complete", "cancelled") else state,
-            jobs=[{key: getattr(view.status, key) for key in keys} for view in views],
+            jobs=[{key: getattr(status, key) for key in keys} for status in self._statuses],
             failures=failures,
-            seconds=max(0.0, time.time() - run["created"]),
-            usage=asdict(total([view.usage for view in views])),
+            seconds=max(0.0, time.time() - self._run.get("created", time.time())),
+            usage=asdict(total([view.usage for view in self._views])),
         )
-        notify.send_all(self._channels, notice, self._redactor, _warn)
+        notify.send_all(self._channels, notice, self.redactor, _warn)
 
 
 def _warn(line: str) -> None:
-    print(f"warning: {line}", file=sys.stderr)
+    with contextlib.suppress(OSError):  # as for events: a warning must not keep a message from leaving
+        print(f"warning: {line}", file=sys.stderr)

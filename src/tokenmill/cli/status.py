@@ -3,7 +3,7 @@
 import contextlib
 import time
 from dataclasses import asdict
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -13,10 +13,12 @@ from tokenmill.executors.run_state import driver_of
 from tokenmill.operations.cost import total
 from tokenmill.operations.job_labels import overall_state
 from tokenmill.operations.progress import progress
-from tokenmill.operations.tables import print_views
+from tokenmill.operations.tables import print_events, print_trainings, print_views
+from tokenmill.operations.training_labels import collect_events
 from tokenmill.operations.watch import JobView, Watcher, plain
 
 _WATCH_SECONDS = 2.0
+_NUM_EVENTS = 5
 
 
 @command
@@ -30,7 +32,7 @@ def status(
     *,
     output: Output,
 ) -> None:
-    """Show the progress and usage of each job; ``--quiet`` prints one word for the whole run."""
+    """Show progress, usage, goodput and recent events; ``--quiet`` prints one word for the whole run."""
     watcher = Watcher(run_dir)
     views = watcher.poll()
     if watch:
@@ -41,8 +43,20 @@ def status(
     driven = driver_of(run_dir) is not None
     state = overall_state([view.status.state for view in views], driven=driven)
     usage = asdict(total([view.usage for view in views]))
-    value = {"run": run_dir, "state": state, "usage": usage, "jobs": [plain(view) for view in views]}
-    output.show(value, lambda: print_views(views), quiet=state)
+    value: dict[str, Any] = {
+        "run": run_dir,
+        "state": state,
+        "usage": usage,
+        "jobs": [plain(view) for view in views],
+    }
+    events = {} if output.quiet and not output.json else collect_events(run_dir, _NUM_EVENTS)
+
+    def text() -> None:
+        print_views(views)
+        print_trainings(views)
+        print_events(events)
+
+    output.show(value | {"events": events}, text, quiet=state)
 
 
 def _watch(run_dir: str, watcher: Watcher, prometheus: str) -> list[JobView]:

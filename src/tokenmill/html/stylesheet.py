@@ -99,8 +99,10 @@ text { fill: var(--ink);
 .clock { display: flex; justify-content: space-between; font-size: 11px }
 .mark { stroke: var(--bad); stroke-width: 3 }
 .legend { display: flex; flex-wrap: wrap; gap: 4px 16px; font-size: 13px; color: var(--soft) }
-.legend .key, .quiet .key { display: inline-block; width: 14px; height: 4px; border-radius: 2px;
-  margin-right: 6px; vertical-align: middle }
+.goodput + .goodput { margin-top: 22px } .goodput .meter { height: 18px; margin: 8px 0 10px }
+.events td { overflow-wrap: anywhere } .events td:not(:last-child) { white-space: nowrap }
+.legend .key, .quiet .key, .goodput .key { display: inline-block; width: 14px; height: 4px;
+  border-radius: 2px; margin-right: 6px; vertical-align: middle }
 .quiet .key { margin-left: 12px } .quiet .key:first-child { margin-left: 0 }
 """
     + "".join(

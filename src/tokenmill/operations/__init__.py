@@ -1,11 +1,12 @@
 """Operations that users run on a run folder. No job depends on them.
 
-watch, cost                              poll the progress and resource usage of jobs
+watch, cost, goodput                     poll the progress and resource usage of jobs, and of trainings
 progress, tables, terminal, job_labels   print them
+training_labels                          texts about trainings and events, for terminal and report
 report, funnel, report_page, results     report.json, report.html, and the summary in the terminal
 explain, attach, cancel                  examine or stop a job or a shard
 verify, gc, idle                         check and remove files, unless tasks may still need them
-notify, prometheus                       notifications and metrics
+alerts, notify, prometheus               alerts, notifications and metrics
 pilot, prediction                        a sample through the recipe, and what follows for the whole
 site_probe                               a first site file for a cluster
 """

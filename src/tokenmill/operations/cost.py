@@ -7,7 +7,8 @@ used        CPU time of attempts
 wasted      requested by attempts that committed nothing: failed, lost, or late (another committed first)
 
 The scheduler is not queried: it may have no accounting, and tasks record everything themselves. Interpreter
-start-up before the first heartbeat is not counted.
+start-up before the first heartbeat is not counted. In a gang with thousands of records, rank 0 represents all
+ranks of its attempt.
 
 >>> total([Usage(core_hours=1.5, max_rss_bytes=7), Usage(core_hours=0.5, max_rss_bytes=9)]).core_hours
 2.0
@@ -31,6 +32,8 @@ WASTED = ("error", "forgiven", "late", "lost")
 _PRICES = "prices.json"
 _MAX_HEARTBEATS = 500
 """Heartbeats read per launch and poll; the first poll reads all."""
+MAX_GANG_RECORDS = 4096
+"""Records of a gang, ranks times attempts, up to which those of all ranks are read."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -115,6 +118,23 @@ def total(usages: Sequence[Usage]) -> Usage:
     )
 
 
+def is_large_gang(folder: JobFolder) -> bool:
+    """Whether a job is a gang with too many records to read those of all ranks."""
+    if folder.job.layout != "gang":
+        return False
+    first_ranks = list(folder.attempt_files.read_new(set(), only_rank0=True))
+    return _num_ranks(first_ranks) > MAX_GANG_RECORDS
+
+
+def weighted(record: Mapping[str, Any]) -> dict[str, Any]:
+    """Rank 0's record as that of all ranks of its attempt."""
+    return {**record, "weight": _num_ranks([record])}
+
+
+def _num_ranks(first_ranks: Iterable[Mapping[str, Any]]) -> int:
+    return sum(int(record.get("world_size", 1)) for record in first_ranks)
+
+
 _TaskKey = tuple[str, int, int]
 
 
@@ -127,13 +147,17 @@ class UsageTracker:
         self._ended_tasks: set[tuple[str, int]] = set()
         self._tally = _Tally()
         self._num_polls = 0
+        self._only_rank0: bool | None = None
         self._resources = folder.job.resources
         self.running: list[dict[str, Any]] = []
         """Records of the attempts that had not ended at the last poll."""
 
     def poll(self, *, alive: bool = True) -> Usage:
         """Usage up to now; unless tasks may be ``alive``, attempts that never ended count as lost."""
-        return self._update(self._folder.attempt_files.read_new(self._counted), alive=alive)
+        if self._only_rank0 is None:  # decided once: later polls read only what is new
+            self._only_rank0 = is_large_gang(self._folder)
+        records = self._folder.attempt_files.read_new(self._counted, only_rank0=self._only_rank0)
+        return self._update(map(weighted, records) if self._only_rank0 else records, alive=alive)
 
     def _update(self, records: Iterable[Mapping[str, Any]], *, alive: bool) -> Usage:
         running = self.running = []
@@ -197,6 +221,7 @@ class _Tally:
         self._spans: dict[_TaskKey, tuple[float, float]] = {}
         self._uptimes: dict[_TaskKey, float] = {}
         self._last: dict[_TaskKey, tuple[int, float]] = {}
+        self._weights: dict[_TaskKey, int] = {}
 
     def add(self, record: Mapping[str, Any]) -> None:
         """Count an attempt that has ended."""
@@ -206,8 +231,9 @@ class _Tally:
             self._outcomes[outcome] += 1
             if outcome in ("error", "forgiven", "lost"):
                 self._failures[str(record.get("class") or "error")] += 1
-        self._seconds[outcome] += seconds
-        self._cpu_seconds += float(record.get("cpu_seconds", 0.0))
+        weight = self._weights[_key(record)] = record.get("weight", 1)
+        self._seconds[outcome] += weight * seconds
+        self._cpu_seconds += weight * float(record.get("cpu_seconds", 0.0))
         self._max_rss_bytes = max(self._max_rss_bytes, int(record.get("max_rss_bytes", 0)))
         _widen(self._spans, record, seconds)
 
@@ -233,15 +259,16 @@ class _Tally:
                 whole.add({**record, "seconds": whole.last_seconds(record)} if lost else record)
             return whole.usage(resources, prices, running)
         outcomes, spans, now_seconds = self._outcomes.copy(), dict(self._spans), 0.0
+        weights = self._weights | {_key(record): record.get("weight", 1) for record in running}
         now = time.time()
         for record in running:
             outcomes["running"] += not record["rank"]
             seconds = self._elapsed(record, now)
-            now_seconds += seconds
+            now_seconds += weights[_key(record)] * seconds
             _widen(spans, record, seconds)
         walls = {key: end - start for key, (start, end) in spans.items()}
         walls |= {key: max(seconds, walls.get(key, 0.0)) for key, seconds in self._uptimes.items()}
-        task_seconds = sum(walls.values())
+        task_seconds = sum(weights.get(key, 1) * seconds for key, seconds in walls.items())
         core_hours = task_seconds * resources.mean_cpus / 3600
         gpu_hours = task_seconds * resources.mean_gpus / 3600
         wasted = sum(self._seconds[outcome] for outcome in WASTED)
@@ -249,7 +276,7 @@ class _Tally:
             attempts=dict(outcomes),
             failures=dict(self._failures),
             launches=self.launches,
-            tasks=len(walls),
+            tasks=sum(weights.get(key, 1) for key in walls),
             task_seconds=task_seconds,
             attempt_seconds=sum(self._seconds.values()) + now_seconds,
             done_seconds=self._seconds["done"],

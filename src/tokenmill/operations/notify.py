@@ -1,18 +1,21 @@
-"""Notifications at the end of a run, by webhook or mail. They are retried, and never fail the run.
+"""Notifications by webhook or mail: alerts during a run, and a notice at its end. They never fail the run.
 
     mailto:me@example.org    mail, by a sendmail-compatible program or by SMTP
     file:/home/me/.webhook   a file that holds the URL of a webhook, which is a secret and so not in YAML
     env:WEBHOOK              a variable that holds it
     https://...              the URL itself; it is not saved
 
-A webhook gets one POST with ``Notice.plain`` as JSON; ``text`` and ``content`` have the message for chat
-servers.
+A webhook gets one POST with ``Notice.plain`` or ``Alert.plain`` as JSON; ``text`` and ``content`` have the
+message for chat servers, in which no text of a job can mention a user or a channel.
 """
 
+import hashlib
+import html
 import json
 import os
 import pwd
 import random
+import re
 import shutil
 import smtplib
 import socket
@@ -22,7 +25,7 @@ import urllib.error
 import urllib.parse
 import urllib.request
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from email.message import EmailMessage
 from http.client import HTTPException
 from pathlib import Path
@@ -30,8 +33,10 @@ from typing import Any
 
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.site import Mail
+from tokenmill.executors.events import Event
 from tokenmill.executors.secrets import Redactor
-from tokenmill.html.units import duration, hours, price
+from tokenmill.html.units import duration, hours, moment, price, printable
+from tokenmill.operations.alerts.log import event_line
 
 _PAUSES_SECONDS = (0.0, 1.0, 4.0, 15.0)
 """Pause before each try, with a jitter of 50 %."""
@@ -40,6 +45,11 @@ _MAX_FAILURES = 20
 _PROGRAM_FOLDERS = ("/usr/sbin", "/usr/lib")
 _RETRY_STATUS = (408, 425, 429)
 """HTTP statuses that are retried, besides 5xx."""
+_MAX_ALERT_LINES = 5
+_MAX_CONTENT_CHARS = 1900
+"""Discord refuses a ``content`` of more than 2,000 characters."""
+_MAX_SUBJECT_CHARS = 160
+_MENTION = re.compile(r"@(?=[\w&!])")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -78,6 +88,13 @@ class Notice:
             lines.append(f"and {more} more")
         return "\n".join(lines)
 
+    def letter(self) -> str:
+        """Body of a mail."""
+        states = [
+            f"{job['name']}: {job['state']} {job['done']}/{job['num_shards'] or '-'}" for job in self.jobs
+        ]
+        return "\n".join([self.text(), "", *states, ""])
+
     def plain(self) -> dict[str, Any]:
         """JSON payload."""
         return {
@@ -95,6 +112,60 @@ class Notice:
         }
 
 
+@dataclass(frozen=True, kw_only=True)
+class Alert:
+    """Notification of an event during a run, or in a flood of several of one kind and job."""
+
+    run: str
+    """Folder of the run."""
+    events: Sequence[Event]
+
+    def title(self) -> str:
+        """One-line summary."""
+        count = f"{len(self.events)} times " if len(self.events) > 1 else ""
+        return f"{self.run.rpartition('/')[2]}: {count}{event_line(self.events[0])}"
+
+    def text(self) -> str:
+        """Message for a chat."""
+        lines = [event_line(event) for event in self.events[:_MAX_ALERT_LINES]]
+        if (more := len(self.events) - _MAX_ALERT_LINES) > 0:
+            lines.append(f"and {more} more, which `tokenmill alerts` lists")
+        return "\n".join([*lines, f"{self.run}, {moment(self.events[0].time)}"])
+
+    def letter(self) -> str:
+        """Body of a mail."""
+        lines = [f"{moment(event.time)}  {event_line(event)}" for event in self.events]
+        return "\n".join([*lines, "", f"Run: {self.run}", ""])
+
+    def plain(self) -> dict[str, Any]:
+        """JSON payload; ``details`` and ``time`` are those of the first of ``events``."""
+        first = self.events[0]
+        return {
+            "event": "alert",
+            "run": self.run,
+            "kind": first.kind,
+            "job": first.job,
+            "details": dict(first.details),
+            "time": first.time,
+            "events": [asdict(event) for event in self.events],
+            "text": self.text(),
+            "content": self.text(),
+        }
+
+
+Message = Notice | Alert
+
+
+@dataclass(frozen=True)
+class Failure:
+    """Reason for which a message did not arrive."""
+
+    text: str
+    """Name of the channel and the error, without secrets."""
+    is_refusal: bool
+    """The target answered that it does not take this message."""
+
+
 @dataclass(frozen=True)
 class Channel:
     """Destination of notifications."""
@@ -102,9 +173,14 @@ class Channel:
     name: str
     """Display name, without secrets."""
     secrets: tuple[str, ...]
-    """Strings to redact from errors."""
-    send: Callable[[Notice, Redactor], None]
-    """Sends a notice once, without retries."""
+    """Strings to redact from errors; the first is the URL of a webhook."""
+    send: Callable[[Message, Redactor], None]
+    """Sends a message once, without retries."""
+
+    @property
+    def key(self) -> str:
+        """Digest of the address or URL, however the user named it."""
+        return hashlib.sha256((self.secrets or (self.name,))[0].encode()).hexdigest()[:16]
 
 
 class _RefusedError(Exception):
@@ -137,32 +213,45 @@ def send_all(
     """
     num_sent = 0
     for channel in found:
-        error = _send_with_retries(channel, notice, redactor)
-        num_sent += not error
-        if error:
-            warn(f"no notification: {channel.name}: {Redactor(channel.secrets).text(redactor.text(error))}")
+        if failure := send_one(channel, notice, redactor, retries=True):
+            warn(f"no notification: {failure.text}")
+        else:
+            num_sent += 1
     return num_sent
 
 
-def _send_with_retries(channel: Channel, notice: Notice, redactor: Redactor) -> str:
-    """Returns the last error; empty on success."""
+def send_one(channel: Channel, sent: Message, redactor: Redactor, *, retries: bool) -> Failure | None:
+    """Send a message to a channel, with ``retries`` for some seconds; returns None if it has arrived."""
+    pauses = _PAUSES_SECONDS if retries else (0.0,)
     error = ""
-    for pause in _PAUSES_SECONDS:
+    is_refusal = False
+    for pause in pauses:
         time.sleep(pause * random.uniform(0.5, 1.5))
         try:
-            channel.send(notice, redactor)
+            channel.send(_redacted(sent, redactor), redactor)
         except _RefusedError as refusal:
-            return str(refusal)
+            error = str(refusal)
+            is_refusal = True
+            break
         except _TRANSIENT as caught:
-            error = f"{type(caught).__name__}: {caught}"
+            error = f"{type(caught).__name__}: {caught}" + (f" ({len(pauses)} tries)" if retries else "")
         else:
-            return ""
-    return f"{error} ({len(_PAUSES_SECONDS)} tries)"
+            return None
+    return Failure(f"{channel.name}: {Redactor(channel.secrets).text(redactor.text(error))}", is_refusal)
+
+
+def _redacted(sent: Message, redactor: Redactor) -> Message:
+    """The message without secrets in its events, whose white space is about to change."""
+    if isinstance(sent, Notice):
+        return sent
+    return Alert(
+        run=sent.run, events=[replace(event, text=redactor.text(event.text)) for event in sent.events]
+    )
 
 
 def _channel(target: str, mail: Mail, variable: Callable[[str], str]) -> Channel:
     kind, _, rest = target.partition(":")
-    if kind == "mailto" and "@" in rest:
+    if kind == "mailto" and "@" in rest and rest.isprintable():
         return _mail_channel(rest, mail)
     if kind in ("http", "https"):
         return _webhook(target, target)
@@ -193,8 +282,8 @@ def _webhook(url: str, target: str) -> Channel:
         raise ConfigError("no webhook URL", where=target, expected="https://...", got="something else")
     name = f"webhook of {parts.hostname}" + ("" if is_given else f" ({target})")
 
-    def send(notice: Notice, redactor: Redactor) -> None:
-        body = json.dumps(redactor.value(notice.plain()), ensure_ascii=False).encode()
+    def send(notice: Message, redactor: Redactor) -> None:
+        body = _body(redactor.value(notice.plain()))
         headers = {"Content-Type": "application/json; charset=utf-8", "User-Agent": "tokenmill"}
         request = urllib.request.Request(url, body, headers)  # noqa: S310 - the scheme is checked above
         try:
@@ -207,6 +296,20 @@ def _webhook(url: str, target: str) -> Channel:
             raise
 
     return Channel(name, (url, parts.path, parts.query), send)
+
+
+def _body(payload: Mapping[str, Any]) -> bytes:
+    """JSON for a webhook, in which the message is plain text to Slack, Mattermost and Discord."""
+    # Mattermost has no switch for mentions; a space of no width after the @ ends them everywhere
+    text = _MENTION.sub("@\u200b", printable(payload["text"]))
+    cut = text if len(text) <= _MAX_CONTENT_CHARS else f"{text[:_MAX_CONTENT_CHARS]}…"
+    chat = {
+        "text": html.escape(text, quote=False),  # Slack reads <!channel> and <URL|label> as markup
+        "content": cut,
+        "allowed_mentions": {"parse": []},
+    }
+    strict = json.loads(json.dumps({**payload, **chat}, default=str), parse_constant=lambda name: None)
+    return json.dumps(strict, ensure_ascii=False).encode(errors="replace")  # servers refuse a loss of NaN
 
 
 # Mail
@@ -232,26 +335,30 @@ def _mail_channel(address: str, mail: Mail) -> Channel:
     )
 
 
-def message(notice: Notice, address: str, mail: Mail, redactor: Redactor) -> EmailMessage:
+def message(notice: Message, address: str, mail: Mail, redactor: Redactor) -> EmailMessage:
     """The mail to an address."""
     email = EmailMessage()
     email["To"] = address
     email["From"] = mail.sender or f"{pwd.getpwuid(os.getuid()).pw_name}@{socket.getfqdn()}"
-    email["Subject"] = redactor.text(f"[tokenmill] {notice.title()}")
+    # a line break would begin another header, also one that the parser finds in an encoded word
+    subject = " ".join(printable(redactor.text(notice.title())).replace("=?", "= ?").split())
+    email["Subject"] = _encodable(f"[tokenmill] {subject[:_MAX_SUBJECT_CHARS]}")
     email["Auto-Submitted"] = "auto-generated"
-    states = [
-        f"{job['name']}: {job['state']} {job['done']}/{job['num_shards'] or '-'}" for job in notice.jobs
-    ]
-    email.set_content(redactor.text("\n".join([notice.text(), "", *states, ""])))
+    email.set_content(_encodable(redactor.text(notice.letter())))
     return email
 
 
-def _by_smtp(notice: Notice, address: str, mail: Mail, redactor: Redactor) -> None:
+def _encodable(text: str) -> str:
+    """The text without the surrogates that represent a path which is not UTF-8."""
+    return text.encode(errors="replace").decode()
+
+
+def _by_smtp(notice: Message, address: str, mail: Mail, redactor: Redactor) -> None:
     with smtplib.SMTP(mail.smtp_host, mail.smtp_port, timeout=_TIMEOUT_SECONDS) as server:
         server.send_message(message(notice, address, mail, redactor))
 
 
-def _by_program(notice: Notice, address: str, mail: Mail, program: str, redactor: Redactor) -> None:
+def _by_program(notice: Message, address: str, mail: Mail, program: str, redactor: Redactor) -> None:
     done = subprocess.run(
         [program, "-t", "-i"],
         input=message(notice, address, mail, redactor).as_bytes(),

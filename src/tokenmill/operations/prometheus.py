@@ -11,9 +11,11 @@ The format: https://prometheus.io/docs/instrumenting/exposition_formats/
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, get_args
 
 from tokenmill import storage
+from tokenmill.executors.events import EventKind, count_events
+from tokenmill.operations.goodput import TrainingView
 from tokenmill.operations.watch import JobView
 
 _STATES = ("waiting", "planned", "running", "complete", "failed", "cancelled")
@@ -27,11 +29,13 @@ class _Metric:
     kind: str
     help: str
     value: Callable[[JobView], Any]
-    """A number, or with ``label`` a mapping from the label's values to numbers."""
+    """A number, or with ``label`` a mapping from the label's values to numbers; None if unknown."""
     label: str = ""
 
     def samples(self, view: JobView) -> list[Sample]:
         value = self.value(view)
+        if value is None:
+            return []
         return [({self.label: key}, item) for key, item in value.items()] if self.label else [({}, value)]
 
 
@@ -40,6 +44,11 @@ def _shards(view: JobView) -> dict[str, float]:
     busy = status.done + status.failed + status.running
     waiting = max(0, (status.num_shards or 0) - busy)
     return {"done": status.done, "failed": status.failed, "running": status.running, "waiting": waiting}
+
+
+def _of_training(name: str, text: str, value: Callable[[TrainingView], Any], label: str = "") -> _Metric:
+    """A gauge that only trainings have; a step may go back, so none of them is a counter."""
+    return _Metric(name, "gauge", text, lambda view: value(view.training) if view.training else None, label)
 
 
 _METRICS = (
@@ -102,6 +111,38 @@ _METRICS = (
         lambda view: view.counters,
         label="name",
     ),
+    _of_training("training_step", "Last completed step.", lambda training: training.step),
+    _of_training(
+        "training_planned_steps", "Steps of the whole training.", lambda training: training.num_steps
+    ),
+    _of_training("training_loss", "Loss of the last step.", lambda training: training.loss),
+    _of_training(
+        "training_tokens_per_second",
+        "Recent speed of the whole gang; 0 while no attempt makes steps.",
+        lambda training: training.tokens_per_second,
+    ),
+    _of_training(
+        "checkpoint_step", "Step of the last checkpoint.", lambda training: training.checkpoint_step
+    ),
+    _of_training(
+        "checkpoint_age_seconds",
+        "Age of the last checkpoint.",
+        lambda training: training.checkpoint_age_seconds,
+    ),
+    _of_training(
+        "checkpoint_timestamp_seconds",
+        "Time of the last checkpoint.",
+        lambda training: training.checkpoint_time,
+    ),
+    _of_training(
+        "goodput_ratio", "Share of wall-clock time in steps that count.", lambda training: training.goodput
+    ),
+    _of_training(
+        "training_wall_seconds",
+        "Wall-clock time by its use.",
+        lambda training: training.seconds,
+        label="part",
+    ),
 )
 
 
@@ -110,6 +151,7 @@ def render(
     views: Sequence[JobView],
     requests: Mapping[str, float] | None = None,
     now: float | None = None,
+    events: Mapping[str, int] | None = None,
 ) -> str:
     """Metrics of a run in Prometheus' text format.
 
@@ -118,6 +160,7 @@ def render(
         views: the jobs.
         requests: requests to object stores that this process has made, by method.
         now: time of the poll, in seconds since 1970.
+        events: numbers of the run's events by kind; None if unknown.
     """
     run = {"run": run_url}
     lines: list[str] = []
@@ -128,8 +171,12 @@ def render(
             for labels, value in metric.samples(view)
         ]
         lines += _family(metric.name, metric.kind, metric.help, samples)
-    counted = [({**run, "method": method}, count) for method, count in (requests or {}).items()]
+    counted: list[Sample] = [({**run, "method": method}, count) for method, count in (requests or {}).items()]
     lines += _family("store_requests_total", "counter", "Requests to object stores of this process.", counted)
+    # every kind from the start, since increase() misses the first sample of a series
+    by_kind = dict.fromkeys(get_args(EventKind), 0) | dict(events or {})
+    counted = [({**run, "kind": kind}, count) for kind, count in by_kind.items() if events is not None]
+    lines += _family("events_total", "counter", "Events of the run by kind.", counted)
     seen = time.time() if now is None else now
     lines += _family("look_timestamp_seconds", "gauge", "Time of the last poll.", [(run, seen)])
     return "\n".join(lines) + "\n"
@@ -137,7 +184,8 @@ def render(
 
 def write(url: str, run_url: str, views: Sequence[JobView]) -> None:
     """Replace a file by the metrics of a run."""
-    storage.write_atomic(url, render(run_url, views, storage.requests()).encode(), durable=False)
+    text = render(run_url, views, storage.requests(), events=count_events(run_url))
+    storage.write_atomic(url, text.encode(), durable=False)
 
 
 def _family(name: str, kind: str, help_text: str, samples: Sequence[tuple[Labels, float]]) -> list[str]:

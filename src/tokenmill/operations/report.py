@@ -23,18 +23,21 @@ from tokenmill.executors.secrets import Redactor
 from tokenmill.operations import cost
 from tokenmill.operations.budget import with_times
 from tokenmill.operations.funnel import funnel_of, reading_of
+from tokenmill.operations.goodput import AttemptHistory
 from tokenmill.operations.job_labels import overall_state
 from tokenmill.operations.report_page import html_page
+from tokenmill.operations.training_labels import collect_events
 from tokenmill.telemetry import Counters
 
 _FORMAT = 1
 _MAX_OUTPUTS = 1000
 _MAX_FAILURES = 20
+_MAX_EVENTS = 50
 _LOG_TAIL_LINES = 40
 _LOG_TAIL_BYTES = 20_000
 FAILED_OUTCOMES = ("error", "forgiven", "lost")
 """Outcomes of attempts that failed."""
-_REDACTED_KEYS = ("message", "config", "figures", "failures", "inputs")
+_REDACTED_KEYS = ("message", "config", "figures", "failures", "inputs", "recent")
 """Keys whose text comes from entries, users or other programs, and so may contain secrets."""
 
 
@@ -46,7 +49,7 @@ def write_report(run_url: str, redactor: Redactor | None = None) -> str:
     """
     run_url = storage.absolute(run_url)
     report = collect(run_url)
-    for part in (report["run"], *report["jobs"]):
+    for part in (report["run"], report["events"], *report["jobs"]):
         part.update({key: (redactor or Redactor()).value(part[key]) for key in _REDACTED_KEYS if key in part})
     storage.write_atomic(storage.join(run_url, "report.json"), storage.dump_json(report, indent=1))
     url = storage.join(run_url, "report.html")
@@ -63,8 +66,8 @@ def collect(run_url: str) -> dict[str, Any]:
     for row in run["jobs"]:
         folder = JobFolder(storage.join(run_url, row["folder"]))
         status = job_status(folder, driven=driven)
-        attempts = folder.attempts()
-        usages.append(cost.usage_of(folder, attempts, prices, alive=bool(status.running)))
+        attempts, usage = _read_attempts(folder, prices, alive=bool(status.running))
+        usages.append(usage)
         attempts = mark_lost(folder, attempts, driven=driven)
         job = _job(folder, status, attempts, usages[-1])
         job["parents"] = [*row["parents"], *_recipe_inputs(job, run["recipe"]["inputs"])]
@@ -93,10 +96,24 @@ def collect(run_url: str) -> dict[str, Any]:
         "counters": counters.values,
         "jobs": jobs,
         "timeline": timeline,
+        "events": collect_events(run_url, _MAX_EVENTS),
         "funnel": funnel_of(jobs),
         "reading": reading_of(jobs),
         **({"budget": with_times(budget, timeline)} if (budget := run["recipe"].get("budget")) else {}),
     }
+
+
+def _read_attempts(
+    folder: JobFolder, prices: cost.Prices, *, alive: bool
+) -> tuple[list[dict[str, Any]], cost.Usage]:
+    """Records and usage of a job; of a large gang rank 0's records, and all of its last attempt."""
+    if not cost.is_large_gang(folder):
+        attempts = folder.attempts()
+        return attempts, cost.usage_of(folder, attempts, prices, alive=alive)
+    first_ranks = folder.attempt_files.read_new(set(), only_rank0=True)
+    attempts = sorted(first_ranks, key=lambda record: record["started"])
+    usage = cost.usage_of(folder, map(cost.weighted, attempts), prices, alive=alive)
+    return [*attempts[:-1], *folder.attempts(f"{attempts[-1]['attempt']}.")], usage
 
 
 def _recipe_inputs(job: Mapping[str, Any], inputs: Mapping[str, Any]) -> list[str]:
@@ -111,6 +128,7 @@ def _job(
     result = folder.manifest() or merge_commits(folder.record, list(folder.commits()))
     rejected = f"{(job.config.get('writer') or {}).get('rejected_port') or 'rejected'}/"
     failures = _failures(folder, attempts)
+    training = AttemptHistory(folder).view(status.state)
     return {
         "name": job.name,
         "state": status.state,
@@ -131,6 +149,7 @@ def _job(
         "gpu_hours": usage.gpu_hours,
         "max_rss_bytes": usage.max_rss_bytes,
         "usage": asdict(usage),
+        "training": asdict(training) if training else None,
         "counters": result["counters"],
         "figures": result["figures"],
         "released": sorted(released_ports(folder.url)),

@@ -7,9 +7,20 @@ from typing import Any
 from tokenmill.html import svg, units
 from tokenmill.html.page import details, figure_grid, meter, page_section, table, whole_page
 from tokenmill.operations import budget
+from tokenmill.operations.training_labels import goodput_label, goodput_rows, progress_label
 from tokenmill.storage import dump_json
 
 _OF_TRAININGS = ("Size of the model", "Loss", "Loss of the method")
+_PART_COLOURS = {
+    "steps": "c2",
+    "queue": "c7",
+    "restarts": "c1",
+    "lost_steps": "bad",
+    "rollbacks": "c4",
+    "checkpoints": "c0",
+    "evaluation": "c5",
+    "other": "c6",
+}
 
 
 def html_page(report: Mapping[str, Any]) -> str:
@@ -22,6 +33,8 @@ def html_page(report: Mapping[str, Any]) -> str:
         page_section("From documents to results", _funnel(report["funnel"])),
         page_section("Results", _results(jobs)),
         page_section("Trainings", _trainings(jobs)) if "budget" in report else "",
+        page_section("Goodput", "".join(_goodput(job) for job in jobs if job.get("training"))),
+        page_section("Events", _events(report["events"])) if "events" in report else "",
         page_section("Jobs", svg.job_graph([_graph_job(job) for job in jobs], list(run["inputs"]))),
         page_section("Timeline", svg.timeline(report["timeline"])),
         page_section("Resource usage", _usage(jobs, totals["usage"])),
@@ -62,6 +75,42 @@ def _header(report: Mapping[str, Any]) -> str:
 def _budget(split: Mapping[str, Any]) -> str:
     warnings = "".join(f'<p class="quiet">{escape(text)}</p>' for text in split["warnings"])
     return page_section(budget.title_of(split), table(*budget.table_of(split)) + warnings)
+
+
+def _goodput(job: Mapping[str, Any]) -> str:
+    """The wall-clock time of a training as one bar, and its parts."""
+    training = job["training"]
+    rows = goodput_rows(training)
+    bar = "".join(
+        _segment(_PART_COLOURS[part], training["seconds"][part], training["wall_seconds"])
+        for part, *_ in rows
+    )
+    lines = "".join(
+        f'<tr><th><i class="key {_PART_COLOURS[part]}"></i>{label}</th>'
+        f'<td class="number">{spent}</td><td class="number">{share}</td></tr>'
+        for part, label, spent, share in rows
+    )
+    return (
+        f'<article class="goodput"><h3>{escape(job["name"])}: {escape(goodput_label(training))}</h3>'
+        f'<p class="quiet">{escape(progress_label(training))}</p><div class="meter">{bar}</div>'
+        f"<table><tbody>{lines}</tbody></table></article>"
+    )
+
+
+def _events(events: Mapping[str, Any]) -> str:
+    """The recent events, newest first."""
+    notes = "".join(f'<p class="quiet">{escape(problem)}</p>' for problem in events["unreadable"])
+    if not events["recent"]:
+        return notes
+    counts = "".join(
+        f"<span>{count:,} {escape(kind.replace('_', ' '))}</span>" for kind, count in events["counts"].items()
+    )
+    rows = [
+        (units.moment(event["time"]), event["kind"].replace("_", " "), event["job"], event["text"])
+        for event in reversed(events["recent"])
+    ]
+    listed = table(["time", "kind", "job", "event"], rows, sum(events["counts"].values()) - len(rows))
+    return f'<p class="facts-line">{counts}</p><div class="events">{listed}</div>{notes}'
 
 
 def _facts(facts: Mapping[str, str]) -> str:

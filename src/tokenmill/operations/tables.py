@@ -4,11 +4,15 @@ import shutil
 import sys
 import textwrap
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from typing import Any
 
 from tokenmill.executors.control.preview import JobPreview
-from tokenmill.html.units import duration, hours, price, printable
+from tokenmill.executors.events import Event
+from tokenmill.html.units import duration, hours, moment, price, printable
+from tokenmill.operations.alerts.log import event_line
 from tokenmill.operations.job_labels import shards_done, time_left_label
+from tokenmill.operations.training_labels import goodput_label, goodput_rows, progress_label
 from tokenmill.operations.watch import JobView
 
 _MAX_REASONS = 4
@@ -46,6 +50,34 @@ def print_views(views: Sequence[JobView], *, has_reasons: bool = True) -> None:
         notes = [printable(message), time_left_label(view) if status.state == "running" else ""]
         if any(notes):
             print(f"{status.name}: {', '.join(filter(None, notes))}")
+
+
+def print_trainings(views: Sequence[JobView]) -> None:
+    """Print the step, the last checkpoint and the goodput of each training."""
+    for view in views:
+        if view.training is None:
+            continue
+        training = asdict(view.training)
+        print_heading(f"{view.status.name}: {progress_label(training)}")
+        print(f"  {goodput_label(training)}")
+        rows = goodput_rows(training)
+        width = max((len(label) for _, label, _, _ in rows), default=0)
+        for _, label, spent, share in rows:
+            print(f"  {label:<{width}}  {spent:>12}  {share:>7}")
+
+
+def print_events(events: Mapping[str, Any]) -> None:
+    """Print the result of ``collect_events``."""
+    if not events["recent"] and not events["unreadable"]:
+        return
+    counts = ", ".join(f"{count:,} {kind.replace('_', ' ')}" for kind, count in events["counts"].items())
+    print_heading(f"Events: {printable(counts)}")
+    if (earlier := sum(events["counts"].values()) - len(events["recent"])) > 0:
+        print(f"  {earlier:,} earlier, which `tokenmill alerts` lists")
+    for event in events["recent"]:
+        print(f"  {moment(event['time'])}  {event_line(Event(**event))}")
+    for problem in events["unreadable"]:
+        print(f"  {printable(problem)}")
 
 
 def terminal_width() -> int:

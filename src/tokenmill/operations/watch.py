@@ -18,6 +18,7 @@ from tokenmill.executors.leases import Observer
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import JobStatus, driver_of, folders_of, job_status
 from tokenmill.operations.cost import Usage, UsageTracker, prices_of
+from tokenmill.operations.goodput import AttemptHistory, TrainingView
 from tokenmill.telemetry import Counters
 
 _WINDOW_SECONDS = 60.0
@@ -56,6 +57,8 @@ class JobView:
     """Their growth per second."""
     words: str = ""
     """The job's progress message, or the last line of its newest log."""
+    training: TrainingView | None = None
+    """Step, last checkpoint and goodput; None unless the job is a training that has begun its steps."""
 
 
 class Watcher:
@@ -110,6 +113,7 @@ class _JobWatch:
         self._sampled: set[int] = set()
         self._sample = Counters()
         self._observers: dict[str, Observer] = {}
+        self._history = AttemptHistory(folder)
 
     def status(self, *, driven: bool) -> JobStatus:
         """State of the job; cached once it is complete."""
@@ -123,7 +127,8 @@ class _JobWatch:
             if self._complete is None:
                 counters = main_counters(status.counters)
                 usage = self._account.poll(alive=False)
-                self._complete = JobView(status=status, usage=usage, counters=counters)
+                training = self._history.view(status.state)
+                self._complete = JobView(status=status, usage=usage, counters=counters, training=training)
             return self._complete
         self._complete = None
         usage = self._account.poll(alive=bool(status.running))
@@ -145,6 +150,7 @@ class _JobWatch:
             counters=counters,
             rates=rates if is_active else {},
             words=status.message or self._last_line(),
+            training=self._history.view(status.state),
         )
 
     def _rate(self, status: JobStatus, usage: Usage) -> float:
@@ -168,7 +174,8 @@ class _JobWatch:
         observer = self._observers.setdefault(launch, Observer(self._folder, launch, seconds, self._clock))
         tasks = self._folder.started_tasks(launch)
         if not tasks and status.running:  # ranks of a gang have no heartbeats: count their attempts
-            return sum(record["launch"] == launch for record in self._account.running), 0
+            running = [record for record in self._account.running if record["launch"] == launch]
+            return sum(record.get("weight", 1) for record in running), 0
         step = -(-len(tasks) // _MAX_HEARTBEATS) or 1
         sample = {task: self._folder.heartbeat(launch, task) for task in tasks[::step]}
         unfinished = {task: last for task, last in sample.items() if last and last["state"] != "ended"}

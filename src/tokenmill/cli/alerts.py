@@ -1,0 +1,59 @@
+"""``tokenmill alerts``. Cron and batch scripts call it often, so it imports little."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from typing import Annotated, Any
+
+import typer
+
+from tokenmill import storage
+from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.notifications import Warnings, open_saved_outboxes
+from tokenmill.cli.placement import redactor_of
+from tokenmill.executors.events import Event
+from tokenmill.executors.run_state import read_run
+from tokenmill.html.units import moment
+from tokenmill.operations.alerts.log import EventLog, event_line
+from tokenmill.operations.alerts.relay import Relay
+
+__all__ = ["alerts"]
+
+
+@command
+def alerts(
+    run_dir: RunArgument,
+    send: Annotated[
+        bool,
+        typer.Option("--send", help="Check disk and steps, and send the unsent events to the run's targets."),
+    ] = False,
+    *,
+    output: Output,
+) -> None:
+    """List the events of a run: restarts, stalls, loss spikes, excluded nodes, little disk."""
+    read_run(run_dir)
+    run_url = storage.absolute(run_dir)
+    redactor = redactor_of(run_url)
+    warn = Warnings(redactor)
+    outboxes = open_saved_outboxes(run_url, redactor, warn)
+    events = Relay(run_url, outboxes, warn).run_once() if send else EventLog(run_url, warn).poll()
+    unsent = [(outbox.name, outbox.unsent(events)) for outbox in outboxes]
+    rows = [
+        asdict(event) | {"unsent": [target for target, names in unsent if name in names]}
+        for name, event in sorted(events.items(), key=lambda item: item[1].time)
+    ]
+    value = redactor.value({"run": run_dir, "targets": [outbox.name for outbox in outboxes], "events": rows})
+    output.show(value, lambda: _print_events(value["events"], value["targets"]))
+    if send and warn.lines:
+        raise typer.Exit(1)
+
+
+def _print_events(rows: Sequence[Mapping[str, Any]], targets: Sequence[str]) -> None:
+    for row in rows:
+        event = Event(kind=row["kind"], job=row["job"], text=row["text"])
+        print(f"{moment(row['time'])}  {event_line(event)}{'  (unsent)' if row['unsent'] else ''}")
+    if not rows:
+        print("no events")
+    for target in targets:
+        print(f"{target}: {sum(target in row['unsent'] for row in rows)} unsent")
+    if not targets:
+        print("no targets; name one with `tokenmill resume RUN --notify TARGET`, or as notify in the site")

@@ -1,0 +1,171 @@
+"""Events that no task can report: the disk is nearly full, or a training makes no steps.
+
+    <run>/alerts/low_disk/<n>.began, <n>.ended   the episodes of little disk
+
+Every process that checks arrives at the same keys, so an event is recorded once. Silence is measured by the
+times of files, which one clock has stamped, or else by the observer's monotonic clock: no two hosts' clocks
+are compared.
+"""
+
+import contextlib
+import os
+import shlex
+import time
+from collections.abc import Callable, Sequence
+
+from tokenmill import storage
+from tokenmill.errors import TokenmillError
+from tokenmill.executors.events import Event
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.run_state import folders_of
+from tokenmill.executors.training_status import training_status_url
+from tokenmill.html.units import duration, size
+from tokenmill.operations.alerts.clock import read_storage_time
+from tokenmill.operations.goodput import Attempt, AttemptHistory
+
+__all__ = ["RunChecks"]
+
+MIN_FREE_BYTES = 500_000_000
+MIN_FREE_FILES = 1000
+_NUM_CHECKPOINTS = 2
+"""Checkpoints of each unfinished training that must fit: a new one is written before an old one goes."""
+_RECOVERY_FACTOR = 2
+"""An episode ends at this multiple of the need; free space swings by a checkpoint at every save."""
+_STALL_STEPS = 30
+"""Silence of a stall in usual steps; more than the hang watchdog allows, which acts first if it can."""
+_STALL_LEASES = 10
+_WAIT_LEASES = 30
+"""Least silence of a stall in ``lease_seconds``: between steps, and in the queue or at a start."""
+_STALL_STARTS = 3
+"""Silence of a stall at a start, in multiples of the longest earlier start."""
+
+
+class RunChecks:
+    """Checks of one run; ``clock`` must be monotonic."""
+
+    def __init__(self, run_url: str, clock: Callable[[], float] = time.monotonic) -> None:
+        self._run_url = run_url
+        self._clock = clock
+        self._histories: dict[str, AttemptHistory] = {}
+        self._first_seen: dict[str, tuple[object, float]] = {}
+        self._is_low = False
+
+    def find_events(self) -> list[Event]:
+        """Return the events that hold now; the next call returns them again, with the same keys.
+
+        Raises:
+            TokenmillError, OSError: the run folder cannot be read.
+        """
+        folders = [
+            folder
+            for folder in folders_of(self._run_url).values()
+            if not storage.exists(folder.at("manifest.json")) and not folder.is_cancelled()
+        ]
+        events = []
+        checkpoint_bytes = 0
+        for folder in folders:
+            attempts = self._histories.setdefault(folder.url, AttemptHistory(folder)).poll()
+            if attempts and not folder.quarantined():
+                checkpoint_bytes += max(each.status.checkpoint_bytes for each in attempts if each.status)
+                events.append(self._check_steps(folder, attempts))
+        if folders and storage.is_local(self._run_url):
+            events.append(self._check_disk(checkpoint_bytes))
+        return [event for event in events if event is not None]
+
+    def _check_disk(self, checkpoint_bytes: int) -> Event | None:
+        disk = os.statvfs(storage.local_path(self._run_url))
+        free_bytes = disk.f_bavail * disk.f_frsize
+        needed_bytes = max(MIN_FREE_BYTES, _NUM_CHECKPOINTS * checkpoint_bytes)
+        # a file system that does not count blocks or files reports a total of none
+        byte_share = free_bytes / needed_bytes if disk.f_blocks else _RECOVERY_FACTOR
+        file_share = disk.f_favail / MIN_FREE_FILES if disk.f_files else _RECOVERY_FACTOR
+        share = min(byte_share, file_share)
+        episode = self._track_episode(is_low=share < 1, has_recovered=share >= _RECOVERY_FACTOR)
+        if share >= 1:
+            return None
+        if byte_share >= 1:
+            lack = f"room for {disk.f_favail:,} more files"
+        elif needed_bytes > MIN_FREE_BYTES:
+            lack = f"{size(free_bytes)} free, and the next checkpoints need {size(needed_bytes)}"
+        else:
+            lack = f"{size(free_bytes)} free"
+        fix = f"tokenmill gc {shlex.quote(self._run_url)} --release"
+        return Event(
+            kind="low_disk",
+            text=f"The disk of the run folder has only {lack}. Free space, for example with `{fix}`.",
+            key=f"free-space-{episode}",
+            details={"free_bytes": free_bytes, "needed_bytes": needed_bytes, "free_files": disk.f_favail},
+        )
+
+    def _track_episode(self, *, is_low: bool, has_recovered: bool) -> int:
+        """Return the number of the present or next episode of little disk, and note its start or end."""
+        folder = storage.join(self._run_url, "alerts", "low_disk")
+        names = storage.list_names(folder)
+        episode = sum(name.endswith(".ended") for name in names)
+        self._is_low = self._is_low or is_low  # a full disk may refuse the note of the start
+        with contextlib.suppress(TokenmillError, OSError):
+            if is_low:
+                storage.publish_once(storage.join(folder, f"{episode}.began"), b"", durable=False)
+            elif has_recovered and (self._is_low or f"{episode}.began" in names):
+                storage.publish_once(storage.join(folder, f"{episode}.ended"), b"", durable=False)
+                self._is_low = False
+        return episode
+
+    def _check_steps(self, folder: JobFolder, attempts: Sequence[Attempt]) -> Event | None:
+        last = attempts[-1]
+        status = next(each.status for each in reversed(attempts) if each.status)
+        launch = (folder.launch_order() or [last.launch])[-1]
+        is_running = last.outcome == "running" and last.launch == launch
+        if last.outcome in ("done", "late", "stopped"):  # a wait after a planned stop is no fault
+            return None
+        urls = [
+            training_status_url(folder.url, status.attempt),
+            folder.at("now.json"),  # long evaluations report their progress here
+            folder.at("submissions", launch, "intent.json"),
+            folder.attempt_files.record_url(0, last.name, 0),
+        ]
+        seconds = self._silent_seconds(folder.url, urls, (last.name, last.outcome, launch, status.updated))
+        if seconds < _stall_seconds(folder, attempts, is_running=is_running):
+            return None
+        state = (
+            f"attempt {last.name} has recorded no end"
+            if is_running
+            else f"attempt {last.name} failed, and the next has not begun"
+        )
+        name = folder.job.name
+        fix = f"tokenmill explain {shlex.quote(self._run_url)} {shlex.quote(name)}"
+        return Event(
+            kind="stall",
+            job=name,
+            text=f"No progress for {duration(seconds)} after step {status.step:,}: {state}. See `{fix}`.",
+            key=f"{'silent' if is_running else 'waiting'}-{last.name}-{status.step}",
+            details={"attempt": last.name, "step": status.step, "seconds": round(seconds)},
+        )
+
+    def _silent_seconds(self, job_url: str, urls: Sequence[str], state: object) -> float:
+        """Return the time since one of the files was written or the state changed."""
+        times = [written for url in urls if (written := storage.written_at(url)) is not None]
+        seen = (state, times)
+        if self._first_seen.get(job_url, (None, 0.0))[0] != seen:
+            self._first_seen[job_url] = seen, self._clock()
+        with contextlib.suppress(TokenmillError, OSError):
+            if times and (now := read_storage_time(self._run_url)) is not None:
+                return now - max(times)
+        return self._clock() - self._first_seen[job_url][1]
+
+
+def _stall_seconds(folder: JobFolder, attempts: Sequence[Attempt], *, is_running: bool) -> float:
+    """Return the silence from which a training counts as stalled."""
+    resources = folder.job.resources
+    wait_seconds = _WAIT_LEASES * resources.lease_seconds
+    if not is_running:
+        return wait_seconds
+    last = attempts[-1]
+    if last.status and last.step_seconds and last.status.step < last.status.num_steps:
+        least = max(_STALL_LEASES * resources.lease_seconds, resources.hang_seconds)
+        return max(least, _STALL_STEPS * last.step_seconds)
+    longest_start = max(each.status.began - each.started for each in attempts if each.status)
+    longest_step = max(each.step_seconds for each in attempts)
+    return max(
+        wait_seconds, resources.hang_seconds, _STALL_STARTS * longest_start, _STALL_STEPS * longest_step
+    )

@@ -1,0 +1,23 @@
+"""Ages of files by the clock of the file server, since those of hosts may be minutes apart."""
+
+import os
+
+from tokenmill import storage
+
+__all__ = ["read_storage_time"]
+
+
+def read_storage_time(run_url: str) -> float | None:
+    """Return the present time by the clock that stamps the run's files; None on an object store.
+
+    Raises:
+        StorageError: the run folder cannot be written.
+    """
+    if not storage.is_local(run_url):
+        return None
+    url = storage.join(run_url, "alerts", f"clock-{os.urandom(4).hex()}")
+    storage.write_atomic(url, b"", durable=False)
+    try:
+        return storage.written_at(url)
+    finally:
+        storage.remove(url)

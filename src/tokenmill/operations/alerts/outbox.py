@@ -1,0 +1,210 @@
+"""Delivery of a run's events to one target: at least once, and normally exactly once.
+
+    <run>/alerts/<digest of the target>/
+      <name of an event>   empty; written after the target has accepted the event
+      lock-<n>             held while a process sends one message; the next number takes over a stale lock
+
+A sender that dies between a message and its marks causes a second message. So does a folder that cannot be
+written, since an alert about the storage must not wait for the storage.
+"""
+
+import contextlib
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+from tokenmill import storage
+from tokenmill.errors import TokenmillError
+from tokenmill.executors.events import Event
+from tokenmill.executors.secrets import Redactor
+from tokenmill.operations import notify
+from tokenmill.operations.alerts.clock import read_storage_time
+from tokenmill.operations.alerts.log import Identity, identity_of
+
+__all__ = ["Outbox"]
+
+MAX_MESSAGES = 12
+"""Messages within ``_RATE_SECONDS``; chat servers refuse floods, and so do readers."""
+_RATE_SECONDS = 60.0
+MAX_BATCH = 100
+"""Events in one message."""
+_FIRST_RETRY_SECONDS = 2.0
+_MAX_RETRY_SECONDS = 120.0
+_REFUSED_SECONDS = 600.0
+"""Pause for events that the target refused; later events are not held up by them."""
+_STALE_LOCK_SECONDS = 120.0
+"""Longer than any one try at a message."""
+_LOCK_WAIT_SECONDS = 12.0
+"""Time that the last delivery of a driver waits for a lock, whose holder may be dead."""
+_LOCK_POLL_SECONDS = 0.2
+_LOCK = "lock-"
+
+
+class Outbox:
+    """Sends events to one channel. ``send`` and ``deliver`` may be called from two threads at once."""
+
+    def __init__(
+        self,
+        run_url: str,
+        channel: notify.Channel,
+        redactor: Redactor,
+        warn: Callable[[str], None],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.name = channel.name
+        self._run_url = run_url
+        self._url = storage.join(run_url, "alerts", channel.key)
+        self._channel = channel
+        self._redactor = redactor
+        self._warn = warn
+        self._clock = clock
+        self._sending = threading.Lock()  # never held while the run folder is touched, which may hang
+        self._sent: set[Identity] = set()
+        self._marked: set[str] = set()
+        self._refused_until: dict[Identity, float] = {}
+        self._message_times: deque[float] = deque(maxlen=MAX_MESSAGES)
+        self._not_before = float("-inf")
+        self._retry_seconds = _FIRST_RETRY_SECONDS
+
+    def send(self, events: Sequence[Event], *, is_last: bool = False) -> None:
+        """Send the events that are due without touching the run folder; ``is_last`` as for ``deliver``."""
+        for batch in self._batches(events, is_last):
+            if not self._send(batch, is_last):
+                return
+
+    def deliver(self, events: Mapping[str, Event], *, is_last: bool = False) -> None:
+        """Send the recorded events, given by name, that are due and that no process has sent.
+
+        Args:
+            events: all events of the run.
+            is_last: no call follows, so pauses do not apply and a message is tried several times.
+        """
+        waiting = self.unsent(events)
+        names = {identity_of(event): name for name, event in waiting.items()}
+        for batch in self._batches(list(waiting.values()), is_last):
+            named = {names[identity_of(event)]: event for event in batch}
+            with self._locked(is_last) as may_send:
+                if not may_send or not self._send(list(self.unsent(named).values()), is_last):
+                    break
+                self.mark(named)
+        self.mark(events)  # also those that ``send`` took, and marks that could not be written earlier
+
+    def unsent(self, events: Mapping[str, Event]) -> dict[str, Event]:
+        """Return those of the recorded events that the target has not accepted from any process."""
+        if events.keys() - self._marked:
+            with contextlib.suppress(TokenmillError, OSError):  # better twice than never
+                self._marked.update(storage.list_names(self._url))
+        return {
+            name: event
+            for name, event in events.items()
+            if name not in self._marked and not self.has_sent(event)
+        }
+
+    def has_sent(self, event: Event) -> bool:
+        """Whether this process has sent an event."""
+        return identity_of(event) in self._sent
+
+    def mark(self, events: Mapping[str, Event]) -> None:
+        """Write the missing marks of the recorded events that this process has sent."""
+        try:
+            for name, event in events.items():
+                if name not in self._marked and self.has_sent(event):
+                    storage.write_atomic(storage.join(self._url, name), b"", durable=False)
+                    self._marked.add(name)
+        except (TokenmillError, OSError):
+            self._warn(f"alerts to {self.name} may be sent twice: {self._url} cannot be written")
+
+    def _num_allowed(self) -> int:
+        """Return the number of messages that the rate limit allows now."""
+        now = self._clock()
+        return MAX_MESSAGES - sum(now - sent < _RATE_SECONDS for sent in list(self._message_times))
+
+    def _is_paused(self) -> bool:
+        return self._clock() < self._not_before or not self._num_allowed()
+
+    def _batches(self, events: Sequence[Event], is_last: bool) -> list[list[Event]]:
+        """Return the events of each message: one, or in a flood those of one kind and job."""
+        if self._is_paused() and not is_last:
+            return []
+        now = self._clock()
+        due = [
+            event
+            for event in events
+            if not self.has_sent(event)
+            and (is_last or self._refused_until.get(identity_of(event), now) <= now)
+        ]
+        if len(due) <= self._num_allowed():
+            return [[event] for event in due]
+        groups: dict[tuple[str, str], list[Event]] = {}
+        for event in due:
+            groups.setdefault((event.kind, event.job), []).append(event)
+        smallest_first = sorted(groups.values(), key=len)  # a flood must not delay a rare event
+        return [
+            group[start : start + MAX_BATCH]
+            for group in smallest_first
+            for start in range(0, len(group), MAX_BATCH)
+        ]
+
+    def _send(self, batch: Sequence[Event], is_last: bool) -> bool:
+        """Send one message; return whether the next may follow."""
+        with self._sending:
+            events = [event for event in batch if not self.has_sent(event)]
+            if not events:
+                return True
+            if self._is_paused() and not is_last:
+                return False
+            alert = notify.Alert(run=self._run_url, events=events)
+            failure = notify.send_one(self._channel, alert, self._redactor, retries=is_last)
+            if failure is not None:
+                self._warn(f"an alert is not sent yet: {failure.text}")
+            if failure is not None and not failure.is_refusal:
+                self._not_before = self._clock() + self._retry_seconds
+                self._retry_seconds = min(2 * self._retry_seconds, _MAX_RETRY_SECONDS)
+                return False
+            self._retry_seconds = _FIRST_RETRY_SECONDS
+            self._message_times.append(self._clock())
+            identities = [identity_of(event) for event in events]
+            if failure is None:
+                self._sent.update(identities)
+            else:
+                self._refused_until |= dict.fromkeys(identities, self._clock() + _REFUSED_SECONDS)
+            return True
+
+    @contextlib.contextmanager
+    def _locked(self, is_last: bool) -> Iterator[bool]:
+        """Keep other processes from sending; yields False if one of them is sending."""
+        deadline = time.monotonic() + _LOCK_WAIT_SECONDS
+        locks: list[str] = []
+        try:
+            while not (locks := self._take_lock()) and is_last and time.monotonic() < deadline:
+                time.sleep(_LOCK_POLL_SECONDS)
+            may_send = bool(locks) or is_last
+        except (TokenmillError, OSError):
+            may_send = True
+        try:
+            yield may_send
+        finally:
+            with contextlib.suppress(TokenmillError, OSError):  # a lock that stays becomes stale
+                for url in locks:
+                    storage.remove(url)
+
+    def _take_lock(self) -> list[str]:
+        """Return the URLs of the new lock and of the stale ones; none if another process holds the lock."""
+        names = [name for name in storage.list_names(self._url) if name.startswith(_LOCK)]
+        numbers = sorted(int(name.removeprefix(_LOCK)) for name in names)
+        urls = [storage.join(self._url, f"{_LOCK}{number}") for number in numbers]
+        if urls and self._age_seconds(urls[-1]) < _STALE_LOCK_SECONDS:
+            return []
+        own = storage.join(self._url, f"{_LOCK}{max(numbers, default=-1) + 1}")
+        return (
+            [*urls, own] if storage.publish_once(own, storage.dump_json(time.time()), durable=False) else []
+        )
+
+    def _age_seconds(self, url: str) -> float:
+        """Return the age of a lock; 0 if it was released a moment ago."""
+        now = read_storage_time(self._run_url)
+        if now is None:
+            return time.time() - float(storage.read_json(url)) if storage.exists(url) else 0.0
+        written = storage.written_at(url)
+        return 0.0 if written is None else now - written

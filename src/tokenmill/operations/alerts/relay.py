@@ -1,0 +1,164 @@
+"""The relay from a run's events to its targets, in threads of their own so that no driver waits for it.
+
+One thread works on the run folder: it checks, reads and delivers. The other sends the events that were handed
+over in memory, and so continues while the folder hangs.
+"""
+
+import contextlib
+import itertools
+import threading
+import time
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from tokenmill import storage
+from tokenmill.errors import TokenmillError
+from tokenmill.executors.events import Event, record_event
+from tokenmill.operations.alerts.checks import RunChecks
+from tokenmill.operations.alerts.log import EventLog, Identity, identity_of
+
+if TYPE_CHECKING:
+    from tokenmill.operations.alerts.outbox import Outbox
+
+__all__ = ["Relay"]
+
+_POLL_SECONDS = 2.0
+_STORE_POLL_SECONDS = 30.0
+"""On an object store every poll costs money."""
+_CHECK_POLLS = 5
+"""Polls from one check of disk and steps to the next."""
+_RECORD_POLLS = 150
+"""Polls between tries to record an event that the run folder did not take, each of which logs a warning."""
+
+
+class Relay:
+    """Finds, shows and sends the events of a run.
+
+    Args:
+        run_url: folder of the run, absolute.
+        outboxes: one for each target.
+        warn: gets a line for each problem, again at every poll while it lasts.
+        show: gets each event once that the run did not have when this relay was made.
+    """
+
+    def __init__(
+        self,
+        run_url: str,
+        outboxes: Sequence["Outbox"],
+        warn: Callable[[str], None],
+        show: Callable[[Event], None] = lambda event: None,
+    ) -> None:
+        self._run_url = run_url
+        self._outboxes = outboxes
+        self._warn = warn
+        self._show = show
+        self._log = EventLog(run_url, warn)
+        self._checks = RunChecks(run_url)
+        self._recorded: dict[str, Event] = {}
+        self._unrecorded: dict[Identity, Event] = {}
+        self._given: dict[Identity, Event] = {}
+        self._is_over = threading.Event()
+        self._has_news = threading.Event()
+        self._threads: dict[str, threading.Thread] = {}
+        self._guard = threading.Lock()
+        self._read()
+        self._shown = {identity_of(event) for event in self._recorded.values()}
+
+    def start(self) -> None:
+        """Begin to poll the run folder, unless that has begun."""
+        self._start("alerts", self._poll_folder)
+
+    def alert(self, event: Event) -> None:
+        """Show and send an event without touching the run folder; returns at once."""
+        self._show_once(event)
+        with self._guard:
+            self._given = {identity_of(event): event} | self._given  # a new one, since a thread reads the old
+        self._start("direct alerts", self._send_given)
+        self._has_news.set()
+
+    def close(self, timeout_seconds: float) -> None:
+        """Send what is left, for at most so long."""
+        deadline = time.monotonic() + timeout_seconds
+        self._is_over.set()
+        self._has_news.set()
+        for thread in list(self._threads.values()):
+            thread.join(max(0.0, deadline - time.monotonic()))
+        for outbox in self._outboxes:
+            lost = sum(not outbox.has_sent(event) for event in self._given.values())
+            if lost or any(thread.is_alive() for thread in self._threads.values()):
+                self._warn(f"some alerts may not have reached {outbox.name}")
+
+    def run_once(self) -> dict[str, Event]:
+        """Check the run and deliver what is unsent, in this thread; return the events by their names."""
+        self._check()
+        self._deliver(is_last=False)
+        return self._recorded | {"-".join(identity): event for identity, event in self._unrecorded.items()}
+
+    def _start(self, name: str, work: Callable[[], None]) -> None:
+        with self._guard:
+            if name not in self._threads:
+                # a daemon, since a hung file server or mail program must not keep the process
+                self._threads[name] = threading.Thread(target=work, name=name, daemon=True)
+                self._threads[name].start()
+
+    def _poll_folder(self) -> None:
+        pause = _POLL_SECONDS if storage.is_local(self._run_url) else _STORE_POLL_SECONDS
+        for num_polls in itertools.count():
+            is_last = self._is_over.is_set()
+            if is_last or num_polls % _RECORD_POLLS == 0:
+                self._record(list(self._unrecorded.values()))
+            if num_polls % _CHECK_POLLS == 0:
+                self._check()
+            self._deliver(is_last=False)  # also at the end, or retries at one target would delay the others
+            if is_last:
+                break
+            self._is_over.wait(pause)
+        self._deliver(is_last=True)
+
+    def _send_given(self) -> None:
+        is_last = False
+        while not is_last:
+            self._has_news.wait(_POLL_SECONDS)
+            self._has_news.clear()
+            is_last = self._is_over.is_set()
+            events = sorted(self._given.values(), key=lambda event: event.time)
+            for outbox in self._outboxes:
+                outbox.send(events, is_last=is_last)
+
+    def _check(self) -> None:
+        """Record the new events of the checks."""
+        known = {identity_of(event) for event in self._recorded.values()} | self._unrecorded.keys()
+        try:
+            found = self._checks.find_events()
+        except (TokenmillError, OSError, KeyError, ValueError) as error:  # a bad record must not end alerts
+            self._warn(f"disk and steps are not checked for now: {' '.join(str(error).split())}")
+            return
+        self._record([event for event in found if identity_of(event) not in known])
+
+    def _record(self, events: Sequence[Event]) -> None:
+        """Record events; those that a full disk refuses are kept in memory, and sent from there."""
+        for event in events:
+            if record_event(self._run_url, event):
+                self._unrecorded.pop(identity_of(event), None)
+            else:
+                self._unrecorded[identity_of(event)] = event
+
+    def _read(self) -> None:
+        with contextlib.suppress(TokenmillError, OSError):  # the checks report it, and the next poll retries
+            self._recorded = self._log.poll()
+
+    def _deliver(self, *, is_last: bool) -> None:
+        self._read()
+        unrecorded = list(self._unrecorded.values())
+        for event in (*self._recorded.values(), *unrecorded):
+            self._show_once(event)
+        for outbox in self._outboxes:
+            outbox.send(unrecorded, is_last=is_last)
+            outbox.deliver(self._recorded, is_last=is_last)
+
+    def _show_once(self, event: Event) -> None:
+        with self._guard:
+            is_new = identity_of(event) not in self._shown
+            self._shown.add(identity_of(event))
+        if is_new:
+            self._show(event)

@@ -1,0 +1,222 @@
+"""Goodput of a training: the share of its wall-clock time that went into steps that count.
+
+    rank 0's attempt records, <job>/status/ ──AttemptHistory──> attempts ──summarize──> TrainingView
+
+    first attempt                          second attempt
+    │ start-up │ steps ▼ lost steps │ hang │ queue │ start-up │ steps ▼ steps │ now        ▼ checkpoint
+
+Attempts are ordered by their names, and each is measured by its own host's clock. So clocks that differ
+between hosts can only move time between the queue and restarts, or shift the two ends of the whole.
+"""
+
+import re
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.run_state import State
+from tokenmill.executors.training_status import TrainingStatus, read_training_statuses, training_status_url
+
+__all__ = ["PARTS", "Attempt", "AttemptHistory", "TrainingView", "summarize"]
+
+PARTS = {
+    "steps": "steps that count",
+    "queue": "queue or nothing running",
+    "restarts": "start-up and restarts",
+    "lost_steps": "steps lost after the last checkpoint",
+    "rollbacks": "rollbacks",
+    "checkpoints": "checkpoints",
+    "evaluation": "evaluation",
+    "other": "between steps, or not reported yet",
+}
+"""Part of the wall-clock time -> its label."""
+_NAME = re.compile(r".*-s(\d+)r(\d+)(?:n(\d+))?")
+_ORDERLY = ("done", "late", "stopped")
+"""Outcomes of attempts that spend their last seconds on saving."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Attempt:
+    """One attempt of a training as its rank 0 recorded it; times are by that rank's clock."""
+
+    name: str
+    launch: str
+    outcome: str
+    started: float
+    ended: float | None = None
+    """None while it runs, and if it was killed."""
+    status: TrainingStatus | None = None
+    """None if it did not get as far as a step."""
+
+    @property
+    def place(self) -> tuple[int, int, int]:
+        """Segment, requeue and SLURM step within the launch."""
+        match = _NAME.fullmatch(self.name)
+        return (int(match[1]), int(match[2]), int(match[3] or 0)) if match else (0, 0, 0)
+
+    @property
+    def step_seconds(self) -> float:
+        """Mean time of a step; 0 if unknown."""
+        if self.status is None or self.status.step <= self.status.first_step:
+            return 0.0
+        return self.status.seconds.get("steps", 0.0) / (self.status.step - self.status.first_step)
+
+    @property
+    def last_seen(self) -> float:
+        """Last time at which it is known to have run."""
+        return max(self.started, self.ended or 0.0, self.status.updated if self.status else 0.0)
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingView:
+    """Snapshot of a training over all its attempts."""
+
+    step: int
+    num_steps: int
+    loss: float | None = None
+    tokens_per_second: float | None = None
+    """Recent speed; 0 while no attempt makes steps, None if unknown."""
+    checkpoint_step: int = 0
+    checkpoint_time: float | None = None
+    """Seconds since 1970 at which the newest checkpoint became complete; None if there is none."""
+    checkpoint_age_seconds: float | None = None
+    goodput: float = 0.0
+    """``seconds["steps"]`` divided by ``wall_seconds``."""
+    wall_seconds: float = 0.0
+    """Time from the first attempt's start until now, or until the job ended."""
+    seconds: Mapping[str, float] = field(default_factory=dict)
+    """That time by the keys of ``PARTS``."""
+    num_unreadable: int = 0
+    """Statuses that could not be read; the time of their attempts counts as restarts."""
+
+
+class AttemptHistory:
+    """Reads rank 0's records and statuses of a job; those that can no longer change are read once."""
+
+    def __init__(self, folder: JobFolder) -> None:
+        self._folder = folder
+        self._ended_paths: set[str] = set()
+        self._records: dict[str, dict[str, Any]] = {}
+        self._statuses: dict[str, TrainingStatus] = {}
+        self._final: set[str] = set()
+        self._unreadable: list[str] = []
+
+    def poll(self) -> list[Attempt]:
+        """Return the attempts, oldest first; none unless the job is a training that has written a status."""
+        if self._folder.job.layout != "gang":
+            return []
+        ended = {name for name, record in self._records.items() if record["outcome"] != "running"}
+        self._unreadable = []
+        statuses = read_training_statuses(self._folder.url, self._final, self._unreadable.append)
+        self._statuses |= {status.attempt: status for status in statuses}
+        self._final |= ended & {status.attempt for status in statuses}
+        if not self._statuses:
+            return []
+        for record in self._folder.attempt_files.read_new(self._ended_paths, only_rank0=True):
+            self._records[record["attempt"]] = record
+        attempts = [self._attempt(name) for name in self._records.keys() | self._statuses.keys()]
+        return sorted(
+            attempts,
+            key=lambda each: (self._folder.intent(each.launch).get("number", -1), each.place, each.started),
+        )
+
+    def _attempt(self, name: str) -> Attempt:
+        status = self._statuses.get(name)
+        record = self._records.get(name, {})  # a user may have removed an archive of records
+        return Attempt(
+            name=name,
+            launch=name.partition("-")[0],
+            outcome=record.get("outcome", "lost"),
+            started=record["started"] if record else self._statuses[name].began,
+            ended=record.get("ended"),
+            status=status,
+        )
+
+    def view(self, state: State) -> TrainingView | None:
+        """Return the training as it is now, given its job's state; None for other jobs."""
+        attempts = self.poll()
+        if not attempts:
+            return None
+        now = time.time()
+        newest = next(each.status for each in reversed(attempts) if each.status)
+        written = storage.written_at(training_status_url(self._folder.url, newest.attempt))
+        if written is not None and attempts[-1].status is newest:
+            # the node's clock may be behind this one; the file's time shows that its status is recent
+            now = min(now, newest.updated + max(0.0, now - written))
+        return replace(summarize(attempts, state, now), num_unreadable=len(self._unreadable))
+
+
+def summarize(attempts: Sequence[Attempt], state: State, now: float) -> TrainingView:
+    """Return the view of a training from its attempts, oldest first, of which at least one has a status."""
+    last = attempts[-1]
+    newest = next(each.status for each in reversed(attempts) if each.status)
+    is_live = state == "running" and last.outcome == "running"
+    is_stepping = is_live and last.status is not None
+    has_all_steps = is_stepping or state == "complete"
+    seconds = _split(attempts, newest.step if has_all_steps else newest.checkpoint_step)
+    end = last.last_seen if state in ("complete", "failed", "cancelled") else max(now, last.last_seen)
+    if is_live:
+        seconds["other" if is_stepping else "restarts"] += end - last.last_seen
+    seconds["queue"] = max(0.0, end - attempts[0].started - sum(seconds.values()))
+    wall_seconds = sum(seconds.values())
+    saved = newest.checkpoint_time
+    return TrainingView(
+        step=newest.step,
+        num_steps=newest.num_steps,
+        loss=newest.loss,
+        tokens_per_second=newest.tokens_per_second if is_stepping else 0.0,
+        checkpoint_step=newest.checkpoint_step,
+        checkpoint_time=saved,
+        checkpoint_age_seconds=None if saved is None else max(0.0, max(now, newest.updated) - saved),
+        goodput=seconds["steps"] / wall_seconds if wall_seconds else 0.0,
+        wall_seconds=wall_seconds,
+        seconds=seconds,
+    )
+
+
+def _split(attempts: Sequence[Attempt], kept_step: int) -> dict[str, float]:
+    """Return the time of the attempts and of restarts in place by part; steps count up to ``kept_step``."""
+    seconds = dict.fromkeys(PARTS, 0.0)
+    following: Attempt | None = None
+    for attempt in reversed(attempts):
+        parts = _split_attempt(attempt, kept_step)
+        gap = max(0.0, following.started - attempt.last_seen) if following else 0.0
+        if attempt.status and attempt.ended is None:  # it may have saved steps after its last status
+            unreported = min(gap, max(0, kept_step - attempt.status.step) * attempt.step_seconds)
+            parts["steps"] += unreported
+            gap -= unreported
+        if following and (following.launch, following.place[:2]) == (attempt.launch, attempt.place[:2]):
+            parts["restarts"] += gap  # the allocation was kept
+        for part, value in parts.items():
+            seconds[part] += value
+        if attempt.status:
+            kept_step = min(kept_step, attempt.status.first_step)
+        following = attempt
+    return seconds
+
+
+def _split_attempt(attempt: Attempt, kept_step: int) -> dict[str, float]:
+    """Return the time from an attempt's start until it was last seen, by part."""
+    status = attempt.status
+    if status is None:
+        return {"steps": 0.0, "restarts": attempt.last_seen - attempt.started}
+    num_steps = status.step - status.first_step
+    kept_share = min(1.0, max(0, kept_step - status.first_step) / num_steps) if num_steps > 0 else 0.0
+    step_seconds = status.seconds.get("steps", 0.0)
+    parts = {
+        "steps": kept_share * step_seconds,
+        "lost_steps": (1 - kept_share) * step_seconds,
+        "rollbacks": status.seconds.get("rolled_back", 0.0),
+        "checkpoints": status.seconds.get("checkpoints", 0.0),
+        "evaluation": status.seconds.get("evaluation", 0.0),
+    }
+    parts["other"] = max(0.0, status.updated - status.began - sum(parts.values()))
+    parts["restarts"] = max(0.0, status.began - attempt.started)
+    tail = attempt.last_seen - status.updated
+    unreported = min(tail, max(0, kept_step - status.step) * attempt.step_seconds)
+    parts["steps"] += unreported
+    parts["checkpoints" if attempt.outcome in _ORDERLY else "restarts"] += tail - unreported
+    return parts

@@ -1,0 +1,54 @@
+"""A training's step, checkpoint and goodput as text, and a run's recent events; for terminal and report."""
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Any
+
+from tokenmill.executors.events import read_events
+from tokenmill.html.units import duration, si
+from tokenmill.operations.goodput import PARTS
+
+__all__ = ["collect_events", "goodput_label", "goodput_rows", "progress_label"]
+
+
+def progress_label(training: Mapping[str, Any]) -> str:
+    """Describe the step and the last checkpoint, from the plain values of a ``TrainingView``."""
+    texts = [f"step {training['step']:,} of {training['num_steps']:,}"]
+    if training["loss"] is not None:
+        texts.append(f"loss {training['loss']:.4g}")
+    if training["tokens_per_second"]:
+        texts.append(f"{si(round(training['tokens_per_second']))} tokens/s")
+    age = training["checkpoint_age_seconds"]
+    saved = f"last checkpoint at step {training['checkpoint_step']:,}" + (
+        "" if age is None else f", {duration(age)} ago"
+    )
+    return f"{', '.join(texts)}; {saved if training['checkpoint_step'] else 'no checkpoint yet'}"
+
+
+def goodput_label(training: Mapping[str, Any]) -> str:
+    """Describe the goodput, from the plain values of a ``TrainingView``."""
+    label = f"goodput {100 * training['goodput']:.1f} % of {duration(training['wall_seconds'])}"
+    left_out = training["num_unreadable"]
+    return f"{label} (unreadable files in the job's status/: {left_out})" if left_out else label
+
+
+def goodput_rows(training: Mapping[str, Any]) -> list[tuple[str, str, str, str]]:
+    """Return key, label, time and share of each part of the wall-clock time that is not empty."""
+    whole = training["wall_seconds"]
+    return [
+        (part, label, duration(seconds), f"{100 * seconds / whole:.1f} %")
+        for part, label in PARTS.items()
+        if (seconds := training["seconds"][part]) >= 0.005
+    ]
+
+
+def collect_events(run_url: str, num_recent: int) -> dict[str, Any]:
+    """Return the numbers of a run's events by kind, the newest events, and what could not be read."""
+    problems: list[str] = []
+    events = list(read_events(run_url, on_error=problems.append).values())
+    return {
+        "counts": dict(Counter(event.kind for event in events)),
+        "recent": [asdict(event) for event in events[-num_recent:]],
+        "unreadable": problems,
+    }
