@@ -34,6 +34,7 @@ COMMANDS = {
     "run": "run a recipe, or continue a run",
     "fetch": "copy a remote input into a folder, for nodes without internet",
     "status": "show the progress of a run; --watch",
+    "alerts": "list restarts, stalls and other events of a run; --send",
     "logs": "print the logs of attempts",
     "attach": "follow the log of a running attempt; --shell",
     "resume": "continue a run, and try failed shards again",

@@ -26,7 +26,13 @@ from tokenmill.cli.command import (
     command,
 )
 from tokenmill.cli.estimates import HardwareOption, check_estimates, fit_recipe
-from tokenmill.cli.notifications import Notifier, NotifyOptions, save_notify_options, warn_if_detached
+from tokenmill.cli.notifications import (
+    Notifier,
+    NotifyOptions,
+    save_notify_options,
+    warn_if_detached,
+    warn_of_unsaved_targets,
+)
 from tokenmill.cli.placement import PlacementOptions, make_executor, save_placement, site_of
 from tokenmill.cli.plan_view import show_plan
 from tokenmill.errors import JobError, StorageError
@@ -130,6 +136,8 @@ def start_run(
     if manner.detach and manner.controller == "process":
         warn_if_detached(telling, executor)
     detach = manner.detach or manner.controller != "process"
+    if detach:
+        warn_of_unsaved_targets(telling)
     work = DriverArguments(
         recipe=with_secrets(loaded, executor),
         executor=executor,
@@ -203,8 +211,10 @@ def drive_run(
     work: DriverArguments, run_dir: str, placement: PlacementOptions, telling: NotifyOptions, output: Output
 ) -> None:
     """Drive a run with progress on stderr; the report is written even if a job failed."""
+    redactor = worker.redactor(secrets.known_values(work.recipe.secrets))
     try:
-        _drive_and_report(work, run_dir, placement, telling, output)
+        with Notifier(run_dir, telling, work.executor, redactor) as notifier:
+            _drive_and_report(work, run_dir, placement, notifier, output)
     except (StorageError, OSError) as error:
         if full := full_disk_error(error, run_dir):
             raise full from error
@@ -212,18 +222,17 @@ def drive_run(
 
 
 def _drive_and_report(
-    work: DriverArguments, run_dir: str, placement: PlacementOptions, telling: NotifyOptions, output: Output
+    work: DriverArguments, run_dir: str, placement: PlacementOptions, notifier: Notifier, output: Output
 ) -> None:
-    redactor = worker.redactor(secrets.known_values(work.recipe.secrets))
-    notifier = Notifier(run_dir, telling, work.executor, redactor)
     watcher: Watcher | None = None
     latest: list[JobStatus] = []
 
     def on_change(statuses: Sequence[JobStatus]) -> None:
         nonlocal watcher
+        notifier.follow(statuses)
         if watcher is None:  # the run folder exists from the first call on
             save_placement(run_dir, placement)
-            save_notify_options(run_dir, telling)
+            save_notify_options(run_dir, notifier.options)
             watcher = Watcher(run_dir)
         latest[:] = statuses
         views = None
@@ -255,12 +264,10 @@ def _drive_and_report(
         for number, handler in old_handlers.items():
             signal.signal(number, handler)
         if watcher is not None and (final := watcher.poll(latest)):
-            page = reports.write_report(run_dir, redactor)
+            notifier.tick(final)
+            page = reports.write_report(run_dir, notifier.redactor)
             if work.shows_results or error is not None:
                 _show_results(run_dir, final, page, error, output)
-            is_over = error is not None or all(view.status.state == "complete" for view in final)
-            if is_over and not isinstance(error, KeyboardInterrupt):
-                notifier.end(final, error)
 
 
 def _on_interrupt(number: int, frame: FrameType | None) -> None:
