@@ -26,15 +26,17 @@ _PART_COLOURS = {
 def html_page(report: Mapping[str, Any]) -> str:
     """The page of a report, from the values of ``report.json``."""
     run, jobs, totals = report["run"], report["jobs"], report["totals"]
+    has_failed = any(job["state"] == "failed" for job in jobs)
     body = [
         _header(report),
-        _failures(jobs),
+        _failures(jobs) if has_failed else "",
+        page_section("Goodput", "".join(_goodput(job) for job in jobs if job.get("training"))),
+        page_section("Events", _events(report["events"])) if "events" in report else "",
+        "" if has_failed else _failures(jobs),  # a long training has many, from which it has recovered
         _budget(report["budget"]) if "budget" in report else "",
         page_section("From documents to results", _funnel(report["funnel"])),
         page_section("Results", _results(jobs)),
         page_section("Trainings", _trainings(jobs)) if "budget" in report else "",
-        page_section("Goodput", "".join(_goodput(job) for job in jobs if job.get("training"))),
-        page_section("Events", _events(report["events"])) if "events" in report else "",
         page_section("Jobs", svg.job_graph([_graph_job(job) for job in jobs], list(run["inputs"]))),
         page_section("Timeline", svg.timeline(report["timeline"])),
         page_section("Resource usage", _usage(jobs, totals["usage"])),
