@@ -18,6 +18,7 @@ from typer.testing import CliRunner, Result
 from tokenmill import cli, storage
 from tokenmill.cli.notifications import Notifier, NotifyOptions
 from tokenmill.executors.backends.local import LocalExecutor
+from tokenmill.executors.control.driver import Driver
 from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.run_state import recipe_status
 from tokenmill.executors.secrets import Redactor
@@ -188,6 +189,23 @@ def test_a_driver_finds_prints_and_sends_little_disk(world, webhook, monkeypatch
     assert [value.get("kind") for value in received] == ["low_disk", None]
 
 
+def test_the_outage_of_a_driver_is_sent_once(world, webhook, monkeypatch):
+    url, received = webhook
+    errors = [OSError(errno.EIO, "Input/output error")]
+    tick = Driver.tick
+
+    def fail_once(driver):
+        if errors:
+            raise errors.pop()
+        return tick(driver)
+
+    monkeypatch.setattr(Driver, "tick", fail_once)
+    result = run("--notify", url)
+    assert result.stderr.count("alert: storage outage: the run folder cannot be reached") == 1
+    assert invoke("resume", "run", "--notify", url).exit_code == 0
+    assert [value.get("kind") for value in received] == ["storage_outage", None, None]
+
+
 def test_alerts_and_the_end_leave_while_the_folder_is_away(world, webhook, monkeypatch):
     url, received = webhook
     assert run().exit_code == 0
@@ -283,7 +301,8 @@ def test_a_shell_in_an_allocation(world, fake_slurm):
     slow = ("--set", "jobs.split.config.seconds=600", "--detach", "--notify", "http://127.0.0.1:1/hook")
     left_alone = run("--site", "site.yaml", *slow, executor="slurm")
     assert left_alone.exit_code == 0
-    assert "no notifications are sent" in left_alone.stderr
+    assert "notifications are sent from compute nodes" in left_alone.stderr
+    assert "a webhook's URL is a secret and is not saved" in left_alone.stderr
     shown = once_it_runs("attach", "run", "split", "--shell")
     assert shown.stdout.startswith("srun --overlap --jobid=")
     assert shown.stdout.endswith(" --pty bash\n")

@@ -1,6 +1,7 @@
 """Alerts and Prometheus metrics during a run, and notifications when it ends."""
 
 import contextlib
+import logging
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -33,6 +34,7 @@ _URLS = ("http:", "https:")
 _FLUSH_SECONDS = 45.0
 """Time for the last alerts of a driver; a controller must still submit its successor within its notice."""
 _INTERRUPTED_FLUSH_SECONDS = 3.0
+_driver_log = logging.getLogger("tokenmill.driver")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -78,11 +80,11 @@ def load_notify_options(run_dir: str, telling: NotifyOptions) -> NotifyOptions:
 
 
 def warn_if_detached(telling: NotifyOptions, executor: Executor) -> None:
-    """Warn that a run without a driver sends no notification of its end."""
+    """Warn that the notifications of a detached run depend on the network of its compute nodes."""
     if telling.notify or site_of(executor).notify:
         _warn(
-            "with --detach no notifications are sent of the run's end, since no driver stays; --controller "
-            "job sends them. `tokenmill alerts RUN --send` sends alerts from a host that reaches the targets"
+            "with --detach notifications are sent from compute nodes; if those do not reach the targets, let "
+            "cron run `tokenmill alerts RUN --send --quiet` on a login host"
         )
 
 
@@ -153,7 +155,8 @@ class Notifier:
 
     The executor's site may add targets. A driver uses it as a context manager and calls ``follow`` at every
     poll. On exit it sends the remaining alerts and, if the run is over or the driver fails, the notification
-    of the end; that needs no access to the run folder.
+    of the end; that needs no access to the run folder. Within the context, a record of the driver's log with
+    the attribute ``event`` goes to ``alert``.
 
     Raises:
         ConfigError: a target of a new run is invalid; for a run that continues this is a warning.
@@ -176,9 +179,12 @@ class Notifier:
         self._warned = False
 
     def __enter__(self) -> Self:
+        # a filter, since a handler would stop Python from printing the driver's other warnings
+        _driver_log.addFilter(self._divert_event)
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        _driver_log.removeFilter(self._divert_event)
         is_interrupted = isinstance(error, KeyboardInterrupt)
         self._relay.close(_INTERRUPTED_FLUSH_SECONDS if is_interrupted else _FLUSH_SECONDS)
         is_over = error is not None or all(status.state == "complete" for status in self._statuses)
@@ -222,6 +228,13 @@ class Notifier:
         self._read_run()
         self._relay.close(_FLUSH_SECONDS)
         self._notify_of_end(error)
+
+    def _divert_event(self, record: logging.LogRecord) -> bool:
+        """Turn a log record with the attribute ``event`` into an alert; return True for all others."""
+        event = getattr(record, "event", None)
+        if isinstance(event, Event):
+            self.alert(event)
+        return not isinstance(event, Event)
 
     def _read_run(self) -> None:
         with contextlib.suppress(TokenmillError, OSError):  # the notification does without it

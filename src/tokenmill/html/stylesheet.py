@@ -125,6 +125,10 @@ text { fill: var(--ink);
     max-width: none }
   .funnel th, .funnel td:last-child, .usage th { grid-column: 1 / -1 }
   td[data-label]::before { content: attr(data-label) " "; font-size: 12px; color: var(--soft) }
+  .events thead { display: none } .events .scroll table { width: 100%; min-width: 0 }
+  .events tr { display: flex; flex-wrap: wrap; padding: 6px 0; border-bottom: 1px solid var(--line) }
+  .events .scroll td { border: 0; padding: 0 10px 0 0; max-width: none; color: var(--soft) }
+  .events .scroll td:last-child { width: 100%; color: inherit }
   .usage .meter + span { white-space: normal } }
 @media print { section { break-inside: avoid; border: none } }
 """
