@@ -1,4 +1,4 @@
-"""Which node a failed attempt of a gang is blamed on, and when the job is blamed instead."""
+"""The blame for a failed attempt of a gang: on a node first, and then on the job."""
 
 import pytest
 

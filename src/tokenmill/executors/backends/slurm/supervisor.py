@@ -115,6 +115,7 @@ class _Supervisor:
         )
         self._watch = StepWatch(self._folder, options.launch, options.poll_seconds)
         self._chooser = NodeChooser(self._folder, options.launch, options.spare_nodes, self._pause)
+        self._next_check = float("inf")
         self._attempt = ""
         self._nodes: list[str] = []
 
@@ -213,7 +214,7 @@ class _Supervisor:
         """Run srun and stop the ranks if there is a reason; return its exit code, and nodes found dead."""
         command = _step_command(self._options.srun, step, self._nodes if self._options.spare_nodes else ())
         is_asked = False
-        next_check = float("inf")
+        self._next_check = float("inf")
         with subprocess.Popen(command) as self._process:
             while True:
                 with contextlib.suppress(subprocess.TimeoutExpired):
@@ -222,19 +223,21 @@ class _Supervisor:
                 should_stop = self._watch.poll() or (step > 0 and time.monotonic() > self._deadline)
                 if should_stop and not is_asked:
                     is_asked = self._allocation.signal_steps(self._options.notice)
-                if next_check == float("inf") and is_terminating(read_log(self._output, log_start)):
-                    next_check = time.monotonic() + _TERMINATION_SECONDS
-                if time.monotonic() > next_check and not self._is_signalled:
-                    if dead := self._find_dead():
-                        self._process.kill()
-                        return worker.EXIT_FAILED, dead
-                    next_check = time.monotonic() + _TERMINATION_SECONDS
+                if dead := self._find_dead(log_start):
+                    self._process.kill()
+                    return worker.EXIT_FAILED, dead
 
-    def _find_dead(self) -> list[str]:
+    def _find_dead(self, log_start: int) -> list[str]:
         """Return the nodes that an ending srun waits for in vain, until SlurmdTimeout: five minutes."""
-        with contextlib.suppress(OSError, TokenmillError):
-            return self._chooser.find_dead(self._nodes, self._attempt)
-        return []
+        if self._next_check == float("inf") and is_terminating(read_log(self._output, log_start)):
+            self._next_check = time.monotonic() + _TERMINATION_SECONDS
+        if time.monotonic() < self._next_check or self._is_signalled:
+            return []
+        dead = []
+        with contextlib.suppress(OSError, TokenmillError):  # the next poll checks again
+            dead = self._chooser.find_dead(self._nodes, self._attempt)
+        self._next_check = time.monotonic() + _TERMINATION_SECONDS
+        return dead
 
     def _after_step(self, code: int, end: StepEnd) -> int | None:
         """Decide what follows an attempt that did not succeed; as ``_start_step``."""
