@@ -1,5 +1,10 @@
 """``tokenmill resume``."""
 
+from dataclasses import dataclass
+from typing import Annotated
+
+import typer
+
 from tokenmill import recipes, storage
 from tokenmill.cli.command import (
     ControllerOption,
@@ -9,7 +14,7 @@ from tokenmill.cli.command import (
     command,
 )
 from tokenmill.cli.notifications import NotifyOptions, load_notify_options
-from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
+from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor, use_frozen_code
 from tokenmill.cli.run import (
     DriverArguments,
     ReleaseOption,
@@ -19,8 +24,23 @@ from tokenmill.cli.run import (
     serve_torchrun_rank,
     with_secrets,
 )
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control.controller import check_kind
 from tokenmill.executors.run_state import read_run
+
+
+@dataclass(frozen=True, kw_only=True)
+class ResumeOptions:
+    """Options that change a run as it continues."""
+
+    release: ReleaseOption = False
+    update_code: Annotated[
+        bool,
+        typer.Option(
+            "--update-code",
+            help="On SLURM, freeze today's code for new tasks; queued and running ones keep what they have.",
+        ),
+    ] = False
 
 
 @command
@@ -29,18 +49,22 @@ def resume(
     detach: DetachOption = False,
     controller: ControllerOption = "process",
     *,
-    release: ReleaseOption = False,
+    options: ResumeOptions,
     placement: PlacementOptions,
     telling: NotifyOptions,
     output: Output,
 ) -> None:
-    """Continue a run and retry failed shards, with the executor that it last used."""
+    """Continue a run and retry failed shards, with the executor and the frozen code that it last used."""
     placement = load_placement(run_dir, placement)
+    if not options.update_code:
+        use_frozen_code(run_dir, placement, "resume")
     serve_torchrun_rank(placement, run_dir)
     loaded = recipes.recipe_of_run(read_run(run_dir)["recipe"], storage.join(run_dir, "run.json"))
     executor = make_executor(placement, run_dir)
+    if isinstance(executor, SlurmExecutor):
+        executor.code.keeps_snapshot = not options.update_code
     check_kind(controller, executor)
-    loaded = with_secrets(releasing(loaded) if release else loaded, executor)
+    loaded = with_secrets(releasing(loaded) if options.release else loaded, executor)
     detach = detach or controller != "process"
     work = DriverArguments(recipe=loaded, executor=executor, detach=detach, retry_failed=True)
     drive_run(work, run_dir, placement, load_notify_options(run_dir, telling), output)

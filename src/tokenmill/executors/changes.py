@@ -1,4 +1,4 @@
-"""Detection of recipe inputs that changed after a job was planned.
+"""Detection of recipe inputs, and of the user's modules, that changed after a job was planned.
 
 Finished work may have been expensive, so it is kept, and a warning lists the changes. A job that has no
 finished shard and no checkpoint is planned again.
@@ -8,10 +8,12 @@ import itertools
 import logging
 import math
 import re
-from collections.abc import Sequence
+import shlex
+from collections.abc import Mapping, Sequence
 
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
+from tokenmill.executors.graph import Node
 from tokenmill.executors.inputs.listing import list_input, needs_pin, read_pin
 from tokenmill.executors.ledger import JobFolder, input_files
 from tokenmill.executors.plan import load_header
@@ -19,6 +21,7 @@ from tokenmill.executors.sources import Source
 from tokenmill.object_store.versions import size_of
 
 _PLAN = "plan.jsonl"
+_MODULES = "modules.json"
 _MAX_SHOWN = 3
 _COMMIT = re.compile(r"^(hf://[^@]+)@[0-9a-f]{40}")
 """Plans of earlier releases name no commit."""
@@ -88,6 +91,44 @@ def warn_of_changes(folder: JobFolder) -> None:
         "For the new inputs choose another --run-dir",
         folder.job.name,
         describe_changes(changes),
+    )
+
+
+def record_modules(folder: JobFolder, digests: Mapping[str, str]) -> None:
+    """Record the digests of the user's modules with which a job begins, unless it has finished work."""
+    if digests and is_fresh(folder):
+        storage.write_atomic(folder.at(_MODULES), storage.dump_json(digests, indent=1))
+
+
+def warn_of_changed_modules(name: str, nodes: Mapping[str, Node], digests: Mapping[str, str]) -> None:
+    """Warn if a job's finished work was made by other modules than those with these digests.
+
+    Args:
+        name: of the job.
+        nodes: all jobs, in order of the graph.
+        digests: path below ``PYTHONPATH`` -> digest of the file that the job would import now.
+    """
+    folder = nodes[name].folder
+    if not digests or not storage.exists(folder.at(_MODULES)) or is_fresh(folder):
+        return
+    recorded = storage.read_json(folder.at(_MODULES))
+    changes = [file for file in sorted(digests) if recorded.get(file, digests[file]) != digests[file]]
+    if not changes:
+        return
+    affected = [name]
+    for other, node in nodes.items():
+        if set(node.parents) & set(affected):
+            affected.append(other)
+    urls = [nodes[other].folder.url for other in affected]
+    remove = f"rm -r {shlex.join(urls)}"
+    again = f"{remove} && tokenmill resume {shlex.quote(folder.run_url)} --update-code"
+    _log.warning(
+        "job %s: its code has changed since it began, and finished work is kept as it is: %s. For the new "
+        "code choose another --run-dir; or, once no task runs, delete the results of %s and run again: %s",
+        name,
+        describe_changes(changes),
+        ", ".join(affected),
+        again if storage.is_local(folder.url) else f"remove {', '.join(urls)}; then this command",
     )
 
 

@@ -135,6 +135,8 @@ class HostView:
     """Digest of the driver's tokenmill, which workers compare with theirs."""
     wrappers: str = ""
     """Folder that all nodes see, for ``write_wrapper``."""
+    python_options: tuple[str, ...] = ()
+    """Options of the container's Python, which name the snapshot of the user's modules."""
 
 
 def container_words(

@@ -20,6 +20,8 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors import secrets, worker
 from tokenmill.executors.backends.slurm.container import Container, HostView
 from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.frozen.loader import IMAGE_OPTION
+from tokenmill.executors.frozen.snapshot import site_folders
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.inputs import crawl
 from tokenmill.executors.inputs.listing import list_input, read_pin
@@ -42,7 +44,9 @@ _SYSTEM = re.compile(
 _PATH_VARIABLE = re.compile(r"PYTHONPATH|(HF|XDG_\w+)_HOME|\w+_(DIR|FILE|CACHE)")
 
 
-def host_view(container: Container, site: Site, run_url: str, recipe: Recipe | None = None) -> HostView:
+def host_view(
+    container: Container, site: Site, run_url: str, recipe: Recipe | None = None, snapshot: str = ""
+) -> HostView:
     """Mounts and working directory of a run's containers.
 
     Args:
@@ -50,6 +54,7 @@ def host_view(container: Container, site: Site, run_url: str, recipe: Recipe | N
         site: for its secrets and variables.
         run_url: the run folder.
         recipe: for a dry run; by default what the folder has recorded.
+        snapshot: path of the run's frozen code, if it has any.
 
     Raises:
         ConfigError: the runtime cannot mount a path.
@@ -70,7 +75,13 @@ def host_view(container: Container, site: Site, run_url: str, recipe: Recipe | N
         workdir=workdir,
         code=worker.code_digest(),
         wrappers=storage.join(storage.absolute(run_url), "container"),
+        python_options=("-X", f"{IMAGE_OPTION}={snapshot}") if snapshot and _has_own_tokenmill(site) else (),
     )
+
+
+def _has_own_tokenmill(site: Site) -> bool:
+    """Whether the image supplies tokenmill; else ``PYTHONPATH`` does, and brings the snapshot in with it."""
+    return not any(os.path.isfile(f"{folder}/tokenmill/__init__.py") for folder in site_folders(site))
 
 
 def _of_source(source: Source, run_url: str) -> Iterator[str]:

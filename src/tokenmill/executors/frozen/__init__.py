@@ -1,0 +1,13 @@
+"""Frozen code: tasks and drivers on SLURM import a snapshot, so that later edits do not change a run.
+
+    tokenmill, with its configs ──────────▶ <run>/code/tokenmill-DIGEST.zip ─┐  unpacked once
+    entries and dotted names ──▶ imports ─▶ <run>/code/modules-DIGEST.zip ───┤  on each node
+    versions of packages, and the loader ─▶ <run>/code/snapshot-DIGEST.zip ──┴─ on PYTHONPATH of every script
+                                            <run>/code/current.json names the snapshot of new launches
+
+``modules`` finds the user's files, ``archives`` packs files, ``snapshot`` stores them in the run,
+``launches`` names it in scripts, and ``loader`` imports from it. ``packages`` compares installed versions,
+and ``updates`` decides when a run takes today's code.
+"""
+
+__all__: list[str] = []

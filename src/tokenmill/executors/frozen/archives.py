@@ -1,0 +1,113 @@
+"""Source files as one zip archive, named by their content, with the bytecode that Python has of them."""
+
+import hashlib
+import importlib.util
+import io
+import os
+import struct
+import zipfile
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+import tokenmill
+
+__all__ = [
+    "MAX_DATA_BYTES",
+    "PACKAGE",
+    "SourceFile",
+    "archive_name",
+    "pack",
+    "read_source",
+    "tokenmill_files",
+    "zip_of",
+]
+
+PACKAGE = Path(tokenmill.__file__).parent
+MAX_DATA_BYTES = 1 << 20
+"""Size above which a file beside the user's modules or among the configs is data, and is not frozen."""
+_UNCHECKED_HASH = struct.pack("<I", 1)
+"""Flags of bytecode that is valid whatever the time of its source; PEP 552."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SourceFile:
+    """A file as it was read once, so that its digest and its copy agree even while it is edited."""
+
+    path: str
+    data: bytes
+    digest: str
+    status: os.stat_result
+
+
+def read_source(path: str) -> SourceFile:
+    """Read a file.
+
+    Raises:
+        OSError: it cannot be read.
+    """
+    with open(path, "rb") as file:
+        status = os.fstat(file.fileno())  # first: an edit during the read then shows as a later change
+        data = file.read()
+    return SourceFile(path=path, data=data, digest=hashlib.sha256(data).hexdigest()[:16], status=status)
+
+
+def tokenmill_files() -> dict[str, SourceFile]:
+    """Return the files of this tokenmill by their names in an archive, as an installation holds them."""
+    files = {}
+    for folder, folders, names in os.walk(PACKAGE, followlinks=True):  # a checkout links its configs
+        folders[:] = [name for name in folders if name != "__pycache__" and not name.startswith(".")]
+        for path in filter(_is_of_package, (os.path.join(folder, name) for name in names)):
+            files["tokenmill" + path.removeprefix(str(PACKAGE))] = read_source(path)
+    return files
+
+
+def _is_of_package(path: str) -> bool:
+    """False for the files of editors, and for data that a user keeps among the configs of a checkout."""
+    if os.path.basename(path).startswith((".", "#")) or path.endswith("~") or not os.path.isfile(path):
+        return False
+    return not path.startswith(f"{PACKAGE}/configs/") or os.path.getsize(path) <= MAX_DATA_BYTES
+
+
+def archive_name(kind: str, files: Mapping[str, SourceFile]) -> str:
+    """Name of the archive of some files: it changes with their names and content, and with nothing else."""
+    listing = "\0".join(f"{name}\0{files[name].digest}" for name in sorted(files))
+    return f"{kind}-{hashlib.sha256(os.fsencode(listing)).hexdigest()[:16]}.zip"
+
+
+def pack(files: Mapping[str, SourceFile]) -> bytes:
+    """Return the archive of some files. A node compiles what has no bytecode here, once."""
+    members = {name: file.data for name, file in files.items()}
+    for name, file in files.items():
+        if name.endswith(".py") and (bytecode := _read_bytecode(file)):
+            folder, _, _ = name.rpartition("/")
+            cached = os.path.basename(importlib.util.cache_from_source(name))
+            members[f"{folder}/__pycache__/{cached}"] = bytecode
+    programs = frozenset(name for name, file in files.items() if file.status.st_mode & 0o100)
+    return zip_of(members, programs)
+
+
+def zip_of(members: Mapping[str, bytes], programs: frozenset[str] = frozenset()) -> bytes:
+    """Return a zip archive; ``programs`` names the members that can be executed."""
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w") as archive:
+        for name in sorted(members):
+            info = zipfile.ZipInfo(name)
+            info.external_attr = (0o755 if name in programs else 0o644) << 16
+            archive.writestr(info, members[name], zipfile.ZIP_DEFLATED, compresslevel=1)
+    return buffer.getvalue()
+
+
+def _read_bytecode(file: SourceFile) -> bytes:
+    """Return Python's cached bytecode of a source; nothing unless it is certainly of this content."""
+    try:
+        with open(importlib.util.cache_from_source(file.path), "rb") as cached:
+            written_ns = os.fstat(cached.fileno()).st_mtime_ns
+            data = cached.read()
+    except OSError:
+        return b""
+    stamp = struct.pack("<III", 0, int(file.status.st_mtime) & 0xFFFFFFFF, len(file.data))
+    # the stamp has whole seconds, and misses an edit within one that keeps the size
+    if data[:16] != importlib.util.MAGIC_NUMBER + stamp or written_ns <= file.status.st_mtime_ns:
+        return b""
+    return data[:4] + _UNCHECKED_HASH + importlib.util.source_hash(file.data) + data[16:]

@@ -1,0 +1,233 @@
+"""The user's modules that a job needs, found without importing any.
+
+    entry and dotted names in the config ─▶ modules that are not installed ─▶ what these import, anywhere in
+    their source ─▶ the small files beside them that they name
+
+A snapshot also takes the other modules of their packages, which may be imported by computed names.
+"""
+
+import ast
+import contextlib
+import glob
+import importlib.util
+import os
+import re
+import sys
+import warnings
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from importlib.machinery import EXTENSION_SUFFIXES, PathFinder
+from typing import Any
+
+from tokenmill.executors.frozen.archives import MAX_DATA_BYTES, SourceFile, read_source
+from tokenmill.executors.job import Job
+
+__all__ = ["MAX_PACKAGE_BYTES", "MAX_PACKAGE_FILES", "UserModules"]
+
+MAX_PACKAGE_FILES = 2000
+MAX_PACKAGE_BYTES = 32 << 20
+"""Limits of a top-level package, beyond which it is not frozen: every node keeps a copy."""
+_LINKED_LEVELS = 2
+"""Folders above a top-level module that it can reach through ``__file__``, such as the root above src/."""
+_DOTTED = re.compile(r"[^\W\d]\w*([.:][^\W\d]\w*)+")
+_FILE_NAME = re.compile(r"[\w.-][\w ./-]{0,200}")
+_READS_FILES = re.compile(rb"__file__|__path__|importlib|pkgutil")
+_INSTALLED = re.compile(r"/(site|dist)-packages/")
+
+
+class UserModules:
+    """Finds and reads the user's modules; every file is read once.
+
+    Args:
+        first_folders: folders that precede this process's own path, such as a site's ``PYTHONPATH``.
+
+    Attributes:
+        places: top-level name -> its file or folder, for all that were found.
+        skipped: top-level name -> reason why it cannot be frozen.
+    """
+
+    def __init__(self, first_folders: Sequence[str] = ()) -> None:
+        self._path = [os.path.abspath(folder) for folder in (*first_folders, *sys.path, "")]
+        self._located: dict[str, list[str]] = {}
+        self._files: dict[str, SourceFile] = {}
+        self._needs: dict[str, tuple[list[str], list[str]]] = {}
+        self.places: dict[str, str] = {}
+        self.skipped: dict[str, str] = {}
+
+    def digests(self, job: Job) -> dict[str, str]:
+        """Return the digest of each file that a job imports or names, by its path below ``PYTHONPATH``."""
+        reached = self._follow(_names_of(job), with_siblings=False)
+        return {
+            os.path.relpath(path, os.path.dirname(self.places[top])): self._files[path].digest
+            for path, top in reached.items()
+        }
+
+    def files(self, jobs: Iterable[Job]) -> dict[str, SourceFile]:
+        """Return the files of a snapshot of some jobs, by their absolute paths."""
+        reached = self._follow([name for job in jobs for name in _names_of(job)], with_siblings=True)
+        return {path: self._files[path] for path, top in reached.items() if top not in self.skipped}
+
+    def linked_folders(self, files: Mapping[str, SourceFile]) -> list[str]:
+        """Return the folders in which frozen modules may search for files that are not frozen."""
+        readers = {os.path.dirname(path) for path, file in files.items() if _READS_FILES.search(file.data)}
+        depth = min((place.count("/") for place in self.places.values()), default=0) - 1 - _LINKED_LEVELS
+        folders = {folder for path in files for folder in _folders_above(path) if folder.count("/") >= depth}
+        above = {folder for reader in readers for folder in _folders_above(f"{reader}/")}
+        return sorted(one for one in folders if one in above or readers.intersection(_folders_above(one)))
+
+    def _follow(self, names: Iterable[str], *, with_siblings: bool) -> dict[str, str]:
+        """Return the files that some dotted names lead to, each with its top-level name."""
+        reached: dict[str, str] = {}
+        sizes: dict[str, list[int]] = {}
+        seen: set[str] = set()
+        waiting = list(names)
+        while waiting:
+            name = waiting.pop()
+            top = name.partition(".")[0]
+            if name in seen or (with_siblings and top in self.skipped):
+                continue
+            seen.add(name)
+            for path, package in self._resolve(name):
+                if path in reached or not self._read(path, top):
+                    continue
+                imports, data = self._needs_of(path, package)
+                found = [path, *(one for one in data if self._read(one, top))]
+                reached |= dict.fromkeys(found, top)
+                sizes.setdefault(top, []).extend(len(self._files[one].data) for one in found)
+                waiting += imports
+                if with_siblings and package and f"{package}.*" not in seen:
+                    seen.add(f"{package}.*")
+                    waiting += self._siblings(os.path.dirname(path), package)
+            if len(sizes.get(top, ())) > MAX_PACKAGE_FILES or sum(sizes.get(top, ())) > MAX_PACKAGE_BYTES:
+                self.skipped[top] = (
+                    f"it has over {MAX_PACKAGE_FILES:,} files or {MAX_PACKAGE_BYTES >> 20} MiB"
+                )
+        return reached
+
+    def _read(self, path: str, top: str) -> bool:
+        try:
+            self._files[path] = self._files.get(path) or read_source(path)
+        except OSError as error:
+            self.skipped[top] = str(error)
+        return path in self._files
+
+    def _resolve(self, name: str) -> list[tuple[str, str]]:
+        """Return the source files that importing a dotted name runs, each with the name of its package."""
+        top, *parts = name.split(".")
+        if top not in self._located:
+            self._located[top] = _locate(top, self._path)
+        for place in [self.places[top]] if top in self.places else self._located[top]:
+            if files := _files_along(place, top, parts):
+                self.places[top] = place
+                return files
+        return []
+
+    def _siblings(self, folder: str, package: str) -> list[str]:
+        """Return the modules and packages in a package's folder; its other folders may hold data."""
+        names = []
+        for path in glob.glob(os.path.join(glob.escape(folder), "*")):
+            stem = os.path.basename(path).removesuffix(".py")
+            if path.endswith(tuple(EXTENSION_SUFFIXES)):  # it may load libraries by their relative paths
+                self.skipped[package.partition(".")[0]] = f"it has compiled code, {path}"
+            elif stem.isidentifier() and (path.endswith(".py") or os.path.isfile(f"{path}/__init__.py")):
+                names.append(f"{package}.{stem}")
+        return names
+
+    def _needs_of(self, path: str, package: str) -> tuple[list[str], list[str]]:
+        """Return the dotted names that a source may import, and the small files that it names."""
+        if path not in self._needs:
+            source = self._files[path].data
+            nodes = _parse(source)
+            texts = {one.value for one in nodes if isinstance(one, ast.Constant) and type(one.value) is str}
+            imports = [name for node in nodes for name in _imports(node, package)]
+            data = _named_files(os.path.dirname(path), texts) if _READS_FILES.search(source) else []
+            self._needs[path] = ([*imports, *_dotted_names(sorted(texts))], data)
+        return self._needs[path]
+
+
+def _names_of(job: Job) -> list[str]:
+    """Entries do not declare which of their options name code, so every dotted name is tried."""
+    return [job.entry, *_dotted_names(job.config)]
+
+
+def _dotted_names(value: Any) -> Iterator[str]:
+    if isinstance(value, str):
+        if _DOTTED.fullmatch(value) and not os.path.exists(value):  # else it is a file, such as train.jsonl
+            yield value.replace(":", ".")
+    elif isinstance(value, Mapping | list | tuple):
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from _dotted_names(item)
+
+
+def _locate(top: str, path: Sequence[str]) -> list[str]:
+    """Return the file or folders of a top-level name; none if it is installed or unknown."""
+    if top in sys.stdlib_module_names or top in ("tokenmill", "__main__", ""):
+        return []
+    spec = PathFinder.find_spec(top, list(path))
+    if spec is None or spec.origin is None:  # some editable installs have a finder of their own
+        with contextlib.suppress(ImportError, ValueError):
+            other = importlib.util.find_spec(top)
+            spec = other if other and (other.has_location or spec is None) else spec
+    if spec is None:
+        return []
+    places = list(spec.submodule_search_locations or [spec.origin or ""])
+    return [os.path.abspath(place) for place in places if os.path.exists(place) and not _is_installed(place)]
+
+
+def _is_installed(place: str) -> bool:
+    """Whether an installer has put a module there, also with ``pip install --target``."""
+    if _INSTALLED.search(place):
+        return True
+    folder, name = os.path.split(place)
+    listed = re.compile(rb"^" + re.escape(os.fsencode(name)) + rb"[/,]", re.MULTILINE)
+    records = glob.glob(os.path.join(glob.escape(folder), "*.dist-info", "RECORD"))
+    return any(listed.search(read_source(record).data) for record in records)
+
+
+def _files_along(place: str, top: str, parts: Sequence[str]) -> list[tuple[str, str]]:
+    if not os.path.isdir(place):
+        return [(place, "")] if place.endswith(".py") else []
+    files = []
+    package = top
+    for part in [*parts, ""]:
+        if os.path.isfile(f"{place}/__init__.py"):
+            files.append((f"{place}/__init__.py", package))
+        place = f"{place}/{part}"
+        if part and os.path.isfile(f"{place}.py") and not os.path.isfile(f"{place}/__init__.py"):
+            return [*files, (f"{place}.py", package)]
+        package = f"{package}.{part}"
+    return files
+
+
+def _parse(source: bytes) -> list[ast.AST]:
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            return list(ast.walk(ast.parse(source)))
+    except (SyntaxError, ValueError):  # the task that imports it reports the line
+        return []
+
+
+def _imports(node: ast.AST, package: str) -> list[str]:
+    """Return the dotted names of an import statement, or of a call that imports a literal name."""
+    if isinstance(node, ast.Import):
+        return [alias.name for alias in node.names]
+    if isinstance(node, ast.ImportFrom):
+        parents = package.split(".")
+        base = parents[: len(parents) + 1 - node.level] if node.level else []
+        return [".".join([*base, *filter(None, [node.module]), alias.name]) for alias in node.names]
+    if isinstance(node, ast.Call) and node.args and isinstance(first := node.args[0], ast.Constant):
+        function = getattr(node.func, "attr", "") or getattr(node.func, "id", "")
+        return [str(first.value)] if function in ("import_module", "__import__") else []
+    return []
+
+
+def _named_files(folder: str, texts: Iterable[str]) -> list[str]:
+    """Return the small files in or below a module's folder whose paths consist of one or two of its texts."""
+    names = [text for text in texts if _FILE_NAME.fullmatch(text) and ".." not in text]
+    folders = [folder, *filter(os.path.isdir, (os.path.join(folder, name) for name in names))]
+    paths = {os.path.normpath(os.path.join(base, name)) for base in folders for name in names if "." in name}
+    return sorted(path for path in paths if os.path.isfile(path) and os.path.getsize(path) <= MAX_DATA_BYTES)
+
+
+def _folders_above(path: str) -> Iterator[str]:
+    while (path := os.path.dirname(path)) != "/":
+        yield path

@@ -1,0 +1,73 @@
+"""Versions of installed packages, which cannot be frozen: tasks and drivers warn if they find others."""
+
+import json
+import logging
+import os
+import re
+import sys
+import zipimport
+from collections.abc import Mapping
+from typing import Literal
+
+from tokenmill import storage
+from tokenmill.executors.events import Event, record_event
+from tokenmill.executors.frozen.loader import is_snapshot
+
+__all__ = ["PACKAGES", "Role", "check_packages", "installed_versions"]
+
+PACKAGES = "packages.json"
+"""Member of a snapshot: role -> versions; null for a role that has another Python than the submitter."""
+Role = Literal["submitter", "driver", "task"]
+_METADATA = re.compile(r"([^-]+)-([^-]+?)(-py.*)?\.(dist|egg)-info")
+_MAX_SHOWN = 5
+_log = logging.getLogger("tokenmill.worker")
+
+
+def installed_versions() -> dict[str, str]:
+    """Return the versions of Python and of its packages, from the names of their metadata folders.
+
+    This lists the folders that every import lists too, and opens no file.
+    """
+    versions = {"python": sys.version.split()[0]}
+    for folder in sys.path:
+        try:
+            names = [] if is_snapshot(folder) else sorted(os.listdir(folder or "."))
+        except OSError:
+            continue
+        for match in filter(None, map(_METADATA.fullmatch, names)):
+            versions.setdefault(re.sub(r"[_.]+", "-", match[1]).lower(), match[2])
+    versions.pop("tokenmill", None)
+    return versions
+
+
+def check_packages(snapshot: str, role: Role) -> None:
+    """Warn, and record one event for the run, if packages have other versions than the recorded ones.
+
+    Args:
+        snapshot: its path.
+        role: this process. In a container or a site's own Python, the first of a role records the versions.
+    """
+    found = installed_versions()
+    recorded: Mapping[str, str] | None = json.loads(zipimport.zipimporter(snapshot).get_data(PACKAGES))[role]
+    if recorded is None:
+        url = f"{snapshot.removesuffix('.zip')}.{role}.json"
+        if not storage.exists(url):
+            storage.publish_once(url, storage.dump_json(found, indent=1))
+            return
+        recorded = dict(storage.read_json(url))
+    changes = [
+        f"{name} was {version}, is {found[name]}"
+        for name, version in sorted(recorded.items())
+        if found.get(name, version) != version
+    ]
+    if not changes:
+        return
+    more = f", and {len(changes) - _MAX_SHOWN} more" if len(changes) > _MAX_SHOWN else ""
+    shown = "; ".join(changes[:_MAX_SHOWN]) + more
+    text = (
+        f"installed packages have changed since the code was frozen ({shown}): "
+        "tasks that start from now on use the new versions"
+    )
+    _log.warning("%s", text)
+    event = Event(kind="code_changed", text=text, key="\n".join(changes), details={"packages": changes})
+    record_event(os.path.dirname(os.path.dirname(snapshot)), event)

@@ -1,0 +1,218 @@
+"""A snapshot of code in a run folder, and the lines by which a batch script uses it.
+
+Archives are written before ``current.json`` names them, so a snapshot is complete or absent. None is removed:
+a queued task may still need it.
+"""
+
+import contextlib
+import hashlib
+import os
+import shlex
+import tempfile
+import zipfile
+import zlib
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from tokenmill import storage
+from tokenmill.errors import StorageError, VersionError
+from tokenmill.executors import worker
+from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.frozen import loader
+from tokenmill.executors.frozen.archives import (
+    SourceFile,
+    archive_name,
+    pack,
+    read_source,
+    tokenmill_files,
+    zip_of,
+)
+from tokenmill.executors.frozen.modules import UserModules
+from tokenmill.executors.frozen.packages import PACKAGES, installed_versions
+from tokenmill.executors.job import Job
+
+__all__ = [
+    "FrozenCode",
+    "Snapshot",
+    "can_freeze",
+    "code_lines",
+    "current_url",
+    "read_frozen",
+    "site_folders",
+    "snapshot_path",
+]
+
+_FORMAT = 1
+
+
+@dataclass(frozen=True, kw_only=True)
+class FrozenCode:
+    """Content of ``code/current.json``."""
+
+    snapshot: str
+    """Name of the archive that scripts put on ``PYTHONPATH``."""
+    tokenmill: str
+    """Name of tokenmill's archive."""
+    files: Mapping[str, tuple[int, int, str]]
+    """Original path -> its size in bytes, time of modification in nanoseconds, and digest."""
+    jobs: Mapping[str, Mapping[str, str]]
+    """Name of a job -> the digests of the user's modules that it imports."""
+    format: int = _FORMAT
+
+    def changed_files(self) -> dict[str, str]:
+        """Return the original files that differ from their copies, with their digests; empty if deleted.
+
+        Only a file with another size or time is read.
+        """
+        changed = {}
+        for path, (size, modified_ns, digest) in self.files.items():
+            try:
+                status = os.stat(path)
+                is_same = (status.st_size, status.st_mtime_ns) == (size, modified_ns)
+                found = digest if is_same else read_source(path).digest
+            except (FileNotFoundError, NotADirectoryError):
+                found = ""
+            except OSError:  # a colleague's checkout or a storage outage shows no change
+                continue
+            if found != digest:
+                changed[path] = found
+        return changed
+
+
+class Snapshot:
+    """Today's code of some jobs, in memory.
+
+    Attributes:
+        record: its description.
+        skipped: name of a package -> reason why it is not frozen.
+    """
+
+    def __init__(self, jobs: Sequence[Job], site: Site) -> None:
+        modules = UserModules(site_folders(site))
+        own = modules.files(jobs)
+        places = {
+            name: place for name, place in sorted(modules.places.items()) if name not in modules.skipped
+        }
+        self.skipped = modules.skipped
+        self._package = tokenmill_files()
+        self._modules = {path.removeprefix("/"): file for path, file in own.items()}
+        package = archive_name("tokenmill", self._package)
+        arguments = (archive_name("modules", self._modules), places, modules.linked_folders(own))
+        source = self._package["tokenmill/executors/frozen/loader.py"].data
+        self._members = {
+            "sitecustomize.py": source + f"\n_start(__file__, {package!r}, *{arguments!a})\n".encode(),
+            "modules/sitecustomize.py": source + f"\n_start(__file__, '', *{arguments!a})\n".encode(),
+            PACKAGES: _dump_versions(site),
+        }
+        self.record = FrozenCode(
+            snapshot=f"snapshot-{hashlib.sha256(b''.join(self._members.values())).hexdigest()[:16]}.zip",
+            tokenmill=package,
+            files={
+                file.path: (file.status.st_size, file.status.st_mtime_ns, file.digest)
+                for file in (*own.values(), *self._package.values())
+            },
+            jobs={job.name: modules.digests(job) for job in jobs},
+        )
+
+    def store(self, run_url: str) -> None:
+        """Write what the run lacks of the snapshot, and make it that of new launches."""
+        folder = storage.join(run_url, "code")
+        if not _is_archive(url := storage.join(folder, self.record.tokenmill)):
+            storage.write_atomic(url, _pack_once(self.record.tokenmill, self._package))
+        url = storage.join(folder, archive_name("modules", self._modules))
+        if self._modules and not _is_archive(url):
+            storage.write_atomic(url, pack(self._modules))
+        if not _is_archive(url := storage.join(folder, self.record.snapshot)):
+            storage.write_atomic(url, zip_of(self._members))
+        storage.write_atomic(current_url(run_url), storage.dump_json(asdict(self.record)))
+
+
+def _dump_versions(site: Site) -> bytes:
+    versions = installed_versions()
+    by_role = {
+        "submitter": versions,
+        "driver": None if site.python else versions,
+        "task": None if site.python or site.container else versions,
+    }
+    return storage.dump_json(by_role, indent=1)
+
+
+def _is_archive(url: str) -> bool:
+    """Whether an archive is there and undamaged."""
+    try:
+        with zipfile.ZipFile(storage.local_path(url)) as archive:
+            return archive.testzip() is None
+    except (OSError, zipfile.BadZipFile, zlib.error):
+        return False
+
+
+def _pack_once(name: str, files: Mapping[str, SourceFile]) -> bytes:
+    """Pack tokenmill, and keep the archive on this machine for the next run: compression takes longest."""
+    try:
+        kept = Path(loader.local_folder(tempfile.gettempdir()), name)
+    except OSError:
+        return pack(files)
+    with contextlib.suppress(OSError):
+        return kept.read_bytes()
+    data = pack(files)
+    with contextlib.suppress(StorageError):
+        storage.write_atomic(str(kept), data)
+    return data
+
+
+def site_folders(site: Site) -> list[str]:
+    """Return the folders of the ``PYTHONPATH`` that a site gives its jobs."""
+    passed = worker.variable("PYTHONPATH") if "PYTHONPATH" in site.environment else ""
+    return [folder for folder in site.variables.get("PYTHONPATH", passed).split(":") if folder]
+
+
+def can_freeze(run_url: str) -> bool:
+    """Whether a run's folder can be named in ``PYTHONPATH``, which has no escape for its separator."""
+    return storage.is_local(run_url) and ":" not in str(storage.local_path(run_url))
+
+
+def current_url(run_url: str) -> str:
+    """URL of the record of the snapshot that new launches use."""
+    return storage.join(run_url, "code", "current.json")
+
+
+def snapshot_path(run_url: str, frozen: FrozenCode | None) -> str:
+    """Absolute path of a snapshot; empty if the run has none, or cannot use it."""
+    if frozen is None or not can_freeze(run_url := storage.absolute(run_url)):
+        return ""
+    return str(storage.local_path(storage.join(run_url, "code", frozen.snapshot)))
+
+
+def read_frozen(run_url: str) -> FrozenCode | None:
+    """Return the record of a run's snapshot; None for a run without one.
+
+    Raises:
+        VersionError: a later release has written it.
+    """
+    url = current_url(run_url)
+    if not run_url or not storage.is_local(url) or not storage.exists(url):
+        return None
+    record = storage.read_json(url)
+    if record["format"] > _FORMAT:
+        raise VersionError(
+            "a later tokenmill has frozen the code of this run",
+            where=url,
+            expected=f"format {_FORMAT}",
+            got=f"format {record['format']}",
+            fix="pip install --upgrade tokenmill",
+        )
+    return FrozenCode(**record)
+
+
+def code_lines(snapshot: str) -> list[str]:
+    """Shell lines after which every Python imports from a snapshot; they follow the site's setup."""
+    if not snapshot:
+        return []
+    message = "tokenmill: this node cannot read the frozen code; if it is deleted, resume with --update-code"
+    return [
+        f"snapshot={shlex.quote(snapshot)}",
+        # Python skips a missing entry of its path without a word
+        f'test -r "$snapshot" || {{ echo "{message}: $snapshot" >&2; exit 1; }}',
+        'export PYTHONPATH="$snapshot${PYTHONPATH:+:$PYTHONPATH}"',
+    ]

@@ -1,0 +1,154 @@
+"""Snapshots as a new Python imports them, in the shell of a batch script."""
+
+import os
+import py_compile
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tokenmill.errors import VersionError
+from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.events import read_events
+from tokenmill.executors.frozen import packages
+from tokenmill.executors.frozen.archives import MAX_DATA_BYTES
+from tokenmill.executors.frozen.loader import local_folder
+from tokenmill.executors.frozen.snapshot import Snapshot, code_lines, read_frozen, snapshot_path
+from tokenmill.executors.job import Job
+
+MODULE = """
+from pathlib import Path
+VALUE = "old"
+def words(): return Path(__file__).with_name("words.txt").read_text()
+def size(): return Path(__file__).with_name("big.bin").stat().st_size
+"""
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Path:
+    folder = tmp_path / "my code"
+    folder.mkdir()
+    (folder / "thawed.py").write_text(MODULE)
+    (folder / "words.txt").write_text("first")
+    (folder / "big.bin").write_bytes(bytes(MAX_DATA_BYTES + 1))
+    (tmp_path / "node").mkdir()
+    return folder
+
+
+def freeze(home: Path, python: str = "") -> str:
+    site = Site(name="s", variables={"PYTHONPATH": str(home)}, python=python)
+    snapshot = Snapshot([Job(name="j", entry="thawed.run")], site)
+    snapshot.store(str(home.parent / "run"))
+    return snapshot_path(str(home.parent / "run"), snapshot.record)
+
+
+def start(snapshot: str, home: Path, *words: str) -> subprocess.CompletedProcess[str]:
+    script = "\n".join([*code_lines(snapshot), shlex.join([sys.executable, *words])])
+    variables = {"TMPDIR": str(home.parent / "node"), "PYTHONPATH": str(home), "PATH": os.environ["PATH"]}
+    folder = home if home.exists() else home.parent
+    return subprocess.run(
+        ["bash", "-c", script], cwd=folder, env=variables, capture_output=True, text=True, check=False
+    )
+
+
+def output(snapshot: str, home: Path, code: str) -> str:
+    done = start(snapshot, home, "-c", code)
+    assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout.strip()
+
+
+def edit(home: Path) -> None:
+    (home / "thawed.py").write_text(MODULE.replace("old", "new"))
+
+
+def test_the_snapshot_precedes_the_working_directory_and_outlives_it(home: Path) -> None:
+    snapshot = freeze(home)
+    edit(home)
+    (home / "words.txt").write_text("second")
+    (home / "tokenmill.py").write_text("raise SystemExit('the working directory came first')")
+    (home / "sitecustomize.py").write_text("print('customized')")
+    code = "import thawed; print(thawed.VALUE, thawed.words(), thawed.size())"
+    assert output(snapshot, home, code).split() == ["customized", "old", "first", str(MAX_DATA_BYTES + 1)]
+    shutil.rmtree(home)
+    assert output(snapshot, home, "import thawed; print(thawed.VALUE, thawed.words())") == "old first"
+    code = "from tokenmill.executors.named_files import find; print(find('recipe', 'web', 'configs/recipes'))"
+    assert output(snapshot, home, code).startswith(str(home.parent / "node"))
+
+
+def test_a_snapshot_is_addressed_by_content_and_has_four_files(home: Path) -> None:
+    first = freeze(home)
+    os.utime(home / "thawed.py", (1, 1))
+    frozen = read_frozen(str(home.parent / "run"))
+    assert frozen is not None
+    assert frozen.changed_files() == {}
+    assert freeze(home) == first
+    assert len(os.listdir(home.parent / "run/code")) == 4
+    edit(home)
+    assert list(frozen.changed_files()) == [str(home / "thawed.py")]
+    assert freeze(home) != first
+    assert len(list(home.parent.glob("run/code/tokenmill-*"))) == 1
+    assert output(first, home, "import thawed; print(thawed.VALUE)") == "old"
+
+
+def test_bytecode_is_taken_along_unless_it_may_be_stale(home: Path) -> None:
+    source = home / "thawed.py"
+    os.utime(source, (100, 100))
+    cached = py_compile.compile(str(source), invalidation_mode=py_compile.PycInvalidationMode.TIMESTAMP)
+    log = start(freeze(home), home, "-v", "-c", "import thawed").stderr
+    assert [line for line in log.splitlines() if "code object from" in line and "thawed.cpython" in line]
+    edit(home)  # in the same second and with the same size, which Python itself overlooks
+    os.utime(str(cached), (100.2, 100.2))
+    os.utime(source, (100.5, 100.5))
+    assert output(freeze(home), home, "import thawed; print(thawed.VALUE)") == "new"
+
+
+def test_a_node_unpacks_once_and_repairs_what_it_has_lost(home: Path) -> None:
+    snapshot = freeze(home)
+    copy = Path(output(snapshot, home, "import thawed; print(thawed.__file__)"))
+    inode = copy.stat().st_ino
+    copy.with_name("words.txt").write_text("")
+    assert output(snapshot, home, "import thawed; print(thawed.words())") == "first"
+    assert copy.stat().st_ino == inode
+
+
+@pytest.mark.parametrize("archive", ["snapshot", "modules"])
+def test_a_lost_archive_stops_the_task_and_is_written_again(archive: str, home: Path) -> None:
+    snapshot = freeze(home)
+    next(home.parent.glob(f"run/code/{archive}-*.zip")).unlink()
+    done = start(snapshot, home, "-c", "import thawed")
+    assert done.returncode == 1
+    assert "--update-code" in done.stderr
+    assert output(freeze(home), home, "import thawed; print(thawed.VALUE)") == "old"
+
+
+def test_a_folder_that_others_can_write_is_not_used(tmp_path: Path) -> None:
+    os.chmod(local_folder(str(tmp_path)), 0o777)
+    with pytest.raises(PermissionError, match="other users"):
+        local_folder(str(tmp_path))
+
+
+def test_a_later_format_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "code").mkdir()
+    (tmp_path / "code/current.json").write_text('{"format": 2}')
+    with pytest.raises(VersionError, match="format 2"):
+        read_frozen(str(tmp_path))
+
+
+@pytest.mark.parametrize("python", ["", "/the/sites/python"])
+def test_other_versions_of_packages_are_one_event(
+    python: str, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert packages.installed_versions()["pytest"] == pytest.__version__
+    monkeypatch.syspath_prepend(home)
+    (home / "Some_Name-1.0.dist-info").mkdir()
+    snapshot = freeze(home, python)
+    packages.check_packages(snapshot, "task")
+    assert not read_events(str(home.parent / "run"))
+    (home / "Some_Name-1.0.dist-info").rename(home / "some_name-2.0.dist-info")
+    for role in ("task", "task", "submitter"):
+        packages.check_packages(snapshot, role)
+    [event] = read_events(str(home.parent / "run")).values()
+    assert (event.kind, event.details) == ("code_changed", {"packages": ["some-name was 1.0, is 2.0"]})

@@ -1,0 +1,198 @@
+"""Runs whose code is edited, as a user types them: on a real SLURM, a fake one, and without one."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tokenmill import recipes
+from tokenmill.executors.backends.slurm.container import Container
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.control.preview import preview_recipe
+from tokenmill.executors.events import read_events
+from tokenmill.executors.frozen.archives import PACKAGE
+from tokenmill.executors.frozen.snapshot import code_lines, read_frozen, snapshot_path
+from tokenmill.executors.frozen.updates import prepare_code, with_source_checks
+from tokenmill.executors.graph import lay_out
+from tokenmill.executors.run_state import recipe_status
+
+ENTRY = """
+import subprocess, sys
+from dataclasses import dataclass
+
+@dataclass(frozen=True, kw_only=True)
+class Config:
+    pass
+
+def run(config: Config, task) -> None:
+    from edited import word
+    code = "import edited.word; print(edited.word.get())"
+    child = subprocess.check_output([sys.executable, "-c", code], text=True)
+    with task.output(f"seen/{task.rank}.txt") as file:
+        file.write(f"{word.get()} {child.strip()}".encode())
+"""
+RECIPE = """
+name: edited
+inputs: {text: text.txt}
+jobs:
+  first: {entry: edited.entry.run, inputs: {text: text}}
+  second: {entry: edited.entry.run, inputs: {text: first.seen}, layout: gang, resources: {tasks: 2}}
+"""
+SITE = "poll_seconds: 0.1\nsettle_seconds: 0.2\ncontroller_seconds: 600\n"
+ON_SLURM = ("--executor", "slurm", "--site", "checkout/lab.yaml")
+RUN = ("run", "recipe.yaml", "--run-dir", "run")
+
+
+@pytest.fixture(autouse=True)
+def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """A working directory with a recipe, and a checkout that no site passes on to tasks."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "checkout"))
+    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")  # Python overlooks some edits within a second
+    monkeypatch.delenv("SLURM_JOB_ID", raising=False)
+    (tmp_path / "checkout/edited").mkdir(parents=True)
+    Path("checkout/edited/entry.py").write_text(ENTRY)
+    Path("checkout/lab.yaml").write_text(SITE)
+    Path("recipe.yaml").write_text(RECIPE)
+    Path("text.txt").write_text("text")
+    write_word("'old'")
+    yield tmp_path
+    for name in [name for name in sys.modules if name.partition(".")[0] == "edited"]:
+        del sys.modules[name]
+
+
+def write_word(expression: str) -> None:
+    Path("checkout/edited/word.py").write_text(f"def get():\n    return {expression}\n")
+
+
+def tokenmill(*words: str, code: int = 0) -> str:
+    command = [sys.executable, "-m", "tokenmill.cli", *words]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == code, done.stderr
+    return done.stderr
+
+
+def seen() -> set[str]:
+    files = list(Path("run/latest").glob("*/seen/*"))
+    assert len(files) == 3
+    return {word for file in files for word in file.read_text().split()}
+
+
+def events() -> list[str]:
+    return [event.text for event in read_events("run").values() if event.kind == "code_changed"]
+
+
+@pytest.mark.slurm
+@pytest.mark.parametrize("change", ["edited", "deleted"])
+@pytest.mark.slow_except("edited")
+def test_queued_tasks_and_gates_keep_their_code(change: str, real_slurm: str) -> None:
+    shutil.copytree(PACKAGE, "checkout/tokenmill", ignore=shutil.ignore_patterns("*.nb?"))
+    # every job waits in its setup, so that the change precedes it however soon SLURM starts it
+    wait = f"for _ in $(seq 3000); do test -e {Path.cwd()}/go && break; sleep 0.1; done"
+    passed = "environment: [PYTHONPATH]\n" if change == "edited" else ""
+    Path("checkout/lab.yaml").write_text(f"{SITE}{passed}setup: ['{wait}']\n")
+    tokenmill(*RUN, *ON_SLURM, "--controller", "gate")
+    if change == "edited":
+        write_word("'new'")
+        Path("checkout/edited/entry.py").write_text("raise SystemExit('pulled')")
+        Path("checkout/tokenmill/__init__.py").write_text("raise SystemExit('pulled')")
+    else:
+        shutil.rmtree("checkout")
+    Path("go").touch()
+    [receipt] = Path("run/controllers").glob("*/receipt.json")
+    gate = re.search(r"\d+", receipt.read_text())[0]
+    while subprocess.run(["squeue", "-h", "-j", gate], capture_output=True, check=False).stdout:
+        time.sleep(0.2)
+    assert {status.state for status in recipe_status("run")} == {"complete"}
+    assert seen() == {"old"}
+    [event] = events()
+    assert "the run continues with the frozen code" in event
+
+
+def test_resume_keeps_the_code_until_it_is_updated(fake_slurm: object) -> None:
+    write_word("1 / 0")
+    assert "--update-code" not in tokenmill(*RUN, *ON_SLURM, code=1)
+    write_word("'fixed'")
+    message = tokenmill("resume", "run", code=1)
+    assert "the run continues with the frozen code" in message
+    assert re.search(r"fix: .*tokenmill resume \S+ --update-code", message)
+    message = tokenmill("resume", "run", "--update-code")
+    assert re.search(r"takes today's code \(\S+word.py\). Tasks that are queued or running keep", message)
+    assert seen() == {"fixed"}
+    assert len(events()) == 2
+
+
+def test_a_changed_module_of_a_finished_job_is_named_with_a_command_that_works() -> None:
+    Path("recipe.yaml").write_text(RECIPE.replace("tasks: 2", "tasks: 1"))
+    tokenmill(*RUN, "--executor", "local")
+    Path("checkout/edited/unused.py").touch()
+    write_word("'new'")
+    message = tokenmill(*RUN, "--executor", "local")
+    line = re.search(r"job first: its code has changed.*: edited/word.py\. .*: (rm -r .*)", message)
+    assert line, message
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    done = subprocess.run(
+        line[1], shell=True, env=os.environ | {"PATH": path}, capture_output=True, check=True
+    )
+    assert b"has changed" not in done.stderr
+    assert [file.read_text() for file in Path("run/latest").glob("*/seen/*")] == ["new new"] * 2
+
+
+def test_run_takes_todays_code_and_a_driver_reports_each_change_once(
+    here: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.syspath_prepend(here / "checkout")
+    recipe = recipes.load_recipe("recipe.yaml", [])
+    run = str(here / "run")
+    executor = SlurmExecutor(Site(name="s", max_array_size=10), only_look=True)
+    scripts = [job.scripts[0] for job in preview_recipe(recipe, run, executor)]
+    assert not Path(run).exists()
+    nodes = lay_out(recipe, run)
+    prepare_code(run, nodes, executor, is_successor=True)  # as for a run of an earlier release
+    first = read_frozen(run)
+    assert all("\n".join(code_lines(snapshot_path(run, first))) in script for script in scripts)
+    tick = with_source_checks(lambda: True, nodes)
+    for number, word in enumerate(["'second'", "'the third'"], start=1):
+        write_word(word)
+        assert all(tick() for _ in range(12))
+        assert len(events()) == number
+    prepare_code(run, nodes, executor, is_successor=True)
+    assert read_frozen(run) == first
+    prepare_code(run, nodes, executor, is_successor=False)
+    assert read_frozen(run) != first
+    assert "the run takes today's code" in events()[-1]
+
+
+def test_a_folder_with_a_colon_gets_a_warning(here: Path, caplog: pytest.LogCaptureFixture) -> None:
+    prepare_code(f"{here}/12:00", {}, SlurmExecutor(Site(name="s")), is_successor=False)
+    assert "the code is not frozen" in caplog.text
+
+
+def test_a_container_has_its_own_tokenmill_and_the_frozen_modules(
+    here: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.syspath_prepend(here / "checkout")
+    site = Site(name="s", max_array_size=10, container=Container(runtime="pyxis", image="x", python="python"))
+    executor = SlurmExecutor(site, only_look=True)
+    recipe = recipes.load_recipe("recipe.yaml", [])
+    run = str(here / "run")
+    option = re.search(r"-X (\S+)", preview_recipe(recipe, run, executor)[0].scripts[0])[1]
+    prepare_code(run, lay_out(recipe, run), executor, is_successor=False)
+    write_word("'new'")
+    code = (
+        "import subprocess, sys, tokenmill.executors.worker as w; w._enter_container(w.code_digest()); "
+        "show = 'import edited.word, tokenmill; print(edited.word.get(), *tokenmill.__path__, flush=True)'; "
+        "exec(show); subprocess.run([sys.executable, '-c', show])"
+    )
+    # runtimes pass the variable on, unless the image sets it
+    for path in (snapshot_path(run, read_frozen(run)), str(here / "checkout")):
+        command = [sys.executable, "-X", option, "-c", code]
+        lines = subprocess.check_output(command, env=os.environ | {"PYTHONPATH": path}, text=True)
+        assert lines.splitlines() == [f"old {PACKAGE}"] * 2
