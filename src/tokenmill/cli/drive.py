@@ -6,7 +6,7 @@ from types import FrameType
 from tokenmill import recipes, storage
 from tokenmill.cli.command import ControllerOption, Output, RunArgument, command
 from tokenmill.cli.notifications import NotifyOptions, load_notify_options
-from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
+from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor, use_frozen_code
 from tokenmill.cli.run import DriverArguments, drive_run, with_secrets
 from tokenmill.executors import worker
 from tokenmill.executors.control.controller import check_kind, hand_over, with_standby
@@ -23,8 +23,9 @@ def drive(
     output: Output,
 ) -> None:
     """Continue a run whose driver has ended; controller jobs run this command."""
-    loaded = recipes.recipe_of_run(read_run(run_dir)["recipe"], storage.join(run_dir, "run.json"))
     placement = load_placement(run_dir, placement)
+    use_frozen_code(run_dir, placement, "drive")
+    loaded = recipes.recipe_of_run(read_run(run_dir)["recipe"], storage.join(run_dir, "run.json"))
     executor = make_executor(placement)
     check_kind(controller, executor)
     is_ending = False

@@ -12,10 +12,11 @@ from tokenmill.executors import secrets
 from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.backends.mpi.executor import MpiExecutor
 from tokenmill.executors.backends.processes import ProcessesExecutor
-from tokenmill.executors.backends.slurm.client import check_programs
+from tokenmill.executors.backends.slurm.client import check_programs, warn_once
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.backends.torchrun import TorchrunExecutor
+from tokenmill.executors.frozen.updates import restart_frozen
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.worker import redactor
@@ -103,6 +104,12 @@ def save_placement(run_dir: str, placement: PlacementOptions) -> None:
         values = recipes.load_site(site)
         prices = Prices(core_hour=values.core_hour_cost, gpu_hour=values.gpu_hour_cost)
         record_prices(run_dir, prices)
+        storage.write_atomic(_site_copy(run_dir, site), storage.read_bytes(site))
+
+
+def _site_copy(run_dir: str, site: str) -> str:
+    """URL of the run's copy of a site's file, under the same name, which may be the name of the site."""
+    return storage.join(run_dir, "code", "site", os.path.basename(site))
 
 
 def load_placement(run_dir: str, placement: PlacementOptions) -> PlacementOptions:
@@ -110,4 +117,17 @@ def load_placement(run_dir: str, placement: PlacementOptions) -> PlacementOption
     if placement.executor or not storage.exists(_placement_url(run_dir)):
         return placement
     old = config.build(PlacementOptions, storage.read_json(_placement_url(run_dir)), _placement_url(run_dir))
+    if old.site and storage.is_local(old.site) and not placement.site and not os.access(old.site, os.R_OK):
+        copy = _site_copy(run_dir, old.site)
+        if storage.exists(copy):  # its checkout is deleted, or is a colleague's
+            warn_once(f"the site {old.site} cannot be read, and the run's copy is used: {copy}")
+            old = replace(old, site=copy)
     return replace(old, site=placement.site or old.site, workers=placement.workers or old.workers)
+
+
+def use_frozen_code(run_dir: str, placement: PlacementOptions, command: str) -> None:
+    """Start a command again under the frozen code of a run on SLURM, unless this process has that code."""
+    if placement.executor == "slurm" and placement.site:
+        # the name of a site may be of a file in the checkout, which the frozen code does not know
+        site = storage.absolute(recipes.find("site", placement.site, "slurm"))
+        restart_frozen(run_dir, command, ["--site", site])

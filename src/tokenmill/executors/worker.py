@@ -25,6 +25,8 @@ from tokenmill.errors import GangError, TokenmillError, VersionError
 from tokenmill.executors import secrets
 from tokenmill.executors.array import work_array
 from tokenmill.executors.attempt import TaskPosition
+from tokenmill.executors.frozen import loader
+from tokenmill.executors.frozen.packages import check_packages
 from tokenmill.executors.gangs.gang import work_gang
 from tokenmill.executors.job import Shard
 from tokenmill.executors.ledger import JobFolder
@@ -60,6 +62,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         folder = JobFolder(options.job_folder)
         install_secrets(folder)
         log_to_stdout()
+        if (snapshot := loader.active_snapshot()) and variable("SLURM_LOCALID") in ("", "0"):
+            check_packages(snapshot, "task")
         collect_less_often()
         limit = folder.intent(options.launch).get("time_seconds", folder.job.resources.time_seconds)
         stop = Stop(limit, options.signal_seconds)
@@ -95,6 +99,9 @@ def _enter_container(code: str) -> None:
             got=f"tokenmill {tokenmill.__version__} with digest {code_digest()}",
             fix="build the image with the tokenmill that submits; then tokenmill resume",
         )
+    if snapshot := sys._xoptions.get(loader.IMAGE_OPTION):
+        os.environ["PYTHONPATH"] = python_path(f"{snapshot}/modules")  # for this task's children
+        loader.import_modules_from(str(snapshot))
     cache = variable("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     os.environ.setdefault("NUMBA_CACHE_DIR", os.path.join(cache, "tokenmill", "kernels", code))
 
@@ -271,6 +278,12 @@ def variable(name: str) -> str:
     return os.environ.get(name, "")
 
 
+def python_path(*first: str) -> str:
+    """Value of ``PYTHONPATH`` with some entries first, and without the snapshot that this process runs."""
+    entries = variable("PYTHONPATH").split(":") if variable("PYTHONPATH") else []
+    return ":".join([*first, *(entry for entry in entries if not loader.is_snapshot(entry))])
+
+
 def variables() -> dict[str, str]:
     """All variables of the environment."""
     return dict(os.environ)
@@ -283,7 +296,8 @@ def environment(names: Collection[str]) -> dict[str, str]:
     """
     own = ["SBATCH_", "SPANK_", "FAKE_SLURM_", *(() if "SLURM_JOB_ID" in os.environ else ("SLURM_",))]
     wanted = {*names, "PATH", "LD_LIBRARY_PATH", "SLURM_CONF"}
-    return {name: os.environ[name] for name in os.environ if name in wanted or name.startswith(tuple(own))}
+    values = variables() | ({"PYTHONPATH": python_path()} if variable("PYTHONPATH") else {})
+    return {name: value for name, value in values.items() if name in wanted or name.startswith(tuple(own))}
 
 
 def allocated_tasks() -> int:

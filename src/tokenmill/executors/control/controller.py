@@ -35,6 +35,7 @@ from tokenmill.executors.backends.slurm.script import (
     with_site,
 )
 from tokenmill.executors.failures import error_class
+from tokenmill.executors.frozen.snapshot import code_lines, read_frozen, snapshot_path
 from tokenmill.executors.job import Resources
 from tokenmill.executors.launch import Executor, launches_of
 from tokenmill.executors.nodes.exclusions import excluded_nodes
@@ -97,6 +98,7 @@ def controller_script(controller: Controller, executor: SlurmExecutor, after: Se
     header = [header_line(*flag) for flag in with_site(flags, site, has_gpus=False).items()]
     words = [site.python or sys.executable, "-u", "-m", "tokenmill.cli", "drive", controller.run_url]
     lines = ["#!/bin/bash", *header, *setup_lines(site)]
+    lines += code_lines(snapshot_path(controller.run_url, read_frozen(controller.run_url)))
     return "\n".join([*lines, "exec " + shlex.join([*words, "--controller", controller.kind]), ""])
 
 

@@ -39,6 +39,7 @@ from tokenmill.executors.control.postmortem import (
     next_resources,
 )
 from tokenmill.executors.control.widths import LaunchSizer
+from tokenmill.executors.frozen.updates import prepare_code, resume_command
 from tokenmill.executors.graph import Node, lay_out, refuse_foreign, write_run
 from tokenmill.executors.inputs.pins import pin_inputs
 from tokenmill.executors.job import Recipe, Resources
@@ -102,6 +103,7 @@ def run_recipe(
     refuse_foreign(recipe, run_url)
     with lock_run(run_url) as lock:
         _prepare(recipe, run_url, nodes, retry_failed=retry_failed, is_successor=relay is not None)
+        prepare_code(run_url, nodes, executor, is_successor=relay is not None)
         complete = refresh_latest(run_url)
         driver = Driver(nodes, executor, lock)
         poll_until_done(driver, run_url, on_change, (lambda: driver.is_queued) if detach else relay)
@@ -119,7 +121,7 @@ def run_recipe(
             got="\n".join(failures).replace("\n", "\n       "),
             fix="the command of this run again, with the --set above"
             if any("--set" in text for text in failures)
-            else f"tokenmill logs {folder} --failed; then tokenmill resume {folder}",
+            else f"tokenmill logs {folder} --failed; then {resume_command(run_url)}",
         )
     return driver.statuses()
 

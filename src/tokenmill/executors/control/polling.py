@@ -9,6 +9,7 @@ from tokenmill import storage
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.control.background_reports import with_reports
 from tokenmill.executors.control.outage import Outage
+from tokenmill.executors.frozen.updates import with_source_checks
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.run_state import JobStatus
 
@@ -64,6 +65,7 @@ def _poll(
     executor = driver.executor
     min_pause = max(executor.poll_seconds, 0.0 if storage.is_local(run_url) else _STORE_PAUSE_SECONDS)
     tick = with_reports(driver.tick, lambda: on_change(driver.statuses()), executor)
+    tick = with_source_checks(tick, run_url)
     outage = Outage(run_url, queues=executor.queues)
     while True:
         began = time.monotonic()

@@ -35,6 +35,7 @@ from tokenmill.executors.backends.slurm.script import (
 from tokenmill.executors.backends.slurm.shape import count_needed_nodes, find_partitions, with_shape
 from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.backends.slurm.states import ends_of, obstacle_of, ran_out_of_memory
+from tokenmill.executors.frozen.launches import LaunchCode
 from tokenmill.executors.job import Resources
 from tokenmill.executors.launch import Launch, Obstacle, record_intent
 from tokenmill.executors.ledger import JobFolder
@@ -65,7 +66,8 @@ class SlurmExecutor:
         self._cluster = ClusterFacts()
         self._deferred: set[str] = set()
         self._queue: dict[str, list[list[str]]] = {}
-        self._views: dict[str, HostView] = {}
+        self._views: dict[tuple[str, str], HostView] = {}
+        self.code = LaunchCode(site)
         if fault := other_form(site.python, site.flags, site.srun_args):
             warn_once(f"site {site.name}: {fault}")
 
@@ -170,15 +172,21 @@ class SlurmExecutor:
         if chunk.segment and not previous:
             previous = f"ID_OF_{job_name(launch, replace(chunk, number=chunk.number - 1))}"
         view = self._view(launch)
-        return batch_script(self._fitted(launch), chunk, self.fitted_site, parent_ids, previous, view)
+        snapshot = self.code.snapshot(launch)
+        return batch_script(
+            self._fitted(launch), chunk, self.fitted_site, parent_ids, previous, view, snapshot
+        )
 
     def _view(self, launch: Launch) -> HostView | None:
         """Mounts of the site's container; found once for a job, since that lists the inputs."""
-        url = launch.folder.url
-        if self.site.container and url not in self._views:
-            run_url = url.rpartition("/jobs/")[0]
-            self._views[url] = host_view(self.site.container, self.site, run_url, launch.recipe)
-        return self._views.get(url)
+        if self.site.container is None:
+            return None
+        snapshot = self.code.snapshot(launch)
+        key = (launch.folder.url, snapshot)
+        if key not in self._views:
+            run_url = launch.folder.run_url
+            self._views[key] = host_view(self.site.container, self.site, run_url, launch.recipe, snapshot)
+        return self._views[key]
 
     def _prepare_container(self, launch: Launch) -> None:
         if (container := self.site.container) and (view := self._view(launch)):
@@ -208,6 +216,7 @@ class SlurmExecutor:
         if launch.after and launch.folder.url in self._deferred:
             raise QueueFullError("the job is queued when its parents are complete", where=launch.folder.url)
         chunks, job_id = chunks_of(launch, self.max_array_size), ""
+        self.code.record(launch)
         record_intent(self._fitted(launch), self.name)
         for chunk in chunks:
             try:

@@ -24,6 +24,7 @@ from tokenmill.executors.backends.slurm.container import (
     notice_signal,
 )
 from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.frozen.snapshot import code_lines
 from tokenmill.executors.job import GangPart, Resources
 from tokenmill.executors.launch import Launch
 
@@ -89,6 +90,7 @@ def batch_script(
     parent_ids: Sequence[str],
     previous: str = "",
     view: HostView | None = None,
+    snapshot: str = "",
 ) -> str:
     """The batch script of a chunk: a pure function of its arguments.
 
@@ -99,6 +101,7 @@ def batch_script(
         parent_ids: ids of all arrays of all parents; the chunk waits until every one has succeeded.
         previous: id of the gang's segment before this one, which must have ended, in any state.
         view: mounts of the site's container, if it has one.
+        snapshot: path of the run's frozen code, if it has any.
     """
     gang = launch.folder.job.layout == "gang"
     first, *others = parts_of(launch.asked)
@@ -115,7 +118,7 @@ def batch_script(
         header["array"] = f"0-{chunk.num_tasks - 1}%{chunk.num_tasks}"
     lines = ["#!/bin/bash", "", "# Parameters"]
     lines += [header_line(*flag) for flag in sorted((header | own).items())]
-    if setup := setup_lines(site):
+    if setup := [*setup_lines(site), *code_lines(snapshot)]:
         lines += ["", "# setup", *setup]
     if site.container and (start := container_lines(site.container, view or HostView(), _variables(site))):
         lines += ["", "# container", *start]
@@ -178,7 +181,7 @@ def escaped(path: str) -> str:
 def _command(launch: Launch, chunk: LaunchChunk, site: Site, view: HostView | None) -> str:
     python = site.container.python if site.container else site.python or sys.executable
     words = [
-        *(python, "-u", "-m", "tokenmill.executors.worker"),
+        *(python, "-u", *(view.python_options if view else ()), "-m", "tokenmill.executors.worker"),
         *("--job-folder", launch.folder.url, "--launch", launch.token),
         *("--first-task", str(chunk.first_task), "--num-tasks", str(launch.num_tasks)),
         *("--signal-seconds", str(site.signal_seconds)),
