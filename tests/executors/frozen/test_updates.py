@@ -158,7 +158,7 @@ def test_run_takes_todays_code_and_a_driver_reports_each_change_once(
     prepare_code(run, nodes, executor, is_successor=True)  # as for a run of an earlier release
     first = read_frozen(run)
     assert all("\n".join(code_lines(snapshot_path(run, first))) in script for script in scripts)
-    tick = with_source_checks(lambda: True, nodes)
+    tick = with_source_checks(lambda: True, run)
     for number, word in enumerate(["'second'", "'the third'"], start=1):
         write_word(word)
         assert all(tick() for _ in range(12))

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Literal
 
 from tokenmill import storage
+from tokenmill.errors import TokenmillError
 from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.frozen.loader import is_snapshot
 
@@ -40,6 +41,17 @@ def installed_versions() -> dict[str, str]:
     return versions
 
 
+def _recorded_versions(snapshot: str, role: Role, found: Mapping[str, str]) -> Mapping[str, str]:
+    recorded = json.loads(zipimport.zipimporter(snapshot).get_data(PACKAGES))[role]
+    if recorded is not None:
+        return dict(recorded)
+    url = f"{snapshot.removesuffix('.zip')}.{role}.json"
+    if storage.exists(url):
+        return dict(storage.read_json(url))
+    storage.publish_once(url, storage.dump_json(found, indent=1))
+    return found
+
+
 def check_packages(snapshot: str, role: Role) -> None:
     """Warn, and record one event for the run, if packages have other versions than the recorded ones.
 
@@ -48,13 +60,11 @@ def check_packages(snapshot: str, role: Role) -> None:
         role: this process. In a container or a site's own Python, the first of a role records the versions.
     """
     found = installed_versions()
-    recorded: Mapping[str, str] | None = json.loads(zipimport.zipimporter(snapshot).get_data(PACKAGES))[role]
-    if recorded is None:
-        url = f"{snapshot.removesuffix('.zip')}.{role}.json"
-        if not storage.exists(url):
-            storage.publish_once(url, storage.dump_json(found, indent=1))
-            return
-        recorded = dict(storage.read_json(url))
+    try:
+        recorded = _recorded_versions(snapshot, role, found)
+    except (TokenmillError, OSError, zipimport.ZipImportError) as error:  # no reason to end a task
+        _log.warning("the versions of packages are not compared with those of %s: %s", snapshot, error)
+        return
     changes = [
         f"{name} was {version}, is {found[name]}"
         for name, version in sorted(recorded.items())

@@ -112,12 +112,11 @@ def _leave_snapshot(run_url: str, before: FrozenCode | None, executor: Executor)
     storage.remove(current_url(run_url))
 
 
-def with_source_checks(tick: Callable[[], bool], nodes: Mapping[str, Node]) -> Callable[[], bool]:
+def with_source_checks(tick: Callable[[], bool], run_url: str) -> Callable[[], bool]:
     """Return a driver's tick that also reports, once for each change, sources that differ from the snapshot.
 
     It checks before the first poll, and then before every few.
     """
-    run_url = next((node.folder.run_url for node in nodes.values()), "")
     frozen = read_frozen(run_url)
     if frozen is None:
         return tick
