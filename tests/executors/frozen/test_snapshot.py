@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 
@@ -103,6 +104,16 @@ def test_bytecode_is_taken_along_unless_it_may_be_stale(home: Path) -> None:
     os.utime(str(cached), (100.2, 100.2))
     os.utime(source, (100.5, 100.5))
     assert output(freeze(home), home, "import thawed; print(thawed.VALUE)") == "new"
+
+
+def test_a_loaded_module_gets_bytecode_where_python_caches_none(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    module = ModuleType("thawed")
+    module.__file__ = str(home / "thawed.py")
+    monkeypatch.setitem(sys.modules, "thawed", module)
+    log = start(freeze(home), home, "-v", "-c", "import thawed").stderr
+    assert [line for line in log.splitlines() if "code object from" in line and "thawed.cpython" in line]
 
 
 def test_a_node_unpacks_once_and_repairs_what_it_has_lost(home: Path) -> None:

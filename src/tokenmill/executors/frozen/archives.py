@@ -3,12 +3,15 @@
 import hashlib
 import importlib.util
 import io
+import marshal
 import os
 import struct
+import sys
 import zipfile
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from types import ModuleType
 
 import tokenmill
 
@@ -76,13 +79,22 @@ def archive_name(kind: str, files: Mapping[str, SourceFile]) -> str:
 
 
 def pack(files: Mapping[str, SourceFile]) -> bytes:
-    """Return the archive of some files. A node compiles what has no bytecode here, once."""
+    """Return the archive of some files.
+
+    Compiling all would take seconds, so a node compiles, once, what Python has neither cached nor loaded.
+    """
+    loaded = {
+        vars(module).get("__file__") for module in list(sys.modules.values()) if type(module) is ModuleType
+    }
     members = {name: file.data for name, file in files.items()}
     for name, file in files.items():
-        if name.endswith(".py") and (bytecode := _read_bytecode(file)):
+        if not name.endswith(".py"):
+            continue
+        if code := _read_bytecode(file) or (_compile(file) if file.path in loaded else b""):
+            header = importlib.util.MAGIC_NUMBER + _UNCHECKED_HASH + importlib.util.source_hash(file.data)
             folder, _, _ = name.rpartition("/")
             cached = os.path.basename(importlib.util.cache_from_source(name))
-            members[f"{folder}/__pycache__/{cached}"] = bytecode
+            members[f"{folder}/__pycache__/{cached}"] = header + code
     programs = frozenset(name for name, file in files.items() if file.status.st_mode & 0o100)
     return zip_of(members, programs)
 
@@ -110,4 +122,11 @@ def _read_bytecode(file: SourceFile) -> bytes:
     # the stamp has whole seconds, and misses an edit within one that keeps the size
     if data[:16] != importlib.util.MAGIC_NUMBER + stamp or written_ns <= file.status.st_mtime_ns:
         return b""
-    return data[:4] + _UNCHECKED_HASH + importlib.util.source_hash(file.data) + data[16:]
+    return data[16:]
+
+
+def _compile(file: SourceFile) -> bytes:
+    try:
+        return marshal.dumps(compile(file.data, file.path, "exec", dont_inherit=True))
+    except (SyntaxError, ValueError):  # it was edited after its import; the task reports the line
+        return b""
