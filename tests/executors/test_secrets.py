@@ -5,6 +5,7 @@ import logging
 import os
 import subprocess
 import sys
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,7 @@ from tokenmill.executors import secrets
 from tokenmill.executors.secrets import Redactor
 
 SUPPORT = Path(__file__).parents[1] / "support"
-CANARY_FILE = 'file canary "quoted\\" é 5f1c'
+CANARY_FILE = 'file canary "quoted\\" é 5f1c-tail'
 CANARY_VARIABLE = "environment-canary-77b0e1"
 
 
@@ -136,11 +137,15 @@ def tokenmill(*words: object) -> subprocess.CompletedProcess[str]:
 
 def assert_silent(run: Path, *outputs: str) -> None:
     """No file of the run and no output holds a canary, plain or as JSON or HTML has it."""
-    texts = {str(path): path.read_bytes().decode() for path in run.rglob("*") if path.is_file()}
+    files = [path for path in run.rglob("*") if path.is_file()]
+    texts = {str(path): path.read_bytes().decode() for path in files if path.suffix != ".zip"}
+    for path in run.glob("code/*.zip"):
+        with zipfile.ZipFile(path) as archive:
+            texts[str(path)] = b"".join(map(archive.read, archive.namelist())).decode(errors="replace")
     assert len(texts) > 8
     texts |= {f"output {number}": text for number, text in enumerate(outputs)}
     for name, text in texts.items():
-        for part in ("file canary", "5f1c", CANARY_VARIABLE):
+        for part in ("file canary", "5f1c-tail", CANARY_VARIABLE):
             assert part not in text, (name, text)
 
 

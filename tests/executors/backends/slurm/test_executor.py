@@ -40,7 +40,8 @@ class NoFolder:
 
     def __init__(self, job: Job) -> None:
         self.job = job
-        self.url = f"/scratch/run 1/100%/jobs/{job.name}-0123456789"
+        self.run_url = "/scratch/run 1/100%"
+        self.url = f"{self.run_url}/jobs/{job.name}-0123456789"
 
     def at(self, *parts: str) -> str:
         return "/".join([self.url, *parts])
