@@ -1,6 +1,6 @@
 """``tokenmill resume``."""
 
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Annotated
 
 import typer
@@ -30,10 +30,9 @@ from tokenmill.executors.run_state import read_run
 
 
 @dataclass(frozen=True, kw_only=True)
-class ResumeOptions:
-    """Options that change a run as it continues."""
+class ResumeOptions(PlacementOptions):
+    """Options that select the executor, and the code that it runs."""
 
-    release: ReleaseOption = False
     update_code: Annotated[
         bool,
         typer.Option(
@@ -49,24 +48,26 @@ def resume(
     detach: DetachOption = False,
     controller: ControllerOption = "process",
     *,
-    options: ResumeOptions,
-    placement: PlacementOptions,
+    release: ReleaseOption = False,
+    placement: ResumeOptions,
     telling: NotifyOptions,
     output: Output,
 ) -> None:
     """Continue a run and retry failed shards, with the executor and the frozen code that it last used."""
-    placement = load_placement(run_dir, placement)
-    if not options.update_code:
-        use_frozen_code(run_dir, placement, "resume")
-    serve_torchrun_rank(placement, run_dir)
+    given = asdict(placement)
+    update_code = given.pop("update_code", False)  # it is not saved for later commands
+    chosen = load_placement(run_dir, PlacementOptions(**given))
+    if not update_code:
+        use_frozen_code(run_dir, chosen, "resume")
+    serve_torchrun_rank(chosen, run_dir)
     loaded = recipes.recipe_of_run(read_run(run_dir)["recipe"], storage.join(run_dir, "run.json"))
-    executor = make_executor(placement, run_dir)
+    executor = make_executor(chosen, run_dir)
     if isinstance(executor, SlurmExecutor):
-        executor.code.keeps_snapshot = not options.update_code
+        executor.code.keeps_snapshot = not update_code
     check_kind(controller, executor)
-    loaded = with_secrets(releasing(loaded) if options.release else loaded, executor)
+    loaded = with_secrets(releasing(loaded) if release else loaded, executor)
     detach = detach or controller != "process"
     work = DriverArguments(recipe=loaded, executor=executor, detach=detach, retry_failed=True)
-    drive_run(work, run_dir, placement, load_notify_options(run_dir, telling), output)
+    drive_run(work, run_dir, chosen, load_notify_options(run_dir, telling), output)
     if detach:
         leave_run(run_dir, controller, executor)
