@@ -12,7 +12,7 @@ import functools
 import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -20,6 +20,7 @@ from torch import Tensor, distributed
 
 from tokenmill.errors import GangError
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.parallel.own_time import OwnTime
 
 # Newer torch versions have renamed these, and warn about the old names.
 _ALL_GATHER: Any = getattr(distributed, "all_gather_single", None) or distributed.all_gather_into_tensor
@@ -40,6 +41,8 @@ class Group:
     """This rank's device."""
     handle: Any = None
     """The torch.distributed process group; None for a group of one."""
+    own_time: OwnTime = field(default_factory=lambda: OwnTime(torch.device("cpu")), compare=False)
+    """This rank's stopwatch, to which collectives report their waits; all groups of a world share it."""
 
     @property
     def size(self) -> int:
@@ -60,12 +63,16 @@ class PendingCollective:
     """torch.distributed's handle; None if there is nothing to wait for."""
     where: str
     """Operation and rank, for error messages."""
+    own_time: OwnTime | None = None
 
     def wait(self) -> None:
         """Wait for the result; raises GangError if a rank is lost."""
         if self.work is not None:
+            start = self.own_time.begin_wait() if self.own_time else None
             with _as_gang_error(self.where):
                 self.work.wait()
+            if self.own_time:
+                self.own_time.end_wait(start)
 
     @property
     def is_done(self) -> bool:
@@ -184,7 +191,7 @@ class World:
                 )
         ranks = tuple(range(mesh.world_size))
         handle = distributed.group.WORLD if self._connected else None
-        self.everyone = Group(rank=rank, ranks=ranks, device=device, handle=handle)
+        self.everyone = Group(rank=rank, ranks=ranks, device=device, handle=handle, own_time=OwnTime(device))
 
     def group(self, axes: Sequence[str]) -> Group:
         """This rank's group along ``axes``. All ranks must make the same calls in the same order."""
@@ -214,7 +221,7 @@ class World:
                 self._handles[shared] = self._split(shared)
             handle = self._handles[shared]
         handle = handle if len(own) > 1 else None
-        return Group(rank=own.index(self.rank), ranks=own, device=self.device, handle=handle)
+        return replace(self.everyone, rank=own.index(self.rank), ranks=own, handle=handle)
 
     def _split(self, groups: Sequence[tuple[int, ...]]) -> Any:
         """Make the process groups of a partition; returns this rank's."""
@@ -287,7 +294,7 @@ def start_all_gather(
             for source, part in enumerate(parts)
             if part.numel()
         ]
-        return PendingCollective(work=_Works(works), where=_where("gather", group))
+        return PendingCollective(work=_Works(works), where=_where("gather", group), own_time=group.own_time)
     return _begin("gather", group, lambda: _ALL_GATHER(output, tensor, group=group.handle, async_op=True))
 
 
@@ -408,8 +415,10 @@ def gather_objects(value: Any, group: Group) -> list[Any]:
     if group.size == 1:
         return [value]
     result: list[Any] = [None] * group.size
+    start = group.own_time.begin_wait()
     with _as_gang_error(_where("gather", group)):
         distributed.all_gather_object(result, value, group=group.handle)
+    group.own_time.end_wait(start)
     return result
 
 
@@ -443,7 +452,7 @@ def _begin(kind: str, group: Group, call: Callable[[], Any]) -> PendingCollectiv
     if group.size == 1:
         return PendingCollective(work=None, where=where)
     with _as_gang_error(where):
-        return PendingCollective(work=call(), where=where)
+        return PendingCollective(work=call(), where=where, own_time=group.own_time)
 
 
 def _broadcast_async(tensor: Tensor, group: Group, source: int) -> Any:

@@ -1,0 +1,83 @@
+"""Time that a rank works, as opposed to waiting for other ranks in collectives.
+
+On a CPU a wait blocks the host, and the clock measures it. On a GPU it blocks only the stream, so CUDA events
+on that stream measure it. They are read a step later, when they have passed: no synchronization is added.
+"""
+
+import contextlib
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+__all__ = ["OwnTime"]
+
+
+@dataclass(kw_only=True)
+class _Step:
+    """Measurements of one step; a span is a pair of clock readings or of CUDA events."""
+
+    sections: list[tuple[Any, Any]] = field(default_factory=list)
+    waits: list[tuple[Any, Any]] = field(default_factory=list)
+    num_tokens: int = 0
+
+
+class OwnTime:
+    """Stopwatch of one rank, shared by its groups; it is idle until the first ``next_step``."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._current: _Step | None = None
+        self._previous: _Step | None = None
+        self._is_measuring = False
+
+    def next_step(self) -> tuple[float, int]:
+        """Begin a step; return own seconds and tokens of the step before the last, zeros if unknown."""
+        done = self._previous
+        self._previous = self._current
+        self._current = _Step()
+        if done is None or not done.sections:
+            return 0.0, 0
+        if self._device.type == "cuda" and not all(end.query() for _, end in done.sections + done.waits):
+            return 0.0, 0
+        return max(0.0, self._seconds(done.sections) - self._seconds(done.waits)), done.num_tokens
+
+    @contextlib.contextmanager
+    def working(self, num_tokens: int = 0) -> Iterator[None]:
+        """Measure a part of the step; ``num_tokens`` is this rank's work in it, if that differs by rank."""
+        step = self._current
+        if step is None:
+            yield
+            return
+        start = self._now()
+        self._is_measuring = True
+        try:
+            yield
+        finally:
+            self._is_measuring = False
+        step.sections.append((start, self._now()))
+        step.num_tokens += num_tokens
+
+    def begin_wait(self) -> Any:
+        """Return the argument for ``end_wait``."""
+        return self._now() if self._is_measuring else None
+
+    def end_wait(self, start: Any) -> None:
+        """Count the time since ``begin_wait`` as waiting for other ranks."""
+        if start is not None and self._current is not None:
+            self._current.waits.append((start, self._now()))
+
+    def _now(self) -> Any:
+        if self._device.type != "cuda":
+            return time.monotonic()
+        cuda: Any = torch.cuda  # its events have no type annotations
+        event = cuda.Event(enable_timing=True)
+        event.record(cuda.current_stream(self._device))
+        return event
+
+    def _seconds(self, spans: list[tuple[Any, Any]]) -> float:
+        if self._device.type == "cuda":
+            return float(sum(start.elapsed_time(end) for start, end in spans)) / 1000
+        return float(sum(end - start for start, end in spans))
