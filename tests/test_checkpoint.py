@@ -198,10 +198,10 @@ def test_one_changed_byte(tmp_path: Path) -> None:
 def test_a_missing_file(tmp_path: Path) -> None:
     folder = save(tmp_path)
     (tmp_path / "shard-00000.safetensors").unlink()
-    with pytest.raises(FormatError, match="is missing"):
-        open_folder(folder).verify()
-    with pytest.raises(FormatError, match="damaged"):
-        open_folder(folder).read("model.weight")
+    for read in (open_folder(folder).verify, lambda: open_folder(folder).read("model.weight")):
+        with pytest.raises(StorageError, match="is missing") as caught:
+            read()
+        assert isinstance(caught.value.__cause__, FileNotFoundError)
 
 
 @pytest.mark.parametrize(

@@ -33,6 +33,7 @@ from tokenmill.checkpoint_index import (
     read_index,
     state_of,
     step_folder,
+    storage_errors,
 )
 from tokenmill.errors import FormatError, InputError, StorageError
 from tokenmill.executors.job import Piece
@@ -89,7 +90,8 @@ def write_shard(folder_url: str, rank: int, boxes: Mapping[str, Box]) -> dict[st
     """
     name = f"shard-{rank:05d}.safetensors"
     url = storage.join(folder_url, name)
-    storage.remove(url)
+    with storage_errors(url, "write"):
+        storage.remove(url)
     with storage.create(url) as file:
         for part in _safetensors({key: box.values for key, box in boxes.items()}):
             file.write(part)
@@ -207,6 +209,7 @@ class Checkpoint:
 
     Raises:
         InputError: there is no index.
+        StorageError: the index cannot be read.
         FormatError: the index is damaged.
         VersionError: a newer tokenmill wrote it.
 
@@ -244,16 +247,13 @@ class Checkpoint:
         """Verify the files' checksums; ``num_parts`` readers can split the work, each taking one ``part``.
 
         Raises:
-            FormatError: a file is missing, truncated or changed.
+            StorageError: a file is missing or cannot be read, so it may well be intact.
+            FormatError: a file is truncated or changed.
         """
         for name in sorted(self._sha256)[part::num_parts]:
             url, expected = self._urls[name], self._sha256[name]
-            try:
+            with storage_errors(url, "read"):
                 got = storage.sha256_of(url)
-            except InputError as error:
-                raise FormatError(
-                    "a file of the checkpoint is missing", where=url, fix="use an older step"
-                ) from error
             if got != expected:
                 raise FormatError(
                     "a file of the checkpoint is damaged",
@@ -287,6 +287,7 @@ class Checkpoint:
             The values, on the CPU.
 
         Raises:
+            StorageError: its file is missing or cannot be read.
             FormatError: no such tensor, or its file is damaged.
         """
         entry = self._entry(name)
@@ -308,15 +309,16 @@ class Checkpoint:
     def _read_slice(self, file: str, name: str, source: tuple[slice, ...]) -> Tensor:
         url = self._urls[file]
         try:
-            if not storage.is_local(url):
-                return self._remote_slice(url, name, source)
-            if url not in self._opened:
-                path = str(storage.local_path(url))
-                self._opened[url] = safetensors.safe_open(path, framework="pt")
+            with storage_errors(url, "read"):
+                if not storage.is_local(url):
+                    return self._remote_slice(url, name, source)
+                if url not in self._opened:
+                    storage.open_input(url).close()  # safetensors reports every failure to open as not found
+                    self._opened[url] = safetensors.safe_open(str(storage.local_path(url)), framework="pt")
             if not source:
                 return cast("Tensor", self._opened[url].get_tensor(name))
             return cast("Tensor", self._opened[url].get_slice(name)[source])
-        except (safetensors.SafetensorError, InputError, FileNotFoundError, KeyError, ValueError) as error:
+        except (safetensors.SafetensorError, KeyError, ValueError) as error:
             raise FormatError(
                 "a file of the checkpoint is damaged", where=url, got=str(error), fix="use an older step"
             ) from error

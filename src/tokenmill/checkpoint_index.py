@@ -1,27 +1,33 @@
 """The index of a checkpoint, read without torch, as plans do; ``checkpoint`` describes the format."""
 
+import contextlib
 import hashlib
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, cast
 
 from tokenmill import storage
-from tokenmill.errors import FormatError, InputError, VersionError
+from tokenmill.errors import FormatError, InputError, StorageError, VersionError
 
 __all__ = [
     "FORMAT_VERSION",
     "INDEX_NAME",
     "State",
+    "has_index",
     "index_digest",
+    "known_steps",
     "list_steps",
     "read_index",
+    "record_newest",
     "state_of",
     "step_folder",
+    "storage_errors",
 ]
 
 FORMAT_VERSION = 2
 INDEX_NAME = "index.json"
+_NEWEST_NAME = "newest.json"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,13 +53,65 @@ def step_folder(root_url: str, step: int) -> str:
     return storage.join(root_url, f"step-{step:06d}")
 
 
+@contextlib.contextmanager
+def storage_errors(url: str, action: str) -> Iterator[None]:
+    """Raise a failure to reach a checkpoint's file as a StorageError, with the OSError as its cause."""
+    try:
+        yield
+    except (InputError, OSError) as error:
+        cause = error.__cause__ if isinstance(error, InputError) and error.__cause__ else error
+        is_missing = isinstance(cause, FileNotFoundError)
+        raise StorageError(
+            "a file of the checkpoint is missing" if is_missing else f"could not {action} a checkpoint",
+            where=error.where if isinstance(error, InputError) else url,
+            got="" if is_missing else f"{type(cause).__name__}: {cause}",
+            fix="check the file system, its quota and the permissions, or put the file back; then run again",
+        ) from cause
+
+
+def has_index(folder_url: str) -> bool:
+    """Whether a folder is a complete checkpoint; raises StorageError if that cannot be found out."""
+    with storage_errors(folder_url, "list"):
+        # ``exists`` is also false after an I/O error, and for a name that NFS has recently missed.
+        return storage.exists(storage.join(folder_url, INDEX_NAME)) or INDEX_NAME in storage.list_names(
+            folder_url
+        )
+
+
 def list_steps(root_url: str, *, complete: bool = True) -> list[int]:
-    """Steps of the checkpoints below a folder, oldest first; incomplete ones too unless ``complete``."""
-    numbers = [name.removeprefix("step-") for name in storage.list_names(root_url)]
+    """Steps of the checkpoints below a folder, oldest first; incomplete ones too unless ``complete``.
+
+    Raises:
+        StorageError: a folder cannot be listed.
+    """
+    with storage_errors(root_url, "list"):
+        numbers = [name.removeprefix("step-") for name in storage.list_names(root_url)]
     steps = sorted(int(number) for number in numbers if number.isdigit())
-    if not complete:
-        return steps
-    return [step for step in steps if storage.exists(storage.join(step_folder(root_url, step), INDEX_NAME))]
+    return [step for step in steps if not complete or has_index(step_folder(root_url, step))]
+
+
+def record_newest(root_url: str, step: int) -> None:
+    """Record the step of a training's newest checkpoint; 0 removes the record.
+
+    Without it, a checkpoint whose index is out of reach would pass for an interrupted save.
+    """
+    url = storage.join(root_url, _NEWEST_NAME)
+    if step:
+        storage.write_atomic(url, storage.dump_json({"step": step}))
+    else:
+        storage.remove(url)
+
+
+def known_steps(root_url: str) -> list[int]:
+    """Steps of a training's checkpoints, oldest first, including those that are out of reach now."""
+    steps = set(list_steps(root_url, complete=False))
+    for step in sorted(steps):
+        with contextlib.suppress(StorageError):  # it stays in the list, and its reader reports the error
+            steps -= set() if has_index(step_folder(root_url, step)) else {step}
+    with storage_errors(root_url, "list"):
+        if _NEWEST_NAME in storage.list_names(root_url):
+            steps.add(int(storage.read_json(storage.join(root_url, _NEWEST_NAME))["step"]))
+    return sorted(steps)
 
 
 def index_digest(index: Mapping[str, Any]) -> str:
@@ -66,16 +124,20 @@ def read_index(url: str) -> dict[str, Any]:
 
     Raises:
         InputError: there is none.
+        StorageError: it cannot be read.
         FormatError: it is damaged.
         VersionError: another version of tokenmill wrote it.
     """
     try:
         index = json.loads(storage.read_bytes(url))
         version = int(index["format_version"])
-    except InputError as error:
+    except (InputError, OSError) as error:
+        if isinstance(error, OSError) or isinstance(error.__cause__, PermissionError):
+            with storage_errors(url, "read"):
+                raise
         raise InputError(
             "no checkpoint here", where=url, expected=f"a folder with {INDEX_NAME}", fix="use a complete step"
-        ) from error
+        ) from error.__cause__
     except (ValueError, KeyError, TypeError) as error:
         raise FormatError("the index of a checkpoint is damaged", where=url, got=str(error)) from error
     if version != FORMAT_VERSION:

@@ -28,6 +28,7 @@ from tokenmill.alignment.comparison import summary
 from tokenmill.alignment.preferences import reference
 from tokenmill.errors import ConfigError, FormatError, IdentityError, InputError, JobError, TrainingError
 from tokenmill.executors.job import Sharding, TaskStopped
+from tokenmill.executors.training_status import read_training_statuses
 from tokenmill.models.presets import preset
 
 ROOT = Path(__file__).parents[2]
@@ -89,6 +90,16 @@ def test_a_stop_saves_and_the_next_attempt_ends_alike(small, tmp_path):
     resumed, whole = (trained("reinforce", small, tmp_path / name) for name in "ab")
     torch.testing.assert_close(weights(resumed), weights(whole), rtol=0, atol=0)
     assert [each["step"] for each in metrics_of(resumed)] == [1, 2, 3]
+
+
+def test_the_clock_saves_and_the_status_follows(small, tmp_path):
+    task = task_of(tmp_path, small[METHODS["dpo"][1]])
+    config = {"batch_size": 8, "num_steps": 3, "checkpoint_every_seconds": 1e-9}
+    run_task(METHODS["dpo"][0], config, task)
+    assert checkpoint.list_steps(task.progress_url) == [1, 2]
+    [status] = read_training_statuses(task.job_url)
+    assert (status.step, status.checkpoint_step) == (3, 2)
+    assert status.tokens_per_second > 0
 
 
 @pytest.mark.slow

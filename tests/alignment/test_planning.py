@@ -15,6 +15,7 @@ from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.examples import max_tokens_of
 from tokenmill.alignment.microbatches import balanced
 from tokenmill.alignment.planning.fit import choose, setup_of
+from tokenmill.alignment.planning.memory import num_learning
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import Role
@@ -24,6 +25,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.graph import lay_out
 from tokenmill.models.presets import preset
 from tokenmill.recipes import load_recipe
+from tokenmill.training.planning.checkpoint_disk import checkpoint_bytes
 
 ROWS = {"sft": ["conversations"], "dpo": ["preferences"], "verifiable-rewards": ["problems"]}
 ROWS |= dict.fromkeys(("rlhf", "back-to-basics"), ("conversations", "preferences"))
@@ -211,6 +213,7 @@ def test_model_states_are_those_of_the_job(small, tmp_path, options):
     gradients = sum(each.nbytes for each in model.buckets[0].gradients.values())
     state = sum(each.values.nbytes for each in held if each.values.itemsize == 4)
     assert (parts["gradients"], parts["optimizer"]) == (gradients, state)
+    assert checkpoint_bytes(num_learning(asked), "bfloat16") == sum(each.values.nbytes for each in held)
 
 
 def test_examples_of_earlier_releases_are_measured(small, tmp_path):

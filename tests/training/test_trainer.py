@@ -100,7 +100,7 @@ def test_a_decay_that_does_not_fit(decay_steps: int) -> None:
 def test_it_says_how_far_it_is_and_how_long_it_takes(
     tmp_path: Path, inputs: Inputs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tokenmill.training.training_loop._STATUS_SECONDS", 0.0)
+    monkeypatch.setattr("tokenmill.training.monitoring.status.STATUS_SECONDS", 0.0)
     one(tmp_path, inputs)
     reported = json.loads((tmp_path / "now.json").read_text())
     num_steps = CONFIG.num_steps

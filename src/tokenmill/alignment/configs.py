@@ -146,6 +146,11 @@ class TuningConfig(ModelOptions):
     """Steps between two measurements; the last step is always measured."""
     checkpoint_every_steps: int = 50
     """Steps between two checkpoints from which the job resumes."""
+    checkpoint_every_seconds: float = added(900.0)
+    """Most training time that a failure may cost: further checkpoints are saved by the clock; 0: none."""
+    straggler_seconds: float = added(300.0)
+    """A rank that costs a fifth of the speed for so long is reported as a node to replace; the first alert
+    comes sooner. 0: ranks are not timed."""
     trackers: tuple[TrackerKind, ...] = ()
     """Trackers that get metrics and samples: tensorboard, wandb, trackio, if installed."""
 
@@ -155,7 +160,7 @@ class TuningConfig(ModelOptions):
         check_ranges(
             self,
             positive=("batch_size", "num_epochs", "learning_rate", *intervals),
-            not_negative=("num_steps", "heldout_examples"),
+            not_negative=("num_steps", "heldout_examples", "checkpoint_every_seconds", "straggler_seconds"),
             shares=("warmup_share",),
         )
         if self.nf4 and self.lora is None:

@@ -4,7 +4,6 @@ A step is a function of its number and of what a checkpoint holds: batches and s
 number. So an attempt that is killed anywhere resumes to the same bits.
 """
 
-import contextlib
 import math
 import time
 from collections.abc import Callable, Sequence
@@ -32,6 +31,7 @@ from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.parallel.collectives import gather_objects
 from tokenmill.training.checkpointing.checkpointer import Checkpointer, RunIdentity, SavePolicy
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
+from tokenmill.training.monitoring.watch import WATCH_FIELDS, Watch
 from tokenmill.values import plain
 
 Objective = Callable[[ExampleModel, Sequence[Example]], tuple[Sequence[Example], Loss]]
@@ -124,20 +124,24 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
     if task.rank == 0 and not config.num_steps and method.num_steps < MIN_STEPS:
         _warn_of_few_steps(task, method.num_steps)
     saver = _Saver(config, session, method)
-    done = saver.restore()
-    monitor = Monitor(config, session, method.num_steps, saver.progress.metrics)
-    with contextlib.closing(monitor):
-        for step in range(done + 1, method.num_steps + 1):
+    monitor = Monitor(config, session, method.num_steps, saver.progress.metrics, saver.watch.status)
+    try:
+        for step in range(saver.saved_step + 1, method.num_steps + 1):
             try:
-                monitor.add(step, _step(config, session, method, step))
+                monitor.add(step, _step(config, session, method, step, saver))
             except TaskStopped:
                 saver.save(step - 1)
                 raise
             if step % config.checkpoint_every_steps == 0 and step < method.num_steps:
                 saver.save(step)
-    with task.doing("saving", "the result"):
+    finally:
+        saver.watch.status.write()
+        monitor.close()
+    with task.doing("saving", "the result"), saver.watch.status.timing("checkpoints"):
         _hand_over(session, model, method.num_steps)
+    saver.watch.status.write()
     monitor.hand_over()
+    saver.progress.release()
 
 
 def _warn_of_few_steps(task: Task, num_steps: int) -> None:
@@ -150,46 +154,74 @@ def _warn_of_few_steps(task: Task, num_steps: int) -> None:
     task.report.table(f"Warnings of {task.job.name}", columns=["note"], rows=[[text]])
 
 
-def _step(config: TuningConfig, session: Session, method: Method, step: int) -> dict[str, Any]:
-    if session.stop_requested():
+def _step(
+    config: TuningConfig, session: Session, method: Method, step: int, saver: "_Saver"
+) -> dict[str, Any]:
+    watch = saver.watch
+    own = (session.task.stop_requested(), *watch.begin_step())
+    stops, saves, own_seconds, own_tokens = zip(*gather_objects(own, session.world.everyone), strict=True)
+    if any(stops):
         raise TaskStopped
+    if any(saves):
+        saver.save(step - 1)
+    watch.compare_ranks(step, own_seconds, own_tokens)
+    model = method.updaters[0].model
+    tokens_before = model.num_learnt_tokens
     started = time.monotonic()
     record = method.step(step) | {"seconds": time.monotonic() - started}
+    num_tokens = model.num_learnt_tokens - tokens_before
+    watch.end_step(step, loss=record.get("loss"), num_tokens=num_tokens, seconds=record["seconds"])
     if step == method.num_steps or step % config.heldout_every_steps == 0:
-        with session.task.doing("evaluation", f"the evaluation after step {step}"):
+        with (
+            session.task.doing("evaluation", f"the evaluation after step {step}"),
+            watch.status.timing("evaluation"),
+        ):
             record |= {f"heldout_{name}": value for name, value in method.evaluate().items()}
     return record
 
 
 class _Saver:
-    """Checkpoints of all that a method changes."""
+    """Checkpoints of all that a method changes; it begins by resuming from the newest.
+
+    Attributes:
+        saved_step: step of the newest checkpoint; 0 if there is none.
+    """
 
     def __init__(self, config: TuningConfig, session: Session, method: Method) -> None:
-        self._method, self._task, self._saved = method, session.task, 0
+        self._method = method
+        task = self._task = session.task
         self._held = [item for updater in method.updaters for item in updater.held()]
-        sizes = method.updaters[0].model.state.model
-        identity = RunIdentity(model=sizes, config=plain(config), tokenizer_sha256=session.tokenizer.sha256)
+        model = method.updaters[0].model
+        learned = {key: value for key, value in plain(config).items() if key not in WATCH_FIELDS}
+        identity = RunIdentity(
+            model=model.state.model, config=learned, tokenizer_sha256=session.tokenizer.sha256
+        )
         # a save in the background would double the memory of a CPU
         policy = SavePolicy(in_background=False, timeout_seconds=config.gang_timeout_seconds)
         self.progress = Checkpointer(
-            self._task.progress_url, identity, session.world.everyone, self._task.log, policy
+            task.progress_url, identity, session.world.everyone, task.log, policy, task
+        )
+        self.saved_step = self._restore()
+        self.watch = Watch(
+            config, task, model.layout, self.progress, first_step=self.saved_step, num_steps=method.num_steps
         )
 
-    def restore(self) -> int:
-        """Resume from the newest checkpoint; returns the number of steps done."""
-        if state := self.progress.restore(self._held):
-            counters, self._saved = state.extra["counters"], state.step
-            self._method.state = counters["method"]
-            for updater, own in zip(self._method.updaters, counters["updaters"], strict=True):
-                updater.restore(own)
-        return self._saved
+    def _restore(self) -> int:
+        if (state := self.progress.restore(self._held)) is None:
+            return 0
+        counters = state.extra["counters"]
+        self._method.state = counters["method"]
+        for updater, own in zip(self._method.updaters, counters["updaters"], strict=True):
+            updater.restore(own)
+        return state.step
 
     def save(self, step: int) -> None:
         """Save the state after a step, unless it is saved."""
-        if step > self._saved:
-            method, self._saved = self._method, step
+        if step > self.saved_step:
+            method = self._method
+            self.saved_step = step
             counters = {"method": method.state, "updaters": [each.counters() for each in method.updaters]}
-            with self._task.doing("saving", f"step {step}"):
+            with self._task.doing("saving", f"step {step}"), self.watch.saving(step):
                 self.progress.save(self._held, step=step, consumed_tokens=0, counters=counters)
 
 

@@ -74,6 +74,7 @@ class ExampleModel(ParallelModel):
         source: the checkpoint.
         state: that of the checkpoint, with the sizes of this model.
         cache_tokens: limit of the KV cache when it samples; 0: the engine's default.
+        num_learnt_tokens: tokens of all ranks' backward passes so far.
     """
 
     def __init__(self, source: Checkpoint, world: World, options: ModelOptions, role: Role) -> None:
@@ -85,6 +86,7 @@ class ExampleModel(ParallelModel):
         default = GPU_MICROBATCH_TOKENS[0] if world.device.type == "cuda" else CPU_MICROBATCH_TOKENS
         self._capacity = options.microbatch_tokens or default
         self.cache_tokens = 0
+        self.num_learnt_tokens = 0
         self._packing, self._unit = packing_of(config, parallel)
         check(parallel, config, seq_len=self._unit, num_microbatches=())
         super().__init__(config, world, parallel, microbatch_size=1, seq_len=self._unit, dtype=dtype)
@@ -220,7 +222,10 @@ class ExampleModel(ParallelModel):
             return
         for buckets in self.buckets:
             buckets.start_step()
-        self.run_schedule(schedule, passes)
+        self.num_learnt_tokens += sum(sizes)
+        # Only these passes are compared between ranks: sampling and rewards take uneven time by nature.
+        with self.layout.everyone.own_time.working(sum(sizes[each] for part in members for each in part)):
+            self.run_schedule(schedule, passes)
         finish_step(self.buckets)
 
     def _microbatches(self, parts: Sequence[Sequence[Example]]) -> list[Microbatch]:

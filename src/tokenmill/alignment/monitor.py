@@ -1,7 +1,6 @@
 """Metrics and samples of a training: in its log, its status line, trackers, the report and a file."""
 
 import statistics
-import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -9,6 +8,7 @@ from tokenmill import storage
 from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.session import Session
 from tokenmill.training.monitoring.metrics import TimeLeft, finite, peak_memory_bytes
+from tokenmill.training.monitoring.status import StatusWriter
 from tokenmill.training.monitoring.trackers import open_trackers
 
 PLOTS = {
@@ -41,7 +41,6 @@ _WARNINGS = {
     "too_many_turns": "answers reached max_tool_calling_iterations",
 }
 _MAX_POINTS = 200
-_STATUS_SECONDS = 5.0
 
 
 class Monitor:
@@ -52,16 +51,23 @@ class Monitor:
         session: this rank.
         num_steps: length of the training.
         records: of the steps so far, which checkpoints hold; new ones are appended.
+        status: gets the line of progress.
     """
 
     def __init__(
-        self, config: TuningConfig, session: Session, num_steps: int, records: list[dict[str, Any]]
+        self,
+        config: TuningConfig,
+        session: Session,
+        num_steps: int,
+        records: list[dict[str, Any]],
+        status: StatusWriter,
     ) -> None:
         task = self._task = session.task
         self._device, self._num_steps, self._records = session.world.device, num_steps, records
         kinds = () if task.rank else config.trackers
         self._trackers = open_trackers(kinds, task.progress_url, project=task.job.name)
-        self._time_left, self._next_status = TimeLeft(), 0.0
+        self._time_left = TimeLeft()
+        self._status = status
 
     def add(self, step: int, metrics: Mapping[str, Any]) -> None:
         """Record a step: numbers, and perhaps ``samples``."""
@@ -84,9 +90,7 @@ class Monitor:
         for name in filter(numbers.get, _WARNINGS):
             self._task.log.warning("step %d: %s", step, _WARNINGS[name])
         left_seconds = self._time_left.after_step(step, self._num_steps)
-        if time.monotonic() >= self._next_status:
-            self._task.tell(", ".join(words[:2]), left_seconds=left_seconds)
-            self._next_status = time.monotonic() + _STATUS_SECONDS
+        self._status.report(", ".join(words[:2]), left_seconds=left_seconds)
 
     def close(self) -> None:
         """Flush the trackers."""

@@ -6,7 +6,7 @@ from dataclasses import replace
 import torch
 
 from tokenmill import checkpoint
-from tokenmill.errors import FormatError
+from tokenmill.errors import FormatError, InputError, StorageError
 from tokenmill.executors.job import Task
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, gather_objects
@@ -60,8 +60,8 @@ def resolve_auto(config: TrainerConfig, task: Task, world: World, identity: RunI
 
 def _continued_dtype(config: TrainerConfig, task: Task, identity: RunIdentity) -> str:
     """Dtype of the training whose optimizer state this one takes over; empty if there is none."""
-    for step in reversed(checkpoint.list_steps(task.progress_url)):
-        with contextlib.suppress(FormatError):  # the checkpointer reports it, and takes an older one
+    for step in reversed(checkpoint.list_steps(task.progress_url, complete=False)):
+        with contextlib.suppress(FormatError, InputError, StorageError):  # the checkpointer judges it
             return dtype_of(checkpoint.open_folder(checkpoint.step_folder(task.progress_url, step)).state)
     if (previous := find_previous_run(task, identity)) is not None and not previous.obstacle:
         return previous.dtype

@@ -51,6 +51,10 @@ class StepResult:
     """Per local expert layer: minimum and maximum load relative to an even split, and entropy in nats."""
     seconds: Mapping[str, float] = field(default_factory=dict)
     """Time per phase: data, passes (forward and backward), wait (for other ranks), optimizer."""
+    save: bool = False
+    """Some rank asked for a checkpoint."""
+    own_seconds: tuple[float, ...] = ()
+    """The ``own_seconds`` of all ranks, in rank order."""
 
     @property
     def skip_reason(self) -> str:
@@ -58,6 +62,18 @@ class StepResult:
         if math.isfinite(self.loss) and math.isfinite(self.gradient_norm):
             return f"loss {self.loss:.4f} or gradient norm {self.gradient_norm:.3f} is an outlier"
         return "loss or gradient is not finite"
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Agreed:
+    """Values that all ranks share after the passes of a step."""
+
+    loss: float
+    stop: bool
+    save: bool
+    bad_ranks: list[int]
+    """Ranks whose loss is not finite."""
+    own_seconds: tuple[float, ...]
 
 
 class Learner:
@@ -95,13 +111,23 @@ class Learner:
         self._names = all_names((name for each in model.buckets for name in each.rows), model.layout.everyone)
         self._guard, self._skipped_samples = Guard(guard or GuardConfig()), 0
 
-    def learn(self, step: int, *, stop: bool = False, overlap: bool = False) -> StepResult:
+    def learn(
+        self,
+        step: int,
+        *,
+        stop: bool = False,
+        overlap: bool = False,
+        save: bool = False,
+        own_seconds: float = 0.0,
+    ) -> StepResult:
         """Run one optimizer step.
 
         Args:
             step: number of the step, from 1.
             stop: this rank was asked to stop; passed on to all ranks.
             overlap: as in ``ParallelModel.share_update``.
+            save: this rank asks for a checkpoint; passed on to all ranks.
+            own_seconds: time that this rank worked in a recent step; passed on to all ranks.
 
         Raises:
             TrainingError: too many bad steps in a row.
@@ -115,13 +141,13 @@ class Learner:
         losses = self.model.backward(batches, num_valid, z_loss=self._config.z_loss)
         clock.mark("passes")
         finish_step(self.model.buckets)
-        loss, any_stop, bad_ranks = self._reduce_loss(losses, num_valid, stop=stop)
+        agreed = self._reduce_loss(losses, num_valid, stop=stop, save=save, own_seconds=own_seconds)
         clock.mark("wait")
         gradients = {
             name: value for buckets in self.model.buckets for name, value in buckets.counted().items()
         }
         norm = gradient_norm(gradients, self.model.layout.everyone, self._names)
-        verdict = self._guard.judge(step=step, loss=loss, norm=norm, ranks=bad_ranks)
+        verdict = self._guard.judge(step=step, loss=agreed.loss, norm=norm, ranks=agreed.bad_ranks)
         consumed_tokens = self._batch_schedule.step(step).consumed_tokens
         rate = learning_rate(self._schedule, consumed_tokens)
         if verdict == "take":
@@ -131,11 +157,13 @@ class Learner:
         clock.mark("optimizer")
         loads = [experts.finish_step(moves=verdict == "take") for experts in self.model.experts()]
         return StepResult(
-            loss=loss,
+            loss=agreed.loss,
             gradient_norm=norm,
             learning_rate=rate,
             num_valid=num_valid,
-            stop=any_stop,
+            stop=agreed.stop,
+            save=agreed.save,
+            own_seconds=agreed.own_seconds,
             verdict=verdict,
             expert_loads=tuple(loads),
             seconds=clock.seconds,
@@ -160,15 +188,26 @@ class Learner:
         local_count = torch.tensor([sum(batch.num_valid for batch in batches)], device=self.model.device)
         return max(1, int(all_reduce(local_count, self.model.layout.data).item()))
 
-    def _reduce_loss(self, losses: Tensor, num_valid: int, *, stop: bool) -> tuple[float, bool, list[int]]:
-        """Global loss, whether any rank must stop, and ranks with a non-finite loss: one all-reduce."""
+    def _reduce_loss(
+        self, losses: Tensor, num_valid: int, *, stop: bool, save: bool, own_seconds: float
+    ) -> _Agreed:
+        """Share the loss and all that ranks must agree on, in one all-reduce."""
         everyone = self.model.layout.everyone
-        message = torch.zeros(2 + everyone.size, dtype=torch.float64, device=losses.device)
-        message[0], message[1] = losses, float(stop)
-        message[2 + everyone.rank] = float(not torch.isfinite(losses))
-        loss, stops, *bad = all_reduce(message, everyone).tolist()
-        ranks = [everyone.ranks[index] for index, flag in enumerate(bad) if flag]
-        return loss / num_valid, stops > 0, ranks
+        message = torch.zeros(3 + 2 * everyone.size, dtype=torch.float64, device=losses.device)
+        message[0] = losses
+        # fill_ passes a number as an argument of its kernel, so the host does not wait for a copy
+        message[1].fill_(float(stop))
+        message[2].fill_(float(save))
+        message[3 + everyone.rank] = ~torch.isfinite(losses)
+        message[3 + everyone.size + everyone.rank].fill_(own_seconds)
+        loss, stops, saves, *by_rank = all_reduce(message, everyone).tolist()
+        return _Agreed(
+            loss=loss / num_valid,
+            stop=stops > 0,
+            save=saves > 0,
+            bad_ranks=[rank for rank, flag in zip(everyone.ranks, by_rank, strict=False) if flag],
+            own_seconds=tuple(by_rank[everyone.size :]),
+        )
 
     def _update(self, rate: float, decay: float, scale: float) -> None:
         gradients = {
@@ -189,6 +228,10 @@ class Learner:
             "skipped_samples": self._skipped_samples,
             "guard": self._guard.counters(),
         }
+
+    def next_sample(self, step: int) -> int:
+        """Index of the first sample after those of a step, counting all that were skipped."""
+        return self._skipped_samples + self._batch_schedule.step(step + 1).first_sample
 
     def follow(self, batches: BatchSchedule, schedule: LearningRateSchedule) -> None:
         """Switch to the schedules of a resumed or branched run."""

@@ -34,6 +34,8 @@ _PLACEMENT = (
     "keep_checkpoints",
     "keep_checkpoints_every_steps",
     "checkpoint_every_steps",
+    "checkpoint_every_seconds",
+    "straggler_seconds",
     "log_every_steps",
     "profile_steps",
     "trackers",
@@ -89,7 +91,9 @@ class TrainerConfig:
     last_heldout_sequences: int = added(0)
     """Sequences of the measurement after the last step; 0: as many as before."""
     checkpoint_every_steps: int = 100
-    """Steps between two checkpoints; the last step is always saved."""
+    """Steps between two checkpoints; the last step is always saved. A loss spike rolls back to these."""
+    checkpoint_every_seconds: float = added(900.0)
+    """Most training time that a failure may cost: further checkpoints are saved by the clock; 0: none."""
     keep_checkpoints: int = 2
     """Newest checkpoints to keep."""
     keep_checkpoints_every_steps: int = 0
@@ -131,6 +135,9 @@ class TrainerConfig:
     and logs the stacks of all ranks. 0 disables the check. ``resources.hang_seconds`` applies regardless."""
     slow_step_seconds: float = 120.0
     """A step shorter than this many seconds never counts as hung."""
+    straggler_seconds: float = added(300.0)
+    """A rank that costs a fifth of the speed for so long is reported as a node to replace; the first alert
+    comes sooner. 0: ranks are not timed."""
 
     def __post_init__(self) -> None:
         for name in (
@@ -152,6 +159,8 @@ class TrainerConfig:
             "last_heldout_sequences",
             "slow_step_factor",
             "slow_step_seconds",
+            "checkpoint_every_seconds",
+            "straggler_seconds",
         ):
             if getattr(self, name) < 0:
                 raise ConfigError("a number is negative", where=name, got=str(getattr(self, name)))

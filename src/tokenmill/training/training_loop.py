@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -47,6 +48,7 @@ from tokenmill.training.monitoring.metrics import (
 )
 from tokenmill.training.monitoring.profiler import StepProfiler
 from tokenmill.training.monitoring.trackers import open_trackers
+from tokenmill.training.monitoring.watch import Watch
 from tokenmill.training.parallel_config import check
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.lr import learning_rate
@@ -55,7 +57,6 @@ from tokenmill.training.training_data import TrainingData, gather_footers, share
 
 Opener = Callable[[str, Sequence[Piece]], Sequence[TokenSource]]
 """Name of an input and its files -> sources of ids, in order."""
-_STATUS_SECONDS = 5.0
 _COPY_SHARE = 0.5
 """Share of a task's memory that the copy for a background save may take."""
 
@@ -131,58 +132,84 @@ class _TrainingLoop:
         policy = SavePolicy(
             keep=config.keep_checkpoints,
             keep_every_steps=config.keep_checkpoints_every_steps,
+            roll_back_every_steps=config.checkpoint_every_steps if config.guard.spike_factor else 0,
             in_background=config.save_in_background,
             timeout_seconds=config.gang_timeout_seconds,
             max_copy_bytes=_COPY_SHARE * task.job.resources.memory_bytes,
         )
         self._identity = data.identity(config)
-        self._checkpointer = Checkpointer(task.progress_url, self._identity, world.everyone, task.log, policy)
+        self._checkpointer = Checkpointer(
+            task.progress_url, self._identity, world.everyone, task.log, policy, task
+        )
         self._profiler = StepProfiler(config.profile_steps, task.progress_url, rank=task.rank)
         self._tokens_since, self._seconds_since = 0, 0.0
-        self._time_left, self._next_status = TimeLeft(), 0.0
+        self._time_left = TimeLeft()
         self._ancestors: Sequence[str] = ()
         task.pace.expect(factor=config.slow_step_factor, least_seconds=config.slow_step_seconds)
 
     def run(self) -> None:
         """Train up to the last step and publish the outputs."""
         self._log_start()
+        config = self._config
+        step = self._saved_step = self._start()
+        layout = self._learner.model.layout
+        self._watch = Watch(
+            config, self._task, layout, self._checkpointer, first_step=step, num_steps=config.num_steps
+        )
         try:
-            step = self._saved_step = self._start()
-            tokens = self._batches.consumed_tokens(self._config.num_steps)
-            self._task.log.info("%d steps to do, up to %d tokens", self._config.num_steps - step, tokens)
+            tokens = self._batches.consumed_tokens(config.num_steps)
+            self._task.log.info("%d steps to do, up to %d tokens", config.num_steps - step, tokens)
             self._run_hook(step)
-            while step < self._config.num_steps:
+            while step < config.num_steps:
                 step = self._step(step + 1)
         finally:
             self._checkpointer.close()
+            self._watch.status.write()
         if self._task.rank == 0:
             self._publish_outputs()
+        self._checkpointer.release()
         self._tracker.close()
+
+    def _learn(self, step: int) -> StepResult:
+        overlap = self._world.device.type == "cuda"  # on a CPU, messages take the cores that compute
+        with self._profiler.step(step), self._task.doing("step", f"step {step}"):
+            stop = self._task.stop_requested()
+            save, own_seconds, _ = self._watch.begin_step()
+            with self._world.everyone.own_time.working():
+                return self._learner.learn(
+                    step, stop=stop, overlap=overlap, save=save, own_seconds=own_seconds
+                )
 
     def _step(self, step: int) -> int:
         """Run a step; return the last completed step, which is an earlier one after a rollback."""
         config, is_last = self._config, step == self._config.num_steps
         started = time.monotonic()
-        overlap = self._world.device.type == "cuda"  # on a CPU, messages take the cores that compute
-        with self._profiler.step(step), self._task.doing("step", f"step {step}"):
-            result = self._learner.learn(step, stop=self._task.stop_requested(), overlap=overlap)
+        result = self._learn(step)
+        seconds = time.monotonic() - started
         self._checkpointer.check()
-        if result.verdict == "roll_back":
-            return self._roll_back(step, result)
+        if result.verdict == "roll_back" and (done := self._roll_back(step, result, seconds)):
+            return done
         if result.verdict == "skip" and self._task.rank == 0:
             self._task.log.warning("step %d skipped: %s", step, result.skip_reason)
-        self._tokens_since += self._batches.step(step).batch_size * config.seq_len
-        self._seconds_since += time.monotonic() - started
+        num_tokens = self._batches.step(step).batch_size * config.seq_len
+        self._tokens_since += num_tokens
+        self._seconds_since += seconds
+        self._watch.end_step(step, loss=result.loss, num_tokens=num_tokens, seconds=seconds)
+        self._watch.compare_ranks(step, result.own_seconds)
         heldout = None
         if is_last or step % config.heldout_every_steps == 0:
-            with self._task.doing("evaluation", f"the evaluation after step {step}"):
+            with (
+                self._task.doing("evaluation", f"the evaluation after step {step}"),
+                self._watch.status.timing("evaluation"),
+            ):
                 heldout = self._learner.evaluate(self._data.heldout, config.heldout_sequences_at(step))
         if is_last or heldout is not None or step == 1 or step % config.log_every_steps == 0:
             self._record(step, result, heldout)
-        if is_last or result.stop or step % config.checkpoint_every_steps == 0:
+        if is_last or result.stop or result.save or step % config.checkpoint_every_steps == 0:
             self._save(step)
         if is_last or result.stop:
-            self._checkpointer.finish()
+            with self._watch.status.timing("checkpoints"):
+                self._checkpointer.finish()
         if result.stop and not is_last:
             self._task.log.info("stopped after step %d as asked; the checkpoint is saved", step)
             raise TaskStopped
@@ -229,7 +256,7 @@ class _TrainingLoop:
         self._saved_step = step
         counters = self._learner.counters() | self._data.counters()
         counters |= {ANCESTORS: list(self._ancestors)} if self._ancestors else {}
-        with self._task.doing("save", f"the save after step {step}"):
+        with self._task.doing("save", f"the save after step {step}"), self._watch.saving(step):
             self._checkpointer.save(
                 self._learner.held(),
                 step=step,
@@ -241,29 +268,37 @@ class _TrainingLoop:
         """Report progress and remaining time every few seconds."""
         num_steps, consumed = self._config.num_steps, self._batches.consumed_tokens
         left_seconds = self._time_left.after_step(consumed(step), consumed(num_steps))
-        if self._task.rank == 0 and time.monotonic() >= self._next_status:
-            self._task.tell(f"step {step} of {num_steps}, loss {loss:.3f}", left_seconds=left_seconds)
-            self._next_status = time.monotonic() + _STATUS_SECONDS
+        self._watch.status.report(f"step {step} of {num_steps}, loss {loss:.3f}", left_seconds=left_seconds)
 
     def _run_hook(self, step: int) -> None:
         """Run the hook if it is due. If it is stopped, save, so that the next attempt runs it again."""
         try:
             self._learner.model.consumed_tokens = self._batches.consumed_tokens(step)
-            self._hook.after(step, self._learner.model)
+            with self._watch.status.timing("evaluation"):
+                self._hook.after(step, self._learner.model)
         except TaskStopped:
             if step != self._saved_step:
                 self._save(step)
             self._checkpointer.finish()
             raise
 
-    def _roll_back(self, step: int, result: StepResult) -> int:
-        """Roll back to the last checkpoint and skip the data read since."""
-        self._checkpointer.finish()
-        done = self._restore(last_step=step)
+    def _roll_back(self, step: int, result: StepResult, seconds: float) -> int:
+        """Load a checkpoint and continue with the samples after the spike; return its step, 0 if none."""
+        next_sample = self._learner.next_sample(step)
+        with self._watch.status.timing("rolled_back"):
+            state = self._checkpointer.roll_back(self._learner.held())
+        if state is not None:
+            self._saved_step = self._resume(state)
+            skip_samples = next_sample - self._learner.next_sample(state.step)
+            self._learner.restore(state.extra["counters"], skip_samples=skip_samples)
+            self._watch.status.roll_back(state.step, spike_seconds=seconds)
+        done = state.step if state else 0
         if self._task.rank == 0:
             what = f"back to step {done}" if done else "skipped, as there is no checkpoint yet"
-            self._task.log.warning("step %d: loss %.4f is a spike: %s", step, result.loss, what)
-        return done or step
+            text = f"step {step}: loss {result.loss:.4f} is a spike: {what}"
+            key = f"{self._task.job_url.rpartition('/')[2]}/{next_sample}"  # a replay meets the same samples
+            self._task.alert("loss_spike", text, key=key, step=step, loss=result.loss, back_to=done)
+        return done
 
     def _start(self) -> int:
         """Load the state to begin with; return the steps that are done."""
@@ -277,21 +312,18 @@ class _TrainingLoop:
         found: PreviousRun | None = gather_objects(local, everyone)[0]
         return found
 
-    def _restore(self, *, last_step: int = 0) -> int:
-        """Resume from the newest checkpoint and return its step; skip the data from it to ``last_step``."""
+    def _restore(self) -> int:
+        """Resume from the newest checkpoint, if the training has any; return the steps that are done."""
         state = self._checkpointer.restore(self._learner.held())
-        if state is None:
-            return 0 if last_step else self._initialise()
-        return self._resume(state, last_step=last_step)
+        return self._initialise() if state is None else self._resume(state)
 
-    def _resume(self, state: State, *, last_step: int = 0) -> int:
+    def _resume(self, state: State) -> int:
         """Restore the non-tensor state of a checkpoint; return its step."""
         counters = state.extra["counters"]
         self._ancestors = self._ancestors or counters.get(ANCESTORS, ())
         self._data.follow(state)
         self._set_schedules(self._config.batches.after(**counters.get("begun_after", {})))
-        skipped_tokens = self._batches.consumed_tokens(max(last_step, state.step)) - state.consumed_tokens
-        self._learner.restore(counters, skip_samples=skipped_tokens // self._config.seq_len)
+        self._learner.restore(counters)
         return state.step
 
     def _set_schedules(self, batches: BatchSchedule) -> None:
@@ -350,7 +382,7 @@ class _TrainingLoop:
         log, self._ancestors = self._task.log, previous.lineage
         state = self._checkpointer.branch(checkpoint.open_folder(previous.url), self._learner.held())
         if self._world.everyone.rank == 0:
-            self._checkpointer.metrics = read_metrics(previous.url.rpartition("/")[0])
+            self._checkpointer.metrics = read_metrics(previous.url.rpartition("/")[0], last_step=state.step)
         before = state.extra["config"]
         if before["batch_size"] != self._config.batch_size:
             begun = {"begun_after": {"step": state.step, "consumed_tokens": state.consumed_tokens}}
@@ -392,6 +424,7 @@ class _TrainingLoop:
         """Make the last checkpoint, the permanent ones and the metrics the job's outputs."""
         self._adopt(self._config.num_steps, "checkpoint")
         if every := self._config.keep_checkpoints_every_steps:
+            every = math.lcm(every, self._config.checkpoint_every_steps)  # outputs do not depend on the clock
             for step in checkpoint.list_steps(self._task.progress_url):
                 if step % every == 0 or step == self._config.num_steps:
                     self._adopt(step, checkpoint.step_folder("checkpoints", step))

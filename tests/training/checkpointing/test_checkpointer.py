@@ -1,4 +1,4 @@
-"""Checkpoints of a run: stop and resume bit by bit, damage, and folders of another run."""
+"""Checkpoints of a run: stop and resume bit by bit, and folders of another run."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -97,56 +97,6 @@ def test_a_run_may_be_divided_otherwise_by_its_next_attempt(tmp_path: Path, inpu
     for name in reference.names:
         want = reference.read(name)
         assert (opened.read(name) - want).abs().max() <= 1e-10 * want.abs().max(), name
-
-
-def damage_bytes(folder: Path) -> None:
-    path = folder / "shard-00000.safetensors"
-    data = bytearray(path.read_bytes())
-    data[-1] ^= 1
-    path.write_bytes(data)
-
-
-def damage_by_cutting(folder: Path) -> None:
-    path = folder / "shard-00000.safetensors"
-    path.write_bytes(path.read_bytes()[:-100])
-
-
-def damage_index(folder: Path) -> None:
-    path = folder / "index.json"
-    path.write_bytes(path.read_bytes()[:-100])
-
-
-def remove_file(folder: Path) -> None:
-    (folder / "shard-00000.safetensors").unlink()
-
-
-def remove_index(folder: Path) -> None:
-    (folder / "index.json").unlink()
-
-
-@pytest.mark.parametrize("damage", [damage_bytes, damage_by_cutting, damage_index, remove_file, remove_index])
-def test_a_damaged_checkpoint_is_passed_over(
-    tmp_path: Path, inputs: Inputs, damage: Any, caplog: pytest.LogCaptureFixture
-) -> None:
-    one(tmp_path / "straight", inputs)
-    one(tmp_path / "damaged", inputs, stop_after=5)
-    assert steps(tmp_path / "damaged") == [4, 5]
-    damage(tmp_path / "damaged" / "progress" / "step-000005")
-    with caplog.at_level("INFO"):
-        outcome = one(tmp_path / "damaged", inputs)
-    assert "resuming after step 4" in caplog.text
-    assert ("step 5: checkpoint skipped" in caplog.text) == (damage is not remove_index)
-    assert steps(tmp_path / "damaged") == [4, 6], "the damaged one must not count among the newest"
-    assert files(tmp_path / "straight", 6) == files(tmp_path / "damaged", 6)
-    assert [record["step"] for record in metrics(outcome, tmp_path / "damaged")] == [1, 2, 3, 4, 5, 6]
-
-
-def test_all_checkpoints_damaged_starts_anew(tmp_path: Path, inputs: Inputs) -> None:
-    one(tmp_path / "straight", inputs)
-    one(tmp_path / "damaged", inputs, stop_after=2)
-    damage_bytes(tmp_path / "damaged" / "progress" / "step-000002")
-    one(tmp_path / "damaged", inputs)
-    assert files(tmp_path / "straight", 6) == files(tmp_path / "damaged", 6)
 
 
 def test_a_checkpoint_of_another_run_is_refused(tmp_path: Path, inputs: Inputs) -> None:

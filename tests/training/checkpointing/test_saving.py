@@ -328,6 +328,9 @@ def test_which_checkpoints_stay(tmp_path: Path) -> None:
     prune(str(tmp_path), keep=2, keep_every_steps=4)
     assert checkpoint.list_steps(str(tmp_path)) == [4, 8, 9]
     assert checkpoint.list_steps(str(tmp_path), complete=False) == [4, 8, 9, 10]
+    (tmp_path / "step-000004/index.json").unlink()
+    prune(str(tmp_path), keep=1, keep_every_steps=4)
+    assert (tmp_path / "step-000004/shard-00000.safetensors").exists(), "its index may come back"
     prune(str(tmp_path), keep=1, keep_every_steps=0)
     assert checkpoint.list_steps(str(tmp_path), complete=False) == [9, 10]
 

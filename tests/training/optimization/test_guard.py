@@ -145,13 +145,13 @@ def test_a_spike_goes_back_to_a_checkpoint_and_past_its_data(
 
     monkeypatch.setattr(Guard, "judge", judging)
     monkeypatch.setattr(Loader, "batch", batching)
-    outcome = one(tmp_path, inputs)
+    outcome = one(tmp_path, inputs, changed(guard=GuardConfig(spike_factor=2)))
     assert f"step {spike}: loss" in caplog.text
     assert ("back to step 4" if back else "skipped, as there is no checkpoint yet") in caplog.text
     assert judged == ([1, 2, 3, 4, 5, 5, 6] if back else [1, 2, 3, 4, 5, 6])
     assert asked == list(range(8 * len(judged))), "every step takes new samples"
     records = metrics(outcome, tmp_path)
-    assert [record["step"] for record in records] == ([1, 2, 3, 4, 5, 6] if back else [2, 3, 4, 5, 6])
+    assert [record["step"] for record in records] == [1, 2, 3, 4, 5, 6]
     counters = checkpoint.open_folder(str(tmp_path / "progress/step-000006")).state.extra["counters"]
     assert counters["skipped_samples"] == (8 if back else 0)
     assert counters["num_updates"] == len(judged) - 1

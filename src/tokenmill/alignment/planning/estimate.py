@@ -5,13 +5,15 @@ from typing import Any
 
 import torch
 
-from tokenmill.alignment.configs import ModelOptions
+from tokenmill.alignment.configs import ModelOptions, TuningConfig
 from tokenmill.alignment.planning.fit import Fit, choose, gib, refusal, setup_of, usable_bytes
-from tokenmill.alignment.planning.memory import Setup, host_bytes, import_bytes, layout_of
+from tokenmill.alignment.planning.memory import Setup, host_bytes, import_bytes, layout_of, num_learning
 from tokenmill.alignment.planning.origins import importer_of, max_tokens_at, sizes_at
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.estimate import EstimateRequest, EstimateTable, JobEstimate, problem_text
+from tokenmill.training.checkpointing.checkpointer import SavePolicy
 from tokenmill.training.planning.calibration import measure_hardware
+from tokenmill.training.planning.checkpoint_disk import CheckpointPlan, checkpoint_bytes, with_checkpoints
 from tokenmill.training.planning.spec import MEASURED
 from tokenmill.training.planning.speed import speed_of
 
@@ -36,7 +38,16 @@ def estimate_alignment(config: ModelOptions, request: EstimateRequest) -> JobEst
         hardware = measure_hardware(hardware, asked.dtype, config.num_threads, is_gpu=is_gpu)
         if is_gpu:
             hardware = replace(hardware, memory_bytes=torch.cuda.get_device_properties().total_memory)
-    return _estimate_setup(asked, replace(request, hardware=hardware), key)
+    estimate = _estimate_setup(asked, replace(request, hardware=hardware), key)
+    if not (isinstance(config, TuningConfig) and estimate.tables):
+        return estimate
+    plan = CheckpointPlan(
+        num_bytes=checkpoint_bytes(num_learning(asked), asked.dtype),
+        num_recent=SavePolicy.keep,
+        every_steps=config.checkpoint_every_steps,
+        every_seconds=config.checkpoint_every_seconds,
+    )
+    return with_checkpoints(estimate, plan)
 
 
 def _estimate_setup(asked: Setup, request: EstimateRequest, max_tokens_key: str) -> JobEstimate:

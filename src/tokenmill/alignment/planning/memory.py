@@ -27,7 +27,16 @@ from tokenmill.training.planning.activations import HeadBytes, block_bytes, tabl
 from tokenmill.training.planning.memory import TrainingLayout, message_bytes, schedule_states
 from tokenmill.training.planning.model_states import ModelStates, UnitBytes, sharded_states
 
-__all__ = ["Peak", "Setup", "host_bytes", "import_bytes", "layout_of", "needed_cache_tokens", "peaks_of"]
+__all__ = [
+    "Peak",
+    "Setup",
+    "host_bytes",
+    "import_bytes",
+    "layout_of",
+    "needed_cache_tokens",
+    "num_learning",
+    "peaks_of",
+]
 
 Parts = dict[str, int]
 _NF4_BYTES = 0.5 + 4 / BLOCK
@@ -151,6 +160,26 @@ def _num_sequences(setup: Setup) -> int:
     mesh = setup.parallel.mesh(setup.world_size)
     counts = (-(-each.num_prompts // (mesh.dp * mesh.cp)) * each.num_samples for each in setup.work.sampled)
     return min(MAX_ROWS, max(counts, default=0))
+
+
+def num_learning(setup: Setup) -> int:
+    """Parameters that learn, of all models: these are what a checkpoint holds."""
+    work = setup.work
+    total = 0
+    for sizes in (setup.sizes[held.input] for held in work.models if held.learns):
+        if not work.lora_rank:
+            total += sizes.num_parameters
+            continue
+        shapes = [
+            piece.shape
+            for layer in range(sizes.num_layers)
+            for piece in block_pieces(sizes, layer, tp=1, ep=1)
+            if len(piece.shape) == 2 and piece.name.endswith(".weight") and "router" not in piece.name
+            if not work.lora_layers or piece.name.split(".")[-2] in work.lora_layers
+        ]
+        total += work.lora_rank * sum(map(sum, shapes))
+        total += len(work.lora_saved) * sizes.vocab_size * sizes.hidden_size
+    return total
 
 
 def host_bytes(setup: Setup) -> int:

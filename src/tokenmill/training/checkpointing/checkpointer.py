@@ -3,6 +3,8 @@
 progress/
   step-000100/              a checkpoint
   metrics/000100.jsonl      records since the previous checkpoint, written before the index
+  newest.json               step of the newest checkpoint, written after its index
+  skipped-000200-…/         a checkpoint that was passed over; only the user removes it
 """
 
 import functools
@@ -18,14 +20,18 @@ import torch
 
 from tokenmill import __version__, checkpoint, storage
 from tokenmill.checkpoint import Checkpoint, State
-from tokenmill.errors import FormatError, IdentityError
+from tokenmill.checkpoint_index import has_index, record_newest, storage_errors
+from tokenmill.errors import FormatError, IdentityError, StorageError
+from tokenmill.executors.job import Task
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.parallel.collectives import Group, barrier, broadcast, gather_objects
+from tokenmill.parallel.collectives import Group, barrier, broadcast
+from tokenmill.training.checkpointing.recovery import Recovery, set_aside
 from tokenmill.training.checkpointing.saving import (
     BackgroundWriter,
     LocalTensor,
     ShardMarkers,
     boxes_of,
+    multiples,
     prune,
     tensors_to_write,
 )
@@ -63,6 +69,8 @@ class SavePolicy:
     """Newest checkpoints to keep."""
     keep_every_steps: int = 0
     """Also keep every checkpoint whose step is a multiple of this; 0: none."""
+    roll_back_every_steps: int = 0
+    """A rollback returns to the newest checkpoint at a multiple of this, which is kept too; 0: none."""
     in_background: bool = True
     """Write in a background thread, from a copy in host memory."""
     timeout_seconds: float = 600.0
@@ -80,8 +88,10 @@ class Checkpointer:
         everyone: all ranks; each writes its share.
         log: logger of the task.
         policy: options for writing and retention.
+        task: for alerts and the operator's requests; None outside of a job.
 
     Attributes:
+        on_saved: called on rank 0 with the step of each completed checkpoint, perhaps by the writer thread.
         metrics: records of all logged steps, oldest first; only on rank 0.
     """
 
@@ -92,10 +102,16 @@ class Checkpointer:
         everyone: Group,
         log: logging.Logger,
         policy: SavePolicy | None = None,
+        task: Task | None = None,
     ) -> None:
         self._url, self._identity, self._everyone, self._log = url, identity, everyone, log
         self._policy, self._background = policy or SavePolicy(), BackgroundWriter()
         self.metrics: list[dict[str, Any]] = []
+        self.on_saved: Callable[[int], None] = lambda step: None
+        self._recovery = Recovery(url, everyone, log, task)
+        self._last_step = 0  # of the checkpoint that was last loaded or completed
+        self._abandoned: list[int] = []  # checkpoints after the target of a rollback
+        self._has_saved = False
 
     def folder(self, step: int) -> str:
         """Folder of a step's checkpoint."""
@@ -127,7 +143,7 @@ class Checkpointer:
             "tokenmill": __version__,
         }
         state = State(step=step, consumed_tokens=consumed_tokens, model=self._identity.model, extra=extra)
-        token = self._begin_save(self.folder(step))
+        token = self._begin_save(step)
         own = tensors_to_write(held)
         num_bytes = sum(item.values.nbytes for item in own)
         is_copied = self._policy.in_background and num_bytes <= self._policy.max_copy_bytes
@@ -146,6 +162,10 @@ class Checkpointer:
         """Raise the StorageError of a failed background save. Cheap enough to call after every step."""
         self._background.check()
 
+    def wait(self) -> None:
+        """Wait until this rank has done its part of the last save; raises the same errors as ``save``."""
+        self._background.wait()
+
     def finish(self) -> None:
         """Wait on all ranks until the last checkpoint is complete; raises the same errors as ``save``."""
         self._background.wait()
@@ -158,55 +178,96 @@ class Checkpointer:
         """
         self._background.settle(timeout_seconds=timeout_seconds)
 
+    def release(self) -> None:
+        """End the training: its checkpoints may be removed from now on, by ``tokenmill gc`` for example."""
+        if self._everyone.rank == 0:
+            with storage_errors(self._url, "release"):
+                record_newest(self._url, 0)
+
     def restore(self, held: Sequence[LocalTensor]) -> State | None:
-        """Load the newest complete, intact checkpoint into ``held``; None if there is none.
+        """Load the newest intact checkpoint into ``held``; None if the training has none. See ``recovery``.
 
         Raises:
-            FormatError: a tensor of this run is not in the checkpoint, or has another shape there.
+            StorageError: a checkpoint cannot be read.
+            NodeError: only this node cannot read it.
+            FormatError: all are damaged; or a tensor of this run is missing, or has another shape there.
             IdentityError: the checkpoint belongs to another run.
             VersionError: another version of tokenmill wrote it.
             GangError: a rank is lost.
         """
-        opened = self._newest()
+        return self._resume(self._recovery.newest(self._recovery.steps(), is_needed=True), held)
+
+    def roll_back(self, held: Sequence[LocalTensor]) -> State | None:
+        """Like ``restore``, for the newest checkpoint at a multiple of ``roll_back_every_steps``.
+
+        Other checkpoints come by the clock, a request or a stop, and the weights must not depend on those.
+        The ones after the target stay until the next save is complete.
+        """
+        self.finish()
+        steps = self._recovery.steps()
+        opened = self._recovery.newest(multiples(steps, self._policy.roll_back_every_steps), is_needed=False)
         if opened is None:
             return None
-        self._check_identity(opened)
-        load(opened, held)
+        state = self._resume(opened, held)
+        self._abandoned = [step for step in steps if step > opened.state.step]
         if self._everyone.rank == 0:
-            self.metrics = self._read_metrics(opened.state.step)
-            self._log.info("resuming after step %d, from %s", opened.state.step, opened.url)
-        return opened.state
+            record_newest(self._url, opened.state.step)
+        return state
 
     def branch(self, opened: Checkpoint, held: Sequence[LocalTensor]) -> State:
         """Load another run's checkpoint into ``held``. Model and tokenizer must match, the config need not.
 
         Raises:
+            StorageError: a file of the checkpoint cannot be read.
+            NodeError: only this node cannot read it.
             FormatError: a file of the checkpoint is damaged, or a tensor of this run is not in it.
             IdentityError: it is of another model or tokenizer.
             GangError: a rank is lost.
         """
         self._check_identity(opened, with_config=False)
-        error = self._verify(opened)
-        if errors := [each for each in gather_objects(error, self._everyone) if each]:
-            raise FormatError(
-                "a run cannot begin with a damaged checkpoint",
-                where=opened.url,
-                got=errors[0],
-                fix="give it another checkpoint, or choose another --run-dir to start from scratch",
-            )
-        load(opened, held)
+        self._recovery.verify_foreign(opened)
+        self._recovery.load(opened, lambda: load(opened, held))
         if self._everyone.rank == 0:
             self._log.info("starting after step %d of another run, from %s", opened.state.step, opened.url)
         return opened.state
 
-    def _begin_save(self, folder: str) -> int:
+    def _resume(self, opened: Checkpoint | None, held: Sequence[LocalTensor]) -> State | None:
+        if opened is None:
+            self._recovery.settle(0)
+            return None
+        self._check_identity(opened)
+        self._recovery.load(opened, lambda: load(opened, held))
+        self._last_step = opened.state.step
+        if self._everyone.rank == 0:
+            self.metrics = read_metrics(self._url, last_step=opened.state.step)
+            self._log.info("resuming after step %d, from %s", opened.state.step, opened.url)
+        self._recovery.settle(opened.state.step)
+        return opened.state
+
+    def _begin_save(self, step: int) -> int:
         """Agree on a random token for this save, which invalidates the markers of earlier attempts."""
         token = torch.zeros(1, dtype=torch.int64, device=self._everyone.device)
         if self._everyone.rank == 0:
-            # An index of an earlier attempt must not vouch for files that are being written again.
-            storage.remove(storage.join(folder, checkpoint.INDEX_NAME))
+            with storage_errors(self.folder(step), "write"):
+                self._make_room(step)
             token += secrets.randbits(62)
-        return int(broadcast(token, self._everyone).item())
+        agreed = int(broadcast(token, self._everyone).item())
+        if storage.is_local(self._url):  # else NFS could take a folder that was set aside for the new one
+            checkpoint.list_steps(self._url, complete=False)
+        return agreed
+
+    def _make_room(self, step: int) -> None:
+        if not self._has_saved:
+            # Failed saves of earlier attempts would add up, each at another step, and keep a quota full.
+            for other in checkpoint.list_steps(self._url, complete=False):
+                if other > self._last_step and not has_index(self.folder(other)):
+                    checkpoint.remove(self.folder(other))
+        self._has_saved = True
+        if step in self._abandoned:
+            checkpoint.remove(self.folder(step))
+        elif has_index(self.folder(step)):
+            kept = set_aside(self._url, step)
+            self._log.warning("step %d has a checkpoint of another attempt, which is kept in %s", step, kept)
 
     def _write(
         self,
@@ -218,41 +279,33 @@ class Checkpointer:
         folder, rank = self.folder(state.step), self._everyone.rank
         marks = ShardMarkers(folder, token, self._everyone.size)
         marks.put(rank, shard())
-        if rank == 0:
+        if rank:
+            return
+        with storage_errors(folder, "write"):
             shards = marks.collect(timeout_seconds=self._policy.timeout_seconds)
             self._write_metrics(state.step, lines)
             checkpoint.write_index(folder, state, shards)
-            prune(self._url, keep=self._policy.keep, keep_every_steps=self._policy.keep_every_steps)
-            self._log.info("step %d: checkpoint saved in %s", state.step, folder)
+            record_newest(self._url, state.step)  # this also makes the name of the step's folder durable
+            for step in self._abandoned:
+                if step != state.step:
+                    checkpoint.remove(self.folder(step))
+        self._abandoned = []
+        self._last_step = state.step
+        self._prune()
+        self._log.info("step %d: checkpoint saved in %s", state.step, folder)
+        self.on_saved(state.step)
 
-    def _newest(self) -> Checkpoint | None:
-        """The newest intact checkpoint; the ranks share the verification. Damaged ones lose their index."""
-        is_first = self._everyone.rank == 0
-        steps = checkpoint.list_steps(self._url) if is_first else []
-        for step in reversed(gather_objects(steps, self._everyone)[0]):
-            opened, error = self._open_and_verify(step)
-            errors = [each for each in gather_objects(error, self._everyone) if each]
-            if not errors:
-                return opened
-            if is_first:
-                self._log.warning("step %d: checkpoint skipped: %s", step, errors[0])
-                storage.remove(storage.join(self.folder(step), checkpoint.INDEX_NAME))
-        return None
-
-    def _open_and_verify(self, step: int) -> tuple[Checkpoint | None, str]:
+    def _prune(self) -> None:
+        policy = self._policy
         try:
-            opened = checkpoint.open_folder(self.folder(step))
-        except FormatError as error:
-            return None, str(error)
-        return opened, self._verify(opened)
-
-    def _verify(self, opened: Checkpoint) -> str:
-        """Verify this rank's share of the files; return the error message, empty if they are intact."""
-        try:
-            opened.verify(part=self._everyone.rank, num_parts=self._everyone.size)
-        except FormatError as error:
-            return str(error)
-        return ""
+            prune(
+                self._url,
+                keep=policy.keep,
+                keep_every_steps=policy.keep_every_steps,
+                roll_back_every_steps=policy.roll_back_every_steps,
+            )
+        except (StorageError, OSError) as error:
+            self._log.warning("old checkpoints stay until the next save: %s", error)
 
     def _check_identity(self, opened: Checkpoint, *, with_config: bool = True) -> None:
         pairs = self._identity.differences(opened.state, with_config=with_config)
@@ -267,30 +320,25 @@ class Checkpointer:
                 fix="give the run a folder of its own, or the config that wrote the checkpoint",
             )
 
-    def _metrics_url(self, step: int) -> str:
-        return storage.join(self._url, "metrics", f"{step:06d}.jsonl")
-
     def _write_metrics(self, step: int, lines: Sequence[Mapping[str, Any]]) -> None:
-        newest = max((other for other in self._metrics_steps() if other < step), default=0)
-        new = [storage.dump_json(line) for line in lines if line["step"] > newest]
-        storage.write_atomic(self._metrics_url(step), b"".join(new))
-
-    def _read_metrics(self, step: int) -> list[dict[str, Any]]:
-        """Records up to a step. Later files belong to a lost checkpoint and are removed."""
-        for other in self._metrics_steps():
-            if other > step:
-                storage.remove(self._metrics_url(other))
-        return read_metrics(self._url)
-
-    def _metrics_steps(self) -> Sequence[int]:
-        names = storage.list_names(storage.join(self._url, "metrics"))
-        return [int(name.split(".")[0]) for name in names]
+        """Write the records since the last checkpoint, in place of those of failed or abandoned saves."""
+        new = [storage.dump_json(line) for line in lines if line["step"] > self._last_step]
+        storage.write_atomic(storage.join(self._url, "metrics", f"{step:06d}.jsonl"), b"".join(new))
+        for other, url in _metrics_files(self._url).items():
+            if other > self._last_step and other != step:
+                storage.remove(url)
 
 
-def read_metrics(url: str) -> list[dict[str, Any]]:
-    """All metrics records stored in a run's checkpoint folder, oldest first."""
+def _metrics_files(url: str) -> dict[int, str]:
     folder = storage.join(url, "metrics")
-    parts = [storage.read_bytes(storage.join(folder, name)) for name in storage.list_names(folder)]
+    files = {int(name.split(".")[0]): storage.join(folder, name) for name in storage.list_names(folder)}
+    return dict(sorted(files.items()))
+
+
+def read_metrics(url: str, *, last_step: float = math.inf) -> list[dict[str, Any]]:
+    """The metrics records in a run's checkpoint folder, up to the checkpoint of a step, oldest first."""
+    with storage_errors(url, "read the metrics of"):
+        parts = [storage.read_bytes(file) for step, file in _metrics_files(url).items() if step <= last_step]
     return [json.loads(line) for part in parts for line in part.splitlines()]
 
 
@@ -310,6 +358,7 @@ def load(opened: Checkpoint, held: Sequence[LocalTensor]) -> None:
     """Load this rank's boxes into ``held``, from a checkpoint written in any layout.
 
     Raises:
+        StorageError: a file cannot be read.
         FormatError: a tensor is missing, has another shape, or its file is damaged.
     """
     mapped_bytes = 0

@@ -16,7 +16,15 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from tokenmill import moved, storage
-from tokenmill.checkpoint_index import INDEX_NAME, State, list_steps, read_index, state_of, step_folder
+from tokenmill.checkpoint_index import (
+    INDEX_NAME,
+    State,
+    known_steps,
+    list_steps,
+    read_index,
+    state_of,
+    step_folder,
+)
 from tokenmill.errors import FormatError
 from tokenmill.executors.job import Job, Task
 from tokenmill.executors.ledger import JobFolder
@@ -98,7 +106,7 @@ def continued_step(job: Job, url: str, sources: Mapping[str, Source]) -> int:
     current = _Current(
         url=url, job=job, has_inputs_of=lambda other: other.sources == sources, differences=differences
     )
-    found = _successor(current) if list_steps(storage.join(url, "progress")) else _longest(current)
+    found = _successor(current) if known_steps(storage.join(url, "progress")) else _longest(current)
     return found.step if found and not found.obstacle else 0
 
 
@@ -136,7 +144,7 @@ def _longest(current: _Current) -> PreviousRun | None:
 
 
 def _successor(current: _Current) -> PreviousRun | None:
-    steps = list_steps(storage.join(current.url, "progress"))
+    steps = known_steps(storage.join(current.url, "progress"))
     runs: list[PreviousRun | None] = []
     for folder in _sibling_folders(current) if steps else ():
         with contextlib.suppress(FormatError):  # this run has checkpoints of its own

@@ -203,15 +203,25 @@ class ShardMarkers:
         return storage.join(self._folder, self._name(rank))
 
 
-def prune(root_url: str, *, keep: int, keep_every_steps: int) -> None:
+def prune(root_url: str, *, keep: int, keep_every_steps: int, roll_back_every_steps: int = 0) -> None:
     """Remove old checkpoints and the leftovers of interrupted saves.
 
-    Keeps the newest ``keep``, and multiples of ``keep_every_steps`` unless that is 0.
+    Keeps the newest ``keep``, all multiples of ``keep_every_steps``, and the newest multiple of
+    ``roll_back_every_steps``; 0 has no multiples.
+
+    Raises:
+        StorageError: a folder cannot be listed; nothing is removed then.
     """
     complete = checkpoint.list_steps(root_url)
-    kept = set(complete[-keep:])
-    kept |= {step for step in complete if keep_every_steps and step % keep_every_steps == 0}
-    for step in checkpoint.list_steps(root_url, complete=False):
-        if step not in kept and (not complete or step < complete[-1]):
+    kept = set(complete[-keep:]) | set(multiples(complete, roll_back_every_steps)[-1:])
+    steps = checkpoint.list_steps(root_url, complete=False)
+    kept |= set(multiples(steps, keep_every_steps))  # also one whose index is out of reach
+    for step in steps:
+        if step not in kept and complete and step < complete[-1]:
             with contextlib.suppress(FileNotFoundError):
                 checkpoint.remove(checkpoint.step_folder(root_url, step))
+
+
+def multiples(steps: Iterable[int], every_steps: int) -> list[int]:
+    """The steps that are multiples of a number; none for 0."""
+    return [step for step in steps if every_steps and step % every_steps == 0]

@@ -2,7 +2,8 @@
 
     not finite ──► the step is skipped on all ranks; too many in a row ──► TrainingError
     outlier    ──► the step is skipped, as by SkipStepAdamW of OLMo-core
-    loss spike ──► roll back to the last checkpoint, skip the data since (PaLM, arXiv:2204.02311, section 5.1)
+    loss spike ──► roll back to the last checkpoint of ``checkpoint_every_steps``, and skip the data since
+                   (PaLM, arXiv:2204.02311, section 5.1)
 
 All ranks see the same loss and norm, so they agree without communicating.
 """

@@ -1,5 +1,6 @@
 """Estimate of a training for ``tokenmill plan``: memory, communication, speed, and layouts that fit."""
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Any
@@ -15,6 +16,7 @@ from tokenmill.executors.estimate import (
 )
 from tokenmill.training import sizing
 from tokenmill.training.parallel_config import ParallelConfig
+from tokenmill.training.planning.checkpoint_disk import CheckpointPlan, checkpoint_bytes, with_checkpoints
 from tokenmill.training.planning.fitting import fitted
 from tokenmill.training.planning.layout_search import (
     LayoutChange,
@@ -60,9 +62,24 @@ def estimate_training(
     spec = replace(spec, notes=(*spec.notes, *notes), first_step=min(first_step, spec.num_steps))
     estimate = estimate_spec(spec, request)
     estimate = replace(estimate, values={**estimate.values, **chosen})
+    if isinstance(config, TrainerConfig):
+        step_seconds = estimate.values.get("asked", {}).get("step_seconds")
+        estimate = with_checkpoints(estimate, _checkpoint_plan(config, spec, step_seconds))
     if estimate.is_certain and (error := layout_refusal(spec, request.num_tasks, key=key)):
         return replace(estimate, problem=problem_text(error), error=error)
     return estimate
+
+
+def _checkpoint_plan(config: TrainerConfig, spec: TrainingSpec, step_seconds: float | None) -> CheckpointPlan:
+    every = math.lcm(config.keep_checkpoints_every_steps, config.checkpoint_every_steps)
+    return CheckpointPlan(
+        num_bytes=checkpoint_bytes(spec.model.num_parameters, spec.dtype),
+        num_recent=config.keep_checkpoints + bool(config.guard.spike_factor),
+        num_permanent=spec.num_steps // every - spec.first_step // every if every else 0,
+        every_steps=config.checkpoint_every_steps,
+        every_seconds=config.checkpoint_every_seconds,
+        step_seconds=step_seconds,
+    )
 
 
 def _first_step(config: TrainerConfig, start: InputOrigin | None) -> int:

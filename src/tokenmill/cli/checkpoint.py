@@ -1,0 +1,150 @@
+"""``tokenmill checkpoint``."""
+
+import shlex
+import time
+from collections.abc import Mapping
+from typing import Annotated, Any
+
+import typer
+
+from tokenmill import storage
+from tokenmill.checkpoint_index import known_steps, step_folder
+from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.errors import ConfigError, JobError
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.run_state import folders_of
+from tokenmill.executors.training_status import read_training_statuses
+from tokenmill.html import units
+from tokenmill.training.checkpointing.requests import (
+    allow_skips,
+    pending_saves,
+    remove_requests,
+    request_save,
+)
+
+__all__ = ["checkpoint"]
+
+_POLL_SECONDS = 0.5
+
+
+@command
+def checkpoint(
+    run_dir: RunArgument,
+    job: Annotated[str, typer.Argument(metavar="[JOB]", help="Only this training.")] = "",
+    *,
+    wait: Annotated[bool, typer.Option("--wait", help="Return when the checkpoint is complete.")] = False,
+    timeout: Annotated[
+        float, typer.Option("--timeout", metavar="SECONDS", min=0, help="Longest time to --wait.")
+    ] = 1800.0,
+    skip_from: Annotated[
+        int | None,
+        typer.Option(
+            "--skip-from",
+            metavar="STEP",
+            min=0,
+            help="Save nothing; let the next start of JOB pass over those checkpoints from STEP on that it "
+            "cannot load, and start anew if none is left. They are kept.",
+        ),
+    ] = None,
+    output: Output,
+) -> None:
+    """Save a checkpoint of a running training, which continues."""
+    folders = folders_of(run_dir, job)
+    if skip_from is not None:
+        if not job or wait:
+            raise ConfigError(
+                "--skip-from needs a job, and has nothing to --wait for",
+                where=run_dir,
+                fix=f"tokenmill checkpoint {shlex.quote(run_dir)} {job or 'JOB'} --skip-from {skip_from}",
+            )
+        _skip(run_dir, job, folders[job], skip_from, output)
+        return
+    trainings = _trainings(run_dir, folders)
+    requests = {name: request_save(folder.url) for name, folder in trainings.items()}
+    deadline = time.monotonic() + timeout
+    for name, folder in trainings.items() if wait else ():
+        if not _wait(folder, requests[name], deadline):
+            raise JobError(
+                "the training has not saved a checkpoint yet; the request stays",
+                where=f"job {name}",
+                expected=f"a checkpoint within {timeout:g} s",
+                got=_last_report(folder),
+                fix=f"see whether it runs: tokenmill status {shlex.quote(run_dir)}",
+            )
+    _show(trainings, output, is_saved=wait)
+
+
+def _trainings(run_dir: str, folders: Mapping[str, JobFolder]) -> dict[str, JobFolder]:
+    """Return the trainings that have begun and are not complete; raises JobError if there is none."""
+    found = {
+        name: folder
+        for name, folder in folders.items()
+        if not _is_complete(folder) and read_training_statuses(folder.url)
+    }
+    if not found:
+        raise JobError(
+            "no training is under way",
+            where=run_dir,
+            expected="a training between its first step and its last",
+            got=f"none among the jobs {', '.join(folders)}",
+            fix=f"tokenmill status {shlex.quote(run_dir)}",
+        )
+    return found
+
+
+def _is_complete(folder: JobFolder) -> bool:
+    return "manifest.json" in storage.list_names(folder.url)
+
+
+def _wait(folder: JobFolder, request: str, deadline: float) -> bool:
+    while request in pending_saves(folder.url):
+        if _is_complete(folder):  # its last step came first
+            remove_requests(folder.url, [request])
+        elif time.monotonic() >= deadline:
+            return False
+        else:
+            time.sleep(_POLL_SECONDS)
+    return True
+
+
+def _last_report(folder: JobFolder) -> str:
+    status = read_training_statuses(folder.url)[-1]
+    return f"it last reported step {status.step}, {units.duration(max(0, time.time() - status.updated))} ago"
+
+
+def _show(trainings: Mapping[str, JobFolder], output: Output, *, is_saved: bool) -> None:
+    rows: list[dict[str, Any]] = []
+    lines = []
+    for name, folder in trainings.items():
+        if not is_saved:
+            rows.append({"job": name, "state": "requested"})
+            lines.append(f"{name}: a checkpoint is requested; {_last_report(folder)}")
+        elif _is_complete(folder):
+            rows.append({"job": name, "state": "complete"})
+            lines.append(f"{name}: the training is complete")
+        else:
+            step = read_training_statuses(folder.url)[-1].checkpoint_step
+            url = step_folder(folder.at("progress"), step)
+            rows.append({"job": name, "state": "saved", "step": step, "folder": url})
+            lines.append(f"{name}: step {step} is saved in {url}")
+    quiet = "\n".join(row["folder"] for row in rows if "folder" in row)
+    output.show(rows, lambda: print("\n".join(lines)), quiet)
+
+
+def _skip(run_dir: str, job: str, folder: JobFolder, first_step: int, output: Output) -> None:
+    known = known_steps(folder.at("progress"))
+    steps = [step for step in known if step >= first_step]
+    if not steps:
+        raise ConfigError(
+            "no checkpoint from this step on",
+            where=f"job {job}, --skip-from",
+            expected=f"at most {known[-1]}" if known else "a job with checkpoints",
+            got=str(first_step),
+            fix=f"tokenmill explain {shlex.quote(run_dir)} {job}",
+        )
+    allow_skips(folder.url, steps)
+    text = (
+        f"{job}: the next start passes over those of steps {', '.join(map(str, steps))} that it cannot load, "
+        f"and keeps their files; continue with tokenmill resume {shlex.quote(run_dir)}"
+    )
+    output.show({"job": job, "steps": steps}, lambda: print(text))

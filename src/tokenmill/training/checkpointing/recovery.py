@@ -1,0 +1,280 @@
+"""Finds the checkpoint that a training resumes from. Unreadable is not damaged, and nothing is deleted.
+
+intact                               ──► loaded
+wrong checksum, confirmed            ──► passed over with an alert, and kept as skipped-<step>-<token>/
+unreadable, or a file is missing     ──► StorageError; a later attempt may be able to read it
+unreadable on one node alone         ──► NodeError there
+there are checkpoints, and none loads ──► FormatError; only the user lets a training start anew
+"""
+
+import contextlib
+import errno
+import logging
+import os
+import secrets
+import shlex
+import shutil
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Literal, NoReturn
+
+from tokenmill import checkpoint, storage
+from tokenmill.checkpoint import Checkpoint
+from tokenmill.checkpoint_index import INDEX_NAME, known_steps, record_newest, storage_errors
+from tokenmill.errors import FormatError, GangError, NodeError, StorageError
+from tokenmill.executors.job import Task
+from tokenmill.parallel.collectives import Group, gather_objects
+from tokenmill.training.checkpointing.requests import allowed_skips, remove_requests
+
+__all__ = ["Recovery", "set_aside"]
+
+RETRY_SECONDS = (0.0, 0.5, 2.0)
+"""Pauses before further tries to read; longer outages are left to the next attempt."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Fault:
+    """A rank's failure to read a checkpoint."""
+
+    kind: Literal["damaged", "unreadable", "node"]
+    rank: int
+    host: str
+    url: str
+    text: str
+    error_number: int = errno.EIO
+
+
+class Recovery:
+    """Reads checkpoints on all ranks together, which return or raise alike.
+
+    Args:
+        url: folder of the training's checkpoints.
+        everyone: all ranks.
+        log: logger of the task.
+        task: for the name of the node, alerts and the operator's requests; None outside of a job.
+    """
+
+    def __init__(self, url: str, everyone: Group, log: logging.Logger, task: Task | None) -> None:
+        self._url = url
+        self._everyone = everyone
+        self._log = log
+        self._task = task
+        self._passed_over: list[int] = []
+        self._skips: dict[int, str] = {}
+
+    def steps(self) -> list[int]:
+        """Return the steps that have a checkpoint, readable or not, oldest first."""
+        found: list[tuple[list[int], dict[int, str]]] = []
+
+        def list_folder(rank: int) -> None:
+            if rank == 0:
+                _refresh(self._url)
+                skips = allowed_skips(self._task.job_url) if self._task else {}
+                found.append((known_steps(self._url), skips))
+
+        if fault := self._agree(self._url, list_folder):
+            self._raise(fault)
+        steps, self._skips = gather_objects(found, self._everyone)[0][-1]
+        return list(steps)
+
+    def newest(self, steps: Sequence[int], *, is_needed: bool) -> Checkpoint | None:
+        """Return the newest intact checkpoint of these steps, or None.
+
+        Args:
+            steps: oldest first.
+            is_needed: without one the training would start anew, so None needs the user's consent.
+
+        Raises:
+            StorageError: a checkpoint cannot be read, and the user has not allowed to skip it.
+            NodeError: only this node cannot read it.
+            FormatError: all are damaged, and one is needed.
+        """
+        faults: dict[int, _Fault] = {}
+        self._passed_over = []
+        for step in reversed(steps):
+            opened, fault = self._verify(checkpoint.step_folder(self._url, step), checkpoint.open_folder)
+            if fault is None:
+                self._report(faults)
+                return opened
+            if fault.kind == "node" or (fault.kind == "unreadable" and step not in self._skips):
+                self._raise(fault, f"; if it is lost for good, first run {self._skip_command(step)}")
+            faults[step] = fault
+        if is_needed and not faults.keys() <= self._skips.keys():
+            raise FormatError(
+                "the training has checkpoints, and none of them is intact",
+                where=self._url,
+                expected=f"an intact checkpoint among steps {', '.join(map(str, steps))}",
+                got=faults[steps[-1]].text,
+                fix=f"put a copy back; or, to keep them and start anew, run {self._skip_command(0)}",
+            )
+        self._report(faults)
+        return None
+
+    def settle(self, step: int) -> None:
+        """Continue after a step: move the checkpoints that were passed over out of the way of later saves."""
+        if self._everyone.rank or not (self._passed_over or self._skips):
+            return
+        with storage_errors(self._url, "set aside"):
+            record_newest(self._url, step)
+            for other in self._passed_over:
+                if kept := set_aside(self._url, other):
+                    self._log.info("step %d: its files are kept in %s", other, kept)
+            if self._task:
+                remove_requests(self._task.job_url, self._skips.values())
+
+    def verify_foreign(self, opened: Checkpoint) -> None:
+        """Verify another run's checkpoint; raises what ``newest`` raises."""
+        _, fault = self._verify(opened.url.rpartition("/")[0], lambda _: opened)
+        if fault and fault.kind != "damaged":
+            self._raise(fault)
+        if fault:
+            raise FormatError(
+                "a run cannot begin with a damaged checkpoint",
+                where=opened.url,
+                got=fault.text,
+                fix="give it another checkpoint, or choose another --run-dir to start from scratch",
+            )
+
+    def load(self, opened: Checkpoint, load: Callable[[], None]) -> None:
+        """Call ``load`` for a verified checkpoint: a rank reads other files than those that it verified."""
+        folder = opened.url.rpartition("/")[0]
+        own = self._try(folder, load, RETRY_SECONDS, errors=(StorageError,))
+        if fault := self._judge(folder, own, lambda first: storage.sha256_of(first.url)):
+            self._raise(fault)
+
+    def _verify(
+        self, folder: str, opener: Callable[[str], Checkpoint]
+    ) -> tuple[Checkpoint | None, _Fault | None]:
+        found: list[Checkpoint] = []
+
+        def verify(rank: int) -> None:
+            found.append(opener(folder))
+            found[-1].verify(part=rank, num_parts=self._everyone.size)
+
+        fault = self._agree(folder, verify)
+        return (None if fault else found[-1]), fault
+
+    def _agree(self, folder: str, read: Callable[[int], None]) -> _Fault | None:
+        """Let every rank read its share, which ``read`` finds by the rank; return the verdict of all."""
+        own = self._try(folder, lambda: read(self._everyone.rank), RETRY_SECONDS)
+        return self._judge(folder, own, lambda first: read(first.rank))
+
+    def _judge(self, folder: str, own: _Fault | None, repeat: Callable[[_Fault], object]) -> _Fault | None:
+        """One reader may be wrong, so a rank of another node repeats the read that failed."""
+        hosts, found = zip(*gather_objects((self._host, own), self._everyone), strict=True)
+        faults: list[_Fault] = [fault for fault in found if fault]
+        if not faults:
+            return None
+        first = min(faults, key=lambda fault: fault.kind != "damaged")
+        failed = {fault.host for fault in faults}
+        witness = min(range(len(hosts)), key=lambda rank: (hosts[rank] == first.host, hosts[rank] in failed))
+
+        def repeated_by(rank: int) -> _Fault | None:
+            local = self._try(folder, lambda: repeat(first), (0.0,)) if rank == self._everyone.rank else None
+            result: _Fault | None = gather_objects(local, self._everyone)[rank]
+            return result
+
+        second = repeated_by(witness)
+        if second is not None and second.kind == first.kind:
+            return first
+        # The storage may have come back in between, so the node is blamed only if it still fails.
+        is_node = not second and len(failed) == 1 and hosts[witness] != first.host and repeated_by(first.rank)
+        return replace(first, kind="node" if is_node else "unreadable")
+
+    def _try(
+        self,
+        folder: str,
+        read: Callable[[], object],
+        pauses: Sequence[float],
+        errors: tuple[type[StorageError | FormatError], ...] = (StorageError, FormatError),
+    ) -> _Fault | None:
+        try:
+            with storage_errors(folder, "read"):
+                read()
+        except errors as error:
+            if isinstance(error, StorageError) and pauses:
+                time.sleep(pauses[0])
+                with contextlib.suppress(StorageError, OSError):  # the read reports it
+                    _refresh(folder)
+                return self._try(folder, read, pauses[1:], errors)
+            return _Fault(
+                kind="damaged" if isinstance(error, FormatError) else "unreadable",
+                rank=self._everyone.rank,
+                host=self._host,
+                url=error.where,
+                text=": ".join(filter(None, (error.what, error.where, error.got))),
+                error_number=getattr(error.__cause__, "errno", None) or errno.EIO,
+            )
+        return None
+
+    @property
+    def _host(self) -> str:
+        return self._task.host if self._task else ""
+
+    def _raise(self, fault: _Fault, alternative: str = "") -> NoReturn:
+        """Raise on every rank; those that did not meet the OSError themselves get an equal one as cause."""
+        cause = OSError(fault.error_number, os.strerror(fault.error_number), fault.url)
+        where = f"rank {fault.rank} on {fault.host}" if fault.host else f"rank {fault.rank}"
+        if fault.kind == "node":
+            kind = NodeError if self._host == fault.host else GangError
+            raise kind(
+                "one node cannot read a checkpoint that other nodes read",
+                where=where,
+                got=fault.text,
+                fix=f"check the mount of the run's file system on {fault.host}",
+            ) from cause
+        raise StorageError(
+            "a checkpoint cannot be read; all checkpoints stay as they are",
+            where=where,
+            got=fault.text,
+            fix=f"make it readable, then run tokenmill resume {self._run_folder()}{alternative}",
+        ) from cause
+
+    def _run_folder(self) -> str:
+        run_url = self._task.job_url.rpartition("/jobs/")[0] if self._task else ""
+        return shlex.quote(run_url or "RUN")
+
+    def _skip_command(self, step: int) -> str:
+        job = self._task.job.name if self._task else "JOB"
+        return f"tokenmill checkpoint {self._run_folder()} {job} --skip-from {step}"
+
+    def _report(self, faults: dict[int, _Fault]) -> None:
+        self._passed_over = list(faults)
+        for step, fault in faults.items() if self._everyone.rank == 0 else ():
+            text = f"step {step}: checkpoint skipped: {fault.text}"
+            if self._task:
+                self._task.alert("checkpoint_skipped", text, key=text, step=step)
+            else:
+                self._log.warning("%s", text)
+
+
+def _refresh(folder: str) -> None:
+    """List a folder and two parents: until then NFS remembers a name that it has missed as missing."""
+    if storage.is_local(folder):
+        parent = folder.rpartition("/")[0]
+        for url in (parent.rpartition("/")[0], parent):
+            with contextlib.suppress(PermissionError):  # a folder may be searchable without being readable
+                storage.list_names(url)
+        storage.list_names(folder)
+
+
+def set_aside(root_url: str, step: int) -> str:
+    """Give a step's folder a name that is neither loaded nor pruned; return it, empty if there is none."""
+    source = checkpoint.step_folder(root_url, step)
+    target = storage.join(root_url, f"skipped-{step:06d}-{secrets.token_hex(4)}")
+    if step not in checkpoint.list_steps(root_url, complete=False):
+        return ""
+    if storage.is_local(source):
+        storage.local_path(source).rename(storage.local_path(target))
+        return target
+    # Object stores cannot rename. The index goes first, so that an interrupted move leaves no checkpoint.
+    for name in sorted(storage.list_names(source), key=lambda name: name != INDEX_NAME):
+        url = storage.join(source, name)
+        with (
+            storage.open_input(url, span=(0, None)) as old,
+            storage.create(storage.join(target, name)) as new,
+        ):
+            shutil.copyfileobj(old, new)
+        storage.remove(url)
+    return target

@@ -1,0 +1,68 @@
+"""Decides when a checkpoint is due by the clock or on request."""
+
+import math
+import time
+from collections.abc import Callable
+
+from tokenmill.errors import TokenmillError
+from tokenmill.executors.job import Task
+from tokenmill.training.checkpointing.requests import pending_saves, remove_requests
+
+__all__ = ["SaveTrigger"]
+
+POLL_SECONDS = 2.0
+
+
+class SaveTrigger:
+    """Rank 0's clock and requests; the step's collective passes its decision to the other ranks.
+
+    Args:
+        task: rank 0.
+        every_seconds: most training time that a failure may cost; 0: no limit.
+        clock: monotonic seconds.
+    """
+
+    def __init__(self, task: Task, every_seconds: float, clock: Callable[[], float] = time.monotonic) -> None:
+        self._task = task
+        self._every_seconds = every_seconds or math.inf
+        self._clock = clock
+        self._saved_at = clock()
+        self._write_seconds = 0.0
+        self._next_poll = -math.inf
+        self._seen: set[str] = set()
+        self._waiting: list[str] = []
+        self._serving: list[str] = []
+
+    def is_due(self, step_seconds: float) -> bool:
+        """Whether to save after the step that begins now; the last one took ``step_seconds``."""
+        now = self._clock()
+        if now >= self._next_poll:
+            self._next_poll = now + POLL_SECONDS
+            self._poll()
+        # The next chance is two steps away, and that checkpoint would count only once it is written.
+        # The cap keeps a slow file system from turning the training into one save after another.
+        lead_seconds = min(2 * step_seconds + self._write_seconds, self._every_seconds / 2)
+        return bool(self._waiting) or now - self._saved_at + lead_seconds >= self._every_seconds
+
+    def begin_save(self) -> None:
+        """Note that a save begins, for whatever reason; the one before it is complete."""
+        self._saved_at = self._clock()
+        self._serving = self._waiting
+        self._waiting = []
+
+    def end_save(self) -> None:
+        """Note that the checkpoint is complete, and answer its requests; the writer thread may call it."""
+        self._write_seconds = self._clock() - self._saved_at
+        try:
+            remove_requests(self._task.job_url, self._serving)
+        except (TokenmillError, OSError) as error:
+            self._task.log.warning("a request for a checkpoint is served, but not removed: %s", error)
+
+    def _poll(self) -> None:
+        try:
+            names = pending_saves(self._task.job_url)
+        except (TokenmillError, OSError) as error:  # the next poll finds them
+            self._task.log.debug("requests for checkpoints are not listed: %s", error)
+            return
+        self._waiting += [name for name in names if name not in self._seen]
+        self._seen.update(names)

@@ -1,0 +1,139 @@
+"""Rank 0's reports of a training's progress: ``Task.tell`` and the ``TrainingStatus``."""
+
+import contextlib
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+from tokenmill import storage
+from tokenmill.checkpoint_index import INDEX_NAME, step_folder
+from tokenmill.errors import TokenmillError
+from tokenmill.executors.job import Task
+from tokenmill.executors.training_status import TrainingStatus, read_training_statuses, write_training_status
+from tokenmill.training.monitoring.metrics import finite
+
+__all__ = ["StatusWriter"]
+
+STATUS_SECONDS = 5.0
+_SPEED_STEPS = 20
+
+
+class StatusWriter:
+    """Keeps the status of an attempt and writes it on rank 0. A failed write is logged, and never raised.
+
+    Args:
+        task: this rank.
+        first_step: steps that are done when the attempt begins.
+        num_steps: length of the training.
+        clock: monotonic seconds.
+    """
+
+    def __init__(
+        self, task: Task, *, first_step: int, num_steps: int, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._task = task
+        self._clock = clock
+        self._lock = threading.RLock()  # the checkpoint's writer thread reports too
+        self._status = TrainingStatus(
+            attempt=task.attempt,
+            began=time.time(),
+            updated=time.time(),
+            first_step=first_step,
+            step=first_step,
+            num_steps=num_steps,
+        )
+        self._seconds = dict.fromkeys(("steps", "rolled_back", "checkpoints", "evaluation"), 0.0)
+        self._seconds_at_save: dict[int, float] = {}
+        self._recent: deque[tuple[int, float]] = deque(maxlen=_SPEED_STEPS)
+        self._next_write = -math.inf
+        self._failing: set[str] = set()
+        self._load_checkpoint(first_step)
+
+    @contextlib.contextmanager
+    def timing(self, activity: str) -> Iterator[None]:
+        """Count a span of time towards a key of ``TrainingStatus.seconds``."""
+        started = self._clock()
+        try:
+            yield
+        finally:
+            self._seconds[activity] += self._clock() - started
+
+    def add_step(self, step: int, *, loss: float | None, num_tokens: int, seconds: float) -> None:
+        """Note a completed step; ``num_tokens`` is 0 if it is unknown."""
+        self._seconds["steps"] += seconds
+        self._recent.append((num_tokens, seconds))
+        tokens, total_seconds = map(sum, zip(*self._recent, strict=True))
+        speed = tokens / total_seconds if tokens and total_seconds else None
+        with self._lock:
+            loss = None if loss is None else finite(loss)
+            self._status = replace(self._status, step=step, loss=loss, tokens_per_second=speed)
+
+    def report(self, text: str, *, left_seconds: float | None) -> None:
+        """Write a line of progress and the status: at the first call, then every few seconds."""
+        if self._task.rank == 0 and self._clock() >= self._next_write:
+            with self._advisory("the line of progress"):
+                self._task.tell(text, left_seconds=left_seconds)
+            self.write()
+            self._next_write = self._clock() + STATUS_SECONDS
+
+    def begin_save(self, step: int) -> None:
+        """Note a step that the training may roll back to."""
+        self._seconds_at_save[step] = self._seconds["steps"]
+
+    def end_save(self, step: int) -> None:
+        """Report that a checkpoint is complete."""
+        self._set_checkpoint(step, time.time())
+        self.write()
+
+    def roll_back(self, step: int, *, spike_seconds: float) -> None:
+        """Count the steps after this one, and the step with the spike, as lost."""
+        kept = self._seconds_at_save.get(step, 0.0)
+        self._seconds["rolled_back"] += self._seconds["steps"] - kept + spike_seconds
+        self._seconds["steps"] = kept
+        with self._lock:
+            self._status = replace(self._status, step=step)
+        self._load_checkpoint(step)
+        self.write()
+
+    def write(self) -> None:
+        """Write the status now."""
+        if self._task.rank == 0:
+            with self._lock, self._advisory("the status"):
+                status = replace(self._status, updated=time.time(), seconds=dict(self._seconds))
+                write_training_status(self._task.job_url, status)
+
+    def _load_checkpoint(self, step: int) -> None:
+        """Take over a checkpoint that was written earlier; a branched training has none of its own yet."""
+        if self._task.rank or not step:
+            return
+        with self._advisory("the age of the checkpoint"):
+            index = storage.join(step_folder(self._task.progress_url, step), INDEX_NAME)
+            statuses = read_training_statuses(self._task.job_url)
+            times = [each.checkpoint_time for each in statuses if each.checkpoint_step == step]
+            if storage.exists(index):
+                self._set_checkpoint(step, times[-1] if times else storage.written_at(index))
+
+    def _set_checkpoint(self, step: int, completed: float | None) -> None:
+        num_bytes = self._status.checkpoint_bytes
+        with self._advisory("the size of the checkpoint"):
+            files = storage.list_files(step_folder(self._task.progress_url, step))
+            num_bytes = sum(file.num_bytes for file in files)
+        with self._lock:
+            self._status = replace(
+                self._status, checkpoint_step=step, checkpoint_time=completed, checkpoint_bytes=num_bytes
+            )
+
+    @contextlib.contextmanager
+    def _advisory(self, what: str) -> Iterator[None]:
+        """Log the first error of an outage, and continue."""
+        try:
+            yield
+        except (TokenmillError, OSError) as error:
+            if what not in self._failing:
+                self._task.log.warning("%s is not recorded, and the training continues: %s", what, error)
+            self._failing.add(what)
+        else:
+            self._failing.discard(what)

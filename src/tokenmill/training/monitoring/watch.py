@@ -1,0 +1,118 @@
+"""Duties of every trainer in a long run: status, checkpoints by the clock or on request, stragglers."""
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from typing import Protocol
+
+from tokenmill.executors.job import Task
+from tokenmill.parallel.collectives import gather_objects
+from tokenmill.parallel.layout import Layout
+from tokenmill.training.checkpointing.checkpointer import Checkpointer
+from tokenmill.training.checkpointing.trigger import SaveTrigger
+from tokenmill.training.monitoring.status import StatusWriter
+from tokenmill.training.monitoring.stragglers import RankRole, Straggler, StragglerDetector
+
+__all__ = ["WATCH_FIELDS", "Watch", "WatchOptions"]
+
+WATCH_FIELDS = ("checkpoint_every_seconds", "straggler_seconds")
+"""Fields of ``WatchOptions``, on which no result depends."""
+
+
+class WatchOptions(Protocol):
+    """The fields of a trainer's config that a ``Watch`` needs."""
+
+    @property
+    def checkpoint_every_seconds(self) -> float:
+        """Most training time that a failure may cost; 0: no limit."""
+
+    @property
+    def straggler_seconds(self) -> float:
+        """Time after which a straggler's node should be replaced; 0: no detection."""
+
+
+class Watch:
+    """One rank's part in it, from the first step of an attempt on. All ranks construct it together.
+
+    Args:
+        options: the training.
+        task: this rank.
+        layout: its groups.
+        checkpointer: reports completed checkpoints to this watch from now on.
+        first_step: steps that are done.
+        num_steps: length of the training.
+
+    Attributes:
+        status: the status of the attempt.
+    """
+
+    def __init__(
+        self,
+        options: WatchOptions,
+        task: Task,
+        layout: Layout,
+        checkpointer: Checkpointer,
+        *,
+        first_step: int,
+        num_steps: int,
+    ) -> None:
+        self._task = task
+        self._checkpointer = checkpointer
+        self._step_seconds = 0.0
+        is_timed = options.straggler_seconds > 0 and layout.everyone.size > 1
+        self._own_time = layout.everyone.own_time if is_timed else None
+        roles = gather_objects(_role_of(task, layout), layout.everyone)
+        self._detector = StragglerDetector(roles, options.straggler_seconds)
+        self._trigger = SaveTrigger(task, options.checkpoint_every_seconds)
+        self.status = StatusWriter(task, first_step=first_step, num_steps=num_steps)
+        checkpointer.on_saved = self._end_save
+
+    def begin_step(self) -> tuple[bool, float, int]:
+        """Return this rank's part of the step's collective: a save is due, own seconds, own tokens."""
+        own_seconds, num_tokens = self._own_time.next_step() if self._own_time else (0.0, 0)
+        return self._task.rank == 0 and self._trigger.is_due(self._step_seconds), own_seconds, num_tokens
+
+    def end_step(self, step: int, *, loss: float | None, num_tokens: int, seconds: float) -> None:
+        """Note a completed step."""
+        self._step_seconds = seconds
+        self.status.add_step(step, loss=loss, num_tokens=num_tokens, seconds=seconds)
+
+    def compare_ranks(self, step: int, own_seconds: Sequence[float], num_tokens: Sequence[int] = ()) -> None:
+        """Alert on stragglers, from what all ranks have passed on from ``begin_step``."""
+        if self._task.rank == 0:
+            for straggler in self._detector.add(self._step_seconds, own_seconds, num_tokens):
+                self._alert(step, straggler)
+
+    @contextlib.contextmanager
+    def saving(self, step: int) -> Iterator[None]:
+        """Surround the call of ``Checkpointer.save``."""
+        with self.status.timing("checkpoints"):
+            self._checkpointer.wait()
+            self._trigger.begin_save()
+            self.status.begin_save(step)
+            yield
+
+    def _end_save(self, step: int) -> None:
+        self.status.end_save(step)  # first, since the author of a request reads the step there
+        self._trigger.end_save()
+
+    def _alert(self, step: int, found: Straggler) -> None:
+        text = (
+            f"rank {found.rank} on {found.host} is a straggler: for {found.seconds:.0f} s the other ranks "
+            f"have waited for it, and a step takes {found.slowdown:.2f} times as long"
+        )
+        self._task.alert(
+            "straggler",
+            f"{text}; the node should be replaced" if found.replace else text,
+            rank=found.rank,
+            host=found.host,
+            slowdown=found.slowdown,
+            step=step,
+            replace=found.replace,
+        )
+
+
+def _role_of(task: Task, layout: Layout) -> RankRole:
+    """Stages differ in layers, experts in load, and contiguous parts of a context in attention."""
+    context_part = 0 if layout.context_order == "zigzag" else layout.cp.rank
+    role = (layout.pp.rank, layout.expert.rank, context_part)
+    return RankRole(host=task.host, role=role, is_steady=layout.expert.size == 1)

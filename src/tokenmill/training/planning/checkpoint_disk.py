@@ -1,0 +1,69 @@
+"""Disk space and interval of a training's checkpoints, for ``tokenmill plan``."""
+
+import math
+from dataclasses import asdict, dataclass, replace
+
+from tokenmill.executors.estimate import EstimateTable, JobEstimate
+from tokenmill.html import units
+
+__all__ = ["CheckpointPlan", "checkpoint_bytes", "with_checkpoints"]
+
+_ITEM_BYTES = {"bfloat16": 2, "float32": 4, "float64": 8}
+
+
+@dataclass(frozen=True, kw_only=True)
+class CheckpointPlan:
+    """Checkpoints of one training."""
+
+    num_bytes: int
+    """Size of one."""
+    num_recent: int
+    """Those that are kept for resuming and for a rollback."""
+    num_permanent: int = 0
+    every_steps: int
+    every_seconds: float
+    """Limit of the interval by the clock; 0: none."""
+    step_seconds: float | None = None
+    """Estimated time of a step; None if it is unknown."""
+
+    @property
+    def peak_bytes(self) -> int:
+        """Most disk space at a time: an old checkpoint is removed only when the new one is complete."""
+        return self.num_bytes * (self.num_recent + self.num_permanent + 1)
+
+    @property
+    def interval_seconds(self) -> float | None:
+        """Longest time between two checkpoints; None if it is unknown."""
+        by_steps = self.every_steps * self.step_seconds if self.step_seconds else math.inf
+        seconds = min(by_steps, max(self.every_seconds or math.inf, self.step_seconds or 0.0))
+        return seconds if math.isfinite(seconds) else None
+
+
+def checkpoint_bytes(num_parameters: int, dtype: str) -> int:
+    """Bytes of parameters that learn, with AdamW's two moments and, for bfloat16, master weights.
+
+    Muon has one moment for most of them, so this is an upper bound for it.
+
+    >>> checkpoint_bytes(1000, "bfloat16"), checkpoint_bytes(1000, "float32")
+    (14000, 12000)
+    """
+    own = _ITEM_BYTES[dtype]
+    wide = max(own, _ITEM_BYTES["float32"])
+    return num_parameters * (own + 2 * wide + (wide if own < wide else 0))
+
+
+def with_checkpoints(estimate: JobEstimate, plan: CheckpointPlan) -> JobEstimate:
+    """Return an estimate with the table and the values of its checkpoints."""
+    seconds = plan.interval_seconds
+    rows = (
+        ("size of one, at most", units.size(plan.num_bytes)),
+        ("recent, permanent, being written", f"{plan.num_recent}, {plan.num_permanent:,}, 1"),
+        ("disk, at most", units.size(plan.peak_bytes)),
+        ("steps between two, at most", f"{plan.every_steps:,}"),
+        ("time between two, at most", "unknown" if seconds is None else units.duration(seconds)),
+    )
+    table = EstimateTable(title="checkpoints", columns=("what", "number"), rows=rows)
+    values = asdict(plan) | {"peak_bytes": plan.peak_bytes, "interval_seconds": seconds}
+    # The last table stays last, since the message of a problem refers to it.
+    tables = (*estimate.tables[:-1], table, *estimate.tables[-1:])
+    return replace(estimate, tables=tables, values={**estimate.values, "checkpoints": values})

@@ -1,0 +1,203 @@
+"""Unreadable is not damaged: no start deletes a checkpoint, or begins anew without the user's word."""
+
+import errno
+import os
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from lib.ranks import pool, succeeded
+from recovery_programs import start_with_a_bad_reader
+from training_programs import changed
+from training_runs import Inputs, files, metrics, one, steps, two
+
+from tokenmill import checkpoint, storage
+from tokenmill.errors import FormatError, StorageError
+from tokenmill.executors.events import read_events
+from tokenmill.training.checkpointing import recovery
+from tokenmill.training.checkpointing.requests import allow_skips, allowed_skips
+
+SHARD = "shard-00000.safetensors"
+
+
+@pytest.fixture(autouse=True)
+def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recovery, "RETRY_SECONDS", (0.0,))
+
+
+@pytest.fixture(scope="module")
+def made(tmp_path_factory: pytest.TempPathFactory, inputs: Inputs) -> Path:
+    folder = tmp_path_factory.mktemp("made")
+    one(folder / "straight", inputs)
+    one(folder / "stopped", inputs, stop_after=5)
+    return folder
+
+
+@pytest.fixture
+def job(tmp_path: Path, made: Path) -> Path:
+    """A job in the run ``tmp_path``, with checkpoints of steps 4 and 5."""
+    return Path(shutil.copytree(made / "stopped", tmp_path / "jobs/train-0"))
+
+
+def contents(folder: Path) -> dict[Path, bytes]:
+    return {path.relative_to(folder): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def flip(path: Path) -> None:
+    data = bytearray(path.read_bytes())
+    data[-1] ^= 1
+    path.write_bytes(data)
+
+
+def cut(path: Path) -> None:
+    path.write_bytes(path.read_bytes()[:-100])
+
+
+@pytest.mark.parametrize(("damage", "name"), [(flip, SHARD), (cut, SHARD), (cut, "index.json")])
+def test_a_damaged_checkpoint_is_passed_over_and_kept(
+    tmp_path: Path, made: Path, job: Path, inputs: Inputs, damage: Callable[[Path], None], name: str
+) -> None:
+    damage(job / "progress/step-000005" / name)
+    damaged = contents(job / "progress/step-000005")
+    outcome = one(job, inputs)
+    [event] = read_events(str(tmp_path)).values()
+    assert (event.kind, event.details["step"]) == ("checkpoint_skipped", 5)
+    [kept] = job.glob("progress/skipped-000005-*")
+    assert contents(kept) == damaged
+    assert steps(job) == [4, 6], "the damaged one must not count among the newest"
+    assert files(made / "straight", 6) == files(job, 6)
+    assert [record["step"] for record in metrics(outcome, job)] == [1, 2, 3, 4, 5, 6]
+
+
+@pytest.mark.parametrize("name", [f"step-000005/{SHARD}", "step-000005/index.json", "step-000005"])
+def test_a_missing_file_changes_nothing(
+    tmp_path: Path, made: Path, job: Path, inputs: Inputs, name: str
+) -> None:
+    before = contents(job / "progress")
+    (job / "progress" / name).rename(tmp_path / "away")
+    with pytest.raises(StorageError, match=f"tokenmill checkpoint {tmp_path} train --skip-from 5") as caught:
+        one(job, inputs)
+    assert isinstance(caught.value.__cause__, FileNotFoundError)
+    (tmp_path / "away").rename(job / "progress" / name)
+    assert contents(job / "progress") == before
+    one(job, inputs)
+    assert files(made / "straight", 6) == files(job, 6)
+
+
+@pytest.mark.parametrize("number", [errno.EIO, errno.EACCES])
+@pytest.mark.parametrize("name", [SHARD, "index.json"])
+def test_an_error_of_the_file_system_changes_nothing(
+    job: Path, inputs: Inputs, monkeypatch: pytest.MonkeyPatch, number: int, name: str
+) -> None:
+    def failing(read: Callable[..., Any]) -> Callable[..., Any]:
+        def call(url: str, **options: Any) -> Any:
+            with storage.input_errors(url):
+                if url.endswith(name):
+                    raise OSError(number, os.strerror(number))
+            return read(url, **options)
+
+        return call
+
+    before = contents(job / "progress")
+    for function in ("open_input", "read_bytes"):
+        monkeypatch.setattr(storage, function, failing(getattr(storage, function)))
+    with pytest.raises(StorageError, match="cannot be read") as caught:
+        one(job, inputs)
+    assert caught.value.__cause__.errno == number
+    assert contents(job / "progress") == before
+
+
+def test_a_name_that_nfs_has_missed_is_found_by_listing(
+    tmp_path: Path,
+    job: Path,
+    inputs: Inputs,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    shard = (job / "progress/step-000005" / SHARD).rename(tmp_path / "hidden")
+    list_names = storage.list_names
+
+    def listing(url: str) -> list[str]:
+        if url.endswith("step-000005") and shard.exists():
+            shard.rename(Path(url, SHARD))
+        return list_names(url)
+
+    monkeypatch.setattr(storage, "list_names", listing)
+    with caplog.at_level("INFO"):
+        one(job, inputs)
+    assert "resuming after step 5" in caplog.text
+
+
+def test_only_the_user_lets_a_training_start_anew(made: Path, job: Path, inputs: Inputs) -> None:
+    for step in (4, 5):
+        flip(job / f"progress/step-00000{step}" / SHARD)
+    before = contents(job / "progress")
+    with pytest.raises(FormatError, match="--skip-from 0"):
+        one(job, inputs)
+    assert contents(job / "progress") == before
+    allow_skips(str(job), [4, 5])
+    outcome = one(job, inputs)
+    assert files(made / "straight", 6) == files(job, 6)
+    assert [record["step"] for record in metrics(outcome, job)] == [1, 2, 3, 4, 5, 6]
+    assert len(list(job.glob(f"progress/skipped-*/{SHARD}"))) == 2
+    assert not allowed_skips(str(job)), "the consent holds for one start"
+
+
+def test_the_user_skips_only_what_cannot_be_loaded(
+    job: Path, inputs: Inputs, caplog: pytest.LogCaptureFixture
+) -> None:
+    (job / "progress/step-000005" / SHARD).unlink()
+    allow_skips(str(job), [4, 5])
+    with caplog.at_level("INFO"):
+        one(job, inputs)
+    assert "resuming after step 4" in caplog.text
+
+
+def test_failed_saves_cost_no_checkpoint_and_do_not_add_up(
+    tmp_path: Path, inputs: Inputs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(*_: Any) -> None:
+        raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
+
+    config = changed(keep_checkpoints=1, checkpoint_every_steps=6)
+    one(tmp_path, inputs, config, stop_after=1)
+    before = files(tmp_path, 1)
+    monkeypatch.setattr(checkpoint, "write_index", full)
+    for stop_after in (3, 1, 2):
+        with pytest.raises(StorageError) as caught:
+            one(tmp_path, inputs, config, stop_after=stop_after)
+        assert caught.value.__cause__.errno == errno.EDQUOT
+        assert checkpoint.list_steps(str(tmp_path / "progress"), complete=False) == [1, 1 + stop_after]
+    assert files(tmp_path, 1) == before
+
+
+def test_an_object_store_keeps_what_is_set_aside(tmp_path: Path) -> None:
+    root = f"memory://{tmp_path.name}"
+    for name in ("index.json", SHARD):
+        storage.write_atomic(f"{root}/step-000003/{name}", name.encode())
+    kept = recovery.set_aside(root, 3)
+    assert checkpoint.list_steps(root) == []
+    assert [storage.read_bytes(each.url) for each in storage.list_files(kept)] == [
+        b"index.json",
+        SHARD.encode(),
+    ]
+    checkpoint.remove(kept)
+
+
+def test_one_reader_is_not_believed(tmp_path: Path, inputs: Inputs) -> None:
+    two(tmp_path, inputs, rank0=3)
+    before = contents(tmp_path / "progress")
+    for attempt, (fault, bad_ranks, expected) in enumerate(
+        [
+            ("missing", [1], ["GangError", "NodeError"]),
+            ("checksum", [0], ["NodeError", "GangError"]),
+            ("missing", [0, 1], ["StorageError", "StorageError"]),
+        ]
+    ):
+        results = pool(2).each(
+            start_with_a_bad_reader, str(tmp_path), inputs, f"b{attempt}", fault, bad_ranks
+        )
+        assert succeeded(results) == expected
+    assert contents(tmp_path / "progress") == before
