@@ -39,6 +39,7 @@ COMMANDS = {
     "attach": "follow the log of a running attempt; --shell",
     "resume": "continue a run, and try failed shards again",
     "drive": "drive a run whose driver has ended",
+    "checkpoint": "save a checkpoint of a running training; --wait",
     "cancel": "stop running and queued tasks",
     "nodes": "list the nodes that a run avoids; --exclude, --clear",
     "report": "write report.json and report.html",
