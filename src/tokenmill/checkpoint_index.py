@@ -13,6 +13,7 @@ from tokenmill.errors import FormatError, InputError, StorageError, VersionError
 __all__ = [
     "FORMAT_VERSION",
     "INDEX_NAME",
+    "NEWEST_NAME",
     "State",
     "has_index",
     "index_digest",
@@ -27,7 +28,7 @@ __all__ = [
 
 FORMAT_VERSION = 2
 INDEX_NAME = "index.json"
-_NEWEST_NAME = "newest.json"
+NEWEST_NAME = "newest.json"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -95,7 +96,7 @@ def record_newest(root_url: str, step: int) -> None:
 
     Without it, a checkpoint whose index is out of reach would pass for an interrupted save.
     """
-    url = storage.join(root_url, _NEWEST_NAME)
+    url = storage.join(root_url, NEWEST_NAME)
     if step:
         storage.write_atomic(url, storage.dump_json({"step": step}))
     else:
@@ -109,8 +110,8 @@ def known_steps(root_url: str) -> list[int]:
         with contextlib.suppress(StorageError):  # it stays in the list, and its reader reports the error
             steps -= set() if has_index(step_folder(root_url, step)) else {step}
     with storage_errors(root_url, "list"):
-        if _NEWEST_NAME in storage.list_names(root_url):
-            steps.add(int(storage.read_json(storage.join(root_url, _NEWEST_NAME))["step"]))
+        if NEWEST_NAME in storage.list_names(root_url):
+            steps.add(int(storage.read_json(storage.join(root_url, NEWEST_NAME))["step"]))
     return sorted(steps)
 
 

@@ -13,7 +13,7 @@ from training_runs import Inputs, one, steps
 from tokenmill import recipes
 from tokenmill.cli.changes import changed_jobs
 from tokenmill.cli.estimates import check_estimates, estimate_jobs, fit_recipe
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, StorageError
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Job, Recipe, Resources
 from tokenmill.training.loader import Loader
@@ -53,6 +53,17 @@ class Run:
 @pytest.fixture
 def run(tmp_path: Path, inputs: Inputs, monkeypatch: pytest.MonkeyPatch) -> Run:
     return Run(tmp_path, inputs, monkeypatch)
+
+
+def test_other_ranks_do_not_begin_anew_while_the_checkpoint_is_away(run: Run, tmp_path: Path) -> None:
+    run.train(3, batch_size=3, stop_after=2)
+    [index] = tmp_path.glob("jobs/*/progress/step-000002/index.json")
+    away = index.rename(tmp_path / "away")
+    with pytest.raises(StorageError, match="may continue is missing"):
+        run.train(2, batch_size=2)
+    assert run.train(2, batch_size=2, seed=1, stop_after=1)[1] == [0, 1], "another training is not held up"
+    away.rename(index)
+    assert run.train(2, batch_size=2, stop_after=1)[1] == [6, 7]
 
 
 def test_nodes_are_lost_and_come_back(run: Run) -> None:

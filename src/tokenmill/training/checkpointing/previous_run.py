@@ -10,7 +10,8 @@ divide among them. Its checkpoints name the folders that it came through, so tha
 This module needs no torch: ``plan`` and ``run`` predict with the same rules.
 """
 
-import contextlib
+import errno
+import shlex
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
@@ -18,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 from tokenmill import moved, storage
 from tokenmill.checkpoint_index import (
     INDEX_NAME,
+    NEWEST_NAME,
     State,
     known_steps,
     list_steps,
@@ -25,7 +27,7 @@ from tokenmill.checkpoint_index import (
     state_of,
     step_folder,
 )
-from tokenmill.errors import FormatError
+from tokenmill.errors import FormatError, StorageError
 from tokenmill.executors.job import Job, Task
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.sources import Source
@@ -88,17 +90,19 @@ def find_previous_run(task: Task, identity: "RunIdentity") -> PreviousRun | None
 def find_successor(task: Task, identity: "RunIdentity") -> PreviousRun | None:
     """A run that took this training over, on other ranks for example, and has not finished it; or None."""
     current = _current(task, identity)
-    return _successor(current) if current else None
+
+    def alert(error: FormatError) -> None:
+        text = f"a checkpoint of another folder of this job is skipped: {error.what}: {error.where}"
+        task.alert("checkpoint_skipped", text, key=error.where)
+
+    return _successor(current, alert) if current else None
 
 
 def continued_step(job: Job, url: str, sources: Mapping[str, Source]) -> int:
     """Step of another job folder's checkpoint from which a training in ``url`` would continue; 0: none."""
 
-    def learned(of: Job) -> dict[str, Any]:
-        return build(TrainerConfig, of.config.get("trainer", of.config), of.name).learned()
-
     def differences(other: JobFolder, state: State) -> _Differences:
-        ours, theirs = learned(job), learned(other.job) | {"dtype": dtype_of(state)}
+        ours, theirs = _learned(job), _learned(other.job) | {"dtype": dtype_of(state)}
         ours["dtype"] = theirs["dtype"] if ours["dtype"] == "auto" else ours["dtype"]
         pairs = {f"config.{key}": (ours.get(key), theirs.get(key)) for key in {*ours, *theirs}}
         return {key: pair for key, pair in pairs.items() if pair[0] != pair[1]}
@@ -113,6 +117,10 @@ def continued_step(job: Job, url: str, sources: Mapping[str, Source]) -> int:
 def dtype_of(state: State) -> str:
     """The dtype in which a checkpoint was trained; empty if it does not record one."""
     return str(state.extra.get("config", {}).get("dtype", ""))
+
+
+def _learned(job: Job) -> dict[str, Any]:
+    return build(TrainerConfig, job.config.get("trainer", job.config), job.name).learned()
 
 
 def _current(task: Task, identity: "RunIdentity") -> _Current | None:
@@ -143,12 +151,16 @@ def _longest(current: _Current) -> PreviousRun | None:
     return max(runs, key=lambda run: (not run.obstacle, run.step), default=None)
 
 
-def _successor(current: _Current) -> PreviousRun | None:
+def _successor(
+    current: _Current, on_damage: Callable[[FormatError], None] = lambda error: None
+) -> PreviousRun | None:
     steps = known_steps(storage.join(current.url, "progress"))
     runs: list[PreviousRun | None] = []
     for folder in _sibling_folders(current) if steps else ():
-        with contextlib.suppress(FormatError):  # this run has checkpoints of its own
+        try:
             runs.append(_compare(current, folder))
+        except FormatError as error:  # this run has checkpoints of its own
+            on_damage(error)
     name = current.url.rpartition("/")[2]
     ahead = [run for run in runs if run and name in run.lineage and run.step > steps[-1]]
     same = [run for run in ahead if not run.obstacle and "config.num_steps" not in run.changes]
@@ -166,8 +178,27 @@ def _sibling_folders(current: _Current) -> Iterator[JobFolder]:
             yield folder
 
 
+def _reachable_steps(current: _Current, other: JobFolder) -> list[int]:
+    """Steps of another folder; raises StorageError if it is of this training and its newest is missing."""
+    root = other.at("progress")
+    known = known_steps(root)
+    steps = list_steps(root)
+    missing = [step for step in known[-1:] if step > max(steps, default=0)]
+    if not missing or not current.has_inputs_of(other):
+        return steps
+    may_differ = dict.fromkeys(("num_steps", "batch_size"))
+    if _learned(current.job) | may_differ != _learned(other.job) | may_differ:
+        return steps
+    url = storage.join(step_folder(root, missing[-1]), INDEX_NAME)
+    raise StorageError(
+        "the newest checkpoint of the training that this one may continue is missing",
+        where=url,
+        fix=f"put it back; if it is lost for good: rm {shlex.quote(storage.join(root, NEWEST_NAME))}",
+    ) from FileNotFoundError(errno.ENOENT, "no such file", url)
+
+
 def _compare(current: _Current, other: JobFolder) -> PreviousRun | None:
-    steps = list_steps(other.at("progress"))
+    steps = _reachable_steps(current, other)
     if not steps:
         return None
     url = step_folder(other.at("progress"), steps[-1])
