@@ -67,12 +67,19 @@ class PendingCollective:
 
     def wait(self) -> None:
         """Wait for the result; raises GangError if a rank is lost."""
-        if self.work is not None:
-            start = self.own_time.begin_wait() if self.own_time else None
-            with _as_gang_error(self.where):
-                self.work.wait()
-            if self.own_time:
-                self.own_time.end_wait(start)
+        if self.work is None:
+            return
+        if torch.compiler.is_compiling():  # the stopwatch must run, not be traced
+            torch.compiler.disable(PendingCollective._wait)(self)  # type: ignore[no-untyped-call]  # torch's
+        else:
+            self._wait()
+
+    def _wait(self) -> None:
+        start = self.own_time.begin_wait() if self.own_time else None
+        with _as_gang_error(self.where):
+            self.work.wait()
+        if self.own_time:
+            self.own_time.end_wait(start)
 
     @property
     def is_done(self) -> bool:
