@@ -51,7 +51,7 @@ class Monitor:
         session: this rank.
         num_steps: length of the training.
         records: of the steps so far, which checkpoints hold; new ones are appended.
-        status: gets the line of progress.
+        status: gets the line of progress; None: the task does, after every step.
     """
 
     def __init__(
@@ -60,14 +60,14 @@ class Monitor:
         session: Session,
         num_steps: int,
         records: list[dict[str, Any]],
-        status: StatusWriter,
+        status: StatusWriter | None = None,
     ) -> None:
         task = self._task = session.task
         self._device, self._num_steps, self._records = session.world.device, num_steps, records
         kinds = () if task.rank else config.trackers
         self._trackers = open_trackers(kinds, task.progress_url, project=task.job.name)
         self._time_left = TimeLeft()
-        self._status = status
+        self._report = status.report if status else task.tell
 
     def add(self, step: int, metrics: Mapping[str, Any]) -> None:
         """Record a step: numbers, and perhaps ``samples``."""
@@ -90,7 +90,7 @@ class Monitor:
         for name in filter(numbers.get, _WARNINGS):
             self._task.log.warning("step %d: %s", step, _WARNINGS[name])
         left_seconds = self._time_left.after_step(step, self._num_steps)
-        self._status.report(", ".join(words[:2]), left_seconds=left_seconds)
+        self._report(", ".join(words[:2]), left_seconds=left_seconds)
 
     def close(self) -> None:
         """Flush the trackers."""
