@@ -7,6 +7,7 @@ a crash after it leaves a finished shard.
 
 import functools
 import io
+import itertools
 import logging
 import os
 import socket
@@ -148,8 +149,21 @@ def _new_record(folder: JobFolder, shard: Shard, place: TaskPosition, attempt: s
         "outcome": "running",
     }
     if job.layout == "gang":  # new progress resets the count of failures
-        record["progress"] = storage.list_names(folder.at("progress"))[-_PROGRESS_NAMES:]
+        record["progress"] = _saved_progress(folder)
     return record
+
+
+def _saved_progress(folder: JobFolder) -> list[str]:
+    """The last names in the job's ``progress`` folder; of a training only whole checkpoints.
+
+    Checkpoints by the clock have a new name every time, so a save that always fails would pass for progress.
+    """
+    names = storage.list_names(folder.at("progress"))
+    steps = [name for name in names if name.startswith("step-")]
+    if not (steps and storage.exists(folder.at("status"))):
+        return names[-_PROGRESS_NAMES:]
+    whole = (name for name in reversed(steps) if storage.exists(folder.at("progress", name, "index.json")))
+    return list(itertools.islice(whole, 1))
 
 
 @contextmanager

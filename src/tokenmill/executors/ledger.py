@@ -13,6 +13,8 @@
       done/                commit records: the first attempt to publish one wins
       quarantine/          shards that failed too often
       progress/            checkpoints of a gang, shared by its attempts
+      status/              step, loss and times of each attempt of a training
+      verdicts/            causes of a gang's failed attempts; see ``nodes.blame``
       now.json             progress message of a running attempt
       manifest.json        published when every shard is done; what the next job reads
       released/            ports whose files were removed to save space
@@ -26,6 +28,7 @@ scheduler reports.
 
 import contextlib
 import json
+import os
 from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import asdict, replace
 from functools import cached_property
@@ -203,11 +206,20 @@ class JobFolder:
             is_same = load_header(old).get("inputs") == inputs
         for info in () if is_same else storage.list_files(self.at("progress")):
             if not storage.exists(self.at("plan.jsonl")):  # another worker may be ahead of this one
-                storage.remove(info.url)
+                self._withdraw_progress(info.url, inputs)
         for commit in list(self.commits()):  # another worker may have committed under the new plan already
             referred = {self.at(each["path"]) for each in commit["outputs"] if is_reference(each["path"])}
             if not referred <= urls or not (is_same or commit.get("inputs") == inputs):
                 self.withdraw_commit(commit["shard"])
+
+    def _withdraw_progress(self, url: str, inputs: str) -> None:
+        """Take a file out of ``progress``; a gang's is kept in ``withdrawn``, as it may have cost weeks."""
+        if self.job.layout != "gang" or not storage.is_local(url):
+            storage.remove(url)
+            return
+        name = url.removeprefix(self.at("progress") + "/")
+        with contextlib.suppress(FileNotFoundError):  # another rank has moved it
+            os.renames(url, self.at("withdrawn", f"progress-before-{inputs[:10]}", name))
 
     @cached_property
     def _plan_header(self) -> dict[str, Any]:
