@@ -30,7 +30,7 @@ def test_a_recipe_names_its_sections() -> None:
 
 
 def test_nothing_starts_where_nothing_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ahead, "_is_cached", lambda signature: True)
+    monkeypatch.setattr(ahead, "is_stored", lambda kernels: True)
     monkeypatch.setattr(subprocess, "Popen", None)
     ahead.compile_ahead(["gopher_quality"])
 

@@ -41,7 +41,7 @@ def test_a_change_of_a_called_kernel_is_seen(tmp_path: Path) -> None:
     (tmp_path / "outer.py").write_text(CALLER)
     (tmp_path / "inner.py").write_text(KERNELS.format(added=1))
     assert say(tmp_path) == "20"
-    assert list(tmp_path.rglob("*.nbi"))
+    assert list(tmp_path.rglob("*.nbc"))
     (tmp_path / "inner.py").write_text(KERNELS.format(added=2))
     assert say(tmp_path) == "30"
 

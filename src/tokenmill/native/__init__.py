@@ -5,7 +5,7 @@
                                                    └─> a child compiles┘
 
 ``pending`` defers importing Numba until the first kernel call, ``compiling`` compiles in child processes,
-``cache`` removes stale compiled code, and ``ahead`` precompiles the kernels of a recipe.
+``cache`` stores compiled code, ``folders`` chooses where, and ``ahead`` precompiles the kernels of a recipe.
 
 >>> optional("math", "an example").sqrt(16)
 4.0
@@ -14,11 +14,10 @@
 import functools
 import importlib.util
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from tokenmill.errors import MissingExtraError
-from tokenmill.native.cache import remove_stale
+from tokenmill.native.cache import KernelFiles
 from tokenmill.native.compiling import ForkingCache
 from tokenmill.native.pending import kernel_of
 
@@ -70,9 +69,9 @@ def _compiled(function: Function, **options: Any) -> Function:
 
 def _dispatcher(function: Function, options: Mapping[str, Any]) -> Any:
     numba = _numba(function)
-    remove_stale(Path(__file__).parents[1])
-    kernel = numba.njit(cache=True, nogil=True, **options)(function)
+    kernel = numba.njit(nogil=True, **options)(function)
     if hasattr(kernel, "_cache"):  # absent with NUMBA_DISABLE_JIT
+        kernel._cache = KernelFiles(numba, function)
         kernel._cache = ForkingCache(kernel)
         kernel.get_call_template = functools.partial(_call_template, numba, kernel.get_call_template)
     return kernel

@@ -26,11 +26,10 @@ from types import ModuleType
 from typing import Any
 
 from tokenmill.native import optional
-from tokenmill.native.cache import remove_stale
+from tokenmill.native.cache import is_stored, own_folders
 from tokenmill.native.compiling import start_child
 
 SIGNATURES = Path(__file__).with_name("signatures.txt")
-PACKAGE = Path(__file__).parents[1]
 _MAX_CHILDREN = 8
 """A child takes about 250 MB."""
 _PROGRESS_SECONDS = 5.0
@@ -46,8 +45,8 @@ def compile_ahead(recipe: object, *, is_here: bool = True, wait: bool = False) -
         wait: return only when all are compiled.
     """
     names = set(_texts(recipe))
-    remove_stale(PACKAGE)
-    if all(map(_is_cached, signatures(names))):
+    kernels = [signature.partition("(")[0] for signature in signatures(names)]
+    if not kernels or is_stored(kernels):  # an exact check would need to import Numba
         return
     if not is_here:
         print("kernels are compiled by the first tasks, which takes some minutes once", file=sys.stderr)
@@ -94,17 +93,11 @@ def signatures(names: set[str]) -> list[str]:
     return list(dict.fromkeys(line for name, lines in sections().items() if name in names for line in lines))
 
 
-def _is_cached(signature: str) -> bool:
-    """Whether ``__pycache__`` has the kernel for any types; an exact check would need to import Numba."""
-    *folders, module, name = signature.partition("(")[0].split(".")[1:]
-    return any(PACKAGE.joinpath(*folders, "__pycache__").glob(f"{module}.{name}-*.nbi"))
-
-
 def main(names: Sequence[str]) -> None:
     """Compile the missing kernels of some sections, unless another process is already doing so."""
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):
-            file = stack.enter_context((PACKAGE / "__pycache__" / "ahead.lock").open("w"))
+            file = stack.enter_context((own_folders().writable[0] / "ahead.lock").open("w"))
             try:
                 fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:

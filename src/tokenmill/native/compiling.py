@@ -24,7 +24,7 @@ _is_child = threading.Event()
 
 
 class ForkingCache:
-    """Wraps the cache of a ``numba.njit(cache=True)`` kernel, and compiles in a child process on a miss."""
+    """Wraps the cache of a Numba kernel, and compiles in a child process on a miss."""
 
     def __init__(self, kernel: Any) -> None:
         self.kernel, self._cache = kernel, kernel._cache
