@@ -9,6 +9,7 @@ Every collective raises GangError if a rank is lost. ``to`` and ``source`` are r
 import contextlib
 import datetime
 import functools
+import pickle
 import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -84,7 +85,10 @@ class PendingCollective:
     @property
     def is_done(self) -> bool:
         """Whether ``wait`` would return at once; gloo does not report completed sends."""
-        return self.work is None or bool(self.work.is_completed())
+        if self.work is None:
+            return True
+        with _as_gang_error(self.where):
+            return bool(self.work.is_completed())
 
 
 class Store:
@@ -131,33 +135,30 @@ class Store:
             )
         self.port = int(self.handle.port)
 
-    def meet(self, rank: int, world_size: int, *, timeout_seconds: float) -> None:
-        """Wait for all ranks; on timeout, raise a GangError that names the missing ones."""
+    def count(self, key: str, amount: int = 0) -> int:
+        """Add to a counter that all ranks share, and return its value."""
+        with _as_gang_error(f"rendezvous on port {self.port}"):
+            return int(self.handle.add(key, amount))
+
+    def meet(
+        self, rank: int, world_size: int, *, timeout_seconds: float, check: Callable[[], None] = lambda: None
+    ) -> None:
+        """Wait for all ranks, calling ``check`` meanwhile; a GangError names those that do not come."""
         deadline = time.monotonic() + timeout_seconds
-        with _as_gang_error(f"rank {rank} of {world_size} at the rendezvous"):
-            self.handle.set(f"arrived/{rank}", "1")
-            missing = list(range(world_size))
-            while missing:
-                missing = [other for other in missing if not self.handle.check([f"arrived/{other}"])]
-                if missing and time.monotonic() > deadline:
-                    raise GangError(
-                        "ranks did not come to the rendezvous",
-                        where=f"rank {rank} of {world_size}",
-                        expected=f"all ranks within {timeout_seconds:g} s",
-                        got=f"missing: rank {', '.join(map(str, missing))}",
-                        fix="check the missing ranks' logs",
-                    )
-                time.sleep(0.02)
-
-
-def own_host() -> str:
-    """A name under which other nodes reach this one; 127.0.0.1 if its own name does not resolve."""
-    name = socket.gethostname()
-    try:
-        socket.getaddrinfo(name, None)
-    except OSError:
-        return "127.0.0.1"
-    return name
+        if self.count(f"arrived/{rank}", 1) == 1:
+            self.count("arrived", 1)
+        while self.count("arrived") < world_size:
+            check()
+            if time.monotonic() > deadline:
+                missing = [other for other in range(world_size) if not self.count(f"arrived/{other}")]
+                raise GangError(
+                    "ranks did not come to the rendezvous",
+                    where=f"rank {rank} of {world_size}",
+                    expected=f"all ranks within {timeout_seconds:g} s",
+                    got=f"missing: rank {', '.join(map(str, missing))}",
+                    fix="check the missing ranks' logs",
+                )
+            time.sleep(0.02)
 
 
 class World:
@@ -264,7 +265,9 @@ class World:
             if kind is None:
                 barrier(self.everyone)
         finally:
-            distributed.destroy_process_group()
+            # after an error, a broken connection must not take the place of the cause
+            with contextlib.suppress(RuntimeError) if kind else _as_gang_error(f"rank {self.rank} leaving"):
+                distributed.destroy_process_group()
 
 
 def all_reduce(tensor: Tensor, group: Group, *, operation: str = "sum") -> Tensor:
@@ -470,10 +473,11 @@ def _broadcast_async(tensor: Tensor, group: Group, source: int) -> Any:
 def _as_gang_error(where: str) -> Iterator[None]:
     try:
         yield
-    except RuntimeError as error:  # torch's DistError and its subclasses are RuntimeErrors
+    # torch's DistErrors are RuntimeErrors; an aborted gather of objects leaves bytes that are no pickle
+    except (RuntimeError, ConnectionError, TimeoutError, EOFError, pickle.UnpicklingError) as error:
         raise GangError(
             "lost contact with the other ranks",
             where=where,
-            got=str(error).splitlines()[0],
+            got=str(error).partition("\n")[0] or type(error).__name__,
             fix="check the other ranks' logs: the first error there is the cause",
         ) from error

@@ -1,0 +1,62 @@
+"""NCCL's flight recorder: the last collectives of every rank, written when a gang hangs.
+
+    JOB/flight_recorder/ATTEMPT/rank_N      read by: torchfrtrace --prefix rank_ JOB/flight_recorder/ATTEMPT
+
+torch writes the files at NCCL's timeout. The hang watchdog ends a rank long before, and asks for them through
+a named pipe that a thread of torch polls. A call from Python would hold the GIL while it queries a GPU that
+may never answer.
+"""
+
+import atexit
+import contextlib
+import os
+from pathlib import Path
+
+from tokenmill import storage
+from tokenmill.environment import set_defaults, user_variable, variable
+from tokenmill.executors.job import Task
+from tokenmill.native.folders import node_folder
+
+__all__ = ["request_flight_record", "start_flight_recorder"]
+
+_NUM_COLLECTIVES = 2000
+_PIPE = "TORCH_NCCL_DEBUG_INFO_PIPE_FILE"
+_FILE = "TORCH_FR_DUMP_TEMP_FILE"
+_SIZE = "TORCH_FR_BUFFER_SIZE"
+_FORMER_NAMES = {_FILE: "TORCH_NCCL_DEBUG_INFO_TEMP_FILE", _SIZE: "TORCH_NCCL_TRACE_BUFFER_SIZE"}
+"""torch reads these too, but prefers the new names."""
+
+
+def start_flight_recorder(task: Task) -> None:
+    """Set the variables that the user has left open; NCCL's process group must not exist yet."""
+    values = {_SIZE: str(_NUM_COLLECTIVES), "TORCH_NCCL_DUMP_ON_TIMEOUT": "1"}
+    values[_PIPE] = str(node_folder() / f"flight-{os.getpid()}-")
+    if storage.is_local(task.job_url):
+        folder = storage.local_path(task.job_url).absolute() / "flight_recorder" / task.attempt
+        folder.mkdir(parents=True, exist_ok=True)
+        values[_FILE] = str(folder / "rank_")
+        values["TORCH_FR_DUMP_DYNAMIC_FILE_NAME"] = "1"  # else a process keeps the folder of its first job
+    former = {name for name, old in _FORMER_NAMES.items() if variable(old)}
+    set_defaults({name: value for name, value in values.items() if name not in former})
+    if not user_variable(_PIPE):
+        atexit.register(_pipe_of(task).unlink, missing_ok=True)
+
+
+def request_flight_record(task: Task) -> None:
+    """Ask torch to write this rank's record, which takes about a second; never waits."""
+    if not variable(_PIPE):
+        return
+    with contextlib.suppress(OSError):  # nothing reads the pipe: this rank does not use NCCL
+        descriptor = os.open(_pipe_of(task), os.O_WRONLY | os.O_NONBLOCK)
+        try:
+            os.write(descriptor, b"1\n")
+        finally:
+            os.close(descriptor)
+        place = variable(_FILE) or variable(_FORMER_NAMES[_FILE])
+        task.log.info(
+            "NCCL's flight recorder writes to %s", f"{place}{task.rank}" if place else "torch's cache"
+        )
+
+
+def _pipe_of(task: Task) -> Path:
+    return Path(f"{variable(_PIPE)}{task.rank}.pipe")

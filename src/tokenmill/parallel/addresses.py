@@ -1,0 +1,123 @@
+"""Network addresses of this node, and the search for those of another node that it reaches.
+
+Host names are not used: Debian and Ubuntu resolve a node's own name to 127.0.1.1, and SLURM needs no name to
+resolve on other nodes, since it has NodeAddr.
+"""
+
+import contextlib
+import ctypes
+import ipaddress
+import os
+import queue
+import socket
+import threading
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+__all__ = ["Address", "Route", "find_routes", "list_addresses"]
+
+_IS_RUNNING = 0x1 | 0x40
+"""IFF_UP and IFF_RUNNING of netdevice(7): a port without a link has only the first."""
+_ADDRESS_BYTES: dict[int, tuple[int, int]] = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}
+"""Family -> offset and length of the address in its ``sockaddr``."""
+_CONNECT_SECONDS = 5.0
+_GRACE_SECONDS = 0.5
+"""Time that the other addresses get once one has answered; a firewall may drop their packets."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Address:
+    """An IP address of this node."""
+
+    interface: str
+    ip: str
+
+    @property
+    def is_loopback(self) -> bool:
+        """Whether only this node reaches it."""
+        return ipaddress.ip_address(self.ip).is_loopback
+
+    def __str__(self) -> str:
+        return f"{self.ip} ({self.interface})"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Route:
+    """Result of one attempt to connect."""
+
+    target: str
+    """IP address of the other node."""
+    source: str = ""
+    """IP address from which this node reached it; empty if it did not."""
+    problem: str = ""
+
+
+class _Entry(ctypes.Structure):
+    """The first fields of ``struct ifaddrs``, from getifaddrs(3)."""
+
+    _fields_ = (
+        ("next", ctypes.c_void_p),
+        ("name", ctypes.c_char_p),
+        ("flags", ctypes.c_uint),
+        ("address", ctypes.c_void_p),
+    )
+
+
+def list_addresses() -> list[Address]:
+    """Addresses of the interfaces that have a link: first that of the node's name, IPv4 before IPv6."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    first = ctypes.c_void_p()
+    if libc.getifaddrs(ctypes.byref(first)):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    found = []
+    at = first.value
+    while at:
+        entry = _Entry.from_address(at)
+        if entry.flags & _IS_RUNNING == _IS_RUNNING and (ip := _read_ip(entry.address)):
+            found.append(Address(interface=os.fsdecode(entry.name), ip=ip))
+        at = entry.next
+    libc.freeifaddrs(first)
+    named = _resolve_own_name()
+    return sorted(found, key=lambda address: (":" in address.ip, address.ip not in named))
+
+
+def _read_ip(sockaddr: int | None) -> str:
+    """IP address in a ``sockaddr``; empty for other families, and for IPv6 that needs a scope."""
+    if not sockaddr or (family := ctypes.c_ushort.from_address(sockaddr).value) not in _ADDRESS_BYTES:
+        return ""
+    offset, length = _ADDRESS_BYTES[family]
+    ip = ipaddress.ip_address(ctypes.string_at(sockaddr + offset, length))
+    return "" if family == socket.AF_INET6 and ip.is_link_local else str(ip)
+
+
+def _resolve_own_name() -> set[str]:
+    with contextlib.suppress(OSError):
+        return {str(row[4][0]) for row in socket.getaddrinfo(socket.gethostname(), None)}
+    return set()
+
+
+def find_routes(targets: Sequence[str], port: int) -> list[Route]:
+    """Try to connect to a port at all addresses at once; returns a result for each, in their order."""
+    answers = queue.SimpleQueue[Route]()
+    for target in targets:
+        threading.Thread(
+            target=lambda ip: answers.put(_connect(ip, port)), args=[target], daemon=True
+        ).start()
+    routes = {target: Route(target=target, problem="no answer") for target in targets}
+    deadline = time.monotonic() + _CONNECT_SECONDS
+    with contextlib.suppress(queue.Empty):
+        for _ in targets:
+            route = answers.get(timeout=max(0.0, deadline - time.monotonic()))
+            routes[route.target] = route
+            if route.source:
+                deadline = min(deadline, time.monotonic() + _GRACE_SECONDS)
+    return list(routes.values())
+
+
+def _connect(target: str, port: int) -> Route:
+    try:
+        with socket.create_connection((target, port), _CONNECT_SECONDS) as connection:
+            return Route(target=target, source=connection.getsockname()[0])
+    except OSError as error:
+        return Route(target=target, problem=error.strerror or "no answer")
