@@ -7,21 +7,26 @@ brings its own tokenizer, as the input ``reward_tokenizer``. So is the model of 
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
 from tokenmill.config import Place
 from tokenmill.errors import ConfigError
+from tokenmill.executors.inputs.downloads import MODEL_INPUTS, TOKENIZER_INPUTS
 from tokenmill.executors.inputs.finder import HOME
+from tokenmill.executors.inputs.listing import list_input
 from tokenmill.executors.inputs.model_names import path_or_hub
+from tokenmill.executors.job import Recipe, Resources
+from tokenmill.models.import_memory import estimate_import_bytes
 from tokenmill.tokens.given import replacing_inputs
 
 _ENTRY = "tokenmill.training.checkpointing.pretrained.run_import"
 _ENCODER_ENTRY = "tokenmill.data.trained.encoder_files.run_import"
 _WEIGHTS = (".safetensors", ".bin")
-_MODELS = ("checkpoint", "reference", "teacher", "reward_model")
-"""Inputs of a job that hold a model."""
-_NAMED = (*_MODELS, "model", "tokenizer", "reward_tokenizer")
+_MODELS = tuple(key for key in MODEL_INPUTS if key != "model")
+"""Inputs of a job that hold a checkpoint."""
+_NAMED = (*MODEL_INPUTS, *TOKENIZER_INPUTS)
 """Inputs of a job that may be given by their name on the Hub."""
 _TOKENIZERS = ("/tokenizer.json", "/tokenizer.model")
 Jobs = Mapping[str, Mapping[str, Any]]
@@ -93,6 +98,20 @@ def with_imports(jobs: Jobs, inputs: Inputs) -> tuple[dict[str, Mapping[str, Any
             if not any(reference in _inputs_of(job).values() for job in new_jobs.values()):
                 del new_inputs[reference]
     return new_jobs, new_inputs
+
+
+def with_import_memory(recipe: Recipe) -> Recipe:
+    """Recipe whose imports ask for the memory that their models need, unless it names an amount."""
+    jobs = []
+    for job in recipe.jobs:
+        texts = recipe.inputs.get(job.inputs.get("model", ""), ())
+        is_open = job.entry == _ENTRY and job.resources.memory_bytes == Resources.memory_bytes
+        paths = [text for text in texts if is_open and text not in recipe.results]
+        files = [file for path in paths for file in list_input(path)]
+        needed = estimate_import_bytes(files, job.config["shard_bytes"]) if files else 0
+        memory = max(job.resources.memory_bytes, min(needed, job.resources.max_memory_bytes or needed))
+        jobs.append(replace(job, resources=replace(job.resources, memory_bytes=memory)))
+    return replace(recipe, jobs=tuple(jobs))
 
 
 def with_encoders(jobs: Jobs, inputs: Inputs) -> tuple[dict[str, Mapping[str, Any]], dict[str, Any]]:

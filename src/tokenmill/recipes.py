@@ -26,12 +26,13 @@ from tokenmill.evaluation.benchmarks_config import BenchmarksConfig
 from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.budget import BudgetSplit
 from tokenmill.executors.inputs.finder import InputFinder, check_files, input_url, is_bare_name
+from tokenmill.executors.inputs.task_limit import with_task_limits
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.named_files import find, is_path, named_files
 from tokenmill.executors.ports import Ports, check_port, ports_of
 from tokenmill.executors.sizes import leave_open
 from tokenmill.executors.workload import workload_of
-from tokenmill.external_models import with_encoders, with_hub_names, with_imports
+from tokenmill.external_models import with_encoders, with_hub_names, with_import_memory, with_imports
 from tokenmill.tokens import given
 
 __all__ = [
@@ -140,6 +141,7 @@ def recipe_of_values(
         name=recipe.name, inputs=inputs, jobs=ordered, secrets=recipe.secrets, results=finder.results
     )
     check_prompts(loaded)
+    loaded = with_task_limits(with_import_memory(loaded)) if need_inputs else loaded
     return dataclasses.replace(loaded, budget=split)
 
 

@@ -5,7 +5,7 @@
     what is written:  logs, records, reports, messages ──Redactor──> ***
 
 A process knows a secret if the run names its file, or if it is in an environment variable with a secret-like
-name (``secret_values``). The outputs of an entry are not redacted.
+name or in the credentials of a URL (``secret_values``). The outputs of an entry are not redacted.
 
 >>> Redactor(["hunter2-hunter2"]).text("login with hunter2-hunter2 failed")
 'login with *** failed'
@@ -20,10 +20,11 @@ import re
 import stat
 from collections.abc import Iterable, Mapping
 from typing import Any, TextIO
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError
+from tokenmill.native.folders import user_cache
 
 HIDDEN = "***"
 """Replacement for a secret."""
@@ -34,6 +35,8 @@ _MIN_LINE_CHARS = 16
 """Length from which a line of a multi-line secret (a private key) is redacted by itself."""
 _SECRET_NAME = re.compile(r"TOKEN(?!MILL|IZER)|SECRET|PASSW|CREDENTIAL|KEY", re.IGNORECASE)
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_SHELL_FOLDER = "shell-secrets"
+_log = logging.getLogger("tokenmill.worker")
 
 
 class Redactor:
@@ -108,11 +111,59 @@ def secret_values(environment: Mapping[str, str]) -> list[str]:
     >>> secret_values({"HF_TOKEN": "hf_0123456789", "HF_TOKEN_PATH": "/etc/passwd", "TOKENIZERS": "parallel"})
     ['hf_0123456789']
     """
-    return [
+    values = [
         value
         for name, value in environment.items()
         if _SECRET_NAME.search(name) and len(value) >= _MIN_VARIABLE_CHARS and not os.path.exists(value)
     ]
+    for name, value in environment.items():
+        credentials = credentials_in(name, value)
+        if password := credentials.partition(":")[2]:
+            values += [f"{credentials}@", unquote(credentials) + "@"]
+            values += [password, unquote(password)] if len(password) >= _MIN_VARIABLE_CHARS else []
+    return values
+
+
+def credentials_in(name: str, value: str) -> str:
+    """The part of a variable's URL before ``@``; empty if it has none. A proxy's URL needs no scheme.
+
+    >>> credentials_in("https_proxy", "me:p@ss@proxy:3128"), credentials_in("HF_ENDPOINT", "https://hub/a@b")
+    ('me:p@ss', '')
+    """
+    is_proxy = name.lower().endswith("_proxy")
+    match = re.match(r"(?:[\w+]+://)?(.+)@" if is_proxy else r"[\w+]+://([^/\s]+)@", value)
+    return match[1] if match else ""
+
+
+def store_from_shell(name: str, value: str) -> str:
+    """Path of a private file in the user's cache with the value of a variable; equal values share one.
+
+    Raises:
+        ConfigError: it cannot be written.
+    """
+    folder = user_cache() / _SHELL_FOLDER / str(os.getuid())
+    try:
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        folder.mkdir(mode=0o700, exist_ok=True)
+        for path in sorted(folder.glob(f"{name}-*")):
+            if known_values({name: str(path)}) == [value.rstrip("\r\n")]:
+                return str(path)
+        path = folder / f"{name}-{os.urandom(4).hex()}"  # runs record the path, so it is no hash of the value
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as file:
+            file.write(value)
+    except OSError as error:
+        raise ConfigError(
+            f"{name} of your shell cannot be stored for the tasks",
+            where=str(folder),
+            got=error.strerror or type(error).__name__,
+            fix=f"export XDG_CACHE_HOME=FOLDER, or secrets: {{{name}: FILE}} in the site's file",
+        ) from error
+    return str(path)
+
+
+def is_from_shell(path: str) -> bool:
+    """Whether ``store_from_shell`` wrote the file of a secret."""
+    return path.split("/")[-3:-2] == [_SHELL_FOLDER]
 
 
 def check_variables(variables: Mapping[str, str], where: str) -> None:
@@ -129,10 +180,19 @@ def check_variables(variables: Mapping[str, str], where: str) -> None:
 def load(files: Mapping[str, str]) -> dict[str, str]:
     """Read secrets: variable -> value, from variable -> local file.
 
+    A secret from the user's shell that is out of reach is left out with a warning: few jobs need it.
+
     Raises:
         ConfigError: a file is missing, empty, or readable by others.
     """
-    return {name: _read(name, path) for name, path in files.items()}
+    values = {}
+    for name, path in files.items():
+        if is_from_shell(path) and not os.access(path, os.R_OK):
+            fix = f"secrets: {{{name}: FILE}} in the site's file names a file that it can"
+            _log.warning("%s is not set, since this node cannot read %s; %s", name, path, fix)
+        else:
+            values[name] = _read(name, path)
+    return values
 
 
 def check(files: Mapping[str, str], *, must_exist: bool = True) -> None:
@@ -153,7 +213,7 @@ def check(files: Mapping[str, str], *, must_exist: bool = True) -> None:
                 expected="letters, digits and _",
                 got=repr(name),
             )
-        if must_exist or os.path.exists(path):
+        if os.access(path, os.R_OK) if is_from_shell(path) else must_exist or os.path.exists(path):
             _read(name, path)
 
 

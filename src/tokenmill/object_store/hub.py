@@ -7,6 +7,7 @@ seconds.
 Source: huggingface.co/docs/hub/api.
 """
 
+import glob
 import json
 import os
 import queue
@@ -20,17 +21,30 @@ from urllib.parse import quote, unquote
 from fsspec.utils import glob_translate
 
 from tokenmill.errors import InputError, MissingExtraError, NetworkError
+from tokenmill.object_store import hub_cache
 from tokenmill.object_store.names import FileInfo
 from tokenmill.object_store.web import WebFile
 from tokenmill.object_store.web_client import Access, Refusal, WebClient
 
-__all__ = ["HubPath", "HubStore", "cached_model", "download_model", "find_model", "fixed_folder"]
+__all__ = [
+    "HubPath",
+    "HubStore",
+    "cached_file",
+    "cached_model",
+    "download_commit",
+    "download_model",
+    "find_model",
+    "fixed_folder",
+    "is_offline",
+    "needed_files",
+]
 
 _URL = re.compile(r"hf://(datasets/)?([^/@]+/[^/@]+)(?:@(refs/(?:convert|pr)/[^/]+|[^/]+))?(?:/(.*))?")
 _NEXT_PAGE = re.compile(r'<([^>]+)>\s*;\s*rel="next"')
-_LOGIN = "hf auth login, or export HF_TOKEN=TOKEN (on SLURM, secrets: {HF_TOKEN: FILE} in the site's file)"
+_LOGIN = "hf auth login, or export HF_TOKEN=TOKEN (or secrets: {HF_TOKEN: FILE} in the site's file)"
 _LOOKUP_SECONDS = 5.0
 _WEIGHTS = (".safetensors", ".bin", ".gguf")
+_SMALL_FILES = (".json", ".model", ".jinja", ".txt", "README.md")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,31 +96,28 @@ def fixed_folder(pattern: str) -> str:
 
 
 class HubStore:
-    """Files behind ``hf://``.
+    """Files behind ``hf://``. With ``HF_HUB_OFFLINE``, whatever needs a request raises ``InputError``.
 
     Raises:
         MissingExtraError: ``huggingface_hub`` is not installed.
-        InputError: it is set to work offline.
     """
 
     def __init__(self, client: WebClient) -> None:
         self._library = _library()
-        if self._library.constants.HF_HUB_OFFLINE:
-            fix = "unset it; for nodes without internet, first tokenmill fetch SOURCE FOLDER"
-            raise InputError("the Hub may not be asked", where="HF_HUB_OFFLINE", fix=fix)
         self._client = client
         self._endpoint: str = self._library.constants.ENDPOINT.rstrip("/")
         self._access = Access(headers=self._headers, error=self._error)
 
     def file(self, url: str) -> WebFile:
         """The file of a URL."""
+        _refuse_offline()
         address = f"{self._endpoint}/{_route(HubPath.of(url), 'resolve')}"
         return WebFile(self._client, url, address, self._access)
 
     def at_commit(self, url: str) -> str:
         """A URL with the commit that its revision names now."""
         place = HubPath.of(url)
-        if re.fullmatch("[0-9a-f]{40}", place.revision):
+        if hub_cache.is_commit(place.revision):
             return place.url
         info, _ = self._api(self._api_address(replace(place, path=""), "revision"), url)
         return replace(place, revision=info["sha"]).url
@@ -138,6 +149,9 @@ class HubStore:
 
     def _sizes_below(self, folder: HubPath) -> dict[str, int]:
         """Path -> bytes of the files below a folder; none if it is no folder."""
+        if (listing := self._listing(folder)) is not None:
+            prefix = f"{folder.path}/" if folder.path else ""
+            return {path: size for path, size in listing.items() if path.startswith(prefix)}
         address = self._api_address(folder, "tree") + "?recursive=true"
         sizes: dict[str, int] = {}
         while address:
@@ -150,7 +164,12 @@ class HubStore:
             sizes |= {row["path"]: int(row["size"]) for row in rows if row["type"] == "file"}
         return sizes
 
+    def _listing(self, place: HubPath) -> dict[str, int] | None:
+        return hub_cache.read_listing(self._library, place.repository, place.revision)
+
     def _size_of_file(self, place: HubPath) -> dict[str, int]:
+        if (listing := self._listing(place)) is not None:
+            return {place.path: listing[place.path]} if place.path in listing else {}
         try:
             return {place.path: self.file(place.url).state().num_bytes} if place.path else {}
         except FileNotFoundError:
@@ -161,6 +180,7 @@ class HubStore:
 
     def _api(self, address: str, url: str) -> tuple[Any, str]:
         """Value of a response, and the address of its next page, if any."""
+        _refuse_offline()
         body, headers = self._client.read(address, self._access, url)
         try:
             value = json.loads(body)
@@ -203,6 +223,17 @@ class HubStore:
         return InputError(what, where=refusal.url, got=got, fix=fix)
 
 
+def is_offline() -> bool:
+    """Whether ``HF_HUB_OFFLINE`` forbids requests."""
+    return bool(_library().constants.HF_HUB_OFFLINE)
+
+
+def _refuse_offline() -> None:
+    if is_offline():
+        fix = "unset it; for nodes without internet, first tokenmill fetch SOURCE FOLDER"
+        raise InputError("the Hub may not be asked", where="HF_HUB_OFFLINE", fix=fix)
+
+
 class _OneTry(WebClient):
     """A client that repeats no request."""
 
@@ -218,7 +249,7 @@ def find_model(name: str, revision: str = "") -> str:
         MissingExtraError: ``huggingface_hub`` is not installed.
         NetworkError: the Hub is out of reach; ``got`` continues the words "the Hub".
     """
-    if _library().constants.HF_HUB_OFFLINE:
+    if is_offline():
         raise NetworkError("the Hub may not be asked", got="was not asked: HF_HUB_OFFLINE is set")
     store, answers = HubStore(_OneTry()), queue.SimpleQueue[str | Exception]()
 
@@ -269,14 +300,57 @@ def download_model(url: str, files: Sequence[str]) -> str:
         fix = f"name one file: {place.repository}/{ggufs[0]}" if ggufs else "check the name"
         raise InputError("not one model", where=url, got=", ".join(paths[:8]) or "no files", fix=fix)
     wanted = [path for path in paths if path.endswith((weights, ".json", ".model", ".jinja"))]
+    return os.path.join(_download(place, wanted), place.path).rstrip("/")
+
+
+def needed_files(files: Sequence[FileInfo], *, has_weights: bool) -> list[FileInfo]:
+    """The files of a listing that a model or a tokenizer is read from: its top folder, one kind of weights."""
+    depth = min((file.url.count("/") for file in files), default=0)
+    top = [file for file in files if file.url.count("/") == depth]
+    weights = next((end for end in _WEIGHTS if any(file.url.endswith(end) for file in top)), ".gguf")
+    small = [file for file in top if file.url.endswith(_SMALL_FILES)]
+    large = [file for file in top if file.url.endswith(weights)]
+    if weights == ".gguf" and len({re.sub(r"-\d{5}-of-\d{5}", "", file.url) for file in large}) > 1:
+        return small  # several models: the import refuses them, and a tokenizer has files of its own
+    return top if len(top) == 1 else small + (large if has_weights or not small else [])
+
+
+def download_commit(client: WebClient, urls: Sequence[str]) -> None:
+    """Store files of one commit of a model and its listing, after which reading them needs no request.
+
+    Raises:
+        InputError: the download fails.
+    """
+    if not urls:
+        return
+    root = replace(HubPath.of(urls[0]), path="")
+    if missing := [HubPath.of(url).path for url in urls if not cached_file(url)]:
+        _download(root, missing)
+    if hub_cache.read_listing(_library(), root.repository, root.revision) is None:
+        sizes = {HubPath.of(file.url).path: file.num_bytes for file in HubStore(client).find(root.url)}
+        hub_cache.write_listing(_library(), root.repository, root.revision, sizes)
+
+
+def cached_file(url: str) -> str:
+    """Local path of a file of a model's commit; empty if it was not downloaded."""
+    place = HubPath.of(url)
+    return hub_cache.find_cached_file(_library(), place.repository, place.revision, place.path)
+
+
+def _download(place: HubPath, paths: Sequence[str]) -> str:
+    """Download files of a repository; returns the folder of its snapshot."""
+    patterns = [glob.escape(path) for path in paths]
     try:
-        folder = _library().snapshot_download(
-            place.repository, revision=place.revision or None, allow_patterns=wanted
+        return str(
+            _library().snapshot_download(
+                place.repository, revision=place.revision or None, allow_patterns=patterns
+            )
         )
-    except OSError as error:  # the library's errors of HTTP are among these
+    except Exception as error:  # the errors of the library's HTTP clients have no common base
         fix = f"the same command continues; for a gated model, accept its terms and {_LOGIN}"
-        raise InputError("the model cannot be downloaded", where=url, got=str(error), fix=fix) from error
-    return os.path.join(folder, place.path).rstrip("/")
+        raise InputError(
+            "the model cannot be downloaded", where=place.url, got=str(error), fix=fix
+        ) from error
 
 
 def _library() -> Any:

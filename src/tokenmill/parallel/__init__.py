@@ -2,6 +2,8 @@
 
     mesh            rank ◄──► (pp, dp, cp, tp); ep is within dp × cp
       │ lists of ranks
+    addresses       network addresses of this node, and routes to another
+    gpu_check       the device of a task, and the test of its GPU
     collectives     groups and their collectives; the only module that calls torch.distributed
       │ groups
     layout                one rank's groups, and the placement of its parameter shards

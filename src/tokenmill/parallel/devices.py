@@ -4,7 +4,15 @@ import torch
 
 from tokenmill.errors import ConfigError
 
-__all__ = ["DTYPES", "choose_device", "choose_dtype", "cpu_has_bfloat16", "describe", "dtype_name"]
+__all__ = [
+    "DTYPES",
+    "choose_device",
+    "choose_dtype",
+    "cpu_has_bfloat16",
+    "describe",
+    "dtype_name",
+    "install_command",
+]
 
 DTYPES = {"float64": torch.float64, "float32": torch.float32, "bfloat16": torch.bfloat16}
 _AMPERE = 8
@@ -34,11 +42,23 @@ def choose_device(name: str, local_rank: int) -> torch.device:
             "no such device",
             where="device",
             expected="auto or cpu" if name == "cuda" else "auto, cpu or cuda",
-            got=f"{name}, with {num_gpus} GPUs visible",
+            got=f"{name}, with {num_gpus} GPUs visible to torch {torch.__version__}",
+            fix="" if num_gpus else _fix_without_gpu(),
         )
     device = torch.device("cuda", indices[name])
     torch.cuda.set_device(device)
     return device
+
+
+def _fix_without_gpu() -> str:
+    return f"if nvidia-smi lists a GPU, install a torch that its driver supports: {install_command()}"
+
+
+def install_command() -> str:
+    """Command that installs this torch for CUDA 12, which drivers from 525 on support, and V100s too."""
+    # with the suffix, since pip takes any installed build of the same version for the right one
+    version = str(torch.__version__).partition("+")[0]
+    return f"pip install torch=={version}+cu126 --index-url https://download.pytorch.org/whl/cu126"
 
 
 def choose_dtype(name: str, device: torch.device) -> torch.dtype:

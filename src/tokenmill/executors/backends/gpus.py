@@ -24,7 +24,16 @@ from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.worker import VISIBLE_GPUS, variables
 
-__all__ = ["GpuIds", "GpuPool", "SharesGpus", "gpus_of", "share", "visible_gpus", "warn_of_shortage"]
+__all__ = [
+    "GpuIds",
+    "GpuPool",
+    "SharesGpus",
+    "gpus_of",
+    "share",
+    "visible_gpus",
+    "warn_of_shortage",
+    "were_gpus_given",
+]
 
 GpuIds = tuple[str, ...]
 """Entries of ``CUDA_VISIBLE_DEVICES``: indices or UUIDs."""
@@ -48,6 +57,12 @@ def visible_gpus() -> GpuIds:
         lambda entry: entry.isdecimal() or entry.startswith(("GPU-", "MIG-")), entries
     )
     return tuple(dict.fromkeys(valid))
+
+
+def were_gpus_given() -> bool:
+    """Whether SLURM has allocated GPUs to this process or it sees some, even if it cannot use them."""
+    allocated = ("SLURM_STEP_GPUS", "SLURM_JOB_GPUS")
+    return any(map(variables().get, allocated)) or bool(visible_gpus())
 
 
 @functools.cache

@@ -14,7 +14,7 @@ from urllib.parse import quote
 from tokenmill import paths, storage, values
 from tokenmill.errors import FormatError, InputError, StorageError
 
-__all__ = ["SCHEME", "dump_paths_url", "is_paths_file", "listed_urls", "on_set_mirror"]
+__all__ = ["SCHEME", "dump_paths_url", "is_on_public_server", "is_paths_file", "listed_urls", "on_set_mirror"]
 
 SCHEME = "commoncrawl://"
 _MIRROR = "https://data.commoncrawl.org"
@@ -42,6 +42,11 @@ _WEEKS = {
 def is_paths_file(url: str) -> bool:
     """Whether a URL names one file that lists others."""
     return paths.plain_url(url).endswith((".paths", ".paths.gz")) and "*" not in url
+
+
+def is_on_public_server(url: str) -> bool:
+    """Whether a file comes from Common Crawl's own web server, not from a mirror or from S3."""
+    return storage.is_web(url) and url.split("/")[2] == _MIRROR.split("/")[2]
 
 
 def dump_paths_url(name: str) -> str:

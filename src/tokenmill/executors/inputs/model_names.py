@@ -18,6 +18,7 @@ def path_or_hub(text: str, *, where: str = "", missing: str = "no model here") -
     """A text as it is, unless it is no path that exists and has the form of a name on the Hub.
 
     Such a name becomes ``hf://OWNER/NAME``; if the Hub cannot be asked, the folder in its client's cache.
+    With ``HF_HUB_OFFLINE``, so does that URL.
 
     >>> path_or_hub("./team/llama"), path_or_hub("team/llama.gguf"), path_or_hub("runs/a:train.checkpoint")
     ('./team/llama', 'team/llama.gguf', 'runs/a:train.checkpoint')
@@ -30,6 +31,8 @@ def path_or_hub(text: str, *, where: str = "", missing: str = "no model here") -
     Raises:
         InputError: the name is in neither place.
     """
+    if storage.is_hub(text) and not text.startswith("hf://datasets/"):
+        return _cached_if_offline(text)
     match = _NAME.fullmatch(text)
     if match is None or match[1].endswith(_FILES) or os.path.lexists(text):
         return text
@@ -55,6 +58,15 @@ def path_or_hub(text: str, *, where: str = "", missing: str = "no model here") -
         got=f"no such path, and the Hub {answer}",
         fix=f"check the path; {fix}",
     )
+
+
+def _cached_if_offline(url: str) -> str:
+    from tokenmill.object_store import hub
+
+    if not hub.is_offline():
+        return url
+    place = hub.HubPath.of(url)
+    return hub.cached_model(place.repository, place.revision, place.path) or url
 
 
 def downloaded(url: str) -> str:

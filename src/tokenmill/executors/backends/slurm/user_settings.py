@@ -1,0 +1,70 @@
+"""The user's cache, Hub and proxy settings, which jobs get without being named in the site's file.
+
+    a plain value                     ──▶ ``Site.environment`` ──▶ sbatch, the container and its mounts
+    a token, a URL with credentials   ──▶ a private file in the user's cache ──▶ the run's secrets
+
+Secrets stay out of the run folder, which colleagues read and which gets copied.
+"""
+
+import os
+from collections.abc import Mapping
+from dataclasses import replace
+
+from tokenmill.environment import set_defaults, user_variable
+from tokenmill.executors import secrets
+from tokenmill.executors.backends.slurm.site import Site
+
+__all__ = ["with_user_secrets", "with_user_settings"]
+
+_TOKENS = ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN")
+_PROXIES = ("http_proxy", "https_proxy", "all_proxy", "no_proxy")
+_NAMES = (
+    *("XDG_CACHE_HOME", "NUMBA_CACHE_DIR", "TRITON_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR", "CUDA_CACHE_PATH"),
+    *("HF_HOME", "HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "HF_ASSETS_CACHE", "HF_XET_CACHE"),
+    *("HF_DATASETS_CACHE", "HF_TOKEN_PATH", "HF_ENDPOINT", "HF_HUB_OFFLINE", "HF_HUB_DISABLE_XET"),
+    *("HF_HUB_DISABLE_IMPLICIT_TOKEN", "HF_HUB_DOWNLOAD_TIMEOUT", "HF_HUB_ETAG_TIMEOUT"),
+    *("SSL_CERT_FILE", "SSL_CERT_DIR", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"),
+    *("FSSPEC_WEB_DEADLINE_SECONDS", "FSSPEC_COMMONCRAWL_MIRROR"),
+    *_PROXIES,
+    *map(str.upper, _PROXIES),
+    *_TOKENS,
+)
+
+
+def _of_shell(site: Site) -> dict[str, str]:
+    """The settings that this process has, except those that the site sets itself, in either case."""
+    decided = {name.lower() for name in (*site.variables, *site.secrets)}
+    return {
+        name: user_variable(name) for name in _NAMES if user_variable(name) and name.lower() not in decided
+    }
+
+
+def _is_secret(name: str, value: str) -> bool:
+    return name in _TOKENS or bool(secrets.credentials_in(name, value))
+
+
+def with_user_settings(site: Site) -> Site:
+    """The site, with the user's settings among the variables that it passes on, unless they are secrets."""
+    settings = _of_shell(site)
+    hidden = {name for name, value in settings.items() if _is_secret(name, value)}
+    names = dict.fromkeys((*site.environment, *settings))
+    return replace(site, environment=tuple(name for name in names if name not in hidden))
+
+
+def with_user_secrets(files: Mapping[str, str], site: Site) -> dict[str, str]:
+    """A run's secrets with those among the user's settings; files that the recipe or the site names win.
+
+    Settings that an earlier command has stored are put into this process's environment, where a driver that
+    is a job needs them.
+
+    Raises:
+        ConfigError: a secret cannot be stored.
+    """
+    named = {name for name, path in files.items() if not secrets.is_from_shell(path)}
+    merged = dict(files)
+    for name, value in _of_shell(site).items():
+        if _is_secret(name, value) and name not in named:
+            merged[name] = secrets.store_from_shell(name, value)
+    readable = {name: path for name, path in merged.items() if name in _NAMES and os.access(path, os.R_OK)}
+    set_defaults(secrets.load(readable))
+    return merged

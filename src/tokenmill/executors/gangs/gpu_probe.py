@@ -1,0 +1,100 @@
+"""Queries NVML for faults of some GPUs: ``python gpu_probe.py INDEX...``, with CUDA's indices.
+
+This file runs as a script, without the package: a call into a broken driver may never return, and a process
+that has initialised CUDA can no longer fork or choose its GPUs. It prints a line of JSON before every call,
+and one for every fault. The constants are those of nvml.h and cuda.h.
+"""
+
+import contextlib
+import ctypes
+import json
+import sys
+from collections.abc import Iterator, Sequence
+
+__all__: list[str] = []
+
+_NVML_FAULTS = {
+    8: "its power cables are not attached (NVML_ERROR_INSUFFICIENT_POWER)",
+    10: "it does not answer (NVML_ERROR_TIMEOUT)",
+    11: "its interrupts do not arrive (NVML_ERROR_IRQ_ISSUE)",
+    15: "it has fallen off the bus (NVML_ERROR_GPU_IS_LOST)",
+    16: "it needs a reset (NVML_ERROR_RESET_REQUIRED)",
+}
+"""Any other error, such as an unsupported query, is no evidence against a GPU."""
+_CUDA_FAULTS = {
+    214: "it has an uncorrectable ECC error (CUDA_ERROR_ECC_UNCORRECTABLE)",
+    802: "its NVLink fabric is not ready (CUDA_ERROR_SYSTEM_NOT_READY)",
+}
+_UNKNOWN_ERROR = 999
+_UNCORRECTED = 1
+_VOLATILE = 0
+"""Counted since the driver was loaded; the aggregate count includes errors that were repaired."""
+_BUFFER_BYTES = 96
+
+
+def _report(**values: str) -> None:
+    print(json.dumps(values), flush=True)
+
+
+def _call(library: ctypes.CDLL, name: str, *arguments: object) -> int:
+    """Status of a call; -1 if the driver is older than the function."""
+    _report(call=name)
+    function = getattr(library, name, None)
+    return -1 if function is None else int(function(*arguments))
+
+
+def _find_bus_ids(cuda: ctypes.CDLL, indices: Sequence[int]) -> Iterator[bytes]:
+    """PCI addresses of CUDA's devices: NVML numbers them otherwise, and ignores CUDA_VISIBLE_DEVICES."""
+    count = ctypes.c_int()
+    status = _call(cuda, "cuInit", 0) or _call(cuda, "cuDeviceGetCount", ctypes.byref(count))
+    if status in _CUDA_FAULTS:
+        _report(fault=f"a GPU: {_CUDA_FAULTS[status]}")
+    for index in sorted({index % count.value for index in indices} if count.value else ()):
+        device = ctypes.c_int()
+        bus_id = ctypes.create_string_buffer(_BUFFER_BYTES)
+        status = _call(cuda, "cuDeviceGet", ctypes.byref(device), index)
+        if not (status or _call(cuda, "cuDeviceGetPCIBusId", bus_id, _BUFFER_BYTES, device)):
+            yield bus_id.value
+
+
+def _find_faults(nvml: ctypes.CDLL, bus_id: bytes) -> Iterator[str]:
+    handle = ctypes.c_void_p()
+    if status := _call(nvml, "nvmlDeviceGetHandleByPciBusId_v2", bus_id, ctypes.byref(handle)):
+        if status in (*_NVML_FAULTS, _UNKNOWN_ERROR):
+            yield _NVML_FAULTS.get(status, "it cannot be opened (NVML_ERROR_UNKNOWN)")
+        return
+    errors = ctypes.c_ulonglong()
+    status = _call(nvml, "nvmlDeviceGetTotalEccErrors", handle, _UNCORRECTED, _VOLATILE, ctypes.byref(errors))
+    if status in _NVML_FAULTS:
+        yield _NVML_FAULTS[status]
+        return
+    if not status and errors.value:
+        yield f"uncorrectable ECC errors since its last reset: {errors.value}"
+    rows = [ctypes.c_uint() for _ in range(4)]
+    status = _call(nvml, "nvmlDeviceGetRemappedRows", handle, *map(ctypes.byref, rows))
+    _, _, is_pending, has_failed = (not status and row.value for row in rows)
+    if status in _NVML_FAULTS:
+        yield _NVML_FAULTS[status]
+    if is_pending:
+        yield "a remapping of bad memory rows waits for a reset"
+    if has_failed:
+        yield "a remapping of bad memory rows has failed"
+
+
+def _main(indices: Sequence[int]) -> None:
+    with contextlib.suppress(OSError):  # no NVIDIA driver, or a container without NVML
+        nvml = ctypes.CDLL("libnvidia-ml.so.1")
+        if status := _call(nvml, "nvmlInit_v2"):
+            if status in _NVML_FAULTS:
+                _report(fault=f"a GPU: {_NVML_FAULTS[status]}")
+            return
+        version = ctypes.create_string_buffer(_BUFFER_BYTES)
+        if not _call(nvml, "nvmlSystemGetDriverVersion", version, _BUFFER_BYTES):
+            _report(driver=version.value.decode())
+        for bus_id in _find_bus_ids(ctypes.CDLL("libcuda.so.1"), indices) if indices else ():
+            for fault in _find_faults(nvml, bus_id):
+                _report(fault=f"GPU {bus_id.decode()}: {fault}")
+
+
+if __name__ == "__main__":
+    _main([int(word) for word in sys.argv[1:]])

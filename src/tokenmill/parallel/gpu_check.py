@@ -1,0 +1,86 @@
+"""The device of a task, with checks that the GPU which it was given is usable and computes correctly."""
+
+import torch
+
+from tokenmill.environment import variable
+from tokenmill.errors import ConfigError, NodeError
+from tokenmill.executors.backends.gpus import were_gpus_given
+from tokenmill.executors.gangs.gpu_health import count_own_gpus, read_driver_version
+from tokenmill.executors.job import Task
+from tokenmill.parallel.devices import choose_device, choose_dtype, install_command
+
+__all__ = ["check_matmul", "choose_task_device", "require_given_gpu"]
+
+_SIDE = 1024
+_DEPTH = 256
+"""Sums of so many products of -1, 0 and 1 are exact in bfloat16, in any order."""
+_ON_CPU = "to compute on the CPU: --set jobs.JOB.resources.gpus=0"
+
+
+def choose_task_device(name: str, task: Task) -> torch.device:
+    """``choose_device`` for a task: ``auto`` means its GPU if it was given one. A gang's GPU is tested.
+
+    Raises:
+        ConfigError: there is no such device, or torch is a build without CUDA.
+        NodeError: torch cannot use the GPU on this node, or the GPU computes wrongly.
+    """
+    if name != "cpu" and count_own_gpus(task):
+        require_given_gpu(f"node {task.host}")
+    device = choose_device(name, task.local_rank)
+    if device.type == "cuda" and task.job.layout == "gang":
+        check_matmul(device, f"node {task.host}, rank {task.rank}, {device}")
+    return device
+
+
+def require_given_gpu(where: str) -> None:
+    """Fail, for a task that asks for a GPU, if it was given one that torch cannot use.
+
+    Raises:
+        ConfigError: torch is a build without CUDA, so every node would fail.
+        NodeError: the cause may be this node's alone.
+    """
+    if torch.cuda.is_available() or not were_gpus_given():
+        return
+    if not (torch.version.cuda or torch.version.hip):
+        raise ConfigError(
+            "the job was given a GPU, but torch is a build without CUDA",
+            where=where,
+            expected="torch with CUDA",
+            got=f"torch {torch.__version__}",
+            fix=f"{install_command()}; {_ON_CPU}",
+        )
+    driver = read_driver_version()
+    build = f"CUDA {torch.version.cuda}" if torch.version.cuda else f"ROCm {torch.version.hip}"
+    raise NodeError(
+        "the job was given a GPU, but torch cannot use it",
+        where=where,
+        expected=f"a GPU and a driver for {build}, for which torch {torch.__version__} is built",
+        got=f"{f'driver {driver}' if driver else 'no NVIDIA driver that answers'}, "
+        f"CUDA_VISIBLE_DEVICES={variable('CUDA_VISIBLE_DEVICES') or 'unset'}",
+        fix=f"run nvidia-smi on the node. If it lists the GPU, with a driver before 580 (CUDA 13): "
+        f"{install_command()}; if not, report the node to the cluster's administrators",
+    )
+
+
+def check_matmul(device: torch.device, where: str) -> None:
+    """Multiply matrices whose product is exact in every dtype, and compare it with the CPU's.
+
+    Raises:
+        NodeError: the product is wrong, or the device cannot compute it.
+    """
+    generator = torch.Generator().manual_seed(0)
+    left, right = torch.randint(-1, 2, (2, _SIDE, _DEPTH), generator=generator, dtype=torch.float32)
+    expected = left @ right.T
+    fix = "report the node to the cluster's administrators, with the output of `nvidia-smi -q` on it"
+    try:
+        for dtype in dict.fromkeys((torch.float32, choose_dtype("auto", device))):
+            # the negation is one of torch's own kernels: cuBLAS runs on more GPUs than they do
+            product = -(left.to(dtype).to(device) @ right.to(dtype).to(device).T)
+            if num_wrong := int((product.cpu().float() != -expected).sum()):
+                got = f"{num_wrong:,} of {expected.numel():,} values are wrong in {dtype}"
+                raise NodeError("a GPU computes wrongly", where=where, got=got, fix=fix)
+    except RuntimeError as error:
+        if "no kernel image" in str(error):
+            fix = f"install a torch that is built for this GPU; for a V100: {install_command()}"
+        got = str(error).partition("\n")[0]
+        raise NodeError("a GPU cannot compute", where=where, got=got, fix=fix) from error
