@@ -35,6 +35,7 @@ __all__ = [
     "download_model",
     "find_model",
     "fixed_folder",
+    "is_listed",
     "is_offline",
     "needed_files",
 ]
@@ -335,6 +336,12 @@ def cached_file(url: str) -> str:
     """Local path of a file of a model's commit; empty if it was not downloaded."""
     place = HubPath.of(url)
     return hub_cache.find_cached_file(_library(), place.repository, place.revision, place.path)
+
+
+def is_listed(url: str) -> bool:
+    """Whether the listing of a URL's commit was stored by ``download_commit``."""
+    place = HubPath.of(url)
+    return hub_cache.read_listing(_library(), place.repository, place.revision) is not None
 
 
 def _download(place: HubPath, paths: Sequence[str]) -> str:
