@@ -27,8 +27,9 @@ from torch.nn.functional import scaled_dot_product_attention
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.kernels.cpu.memory import keep_freed_memory
 from tokenmill.parallel.devices import choose_device, choose_dtype
+from tokenmill.parallel.gpu_check import require_given_gpu
 
-__all__ = ["EncoderOptions", "SequenceClassifier"]
+__all__ = ["require_given_gpu", "EncoderOptions", "SequenceClassifier"]
 
 Floats = npt.NDArray[np.float32]
 Encoded = dict[str, list[int]]

@@ -13,6 +13,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TextIO
+from unittest import mock
 
 from lib.program import Row, exit_on_sigterm, new_row
 from null_cuda import compute, device
@@ -38,6 +39,8 @@ def _run(case: Case, arch: str, folder: str, emit: Callable[[Row], None]) -> Non
     gpus = ",".join(map(str, range(case.num_gpus)))
     os.environ.update(NULL_GPU_ARCH=arch, NULL_GPU_MODE=case.mode, CUDA_VISIBLE_DEVICES=gpus)
     install(case.mode)
+    if case.mode == "count":  # no kernel runs, so the product is wrong
+        mock.patch("tokenmill.parallel.gpu_check.check_matmul").start()
     try:
         rows = 0
         for rows, row in enumerate(case.function(), 1):  # noqa: B007 - the last number counts

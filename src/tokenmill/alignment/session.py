@@ -18,7 +18,8 @@ from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.kernels.jit import triton_kernels, triton_obstacle
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, gather_objects
-from tokenmill.parallel.devices import choose_device, choose_dtype, describe, dtype_name
+from tokenmill.parallel.devices import choose_dtype, describe, dtype_name
+from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.compute_settings import compute_settings
@@ -112,7 +113,7 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
         ConfigError: the job does not fit into the memory of its GPUs.
         GangError: as ``gang.connect``.
     """
-    mesh, device = options.parallel.mesh(task.world_size), choose_device(options.device, task.local_rank)
+    mesh, device = options.parallel.mesh(task.world_size), choose_task_device(options.device, task)
     dtype = choose_dtype(options.dtype, device)
     task.log.info("%s", describe(device, dtype))
     chosen: dict[str, Any] = {"dtype": dtype_name(dtype)}

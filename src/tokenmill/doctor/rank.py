@@ -12,7 +12,8 @@ from tokenmill.doctor.pairs import network_partners
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task
 from tokenmill.executors.worker import VISIBLE_GPUS, variable
-from tokenmill.parallel.devices import choose_device, choose_dtype, describe
+from tokenmill.parallel.devices import choose_dtype, describe
+from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.gang import connect
@@ -64,7 +65,7 @@ def _own_device(task: Task) -> torch.device:
             if torch.version.cuda
             else "install a build of torch with CUDA, or check the CPUs with --gpus-per-node 0",
         )
-    return choose_device("cuda" if task.job.resources.gpus else "cpu", task.local_rank)
+    return choose_task_device("cuda" if task.job.resources.gpus else "cpu", task)
 
 
 def _check_device(

@@ -45,6 +45,7 @@ from tokenmill.models.parameters import set_dtype
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel import devices
 from tokenmill.parallel.collectives import World
+from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -451,6 +452,8 @@ def resolve_engine(config: EngineConfig, local_rank: int | None = None) -> Engin
 def task_engine(config: EngineConfig, task: Task) -> EngineConfig:
     """``resolve_engine`` for a task's local rank; logs device and dtype."""
     set_triton(is_on=config.triton)  # an earlier job of this process may have turned it off
+    if config.device == "auto" or config.device.startswith("cuda"):
+        choose_task_device(config.device, task)
     config = resolve_engine(config, task.local_rank)
     task.log.info("%s", devices.describe(torch.device(config.device), DTYPES[config.dtype]))
     return config

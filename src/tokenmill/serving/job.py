@@ -16,6 +16,7 @@ from urllib.request import ProxyHandler, build_opener
 
 from tokenmill import storage
 from tokenmill.errors import EndpointError
+from tokenmill.executors.backends.gpus import were_gpus_given
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.ports import Ports, ports
 
@@ -72,6 +73,8 @@ class _Server:
         self._lines: deque[str] = deque(maxlen=_NUM_SHOWN)
         everywhere = "0.0.0.0"  # noqa: S104 - a node's name may resolve to loopback; a key is required
         argv = [sys.executable, "-m", "tokenmill.cli", "serve"]
+        if task.job.resources.gpus and were_gpus_given():  # the user's own --device comes later, and wins
+            argv += ["--device", "cuda"]
         argv += ["--host", everywhere, "--port", "0", *config.words]
         self._process = subprocess.Popen(
             ["/bin/sh", "-c", _IGNORING_USR1, "serve", *argv],

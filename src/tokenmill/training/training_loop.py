@@ -15,7 +15,8 @@ from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.kernels.jit import triton_kernels
 from tokenmill.object_store.names import FileRange
 from tokenmill.parallel.collectives import World, gather_objects
-from tokenmill.parallel.devices import DTYPES, choose_device
+from tokenmill.parallel.devices import DTYPES
+from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.telemetry import NoTracker, Tracker
 from tokenmill.tokens.shards import TokenShard, TokenSource, open_shards
 from tokenmill.training.auto_options import resolve_auto
@@ -81,7 +82,7 @@ def train(
     config.batches.check_division(microbatch_size=config.microbatch_size, dp=mesh.dp)
     shared = [] if opener else shared_shards(config, task)
     data = None if shared else _open_data(config, task, opener or open_pieces)
-    device = choose_device(config.device, task.local_rank)
+    device = choose_task_device(config.device, task)
     with (
         compute_settings(device, num_threads=config.num_threads, products=config.products),
         triton_kernels(is_on=config.triton),

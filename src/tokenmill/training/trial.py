@@ -11,7 +11,7 @@ import torch
 from tokenmill.errors import TrainingError
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.parallel.collectives import World
-from tokenmill.parallel.devices import choose_device
+from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.learner import Learner, build_learner
 from tokenmill.training.loader import Stream
@@ -107,7 +107,7 @@ def measure_speed(config: TrainerConfig, task: Task, seconds: float = 0.7) -> fl
 
 @contextlib.contextmanager
 def _learner(config: TrainerConfig, task: Task) -> Iterator[tuple[Learner, TrainingData]]:
-    device, data = choose_device(config.device, task.local_rank), TrainingData(config, task, open_pieces)
+    device, data = choose_task_device(config.device, task), TrainingData(config, task, open_pieces)
     with (
         contextlib.closing(data.loader),
         compute_settings(device, num_threads=config.num_threads, products=config.products),

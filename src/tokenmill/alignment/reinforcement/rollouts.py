@@ -37,7 +37,8 @@ from tokenmill.executors.run_state import folders_of
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, threads
 from tokenmill.kernels.jit import triton_kernels
-from tokenmill.parallel.devices import choose_device, choose_dtype, describe, dtype_name
+from tokenmill.parallel.devices import choose_dtype, describe, dtype_name
+from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.tokens.files import load_tokenizer
 
 _VERSION = "version"
@@ -213,7 +214,7 @@ def run(config: RolloutsConfig, task: Task) -> None:
         TaskStopped: the end was announced.
     """
     training = values.build(OnPolicyConfig, config.definition.get("config", {}), "definition.config")
-    device = choose_device(training.device, task.local_rank)
+    device = choose_task_device(training.device, task)
     dtype = choose_dtype(training.dtype, device)
     task.log.info("%s", describe(device, dtype))
     with task.output(f"parts/{task.shard_name}.json") as file:

@@ -144,6 +144,8 @@ def load_encoder(
         from tokenmill import encoders  # deferred: it needs torch
     except ModuleNotFoundError as error:
         raise MissingExtraError.of(str(error.name), "encoders", "encoder classifiers") from error
+    if resources.gpus:
+        encoders.require_given_gpu(where)
     device = "auto" if resources.gpus else "cpu"
     chosen = encoders.EncoderOptions(device=device, num_threads=resources.cpus, **options)
     return encoders.SequenceClassifier(folder, chosen, where=where, new_head=new_head)

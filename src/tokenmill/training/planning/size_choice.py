@@ -288,14 +288,10 @@ def _predicted(config: SizingConfig, training: TrainerConfig) -> _Choice:
 
 def _fastest(config: SizingConfig, task: Task, training: TrainerConfig) -> _Choice:
     """The training with the thread count and the dtype that are fastest here."""
-    from tokenmill.parallel.devices import (
-        choose_device,
-        choose_dtype,
-        cpu_has_bfloat16,
-        describe,
-    )  # torch takes seconds to import
+    from tokenmill.parallel.devices import choose_dtype, cpu_has_bfloat16, describe  # torch takes seconds
+    from tokenmill.parallel.gpu_check import choose_task_device
 
-    device = choose_device(config.device, task.local_rank)
+    device = choose_task_device(config.device, task)
     most = 1 if device.type == "cuda" else _max_threads(config)
     counts = {most, max(1, most // 2), max(1, most // 4), min(most, 4)}  # small matmuls cannot use many cores
     training = replace(training, device="cuda" if device.type == "cuda" else config.device)
