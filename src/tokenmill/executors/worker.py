@@ -1,6 +1,6 @@
 """The worker: one task, which takes shards of a job until none is left or its time is over.
 
-The same code runs in every executor. Only this module reads the environment.
+The same code runs in every executor. Only this module and ``environment`` read the environment.
 """
 
 import argparse
@@ -31,6 +31,7 @@ from tokenmill.executors.gangs.gang import work_gang
 from tokenmill.executors.job import Shard
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.stop import Stop
+from tokenmill.native.folders import use_node_caches
 
 EXIT_DONE = 0
 EXIT_FAILED = 1
@@ -189,6 +190,7 @@ def work(
         TokenmillError: the job cannot be worked on at all.
     """
     check_version(folder)
+    use_node_caches()
     if place.world_size > 1 or folder.job.layout == "gang":
         return _GANG_CODES[work_gang(folder, place, stop)]
     work_array(folder, place, stop, take)

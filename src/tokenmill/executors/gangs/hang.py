@@ -25,6 +25,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import HangError, TokenmillError
+from tokenmill.executors.gangs.flight_recorder import request_flight_record
 from tokenmill.executors.gangs.pace import TimedActivity
 from tokenmill.executors.job import Task
 
@@ -194,6 +195,7 @@ class _Watchdog:
     def give_up(self, reason: str) -> None:
         """Publish this rank's location, agree on the culprits, and end the attempt."""
         task = self.task
+        request_flight_record(task)  # torch writes it while the ranks agree
         leads = bool(reason) and task.publish("alarm", {"rank": task.rank, "reason": reason})
         alarm = task.published("alarm") or {}
         with tempfile.TemporaryFile("w+") as file:
