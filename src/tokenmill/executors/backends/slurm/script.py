@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from tokenmill.environment import NETWORK_INTERFACE
 from tokenmill.executors.backends.slurm.container import (
     HostView,
     container_lines,
@@ -222,7 +223,13 @@ def _has_pyxis(site: Site) -> bool:
 
 
 def _variables(site: Site) -> list[str]:
-    return [*site.environment, *sorted(site.variables)]
+    return [*site.environment, *sorted(_set_variables(site))]
+
+
+def _set_variables(site: Site) -> dict[str, str]:
+    """Variables whose values the script sets."""
+    interface = {NETWORK_INTERFACE: site.network_interface} if site.network_interface else {}
+    return {**interface, **site.variables}
 
 
 def _has_gpus(part: GangPart, site: Site) -> bool:
@@ -363,6 +370,6 @@ def exported(site: Site) -> str:
 
 def setup_lines(site: Site) -> list[str]:
     """Shell lines before the command."""
-    exports = [f"export {name}={shlex.quote(value)}" for name, value in sorted(site.variables.items())]
+    exports = [f"export {name}={shlex.quote(value)}" for name, value in sorted(_set_variables(site).items())]
     modules = [_MODULES] * _uses_modules(site) + [_PROFILE] * any(map(_LOADS.search, site.setup))
     return [*modules, *site.setup, *exports]
