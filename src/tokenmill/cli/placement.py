@@ -15,6 +15,7 @@ from tokenmill.executors.backends.processes import ProcessesExecutor
 from tokenmill.executors.backends.slurm.client import check_programs, warn_once
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.backends.slurm.user_settings import with_user_settings
 from tokenmill.executors.backends.torchrun import TorchrunExecutor
 from tokenmill.executors.frozen.updates import restart_frozen
 from tokenmill.executors.launch import Executor
@@ -75,7 +76,7 @@ def make_executor(placement: PlacementOptions, run_dir: str = "", *, only_look: 
         return TorchrunExecutor(storage.absolute(run_dir))
     if not placement.site:
         raise ConfigError("the slurm executor needs a site", where="--site", fix="--site SITE; see slurm/")
-    site = recipes.load_site(placement.site)
+    site = with_user_settings(recipes.load_site(placement.site))
     if not only_look:
         check_programs()
     return SlurmExecutor(site, only_look=only_look)

@@ -38,6 +38,7 @@ from tokenmill.cli.plan_view import show_plan
 from tokenmill.errors import JobError, StorageError
 from tokenmill.executors import secrets, worker
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
+from tokenmill.executors.backends.slurm.user_settings import with_user_secrets
 from tokenmill.executors.backends.torchrun import TorchrunExecutor, serve_if_rank
 from tokenmill.executors.control.controller import check_kind, hand_over, leave_gate
 from tokenmill.executors.control.driver import run_recipe
@@ -191,6 +192,8 @@ def with_secrets(recipe: Recipe, executor: Executor) -> Recipe:
     site = site_of(executor)
     secrets.check_variables(site.variables, f"site {site.name}")
     files = secrets.merged(recipe.secrets, site.secrets)
+    if isinstance(executor, SlurmExecutor):  # the tasks of other executors inherit this environment
+        files = with_user_secrets(files, site)
     secrets.check(files, must_exist=not isinstance(executor, SlurmExecutor))
     return replace(recipe, secrets=files)
 

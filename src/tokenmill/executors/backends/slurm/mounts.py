@@ -41,7 +41,7 @@ _SYSTEM = re.compile(
     r"|(/proc|/sys|(/usr(/local)?)?/s?bin)(/.*)?"
 )
 """Paths whose mounts would hide the image's programs and libraries, or that runtimes provide."""
-_PATH_VARIABLE = re.compile(r"PYTHONPATH|(HF|XDG_\w+)_HOME|\w+_(DIR|FILE|CACHE)")
+_PATH_VARIABLE = re.compile(r"PYTHONPATH|(HF|XDG_\w+)_HOME|\w+_(DIR|FILE|CACHE|CA_BUNDLE|(CACHE|TOKEN)_PATH)")
 
 
 def host_view(
