@@ -151,6 +151,23 @@ def _served(url: str) -> "WebStore | HubStore | None":
     return (web.WebStore if is_web(url) else hub.HubStore)(web_client_of(os.getpid()))
 
 
+def cached_copy(url: str) -> str:
+    """Local path of a file of a model that was downloaded from the Hub; empty for any other URL."""
+    if not is_hub(url):
+        return ""
+    from tokenmill.object_store import hub  # deferred, like fsspec
+
+    return hub.cached_file(url)
+
+
+def _is_downloaded(url: str) -> bool:
+    if not is_hub(url):
+        return False
+    from tokenmill.object_store import hub  # deferred, like fsspec
+
+    return hub.is_listed(url)
+
+
 def _filesystem(url: str) -> tuple[Any, str]:
     import fsspec  # deferred: it would be a third of a worker's start, and local files need none of it
 
@@ -189,7 +206,7 @@ def exists(url: str) -> bool:
         return os.path.exists(_path_of(url))
     if store := _s3(url):
         return store.exists(url)
-    if is_web(url):
+    if is_web(url) or _is_downloaded(url):
         return bool(list_files(url))
     filesystem, path = _filesystem(url)
     filesystem.invalidate_cache()
@@ -298,10 +315,10 @@ def open_input(url: str, *, span: tuple[int, int | None] | None = None, version:
         InputError: the file is missing, not readable, or of another version.
     """
     with input_errors(url):
-        if is_local(url):
+        if is_local(path := cached_copy(url) or url):
             if version:
-                FileState(num_bytes=os.stat(_path_of(url)).st_size).check(url, version)
-            return local_path(url).open("rb")
+                FileState(num_bytes=os.stat(_path_of(path)).st_size).check(url, version)
+            return local_path(path).open("rb")
         if store := _s3(url):
             reader: RangeReader = store.open(url, version)
         elif served := _served(url):

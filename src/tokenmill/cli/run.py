@@ -42,6 +42,7 @@ from tokenmill.executors.backends.slurm.user_settings import with_user_secrets
 from tokenmill.executors.backends.torchrun import TorchrunExecutor, serve_if_rank
 from tokenmill.executors.control.controller import check_kind, hand_over, leave_gate
 from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.inputs.downloads import download_models
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.quota.full import full_disk_error
@@ -132,6 +133,8 @@ def start_run(
     is_here = not isinstance(executor, SlurmExecutor)
     if is_here:
         recipes.check_packages(loaded)
+    if executor.name in ("slurm", "mpi"):
+        download_models(loaded, run_dir)
     compile_ahead([(job.entry, job.config) for job in loaded.jobs], is_here=is_here)
     check_kind(manner.controller, executor)
     if manner.detach and manner.controller == "process":

@@ -162,6 +162,8 @@ class LocalCopies:
 
 def _from_hub(url: str) -> Path:
     """A file of the Hugging Face Hub in its client's own cache (``HF_HOME``), where later runs find it."""
+    if cached := storage.cached_copy(url):
+        return Path(cached)
     try:
         import huggingface_hub
     except ImportError as error:
