@@ -43,6 +43,7 @@ from tokenmill.executors.backends.torchrun import TorchrunExecutor, serve_if_ran
 from tokenmill.executors.control.controller import check_kind, hand_over, leave_gate
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.inputs.downloads import download_models
+from tokenmill.executors.inputs.task_limit import describe_task_limits
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.quota.full import full_disk_error
@@ -127,6 +128,8 @@ def start_run(
     for name, estimate in estimates.items():
         if line := estimate.problem or estimate.summary:
             print(f"{name}: {line}", file=sys.stderr)
+    for line in describe_task_limits(loaded):
+        print(line, file=sys.stderr)
     if loaded.budget and not (output.quiet or output.json):
         with contextlib.redirect_stdout(sys.stderr):
             print_budget(asdict(loaded.budget))
