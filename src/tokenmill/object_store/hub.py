@@ -305,7 +305,7 @@ def download_model(url: str, files: Sequence[str]) -> str:
 
 
 def needed_files(files: Sequence[FileInfo], *, has_weights: bool) -> list[FileInfo]:
-    """The files of a listing that a model or a tokenizer is read from: its top folder, one kind of weights."""
+    """The files that a model or a tokenizer is read from: the top folder's, with one kind of weights."""
     depth = min((file.url.count("/") for file in files), default=0)
     top = [file for file in files if file.url.count("/") == depth]
     weights = next((end for end in _WEIGHTS if any(file.url.endswith(end) for file in top)), ".gguf")

@@ -29,8 +29,8 @@ def with_task_limits(recipe: Recipe) -> Recipe:
 def describe_task_limits(recipe: Recipe) -> list[str]:
     """A line for each job of a loaded recipe that is at the limit."""
     return [
-        f"{job.name}: at most {MAX_CRAWL_TASKS} tasks, since data.commoncrawl.org refuses clients that send many "
-        "requests; FSSPEC_COMMONCRAWL_MIRROR=s3://commoncrawl has no limit, and "
+        f"{job.name}: at most {MAX_CRAWL_TASKS} tasks, since data.commoncrawl.org refuses clients that "
+        "send many requests; FSSPEC_COMMONCRAWL_MIRROR=s3://commoncrawl has no limit, and "
         f"--set jobs.{job.name}.resources.tasks=N sets another"
         for job in recipe.jobs
         if job.resources.tasks == MAX_CRAWL_TASKS and _reads_server(job, recipe)
