@@ -1,7 +1,11 @@
 """The doctor's checks on a GPU: at their real sizes, free of deadlocks, and passed by sound kernels."""
 
+import contextlib
 import os
+import pickle
+import time
 from dataclasses import replace
+from pathlib import Path
 from unittest import mock
 
 import torch
@@ -19,8 +23,10 @@ from tokenmill.doctor.hardware import measured_hardware, training_speed
 from tokenmill.doctor.journal import CheckJournal, RankRecord, read_records
 from tokenmill.doctor.kernel_checks import check_kernels
 from tokenmill.doctor.workloads import layouts, small_model
+from tokenmill.executors.gangs.flight_recorder import request_flight_record, start_flight_recorder
 from tokenmill.executors.job import Resources
 from tokenmill.executors.named_files import load_hardware
+from tokenmill.parallel.collectives import all_reduce
 from tokenmill.parallel.mesh import Mesh
 
 __all__: list[str] = []
@@ -84,6 +90,25 @@ def _between_ranks(number: int) -> None:
 def two_nodes() -> Rows:
     """Pairs, collectives and the layouts but ep, one after the other on one connection."""
     return replay_rows("pairs, collectives and layouts of 4 ranks", _between_ranks, 4)
+
+
+@case(mode="count", is_quick=True)
+def flight_recorder() -> Rows:
+    """The record that torch writes into the job's folder when the hang watchdog asks for it."""
+    task = new_task(os.getcwd())
+    start_flight_recorder(task)
+    world = world_of(0, Mesh(dp=2))
+    all_reduce(torch.ones(8, device=GPU), world.everyone)
+    path = Path("flight_recorder", task.attempt, "rank_0")
+    deadline = time.monotonic() + 60
+    entries = []
+    while not entries and time.monotonic() < deadline:  # torch's thread opens the pipe in its own time
+        request_flight_record(task)
+        time.sleep(1.5)
+        with contextlib.suppress(OSError, EOFError, pickle.UnpicklingError):
+            entries = pickle.loads(path.read_bytes())["entries"]  # noqa: S301 - torch has written it
+    found = sum(entry["profiling_name"] == "nccl:all_reduce" for entry in entries)
+    yield new_row("all-reduces in the record", found, "collectives", at_least=1)
 
 
 @case(mode="compute")

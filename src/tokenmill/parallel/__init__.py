@@ -2,12 +2,12 @@
 
     mesh            rank ◄──► (pp, dp, cp, tp); ep is within dp × cp
       │ lists of ranks
-    addresses       network addresses of this node, and routes to another
-    gpu_check       the device of a task, and the test of its GPU
     collectives     groups and their collectives; the only module that calls torch.distributed
       │ groups
     layout                one rank's groups, and the placement of its parameter shards
     devices               device and dtype of a job
+    gpu_check             the device of a task, and the test of its GPU
+    addresses             network addresses of this node, and routes to another
     parts                 sharding arithmetic, without torch
     autograd_collectives  differentiable collectives
     tensor_parallel       shards heads, channels and the vocabulary, and sequences between the layers

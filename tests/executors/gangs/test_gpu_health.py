@@ -1,0 +1,118 @@
+"""The check of a rank's GPU, against a driver in C with the signatures and codes of nvml.h and cuda.h."""
+
+import shutil
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from lib.tasks import new_task
+
+from tokenmill.errors import NodeError
+from tokenmill.executors.gangs import gpu_health
+from tokenmill.executors.job import GangPart, Resources, Task
+
+DRIVER = r"""
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+/* Only the GPU at this address, CUDA's second, has the faults that the variables name. */
+#define BAD "0000:2B:00.0"
+static int value(const char *name) { return getenv(name) ? atoi(getenv(name)) : 0; }
+static int of(void *device, const char *name) { return device == (void *)(1L << 40) ? value(name) : 0; }
+int cuInit(unsigned flags) { return value("CUDA"); }
+int cuDeviceGetCount(int *count) { *count = 2; return 0; }
+int cuDeviceGet(int *device, int ordinal) { *device = ordinal + 7; return 0; }
+int cuDeviceGetPCIBusId(char *id, int size, int device) {
+  snprintf(id, size, device == 8 ? BAD : "0000:9C:00.0"); return 0;
+}
+int nvmlInit_v2(void) { if (value("HANG")) pause(); return value("INIT"); }
+int nvmlSystemGetDriverVersion(char *text, unsigned size) { snprintf(text, size, "535.54.03"); return 0; }
+int nvmlDeviceGetHandleByPciBusId_v2(const char *id, void **device) {
+  *device = (void *)(strcmp(id, BAD) ? 1L << 41 : 1L << 40); return of(*device, "HANDLE");
+}
+int nvmlDeviceGetTotalEccErrors(void *device, int type, int counter, unsigned long long *count) {
+  *count = type == 1 && counter == 0 ? of(device, "ECC") : 99; return of(device, "QUERY");
+}
+int nvmlDeviceGetRemappedRows(void *device, unsigned *cor, unsigned *unc, unsigned *waits, unsigned *failed) {
+  *cor = *unc = 3; *waits = of(device, "PENDING"); *failed = of(device, "FAILED");
+  return of(device, "QUERY");
+}
+"""
+
+
+@pytest.fixture(scope="module")
+def libraries(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    if not shutil.which("gcc"):
+        pytest.skip("needs gcc")
+    folder = tmp_path_factory.mktemp("driver")
+    command = ["gcc", "-shared", "-fPIC", "-xc", "-", "-o", str(folder / "libcuda.so.1")]
+    subprocess.run(command, input=DRIVER, text=True, check=True)
+    shutil.copy(folder / "libcuda.so.1", folder / "libnvidia-ml.so.1")
+    return folder
+
+
+@pytest.fixture
+def task(tmp_path: Path, libraries: Path, monkeypatch: pytest.MonkeyPatch) -> Task:
+    monkeypatch.setenv("LD_LIBRARY_PATH", str(libraries))
+    made = new_task(str(tmp_path))
+    made.job = replace(made.job, layout="gang", resources=Resources(tasks=2, gpus=1))
+    made.local_rank = 1
+    return made
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "words"),
+    [
+        ("ECC", 2, "uncorrectable ECC errors since its last reset: 2"),
+        ("PENDING", 1, "waits for a reset"),
+        ("FAILED", 1, "has failed"),
+        ("QUERY", 15, "fallen off the bus"),
+        ("HANDLE", 999, "cannot be opened"),
+    ],
+)
+def test_a_fault_stops_the_rank_of_that_gpu_alone(
+    task: Task, monkeypatch: pytest.MonkeyPatch, name: str, value: int, words: str
+) -> None:
+    monkeypatch.setenv(name, str(value))
+    with pytest.raises(NodeError, match=f"GPU 0000:2B:00.0: .*{words}"):
+        gpu_health.check_gpu_health(task)
+    task.local_rank = 0
+    gpu_health.check_gpu_health(task)
+
+
+@pytest.mark.parametrize(("name", "code"), [("QUERY", 3), ("HANDLE", 4), ("INIT", 9), ("CUDA", 100)])
+def test_a_query_that_is_refused_is_no_fault(
+    task: Task, monkeypatch: pytest.MonkeyPatch, name: str, code: int
+) -> None:
+    monkeypatch.setenv(name, str(code))
+    monkeypatch.setenv("ECC", "1")
+    gpu_health.check_gpu_health(task)
+
+
+def test_a_rank_without_gpus_checks_none(task: Task, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("INIT", "15")
+    parts = (GangPart(ranks=1), GangPart(ranks=1, gpus=1))
+    task.job = replace(task.job, resources=Resources(tasks=2, parts=parts))
+    gpu_health.check_gpu_health(task)
+    task.rank = 1
+    with pytest.raises(NodeError, match="fallen off the bus"):
+        gpu_health.check_gpu_health(task)
+
+
+def test_a_library_that_cannot_be_loaded_is_no_fault(
+    task: Task, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert gpu_health.read_driver_version() == "535.54.03"
+    (tmp_path / "libnvidia-ml.so.1").touch()
+    monkeypatch.setenv("LD_LIBRARY_PATH", str(tmp_path))
+    assert gpu_health.read_driver_version() == ""
+    gpu_health.check_gpu_health(task)
+
+
+def test_a_call_that_hangs_is_a_fault(task: Task, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HANG", "1")
+    monkeypatch.setattr(gpu_health, "_MAX_SECONDS", 2.0)
+    with pytest.raises(NodeError, match="does not return from nvmlInit_v2"):
+        gpu_health.check_gpu_health(task)

@@ -1,0 +1,95 @@
+"""Kernels are found by their content, and their folders are private and may be read-only."""
+
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tokenmill.native import folders
+
+KERNEL = """
+from tokenmill.native import compiled, compiling
+
+@compiled
+def double(x):
+    return 2 * x
+"""
+CALL = """
+import os
+from tokenmill import kernel
+forks = []
+os.register_at_fork(before=lambda: forks.append(1))
+print(kernel.double(21), "compiled" if forks else "loaded")
+"""
+
+
+@pytest.fixture
+def own_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(folders, "_OTHER_ROOTS", ())
+    monkeypatch.setattr(os, "environ", {"XDG_CACHE_HOME": str(tmp_path / "cache")})
+    folders.node_folder.cache_clear()
+    yield
+    folders.node_folder.cache_clear()
+
+
+def test_a_copy_of_the_package_loads_what_was_compiled_before(tmp_path: Path) -> None:
+    installed = tmp_path / "installed/tokenmill"
+    shutil.copytree(folders.PACKAGE / "native", installed / "native", ignore=shutil.ignore_patterns("__py*"))
+    for name in ("errors.py", "environment.py"):
+        shutil.copy(folders.PACKAGE / name, installed)
+    (installed / "__init__.py").touch()
+    (installed / "kernel.py").write_text(KERNEL)
+    for name in ("first", "second"):
+        shutil.copytree(installed, tmp_path / name / "tokenmill")
+
+    def call(copy: str) -> str:
+        path = os.pathsep.join(str(tmp_path / name) for name in (copy, "installed"))
+        variables = {"PYTHONPATH": path, "XDG_CACHE_HOME": str(tmp_path / "cache"), "TMPDIR": str(tmp_path)}
+        return subprocess.check_output([sys.executable, "-c", CALL], env=variables, text=True).strip()
+
+    assert call("first") == "42 compiled"
+    assert call("second") == "42 loaded"
+    [stored] = tmp_path.rglob("*.nbc")
+    assert stored.is_relative_to(tmp_path / "cache")
+    (installed / "__pycache__").mkdir(exist_ok=True)
+    shutil.copy(stored, installed / "__pycache__")  # as if it had been compiled ahead
+    stored.write_bytes(b"")  # as after a crash
+    assert call("second") == "42 loaded"
+
+
+@pytest.mark.usefixtures("own_folders")
+def test_folders_that_cannot_be_written_are_still_searched(tmp_path: Path) -> None:
+    for name in ("cache", "package"):
+        (tmp_path / name).touch()  # unlike a mode, a file stops root too
+    found = folders.kernel_folders("abc", tmp_path / "package")
+    assert found.writable == (folders.node_folder() / "numba/abc",)
+    assert {tmp_path / "package/__pycache__", tmp_path / "cache/tokenmill/kernels/abc"} < set(found.searched)
+
+
+@pytest.mark.usefixtures("own_folders")
+@pytest.mark.parametrize("kind", ["open", "link", "private"])
+def test_only_a_private_folder_is_taken(tmp_path: Path, kind: str) -> None:
+    usual = tmp_path / f"tokenmill-{os.getuid()}-{socket.gethostname()}"
+    made = tmp_path / "elsewhere" if kind == "link" else usual
+    made.mkdir()
+    made.chmod(0o777 if kind == "open" else 0o700)
+    if kind == "link":
+        usual.symlink_to(made)
+    assert (folders.node_folder() == usual) == (kind == "private")
+    assert folders.node_folder().lstat().st_mode & 0o777 == 0o700
+
+
+@pytest.mark.usefixtures("own_folders")
+def test_gpu_kernels_stay_on_the_node_unless_the_user_names_a_folder() -> None:
+    os.environ["CUDA_CACHE_PATH"] = "/mine"
+    folders.use_node_caches()
+    assert os.environ["CUDA_CACHE_PATH"] == "/mine"
+    assert os.environ["TRITON_CACHE_DIR"] == str(folders.node_folder() / "triton")
+    assert os.environ["TORCHINDUCTOR_CACHE_DIR"] == str(folders.node_folder() / "inductor")

@@ -1,0 +1,115 @@
+"""The choice of a network, on nodes that are threads; their addresses are all of this machine's loopback."""
+
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from training_programs import task_for
+
+from tokenmill.environment import NETWORK_INTERFACE
+from tokenmill.errors import GangError, NodeError
+from tokenmill.parallel.addresses import Address, Route
+from tokenmill.parallel.collectives import PendingCollective
+from tokenmill.parallel.mesh import Mesh
+from tokenmill.training import gang
+
+CPU = torch.device("cpu")
+
+
+class External(Address):
+    is_loopback = False
+
+
+def node(**addresses: int) -> list[Address]:
+    own = [External(interface=name, ip=f"127.0.0.{last}") for name, last in addresses.items()]
+    return [Address(interface="lo", ip="127.0.0.1"), *own]
+
+
+def meet(folder: Path, nodes: list[list[Address]], seconds: float = 30.0) -> list[Any]:
+    """The interface that each rank chooses, or its error."""
+    stores = []
+
+    def one(rank: int) -> Any:
+        task = task_for(str(folder), {}, rank=rank, world_size=len(nodes))
+        try:
+            store, address = gang._meet(task, nodes[rank], seconds)
+        except (GangError, NodeError) as error:
+            return error
+        stores.append(store)
+        return address.interface
+
+    with ThreadPoolExecutor(len(nodes)) as pool:
+        return list(pool.map(one, range(len(nodes))))
+
+
+def test_one_node_needs_no_network(tmp_path: Path) -> None:
+    assert meet(tmp_path / "a", [node(), node()]) == ["lo", "lo"]
+    assert meet(tmp_path / "b", [node(eth0=10), node(eth0=10)]) == ["lo", "lo"]
+
+
+def test_all_ranks_take_the_network_that_connects_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tried = []
+
+    def find_routes(targets: list[str], port: int) -> list[Route]:
+        tried.extend(targets)
+        return [Route(target=each, source="127.0.0.21" if each == "127.0.0.20" else "") for each in targets]
+
+    monkeypatch.setattr(gang, "find_routes", find_routes)
+    first = node(docker0=5, admin=10, ib0=20)
+    assert meet(tmp_path, [first, first, node(docker0=5, eth0=11, ibp3=21)]) == ["ib0", "ib0", "ibp3"]
+    assert tried == ["127.0.0.10", "127.0.0.20"]
+
+
+def test_a_connection_that_fails_names_the_addresses_and_the_fix(tmp_path: Path) -> None:
+    task = task_for(str(tmp_path), {}, rank=1, world_size=2)
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.2", 0))
+        leader = {"host": "a", "addresses": ["127.0.0.2"], "port": closed.getsockname()[1]}
+        with pytest.raises(
+            GangError, match=r"(?s)127.0.0.11 \(eth0\).*127.0.0.2: Connection refused.*network_interface"
+        ):
+            gang._reach(task, node(eth0=11), leader, 0.0)
+
+
+def test_another_node_without_an_address_blames_itself(tmp_path: Path) -> None:
+    task = task_for(str(tmp_path), {}, rank=1, world_size=2)
+    task.publish(gang.RENDEZVOUS, {"host": "a", "addresses": ["127.0.0.2"], "port": 1})
+    with pytest.raises(NodeError, match="no address that other nodes could reach"):
+        gang._meet(task, node(), 30.0)
+
+
+def test_rank_0_without_an_address_blames_itself_and_its_peers_do_not(tmp_path: Path) -> None:
+    peer = task_for(str(tmp_path), {}, rank=1, world_size=2)
+    with pytest.raises(GangError, match="it has no address"):
+        gang._reach(peer, node(eth0=11), {"host": "a", "addresses": [], "port": 1}, 0.0)
+    with pytest.raises(NodeError, match="no address that other nodes could reach"):
+        gang._meet(task_for(str(tmp_path), {}, world_size=2), node(), 30.0)
+
+
+@pytest.mark.parametrize("name", [NETWORK_INTERFACE, "GLOO_SOCKET_IFNAME"])
+def test_a_node_without_the_named_interface(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.setenv(name, "absent9")
+    with pytest.raises(NodeError, match=r"(?s)lacks the network interface.*absent9.*127.0.0.1 \(lo\)"):
+        gang.connect(task_for(str(tmp_path), {}, world_size=2), Mesh(dp=2), CPU, timeout_seconds=1)
+
+
+@pytest.mark.parametrize("error", [RuntimeError(), ConnectionResetError("reset"), EOFError()])
+def test_a_lost_peer_is_a_gang_error_however_torch_reports_it(error: Exception) -> None:
+    class Work:
+        def wait(self) -> None:
+            raise error
+
+        is_completed = wait
+
+    pending = PendingCollective(work=Work(), where="sum")
+    with pytest.raises(GangError, match="lost contact"):
+        pending.wait()
+    with pytest.raises(GangError, match="lost contact"):
+        _ = pending.is_done
