@@ -41,6 +41,7 @@ from tokenmill.executors.job import Recipe
 from tokenmill.executors.ledger import input_files
 from tokenmill.executors.plan import InputFile
 from tokenmill.external_models import Inputs, Jobs, with_hub_names
+from tokenmill.models.import_memory import count_quantized_parameters
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__ = ["Benchmarking"]
@@ -277,7 +278,10 @@ class Benchmarking:
         is_inside = urls.get(model.tokenizer) == urls.get(model.checkpoint)
         tokenizer = [] if is_inside else _files(known, model.tokenizer)
         facts = facts_of(_files(known, model.checkpoint), tokenizer, name)
-        return replace(facts, context_tokens=self._engine()["seq_len"] or facts.context_tokens)
+        num_parameters = count_quantized_parameters([file.url for file in _files(known, model.checkpoint)])
+        num_bytes = max(facts.num_bytes, 2 * num_parameters)  # as if it were stored in bfloat16
+        context = self._engine()["seq_len"] or facts.context_tokens
+        return replace(facts, context_tokens=context, num_bytes=num_bytes)
 
     def _check_permission(self) -> None:
         names = [name for name in (*self._own, *self._harness) if name.startswith(_PROGRAMMING)]

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from tokenmill import recipes
+from tokenmill.models.import_memory import count_quantized_parameters
 
 GEMMA_4_E2B = {
     "text_config": {
@@ -53,3 +54,10 @@ def test_a_small_model_keeps_the_default(tmp_path: Path) -> None:
 
 def test_the_amount_of_the_user_wins(tmp_path: Path) -> None:
     assert memory_of(tmp_path, QWEN3_8B, 10**10, "jobs.load.resources.memory_bytes=3000000000") == 3 * 10**9
+
+
+def test_a_quantized_model_is_sized_by_its_parameters(tmp_path: Path) -> None:
+    sizes = {"num_hidden_layers": 36, "num_attention_heads": 32, "num_key_value_heads": 8, "head_dim": 128}
+    content = {"model_type": "qwen3", **QWEN3_8B, **sizes, "quantization_config": {"quant_method": "gptq"}}
+    (tmp_path / "config.json").write_text(json.dumps(content))
+    assert count_quantized_parameters([f"{tmp_path}/config.json"]) == 8_190_735_360  # as the Hub reports

@@ -5,10 +5,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.errors import FormatError
 from tokenmill.models.gguf.file import GgufFile
+from tokenmill.models.huggingface.families import read_config
 from tokenmill.storage import FileInfo
 
-__all__ = ["estimate_import_bytes"]
+__all__ = ["count_quantized_parameters", "estimate_import_bytes"]
 
 _PROCESS_BYTES = 1_000_000_000
 """Python, torch and a tokenizer."""
@@ -36,6 +38,22 @@ def estimate_import_bytes(files: Sequence[FileInfo], shard_bytes: int) -> int:
     tensor_bytes = _NUM_COPIES * _VALUE_BYTES * min(largest, max_values)
     file_bytes = 2 * min(shard_bytes, _VALUE_BYTES * max_values)
     return math.ceil((_PROCESS_BYTES + tensor_bytes + file_bytes) / 1e9) * 10**9
+
+
+def count_quantized_parameters(urls: Sequence[str]) -> int:
+    """Parameters of a quantized model, whose files understate its imported size; 0 if none or unknown."""
+    configs = sorted((url for url in urls if url.endswith("/config.json")), key=len)
+    if not configs:
+        ggufs = [url for url in urls if url.endswith(".gguf") and storage.is_local(url)]
+        files = (GgufFile(storage.local_path(url), where=url) for url in ggufs)
+        return sum(math.prod(tensor.shape) for file in files for tensor in file.tensors.values())
+    content = storage.read_json(configs[0])
+    if not content.get("quantization_config"):
+        return 0
+    try:
+        return read_config(content, where=configs[0])[0].num_parameters
+    except FormatError:  # the import reads more kinds of configs, and reports those that it cannot
+        return 0
 
 
 def _largest_of_config(content: Mapping[str, Any]) -> int:

@@ -15,7 +15,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-__all__ = ["Address", "Route", "find_routes", "list_addresses"]
+__all__ = ["Address", "Route", "find_routes", "list_addresses", "own_host"]
 
 _IS_RUNNING = 0x1 | 0x40
 """IFF_UP and IFF_RUNNING of netdevice(7): a port without a link has only the first."""
@@ -95,6 +95,11 @@ def _resolve_own_name() -> set[str]:
     with contextlib.suppress(OSError):
         return {str(row[4][0]) for row in socket.getaddrinfo(socket.gethostname(), None)}
     return set()
+
+
+def own_host() -> str:
+    """Name of this node, for programs that connect by name; 127.0.0.1 if it does not resolve here."""
+    return socket.gethostname() if _resolve_own_name() else "127.0.0.1"
 
 
 def find_routes(targets: Sequence[str], port: int) -> list[Route]:
