@@ -96,11 +96,13 @@ def two_nodes() -> Rows:
 def flight_recorder() -> Rows:
     """The record that torch writes into the job's folder when the hang watchdog asks for it."""
     task = new_task(os.getcwd())
+    for name in ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_DUMP_ON_TIMEOUT", "TORCH_NCCL_ENABLE_MONITORING"):
+        del os.environ[name]  # the other cases turn the recorder off
     start_flight_recorder(task)
     world = world_of(0, Mesh(dp=2))
     all_reduce(torch.ones(8, device=GPU), world.everyone)
     path = Path("flight_recorder", task.attempt, "rank_0")
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + 30
     entries = []
     while not entries and time.monotonic() < deadline:  # torch's thread opens the pipe in its own time
         request_flight_record(task)
