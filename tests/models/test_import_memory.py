@@ -58,6 +58,7 @@ def test_the_amount_of_the_user_wins(tmp_path: Path) -> None:
 
 def test_a_quantized_model_is_sized_by_its_parameters(tmp_path: Path) -> None:
     sizes = {"num_hidden_layers": 36, "num_attention_heads": 32, "num_key_value_heads": 8, "head_dim": 128}
+    sizes |= {"rms_norm_eps": 1e-6, "max_position_embeddings": 40_960, "rope_theta": 1e6}
     content = {"model_type": "qwen3", **QWEN3_8B, **sizes, "quantization_config": {"quant_method": "gptq"}}
     (tmp_path / "config.json").write_text(json.dumps(content))
     assert count_quantized_parameters([f"{tmp_path}/config.json"]) == 8_190_735_360  # as the Hub reports

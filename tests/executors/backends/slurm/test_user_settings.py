@@ -41,9 +41,10 @@ def test_a_driver_that_is_a_job_gets_the_secrets_and_does_not_export_them() -> N
     files = with_user_secrets({}, SITE)
     for name in SECRETS:
         del os.environ[name]
-    assert with_user_secrets(files, SITE) == files
+    site = with_user_settings(Site(name="s", environment=tuple(SECRETS)))
+    assert with_user_secrets(files, site) == files
     assert os.environ.items() >= SECRETS.items()
-    assert not SECRETS.keys() & with_user_settings(SITE).environment
+    assert not SECRETS.keys() & site.environment
 
 
 def test_a_new_token_replaces_the_stored_one_but_not_one_that_is_named() -> None:

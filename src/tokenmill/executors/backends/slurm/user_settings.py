@@ -45,10 +45,10 @@ def _is_secret(name: str, value: str) -> bool:
 
 def with_user_settings(site: Site) -> Site:
     """The site, with the user's settings among the variables that it passes on, unless they are secrets."""
-    settings = _of_shell(site)
-    hidden = {name for name, value in settings.items() if _is_secret(name, value)}
-    names = dict.fromkeys((*site.environment, *settings))
-    return replace(site, environment=tuple(name for name in names if name not in hidden))
+    plain = [name for name, value in _of_shell(site).items() if not _is_secret(name, value)]
+    # one that is not set now may become a secret of this process: see with_user_secrets
+    kept = [name for name in site.environment if name in plain or name not in _NAMES]
+    return replace(site, environment=tuple(dict.fromkeys((*kept, *plain))))
 
 
 def with_user_secrets(files: Mapping[str, str], site: Site) -> dict[str, str]:
