@@ -3,6 +3,8 @@
 import contextlib
 import os
 import pickle
+import subprocess
+import sys
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -92,25 +94,32 @@ def two_nodes() -> Rows:
     return replay_rows("pairs, collectives and layouts of 4 ranks", _between_ranks, 4)
 
 
-@case(mode="count", is_quick=True)
-def flight_recorder() -> Rows:
-    """The record that torch writes into the job's folder when the hang watchdog asks for it."""
+def _print_recorded() -> None:
+    """Print the number of all-reduces in the record of a rank that has made one."""
     task = new_task(os.getcwd())
-    for name in ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_DUMP_ON_TIMEOUT", "TORCH_NCCL_ENABLE_MONITORING"):
-        del os.environ[name]  # the other cases turn the recorder off
     start_flight_recorder(task)
-    world = world_of(0, Mesh(dp=2))
-    all_reduce(torch.ones(8, device=GPU), world.everyone)
+    all_reduce(torch.ones(8, device=GPU), world_of(0, Mesh(dp=2)).everyone)
     path = Path("flight_recorder", task.attempt, "rank_0")
     deadline = time.monotonic() + 30
-    entries = []
-    while not entries and time.monotonic() < deadline:  # torch's thread opens the pipe in its own time
+    record = {}
+    while not record and time.monotonic() < deadline:  # torch's thread opens the pipe in its own time
         request_flight_record(task)
         time.sleep(1.5)
         with contextlib.suppress(OSError, EOFError, pickle.UnpicklingError):
-            entries = pickle.loads(path.read_bytes())["entries"]  # noqa: S301 - torch has written it
-    found = sum(entry["profiling_name"] == "nccl:all_reduce" for entry in entries)
-    yield new_row("all-reduces in the record", found, "collectives", at_least=1)
+            record = pickle.loads(path.read_bytes())  # noqa: S301 - torch has written it
+    print(sum(each["profiling_name"] == "nccl:all_reduce" for each in record.get("entries", ())), flush=True)
+    os._exit(0)  # torch's threads would wait for ranks that do not exist
+
+
+@case(mode="count")
+def flight_recorder() -> Rows:
+    """The record that the hang watchdog asks for; in a new process, since this one has the recorder off."""
+    variables = {
+        key: value for key, value in os.environ.items() if not key.startswith(("TORCH_FR", "TORCH_NCCL"))
+    }
+    program = f"import torch; from {__name__} import _print_recorded; _print_recorded()"
+    found = subprocess.check_output([sys.executable, "-c", program], env=variables, text=True)
+    yield new_row("all-reduces in the record", int(found), "collectives", at_least=1)
 
 
 @case(mode="compute")

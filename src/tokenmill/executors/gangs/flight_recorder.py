@@ -23,21 +23,23 @@ _NUM_COLLECTIVES = 2000
 _PIPE = "TORCH_NCCL_DEBUG_INFO_PIPE_FILE"
 _FILE = "TORCH_FR_DUMP_TEMP_FILE"
 _SIZE = "TORCH_FR_BUFFER_SIZE"
-_FORMER_NAMES = {_FILE: "TORCH_NCCL_DEBUG_INFO_TEMP_FILE", _SIZE: "TORCH_NCCL_TRACE_BUFFER_SIZE"}
-"""torch reads these too, but prefers the new names."""
+# torch reads these too, but prefers the new names
+_FORMER_FILE = "TORCH_NCCL_DEBUG_INFO_TEMP_FILE"
+_FORMER_SIZE = "TORCH_NCCL_TRACE_BUFFER_SIZE"
 
 
 def start_flight_recorder(task: Task) -> None:
     """Set the variables that the user has left open; NCCL's process group must not exist yet."""
-    values = {_SIZE: str(_NUM_COLLECTIVES), "TORCH_NCCL_DUMP_ON_TIMEOUT": "1"}
+    values = {"TORCH_NCCL_DUMP_ON_TIMEOUT": "1"}
     values[_PIPE] = str(node_folder() / f"flight-{os.getpid()}-")
-    if storage.is_local(task.job_url):
+    if not variable(_FORMER_SIZE):
+        values[_SIZE] = str(_NUM_COLLECTIVES)
+    if storage.is_local(task.job_url) and not (user_variable(_FILE) or variable(_FORMER_FILE)):
         folder = storage.local_path(task.job_url).absolute() / "flight_recorder" / task.attempt
         folder.mkdir(parents=True, exist_ok=True)
         values[_FILE] = str(folder / "rank_")
         values["TORCH_FR_DUMP_DYNAMIC_FILE_NAME"] = "1"  # else a process keeps the folder of its first job
-    former = {name for name, old in _FORMER_NAMES.items() if variable(old)}
-    set_defaults({name: value for name, value in values.items() if name not in former})
+    set_defaults(values)
     if not user_variable(_PIPE):
         atexit.register(_pipe_of(task).unlink, missing_ok=True)
 
@@ -52,7 +54,7 @@ def request_flight_record(task: Task) -> None:
             os.write(descriptor, b"1\n")
         finally:
             os.close(descriptor)
-        place = variable(_FILE) or variable(_FORMER_NAMES[_FILE])
+        place = variable(_FILE) or variable(_FORMER_FILE)
         task.log.info(
             "NCCL's flight recorder writes to %s", f"{place}{task.rank}" if place else "torch's cache"
         )
