@@ -128,8 +128,7 @@ def start_run(
     for name, estimate in estimates.items():
         if line := estimate.problem or estimate.summary:
             print(f"{name}: {line}", file=sys.stderr)
-    for line in describe_task_limits(loaded):
-        print(line, file=sys.stderr)
+    sys.stderr.writelines(f"{line}\n" for line in describe_task_limits(loaded))
     if loaded.budget and not (output.quiet or output.json):
         with contextlib.redirect_stdout(sys.stderr):
             print_budget(asdict(loaded.budget))
