@@ -24,6 +24,7 @@ import tokenmill
 from tokenmill import storage, values
 from tokenmill.errors import ConfigError, GangError, HangError, StorageError, TokenmillError
 from tokenmill.executors.failures import error_class
+from tokenmill.executors.gangs.gpu_health import check_gpu_health
 from tokenmill.executors.gangs.hang import watch_for_hang
 from tokenmill.executors.gangs.roll_call import call_roll, check_size, stop_check
 from tokenmill.executors.gangs.world import FileWorld, TaskWorld
@@ -326,6 +327,7 @@ def _work_and_commit(
     config: Any = values.build(config_type, task.job.config, where=f"job {task.job.name}, config")
     if task.job.layout == "gang":
         check_size(task)
+        check_gpu_health(task)
     if task.world_size > 1:
         task.findings |= call_roll(task, folder.record["identity"])
     task.signs += 1  # arms the hang watchdog
