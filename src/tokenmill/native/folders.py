@@ -61,7 +61,7 @@ def _installations() -> list[Path]:
 
 def is_copy() -> bool:
     """Whether this package hides an installation, as the frozen code of a run does."""
-    return bool(_installations())
+    return bool(_installations()) or (PACKAGE.parent / ".unpacked").exists()  # see executors.frozen.loader
 
 
 @functools.cache
