@@ -3,15 +3,33 @@
     Cluster ──files()──> {"etc/slurm.conf": text, "etc/n1/mpi.conf": text, "env.sh": text, ...}
 
 All daemons of a cluster listen on loopback, at ports counted from one base, and keep everything below one
-folder, so that several clusters live side by side and nothing in /etc is read or written.
+folder, so that several clusters live side by side and nothing in /etc is read or written. With ``hosts``, the
+daemons run on separate hosts instead (machines.py), which see that folder as CLUSTER_MOUNT.
 """
 
+import getpass
+import shlex
 from dataclasses import dataclass, field
 from pathlib import Path
 
 PORTS_PER_CLUSTER = 200
 MAX_NODES = 180
 _FIRST_NODE_PORT = 10
+CHECKOUT = Path(__file__).resolve().parents[2]
+
+# of separate hosts
+LOGIN_HOSTS = ("login", "login2")
+CARDS = ("eth0", "ib0")
+ACCOUNTS = {"user1": 2001, "user2": 2002}
+GROUP_ID = 2000
+CLUSTER_MOUNT = Path("/srv/cluster")
+NFS = Path("/srv/nfs")
+SCRATCH = Path("/srv/scratch")
+
+
+def default_folder() -> Path:
+    """Default folder of a user's cluster."""
+    return Path("/var/tmp") / f"tokenmill-slurm-{getpass.getuser()}"  # noqa: S108 - per user, mode checked by munge
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -95,6 +113,12 @@ class Cluster:
     """Path prefix of the devices that represent GPUs; empty: GPUs are only counted."""
     profile: str = "plain"
     """Name in PROFILES."""
+    hosts: bool = False
+    """Every node is a separate host, and so are two login hosts."""
+    name_cache_seconds: int = 30
+    """Seconds for which the NFS of a separate host remembers that a name is missing."""
+    shared: tuple[str, ...] = ()
+    """Folders of this machine that separate hosts see read-only, also below /home, /root or /tmp."""
 
     @property
     def rules(self) -> Profile:
@@ -104,7 +128,26 @@ class Cluster:
     @property
     def socket(self) -> Path:
         """Socket of munged."""
-        return self.folder / "run/munge.sock"
+        return self.local / "run/munge.sock"
+
+    @property
+    def mounted(self) -> Path:
+        """The cluster's folder as its daemons see it."""
+        return CLUSTER_MOUNT if self.hosts else self.folder
+
+    @property
+    def local(self) -> Path:
+        """Folder of sockets, pid files and spools; that of a separate host is lost in a reboot."""
+        return Path("/run/cluster") if self.hosts else self.folder
+
+    @property
+    def host_names(self) -> list[str]:
+        """Names of the separate hosts; the first has slurmctld."""
+        return [*LOGIN_HOSTS, *self.names]
+
+    def address_of(self, host: str, card: str = CARDS[0]) -> str:
+        """Address of a network card of a separate host."""
+        return f"10.77.{CARDS.index(card)}.{self.host_names.index(host) + 1}"
 
     @property
     def names(self) -> list[str]:
@@ -134,10 +177,12 @@ def _lines(settings: dict[str, object]) -> str:
 
 
 def _identity(cluster: Cluster) -> dict[str, object]:
-    at = cluster.folder
+    at = cluster.mounted
+    login = LOGIN_HOSTS[0]
+    controller = f"{login}({cluster.address_of(login)})" if cluster.hosts else f"{cluster.host}(127.0.0.1)"
     return {
         "ClusterName": "tokenmill",
-        "SlurmctldHost": f"{cluster.host}(127.0.0.1)",
+        "SlurmctldHost": controller,
         "SlurmctldPort": cluster.port_of("slurmctld"),
         "SlurmUser": cluster.user,
         "SlurmdUser": cluster.user,
@@ -146,9 +191,9 @@ def _identity(cluster: Cluster) -> dict[str, object]:
         # a requeued job starts again only when its old credential has expired, after two minutes by default
         "AuthInfo": f"socket={cluster.socket},cred_expire=5",
         "StateSaveLocation": at / "state",
-        "SlurmdSpoolDir": at / "spool/%n",
-        "SlurmctldPidFile": at / "run/slurmctld.pid",
-        "SlurmdPidFile": at / "run/slurmd.%n.pid",
+        "SlurmdSpoolDir": cluster.local / "spool/%n",
+        "SlurmctldPidFile": cluster.local / "run/slurmctld.pid",
+        "SlurmdPidFile": cluster.local / "run/slurmd.%n.pid",
         "SlurmctldLogFile": at / "log/slurmctld.log",
         "SlurmdLogFile": at / "log/slurmd.%n.log",
         "PlugStackConfig": at / "etc/plugstack.conf",
@@ -219,7 +264,8 @@ def _nodes(cluster: Cluster) -> str:
             if i < cluster.gpu_nodes
             else ""
         )
-        place = f"NodeHostname={cluster.host} NodeAddr=127.0.0.1 Port={cluster.port_of(name)}"
+        host, address = (name, cluster.address_of(name)) if cluster.hosts else (cluster.host, "127.0.0.1")
+        place = f"NodeHostname={host} NodeAddr={address} Port={cluster.port_of(name)}"
         lines.append(f"NodeName={name} {place} {size} State=UNKNOWN{gres}\n")
     return "".join(lines)
 
@@ -243,7 +289,7 @@ def _partitions(cluster: Cluster) -> str:
 def slurm_conf(cluster: Cluster) -> str:
     """Text of slurm.conf; sources: slurm.conf(5) of Slurm 22.05."""
     settings = {**_identity(cluster), **_behaviour(cluster), **_accounting(cluster), **cluster.rules.settings}
-    settings |= {"Prolog": cluster.folder / "etc/prolog.sh"} if cluster.rules.has_prolog else {}
+    settings |= {"Prolog": cluster.mounted / "etc/prolog.sh"} if cluster.rules.has_prolog else {}
     return _lines(settings) + _nodes(cluster) + _partitions(cluster)
 
 
@@ -279,13 +325,32 @@ def gres_conf(cluster: Cluster) -> str:
 
 
 def env_sh(cluster: Cluster) -> str:
-    """Text of the file to source before sbatch, srun or squeue."""
+    """Text of the file to source before sbatch, srun or squeue; with separate hosts, before ``hosts``."""
+    if cluster.hosts:
+        program = shlex.quote(str(CHECKOUT / "slurm/local_cluster/hosts"))
+        return f'hosts() {{ {program} --folder {cluster.folder} "$@"; }}\n'
     return (
         f"export SLURM_CONF={cluster.folder}/etc/slurm.conf\n"
         'case ":$PATH:" in *:/usr/sbin:*) ;; *) export PATH="$PATH:/usr/sbin" ;; esac\n'
         "# the nodes share one host, so ranks must meet over loopback and not through shared memory\n"
         "export GLOO_SOCKET_IFNAME=lo OMPI_MCA_pml=ob1 OMPI_MCA_btl=tcp,self OMPI_MCA_btl_tcp_if_include=lo\n"
     )
+
+
+def host_files(cluster: Cluster, host: str) -> dict[str, str]:
+    """Files of a separate host's /etc that differ from the machine's: name -> text."""
+    names = ["127.0.0.1 localhost", f"127.0.1.1 {host}"]  # as Debian and Ubuntu write it
+    names += [f"{cluster.address_of(other)} {other}" for other in cluster.host_names if other != host]
+    names += [f"{cluster.address_of(other, CARDS[1])} {other}-ib" for other in cluster.host_names]
+    users = ["root:x:0:0::/root:/bin/sh", "nobody:x:65534:65534::/:/bin/false"]
+    users += [f"{user}:x:{number}:{GROUP_ID}::/home/{user}:/bin/bash" for user, number in ACCOUNTS.items()]
+    lines = {
+        "hosts": names,
+        "passwd": users,
+        "group": ["root:x:0:", f"lab:x:{GROUP_ID}:"],
+        "nsswitch.conf": ["passwd: files", "group: files", "hosts: files"],
+    }
+    return {name: "\n".join(text) + "\n" for name, text in lines.items()}
 
 
 def files(cluster: Cluster) -> dict[str, str]:
@@ -297,11 +362,14 @@ def files(cluster: Cluster) -> dict[str, str]:
         "plugstack.conf": "",
     }
     out = {f"etc/{name}": text for name, text in shared.items()}
-    for node in cluster.names:  # one folder each, as PMIx needs a temporary folder of its own on every node
+    for host in cluster.host_names if cluster.hosts else ():
+        out |= {f"hosts/{host}/etc/{name}": text for name, text in host_files(cluster, host).items()}
+    # one folder each, as PMIx needs a temporary folder of its own on every node
+    for node in () if cluster.hosts else cluster.names:
         out |= {f"etc/{node}/{name}": text for name, text in shared.items()}
         out[f"etc/{node}/mpi.conf"] = f"PMIxCliTmpDirBase={cluster.folder}/spool/{node}.pmix\n"
     if cluster.rules.has_prolog:
-        out["etc/prolog.sh"] = f"#!/bin/sh\n! /bin/rm {cluster.folder}/fail-prolog\n"
+        out["etc/prolog.sh"] = f"#!/bin/sh\n! /bin/rm {cluster.mounted}/fail-prolog\n"
     if cluster.accounting:
         out["etc/slurmdbd.conf"] = slurmdbd_conf(cluster)
     return out | {"env.sh": env_sh(cluster)}
