@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from lib.hosts import ClusterError, QueuedJob
-from lib.long_run import POLL_SECONDS, LongRun, StuckError
+from lib.long_run import HOME, POLL_SECONDS, LongRun, StuckError
 from lib.program import TOOLS
 
 __all__ = ["Reading", "StatusReader", "Webhook", "find_error", "longest_error"]
@@ -23,11 +23,15 @@ PORT = 8080
 class Webhook:
     """The server that gets the run's notifications; it ends with its host."""
 
-    url = f"http://{HOST}:{PORT}/alerts"
-
     def __init__(self, run: LongRun) -> None:
         self._run = run
         self._server: subprocess.Popen[bytes] | None = None
+
+    def write_target(self) -> str:
+        """Store the URL as a secret of user1, and return the value of ``--notify`` that names it."""
+        line = f"umask 077; echo http://{HOST}:{PORT}/alerts >.webhook"
+        self._run.hosts.administer(HOST, "sh", "-c", line, user="user1")
+        return f"file:{HOME}/.webhook"
 
     def start(self) -> None:
         """Start the server unless it runs."""

@@ -1,0 +1,69 @@
+"""The soak test's plan and verdicts, and the arithmetic of goodput: none may pass what is wrong."""
+
+import random
+import runpy
+from typing import Any
+
+import pytest
+from faults.soak_faults import KINDS, plan_faults
+from faults.soak_observers import Reading, find_error, longest_error
+from lib.hosts import QueuedJob
+from lib.program import TOOLS
+
+
+def queue(*states: str) -> list[QueuedJob]:
+    jobs = [("job", "RUNNING"), *(("train", state) for state in states)]
+    return [
+        QueuedJob(id="1", name=f"tm-{name}-0-c0", state=state, batch_host="n1", used_minutes=0)
+        for name, state in jobs
+    ]
+
+
+def test_a_plan_has_every_kind_and_follows_its_seed() -> None:
+    plan = plan_faults(list(KINDS), 25, seed=1)
+    assert len(plan) == 25
+    assert set(plan) == set(KINDS)
+    assert plan[0] == "changed_source"
+    assert plan.count("loss_spike") == 2
+    assert plan == plan_faults(list(KINDS), 25, seed=1) != plan_faults(list(KINDS), 25, seed=2)
+    assert plan_faults(["time_limit"], 2, seed=0) == ["time_limit"] * 2
+
+
+def test_a_kind_has_alerts_or_a_reason_for_none() -> None:
+    assert all(bool(kind.alerts) != bool(kind.why_silent) for kind in KINDS.values())
+
+
+@pytest.mark.parametrize(
+    ("state", "before", "after", "is_wrong"),
+    [
+        ("running", queue("RUNNING"), queue("RUNNING"), False),
+        ("running", queue("PENDING"), queue(), True),
+        ("running", queue("RUNNING"), queue(), False),
+        ("running", None, None, False),
+        ("planned", queue("RUNNING", "PENDING"), queue("RUNNING"), True),
+        ("planned", queue("PENDING"), queue("PENDING"), False),
+        ("cancelled", None, None, True),
+        ("complete", queue(), queue(), True),
+    ],
+)
+def test_status_is_compared_with_squeue(state: str, before: Any, after: Any, is_wrong: bool) -> None:
+    assert bool(find_error(state, [before, after], is_complete=False)) == is_wrong
+
+
+def test_a_right_reading_ends_a_series_of_wrong_ones() -> None:
+    readings = [Reading(time=2.0 * place, error=error.strip()) for place, error in enumerate("ab cde f")]
+    assert longest_error(readings) == (4.0, readings[3])
+    assert longest_error(readings[2:3]) == (0.0, None)
+
+
+def test_goodput_agrees_with_a_simulated_year() -> None:
+    program = runpy.run_path(str(TOOLS / "bench/restart"))
+    generator = random.Random(0)
+    write = program["WRITE_SECONDS"]
+    period = 900 - write
+    down = 20 + program["DETECTION_SECONDS"] + program["CONNECT_SECONDS"] + program["LOAD_SECONDS"]
+    mean_up = 54 * 86_400 / 419 - down
+    spans = [generator.uniform(0.5 * mean_up, 1.5 * mean_up) for _ in range(3000)]
+    saved = sum((span - write) // period * (period - program["BLOCKING_SECONDS"]) for span in spans)
+    simulated = 100 * saved / (sum(spans) + down * len(spans))
+    assert program["estimate_goodput"](16_384, 20, 900) == pytest.approx(simulated, abs=0.4)
