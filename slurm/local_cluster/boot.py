@@ -65,13 +65,14 @@ def plug_in(machines: Machines, host: str) -> None:
 def mount_all(cluster: Cluster, host: str) -> None:
     """Replace the machine's private folders by the host's own, and mount the shared ones."""
     # opened first, since the mounts below may hide them
-    held = {path: f"/proc/self/fd/{os.open(path, os.O_PATH)}" for path in (cluster.folder, *cluster.shared)}
+    paths = [str(cluster.folder), *cluster.shared]
+    held = {path: f"/proc/self/fd/{os.open(path, os.O_PATH)}" for path in paths}
     mount("proc", "/proc", "proc")
     for path in ("/srv", "/run", "/root"):
         mount("tmpfs", path, "tmpfs", options="mode=755")
     for path in PRIVATE:
         mount("tmpfs", path, "tmpfs")
-    mount(held[cluster.folder], CLUSTER_MOUNT, flags=MS_BIND)
+    mount(held[str(cluster.folder)], CLUSTER_MOUNT, flags=MS_BIND)
     mount(f"{CLUSTER_MOUNT}/scratch", SCRATCH, flags=MS_BIND)
     mount(f"{CLUSTER_MOUNT}/home", "/home", flags=MS_BIND)
     mount("overlay", "/etc", "overlay", options=f"lowerdir={CLUSTER_MOUNT}/hosts/{host}/etc:/etc")

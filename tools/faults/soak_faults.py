@@ -28,12 +28,12 @@ class World:
 
     run: LongRun
     webhook: Webhook
-    random: random.Random
+    generator: random.Random
 
     def choose_rank(self, avoided_host: str = "") -> Step:
         """The last step of a random rank."""
         last = [self.run.steps(rank)[-1] for rank in (0, 1)]
-        return self.random.choice([step for step in last if step.host != avoided_host])
+        return self.generator.choice([step for step in last if step.host != avoided_host])
 
     def job(self, name: str) -> QueuedJob:
         """The running job of the gang (``train``) or of the controller (``job``), once there is one."""
