@@ -228,6 +228,8 @@ class Kind:
     """Reason for which there is no alert."""
     is_repeated: bool = False
     """It is short enough to fill the plan."""
+    num_steps: int = 30
+    """Steps that the gang may make during it, which the training must have left."""
 
 
 _UNTOUCHED = "no job of the run is on a login host, and the gang does not pause"
@@ -240,17 +242,17 @@ KINDS = {
     "broken_gpu": Kind(inject=broken_gpu, alerts=("excluded_node", "restart"), is_repeated=True),
     "slow_node": Kind(inject=slow_node, alerts=("straggler",), is_repeated=True),
     "partition": Kind(inject=partition, alerts=("restart",), is_repeated=True),
-    "storage_away": Kind(inject=storage_away, alerts=("storage_outage",)),
+    "storage_away": Kind(inject=storage_away, alerts=("storage_outage",), num_steps=170),
     "full_quota": Kind(inject=full_quota, alerts=("low_disk|storage_outage",)),
     "changed_source": Kind(inject=changed_source, alerts=("code_changed",)),
     "login_reboot": Kind(inject=login_reboot, why_silent=_UNTOUCHED),
     "slurmctld_reboot": Kind(inject=slurmctld_reboot, why_silent=_UNTOUCHED),
-    "killed_controller": Kind(inject=killed_controller, why_silent=_REPLACED),
-    "controller_crash": Kind(inject=controller_crash, why_silent=_REPLACED),
-    "time_limit": Kind(inject=time_limit, alerts=("restart",)),
+    "killed_controller": Kind(inject=killed_controller, why_silent=_REPLACED, num_steps=80),
+    "controller_crash": Kind(inject=controller_crash, why_silent=_REPLACED, num_steps=80),
+    "time_limit": Kind(inject=time_limit, alerts=("restart",), num_steps=100),
     "preemption": Kind(inject=preemption, alerts=("restart",)),
     "requeue": Kind(inject=requeue, alerts=("restart",), is_repeated=True),
-    LOSS_SPIKE: Kind(inject=None, alerts=("loss_spike",)),
+    LOSS_SPIKE: Kind(inject=None, alerts=("loss_spike",), num_steps=105),
 }
 
 
