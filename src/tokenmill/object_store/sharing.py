@@ -1,0 +1,97 @@
+"""Permissions in a folder that a group shares.
+
+Files are replaced and never changed, so a colleague needs to write to every folder and to read every file.
+Below a folder that ``share`` has marked, new ones allow that whatever the umask. Elsewhere the umask holds.
+"""
+
+import contextlib
+import grp
+import os
+import pwd
+import shlex
+import stat
+
+from tokenmill.object_store import lookup
+
+__all__ = ["make_folders", "missing_permission", "share", "share_file", "user_name"]
+
+_MARK = ".shared-with-group"
+_FOLDER_BITS = stat.S_IRWXG | stat.S_ISGID
+
+
+def _is_open_to_group(mode: int) -> bool:
+    """With the sticky bit, as on /tmp, users cannot replace each other's files."""
+    return bool(mode & stat.S_IWGRP) and not mode & stat.S_ISVTX
+
+
+def share(folder: str) -> None:
+    """Mark a folder if its group may write to it, and let new files inherit that group."""
+    make_folders(folder)
+    mode = os.stat(folder).st_mode
+    if not _is_open_to_group(mode) or lookup.exists(os.path.join(folder, _MARK)):
+        return
+    with contextlib.suppress(PermissionError):  # only its owner may
+        os.chmod(folder, stat.S_IMODE(mode) | stat.S_ISGID)
+    os.close(os.open(os.path.join(folder, _MARK), os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC, 0o666))
+
+
+def _is_shared(folder: str) -> bool:
+    folder = os.path.abspath(folder)
+    while _is_open_to_group(os.stat(folder).st_mode) and folder != "/":
+        if lookup.exists(os.path.join(folder, _MARK)):
+            return True
+        folder = os.path.dirname(folder)
+    return False
+
+
+def make_folders(folder: str) -> None:
+    """Make a folder and those above it, unless they exist."""
+    if lookup.exists(folder or "."):
+        return
+    parent = os.path.dirname(folder.rstrip("/")) or "."
+    make_folders(parent)
+    is_shared = _is_shared(parent)
+    try:
+        os.mkdir(folder)
+    except FileExistsError:  # another task was first, and may not have changed the mode yet
+        lookup.refresh(folder)
+    if is_shared:
+        with contextlib.suppress(PermissionError):  # not its owner, or not a member of the group
+            os.chown(folder, -1, os.stat(parent).st_gid)
+        with contextlib.suppress(PermissionError):
+            os.chmod(folder, stat.S_IMODE(os.stat(folder).st_mode) | _FOLDER_BITS)
+
+
+def share_file(descriptor: int, path: str) -> None:
+    """Let the group read a new file, if it is in a shared folder."""
+    mode = os.fstat(descriptor).st_mode
+    if not mode & stat.S_IRGRP:
+        with contextlib.suppress(OSError):  # the file serves its owner all the same
+            if _is_shared(os.path.dirname(path)):
+                os.fchmod(descriptor, stat.S_IMODE(mode) | stat.S_IRGRP)
+
+
+def user_name(uid: int) -> str:
+    """Name of an account; its number if this host knows no name."""
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return str(uid)
+
+
+def missing_permission(path: str) -> str:
+    """Description of another user's folder that denies access to a path, with the remedy; else empty."""
+    folder = os.path.dirname(os.path.abspath(path))
+    while not os.path.isdir(folder):
+        folder = os.path.dirname(folder)
+    found = os.stat(folder)
+    if found.st_uid in (0, os.getuid()) or os.access(folder, os.R_OK | os.W_OK | os.X_OK):
+        return ""
+    try:
+        group = grp.getgrgid(found.st_gid).gr_name
+    except KeyError:
+        group = str(found.st_gid)
+    return (
+        f"{folder} is {stat.filemode(found.st_mode)} with group {group}; {user_name(found.st_uid)} can open "
+        f"it to that group with chmod -R g+rwX {shlex.quote(folder)}, or the same for the whole run folder"
+    )
