@@ -5,6 +5,7 @@ import errno
 import os
 
 from tokenmill.errors import StorageError
+from tokenmill.object_store import lookup, sharing
 
 __all__ = ["create", "fix_of", "publish", "sync_folder", "unlink", "write_partial"]
 
@@ -14,7 +15,8 @@ def fix_of(error: OSError) -> str:
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return "free space, then run again"
     if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR):
-        return "name a folder in which you may write"
+        missing = sharing.missing_permission(str(error.filename)) if error.filename else ""
+        return missing or "name a folder in which you may write"
     return ""
 
 
@@ -30,17 +32,19 @@ def sync_folder(path: str) -> None:
 def unlink(path: str) -> None:
     """Remove a file if it exists."""
     with contextlib.suppress(FileNotFoundError):
-        os.unlink(path)
+        lookup.retried(os.unlink, path)
 
 
 def create(path: str) -> int:
     """Descriptor of a new file for writing; a missing folder is created."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
     try:
-        return os.open(path, flags, 0o666)
+        descriptor = os.open(path, flags, 0o666)
     except FileNotFoundError:
-        os.makedirs(os.path.dirname(path), exist_ok=True)
-        return os.open(path, flags, 0o666)
+        sharing.make_folders(os.path.dirname(path))
+        descriptor = os.open(path, flags, 0o666)
+    sharing.share_file(descriptor, path)
+    return descriptor
 
 
 def write_partial(path: str, data: bytes, durable: bool) -> str:
@@ -66,7 +70,7 @@ def write_partial(path: str, data: bytes, durable: bool) -> str:
 
 def publish(target: str, data: bytes, durable: bool, sync_name: bool) -> bool:
     """Create a file by a hard link unless it exists; see ``storage.publish_once``."""
-    if os.path.exists(target):
+    if os.path.exists(target) and lookup.exists(target):  # a name that seems free is left to link(2)
         return False
     partial = write_partial(target, data, durable)
     try:
