@@ -7,7 +7,8 @@ Three ways to write, and no other:
     create         data under a private name: not read until a commit record refers to it
 
 Each keeps the old state if the writer dies at any line. For the guarantees on object stores see
-``object_store/s3.py``.
+``object_store/s3.py``. A file that another host has made is visible at once, also on NFS, and a
+file system that fails is never taken for one without the file.
 """
 
 import codecs
@@ -18,6 +19,7 @@ import io
 import json
 import os
 import threading
+import time
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -26,7 +28,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 from tokenmill import paths
 from tokenmill.errors import FormatError, MissingExtraError, StorageError
-from tokenmill.object_store import FileInfo, Upload, local
+from tokenmill.object_store import FileInfo, Upload, local, lookup, sharing
 from tokenmill.object_store.names import FileRange
 from tokenmill.object_store.ranges import OpenedFile, RangeReader, input_errors
 from tokenmill.object_store.versions import FileState
@@ -43,6 +45,7 @@ __all__ = [
     "Upload",
     "abort_upload",
     "absolute",
+    "age_seconds",
     "create",
     "dump_json",
     "exists",
@@ -57,6 +60,7 @@ __all__ = [
     "list_partials",
     "list_uploads",
     "local_path",
+    "make_folders",
     "open_input",
     "publish_once",
     "read_bytes",
@@ -68,12 +72,15 @@ __all__ = [
     "s3_of",
     "setting",
     "sha256_of",
+    "share_with_group",
     "sync_names",
     "web_client_of",
     "write_atomic",
 ]
 
 _BEYOND_ANY_END = 1 << 44
+_MAX_SKEW_SECONDS = 600.0
+"""Allowance for the clock of a file server that cannot be measured."""
 _memory_lock = threading.Lock()
 
 
@@ -201,9 +208,14 @@ def _buffered_file() -> Any:
 
 
 def exists(url: str) -> bool:
-    """True if a file or folder exists; S3 has no folders."""
+    """True if a file or folder exists; S3 has no folders.
+
+    Raises:
+        StorageError: the file system fails, or denies access to a folder above it.
+    """
     if is_local(url):
-        return os.path.exists(_path_of(url))
+        with _storage_errors(url, "check for a file"):
+            return lookup.exists(_path_of(url))
     if store := _s3(url):
         return store.exists(url)
     if is_web(url) or _is_downloaded(url):
@@ -221,9 +233,28 @@ def written_at(url: str) -> float | None:
     if not is_local(url):
         return None
     try:
-        return os.stat(_path_of(url)).st_mtime
+        return lookup.retried(lookup.modified_at, _path_of(url))
     except OSError:
         return None
+
+
+def age_seconds(url: str, folder: str) -> float | None:
+    """Lower bound on the time since a file was written, whatever the clocks of hosts show; None if unknown.
+
+    Args:
+        url: the file.
+        folder: one of the same file system, in which an empty file is made to read the server's clock.
+    """
+    if not is_local(url):
+        return None
+    now = lookup.server_time(_path_of(folder)) or time.time() - _MAX_SKEW_SECONDS
+    written = written_at(url)
+    return None if written is None else max(0.0, now - written)
+
+
+def _read_file(path: str) -> bytes:
+    with open(path, "rb") as file:
+        return file.read()
 
 
 def read_bytes(url: str) -> bytes:
@@ -234,8 +265,7 @@ def read_bytes(url: str) -> bytes:
     """
     with input_errors(url):
         if is_local(url):
-            with open(_path_of(url), "rb") as file:
-                return file.read()
+            return lookup.retried(_read_file, _path_of(url))
         if store := _s3(url):
             return store.read(url)
         if _served(url):
@@ -317,8 +347,8 @@ def open_input(url: str, *, span: tuple[int, int | None] | None = None, version:
     with input_errors(url):
         if is_local(path := cached_copy(url) or url):
             if version:
-                FileState(num_bytes=os.stat(_path_of(path)).st_size).check(url, version)
-            return local_path(path).open("rb")
+                FileState(num_bytes=lookup.retried(os.stat, _path_of(path)).st_size).check(url, version)
+            return lookup.retried(lambda name: Path(name).open("rb"), _path_of(path))
         if store := _s3(url):
             reader: RangeReader = store.open(url, version)
         elif served := _served(url):
@@ -357,6 +387,7 @@ def list_files(url: str) -> list[FileInfo]:
 def _list_matches(url: str) -> list[FileInfo]:
     """Files below a folder, or matched by a glob, or the one file named, in any order."""
     if is_local(url):
+        exists(url)  # so that an outage, or a name that this host has missed before, is no empty result
         return [FileInfo(url=name, num_bytes=os.stat(name).st_size) for name in paths.files_at(_path_of(url))]
     if store := _s3(url) or _served(url):
         return store.find(url)
@@ -384,10 +415,17 @@ def list_partials(url: str) -> list[FileInfo]:
 
 
 def list_names(url: str) -> list[str]:
-    """Sorted names directly inside a folder, except hidden ones; empty if the folder is missing."""
+    """Sorted names directly inside a folder, except hidden ones; empty if the folder is missing.
+
+    Raises:
+        StorageError: the file system fails, or denies access to the folder.
+    """
     if is_local(url):
-        path = local_path(url)
-        names = os.listdir(path) if path.is_dir() else []
+        with _storage_errors(url, "list a folder"):
+            try:
+                names = lookup.retried(os.listdir, _path_of(url) or ".")
+            except (FileNotFoundError, NotADirectoryError):
+                return []
         return sorted(name for name in names if not name.startswith("."))
     if store := _s3(url):
         return [name for name in store.names(url) if not name.startswith(".")]
@@ -407,6 +445,22 @@ def _storage_errors(url: str, action: str) -> Iterator[None]:
         raise StorageError(
             f"could not {action}", where=url, got=f"{type(error).__name__}: {error}", fix=local.fix_of(error)
         ) from error
+
+
+def share_with_group(url: str) -> None:
+    """If the group of a local folder may write to it, keep what is made below it open to that group.
+
+    Raises:
+        StorageError: the folder cannot be made or written to.
+    """
+    if is_local(url):
+        with _storage_errors(url, "write to a folder"):
+            sharing.share(_path_of(url))
+
+
+def make_folders(path: str) -> None:
+    """Make a local folder and those above it, with the permissions of ``share_with_group``."""
+    sharing.make_folders(path)
 
 
 def write_atomic(url: str, data: bytes, *, durable: bool = True) -> None:

@@ -107,8 +107,7 @@ class Heartbeat:
     def __exit__(self, *_: object) -> None:
         self._stopped.set()
         self._state = "ended"
-        with contextlib.suppress(TokenmillError, OSError):  # e.g. a full disk; the lease then expires
-            self.beat()
+        self._try_heartbeat()
         if self._old_handler is not None:
             signal.signal(signal.SIGUSR2, self._old_handler)
 
@@ -133,12 +132,16 @@ class Heartbeat:
     def idle(self) -> None:
         """Report that this task stands by."""
         self._state = "idle"
-        self.beat()
+        self._try_heartbeat()
 
     def busy(self) -> None:
         """Report that this task works again; called before it takes a lease."""
         self._state = "working"
-        self.beat()
+        self._try_heartbeat()
+
+    def _try_heartbeat(self) -> None:
+        with contextlib.suppress(TokenmillError, OSError):  # a full disk or an outage; the next one may pass
+            self.beat()
 
     @contextlib.contextmanager
     def working_on(self, shard: int) -> Iterator[None]:
@@ -160,18 +163,20 @@ class Heartbeat:
 
     def _run(self) -> None:
         while not self._stopped.wait(self._seconds):
-            with contextlib.suppress(TokenmillError, OSError):
-                self.beat()
-                self._check_shard()
+            self._try_heartbeat()
+            if self._is_overtaken():
+                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR2)
 
-    def _check_shard(self) -> None:
+    def _is_overtaken(self) -> bool:
         shard = self._shard
-        if shard >= 0 and self._may_interrupt and self._folder.is_settled(shard):
-            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR2)
+        try:
+            return shard >= 0 and self._may_interrupt and self._folder.is_settled(shard)
+        except (TokenmillError, OSError):  # an outage is no reason to give up work
+            return False
 
     def _interrupt(self, signum: int, frame: object) -> None:
         # between two lines of the main thread, so the flag cannot change meanwhile: never inside a commit
-        if self._may_interrupt and self._folder.is_settled(self._shard):
+        if self._is_overtaken():
             self._may_interrupt = False
             raise Overtaken
 

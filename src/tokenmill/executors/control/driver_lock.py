@@ -64,6 +64,7 @@ def lock_run(run_url: str) -> Iterator[DriverLock]:
         IdentityError: a living driver works on the run, or another one claimed it at the same moment.
     """
     _wait_for_expiry(run_url)
+    storage.share_with_group(run_url)
     lock = DriverLock(run_url, newest_epoch(run_url) + 1)
     owner = {
         "epoch": lock.epoch,

@@ -1,0 +1,133 @@
+"""Storage on a client that remembers names as NFS does, on one that fails, and in a group's folder."""
+
+import builtins
+import errno
+import io
+import os
+import stat
+import time
+from pathlib import Path
+
+import pytest
+
+from tokenmill import storage
+from tokenmill.errors import StorageError
+
+
+@pytest.fixture
+def missed(monkeypatch):
+    """Paths that stay missing, with all below them, until their folder is opened: the rule of nfs(5)."""
+    names = set()
+
+    def hiding(real):
+        def call(path, *arguments, **options):
+            if any(f"{path}/".startswith(f"{name}/") for name in names):
+                raise FileNotFoundError(errno.ENOENT, "No such file or directory", str(path))
+            if real.__name__ in ("scandir", "listdir"):
+                names.difference_update([name for name in names if os.path.dirname(name) == str(path)])
+            return real(path, *arguments, **options)
+
+        return call
+
+    for name in ("stat", "open", "unlink", "scandir", "listdir"):
+        monkeypatch.setattr(os, name, hiding(getattr(os, name)))
+    for module in (builtins, io):
+        monkeypatch.setattr(module, "open", hiding(module.open))
+    return names
+
+
+def read_opened(url):
+    with storage.open_input(url) as file:
+        return file.read()
+
+
+@pytest.mark.parametrize("hidden", ["a", "a/b", "a/b/c"])
+def test_a_name_that_this_host_has_missed_is_found_at_once(tmp_path, missed, hidden):
+    url = str(tmp_path / "a/b/c")
+    storage.write_atomic(url, b"x")
+    checks = [
+        lambda: storage.exists(url),
+        lambda: storage.read_bytes(url) == b"x",
+        lambda: read_opened(url) == b"x",
+        lambda: storage.written_at(url),
+        lambda: storage.list_names(str(tmp_path / "a/b")) == ["c"],
+        lambda: [info.url for info in storage.list_files(url)] == [url],
+        lambda: storage.remove(url) or not storage.exists(url),
+    ]
+    for number, check in enumerate(checks):
+        missed.add(str(tmp_path / hidden))
+        assert not os.path.exists(url)
+        assert check(), number
+
+
+def test_a_miss_reads_no_entry_of_the_folder(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "listdir", None)
+    monkeypatch.setattr(os, "scandir", lambda path: memoryview(b""))  # opens and closes, but is no iterator
+    assert not storage.exists(str(tmp_path / "missing"))
+
+
+@pytest.mark.parametrize("code", [errno.EIO, errno.ESTALE, errno.EACCES])
+@pytest.mark.parametrize("function", [storage.exists, storage.list_names, storage.list_files])
+def test_a_failure_is_not_a_missing_file(tmp_path, monkeypatch, function, code):
+    def failing(real):
+        def call(path, **options):
+            if str(path) == str(tmp_path / "a"):
+                raise OSError(code, os.strerror(code), path)
+            return real(path, **options)
+
+        return call
+
+    monkeypatch.setattr(os, "stat", failing(os.stat))
+    monkeypatch.setattr(os, "listdir", failing(os.listdir))
+    with pytest.raises(StorageError) as caught:
+        function(str(tmp_path / "a"))
+    assert caught.value.__cause__.errno == code
+
+
+def test_texts_that_name_nothing_are_missing(tmp_path):
+    (tmp_path / "file").touch()
+    for text in ("", "a\0b/c", "x" * 5000, f"{tmp_path}/file/below", "no/such/folder/"):
+        assert not storage.exists(text)
+
+
+def test_a_file_that_another_host_replaces_during_a_read_is_read_again(tmp_path, monkeypatch):
+    (tmp_path / "a").write_bytes(b"new")
+    failures = [OSError(errno.ESTALE, "Stale file handle")] * 2
+
+    def stale_twice(*arguments, **options):
+        if failures:
+            raise failures.pop()
+        return io.FileIO(arguments[0])
+
+    monkeypatch.setattr(storage, "open", stale_twice, raising=False)
+    assert storage.read_bytes(str(tmp_path / "a")) == b"new"
+    assert not failures
+
+
+@pytest.mark.parametrize("skew", [-3600, 3600])
+def test_the_age_of_a_file_does_not_depend_on_this_clock(tmp_path, monkeypatch, skew):
+    path = tmp_path / "a"
+    path.touch()
+    os.utime(path, (time.time() - 1000,) * 2)
+    real = time.time
+    monkeypatch.setattr(time, "time", lambda: real() + skew)
+    assert storage.age_seconds(str(path), str(tmp_path)) == pytest.approx(1000, abs=100)
+    assert os.listdir(tmp_path) == ["a"]
+
+
+@pytest.mark.parametrize(
+    ("mode", "is_marked", "expected"),
+    [(0o770, True, (0o2770, 0o640)), (0o770, False, (0o700, 0o600)), (0o750, True, (0o700, 0o600))],
+)
+def test_only_a_shared_folder_overrides_the_umask(tmp_path: Path, mode, is_marked, expected):
+    run = tmp_path / "run"
+    run.mkdir()
+    run.chmod(mode)
+    old = os.umask(0o077)
+    try:
+        if is_marked:
+            storage.share_with_group(str(run))
+        storage.write_atomic(str(run / "a/b/c"), b"")
+    finally:
+        os.umask(old)
+    assert tuple(stat.S_IMODE((run / name).stat().st_mode) for name in ("a/b", "a/b/c")) == expected
