@@ -200,7 +200,7 @@ def _file_handler(url: str) -> logging.FileHandler | None:
         try:
             return logging.FileHandler(path, encoding="utf-8")
         except FileNotFoundError:  # the first log of its folder
-            os.makedirs(os.path.dirname(path), exist_ok=True)
+            storage.make_folders(os.path.dirname(path))
             return logging.FileHandler(path, encoding="utf-8")
     except OSError as error:
         if error_class(error) != "disk":

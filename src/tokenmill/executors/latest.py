@@ -70,7 +70,7 @@ def show_latest(job_url: str) -> None:
         if port not in released:
             ports.setdefault(port, []).append((rest, output["path"]))
     with _log_os_errors(latest):
-        os.makedirs(new)
+        storage.make_folders(new)
         try:
             for port, outputs in ports.items():
                 _link_port(os.path.join(new, port), job_path, outputs)
@@ -147,7 +147,7 @@ def _link_port(path: str, job_path: str, outputs: Sequence[tuple[str, str]]) -> 
     for (inner, subfolder), files in folders.items():
         whole = _folder_of(job_path, files) if subfolder else ""
         links = [(inner + subfolder[:-1], whole)] if whole else [(inner + subfolder + n, f) for n, f in files]
-        os.makedirs(os.path.dirname(os.path.join(path, links[0][0])), exist_ok=True)
+        storage.make_folders(os.path.dirname(os.path.join(path, links[0][0])))
         for rest, target in links:
             os.symlink(f"{'../' * (rest.count('/') + 1)}{up}/{target}", os.path.join(path, rest))
 
