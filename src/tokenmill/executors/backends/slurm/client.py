@@ -170,22 +170,26 @@ def _query_with_retries(name: str) -> str:
             time.sleep(_PAUSE_SECONDS)
 
 
-def run_client(command: Sequence[str], shown: Mapping[str, str] | None = None) -> str:
+def run_client(
+    command: Sequence[str], shown: Mapping[str, str] | None = None, *, timeout_seconds: float | None = None
+) -> str:
     """Output of a SLURM client program.
 
     Args:
         command: the program and its arguments.
         shown: its whole environment; None: that of this process without SLURM's options.
+        timeout_seconds: time for the answer; None: ``COMMAND_SECONDS``.
 
     Raises:
         SubmissionError: it failed or did not answer.
     """
+    seconds = timeout_seconds or COMMAND_SECONDS
     try:
         done = subprocess.run(
             list(command),
             capture_output=True,
             text=True,
-            timeout=COMMAND_SECONDS,
+            timeout=seconds,
             check=False,
             env=_without_options(variables()) if shown is None else dict(shown),
         )
@@ -194,7 +198,7 @@ def run_client(command: Sequence[str], shown: Mapping[str, str] | None = None) -
             f"{command[0]} is not on PATH", fix="log in to the cluster, or use --executor processes"
         ) from error
     except subprocess.TimeoutExpired as error:
-        raise SubmissionError(f"{command[0]} did not answer in {COMMAND_SECONDS:.0f} s") from error
+        raise SubmissionError(f"{command[0]} did not answer in {seconds:.0f} s") from error
     if done.returncode:
         raise SubmissionError(
             f"{command[0]} failed",
@@ -204,8 +208,14 @@ def run_client(command: Sequence[str], shown: Mapping[str, str] | None = None) -
     return done.stdout
 
 
+def read_config(timeout_seconds: float | None = None) -> dict[str, str]:
+    """Settings of ``scontrol show config``; raises SubmissionError if the cluster does not answer."""
+    answer = run_client(["scontrol", "show", "config"], timeout_seconds=timeout_seconds)
+    return dict(re.findall(r"^(\w+) *= *(.*?) *$", answer, re.MULTILINE))
+
+
 def cancel_jobs(names: Collection[str]) -> None:
-    """Cancel the queued or running jobs with these names.
+    """Cancel this user's queued or running jobs with these names.
 
     scancel takes one name: a comma-separated list silently matches nothing.
 

@@ -1,0 +1,134 @@
+"""Activity of a launch on SLURM: from the queue where that can be trusted, else from heartbeats.
+
+The age of a heartbeat is measured by the clock of the file server, so the clocks of hosts do not matter.
+"""
+
+import shlex
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any, Literal, NamedTuple
+
+from tokenmill import storage
+from tokenmill.executors.backends.slurm.client import warn_once
+from tokenmill.executors.backends.slurm.queue_view import QueuedJob, QueueView, is_open
+from tokenmill.executors.launch import Launch
+from tokenmill.executors.ledger import JobFolder
+
+__all__ = ["Activity", "activity_of", "resume_hint", "running_seconds", "unseen_launches"]
+
+_MAX_CHECKED_TASKS = 64
+"""Tasks up to which heartbeats are checked against the queue; more do not all go silent unnoticed."""
+_MAX_SHOWN_IDS = 3
+
+
+class Activity(NamedTuple):
+    """State of a launch, with a message for the operator."""
+
+    kind: Literal["running", "queued", "ending", "silent", "ended", "unknown"]
+    """silent: it has stopped sending heartbeats; ended: it has certainly left the queue."""
+    message: str = ""
+
+
+def resume_hint(folder: JobFolder) -> str:
+    """Clause with the command that continues a job's run."""
+    return f"`tokenmill resume {shlex.quote(storage.absolute(folder.run_url))}` continues"
+
+
+def activity_of(folder: JobFolder, launch: str, queue: QueueView | None) -> Activity:
+    """Activity of a launch that was submitted to SLURM; without a ``queue``, by heartbeats alone."""
+    jobs = queue.jobs(launch) if queue else None
+    url = folder.at("submissions", launch, "supervisor.json")
+    supervisor = storage.read_json(url) if storage.exists(url) else {"state": "running"}
+    news = "" if supervisor["state"] == "running" else str(supervisor.get("message") or supervisor["state"])
+    if jobs is None:
+        return _by_heartbeats(folder, launch, supervisor["state"], news)
+    if any(job.is_running for job in jobs):
+        tasks = folder.started_tasks(launch)
+        is_checked = not news and len(tasks) <= _MAX_CHECKED_TASKS and not _is_recent(folder, url)
+        if is_checked and _heartbeats(folder, launch, tasks) == "expired":
+            return Activity("silent", f"SLURM lists {_ids(jobs)} as running, but its heartbeats have stopped")
+        return Activity("running", news)
+    # a supervisor that was killed has left a message that no longer holds
+    last_words = (
+        f"; {supervisor['message']}" if supervisor["state"] == "ended" and supervisor.get("message") else ""
+    )
+    if waiting := [job for job in jobs if not job.is_ending]:
+        first = next((job for job in waiting if job.reason != "Dependency"), waiting[0])
+        reason = first.reason if first.state == "PENDING" else first.state
+        return Activity("queued", f"queued at SLURM as {_ids(waiting)} ({reason}){last_words}")
+    if jobs:
+        return Activity("ending", f"SLURM is ending {_ids(jobs)}{last_words}")
+    return Activity("ended", last_words.removeprefix("; "))
+
+
+def _ids(jobs: Sequence[QueuedJob]) -> str:
+    ids = sorted((job.job_id for job in jobs), key=lambda text: (len(text), text))
+    more = f" and {len(ids) - _MAX_SHOWN_IDS} more" if len(ids) > _MAX_SHOWN_IDS else ""
+    return ", ".join(ids[:_MAX_SHOWN_IDS]) + more
+
+
+def _by_heartbeats(folder: JobFolder, launch: str, supervisor_state: str, news: str) -> Activity:
+    found = _heartbeats(folder, launch, folder.started_tasks(launch))
+    is_supervised = supervisor_state != "ended" and _is_recent(
+        folder, folder.at("submissions", launch, "supervisor.json")
+    )
+    if found == "fresh" or is_supervised:
+        return Activity("running", news)
+    if found == "none":
+        return Activity("unknown")
+    unknown = (
+        f"no task sends heartbeats, and its queue cannot be seen; if it has left it, {resume_hint(folder)}"
+    )
+    return Activity("silent", f"{news}; {unknown}" if news else unknown)
+
+
+def _is_recent(folder: JobFolder, url: str) -> bool:
+    if storage.written_at(url) is None:
+        return False
+    age = storage.age_seconds(url, folder.run_url or folder.url)
+    return age is not None and age <= folder.job.resources.lease_seconds
+
+
+def _heartbeats(
+    folder: JobFolder, launch: str, tasks: Sequence[int]
+) -> Literal["none", "fresh", "ended", "expired"]:
+    """fresh: a task lives; ended: all have exited by themselves; expired: some have just stopped."""
+    num_ended = 0
+    for task in reversed(tasks):  # the last to start are the likeliest to run
+        heartbeat = folder.heartbeat(launch, task)
+        if heartbeat is None or heartbeat["state"] == "ended":
+            num_ended += 1
+        elif _is_recent(folder, folder.heartbeat_url(launch, task)):
+            return "fresh"
+    if not tasks:
+        return "none"
+    return "ended" if num_ended == len(tasks) else "expired"
+
+
+def unseen_launches(launches: Sequence[Launch], queue: QueueView) -> set[str]:
+    """Tokens of launches that may be in a queue that this user cannot see; warns of each."""
+    unseen = set()
+    for launch in launches:
+        submission = queue.submissions.get(launch.token)
+        if submission is None or launch.token in (queue.listed or ()) or queue.is_visible(submission):
+            continue
+        if is_open(launch.folder, launch.token):
+            run = shlex.quote(launch.folder.run_url)
+            warn_once(
+                f"{submission} cannot be seen in this queue and is taken to be there still. "
+                f"To replace it: tokenmill cancel {run}; tokenmill resume {run}"
+            )
+            unseen.add(launch.token)
+    return unseen
+
+
+def running_seconds(folder: JobFolder, attempt: Mapping[str, Any]) -> float:
+    """Time for which an attempt has run: by its task's own count, else by the clocks of two hosts."""
+    launch = attempt["launch"]
+    task = 0 if folder.job.layout == "gang" else int(attempt.get("task", 0))
+    heartbeat = folder.heartbeat(launch, task)
+    if heartbeat is None or heartbeat.get("pid") != attempt["pid"]:
+        return max(0.0, time.time() - float(attempt["started"]))
+    seconds = heartbeat["seconds" if heartbeat["shard"] == attempt["shard"] else "uptime_seconds"]
+    age = storage.age_seconds(folder.heartbeat_url(launch, task), folder.run_url or folder.url)
+    return float(seconds) + (age or 0.0)
