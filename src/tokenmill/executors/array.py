@@ -151,7 +151,8 @@ class _ArrayTask:
         return not limit or self._num_tried < limit
 
     def _may_begin(self) -> bool:
-        return not self._is_faulty and self._has_quota() and self._stop.leaves(self._mean_seconds())
+        is_able = not self._is_faulty and self._has_quota() and self._stop.leaves(self._mean_seconds())
+        return is_able and not self._folder.is_cancelled()
 
     def _mean_seconds(self) -> float:
         return self._seconds_tried / max(1, self._num_tried)

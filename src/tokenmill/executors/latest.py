@@ -44,7 +44,7 @@ def refresh_latest(run_url: str) -> set[str]:
     complete = {name for name, url in current.items() if storage.exists(storage.join(url, "manifest.json"))}
     latest = os.path.join(storage.local_path(run_url), "latest")
     with _log_os_errors(latest):
-        for name in os.listdir(latest) if os.path.exists(latest) else ():
+        for name in os.listdir(latest) if storage.exists(latest) else ():
             if name not in complete:  # or hidden: left by a process that died
                 shutil.rmtree(os.path.join(latest, name))
     for name in complete:
@@ -103,12 +103,12 @@ def _current_folders(run_url: str) -> dict[str, str]:
 def _linked_folder(folder: str) -> str:
     """Name of the job folder to which the links lead; empty if there are none."""
     path = os.path.join(folder, _MARK)
-    return storage.read_text(path) if os.path.exists(path) else ""
+    return storage.read_text(path) if storage.exists(path) else ""
 
 
 def _links(folder: str) -> dict[str, str]:
     """Port -> target of its link; empty for a folder of links, which depends on the job folder alone."""
-    names = os.listdir(folder) if os.path.exists(folder) else []
+    names = os.listdir(folder) if storage.exists(folder) else []
     paths = {name: os.path.join(folder, name) for name in names}
     return {_MARK: _linked_folder(folder)} | {
         name: os.readlink(path) if os.path.islink(path) else ""
@@ -119,12 +119,12 @@ def _links(folder: str) -> dict[str, str]:
 
 def _replace(folder: str, new: str) -> None:
     """Replace a folder by a new one; a process that does so at the same time makes the same links."""
-    if os.path.exists(folder):
+    if storage.exists(folder):
         os.rename(folder, f"{new}.old")
     try:
         os.rename(new, folder)
     except OSError:
-        if not os.path.exists(folder):
+        if not storage.exists(folder):
             raise
     finally:
         shutil.rmtree(f"{new}.old", ignore_errors=True)

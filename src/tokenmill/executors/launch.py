@@ -12,6 +12,7 @@ from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
 from tokenmill import storage
 from tokenmill.executors.job import Recipe, Resources
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.object_store.sharing import user_name
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -157,12 +158,14 @@ def new_token() -> str:
     return os.urandom(4).hex()
 
 
-def record_intent(launch: Launch, executor: str) -> None:
-    """Record a launch before it starts."""
+def record_intent(launch: Launch, executor: str, cluster: str = "") -> None:
+    """Record a launch before it starts, with its owner and the name of its cluster."""
     value: dict[str, Any] = {
         "launch": launch.token,
         "number": len(launch.folder.launch_order()),
         "executor": executor,
+        "owner": user_name(os.getuid()),
+        "cluster": cluster,
         "num_tasks": launch.num_tasks,
         "after": [parent.token for parent in launch.after],
         "memory_bytes": launch.asked.memory_bytes,

@@ -299,7 +299,11 @@ class JobFolder:
 
     def heartbeat_at(self, launch: str, task: int) -> float | None:
         """Time of a task's last heartbeat by the store's clock; None if unknown."""
-        return storage.written_at(self.at(self._heartbeat_path(launch, task)))
+        return storage.written_at(self.heartbeat_url(launch, task))
+
+    def heartbeat_url(self, launch: str, task: int) -> str:
+        """URL of a task's heartbeat."""
+        return self.at(self._heartbeat_path(launch, task))
 
     def _lease_url(self, launch: str, shard: int, generation: int) -> str:
         suffix = f".{generation}" if generation else ""

@@ -40,6 +40,7 @@ from tokenmill.executors.job import Resources
 from tokenmill.executors.launch import Executor, launches_of
 from tokenmill.executors.nodes.exclusions import excluded_nodes
 from tokenmill.executors.run_state import folders_of
+from tokenmill.object_store.sharing import user_name
 
 KINDS = ("process", "job", "gate")
 NOTICE_SECONDS = 120
@@ -129,6 +130,7 @@ def _new_controller(run_url: str, kind: str, executor: SlurmExecutor) -> Control
 def _submit(controller: Controller, executor: SlurmExecutor, after: Sequence[str]) -> str:
     path = storage.join(controller.url, "controller.sbatch")
     intent = {"kind": controller.kind, "name": controller.name, "after": list(after)}
+    intent |= {"owner": user_name(os.getuid()), "cluster": executor.cluster_name}
     storage.write_atomic(storage.join(controller.url, "intent.json"), storage.dump_json(intent))
     storage.write_atomic(path, controller_script(controller, executor, after).encode())
     job_id = submit(controller.name, str(storage.local_path(path)), f"{controller.kind} controller")

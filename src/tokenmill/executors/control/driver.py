@@ -22,6 +22,7 @@ from dataclasses import replace
 from tokenmill import storage
 from tokenmill.errors import ConfigError, JobError, QueueFullError, SubmissionError
 from tokenmill.executors.backends.gpus import SharesGpus
+from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.changes import is_outdated, renew_plan, warn_of_changes
 from tokenmill.executors.control.driver_lock import DriverLock, lock_run
 from tokenmill.executors.control.forecast import Forecast, JobSize
@@ -463,8 +464,9 @@ class Driver:
     def statuses(self) -> list[JobStatus]:
         """State of every job."""
         statuses: list[JobStatus] = []
+        queue = self.executor.last_queue if isinstance(self.executor, SlurmExecutor) else None
         for name, node in self.nodes.items():
-            status = self._complete.get(name) or job_status(node.folder)
+            status = self._complete.get(name) or job_status(node.folder, queue=queue)
             if status.state == "complete":
                 self._complete[name] = status
             statuses.append(status)

@@ -10,19 +10,21 @@ restarted controller may forget jobs and reuse their ids.
 import logging
 import re
 import shutil
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
+from tokenmill.executors.activity import unseen_launches
 from tokenmill.executors.backends.slurm import limits
-from tokenmill.executors.backends.slurm.client import OWN_JOBS, cancel_jobs, run_client, submit, warn_once
+from tokenmill.executors.backends.slurm.client import cancel_jobs, run_client, submit, warn_once
 from tokenmill.executors.backends.slurm.container import HostView, missing_image, other_form, write_wrapper
 from tokenmill.executors.backends.slurm.container_faults import check_last_start, image_error
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.mounts import host_view
+from tokenmill.executors.backends.slurm.queue_view import QueueView, jobs_command, submission_of
 from tokenmill.executors.backends.slurm.queued import nodes_of_partitions, update_exclusions
 from tokenmill.executors.backends.slurm.script import (
     NAME_PREFIX,
@@ -65,7 +67,8 @@ class SlurmExecutor:
         self.settle_seconds = site.settle_seconds
         self._cluster = ClusterFacts()
         self._deferred: set[str] = set()
-        self._queue: dict[str, list[list[str]]] = {}
+        self.last_queue = QueueView(list)
+        """The queue as of the last call of ``live``."""
         self._views: dict[tuple[str, str], HostView] = {}
         self.code = LaunchCode(site)
         if fault := other_form(site.python, site.flags, site.srun_args):
@@ -88,7 +91,16 @@ class SlurmExecutor:
 
     def obstacle(self, launch: Launch) -> Obstacle | None:
         """As ``Scheduler.obstacle``."""
-        return obstacle_of(self._queue.get(launch.token, []))
+        jobs = self.last_queue.jobs(launch.token) or []
+        return obstacle_of([(job.state, job.reason, job.partition) for job in jobs])
+
+    @property
+    def cluster_name(self) -> str:
+        """SLURM's name of the cluster; empty if it does not answer."""
+        try:
+            return self._cluster.config.get("ClusterName", "")
+        except SubmissionError:
+            return ""
 
     def _fitted(self, launch: Launch) -> Launch:
         """The launch as it is requested: within the limits, shaped, and with nodes enough to start."""
@@ -217,7 +229,7 @@ class SlurmExecutor:
             raise QueueFullError("the job is queued when its parents are complete", where=launch.folder.url)
         chunks, job_id = chunks_of(launch, self.max_array_size), ""
         self.code.record(launch)
-        record_intent(self._fitted(launch), self.name)
+        record_intent(self._fitted(launch), self.name, self.cluster_name)
         for chunk in chunks:
             try:
                 job_id = self._submit(launch, chunk, job_id if chunk.segment else "")
@@ -275,16 +287,13 @@ class SlurmExecutor:
         """Launches that ``squeue`` still knows; None while it does not answer."""
         if not launches:
             return set()
-        try:
-            answer = run_client([*OWN_JOBS, "--format=%j|%T|%r|%P"])
-        except SubmissionError:
+        submissions = [submission_of(launch.folder, launch.token) for launch in launches]
+        queue = self.last_queue = QueueView(lambda: submissions, None, lambda: self._cluster.config)
+        if queue.listed is None:
             return None
-        self._queue = defaultdict(list)
-        for line in answer.splitlines():
-            name, *facts = [*line.strip().split("|"), "", "", ""][:4]
-            if name.startswith(NAME_PREFIX + "-"):
-                self._queue[name.split("-")[-2]].append(facts)
-        return {launch.token for launch in launches if launch.token in self._queue}
+        return {launch.token for launch in launches if launch.token in queue.listed} | unseen_launches(
+            launches, queue
+        )
 
     def tasks_left(self, launch: Launch) -> set[int] | None:
         """Array tasks that ``squeue`` still knows; None for a gang, and while it does not answer."""
@@ -293,7 +302,12 @@ class SlurmExecutor:
         first = {
             job_name(launch, chunk): chunk.first_task for chunk in chunks_of(launch, self.max_array_size)
         }
-        command = [*OWN_JOBS, "--array", f"--name={','.join(first)}", "--format=%j|%K"]
+        command = [
+            *jobs_command([submission_of(launch.folder, launch.token)]),
+            "--array",
+            f"--name={','.join(first)}",
+            "--format=%j|%K",
+        ]
         try:
             answer = run_client(command)
         except SubmissionError:
@@ -304,7 +318,8 @@ class SlurmExecutor:
     def pending(self, launches: Sequence[Launch]) -> dict[tuple[str, str], int] | None:
         """Tasks that are queued, by launch and SLURM's reason; None while ``squeue`` does not answer."""
         try:
-            command = [*OWN_JOBS, "--array", "--states=PENDING", "--format=%j|%r"]
+            jobs = jobs_command(submission_of(launch.folder, launch.token) for launch in launches)
+            command = [*jobs, "--array", "--states=PENDING", "--format=%j|%r"]
             answer = run_client(command)
         except SubmissionError:
             return None

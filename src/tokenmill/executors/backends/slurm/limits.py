@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from tokenmill.errors import SubmissionError
-from tokenmill.executors.backends.slurm.client import run_client
+from tokenmill.executors.backends.slurm.client import read_config, run_client
 from tokenmill.executors.backends.slurm.script import MEMORY, flags_of, part_flags, parts_of
 from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.failures import memory_cap, time_cap
@@ -85,9 +85,7 @@ class ClusterFacts:
     @functools.cached_property
     def config(self) -> Fields:
         """``scontrol show config``; raises SubmissionError if the cluster does not answer."""
-        return dict(
-            re.findall(r"^(\w+) *= *(.*?) *$", run_client(["scontrol", "show", "config"]), re.MULTILINE)
-        )
+        return read_config()
 
     @functools.cached_property
     def partitions(self) -> dict[str, Fields]:

@@ -72,7 +72,7 @@ class Site:
     controller_seconds: int = 86_400
     """Time limit of a driver that is itself a job, in seconds; it submits its successor before that."""
     settle_seconds: float = 3.0
-    """A launch has ended after so many seconds out of the queue; on NFS as long as it caches names (60)."""
+    """A launch has ended after so many seconds out of the queue, in which its last records arrive."""
     core_hour_cost: float = 0.0
     """Price of a core-hour, in any currency."""
     gpu_hour_cost: float = 0.0
