@@ -5,11 +5,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import ledgers
 import pytest
 import yaml
 
 from tokenmill.doctor.diagnosis import Diagnosis, diagnose
-from tokenmill.doctor.evidence import Evidence, srun_exits
+from tokenmill.doctor.evidence import Evidence, read_evidence, srun_exits
 from tokenmill.doctor.hardware import hardware_text
 from tokenmill.doctor.journal import RankRecord
 from tokenmill.doctor.page import doctor_page
@@ -213,3 +214,20 @@ def test_the_page_escapes_what_users_and_nodes_say(has_records: bool) -> None:
     page = doctor_page(diagnose(evidence, "<em>", SITE, []), {"<s>": "<s>"}, {"<q>": "<q>"})
     assert "&lt;script&gt;" in page
     assert not [tag for tag in ("<script>", "<i>", "<u>", "<em>", "<s>", "<q>") if tag in page]
+
+
+@pytest.mark.parametrize("num_records", [0, 7])
+def test_no_gang_passes_without_the_measurements_of_every_rank(num_records: int) -> None:
+    evidence = cluster()
+    diagnosis = judge(replace(evidence, records=evidence.records[:num_records]))
+    assert diagnosis.summary.startswith("failed")
+    assert "no measurements were found" in diagnosis.findings[0].text
+    assert not diagnosis.bad_nodes
+
+
+def test_a_launch_that_started_no_rank_does_not_hide_the_one_before(tmp_path: Path) -> None:
+    folder = ledgers.make_run(tmp_path, {"doctor": 1}, {})["doctor"]
+    ledgers.launch(folder, "aaaaaaaa")
+    ledgers.attempt(folder, 0, "aaaaaaaa-0", "done")
+    ledgers.launch(folder, "bbbbbbbb")
+    assert [each["attempt"] for each in read_evidence(folder, "").attempts] == ["aaaaaaaa-0"]

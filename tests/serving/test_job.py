@@ -44,8 +44,9 @@ def start(folder: Path, program: str, monkeypatch: pytest.MonkeyPatch, **options
 
 
 def test_the_address_is_there_once_the_server_answers(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level("INFO", "tokenmill")
     stop = threading.Event()
     task = start(tmp_path, HEALTHY, monkeypatch, stop_requested=stop.is_set)
     monkeypatch.setattr(Task, "tell", lambda _, text: stop.set() if text.startswith("serves at") else None)
@@ -53,6 +54,8 @@ def test_the_address_is_there_once_the_server_answers(
         run(ServeConfig(folder=str(tmp_path)), task)
     url = storage.read_json(f"{tmp_path}/{ADDRESS_NAME}")["url"]
     assert not job.is_healthy(f"http://127.0.0.1:{url.rpartition(':')[2]}")  # it has ended with the job
+    assert "small at http" in caplog.text
+    assert "/health" not in caplog.text
 
 
 def test_a_server_that_ends_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

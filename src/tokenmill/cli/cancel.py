@@ -31,6 +31,8 @@ def cancel(
         sentence = cancel_shard(run_dir, job)
         output.show(sentence, lambda: print(sentence))
         return
-    executor = make_executor(load_placement(run_dir, placement))
+    placement = load_placement(run_dir, placement)
+    # the site's file may be in the home of a colleague, and is not needed
+    executor = None if placement.executor == "slurm" else make_executor(placement)
     ended = cancel_run(run_dir, executor, job or None)
     output.show(ended, lambda: print("cancelled:", ", ".join(ended) or "nothing was left to do"))

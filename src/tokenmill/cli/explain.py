@@ -6,7 +6,8 @@ from typing import Annotated
 import typer
 
 from tokenmill.cli.command import Output, RunArgument, command
-from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
+from tokenmill.cli.placement import PlacementOptions
+from tokenmill.cli.queue import observing_executor
 from tokenmill.executors.run_state import read_run
 from tokenmill.operations.explain import explain as explain_target
 
@@ -21,6 +22,6 @@ def explain(
 ) -> None:
     """Explain the state of a job or a shard; ``--quiet`` prints one word."""
     read_run(run_dir)
-    executor = make_executor(load_placement(run_dir, placement), only_look=True)
+    executor = observing_executor(run_dir, placement)
     result = explain_target(run_dir, target, executor)
     output.show(asdict(result), lambda: print(*result.sentences, sep="\n"), quiet=result.state)

@@ -7,11 +7,23 @@ from tokenmill import storage
 from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.launch import Launch, launches_of
+from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.launch import Executor, Launch, launches_of
 from tokenmill.executors.run_state import driver_of, folders_of
 
 _MIN_SECONDS = 1.0
 """Minimum time between two polls; a site's ``poll_seconds`` may raise it."""
+
+
+def observing_executor(run_dir: str, given: PlacementOptions) -> Executor:
+    """Executor that only reads the queue; it does without a saved site that this user cannot read."""
+    placement = load_placement(run_dir, given)
+    try:
+        return make_executor(placement, only_look=True)
+    except TokenmillError:
+        if given.site or placement.executor != "slurm":
+            raise
+        return SlurmExecutor(Site(name=""), only_look=True)
 
 
 class Queue:
@@ -20,27 +32,18 @@ class Queue:
     def __init__(self, run_dir: str) -> None:
         self._run_dir = run_dir
         self._executor: SlurmExecutor | None = None
-        self._unknown = False
         self._polled_at = float("-inf")
         self._is_live = False
         self._pending: Mapping[str, str] = {}
         placement = load_placement(run_dir, PlacementOptions())
         if placement.executor == "slurm":
-            try:
-                executor = make_executor(placement)
-            except TokenmillError:  # no SLURM here, or no such site: rely on the run folder
-                self._unknown = True
-                return
+            executor = observing_executor(run_dir, PlacementOptions())
             self._executor = executor if isinstance(executor, SlurmExecutor) else None
 
     def is_active(self) -> bool:
         """True if the run has a driver or queued tasks, or is incomplete and the queue is unknown."""
         self._poll()
-        if driver_of(self._run_dir) is not None or self._is_live:
-            return True
-        return self._unknown and any(
-            not storage.exists(folder.at("manifest.json")) for folder in folders_of(self._run_dir).values()
-        )
+        return driver_of(self._run_dir) is not None or self._is_live
 
     def pending(self) -> Mapping[str, str]:
         """Job name -> number of pending tasks with their reasons, as text."""

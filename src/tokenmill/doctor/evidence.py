@@ -84,13 +84,14 @@ def srun_exits(output: str) -> list[RankExit]:
 
 
 def read_evidence(folder: JobFolder, failure: str) -> Evidence:
-    """Evidence of a job's last launch; ``failure`` as in ``Evidence``."""
+    """Evidence of a job's last launch in which a rank started; ``failure`` as in ``Evidence``."""
     world_size, launches = folder.job.resources.tasks, folder.launch_order()
     if not launches:
         return Evidence(world_size=world_size, records=(), failure=failure)
-    attempts = folder.attempts(launches[-1])
+    launch = next((token for token in reversed(launches) if folder.attempts(token)), launches[-1])
+    attempts = folder.attempts(launch)
     last = attempts[-1]["attempt"] if attempts else ""
-    submission = folder.at("submissions", launches[-1])
+    submission = folder.at("submissions", launch)
     outputs = [
         storage.join(submission, name) for name in storage.list_names(submission) if name.endswith(".out")
     ]

@@ -72,6 +72,7 @@ def _blamed(evidence: Evidence, ranks: Iterable[int], *, is_shared: bool = False
 def _ending(evidence: Evidence) -> Iterator[Finding]:
     """The reason why the gang did not finish, unless a check has recorded it."""
     if not evidence.failure:
+        yield from _unmeasured(evidence)
         return
     if any(each.get("class") == "hang" for each in evidence.attempts):
         yield _hang(evidence)
@@ -91,6 +92,16 @@ def _ending(evidence: Evidence) -> Iterator[Finding]:
     reason = reasons[0] if reasons else " ".join(evidence.failure.split())
     fix = "" if ranks else _fix(_current(evidence, ()))
     yield Finding(kind="broken", text=f"{where}{_during(evidence, ranks)}: {reason}", ranks=ranks, fix=fix)
+
+
+def _unmeasured(evidence: Evidence) -> Iterator[Finding]:
+    """No gang passes without the measurements of every rank."""
+    if missing := set(range(evidence.world_size)) - {each.rank for each in evidence.records if each.checks}:
+        yield Finding(
+            kind="broken",
+            text=f"{evidence.describe(missing)}: no measurements were found in the run folder",
+            fix="run doctor again, with a --run-dir that this host and all nodes share",
+        )
 
 
 def _first_to_end(evidence: Evidence) -> set[int]:

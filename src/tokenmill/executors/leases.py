@@ -61,6 +61,22 @@ def start_time(pid: int) -> str:
     return fields[19] if len(fields) > 19 and fields[0] not in "ZX" else ""
 
 
+def is_running(pid: int, started: str | None = None) -> bool | None:
+    """Whether a process of this machine runs, with this start time if one is given.
+
+    None if the process has another owner and is hidden (``hidepid``), so that it may be a later one.
+    """
+    if found := start_time(pid):
+        return started in (None, found)
+    try:
+        os.kill(pid, 0)
+    except PermissionError:
+        return None
+    except ProcessLookupError:
+        pass
+    return False
+
+
 def peak_rss_bytes() -> int:
     """Peak resident memory of this process.
 
@@ -281,7 +297,7 @@ class Observer:
 
     def _is_gone(self, heartbeat: Mapping[str, Any]) -> bool:
         is_local = heartbeat["machine"] == self._machine
-        return bool(is_local) and start_time(heartbeat["pid"]) != heartbeat["process_started"]
+        return bool(is_local) and is_running(heartbeat["pid"], heartbeat["process_started"]) is False
 
     def held(self, unfinished: Set[int]) -> list[HeldShard]:
         """The unfinished shards as they are held now; one without a lease counts as lost."""
@@ -339,6 +355,8 @@ class LaunchMonitor:
         ``left`` returns the tasks that the scheduler still lists, or None if unknown. It distinguishes
         pending tasks from those that died before their first heartbeat.
         """
+        if folder.job.layout == "gang":  # it is silent while it restarts, or waits for its next segment
+            return True
         now = self.clock()
         if now - self._last_poll.get(launch, float("-inf")) < lease_seconds / HEARTBEATS_PER_LEASE:
             return True

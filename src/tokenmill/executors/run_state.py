@@ -1,4 +1,4 @@
-"""State of a run, read from its folder alone.
+"""State of a run, read from its folder and from SLURM's queue.
 
 <run>/
 run.json             recipe, version, and the folder of every job
@@ -9,18 +9,27 @@ report.json, report.html
 """
 
 import socket
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.leases import machine_id, start_time
+from tokenmill.executors.activity import Activity, activity_of, resume_hint
+from tokenmill.executors.backends.slurm.queue_view import (
+    QueueView,
+    Submission,
+    controllers_of,
+    submissions_of,
+)
+from tokenmill.executors.leases import is_running, machine_id
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.telemetry import Number
 from tokenmill.values import unknown
 
-State = Literal["waiting", "planned", "running", "complete", "failed", "cancelled"]
+State = Literal["waiting", "planned", "running", "complete", "failed", "cancelled", "stopped"]
+DRIVER_SILENCE_SECONDS = 20.0
+"""Time without a heartbeat after which a driver whose process cannot be seen is presumed dead."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,7 +38,8 @@ class JobStatus:
 
     name: str
     state: State
-    """waiting: for parents; planned: shards known; running: shards leased; failed: shards quarantined."""
+    """waiting: for parents; planned: shards known; running: tasks work; failed: shards quarantined;
+    stopped: it was launched, and now nothing runs or is queued that would continue it."""
     num_shards: int | None
     """Shards of the plan; None before there is one."""
     done: int
@@ -47,6 +57,8 @@ class JobStatus:
     """Failure reason, progress message of a running attempt, or state of the submission."""
     left_seconds: float | None = None
     """Remaining time of a shard, as its attempt reported last; None if unknown."""
+    activity: str = ""
+    """State of its newest launch on SLURM, as ``Activity.kind``; empty if there is none."""
 
 
 def read_run(run_url: str) -> dict[str, Any]:
@@ -104,16 +116,45 @@ def find_shard(run_url: str, target: str) -> tuple[str, int | None]:
 
 
 def driver_of(run_url: str) -> dict[str, Any] | None:
-    """The driver that works on a run, from driver.json; None if there is none or its process is gone.
+    """The driver that works on a run, from driver.json; None if there is none or it is gone.
 
-    A driver on another machine counts as alive: its process cannot be seen from here.
+    One whose process cannot be seen from here is gone if its host has rebooted or its heartbeat is old.
     """
     url = storage.join(run_url, "driver.json")
     if not storage.exists(url):
         return None
-    driver = dict(storage.read_json(url))
-    elsewhere = driver["host"] != socket.gethostname() or driver.get("machine") not in (None, machine_id())
-    return driver if elsewhere or start_time(driver["pid"]) == driver["started"] else None
+    try:
+        driver = dict(storage.read_json(url))
+    except InputError:
+        if storage.exists(url):  # else the driver has just ended
+            raise
+        return None
+    if is_on_this_machine(driver):
+        if (runs := is_running(driver["pid"], driver["started"])) is not None:
+            return driver if runs else None
+    elif driver["host"] == socket.gethostname() and not machine_id().startswith(_boot_id(driver)):
+        return None
+    return None if (storage.age_seconds(url, run_url) or 0.0) > DRIVER_SILENCE_SECONDS else driver
+
+
+def _boot_id(driver: Mapping[str, Any]) -> str:
+    return str(driver["machine"]).partition(":")[0]
+
+
+def is_on_this_machine(driver: Mapping[str, Any]) -> bool:
+    """Whether a driver's process id is one of this host, since its last boot."""
+    return driver["host"] == socket.gethostname() and driver.get("machine") in (None, machine_id())
+
+
+def queue_of(run_url: str) -> QueueView:
+    """SLURM's queue for one poll of a run's jobs: at most one ``squeue``, and none if no job needs it."""
+
+    def submissions() -> Iterable[Submission]:
+        folders = folders_of(run_url).values()
+        incomplete = [folder for folder in folders if not storage.exists(folder.at("manifest.json"))]
+        return [*submissions_of(incomplete), *controllers_of(run_url)]
+
+    return QueueView(submissions)
 
 
 def recipe_status(run_url: str) -> list[JobStatus]:
@@ -123,42 +164,68 @@ def recipe_status(run_url: str) -> list[JobStatus]:
         InputError: the folder is not a run.
     """
     driven = driver_of(run_url) is not None
-    rows = read_run(run_url)["jobs"]
-    return [job_status(JobFolder(storage.join(run_url, row["folder"])), driven=driven) for row in rows]
+    queue = queue_of(run_url)
+    folders = [JobFolder(storage.join(run_url, row["folder"])) for row in read_run(run_url)["jobs"]]
+    return [job_status(folder, driven=driven, queue=queue) for folder in folders]
 
 
-def job_status(folder: JobFolder, *, driven: bool = True) -> JobStatus:
-    """State of a job; unless a driver is running (``driven``), only SLURM tasks count as alive."""
-    name = str(folder.record["job"]["name"])
+def job_status(folder: JobFolder, *, driven: bool = True, queue: QueueView | None = None) -> JobStatus:
+    """State of a job.
+
+    Args:
+        folder: the job's folder.
+        driven: whether a driver is running; without one only SLURM tasks can be alive.
+        queue: from ``queue_of``; without it SLURM is not asked, and heartbeats decide.
+    """
     manifest = folder.manifest()
-    if manifest is not None:
-        return JobStatus(
-            name=name,
-            state="complete",
-            num_shards=manifest["num_shards"],
-            done=manifest["num_shards"],
-            failed=0,
-            running=0,
-            folder=folder.url,
-            counters=manifest["counters"],
-            seconds=manifest["seconds"],
-        )
+    if manifest is None:
+        status = _incomplete_status(folder, driven, queue)
+        # the job may have been completed and left the queue since its manifest was missed
+        manifest = folder.manifest() if status.state == "stopped" else None
+        if manifest is None:
+            return status
+    return JobStatus(
+        name=str(folder.record["job"]["name"]),
+        state="complete",
+        num_shards=manifest["num_shards"],
+        done=manifest["num_shards"],
+        failed=0,
+        running=0,
+        folder=folder.url,
+        counters=manifest["counters"],
+        seconds=manifest["seconds"],
+    )
+
+
+def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueView | None) -> JobStatus:
+    launch = next(reversed(folder.launch_order()), "")
+    is_slurm = bool(launch) and folder.intent(launch)["executor"] == "slurm"
+    activity = Activity("ended" if launch and not driven else "unknown")  # processes end with their driver
+    if is_slurm:
+        activity = activity_of(folder, launch, queue)
     num_shards, done, quarantined = folder.num_shards(), folder.done(), folder.quarantined()
-    leased = _leased_newest(folder, driven) - done - set(quarantined)
+    may_run = bool(launch) and activity.kind in ("running", "unknown")
+    leased = set(folder.leased(launch)) - done - set(quarantined) if may_run else set()
     state: State = "waiting" if num_shards is None else "planned"
+    message, left_seconds = activity.message, None
     if quarantined:
-        state = "failed"
+        state, message = "failed", _reasons(quarantined)
     elif folder.is_cancelled():
-        state = "cancelled"
+        state, message = _cancelled_state(activity)
     elif leased:
         state = "running"
-    message, left_seconds = _reasons(quarantined), None
-    if state == "running":
-        message, left_seconds = _progress_message(folder, leased)
-    elif state in ("waiting", "planned"):
-        message = _submission_message(folder)
+        if not message:
+            message, left_seconds = _progress_message(folder, leased)
+    elif activity.kind == "ended" and not driven:
+        is_continued = queue is not None and queue.has_controller()
+        state = state if is_continued else "stopped"
+        message = (
+            "a queued controller continues it" if is_continued else _stopped_message(folder, launch, message)
+        )
+    elif launch:
+        message = message or _submission_message(folder, launch)
     return JobStatus(
-        name=name,
+        name=str(folder.record["job"]["name"]),
         state=state,
         num_shards=num_shards,
         done=len(done),
@@ -167,7 +234,25 @@ def job_status(folder: JobFolder, *, driven: bool = True) -> JobStatus:
         folder=folder.url,
         message=message,
         left_seconds=left_seconds,
+        activity=activity.kind if is_slurm else "",
     )
+
+
+def _cancelled_state(activity: Activity) -> tuple[State, str]:
+    """State and message of a job that a user has cancelled; it runs until its tasks have stopped."""
+    if activity.kind == "running":
+        return "running", "it is being cancelled: its tasks have not stopped yet"
+    if activity.kind == "queued":
+        return "cancelled", f"it will end as soon as it starts; still {activity.message}"
+    return "cancelled", ""
+
+
+def _stopped_message(folder: JobFolder, launch: str, reason: str) -> str:
+    message = f"nothing runs or is queued; {resume_hint(folder)}"
+    if reason:
+        return f"{message}; {reason}"
+    tail = folder.output_tail(launch)
+    return f"{message}; the last output of its tasks: {tail}" if tail else message
 
 
 def _reasons(quarantined: Mapping[int, str]) -> str:
@@ -189,23 +274,11 @@ def _progress_message(folder: JobFolder, leased: set[int]) -> tuple[str, float |
     return (str(now["text"]), now.get("left_seconds")) if now["shard"] in leased else ("", None)
 
 
-def _submission_message(folder: JobFolder) -> str:
+def _submission_message(folder: JobFolder, launch: str) -> str:
     """State of the newest submission of a job that has no running task."""
-    order = folder.launch_order()
-    if not order:
-        return ""
-    if tail := folder.output_tail(order[-1]):
+    if tail := folder.output_tail(launch):
         return f"no task works on it now; the last output of its tasks: {tail}"
-    names = storage.list_names(folder.at("submissions", order[-1]))
+    names = storage.list_names(folder.at("submissions", launch))
     receipts = [name for name in names if name.startswith("receipt")]
-    ids = [storage.read_json(folder.at("submissions", order[-1], name))["job_id"] for name in receipts]
+    ids = [storage.read_json(folder.at("submissions", launch, name))["job_id"] for name in receipts]
     return f"submitted to SLURM as {', '.join(ids)}; no task has begun" if ids else ""
-
-
-def _leased_newest(folder: JobFolder, driven: bool) -> set[int]:
-    """Shards leased in the launch that was recorded last, if its tasks may still run."""
-    order = folder.launch_order()
-    if not order:
-        return set()
-    executor = storage.read_json(folder.at("submissions", order[-1], "intent.json"))["executor"]
-    return set(folder.leased(order[-1])) if driven or executor == "slurm" else set()

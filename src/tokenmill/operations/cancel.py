@@ -1,27 +1,40 @@
 """Cancelling a run, a job or a shard from outside the driver.
 
-``cancelled.json`` keeps a job from running; restarting the run removes it. A driver on this machine gets
-SIGTERM and stops its own processes; queued tasks are cancelled by name.
+``cancelled.json`` keeps a job from running; restarting the run removes it. Tasks and drivers of any user and
+on any host end when they find it. To save time, SLURM is asked to cancel the jobs, which it does for their
+owner, and a driver on this machine gets SIGTERM.
 """
 
 import contextlib
 import os
+import shlex
 import signal
-import socket
 import time
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Sequence
 
 from tokenmill import storage
 from tokenmill.config import unknown
-from tokenmill.errors import IdentityError, SubmissionError
-from tokenmill.executors.control.controller import cancel_controllers, controller_names
+from tokenmill.errors import JobError, StorageError, SubmissionError
+from tokenmill.executors.activity import activity_of
+from tokenmill.executors.backends.slurm.client import run_client, warn_once
+from tokenmill.executors.backends.slurm.queue_view import (
+    QueuedJob,
+    QueueView,
+    abandon,
+    controllers_of,
+    is_open,
+    submissions_of,
+)
 from tokenmill.executors.launch import Executor, launches_of
-from tokenmill.executors.leases import HEARTBEATS_PER_LEASE
-from tokenmill.executors.run_state import driver_of, find_shard, folders_of
+from tokenmill.executors.leases import HEARTBEATS_PER_LEASE, is_running
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.run_state import driver_of, find_shard, folders_of, is_on_this_machine
 
-_DRIVER_SECONDS = 30.0
+_WAIT_SECONDS = 30.0
+"""Time for tasks and the driver to end."""
 _POLL_SECONDS = 0.1
+_QUEUE_POLL_SECONDS = 1.0
+_MAX_SHOWN = 5
 
 
 def cancel_shard(run_url: str, target: str) -> str:
@@ -42,17 +55,18 @@ def cancel_shard(run_url: str, target: str) -> str:
     )
 
 
-def cancel(run_url: str, executor: Executor, job: str | None = None) -> list[str]:
-    """Cancel a run or one job; returns the names of the jobs that were not complete.
+def cancel(run_url: str, executor: Executor | None = None, job: str | None = None) -> list[str]:
+    """Cancel a run or one job, and wait for its end; returns the names of the jobs that were not complete.
 
     Args:
         run_url: folder of the run.
-        executor: the one that started the tasks.
+        executor: the one that started the tasks; SLURM's jobs are found without it.
         job: only this job; the driver continues with jobs that do not need it.
 
     Raises:
         ConfigError: no such job.
-        IdentityError: the driver is out of reach.
+        JobError: tasks or the driver have not ended in time.
+        StorageError: the cancellation could not be recorded.
         SubmissionError: the scheduler does not answer.
     """
     run_url = storage.absolute(run_url)
@@ -60,43 +74,128 @@ def cancel(run_url: str, executor: Executor, job: str | None = None) -> list[str
     if job == "":  # unlike None, this does not mean all jobs
         raise unknown("job", job, folders, run_url)
     ended = {name: folder for name, folder in folders.items() if folder.manifest() is None}
-    for folder in ended.values():
-        storage.write_atomic(folder.at("cancelled.json"), storage.dump_json({"cancelled": time.time()}))
-    if job is None:
-        if executor.queues:
-            cancel_controllers(run_url)
-        if driver := driver_of(run_url):
-            _end_driver(run_url, driver)
-    launches = [launch for folder in ended.values() for launch in launches_of(folder)]
-    live = executor.live(launches)
-    if live is None:
-        raise SubmissionError(
-            "the scheduler does not answer", where=run_url, fix="run tokenmill cancel again"
-        )
-    executor.cancel([launch for launch in launches if launch.token in live])
+    cancellation = _Cancellation(run_url, list(ended.values()), is_whole_run=job is None)
+    try:
+        for folder in ended.values():
+            storage.write_atomic(folder.at("cancelled.json"), storage.dump_json({"cancelled": time.time()}))
+    except StorageError:  # an owner whose quota is full must still be able to free the nodes
+        cancellation.stop()
+        raise
+    if executor is not None and executor.name != "slurm":
+        _cancel_launches(run_url, executor, list(ended.values()))
+    cancellation.stop()
+    cancellation.wait()
     return list(ended)
 
 
-def _end_driver(run_url: str, driver: Mapping[str, Any]) -> None:
-    """Signal the driver and wait until it has stopped its processes."""
-    is_job = bool(controller_names(run_url))  # then it was cancelled, and is shutting down
-    if driver["host"] != socket.gethostname() and not is_job:
-        raise IdentityError(
-            "the driver of this run is on another machine",
-            where=run_url,
-            got=f"process {driver['pid']} on {driver['host']}",
-            fix=f"run tokenmill cancel on {driver['host']}",
+def _no_answer(run_url: str) -> SubmissionError:
+    return SubmissionError(
+        "the scheduler does not answer",
+        where=run_url,
+        got="the cancellation is recorded, and tasks that run will stop; others may still be queued",
+        fix=f"tokenmill cancel {shlex.quote(run_url)} again, on a login host of the cluster",
+    )
+
+
+def _cancel_launches(run_url: str, executor: Executor, folders: Sequence[JobFolder]) -> None:
+    launches = [launch for folder in folders for launch in launches_of(folder)]
+    live = executor.live(launches)
+    if live is None:
+        raise _no_answer(run_url)
+    executor.cancel([launch for launch in launches if launch.token in live])
+
+
+class _Cancellation:
+    """Ends the SLURM jobs of some of a run's jobs; for the whole run also its controllers and its driver."""
+
+    def __init__(self, run_url: str, folders: Sequence[JobFolder], *, is_whole_run: bool) -> None:
+        self._run_url = run_url
+        self._folders = folders
+        self._is_whole_run = is_whole_run
+        self._asked: set[str] = set()
+        """Names of the jobs for which scancel was called."""
+        self._refusal = ""
+
+    def stop(self) -> None:
+        """Cancel the jobs, and only then signal the driver, which may be out of reach."""
+        self._cancel_jobs(self._queue())
+        driver = driver_of(self._run_url) if self._is_whole_run else None
+        if driver and is_on_this_machine(driver) and is_running(driver["pid"], driver["started"]):
+            with contextlib.suppress(ProcessLookupError, PermissionError):  # a colleague's ends by itself
+                os.kill(driver["pid"], signal.SIGTERM)
+
+    def wait(self) -> None:
+        """Wait until nothing is left; raises as ``cancel`` does."""
+        deadline = time.monotonic() + _WAIT_SECONDS
+        while True:
+            driver = driver_of(self._run_url) if self._is_whole_run else None
+            queue = self._queue()
+            has_news = self._cancel_jobs(queue)  # a driver may have submitted more before it ended
+            jobs = _jobs_left(queue)
+            left = self._unseen(queue)
+            if driver:
+                left.append(f"the driver, process {driver['pid']} on {driver['host']}")
+            if not jobs and not left:
+                return
+            may_end = bool(left) or has_news or any(job.is_running for job in jobs)
+            if not may_end or time.monotonic() > deadline:
+                raise self._error(jobs, left)
+            time.sleep(_QUEUE_POLL_SECONDS if queue.submissions else _POLL_SECONDS)
+
+    def _queue(self) -> QueueView:
+        controllers = controllers_of(self._run_url) if self._is_whole_run else []
+        return QueueView(lambda: [*controllers, *submissions_of(self._folders)], timeout_seconds=None)
+
+    def _cancel_jobs(self, queue: QueueView) -> bool:
+        """Call scancel for the jobs that are new; returns whether there were any."""
+        # those that wait come first, or the end of a segment would start the next
+        jobs = sorted(_jobs_left(queue), key=lambda job: job.is_running)
+        owners = {job.name: job.owner for job in jobs if job.name not in self._asked}
+        for name, owner in owners.items():
+            self._asked.add(name)
+            try:
+                run_client(["scancel", f"--user={owner}", f"--name={name}"])
+            except SubmissionError as error:  # only the owner and SLURM's operators may
+                self._refusal = f"{error.what}: {error.got}"
+        return bool(owners)
+
+    def _unseen(self, queue: QueueView) -> list[str]:
+        """Launches that send heartbeats from a queue that cannot be seen; silent ones are given up."""
+        left = []
+        for folder in self._folders:
+            submission = queue.submissions.get(next(reversed(folder.launch_order()), ""))
+            if submission is None or not is_open(folder, submission.token):
+                continue
+            if queue.listed is None:
+                raise _no_answer(self._run_url)
+            if submission.token in queue.listed or queue.is_visible(submission):
+                continue
+            if activity_of(folder, submission.token, None).kind == "running":
+                left.append(f"{submission}, which sends heartbeats")
+            else:
+                abandon(folder, submission.token)
+                warn_once(
+                    f"{submission} does not run, but its queue cannot be seen from here: "
+                    f"before a resume, {submission.owner} should check with squeue that it has left it"
+                )
+        return left
+
+    def _error(self, jobs: Sequence[QueuedJob], others: Sequence[str]) -> JobError:
+        lines = [f"SLURM job {job.job_id} of {job.owner}, {job.state.lower()}" for job in jobs[:_MAX_SHOWN]]
+        lines += [f"{len(jobs) - _MAX_SHOWN} more SLURM jobs"] if len(jobs) > _MAX_SHOWN else []
+        run = shlex.quote(self._run_url)
+        fix = f"tasks that run stop by themselves, and queued ones as they start; see tokenmill status {run}"
+        if owners := sorted({job.owner for job in jobs}):
+            fix += f". {' or '.join(owners)} can end them at once with tokenmill cancel {run}"
+        return JobError(
+            "the cancellation is recorded, but not everything has ended",
+            where=self._run_url,
+            got="; ".join(filter(None, [*lines, *others, self._refusal if jobs else ""])),
+            fix=fix,
         )
-    if driver["host"] == socket.gethostname():
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(driver["pid"], signal.SIGTERM)
-    deadline = time.monotonic() + _DRIVER_SECONDS
-    while driver_of(run_url) is not None:
-        if time.monotonic() > deadline:
-            raise IdentityError(
-                "the driver does not end",
-                where=run_url,
-                got=f"process {driver['pid']} on {driver['host']}",
-                fix="end it with kill -9; nothing that is done gets lost",
-            )
-        time.sleep(_POLL_SECONDS)
+
+
+def _jobs_left(queue: QueueView) -> list[QueuedJob]:
+    """Jobs of the queue's submissions that SLURM is not ending already."""
+    jobs = (job for token in queue.submissions for job in (queue.listed or {}).get(token, ()))
+    return [job for job in jobs if not job.is_ending]

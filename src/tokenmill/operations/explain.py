@@ -7,19 +7,27 @@ QOSMaxJobsPerUserLimit: as many of your jobs run as the quality of service (qos)
 import shlex
 import socket
 import statistics
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.executors.activity import running_seconds
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.launch import Executor, launches_of
-from tokenmill.executors.leases import start_time
+from tokenmill.executors.leases import is_running
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.quota.marks import released_ports
-from tokenmill.executors.run_state import driver_of, find_shard, folders_of, read_run
+from tokenmill.executors.run_state import (
+    JobStatus,
+    driver_of,
+    find_shard,
+    folders_of,
+    job_status,
+    queue_of,
+    read_run,
+)
 from tokenmill.html.units import duration, moment
 
 _MAX_LISTED = 5
@@ -118,6 +126,11 @@ class _Facts:
         return {launch.token for launch in self.launches[-1:]} if self.is_driven else set()
 
     @cached_property
+    def status(self) -> JobStatus:
+        """The job as ``tokenmill status`` shows it."""
+        return job_status(self.folder, driven=self.is_driven, queue=queue_of(self.run_url))
+
+    @cached_property
     def attempts(self) -> list[dict[str, Any]]:
         """Records of attempts by shard and start; for a gang, the rank that failed, or else rank 0."""
         by_attempt: dict[str, dict[str, Any]] = {}
@@ -137,7 +150,10 @@ class _Facts:
             return str(record["outcome"])
         if self.live is None:
             return "unknown"
-        is_gone = record["host"] == socket.gethostname() and not start_time(record["pid"])
+        is_gone = record["host"] == socket.gethostname() and is_running(record["pid"]) is False
+        if self.status.activity == "silent":
+            return "lost" if is_gone or record["launch"] not in self.live else "unknown"
+        is_gone = is_gone or self.status.activity in ("queued", "ending")  # a launch outlives its segments
         return "running" if record["launch"] in self.live and not is_gone else "lost"
 
     def log(self, record: Mapping[str, Any]) -> str:
@@ -159,7 +175,7 @@ def _attempt(facts: _Facts, record: Mapping[str, Any], winner: str) -> str:
     name, host, began = f"attempt {record['attempt']}", record["host"], moment(record["started"])
     outcome, log = facts.outcome(record), f"; log: {facts.log(record)}"
     if outcome == "running":
-        passed = duration(time.time() - record["started"])
+        passed = duration(running_seconds(facts.folder, record))
         return f"{name} runs since {began} ({passed}) on {host}{facts.message(record['shard'])}{log}"
     if record["outcome"] == "running" and record["attempt"] == winner:
         return f"{name} committed the shard and died before it could record that{log}"
@@ -249,7 +265,13 @@ def _job(facts: _Facts) -> tuple[str, list[str]]:
     for record in [*_first(running), *_first(lost)]:
         sentences.append(f"shard {record['shard']}: {_attempt(facts, record, '')}")
     sentences += _queue(facts) if running else _wait_reasons(facts)
-    if storage.exists(facts.folder.at("cancelled.json")):
+    status = facts.status
+    is_explained = any(status.message in sentence for sentence in sentences)
+    if status.activity in ("running", "silent", "ending") and not status.failed and not is_explained:
+        sentences.insert(1, status.message)
+    if status.state == "stopped" or status.state == status.activity == "running":
+        return status.state, sentences
+    if facts.folder.is_cancelled():
         return "cancelled", sentences
     return "failed" if facts.quarantined else "running" if running else "waiting", sentences
 
@@ -291,7 +313,8 @@ def _wait_reasons(facts: _Facts) -> list[str]:
         return [f"launch {', '.join(sorted(facts.live))} takes the job's shards one after the other"]
     if facts.is_driven:
         return ["the driver has not launched it yet: it waits for a free slot, or for its next poll"]
-    return [f"nothing works on the run; {facts.resume} continues"]
+    is_continued = facts.status.activity == "ended" and facts.status.state != "stopped"  # by a controller
+    return [facts.status.message if is_continued else f"nothing works on the run; {facts.resume} continues"]
 
 
 def _parent(facts: _Facts, parent: JobFolder) -> str:

@@ -19,6 +19,8 @@ def time_left_label(view: JobView) -> str:
 
 def state_label(status: JobStatus) -> str:
     """Displayed state: a job that is briefly ``planned`` between two shards counts as running."""
+    if status.state == "planned" and status.activity in ("queued", "ending", "silent", "ended"):
+        return status.state if status.activity == "ended" else status.activity
     return "running" if status.state == "planned" and status.done else status.state
 
 
@@ -47,4 +49,4 @@ def overall_state(states: Sequence[str], *, driven: bool = False) -> str:
     if driven or "running" in states:
         return "running"
     stopped = [state for state in ("failed", "cancelled") if state in states]
-    return stopped[0] if stopped else "unfinished" if "complete" in states else "waiting"
+    return stopped[0] if stopped else "unfinished" if {"complete", "stopped"} & set(states) else "waiting"

@@ -29,6 +29,7 @@ _MAX_SILENCE_SECONDS = 60.0
 _END_SECONDS = 90.0
 """Time for the server to finish its requests; one whose model hangs never does."""
 _NUM_SHOWN = 15
+_PASSED_CHECK = re.compile(r'"GET /health HTTP/[\d.]+" 200\b')
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -89,6 +90,8 @@ class _Server:
     def _read(self) -> None:
         assert self._process.stdout
         for line in self._process.stdout:
+            if _PASSED_CHECK.search(line):  # one a second would bury everything else
+                continue
             self._lines.append(line.rstrip())
             self._task.log.info("%s", line.rstrip())
             if not self._port and (match := re.search(r" at http://\S+?:(\d+);", line)):

@@ -8,6 +8,7 @@ because only the first commit of a shard counts.
 """
 
 import itertools
+import logging
 import os
 import socket
 import threading
@@ -20,11 +21,11 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import IdentityError, TokenmillError
 from tokenmill.executors.leases import machine_id, start_time
-from tokenmill.executors.run_state import driver_of
+from tokenmill.executors.run_state import DRIVER_SILENCE_SECONDS, driver_of
 
 HEARTBEAT_SECONDS = 5.0
-SILENCE_SECONDS = 30.0
-"""Time without a heartbeat after which a driver on another machine is presumed dead."""
+SILENCE_SECONDS = DRIVER_SILENCE_SECONDS
+_log = logging.getLogger("tokenmill.driver")
 
 
 @dataclass(frozen=True)
@@ -110,6 +111,12 @@ def _wait_for_expiry(run_url: str) -> None:
         if other["pid"] != os.getpid():
             raise _locked_error(run_url, other)
         return
+    _log.warning(
+        "process %s on %s has driven this run: waiting up to %.0f s to see whether it still does",
+        other["pid"],
+        other["host"],
+        SILENCE_SECONDS,
+    )
     deadline = time.monotonic() + SILENCE_SECONDS
     while time.monotonic() < deadline:
         time.sleep(1.0)

@@ -177,7 +177,8 @@ def _check(task: Task, own: Mapping[str, Any], ranks: Mapping[int, Mapping[str, 
 def _store_skew(task: Task, written: float) -> float | None:
     """The store's clock minus this rank's, from the time of a file just written; None if unknown."""
     url = storage.join(task.exchange_url, f"here-{task.rank}.json")
-    return storage.local_path(url).stat().st_mtime - written if storage.is_local(url) else None
+    stamp = storage.written_at(url)
+    return None if stamp is None else stamp - written
 
 
 def _warn(task: Task, bounds: list[float], store: float | None) -> None:
