@@ -8,7 +8,6 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
-from pathlib import Path
 from typing import Annotated, Any
 from urllib.parse import urlsplit
 
@@ -131,7 +130,7 @@ def _wait(run_dir: str, shown: str) -> str:
     last_state = ""
     while True:
         [status] = recipe_status(run_dir)
-        if status.state in ("failed", "cancelled"):
+        if status.state in ("failed", "cancelled", "stopped"):
             raise JobError(
                 "the server does not run",
                 where=run_dir,
@@ -147,8 +146,8 @@ def _wait(run_dir: str, shown: str) -> str:
 
 
 def _address(status: JobStatus) -> str:
-    path = Path(storage.local_path(storage.join(status.folder, ADDRESS_NAME)))
-    return str(json.loads(path.read_text())["url"]) if path.exists() else ""
+    url = storage.join(status.folder, ADDRESS_NAME)
+    return str(storage.read_json(url)["url"]) if storage.exists(url) else ""
 
 
 def _print(server: dict[str, str], shown: str) -> None:

@@ -296,6 +296,10 @@ class _Tally:
 
     def _elapsed(self, record: Mapping[str, Any], now: float) -> float:
         """Seconds of a running attempt, capped by its task's last heartbeat."""
+        if counted := self.last_seconds(
+            {**record, "rank": 0}
+        ):  # this host's clock may differ from the task's
+            return counted
         seconds = max(0.0, now - float(record["started"]))
         return min(seconds, self._uptimes.get(_key(record), seconds))
 

@@ -18,7 +18,7 @@ from tokenmill.executors.commits import merge_commits
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.quota.archives import read_file
 from tokenmill.executors.quota.marks import released_ports
-from tokenmill.executors.run_state import JobStatus, driver_of, job_status, read_run
+from tokenmill.executors.run_state import JobStatus, driver_of, job_status, queue_of, read_run
 from tokenmill.executors.secrets import Redactor
 from tokenmill.operations import cost
 from tokenmill.operations.budget import with_times
@@ -62,10 +62,11 @@ def collect(run_url: str) -> dict[str, Any]:
     run = read_run(run_url)
     now = time.time()
     prices, driven = cost.prices_of(run_url), driver_of(run_url) is not None
+    queue = queue_of(run_url)
     jobs, timeline, usages = [], [], []
     for row in run["jobs"]:
         folder = JobFolder(storage.join(run_url, row["folder"]))
-        status = job_status(folder, driven=driven)
+        status = job_status(folder, driven=driven, queue=queue)
         attempts, usage = _read_attempts(folder, prices, alive=bool(status.running))
         usages.append(usage)
         attempts = mark_lost(folder, attempts, driven=driven)

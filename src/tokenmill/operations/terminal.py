@@ -21,7 +21,7 @@ from tokenmill.operations.watch import JobView
 _MIN_BAR_WIDTH, _MAX_BAR_WIDTH, _TEXT_WIDTH = 8, 30, 80
 _QUIET = ("complete", "waiting")
 """States in which a job's counters and messages are not shown."""
-COLOURS = {"complete": "green", "failed": "red", "cancelled": "red", "running": "blue"}
+COLOURS = {"complete": "green", "failed": "red", "cancelled": "red", "stopped": "red", "running": "blue"}
 
 
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:

@@ -14,9 +14,10 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
+from tokenmill.executors.backends.slurm.queue_view import QueueView
 from tokenmill.executors.leases import Observer
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import JobStatus, driver_of, folders_of, job_status
+from tokenmill.executors.run_state import JobStatus, driver_of, folders_of, job_status, queue_of
 from tokenmill.operations.cost import Usage, UsageTracker, prices_of
 from tokenmill.operations.goodput import AttemptHistory, TrainingView
 from tokenmill.telemetry import Counters
@@ -83,13 +84,14 @@ class Watcher:
         """
         began = self._clock()
         driven = driver_of(self._run_url) is not None
+        queue = queue_of(self._run_url)
         known = {status.folder: status for status in statuses or ()}
         views = []
         for folder in folders_of(self._run_url).values():
             if folder.url not in self._jobs:
                 self._jobs[folder.url] = _JobWatch(folder, UsageTracker(folder, self._prices), self._clock)
             job = self._jobs[folder.url]
-            status = known.get(folder.url) or job.status(driven=driven)
+            status = known.get(folder.url) or job.status(driven=driven, queue=queue)
             views.append(job.view(status))
         now = self._clock()
         self._due = now + max(_MIN_SECONDS, 9 * (now - began))
@@ -115,11 +117,11 @@ class _JobWatch:
         self._observers: dict[str, Observer] = {}
         self._history = AttemptHistory(folder)
 
-    def status(self, *, driven: bool) -> JobStatus:
+    def status(self, *, driven: bool, queue: QueueView) -> JobStatus:
         """State of the job; cached once it is complete."""
         if self._complete is not None and storage.exists(self._folder.at("manifest.json")):
             return self._complete.status
-        return job_status(self._folder, driven=driven)
+        return job_status(self._folder, driven=driven, queue=queue)
 
     def view(self, status: JobStatus) -> JobView:
         """The job as it is now."""
@@ -167,19 +169,22 @@ class _JobWatch:
     def _tasks(self, status: JobStatus) -> tuple[int, int]:
         """Numbers of live and of unresponsive tasks in the newest launch."""
         order = self._folder.launch_order()
-        if not order or status.state in ("waiting", "cancelled"):
+        has_ended = status.activity in ("queued", "ending", "ended")
+        if not order or has_ended or status.state in ("waiting", "cancelled", "stopped"):
             return 0, 0
         launch = order[-1]
         seconds = self._folder.job.resources.lease_seconds
         observer = self._observers.setdefault(launch, Observer(self._folder, launch, seconds, self._clock))
         tasks = self._folder.started_tasks(launch)
-        if not tasks and status.running:  # ranks of a gang have no heartbeats: count their attempts
+        is_gang = self._folder.job.layout == "gang"
+        if (is_gang or not tasks) and status.running:  # of a gang only rank 0 has heartbeats: count attempts
             running = [record for record in self._account.running if record["launch"] == launch]
             return sum(record.get("weight", 1) for record in running), 0
         step = -(-len(tasks) // _MAX_HEARTBEATS) or 1
         sample = {task: self._folder.heartbeat(launch, task) for task in tasks[::step]}
         unfinished = {task: last for task, last in sample.items() if last and last["state"] != "ended"}
-        silent = sum(observer.is_silent(task, last) for task, last in unfinished.items())
+        is_silent = status.activity == "silent"
+        silent = sum(observer.is_silent(task, last) or is_silent for task, last in unfinished.items())
         return (len(unfinished) - silent) * step, silent * step
 
     def _counters(self, status: JobStatus, rate: float) -> tuple[dict[str, float], dict[str, float]]:
