@@ -184,6 +184,8 @@ def test_a_job_with_a_queued_controller_has_not_stopped(cluster):
         "a queued controller continues it",
     )
 
+    assert cancel(cluster.run)  # it may stay: it submits nothing for cancelled jobs
+
 
 def test_explain_takes_the_duration_from_the_task_and_not_from_two_clocks(cluster):
     cluster.queue("RUNNING")

@@ -131,7 +131,8 @@ class _Cancellation:
             driver = driver_of(self._run_url) if self._is_whole_run else None
             queue = self._queue()
             has_news = self._cancel_jobs(queue)  # a driver may have submitted more before it ended
-            jobs = _jobs_left(queue)
+            # a colleague's controller that waits is harmless: it submits nothing for a cancelled job
+            jobs = _jobs_left(queue, with_waiting_controllers=False)
             left = self._unseen(queue)
             if driver:
                 left.append(f"the driver, process {driver['pid']} on {driver['host']}")
@@ -149,7 +150,7 @@ class _Cancellation:
     def _cancel_jobs(self, queue: QueueView) -> bool:
         """Call scancel for the jobs that are new; returns whether there were any."""
         # those that wait come first, or the end of a segment would start the next
-        jobs = sorted(_jobs_left(queue), key=lambda job: job.is_running)
+        jobs = sorted(_jobs_left(queue, with_waiting_controllers=True), key=lambda job: job.is_running)
         owners = {job.name: job.owner for job in jobs if job.name not in self._asked}
         for name, owner in owners.items():
             self._asked.add(name)
@@ -195,7 +196,11 @@ class _Cancellation:
         )
 
 
-def _jobs_left(queue: QueueView) -> list[QueuedJob]:
+def _jobs_left(queue: QueueView, *, with_waiting_controllers: bool) -> list[QueuedJob]:
     """Jobs of the queue's submissions that SLURM is not ending already."""
-    jobs = (job for token in queue.submissions for job in (queue.listed or {}).get(token, ()))
-    return [job for job in jobs if not job.is_ending]
+    return [
+        job
+        for token, submission in queue.submissions.items()
+        for job in (queue.listed or {}).get(token, ())
+        if not job.is_ending and (job.is_running or with_waiting_controllers or not submission.is_controller)
+    ]
