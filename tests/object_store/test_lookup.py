@@ -119,7 +119,11 @@ def test_the_age_of_a_file_does_not_depend_on_this_clock(tmp_path, monkeypatch, 
     ("mode", "is_marked", "expected"),
     [(0o770, True, (0o2770, 0o640)), (0o770, False, (0o700, 0o600)), (0o750, True, (0o700, 0o600))],
 )
-def test_only_a_shared_folder_overrides_the_umask(tmp_path: Path, mode, is_marked, expected):
+def test_only_a_shared_folder_overrides_the_umask(tmp_path: Path, monkeypatch, mode, is_marked, expected):
+    def unsupported(*arguments):
+        raise OSError(errno.ENOSYS, "Function not implemented")
+
+    monkeypatch.setattr(os, "chown", unsupported)
     run = tmp_path / "run"
     run.mkdir()
     run.chmod(mode)

@@ -30,7 +30,7 @@ def share(folder: str) -> None:
     mode = os.stat(folder).st_mode
     if not _is_open_to_group(mode) or lookup.exists(os.path.join(folder, _MARK)):
         return
-    with contextlib.suppress(PermissionError):  # only its owner may
+    with contextlib.suppress(OSError):  # only its owner may, and not on every file system
         os.chmod(folder, stat.S_IMODE(mode) | stat.S_ISGID)
     os.close(os.open(os.path.join(folder, _MARK), os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC, 0o666))
 
@@ -56,9 +56,9 @@ def make_folders(folder: str) -> None:
     except FileExistsError:  # another task was first, and may not have changed the mode yet
         lookup.refresh(folder)
     if is_shared:
-        with contextlib.suppress(PermissionError):  # not its owner, or not a member of the group
+        with contextlib.suppress(OSError):  # not its owner, not in the group, or no chown on this file system
             os.chown(folder, -1, os.stat(parent).st_gid)
-        with contextlib.suppress(PermissionError):
+        with contextlib.suppress(OSError):
             os.chmod(folder, stat.S_IMODE(os.stat(folder).st_mode) | _FOLDER_BITS)
 
 
