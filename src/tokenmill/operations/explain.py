@@ -269,7 +269,7 @@ def _job(facts: _Facts) -> tuple[str, list[str]]:
     is_explained = any(status.message in sentence for sentence in sentences)
     if status.activity in ("running", "silent", "ending") and not status.failed and not is_explained:
         sentences.insert(1, status.message)
-    if status.state == "stopped" or status.state == status.activity == "running":
+    if (status.state == "stopped" and not facts.parents) or status.state == status.activity == "running":
         return status.state, sentences
     if facts.folder.is_cancelled():
         return "cancelled", sentences
