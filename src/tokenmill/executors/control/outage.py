@@ -7,13 +7,25 @@ from collections.abc import Callable
 from tokenmill.executors.events import Event, EventKind, record_event
 from tokenmill.executors.failures import error_class, is_outage
 
-__all__ = ["Outage"]
+__all__ = ["Outage", "outage_event"]
 
 MAX_OUTAGE_SECONDS = 12 * 3600.0
 """Patience of a driver on a cluster, whose jobs may outlive the outage; it covers a night without staff."""
 MAX_LOCAL_OUTAGE_SECONDS = 120.0
 """Patience of a driver whose own processes do the work, and fail from the same errors."""
+_EPISODE_SECONDS = 120
+"""The driver and the supervisors that meet an outage within one such period report it once."""
 _log = logging.getLogger("tokenmill.driver")
+
+
+def outage_event(error: BaseException) -> Event:
+    """Return the event for a run folder that is away or full."""
+    is_full = error_class(error) == "disk"
+    what = "is full or over its quota" if is_full else "cannot be reached"
+    cause = getattr(error, "got", "") or str(error)
+    kind: EventKind = "low_disk" if is_full else "storage_outage"
+    key = f"outage {time.time() // _EPISODE_SECONDS:.0f}"
+    return Event(kind=kind, text=f"the run folder {what} ({cause}); the run waits for it", key=key)
 
 
 class Outage:
@@ -53,12 +65,8 @@ class Outage:
             return False
         if self._event is None:
             self._began = self._clock()
-            what = "is full or over its quota" if is_full else "cannot be reached"
-            cause = getattr(error, "got", "") or str(error)
-            text = f"the run folder {what} ({cause}); the driver waits for it"
-            kind: EventKind = "low_disk" if is_full else "storage_outage"
-            self._event = Event(kind=kind, text=text, key=f"driver {time.time()}")
-            _log.warning("%s", text, extra={"event": self._event})
+            self._event = outage_event(error)
+            _log.warning("%s", self._event.text, extra={"event": self._event})
         return self._clock() - self._began < self._max_seconds
 
     def end(self) -> None:

@@ -214,7 +214,9 @@ def _alert(folder: JobFolder, verdict: Verdict) -> None:
         record_event(folder.run_url, event)
 
 
-def report_stop(folder: JobFolder, attempt: str, why: str = "at its time limit or on a signal") -> None:
+def report_stop(
+    folder: JobFolder, attempt: str, why: str = "on a signal (time limit, preemption, requeue or cancel)"
+) -> None:
     """Raise the alert for an attempt that saved its progress and is to be continued by another."""
     job = folder.job.name
     text = f"attempt {attempt} of job {job} saved and stopped {why}; the job restarts from there"

@@ -106,9 +106,7 @@ def _cause_without_error(records: Sequence[Record], end: StepEnd, nodes: set[str
     if reported in (*NOT_THE_NODE, "oom"):
         return Cause(kind=reported, error=f"the scheduler ended it ({reported})")
     if end.is_interrupted:
-        return Cause(
-            kind="lost", error="its submission was requeued, preempted or killed, or lost its batch host"
-        )
+        return Cause(kind="lost", error="its submission was requeued, preempted or killed, or lost a node")
     began = set(_hosts(records))
     silent = set(_hosts(record for record in records if record["outcome"] in ("running", "lost")))
     first = set(end.first_nodes) & (silent | (nodes - began))

@@ -142,10 +142,10 @@ def _flags(
         "output": f"{escaped(launch.url)}/{output}",
         "signal": f"{notice}@{site.signal_seconds}",
         # Either SLURM or the driver restarts, never both. SLURM requeues a gang after preemption or the
-        # failure of its batch host; the driver relaunches a gang whose supervisor has given up, and all lost
+        # failure of a node without a spare; the driver relaunches a gang whose supervisor has given up, and all lost
         # shards of an array.
         "requeue" if gang else "no-requeue": True,
-        "no-kill": gang and not launch.asked.parts,  # the job outlives a node, and its supervisor decides
+        "no-kill": launch.asked.spare_nodes > 0,  # the job outlives a node, which a spare replaces
         "account": site.account,
         "qos": site.qos,
         "exclude": ",".join(launch.exclude),

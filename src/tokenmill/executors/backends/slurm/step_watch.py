@@ -12,8 +12,9 @@ from collections.abc import Sequence
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
+from tokenmill.executors.control.outage import outage_event
 from tokenmill.executors.events import Event, read_events, record_event
-from tokenmill.executors.failures import error_class, is_outage
+from tokenmill.executors.failures import is_outage
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.nodes.exclusions import Exclusion, exclude_node, excluded_nodes
 from tokenmill.executors.run_state import driver_of
@@ -89,14 +90,8 @@ class StepWatch:
         """Remember that the run folder is away or full, to record the event when that is possible again."""
         self._last_outage = time.monotonic()
         if self._outage is None:
-            is_full = error_class(error) == "disk"
-            what = "was full or over its quota" if is_full else "could not be reached"
-            cause = getattr(error, "got", "") or str(error)
-            text = f"the run folder {what} ({cause}); job {self._folder.job.name} waited for it"
-            _log.warning("waiting for the run folder: %s", cause)
-            self._outage = Event(
-                kind="low_disk" if is_full else "storage_outage", text=text, job=self._folder.job.name
-            )
+            self._outage = outage_event(error)
+            _log.warning("%s", self._outage.text)
 
     def poll(self) -> bool:
         """Return whether the ranks should save and stop, for a cancellation or to replace a node."""

@@ -4,9 +4,9 @@
           ^                              |
           +---- judge the attempt <------+ failed
 
-A fault then costs neither the other nodes nor a place in the queue. The job is submitted with ``--no-kill``,
-so SLURM only takes a failed node out of it. The failure of the batch host, where this process runs, still
-ends the job; so while there is a spare node, the batch host is that spare.
+A fault then costs neither the other nodes nor a place in the queue. A job with spare nodes is submitted with
+``--no-kill``, so SLURM only takes a failed node out of it. The failure of the batch host, where this process
+runs, still costs the allocation (see ``host_watch``); so while there is a spare, the batch host is that one.
 
 It gives the allocation up when too few good nodes are left, when the ranks need more memory, and when the
 job has no attempts left. The next segment or the driver then takes over.
@@ -40,6 +40,7 @@ from tokenmill.executors.backends.slurm.allocation import (
     size_of_log,
 )
 from tokenmill.executors.backends.slurm.client import run_client
+from tokenmill.executors.backends.slurm.host_watch import watching_batch_host
 from tokenmill.executors.backends.slurm.node_choice import NodeChooser
 from tokenmill.executors.backends.slurm.queued import update_exclusions
 from tokenmill.executors.backends.slurm.states import reports_out_of_memory
@@ -193,7 +194,9 @@ class _Supervisor:
         self._patiently(lambda: self._watch.begin(attempt, nodes, self._chooser.spares))
         _log.info("attempt %s starts on %s", attempt, ",".join(nodes))
         log_start = size_of_log(self._output)
-        code, dead = self._run_ranks(step, log_start)
+        watchers = nodes if options.spare_nodes else []
+        with watching_batch_host(worker.variable("SLURMD_NODENAME"), watchers, options.poll_seconds):
+            code, dead = self._run_ranks(step, log_start)
         if code == 0:
             return worker.EXIT_DONE
         remaining = self._allocation.nodes()
@@ -328,7 +331,7 @@ def _step_command(srun: Sequence[str], step: int, nodes: Sequence[str]) -> list[
     command: list[str] = []
     for word in srun:
         if word in ("srun", ":") and (not command or word == ":"):
-            command += [word, *(overlap if step else ())]
+            command += [word, *(overlap if step or nodes else ())]
         elif word == "--segment":  # every component of a heterogeneous job has a worker's command
             command += ["--step", str(step), word]
         else:

@@ -11,7 +11,6 @@
 #SBATCH --job-name=tokenmill-train-00000000-c0
 #SBATCH --kill-on-invalid-dep=yes
 #SBATCH --mem-per-cpu=7629M
-#SBATCH --no-kill
 #SBATCH --ntasks=4
 #SBATCH --open-mode=append
 #SBATCH --output='/scratch/run 1/100%%/jobs/train-0123456789/submissions/00000000/chunk0.%j.out'
