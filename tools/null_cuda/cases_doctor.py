@@ -101,7 +101,7 @@ def _print_recorded() -> None:
     all_reduce(torch.ones(8, device=GPU), world_of(0, Mesh(dp=2)).everyone)
     path = Path("flight_recorder", task.attempt, "rank_0")
     deadline = time.monotonic() + 30
-    record = {}
+    record: dict[str, list[dict[str, str]]] = {}
     while not record and time.monotonic() < deadline:  # torch's thread opens the pipe in its own time
         request_flight_record(task)
         time.sleep(1.5)

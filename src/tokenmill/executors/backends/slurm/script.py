@@ -145,7 +145,7 @@ def _flags(
         # failure of a node without a spare; the driver relaunches a gang whose supervisor has given up, and all lost
         # shards of an array.
         "requeue" if gang else "no-requeue": True,
-        "no-kill": launch.asked.spare_nodes > 0,  # the job outlives a node, which a spare replaces
+        "no-kill": launch.asked.spare_nodes > 0,  # the job outlives a failed node
         "account": site.account,
         "qos": site.qos,
         "exclude": ",".join(launch.exclude),
