@@ -19,7 +19,6 @@ import io
 import json
 import os
 import threading
-import time
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -79,8 +78,6 @@ __all__ = [
 ]
 
 _BEYOND_ANY_END = 1 << 44
-_MAX_SKEW_SECONDS = 600.0
-"""Allowance for the clock of a file server that cannot be measured."""
 _memory_lock = threading.Lock()
 
 
@@ -247,14 +244,9 @@ def age_seconds(url: str, folder: str) -> float | None:
     """
     if not is_local(url):
         return None
-    now = lookup.server_time(_path_of(folder)) or time.time() - _MAX_SKEW_SECONDS
+    now = lookup.server_time(_path_of(folder))
     written = written_at(url)
     return None if written is None else max(0.0, now - written)
-
-
-def _read_file(path: str) -> bytes:
-    with open(path, "rb") as file:
-        return file.read()
 
 
 def read_bytes(url: str) -> bytes:
@@ -265,7 +257,7 @@ def read_bytes(url: str) -> bytes:
     """
     with input_errors(url):
         if is_local(url):
-            return lookup.retried(_read_file, _path_of(url))
+            return lookup.read_file(_path_of(url))
         if store := _s3(url):
             return store.read(url)
         if _served(url):
@@ -422,11 +414,7 @@ def list_names(url: str) -> list[str]:
     """
     if is_local(url):
         with _storage_errors(url, "list a folder"):
-            try:
-                names = lookup.retried(os.listdir, _path_of(url) or ".")
-            except (FileNotFoundError, NotADirectoryError):
-                return []
-        return sorted(name for name in names if not name.startswith("."))
+            return sorted(name for name in lookup.list_folder(_path_of(url)) if not name.startswith("."))
     if store := _s3(url):
         return [name for name in store.names(url) if not name.startswith(".")]
     filesystem, path_ = _filesystem(url)

@@ -12,6 +12,7 @@ import pytest
 
 from tokenmill import storage
 from tokenmill.errors import StorageError
+from tokenmill.object_store import lookup
 
 
 @pytest.fixture
@@ -99,7 +100,7 @@ def test_a_file_that_another_host_replaces_during_a_read_is_read_again(tmp_path,
             raise failures.pop()
         return io.FileIO(arguments[0])
 
-    monkeypatch.setattr(storage, "open", stale_twice, raising=False)
+    monkeypatch.setattr(lookup, "open", stale_twice, raising=False)
     assert storage.read_bytes(str(tmp_path / "a")) == b"new"
     assert not failures
 

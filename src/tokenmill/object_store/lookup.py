@@ -13,13 +13,15 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
-__all__ = ["exists", "modified_at", "refresh", "retried", "server_time"]
+__all__ = ["exists", "list_folder", "modified_at", "read_file", "refresh", "retried", "server_time"]
 
 T = TypeVar("T")
 _MISSING = (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.ELOOP)
 _MAX_STALE_HANDLES = 3
 _CLOCK_SECONDS = 600.0
 """Time for which a measurement of a server's clock is used."""
+_MAX_SKEW_SECONDS = 600.0
+"""Allowance for the clock of a server that cannot be measured."""
 _clocks: dict[str, tuple[float, float]] = {}
 """Folder -> its server's time and this process's monotonic time, at the last measurement."""
 
@@ -91,6 +93,24 @@ def retried(action: Callable[[str], T], path: str) -> T:
     return action(path)
 
 
+def read_file(path: str) -> bytes:
+    """Whole content of a file."""
+    return retried(_read_once, path)
+
+
+def _read_once(path: str) -> bytes:
+    with open(path, "rb") as file:
+        return file.read()
+
+
+def list_folder(folder: str) -> list[str]:
+    """Names in a folder; none if it is missing."""
+    try:
+        return retried(os.listdir, folder or ".")
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+
+
 def modified_at(path: str) -> float:
     """Modification time by the server's clock; ``stat`` alone may return one that is a minute old."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -100,8 +120,8 @@ def modified_at(path: str) -> float:
         os.close(descriptor)
 
 
-def server_time(folder: str) -> float | None:
-    """The time by the clock that stamps the files of a folder; None if no file can be made there."""
+def server_time(folder: str) -> float:
+    """The time by the clock that stamps a folder's files; a lower bound if no file can be made there."""
     stamp, measured = _clocks.get(folder, (0.0, float("-inf")))
     if time.monotonic() - measured > _CLOCK_SECONDS:
         probe = os.path.join(folder, f".clock.{os.urandom(6).hex()}.partial")
@@ -110,7 +130,7 @@ def server_time(folder: str) -> float | None:
             measured = time.monotonic()  # before further requests, which an outage could hold up
             stamp = modified_at(probe)
         except OSError:
-            return None
+            return time.time() - _MAX_SKEW_SECONDS
         finally:
             with contextlib.suppress(OSError):
                 os.unlink(probe)
