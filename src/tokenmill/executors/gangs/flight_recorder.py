@@ -36,7 +36,7 @@ def start_flight_recorder(task: Task) -> None:
         values[_SIZE] = str(_NUM_COLLECTIVES)
     if storage.is_local(task.job_url) and not (user_variable(_FILE) or variable(_FORMER_FILE)):
         folder = storage.local_path(task.job_url).absolute() / "flight_recorder" / task.attempt
-        folder.mkdir(parents=True, exist_ok=True)
+        storage.make_folders(str(folder))
         values[_FILE] = str(folder / "rank_")
         values["TORCH_FR_DUMP_DYNAMIC_FILE_NAME"] = "1"  # else a process keeps the folder of its first job
     set_defaults(values)
