@@ -1,6 +1,7 @@
 """``tokenmill drive``: unattended runs, with the driver as a job or as a gate between launches."""
 
 import signal
+import time
 from types import FrameType
 
 from tokenmill import recipes, storage
@@ -8,9 +9,10 @@ from tokenmill.cli.command import ControllerOption, Output, RunArgument, command
 from tokenmill.cli.notifications import NotifyOptions, load_notify_options
 from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor, use_frozen_code
 from tokenmill.cli.run import DriverArguments, drive_run, with_secrets
+from tokenmill.errors import IdentityError
 from tokenmill.executors import worker
 from tokenmill.executors.control.controller import check_kind, hand_over, with_standby
-from tokenmill.executors.run_state import read_run
+from tokenmill.executors.run_state import driver_of, read_run
 
 
 @command
@@ -40,6 +42,12 @@ def drive(
         recipe=loaded, executor=executor, detach=controller == "gate", relay=lambda: is_ending
     )
     with with_standby(run_dir, controller, executor, worker.variable("SLURM_JOB_ID")):
-        drive_run(work, run_dir, placement, load_notify_options(run_dir, telling), output)
+        try:
+            drive_run(work, run_dir, placement, load_notify_options(run_dir, telling), output)
+        except IdentityError:
+            if controller != "gate" or driver_of(run_dir) is None:
+                raise
+            # A driver in a terminal does the work for now, but may lose its login host. So gates continue.
+            time.sleep(executor.poll_seconds)
         if controller == "gate" or is_ending:
             hand_over(run_dir, controller, executor)

@@ -19,6 +19,7 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from typing import Any
 
 from tokenmill import storage
 from tokenmill.config import unknown
@@ -131,6 +132,7 @@ def _submit(controller: Controller, executor: SlurmExecutor, after: Sequence[str
     path = storage.join(controller.url, "controller.sbatch")
     intent = {"kind": controller.kind, "name": controller.name, "after": list(after)}
     intent |= {"owner": user_name(os.getuid()), "cluster": executor.cluster_name}
+    intent |= {"is_standby": controller.is_standby}
     storage.write_atomic(storage.join(controller.url, "intent.json"), storage.dump_json(intent))
     storage.write_atomic(path, controller_script(controller, executor, after).encode())
     job_id = submit(controller.name, str(storage.local_path(path)), f"{controller.kind} controller")
@@ -152,7 +154,7 @@ def with_standby(run_url: str, kind: str, executor: Executor, job_id: str) -> It
     token = hashlib.sha256(f"{storage.absolute(run_url)} {job_id}".encode()).hexdigest()[:8]
     standby = replace(_new_controller(run_url, kind, executor), token=token, is_standby=True)
     try:
-        if not _are_queued([standby.name]):
+        if not _are_pending([standby.name]):
             _submit(standby, executor, [job_id])
     except SubmissionError as error:
         warn_once(f"the controller has no standby: {error.what}: {error.got}")
@@ -169,13 +171,13 @@ def with_standby(run_url: str, kind: str, executor: Executor, job_id: str) -> It
 
 
 def leave_gate(run_url: str, executor: Executor) -> str:
-    """Queue a gate behind a detached run, unless it has a controller; return what the user can expect."""
+    """Queue a gate behind a detached run, unless it has one; return what the user can expect."""
     assert isinstance(executor, SlurmExecutor), "only a queue can be left alone"
     after = _awaited_ids(run_url, executor)
     if after is None:
         return ""
     try:
-        if not _are_queued(controller_names(run_url)):
+        if not _has_pending_gate(run_url):
             _submit(_new_controller(run_url, "gate", executor), executor, after)
     except SubmissionError as error:
         return (
@@ -186,9 +188,15 @@ def leave_gate(run_url: str, executor: Executor) -> str:
     return "the run continues to its end: a small job behind the queued ones submits whatever is left"
 
 
-def _are_queued(names: Sequence[str]) -> bool:
-    """Whether SLURM has a pending or running job with one of these names."""
-    query = ["squeue", "--all", "--noheader", "--states=PENDING,RUNNING", "--format=%j"]
+def _has_pending_gate(run_url: str) -> bool:
+    """Whether a gate is yet to start. It sees whatever is submitted until then, so one is enough."""
+    gates = [each for each in _intents(run_url) if each["kind"] == "gate" and not each.get("is_standby")]
+    return _are_pending([each["name"] for each in gates])
+
+
+def _are_pending(names: Sequence[str]) -> bool:
+    """Whether SLURM has a pending job with one of these names."""
+    query = ["squeue", "--all", "--noheader", "--states=PENDING", "--format=%j"]
     return bool(names) and bool(run_client([*query, f"--name={','.join(names)}"]).strip())
 
 
@@ -209,7 +217,7 @@ def check_kind(kind: str, executor: Executor) -> None:
 
 
 def hand_over(run_url: str, kind: str, executor: Executor) -> str:
-    """Submit the next controller of a run; returns its job id, or nothing if the run is complete.
+    """Submit the next controller of a run; returns its job id, or nothing if the run needs none.
 
     Raises:
         SubmissionError: SLURM refused, or does not answer.
@@ -218,6 +226,9 @@ def hand_over(run_url: str, kind: str, executor: Executor) -> str:
     after = _awaited_ids(run_url, executor)
     if after is None:
         return ""
+    with contextlib.suppress(SubmissionError):  # the submission waits for a controller that is down
+        if kind == "gate" and _has_pending_gate(run_url):
+            return ""
     return start_controller(run_url, kind, executor, after if kind == "gate" else [])
 
 
@@ -234,9 +245,13 @@ def _awaited_ids(run_url: str, executor: SlurmExecutor) -> list[str] | None:
 
 def controller_names(run_url: str) -> list[str]:
     """Names of all controllers that were ever submitted for a run."""
+    return [str(intent["name"]) for intent in _intents(run_url)]
+
+
+def _intents(run_url: str) -> list[dict[str, Any]]:
     folder = storage.join(run_url, "controllers")
     urls = [storage.join(folder, token, "intent.json") for token in storage.list_names(folder)]
-    return [str(storage.read_json(url)["name"]) for url in urls if storage.exists(url)]
+    return [storage.read_json(url) for url in urls if storage.exists(url)]
 
 
 def cancel_controllers(run_url: str) -> None:

@@ -102,7 +102,7 @@ def run_recipe(
         raise ConfigError("only the slurm executor can be left alone", got=f"--detach with {executor.name}")
     nodes = lay_out(recipe, run_url)
     refuse_foreign(recipe, run_url)
-    with lock_run(run_url) as lock:
+    with lock_run(run_url, is_brief=detach) as lock:
         _prepare(recipe, run_url, nodes, retry_failed=retry_failed, is_successor=relay is not None)
         prepare_code(run_url, nodes, executor, is_successor=relay is not None)
         complete = refresh_latest(run_url)

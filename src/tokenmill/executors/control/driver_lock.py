@@ -23,6 +23,8 @@ from tokenmill.errors import IdentityError, TokenmillError
 from tokenmill.executors.leases import machine_id, start_time
 from tokenmill.executors.run_state import DRIVER_SILENCE_SECONDS, driver_of
 
+MAX_BRIEF_SECONDS = 30.0
+"""Time for which a gate, or a command with --detach, is waited for."""
 HEARTBEAT_SECONDS = 5.0
 SILENCE_SECONDS = DRIVER_SILENCE_SECONDS
 _log = logging.getLogger("tokenmill.driver")
@@ -56,10 +58,11 @@ def newest_epoch(run_url: str) -> int:
 
 
 @contextmanager
-def lock_run(run_url: str) -> Iterator[DriverLock]:
+def lock_run(run_url: str, *, is_brief: bool = False) -> Iterator[DriverLock]:
     """Hold the driver lock of a run.
 
-    A driver on another machine is replaced once its heartbeat has expired.
+    A driver on another machine is replaced once its heartbeat has expired. One that ``is_brief``, since it only
+    submits and detaches, is waited for.
 
     Raises:
         IdentityError: a living driver works on the run, or another one claimed it at the same moment.
@@ -73,6 +76,7 @@ def lock_run(run_url: str) -> Iterator[DriverLock]:
         "pid": os.getpid(),
         "started": start_time(os.getpid()),
         "machine": machine_id(),
+        "is_brief": is_brief,
     }
     claim = storage.join(run_url, "drivers", f"{lock.epoch:06d}.json")
     if not storage.publish_once(claim, storage.dump_json(owner)):
@@ -104,7 +108,9 @@ def lock_run(run_url: str) -> Iterator[DriverLock]:
 
 def _wait_for_expiry(run_url: str) -> None:
     """Wait until the previous driver's heartbeat expires; raises ``IdentityError`` if it is alive."""
-    other = driver_of(run_url)
+    deadline = time.monotonic() + MAX_BRIEF_SECONDS
+    while (other := driver_of(run_url)) and other.get("is_brief") and time.monotonic() < deadline:
+        time.sleep(0.2)
     if other is None:
         return
     if other.get("machine") == machine_id():

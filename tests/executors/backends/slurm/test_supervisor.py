@@ -12,11 +12,11 @@ from entries import SUPPORT
 from run_folders import attempts
 
 from tokenmill.errors import JobError
-from tokenmill.executors.backends.slurm.allocation import check_nodes
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.hostlist import expand_hostlist
 from tokenmill.executors.backends.slurm.queued import update_exclusions
 from tokenmill.executors.backends.slurm.site import Site
+from tokenmill.executors.backends.slurm.supervisor.allocation import check_nodes
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.events import read_events
 from tokenmill.executors.job import Job, Recipe, Resources, Sharding

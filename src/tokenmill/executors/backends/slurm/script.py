@@ -214,7 +214,7 @@ def _supervised(srun: str, launch: Launch, chunk: LaunchChunk, site: Site) -> li
         return [command]
     # The supervisor runs outside of the container, and the nodes of such a site may have no tokenmill there.
     note = f"{python} cannot import tokenmill on this node, so the ranks are not restarted in the allocation"
-    has_module = shlex.join([python, "-c", f"import {module}"])
+    has_module = shlex.join([python, "-c", f"import {module}.restarts"])
     return [f"{has_module} 2>/dev/null && {command}", f"echo {shlex.quote(note)}", f"exec {srun}"]
 
 

@@ -1,16 +1,4 @@
-"""The supervisor of a gang: the batch script's process, which restarts the ranks inside the allocation.
-
-    check the nodes -> choose nodes -> srun -> done, stopped or cancelled: exit
-          ^                              |
-          +---- judge the attempt <------+ failed
-
-A fault then costs neither the other nodes nor a place in the queue. A job with spare nodes is submitted with
-``--no-kill``, so SLURM only takes a failed node out of it. The failure of the batch host, where this process
-runs, still costs the allocation (see ``host_watch``); so while there is a spare, the batch host is that one.
-
-It gives the allocation up when too few good nodes are left, when the ranks need more memory, and when the
-job has no attempts left. The next segment or the driver then takes over.
-"""
+"""The supervisor's loop: start the ranks as a step, judge how they ended, and start them again."""
 
 import argparse
 import contextlib
@@ -31,7 +19,10 @@ from tokenmill import storage
 from tokenmill.errors import SubmissionError, TokenmillError
 from tokenmill.executors import worker
 from tokenmill.executors.attempt import TaskPosition, attempt_name
-from tokenmill.executors.backends.slurm.allocation import (
+from tokenmill.executors.backends.slurm.client import run_client
+from tokenmill.executors.backends.slurm.queued import update_exclusions
+from tokenmill.executors.backends.slurm.states import reports_out_of_memory
+from tokenmill.executors.backends.slurm.supervisor.allocation import (
     OVERLAP,
     Allocation,
     find_first_exits,
@@ -39,12 +30,9 @@ from tokenmill.executors.backends.slurm.allocation import (
     read_log,
     size_of_log,
 )
-from tokenmill.executors.backends.slurm.client import run_client
-from tokenmill.executors.backends.slurm.host_watch import watching_batch_host
-from tokenmill.executors.backends.slurm.node_choice import NodeChooser
-from tokenmill.executors.backends.slurm.queued import update_exclusions
-from tokenmill.executors.backends.slurm.states import reports_out_of_memory
-from tokenmill.executors.backends.slurm.step_watch import StepWatch
+from tokenmill.executors.backends.slurm.supervisor.host_watch import watching_batch_host
+from tokenmill.executors.backends.slurm.supervisor.node_choice import NodeChooser
+from tokenmill.executors.backends.slurm.supervisor.step_watch import StepWatch
 from tokenmill.executors.failures import is_outage, quarantine_reason
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.nodes.blame import (
@@ -347,7 +335,3 @@ def _backoff(streak: Sequence[Verdict], poll_seconds: float) -> float:
     if num_waits < 1 or streak[-1].kind not in ("storage", "disk", "network"):
         return 0.0
     return min(MAX_PAUSE_SECONDS, poll_seconds * 2.0**num_waits)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 from tokenmill import storage
 from tokenmill.errors import NodeError
 from tokenmill.executors import worker
-from tokenmill.executors.backends.slurm.allocation import check_nodes
 from tokenmill.executors.backends.slurm.queued import nodes_of_partitions
+from tokenmill.executors.backends.slurm.supervisor.allocation import check_nodes
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.nodes.exclusions import Exclusion, affordable, exclude_node, excluded_nodes
 

@@ -8,7 +8,7 @@ import contextlib
 import subprocess
 from collections.abc import Iterator, Sequence
 
-from tokenmill.executors.backends.slurm.allocation import OVERLAP
+from tokenmill.executors.backends.slurm.supervisor.allocation import OVERLAP
 
 __all__ = ["watching_batch_host"]
 
