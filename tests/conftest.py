@@ -17,10 +17,13 @@ from typing import Any
 
 import hypothesis
 import pytest
+from own_home import enter_empty_home, remove_downloads
 
 from tokenmill import storage
 
 collect_ignore = ["support"]
+
+HOME = enter_empty_home()
 
 # a relative path that is missing would be tried on the Hub; the fixture hub allows its mock
 os.environ["HF_HUB_OFFLINE"] = "1"
@@ -143,6 +146,28 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     twins = {name.replace("::TestRealSlurm::", "::TestFakeSlurm::") for name in real}
     config.hook.pytest_deselected(items=[item for item in items if item.nodeid in twins])
     items[:] = [item for item in items if item.nodeid not in twins]
+
+
+@pytest.fixture(scope="session")
+def downloads(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Folder of the archives that this session has downloaded."""
+    return tmp_path_factory.mktemp("downloads")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def empty_cache(downloads: Path) -> Iterator[None]:
+    """Every test file begins with an empty cache; the language model is still downloaded only once."""
+    language_id = importlib.import_module("tokenmill.data.trained.language_id")
+    obtain_archive = language_id.obtain_archive
+
+    def obtain_once(archive: Any, folder: Path) -> Path:
+        is_own_cache = "XDG_CACHE_HOME" in os.environ  # as in the tests of the download itself
+        return obtain_archive(archive, folder if is_own_cache else downloads)
+
+    remove_downloads(HOME)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(language_id, "obtain_archive", obtain_once)
+        yield
 
 
 @pytest.fixture(scope="session")

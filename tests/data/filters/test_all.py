@@ -147,6 +147,7 @@ SETTINGS: Mapping[str, Callable[[Path, Path], dict[str, Any]]] = {
     "encoder": lambda folder, _: {"model_path": tiny_encoder(folder / "encoder"), "batch_tokens": 1},
     "language": lambda _, shared: {"model_path": str(shared / "lid/lid.176.ftz")},
     "lambda": lambda *_: {"function": f"{__name__}.every_second"},
+    "page_language": lambda _, shared: {"model_path": str(shared / "lid/lid.176.ftz")},
     "perplexity": lambda folder, _: {"model_path": _language_model(folder), "max_perplexity": 5000},
     "regex": lambda *_: {"pattern": r"(?i)\briver\b"},
     "sample": lambda *_: {"share": 0.5},
@@ -166,7 +167,7 @@ def kind_of(config: type) -> str:
 def make(request: pytest.FixtureRequest, tmp_path: Path) -> Callable[[], Block]:
     """Makes a fresh block of one kind."""
     config, kind = request.param, kind_of(request.param)
-    shared = request.getfixturevalue("shared_data") if kind == "language" else tmp_path
+    shared = request.getfixturevalue("shared_data") if kind.endswith("language") else tmp_path
     needed = {
         item.name
         for item in dataclasses.fields(config)
