@@ -135,8 +135,7 @@ def _extras(config: TransformerConfig, layer: int, load: LocalMicrobatch) -> Sav
 def table_bytes(config: TransformerConfig, load: LocalMicrobatch) -> int:
     """Bytes of the RoPE tables that the blocks of a chunk share."""
     width = (config.full_head_dim or config.head_dim) + config.head_dim * (config.window_rope_theta > 0)
-    positions = load.tokens if load.mesh.cp > 1 else load.length  # ring attention has tables per sequence
-    return 2 * positions * width * load.short
+    return 2 * load.length * width * load.short
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -237,8 +236,10 @@ def _attention(config: TransformerConfig, load: LocalMicrobatch) -> SavedBytes:
     if load.is_by_hand and not is_ring and load.length <= _MAX_SHORT_KEYS:
         weights *= load.length
     whole = inputs + result + weights
+    if is_ring:  # its output is ordered by head, so the output projection saves a copy
+        whole += result
     if load.is_by_hand and not config.learned_positions:
-        whole += _expanded_tables(config, load, query, key)
+        whole += _expanded_tables(load, query, key)
     if not is_ring:
         products += result + weights
     elif not load.is_fused:  # unfused ring attention consists of matmuls
@@ -252,10 +253,8 @@ def _attention(config: TransformerConfig, load: LocalMicrobatch) -> SavedBytes:
     return kept + _norm(config.head_dim, load.tokens * (heads + key_heads), load)
 
 
-def _expanded_tables(config: TransformerConfig, load: LocalMicrobatch, query: int, key: int) -> int:
-    """A block's copies of the RoPE tables: one per head, or only the sines in ring attention."""
-    if load.mesh.cp > 1:
-        return load.tokens * config.head_dim * load.short
+def _expanded_tables(load: LocalMicrobatch, query: int, key: int) -> int:
+    """A block's copies of the RoPE tables, one per head."""
     return 2 * load.length * load.short * (query if query == key else query + key)
 
 
