@@ -28,6 +28,9 @@ from tokenmill.training.schedules.lr import LearningRateSchedule
 
 SEQ_LEN, MICROBATCH_SIZE = 16, 2
 BATCHES = BatchSchedule.parse("0:8 512:16", seq_len=SEQ_LEN)  # grows after four steps
+ADAM_EPS = 1e-4
+"""Where a gradient is near zero, Adam multiplies its rounding error by up to lr / eps. That is 100 here; with the
+usual eps it is a million, and one such element decides how far the parameters of two layouts differ."""
 
 _LLAMA = TransformerConfig(
     vocab_size=131,  # three units of rows for two ranks, the last not full
@@ -227,6 +230,7 @@ def make_learner(
         microbatch_size=MICROBATCH_SIZE,
         optimizer=OptimizerConfig(
             kind=variant.optimizer,
+            eps=ADAM_EPS,
             max_gradient_norm=0.5,
             weight_decay=0.3,
             last_weight_decay=0.1,
