@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 import torch
-from lib.ranks import pool, succeeded
+from lib.ranks import COMPILE_SECONDS, pool, succeeded
 from processor_programs import losses_of
 
 from tokenmill.errors import ConfigError
@@ -44,6 +44,6 @@ def test_compiled_as_written(recompute: str, tp: int) -> None:
         values = {"recompute": recompute, "compile": compiled, "shard_optimizer": False, "tp": tp}
         parallel = ParallelConfig(**values)  # type: ignore[arg-type]  # of several types
         mesh = Mesh.of_world(2, pp=1, cp=1, tp=tp, ep=1)
-        losses.append(succeeded(pool(2).run(losses_of, parallel, mesh=mesh))[0])
+        losses.append(succeeded(pool(2).run(losses_of, parallel, mesh=mesh, seconds=COMPILE_SECONDS))[0])
     assert losses[0][0] > 1
     assert losses[1] == pytest.approx(losses[0], rel=1e-12)

@@ -22,7 +22,7 @@ from lib.parity_runs import (
     Trace,
     Variant,
 )
-from lib.ranks import pool, succeeded
+from lib.ranks import COMPILE_SECONDS, pool, succeeded
 
 from tokenmill.models.huggingface.families import read_config
 from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig
@@ -125,6 +125,7 @@ def check(model: str, case: Case, num_steps: int, variant: Variant = PLAIN) -> N
             torch.float64,
             variant,
             mesh=case.mesh,
+            seconds=COMPILE_SECONDS if case.parallel.compile else None,
         )
     )
     found = parity_runs.compare(traces, want)

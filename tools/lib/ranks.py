@@ -19,12 +19,17 @@ from tokenmill.parallel.collectives import Store, World, barrier
 from tokenmill.parallel.mesh import Mesh
 
 SECONDS = 120.0
+COMPILE_SECONDS = 1500.0
+"""For programs that call torch.compile, which takes minutes with an empty cache on a busy machine."""
 
 
 class Ranks:
     """``size`` processes that run programs together."""
 
     def __init__(self, size: int) -> None:
+        self._start(size)
+
+    def _start(self, size: int) -> None:
         context = multiprocessing.get_context("spawn")
         self._pipes = []
         self._processes = []
@@ -35,21 +40,36 @@ class Ranks:
             self._pipes.append(mine)
             self._processes.append(process)
 
-    def run(self, program: Callable[..., Any], *arguments: Any, mesh: Mesh | None = None) -> list[Any]:
-        """Result of the program on every rank; an exception is returned, not raised."""
-        mesh = mesh or Mesh(dp=len(self._pipes))
-        store = Store(
-            host="127.0.0.1", port=0, world_size=mesh.world_size, is_server=True, timeout_seconds=SECONDS
-        )
-        return self.each(_connected, program, mesh, store.port, *arguments)
+    def run(
+        self,
+        program: Callable[..., Any],
+        *arguments: Any,
+        mesh: Mesh | None = None,
+        seconds: float | None = None,
+    ) -> list[Any]:
+        """Result of the program on every rank; an exception is returned, not raised.
 
-    def each(self, program: Callable[..., Any], *arguments: Any) -> list[Any]:
+        A rank that takes longer than ``seconds`` (by default ``SECONDS``) counts as hanging.
+        """
+        mesh = mesh or Mesh(dp=len(self._pipes))
+        seconds = seconds or SECONDS
+        store = Store(
+            host="127.0.0.1", port=0, world_size=mesh.world_size, is_server=True, timeout_seconds=seconds
+        )
+        return self.each(_connected, program, mesh, store.port, seconds, *arguments, seconds=seconds)
+
+    def each(self, program: Callable[..., Any], *arguments: Any, seconds: float | None = None) -> list[Any]:
         """Result of ``program(rank, *arguments)`` on every rank, without a process group."""
+        seconds = seconds or SECONDS
+        size = len(self._pipes)
         for pipe in self._pipes:
             pipe.send((program, arguments))
         results = []
         for rank, pipe in enumerate(self._pipes):
-            assert pipe.poll(SECONDS), f"rank {rank} does not answer"
+            if not pipe.poll(seconds):
+                self.close()  # else the next program would get this one's late result
+                self._start(size)
+                raise AssertionError(f"rank {rank} does not answer within {seconds:g} s")
             results.append(pipe.recv())
         return results
 
@@ -84,12 +104,14 @@ def _serve(rank: int, pipe: "multiprocessing.connection.Connection[Any, Any]") -
             pipe.send(error)
 
 
-def _connected(rank: int, program: Callable[..., Any], mesh: Mesh, port: int, *arguments: Any) -> Any:
+def _connected(
+    rank: int, program: Callable[..., Any], mesh: Mesh, port: int, seconds: float, *arguments: Any
+) -> Any:
     store = Store(
-        host="127.0.0.1", port=port, world_size=mesh.world_size, is_server=False, timeout_seconds=SECONDS
+        host="127.0.0.1", port=port, world_size=mesh.world_size, is_server=False, timeout_seconds=seconds
     )
     device = torch.device("cpu")
-    with World(rank=rank, mesh=mesh, device=device, store=store, timeout_seconds=SECONDS) as world:
+    with World(rank=rank, mesh=mesh, device=device, store=store, timeout_seconds=seconds) as world:
         # a rank that fails at once would disconnect while others still connect, which breaks the pool
         barrier(world.everyone)
         return program(world, *arguments)
