@@ -75,7 +75,8 @@ def _result(model: ParallelModel, chunk: Transformer, batch: Batch) -> Tensor:
     boundary = model._pipeline.boundary
     inputs = batch.inputs
     if not chunk.chunk.has_embedding:
-        inputs = torch.randn(boundary.shape).to(boundary.dtype).requires_grad_()
+        seeded = torch.Generator().manual_seed(0)
+        inputs = torch.randn(boundary.shape, generator=seeded).to(boundary.dtype).requires_grad_()
     hidden: Tensor = chunk(inputs, **model.options(len(batch.inputs)))
     return chunk.loss(hidden, batch.labels) if chunk.chunk.has_head else hidden
 
@@ -115,7 +116,9 @@ def compare(world: World, setting: Setting) -> Compared | None:
         seq_len=setting.seq_len,
         dtype=dtype,
     )
-    ids = torch.randint(0, setting.model.vocab_size, (setting.microbatch_size, setting.seq_len))
+    seeded = torch.Generator().manual_seed(model.layout.data.rank)  # the ids decide the experts' load
+    shape = (setting.microbatch_size, setting.seq_len)
+    ids = torch.randint(0, setting.model.vocab_size, shape, generator=seeded)
     kept = kept_activations(model, model.local(Batch(inputs=ids, labels=ids.clone())))
     if world.mesh.coordinate(world.rank)["tp"]:
         return None
