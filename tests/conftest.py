@@ -18,6 +18,7 @@ from typing import Any
 import hypothesis
 import pytest
 from own_home import enter_empty_home, remove_downloads
+from slow_parts import choose_part
 
 from tokenmill import storage
 
@@ -137,15 +138,34 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
-@pytest.hookimpl(trylast=True)  # after -m and -k
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add the option that selects a part of the slow tests."""
+    parser.addoption("--slow-part", type=int, metavar="NUMBER", help="of the slow tests, only this part")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None]:
+    """Deselect other parts of the slow tests before -m and -k, which must not move them; then twins."""
+    if (number := config.getoption("--slow-part", None)) is not None:
+        slow = {item.nodeid for item in items if item.get_closest_marker("slow")}
+        deselect(config, items, slow - set(choose_part(slow, number)))
+    yield
+    deselect_fake_twins(config, items)
+
+
+def deselect(config: pytest.Config, items: list[pytest.Item], ids: set[str]) -> None:
+    """Remove the tests with these ids, and report them as deselected."""
+    config.hook.pytest_deselected(items=[item for item in items if item.nodeid in ids])
+    items[:] = [item for item in items if item.nodeid not in ids]
+
+
+def deselect_fake_twins(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Deselect tests on a fake cluster that also run on a real one."""
     if "SLURM_CONF" not in os.environ:
         return
     real = {item.nodeid for item in items if "::TestRealSlurm::" in item.nodeid}
     twins = {name.replace("::TestRealSlurm::", "::TestFakeSlurm::") for name in real}
-    config.hook.pytest_deselected(items=[item for item in items if item.nodeid in twins])
-    items[:] = [item for item in items if item.nodeid not in twins]
+    deselect(config, items, twins)
 
 
 @pytest.fixture(scope="session")

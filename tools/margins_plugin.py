@@ -1,7 +1,7 @@
 """A pytest plugin that records how much of its limit every numeric comparison uses; for tools/margins.
 
-It sees ``assert_close``, ``allclose``, ``isclose``, ``pytest.approx``, and ``assert error < limit`` where the limit
-has a small literal or a named constant. Comparisons in other processes are not seen.
+It sees ``assert_close``, ``allclose``, ``isclose``, ``pytest.approx``, and ``assert error < limit`` where the
+limit has a small literal or a named constant. Comparisons in other processes are not seen.
 """
 
 import ast

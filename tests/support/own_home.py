@@ -1,4 +1,4 @@
-"""An empty home for every pytest process, so that no test depends on the user's files or on another test file.
+"""An empty home for every pytest process, so that no test depends on the user's files or another test's.
 
 Programs that tests start inherit it, and so do SLURM tasks, which are given ``HOME``.
 """
@@ -48,7 +48,7 @@ def _keep_installation() -> None:
 
 
 def remove_downloads(home: Path) -> None:
-    """Empty the caches of tokenmill and the Hub's client, except for compiled kernels, which change no result."""
+    """Empty the caches of tokenmill and the Hub's client, but for kernels, which change no result."""
     shutil.rmtree(home / ".cache/huggingface", ignore_errors=True)
     for path in home.glob(".cache/tokenmill/*"):
         if not path.is_dir():

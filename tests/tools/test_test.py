@@ -36,8 +36,16 @@ def test_what_is_left_out_is_reported(
 ) -> None:
     monkeypatch.setattr("shutil.which", lambda name: name if gpu else None)
     outcome = program["Outcome"]()
-    assert program["markers"](argparse.Namespace(all=slow), slurm, outcome) == expected
+    assert program["markers"](argparse.Namespace(all=slow, slow_part=None), slurm, outcome) == expected
     assert len(outcome.skipped) == skipped
+
+
+def test_a_part_of_the_slow_tests_is_reported_with_its_command(program: dict[str, Any]) -> None:
+    outcome = program["Outcome"]()
+    assert "slow" not in program["markers"](program["parse"](["--slow-part", "0"]), True, outcome)
+    command = outcome.skipped[0].rpartition("tools/test ")[2]
+    assert program["parse"](command.split()).slow_part == 0
+    assert program["parse"](["--slow-part", "0", "--all"]).slow_part is None
 
 
 def test_a_part_keeps_its_status_and_last_line(
