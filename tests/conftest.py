@@ -190,6 +190,13 @@ def empty_cache(downloads: Path) -> Iterator[None]:
         yield
 
 
+@pytest.fixture(autouse=True)
+def seeded_torch() -> None:
+    """The same random tensors in every run and in any order of the tests."""
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(0)
+
+
 @pytest.fixture(scope="session")
 def real_slurm() -> str:
     """Path of the real cluster's slurm.conf; skips the test if no cluster runs."""

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy
 import pytest
 import torch
+from rounding import rounding_limit
 from torch.nn import functional
 
 from tokenmill.inference.quantization.quantised import QuantisedLinear
@@ -50,14 +51,15 @@ def test_products(kind: str, num_inputs: int, width: int, monkeypatch: pytest.Mo
     )
     packed = pack(weight, kind)
     wanted = inputs @ unpacked(packed).t()
-    torch.testing.assert_close(product(inputs, packed), wanted, rtol=0, atol=1e-4)
+    limit = rounding_limit(width, wanted.abs().max())
+    torch.testing.assert_close(product(inputs, packed), wanted, rtol=0, atol=limit)
     monkeypatch.setattr(panel_products, "_THREAD_PRODUCTS", 500)
     monkeypatch.setattr(panel_products, "_MAX_INPUTS", 16)
     monkeypatch.setattr(packed_products, "_PART_VALUES", 1000)
     monkeypatch.setattr(torch, "get_num_threads", lambda: 3)
-    torch.testing.assert_close(product(inputs, packed), wanted, rtol=0, atol=1e-4)
+    torch.testing.assert_close(product(inputs, packed), wanted, rtol=0, atol=limit)
     layer = QuantisedLinear(weight, None, kind)
-    torch.testing.assert_close(layer(inputs), wanted, rtol=0, atol=1e-4)
+    torch.testing.assert_close(layer(inputs), wanted, rtol=0, atol=limit)
     found = product(inputs.bfloat16()[None], pack(weight, kind))
     torch.testing.assert_close(found[0].float(), wanted, rtol=0, atol=0.3)
 

@@ -6,6 +6,7 @@ import pytest
 import torch
 from lib.ranks import pool, succeeded
 from pipeline_programs import Case, by_one_process, by_pipeline, in_world
+from rounding import rounding_limit
 
 from tokenmill.errors import ConfigError, GangError, TrainingError
 from tokenmill.parallel.collectives import alone
@@ -66,7 +67,8 @@ def check(case: Case, results: list[dict[str, Any]]) -> None:
         assert gradient.abs().max() > 1e-3
         assert torch.equal(found[name], gradient), name
         # the second step adds its microbatches one by one
-        assert torch.allclose(doubled[name], 2 * gradient, rtol=1e-5)
+        limit = rounding_limit(2 * case.num_microbatches, 2 * gradient.abs().max())
+        torch.testing.assert_close(doubled[name], 2 * gradient, rtol=0, atol=limit)
     for result in results[:-1]:
         assert result["loss"] is result["evaluated"] is None
     for key in ("loss", "again", "evaluated"):

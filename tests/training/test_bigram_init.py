@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 from lib.tasks import new_task
+from rounding import rounding_limit
 from training_programs import MODEL, VOCAB_SIZE, changed
 from training_runs import metrics, one, two
 
@@ -48,7 +49,7 @@ def test_sources_count_by_their_weight_and_not_by_their_size(tmp_path, share):
     data.loader.close()
     after = -data._bigrams().subtract(torch.zeros(1, VOCAB_SIZE), torch.tensor([1]))[0]
     assert after[2:4].tolist() == pytest.approx([share, 1 - share], abs=0.002)
-    assert after.sum().item() == pytest.approx(1)
+    assert after.sum().item() == pytest.approx(1, rel=rounding_limit(VOCAB_SIZE))
 
 
 def test_a_training_begins_below_chance_in_any_layout(tmp_path, inputs):

@@ -118,7 +118,7 @@ def test_equals_a_training_loop_of_torch(tokens: list[str]) -> None:
 
 def test_microbatches_do_not_change_a_step(tokens: list[str]) -> None:
     whole, cut = one_rank(tokens, changed(microbatch_size=8)), one_rank(tokens, changed(microbatch_size=1))
-    assert worst(cut, whole, "parameters") <= 1e-12
+    assert worst(cut, whole, "parameters") <= 1e-11  # Adam amplifies the rounding of small gradients
     assert cut.losses == pytest.approx(whole.losses, rel=1e-13)
 
 

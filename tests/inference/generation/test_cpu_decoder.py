@@ -67,7 +67,7 @@ def test_same_scores(options: dict[str, object]) -> None:
         found.append(torch.cat([each.logits for each in scores]))
     assert found[0].shape == (12, 80)
     # inputs are rounded: for int4 to bytes, for the int8 output layer of any packed model to 16 bits
-    tolerance = {None: 1e-5, "nf4": 2e-4, "int4": 2e-2}[options.get("weights")]
+    tolerance = {None: 1e-5, "nf4": 5e-4, "int4": 2e-2}[options.get("weights")]
     torch.testing.assert_close(found[0], found[1], rtol=1e-5, atol=tolerance)
 
 

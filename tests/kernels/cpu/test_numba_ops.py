@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 import numpy as np
 import pytest
 import torch
+from rounding import rounding_limit
 from torch import Tensor
 from torch.nn import functional
 
@@ -60,16 +61,16 @@ def taken(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 @pytest.mark.usefixtures("alone")
 @pytest.mark.parametrize("name", KERNELS)
-def test_as_exact_as_torch(name: str, taken: list[str]) -> None:
+def test_exact_to_a_few_roundings(name: str, taken: list[str]) -> None:
     ask = KERNELS[name]
     want = ask(*inputs(torch.float64))
-    of_torch = ask(*inputs(torch.float32))
+    ask(*inputs(torch.float32))
     assert not taken
     with torch.inference_mode():
         got = ask(*inputs(torch.float32))
     assert len(taken) >= 1
     assert got.shape == want.shape
-    assert (got - want).abs().max() <= 2 * (of_torch - want).abs().max() + 1e-12
+    assert (got - want).abs().max() <= rounding_limit(4, want.abs().max())
 
 
 @pytest.mark.usefixtures("alone")
@@ -86,8 +87,8 @@ def test_the_exponential() -> None:
     exponents = np.linspace(-41, 0, 4001, dtype=np.float32)
     got = np.array([numba_ops.exp_of_negative(value) for value in exponents], np.float64)
     want = np.exp(exponents.astype(np.float64))
-    assert np.abs(got - want).max() < 1.5e-7
-    assert np.abs(got / want - 1).max() < 5e-6
+    assert np.abs(got - want).max() < rounding_limit(1)
+    assert np.abs(got / want - 1).max() < rounding_limit(1, size=41)  # the exponent's absolute error
     assert 0 <= numba_ops.exp_of_negative(np.float32(-1e30)) < 2e-18
 
 

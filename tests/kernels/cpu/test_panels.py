@@ -6,6 +6,7 @@ import gguf
 import numpy as np
 import pytest
 import torch
+from rounding import rounding_limit
 from x86_emulation import PROCESSORS, emulate
 
 from tokenmill.kernels.cpu.machine_code import Processor, assembly
@@ -105,7 +106,8 @@ def test_dot_products_of_bfloat16(monkeypatch):
     emulate(monkeypatch, "znver4")
     weight, inputs = torch.randn(83, 96).bfloat16(), random_inputs(96)
     wanted = inputs.bfloat16().double() @ weight.double().T
-    torch.testing.assert_close(outputs_of(inputs, weight, 83).double(), wanted, rtol=0, atol=1e-5)
+    limit = rounding_limit(96, wanted.abs().max())
+    torch.testing.assert_close(outputs_of(inputs, weight, 83).double(), wanted, rtol=0, atol=limit)
 
 
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="LLVM has only this machine's architecture")

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 import torch
+from rounding import rounding_limit
 
 from tokenmill.inference.engine import threads
 from tokenmill.kernels.cpu import machine_code, paged_attention
@@ -38,7 +39,7 @@ def test_products_are_the_same_for_any_tokens_and_threads(kind, num_rows, width)
     program.multiply(inputs, kept, outputs, bias)
     program.run(9)
     whole = outputs.clone()
-    torch.testing.assert_close(whole.double(), wanted, rtol=0, atol=1e-4)
+    torch.testing.assert_close(whole.double(), wanted, rtol=0, atol=rounding_limit(width, wanted.abs().max()))
     for num_tokens, num_threads in ((1, 1), (1, 3), (2, 2), (3, 1), (5, 3)):
         outputs.zero_()
         with threads(num_threads):

@@ -8,6 +8,7 @@ import gguf
 import gguf.quants
 import pytest
 import torch
+from rounding import rounding_limit
 
 from tokenmill.errors import FormatError
 from tokenmill.models.gguf.reader import GgufModel
@@ -132,9 +133,8 @@ def test_relatives_come_back(tmp_path: Path, name: str) -> None:
     tensors, wanted = dict(found.tensors()), model.state_dict()
     assert tensors.keys() == {key for key in wanted if not key.endswith("router.bias") or name == "deepseek2"}
     for key, value in tensors.items():
-        atol = (
-            1e-6 if name.startswith(("gemma", "mamba", "qwen35")) else 0
-        )  # which files hold as other numbers
+        is_converted = name.startswith(("gemma", "mamba", "qwen35"))  # files hold 1 + x or -exp(x)
+        atol = rounding_limit(2, 1 + value.abs().max()) if is_converted else 0
         torch.testing.assert_close(value, wanted[key], rtol=0, atol=atol)
 
 

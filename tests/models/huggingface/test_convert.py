@@ -10,6 +10,7 @@ import safetensors.torch
 import torch
 import transformers
 from compare.families_peer import offset_in_qwen3_5
+from rounding import rounding_limit
 
 from tokenmill.errors import FormatError, InputError
 from tokenmill.models.huggingface.convert import HfModel, hf_files
@@ -17,6 +18,8 @@ from tokenmill.models.layer_configs import ExpertsConfig, MambaConfig
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 
+MODEL_ROUNDING = rounding_limit(1000, size=4)
+"""Of a logit or a gradient in float32: some thirty sums of thirty terms lead to it."""
 SIZES: dict[str, Any] = {
     "vocab_size": 61,
     "hidden_size": 32,
@@ -373,7 +376,7 @@ def test_the_same_logits_and_the_same_files(case: str, tmp_path: Path) -> None:
         wanted = theirs(ids).logits
         got = ours.logits(ours(ids))
     assert wanted.std() > 0.1
-    assert (got - wanted).abs().max() < 1e-5
+    assert (got - wanted).abs().max() < MODEL_ROUNDING
 
     assert all(value.device.type == "cpu" for value in ours.buffers())
     write(tmp_path / "ours", ours)
@@ -407,7 +410,7 @@ def test_the_same_gradients(case: str, tmp_path: Path) -> None:
     )
     assert set(got) == set(want)
     for name, value in want.items():
-        assert (got[name] - value).abs().max() < 1e-5 * max(1, value.abs().max()), name
+        assert (got[name] - value).abs().max() < MODEL_ROUNDING * max(1, value.abs().max()), name
 
 
 def test_large_models_are_divided_among_files(tmp_path: Path) -> None:
@@ -730,7 +733,7 @@ def test_qwen3_5_as_published(case, tmp_path, caplog):
         del tensors["lm_head.weight"]
     safetensors.torch.save_file(tensors, tmp_path / "model.safetensors")
     (_, ours), ids = read(tmp_path), torch.arange(80)[None] % 61
-    torch.testing.assert_close(ours.logits(ours(ids)), theirs(ids).logits, rtol=0, atol=1e-5)
+    torch.testing.assert_close(ours.logits(ours(ids)), theirs(ids).logits, rtol=0, atol=MODEL_ROUNDING)
     assert "without the vision encoder and the multi-token prediction (MTP) blocks" in caplog.text
     if not is_tied:
         changed(tmp_path, text_config=text.config.to_dict() | {"num_experts": 3})

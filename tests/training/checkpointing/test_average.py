@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 import torch
 from lib.tasks import new_task, port
+from rounding import rounding_limit
 from training_programs import MODEL
 
 from tokenmill import checkpoint, recipes, storage
@@ -87,5 +88,6 @@ def test_the_stages_of_smollm3_run_to_their_end_at_a_small_size(tmp_path, inputs
         checkpoint.open_folder(checkpoint.step_folder(str(progress), step)).read(name) for step in (2, 3, 4)
     ]
     result = checkpoint.open_folder(storage.join(str(tmp_path), "latest/average/checkpoint"))
-    torch.testing.assert_close(result.read(name), sum(last) / 3, rtol=0, atol=1e-8)
-    assert not torch.equal(last[0], last[2])
+    limit = rounding_limit(3, last[0].abs().max())
+    torch.testing.assert_close(result.read(name), sum(last) / 3, rtol=0, atol=limit)
+    assert (last[0] - last[2]).abs().max() > 10 * limit

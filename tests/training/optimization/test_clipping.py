@@ -25,7 +25,7 @@ def test_norm_and_clipping_equal_torch() -> None:
 
 def test_small_gradients_are_not_scaled_up() -> None:
     assert clip_scale(0.0, 1.0) == clip_scale(0.999, 1.0) == 1.0
-    assert clip_scale(4.0, 1.0) == pytest.approx(0.25, rel=1e-6)
+    assert clip_scale(4.0, 1.0) == 1 / (4 + 1e-6)  # as in clip_grad_norm_
 
 
 def test_norm_adds_up_in_float64() -> None:

@@ -15,7 +15,7 @@ from tokenmill.training.planning.suggestions import rescale, suggest
 )
 def test_deepseek_chose_what_its_fit_says(flops_per_token: float, rate: float, sequences: int) -> None:
     first, _ = suggest(num_parameters=1, flops_per_token=flops_per_token, num_tokens=2 * 10**12)
-    assert first.learning_rate == pytest.approx(rate, rel=0.05)
+    assert first.learning_rate / rate == pytest.approx(1, rel=0.05)
     assert first.batch_tokens == pytest.approx(sequences * 4096, rel=0.15)
 
 
