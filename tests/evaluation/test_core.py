@@ -184,9 +184,9 @@ def test_a_choice_without_own_tokens_wins_only_as_the_first(
 def test_version_1_gives_the_published_core_of_gpt2_xl() -> None:
     groups = core_groups(published())
     assert list(groups) == ["core_v2", "core_v1"]
-    assert groups["core_v1"]["score"]["value"] == pytest.approx(0.256525, abs=1e-6)
+    assert round(groups["core_v1"]["score"]["value"], 6) == 0.256525
     corrected = (0.227 - 0.403) / 0.597 + (0.273913 - 0.25) / 0.75 + 0 - (0.03375 + 0.092391 + 0.174917)
-    assert groups["core_v2"]["score"]["value"] == pytest.approx(0.256525 + corrected / 22, abs=1e-6)
+    assert round(groups["core_v2"]["score"]["value"] - corrected / 22, 6) == 0.256525
     assert groups["core_v2"]["baselines"] == "DCLM version 2"
 
 

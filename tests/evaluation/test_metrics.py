@@ -77,7 +77,7 @@ def test_the_error_of_a_ratio_is_the_spread_of_repeated_samples() -> None:
         sizes = draw.integers(5, 50, size=200)
         found.append(metrics.ratio(list(sizes * 1.5 + draw.normal(0, 4, size=200)), list(sizes)))
     spread = np.std([estimate.value for estimate in found])
-    assert np.mean([estimate.stderr for estimate in found]) == pytest.approx(spread, rel=0.05)
+    assert np.mean([estimate.stderr for estimate in found]) / spread == pytest.approx(1, rel=0.05)
 
 
 def test_random_baseline_of_items_with_different_numbers_of_choices() -> None:

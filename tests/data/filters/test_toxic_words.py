@@ -33,7 +33,7 @@ def test_scores(words: str, text: str, score: float) -> None:
     block = ToxicWords(ToxicWordsConfig(list_path=words))
     document = Document(id="a", text=text)
     assert block.judge(document) == ("toxic_words" if score > 0.01 else None)
-    assert document.metadata["toxicity"] == pytest.approx(score, abs=1e-6)
+    assert document.metadata["toxicity"] == round(score, 6)
 
 
 def test_threshold_is_the_highest_score_kept(words: str) -> None:

@@ -40,7 +40,7 @@ def test_scores_are_those_of_plain_python(table_path: str, monkeypatch: pytest.M
         for text in TEXTS:
             document = Document(id="a", text=text)
             reason = block.judge(document)
-            assert document.metadata["unigram_log_probability"] == pytest.approx(plain(text), abs=1e-4)
+            assert document.metadata["unigram_log_probability"] == round(plain(text), 4)
             assert reason == (None if plain(text) > -10 else "rare_words")
         monkeypatch.setattr(unigram, "_MAX_CACHED_WORDS", 2)  # forgets all the time
 

@@ -88,7 +88,7 @@ def test_of_a_golden_file(shared_data: Path) -> None:
     results = json.loads(gzip.decompress(path.read_bytes()))["results"]
     [task] = convert_results({"results": results, "model_name": "SmolLM2"}, PATTERN)["tasks"].values()
     assert task["metrics"]["accuracy_raw"]["value"] == 0.51
-    assert task["metrics"]["accuracy_raw"]["stderr"] == pytest.approx(0.0354, abs=1e-4)
+    assert round(task["metrics"]["accuracy_raw"]["stderr"], 4) == 0.0354
 
 
 def history(folder: Path, *files: Any) -> list[dict[str, Any]]:
