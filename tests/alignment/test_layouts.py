@@ -77,6 +77,7 @@ MODELS = {
 # Adam does not blow up the rounding of the first.
 COMMON = {"dtype": "float64", "num_steps": 2, "batch_size": 6, "heldout_examples": 1, "learning_rate": 0.01}
 COMMON["optimizer"] = {"eps": 0.1}
+MAX_ERROR = 5e-11  # rounding in float64 is a hundred times larger in Gemma 4 than in the other models
 LAYOUTS = [{}, {"tp": 2}, {"pp": 2}, {"cp": 2}, {"tp": 2, "sequence_parallel": True, "recompute": "full"}]
 
 
@@ -108,7 +109,7 @@ def same(expected, ranks):
     seen = {key: np.zeros(values.shape, bool) for key, values in whole.items()}
     for update, name, offset, values in [each for found, _ in ranks for each in found]:
         box = tuple(slice(start, start + size) for start, size in zip(offset, values.shape, strict=True))
-        np.testing.assert_allclose(values, whole[update, name][box], rtol=0, atol=1e-12, err_msg=name)
+        np.testing.assert_allclose(values, whole[update, name][box], rtol=0, atol=MAX_ERROR, err_msg=name)
         seen[update, name][box] = True
     assert all(each.all() for each in seen.values())
     outputs = expected[1], ranks[0][1]

@@ -15,7 +15,7 @@ __all__ = ["enter_empty_home", "remove_downloads"]
 
 _USER_SETTING = re.compile(
     r"XDG_\w+_HOME|HF_(\w+_)?(HOME|CACHE|TOKEN|TOKEN_PATH|ENDPOINT)|HUGGING_?FACE_HUB_(CACHE|TOKEN)"
-    r"|(NUMBA|TRITON)_CACHE_DIR|TORCH_HOME|TRITON_HOME|NLTK_DATA"
+    r"|(NUMBA|TRITON)_CACHE_DIR|CUDA_CACHE_PATH|TORCH_HOME|TRITON_HOME|NLTK_DATA"
 )
 """Variables that would lead a program back to the user's files or account."""
 

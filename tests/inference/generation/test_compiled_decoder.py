@@ -36,7 +36,8 @@ def written(options, config):
 
 def check(options, config):
     ids, logprobs = written(options, config)
-    assert written(options, replace(config, compile=True)) == (ids, pytest.approx(logprobs, abs=1e-4))
+    limit = 5e-4 if config.weights else 1e-4  # a packed model's output layer rounds its inputs to 16 bits
+    assert written(options, replace(config, compile=True)) == (ids, pytest.approx(logprobs, abs=limit))
 
 
 @pytest.mark.parametrize(("options", "weights"), [({}, "int4"), (GEMMA, "")])
