@@ -61,8 +61,8 @@ def newest_epoch(run_url: str) -> int:
 def lock_run(run_url: str, *, is_brief: bool = False) -> Iterator[DriverLock]:
     """Hold the driver lock of a run.
 
-    A driver on another machine is replaced once its heartbeat has expired. One that ``is_brief``, since it only
-    submits and detaches, is waited for.
+    A driver on another machine is replaced once its heartbeat has expired. One that ``is_brief``, since it
+    only submits and detaches, is waited for.
 
     Raises:
         IdentityError: a living driver works on the run, or another one claimed it at the same moment.

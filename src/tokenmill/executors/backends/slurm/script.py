@@ -142,8 +142,8 @@ def _flags(
         "output": f"{escaped(launch.url)}/{output}",
         "signal": f"{notice}@{site.signal_seconds}",
         # Either SLURM or the driver restarts, never both. SLURM requeues a gang after preemption or the
-        # failure of a node without a spare; the driver relaunches a gang whose supervisor has given up, and all lost
-        # shards of an array.
+        # failure of a node without a spare; the driver relaunches a gang whose supervisor has given up,
+        # and all lost shards of an array.
         "requeue" if gang else "no-requeue": True,
         "no-kill": launch.asked.spare_nodes > 0,  # the job outlives a failed node
         "account": site.account,
