@@ -10,9 +10,10 @@ gpu_type: ""              # such as a100; any if empty
 account: my_group         # who is charged
 qos: normal
 constraint: ""            # node features that jobs need, as in sbatch --constraint
+network_interface: ""     # over which the ranks of a gang connect, such as ib0; found if empty
 
-# Of your shell only PATH, HOME, USER, LANG, LC_ALL, SHELL, TMPDIR and these variables reach a job. Name PYTHONPATH
-# if your own entries are there.
+# Of your shell only PATH, HOME, USER, LANG, LC_ALL, SHELL, TMPDIR, the settings of caches, Hub and proxies, and these
+# variables reach a job. Name PYTHONPATH if your own entries are there.
 environment: [PYTHONPATH]
 # Secrets are files on the nodes, of mode 0600; their values are written nowhere. {HF_TOKEN: /home/me/.hf_token}
 secrets: {}
@@ -33,7 +34,7 @@ signal_seconds: 120       # notice before the time limit, to save progress
 poll_seconds: 15          # time between two polls of the queue
 core_hour_cost: 0.0       # in any currency; `plan`, `status` and the report show the price
 gpu_hour_cost: 0.0
-notify: []                # notified when a run ends: mailto:ADDRESS, file:PATH or env:NAME with a webhook's URL
+notify: []                # get alerts, and a run's end: mailto:ADDRESS, file:PATH or env:NAME with a webhook's URL
 mail:                     # how mail leaves this site
   program: sendmail       # or an smtp_host, smtp_port
   sender: ""              # you at this host

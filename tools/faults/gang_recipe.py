@@ -92,4 +92,4 @@ def quickstart(cluster: Cluster, work: Path, *, cache: Path, warc: Path | None) 
     faults = [Fault(step=15, act=preempt), Fault(step=30, act=preempt), Fault(step=50, act=kill_rank(2))]
     on_slurm.execute(make_recipe(work / "recipe_on_slurm.yaml", inputs, holds), faults)
     rows += rows_of(on_slurm, reference, redone=2 * SAVE_STEPS)
-    return [*rows, *Starts(launches=2, requeues=1, either=1).rows(on_slurm)]
+    return [*rows, *Starts(launches=1, requeues=1, restarts=1, either=1).rows(on_slurm)]

@@ -89,6 +89,11 @@ class GangRun:
             total += sum(int(number) for number in re.findall(r"Restarts=(\d+)", output)[:1])
         return total
 
+    def restarts(self) -> int:
+        """Number of attempts that a supervisor started after a failed one."""
+        attempts = {record["attempt"] for record in self.train.attempts()}
+        return sum(bool(re.search(r"n\d+$", attempt)) for attempt in attempts)
+
     def steps_redone(self, num_steps: int) -> int:
         """Number of steps executed beyond ``num_steps``."""
         traces = [json.loads(path.read_text()) for path in self.folder.glob("jobs/train-*/trace/*.json")]
@@ -105,12 +110,14 @@ class GangRun:
 
 @dataclass(frozen=True, kw_only=True)
 class Starts:
-    """Expected starts of the training; after each fault, either the driver or SLURM restarts it."""
+    """Expected starts of the training; after each fault, one of driver, SLURM and supervisor restarts it."""
 
     launches: int
     """By the driver."""
     requeues: int = 0
     """By SLURM."""
+    restarts: int = 0
+    """By the supervisor, inside the allocation."""
     either: int = 0
     """Events after which it depends on how long the processes take to end after their notice."""
 
@@ -123,6 +130,9 @@ class Starts:
         return [
             row(f"{run.name}: starts by driver or SLURM", launches + requeues, "starts", exactly=total),
             row(f"{run.name}: of them by SLURM", requeues, "requeues", **limit),
+            row(
+                f"{run.name}: restarts inside the allocation", run.restarts(), "steps", exactly=self.restarts
+            ),
         ]
 
 
