@@ -29,8 +29,8 @@ from tokenmill.training.schedules.lr import LearningRateSchedule
 SEQ_LEN, MICROBATCH_SIZE = 16, 2
 BATCHES = BatchSchedule.parse("0:8 512:16", seq_len=SEQ_LEN)  # grows after four steps
 ADAM_EPS = 1e-4
-"""Where a gradient is near zero, Adam multiplies its rounding error by up to lr / eps. That is 100 here; with the
-usual eps it is a million, and one such element decides how far the parameters of two layouts differ."""
+"""Adam multiplies the rounding error of a gradient near zero by up to lr / eps. That is 100 here;
+with the usual eps it is a million, and one such element decides how far two layouts' parameters differ."""
 
 _LLAMA = TransformerConfig(
     vocab_size=131,  # three units of rows for two ranks, the last not full
