@@ -73,10 +73,7 @@ def storage_errors(url: str, action: str) -> Iterator[None]:
 def has_index(folder_url: str) -> bool:
     """Whether a folder is a complete checkpoint; raises StorageError if that cannot be found out."""
     with storage_errors(folder_url, "list"):
-        # ``exists`` is also false after an I/O error, and for a name that NFS has recently missed.
-        return storage.exists(storage.join(folder_url, INDEX_NAME)) or INDEX_NAME in storage.list_names(
-            folder_url
-        )
+        return storage.exists(storage.join(folder_url, INDEX_NAME))
 
 
 def list_steps(root_url: str, *, complete: bool = True) -> list[int]:

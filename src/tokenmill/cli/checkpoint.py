@@ -11,16 +11,16 @@ from tokenmill import storage
 from tokenmill.checkpoint_index import known_steps, step_folder
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.errors import ConfigError, JobError
-from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import folders_of
-from tokenmill.executors.training_status import read_training_statuses
-from tokenmill.html import units
-from tokenmill.training.checkpointing.requests import (
+from tokenmill.executors.checkpoint_requests import (
     allow_skips,
     pending_saves,
     remove_requests,
     request_save,
 )
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.run_state import folders_of
+from tokenmill.executors.training_status import TrainingStatus, read_training_statuses
+from tokenmill.html import units
 
 __all__ = ["checkpoint"]
 
@@ -77,9 +77,7 @@ def checkpoint(
 def _trainings(run_dir: str, folders: Mapping[str, JobFolder]) -> dict[str, JobFolder]:
     """Return the trainings that have begun and are not complete; raises JobError if there is none."""
     found = {
-        name: folder
-        for name, folder in folders.items()
-        if not _is_complete(folder) and read_training_statuses(folder.url)
+        name: folder for name, folder in folders.items() if not _is_complete(folder) and _statuses(folder)
     }
     if not found:
         raise JobError(
@@ -90,6 +88,11 @@ def _trainings(run_dir: str, folders: Mapping[str, JobFolder]) -> dict[str, JobF
             fix=f"tokenmill status {shlex.quote(run_dir)}",
         )
     return found
+
+
+def _statuses(folder: JobFolder) -> list[TrainingStatus]:
+    """Return the statuses of a training but those that a crash has left empty; ``status`` reports these."""
+    return read_training_statuses(folder.url, on_error=lambda name: None)
 
 
 def _is_complete(folder: JobFolder) -> bool:
@@ -108,7 +111,7 @@ def _wait(folder: JobFolder, request: str, deadline: float) -> bool:
 
 
 def _last_report(folder: JobFolder) -> str:
-    status = read_training_statuses(folder.url)[-1]
+    status = _statuses(folder)[-1]
     return f"it last reported step {status.step}, {units.duration(max(0, time.time() - status.updated))} ago"
 
 
@@ -123,7 +126,7 @@ def _show(trainings: Mapping[str, JobFolder], output: Output, *, is_saved: bool)
             rows.append({"job": name, "state": "complete"})
             lines.append(f"{name}: the training is complete")
         else:
-            step = read_training_statuses(folder.url)[-1].checkpoint_step
+            step = _statuses(folder)[-1].checkpoint_step
             url = step_folder(folder.at("progress"), step)
             rows.append({"job": name, "state": "saved", "step": step, "folder": url})
             lines.append(f"{name}: step {step} is saved in {url}")

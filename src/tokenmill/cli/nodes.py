@@ -16,6 +16,7 @@ from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.hostlist import expand_hostlist
 from tokenmill.executors.backends.slurm.queued import nodes_of_partitions
 from tokenmill.executors.launch import launches_of
+from tokenmill.executors.nodes.blame import lift_suspicion
 from tokenmill.executors.nodes.exclusions import (
     Exclusion,
     check_node_name,
@@ -77,7 +78,7 @@ def _change(run_url: str, exclude: str, clear: str, placement: PlacementOptions)
     before = excluded_nodes(run_url)
     added = expand_hostlist(exclude)
     cleared = before if clear == "all" else expand_hostlist(clear)
-    known = nodes_of_partitions(None) if added else set()
+    known = nodes_of_partitions(None).names if added else set()
     for node in added:
         check_node_name(node)
         if known and node not in known:
@@ -90,6 +91,8 @@ def _change(run_url: str, exclude: str, clear: str, placement: PlacementOptions)
     for node in added:
         exclude_node(run_url, Exclusion(node=node, reason=f"excluded by {getpass.getuser()}"))
     folders = [folder for folder in folders_of(run_url).values() if folder.manifest() is None]
+    for folder in folders:
+        lift_suspicion(folder, cleared)
     launches = [launch for folder in folders for launch in launches_of(folder)]
     if not executor.avoid(launches, excluded_nodes(run_url), cleared):
         print(

@@ -13,7 +13,7 @@ from tokenmill.cli.command import (
     RunArgument,
     command,
 )
-from tokenmill.cli.notifications import NotifyOptions, load_notify_options
+from tokenmill.cli.notifications import NotifyOptions, load_notify_options, warn_of_unsaved_targets
 from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor, use_frozen_code
 from tokenmill.cli.run import (
     DriverArguments,
@@ -67,6 +67,8 @@ def resume(
     check_kind(controller, executor)
     loaded = with_secrets(releasing(loaded) if release else loaded, executor)
     detach = detach or controller != "process"
+    if detach:
+        warn_of_unsaved_targets(telling)
     work = DriverArguments(recipe=loaded, executor=executor, detach=detach, retry_failed=True)
     drive_run(work, run_dir, chosen, load_notify_options(run_dir, telling), output)
     if detach:

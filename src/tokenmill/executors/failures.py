@@ -76,9 +76,7 @@ NOT_THE_NODE = ("mistake", "cancelled", "preempted", "network", "timeout", "cut"
 """Classes that would have been the same on any node."""
 _OUTAGE_ERRORS = (errno.EIO, errno.ESTALE, errno.ENOTCONN, errno.EHOSTDOWN, errno.ESHUTDOWN)
 """Errors of NFS, Lustre and FUSE clients whose server is away, or has evicted them."""
-_FAULTY_GPU = re.compile(
-    r"uncorrectable (ECC|NVLink) error|fallen off the bus|CUDA-capable device\S* is/are busy or unavailable"
-)
+_FAULTY_GPU = re.compile(r"uncorrectable (ECC|NVLink) error|fallen off the bus")
 """CUDA's messages for faults that no program causes; an illegal memory access, for example, is not one."""
 
 
@@ -285,7 +283,7 @@ def bad_hosts(records: Sequence[Mapping[str, Any]]) -> list[str]:
 
 
 def bad_hosts_of_gang(records: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Sorted nodes whose ranks caused several attempts of a gang to fail."""
+    """Sorted nodes whose ranks caused several attempts of a gang to fail; ``nodes.blame`` succeeds this."""
     hosts: dict[str, set[str]] = defaultdict(set)
     for record in records:
         hosts[str(record["attempt"])].add(str(record["host"]))

@@ -351,9 +351,22 @@ class JobFolder:
             key=lambda record: (record["shard"], record["started"], record["rank"], record["attempt"]),
         )
 
+    def rank_records(self, attempt: str) -> list[dict[str, Any]]:
+        """Records of one attempt of an unfinished gang, by rank."""
+        return self.attempt_files.read_ranks(attempt)
+
+    def recent_attempts(self, part: str = "") -> list[dict[str, Any]]:
+        """As ``attempts``, but of a gang's attempts before its last saved progress only one rank each.
+
+        Only the later ones count for retries, and a month of a large gang has millions of records.
+        """
+        if self.job.layout != "gang" or self.done():
+            return self.attempts(part)
+        return self.attempt_files.read_recent(part)
+
     def quarantine_reason(self, shard: int) -> str:
         """Reason to quarantine a shard; empty if it is retried."""
-        return quarantine_reason(self.attempts(f"{shard:05d}."), self.job.resources)
+        return quarantine_reason(self.recent_attempts(f"{shard:05d}."), self.job.resources)
 
     def last_class(self, shard: int) -> str:
         """Failure class of the last attempt at a shard; empty if there was none or it did not fail."""
@@ -459,7 +472,7 @@ class JobFolder:
 
     def release(self) -> None:
         """Take all shards out of quarantine and reset their failure counts."""
-        for record in self.attempts():
+        for record in self.recent_attempts():
             if record["outcome"] in ("error", "lost"):
                 self.write_attempt(record | {"outcome": "forgiven"})
         for path in self._layout.paths("quarantine"):

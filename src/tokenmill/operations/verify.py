@@ -18,6 +18,7 @@ that happens (``JobFolder.publish_plan``).
 import contextlib
 import hashlib
 import json
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -25,6 +26,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import IdentityError, InputError, StorageError
+from tokenmill.executors.checkpoint_requests import allow_skips
 from tokenmill.executors.commits import merge_commits
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.ledger import JobFolder, input_files
@@ -268,7 +270,8 @@ def repair(run_url: str, damages: Sequence[Damage], executor: Executor) -> list[
     """Withdraw the records of damaged files; returns a message for each affected job.
 
     Jobs downstream come first and commits last: after death at any line ``verify`` still finds the damage.
-    Corrupt files are removed, so that no entry resumes from a damaged checkpoint. Nothing is withdrawn for
+    Corrupt files are removed, so that no entry resumes from them; a training may pass over its damaged
+    checkpoint instead. Nothing is withdrawn for
     a file that is only unreadable.
 
     Raises:
@@ -292,8 +295,8 @@ def repair(run_url: str, damages: Sequence[Damage], executor: Executor) -> list[
             {damage.shard for damage in damages if damage.job == name and damage.shard is not None}
         )
         for damage in damages:
-            if damage.job == name and damage.is_changed and not is_reference(damage.file):
-                storage.remove(folder.at(damage.file))
+            if damage.job == name:
+                _discard(folder, damage)
         for shard in shards:
             folder.withdraw_commit(shard)
         if shards:
@@ -320,3 +323,13 @@ def _downstream(folders: Mapping[str, JobFolder], damaged: set[str]) -> set[str]
         if parents & (damaged | downstream):
             downstream.add(name)
     return downstream
+
+
+def _discard(folder: JobFolder, damage: Damage) -> None:
+    """Keep the next attempt from using a damaged file."""
+    checkpoint = re.match(r"progress/step-(\d+)/", damage.file)
+    if checkpoint and storage.exists(folder.at(checkpoint[0] + "index.json")):
+        # A training takes a missing file for one that is away, and waits for the user's word. This is it.
+        allow_skips(folder.url, [int(checkpoint[1])])
+    elif damage.is_changed and not is_reference(damage.file):
+        storage.remove(folder.at(damage.file))

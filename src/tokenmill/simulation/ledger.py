@@ -131,12 +131,19 @@ class SimulatedFolder(JobFolder):
         """Records of attempts, by shard and start."""
         self.reads += 1
         if part.endswith("."):
-            shard, _, attempt = part[:-1].partition(".")
-            tries = [each for each in self.by_shard.get(int(shard), []) if attempt in ("", each["attempt"])]
+            tries = self.by_shard.get(int(part[:-1]), [])
         else:
             tries = [record for record in self.tries.values() if part in str(record["attempt"])]
         self.reads += len(tries)
         return sorted(map(dict, tries), key=lambda record: (record["shard"], record["started"]))
+
+    def rank_records(self, attempt: str) -> list[dict[str, Any]]:
+        """The record of an attempt; a simulated gang has one for all its ranks."""
+        return [dict(self.tries[attempt])]
+
+    def recent_attempts(self, part: str = "") -> list[dict[str, Any]]:
+        """As ``attempts``."""
+        return self.attempts(part)
 
     def is_settled(self, shard: int) -> bool:
         """Whether a shard is done or quarantined."""

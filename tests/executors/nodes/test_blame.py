@@ -5,7 +5,7 @@ import pytest
 from tokenmill.executors.events import read_events
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Job, Recipe, Resources, Sharding
-from tokenmill.executors.nodes.blame import judge_attempt
+from tokenmill.executors.nodes.blame import judge_attempt, lift_suspicion
 from tokenmill.executors.nodes.exclusions import affordable, excluded_nodes
 from tokenmill.executors.nodes.suspects import StepEnd, find_cause
 
@@ -126,3 +126,51 @@ def test_an_attempt_is_judged_once(folder):
 )
 def test_the_longest_excluded_nodes_are_used_again_if_too_few_are_left(num_needed, expected):
     assert affordable(["c", "elsewhere", "a"], nodes={"a", "b", "c", "d"}, num_needed=num_needed) == expected
+
+
+@pytest.mark.parametrize("outcome", [BUG, ECC, KILLED])
+def test_a_failure_of_most_nodes_is_none_s(outcome):
+    hosts = [f"n{number}" for number in range(64)]
+    records = ranks(*[outcome] * 57, *[PEER] * 7, hosts=hosts)
+    assert find_cause(records, StepEnd(nodes=tuple(hosts))).nodes == ()
+
+
+def test_nodes_are_cleared_when_all_ranks_raise_the_same_error(folder):
+    fail(folder, BUG, "b")
+    fail(folder, BUG, "b")
+    for record in ranks(BUG, BUG, hosts=("good", "c"), attempt="0a-s0r0n999"):
+        folder.write_attempt(record)
+    judge_attempt(folder, "0a-s0r0n999", StepEnd())
+    assert excluded_nodes(folder.run_url) == []
+
+
+def test_io_errors_blame_a_node_only_if_they_recur_at_once(folder):
+    eio = {"outcome": "error", "class": "storage", "error": "OSError: Input/output error"}
+    fail(folder, eio, "b")
+    fail(folder, eio, "b", progress=["step-000100"])
+    fail(folder, KILLED, "b", progress=["step-000200"])
+    fail(folder, eio, "b", progress=["step-000300"])
+    assert excluded_nodes(folder.run_url) == []
+    fail(folder, eio, "b", progress=["step-000300"])
+    assert excluded_nodes(folder.run_url) == ["b"]
+
+
+def test_a_repaired_node_is_no_longer_suspected(folder):
+    fail(folder, KILLED, "b")
+    lift_suspicion(folder, ["b"])
+    fail(folder, KILLED, "b", progress=["step-000100"])
+    assert excluded_nodes(folder.run_url) == []
+
+
+def test_only_attempts_since_the_last_checkpoint_are_read_whole(folder):
+    hosts = [f"n{rank // 8}" for rank in range(72)]  # ranks from 64 on are stored apart
+    for attempt, progress in (("0a-s0r0", []), ("0a-s0r0n1", ["step-1"]), ("0a-s0r0n22", ["step-1"])):
+        for record in ranks(*[PEER] * 71, BUG, hosts=hosts, attempt=attempt, progress=progress):
+            folder.write_attempt(record)
+    assert len(folder.recent_attempts()) == 1 + 2 * 72
+    assert folder.quarantine_reason(0) == "rank 71 of 72 on n8: ValueError: bad"
+
+
+def test_nodes_that_are_down_do_not_count_as_replacements():
+    nodes = {"a", "b", "c", "d"}
+    assert affordable(["a", "b"], nodes=nodes, num_needed=2, unavailable={"a", "c"}) == ["a"]

@@ -15,9 +15,9 @@ from training_runs import Inputs, files, metrics, one, steps, two
 
 from tokenmill import checkpoint, storage
 from tokenmill.errors import FormatError, StorageError
+from tokenmill.executors.checkpoint_requests import allow_skips, allowed_skips
 from tokenmill.executors.events import read_events
 from tokenmill.training.checkpointing import recovery
-from tokenmill.training.checkpointing.requests import allow_skips, allowed_skips
 
 SHARD = "shard-00000.safetensors"
 

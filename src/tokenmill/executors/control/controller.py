@@ -44,6 +44,8 @@ from tokenmill.executors.run_state import folders_of
 from tokenmill.object_store.sharing import user_name
 
 KINDS = ("process", "job", "gate")
+MAX_STANDBYS = 10
+"""Standbys in an hour after which the controller is taken to die of its own fault."""
 NOTICE_SECONDS = 120
 """Notice before the time limit: enough to submit the successor while the scheduler is slow."""
 
@@ -154,7 +156,9 @@ def with_standby(run_url: str, kind: str, executor: Executor, job_id: str) -> It
     token = hashlib.sha256(f"{storage.absolute(run_url)} {job_id}".encode()).hexdigest()[:8]
     standby = replace(_new_controller(run_url, kind, executor), token=token, is_standby=True)
     try:
-        if not _are_pending([standby.name]):
+        if _count_recent_standbys(run_url) >= MAX_STANDBYS:
+            warn_once(f"{MAX_STANDBYS} controllers have died within an hour, so this one has no standby")
+        elif not _are_pending([standby.name]):
             _submit(standby, executor, [job_id])
     except SubmissionError as error:
         warn_once(f"the controller has no standby: {error.what}: {error.got}")
@@ -168,6 +172,16 @@ def with_standby(run_url: str, kind: str, executor: Executor, job_id: str) -> It
         if not is_needed:
             with contextlib.suppress(SubmissionError):  # it then finds nothing to do
                 cancel_jobs([standby.name])
+
+
+def _count_recent_standbys(run_url: str) -> int:
+    """Number of standbys that had to start within the last hour, by their logs."""
+    root = storage.local_path(storage.join(run_url, "controllers"))
+    tokens = [each["name"].split("-")[-2] for each in _intents(run_url) if each.get("is_standby")]
+    ages = [
+        storage.age_seconds(str(log), run_url) for token in tokens for log in (root / token).glob("*.out")
+    ]
+    return sum(age is not None and age < 3600 for age in ages)
 
 
 def leave_gate(run_url: str, executor: Executor) -> str:

@@ -12,6 +12,7 @@ parents' workloads suggest; if its plan turns out to need more, it is submitted 
 """
 
 import functools
+import itertools
 import logging
 import random
 import shlex
@@ -65,6 +66,7 @@ _OBSTACLE_POLLS = 3
 """Polls in a row that must show the same obstacle: SLURM revises its reasons."""
 _FULL_QUEUE_POLLS = 4
 """Polls between two tries at a full queue."""
+_EXCLUSION_POLLS = 10
 _FOLD_SECONDS = 30.0
 _LEFTOVER_SECONDS = 5.0
 
@@ -178,6 +180,7 @@ class Driver:
         self._scheduler = executor if isinstance(executor, Scheduler) else None
         self._gpus = executor if isinstance(executor, SharesGpus) else None
         self._chooser = executor if isinstance(executor, ChoosesNodes) else None
+        self._polls = itertools.count(1)
         self._excluded: tuple[str, ...] = ()
         """The excluded nodes that the queued jobs know of."""
         self._lock = reign or DriverLock()
@@ -236,7 +239,12 @@ class Driver:
     def _update_exclusions(self, live: set[str]) -> None:
         """Let the queued jobs know of nodes that were excluded or cleared since the last tick."""
         launches = [launch for launch in self._launches() if launch.token in live]
-        if self._chooser and launches and (excluded := hosts_to_avoid(launches[0].folder)) != self._excluded:
+        if not (self._chooser and launches):
+            return
+        excluded = hosts_to_avoid(launches[0].folder)
+        # How many of them a job can do without changes as other nodes go down and return.
+        is_due = next(self._polls) % _EXCLUSION_POLLS == 0 and bool(excluded)
+        if is_due or excluded != self._excluded:
             cleared = [node for node in self._excluded if node not in excluded]
             if self._chooser.avoid(launches, excluded, cleared):
                 self._excluded = excluded
@@ -300,8 +308,6 @@ class Driver:
         """False if all heartbeats of a launch have expired and no task is still pending."""
         if launch.token in progress.presumed_dead:
             return False
-        if launch.folder.job.layout == "gang":  # it is silent between attempts, and has a hang watchdog
-            return True
         folder, lease_seconds = launch.folder, launch.asked.lease_seconds
         left = functools.partial(self.executor.tasks_left, launch)
         if self._monitor.is_alive(folder, launch.token, launch.num_tasks, lease_seconds, left):

@@ -59,7 +59,7 @@ def classify_losses(
     """
     counts: dict[str, int] = {}
     failed: set[int] = set()
-    of_launch = folder.attempts(launch)
+    of_launch = folder.recent_attempts(launch)
     for record in of_launch:
         if record["outcome"] == "running":
             kind = _mark_lost(folder, record, ends.get(str(record.get("scheduler_id")), ""))
@@ -128,7 +128,7 @@ def acquit_idle_launches(folder: JobFolder) -> list[str]:
 
 def _by_shard(folder: JobFolder, shards: set[int]) -> dict[int, list[dict[str, Any]]]:
     records: dict[int, list[dict[str, Any]]] = {shard: [] for shard in sorted(shards)}
-    for record in folder.attempts() if shards else []:  # one listing, however many shards there are
+    for record in folder.recent_attempts() if shards else []:  # one listing, however many shards there are
         if record["shard"] in records:
             records[record["shard"]].append(record)
     return records
@@ -153,6 +153,11 @@ def _mark_lost(folder: JobFolder, record: Mapping[str, Any], reported: str) -> s
 def next_resources(folder: JobFolder, shards: Sequence[int], bounded: Resources | None = None) -> Resources:
     """Resources of the next launch, increased if attempts at these shards ran out of them."""
     records = [record for of_shard in _by_shard(folder, set(shards)).values() for record in of_shard]
+    # What a gang once ran out of stays increased, whichever rank it was and however long ago.
+    newest = {verdict.kind: verdict.attempt for verdict in (read_verdicts(folder) if shards else ())}
+    records += [
+        each for kind in ("oom", "timeout") if kind in newest for each in folder.rank_records(newest[kind])
+    ]
     failed = [record for record in records if record["outcome"] in ("error", "lost")]
     return grow_resources(bounded or folder.job.resources, failed)
 

@@ -12,6 +12,7 @@ import glob
 import importlib.util
 import os
 import re
+import stat
 import sys
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -225,7 +226,14 @@ def _named_files(folder: str, texts: Iterable[str]) -> list[str]:
     names = [text for text in texts if _FILE_NAME.fullmatch(text) and ".." not in text]
     folders = [folder, *filter(os.path.isdir, (os.path.join(folder, name) for name in names))]
     paths = {os.path.normpath(os.path.join(base, name)) for base in folders for name in names if "." in name}
-    return sorted(path for path in paths if os.path.isfile(path) and os.path.getsize(path) <= MAX_DATA_BYTES)
+    return sorted(path for path in paths if os.path.isfile(path) and _may_be_copied(path))
+
+
+def _may_be_copied(path: str) -> bool:
+    """Whether a data file is small and no secret: others can read a snapshot, and it is never removed."""
+    status = os.stat(path)
+    is_private = not status.st_mode & (stat.S_IRGRP | stat.S_IROTH) or os.path.basename(path).startswith(".")
+    return status.st_size <= MAX_DATA_BYTES and not is_private
 
 
 def _folders_above(path: str) -> Iterator[str]:

@@ -136,7 +136,8 @@ def with_source_checks(tick: Callable[[], bool], run_url: str) -> Callable[[], b
 def _report_sources(run_url: str, frozen: FrozenCode, changed: Mapping[str, str]) -> bool:
     text = (
         f"source files have changed ({describe_changes(list(changed))}), and the run continues with the "
-        f"frozen code. For today's code: tokenmill resume {shlex.quote(run_url)} --update-code"
+        f"frozen code. For today's code, cancel the run; then "
+        f"tokenmill resume {shlex.quote(run_url)} --update-code"
     )
     _log.warning("%s", text)
     key = f"{frozen.snapshot} {sorted(changed.items())}"

@@ -11,7 +11,8 @@ hundred files, however many ranks there are, and ``resume`` does not erase it.
 
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -26,15 +27,17 @@ __all__ = [
     "Verdict",
     "blame_own_node",
     "judge_attempt",
-    "rank_records",
+    "lift_suspicion",
     "read_verdicts",
     "report_stop",
     "since_progress",
 ]
 
-MAX_NODES_PROVED_FAULTY = 2
-"""Nodes that may be proved faulty by the same error without progress between. More suggest a fault that all
-nodes have, such as a driver that is too old."""
+MAX_PROOFS = 2
+"""Attempts in a row, without progress between, in which the same error may prove new nodes faulty. More
+suggest a fault that all nodes have, such as a driver that is too old."""
+_NUM_WRITERS = 16
+"""Threads that close the records of ranks: each write waits for the file server, and the gang for all."""
 _EVENT_KINDS: Mapping[str, EventKind] = {"hang": "stall", "disk": "low_disk"}
 
 
@@ -78,9 +81,12 @@ def since_progress(verdicts: Sequence[Verdict]) -> list[Verdict]:
     return streak
 
 
-def rank_records(folder: JobFolder, attempt: str) -> list[dict[str, Any]]:
-    """Return the records of the ranks of one attempt of a gang."""
-    return folder.attempts(f"{0:05d}.{attempt}.")
+def lift_suspicion(folder: JobFolder, nodes: Collection[str]) -> None:
+    """Forget the failures of nodes that are repaired, so that the next one is their first."""
+    for verdict in read_verdicts(folder):
+        suspects = [node for node in verdict.suspects if node not in nodes]
+        if len(suspects) < len(verdict.suspects):
+            _write(folder, replace(verdict, suspects=suspects))
 
 
 def judge_attempt(folder: JobFolder, attempt: str, end: StepEnd, *, on_cluster: bool = True) -> Verdict:
@@ -97,7 +103,7 @@ def judge_attempt(folder: JobFolder, attempt: str, end: StepEnd, *, on_cluster: 
     history = read_verdicts(folder)
     if known := [verdict for verdict in history if verdict.attempt == attempt]:
         return known[0]
-    records = rank_records(folder, attempt)
+    records = folder.rank_records(attempt)
     cause = find_cause(records, end)
     verdict = Verdict(
         attempt=attempt,
@@ -110,10 +116,15 @@ def judge_attempt(folder: JobFolder, attempt: str, end: StepEnd, *, on_cluster: 
     )
     verdict = _blame(folder, verdict, cause, history)
     is_retried = folder.job.resources.max_lost > 1
-    for record in records:
-        closed = _closed(record, verdict, is_retried=is_retried, waits_for_space=on_cluster)
-        if closed != record:
-            folder.write_attempt(closed)
+    closed = [
+        _closed(record, verdict, is_retried=is_retried, waits_for_space=on_cluster) for record in records
+    ]
+    with ThreadPoolExecutor(_NUM_WRITERS) as pool:
+        list(
+            pool.map(
+                folder.write_attempt, [new for new, old in zip(closed, records, strict=True) if new != old]
+            )
+        )
     _alert(folder, verdict)
     _write(folder, verdict)
     return verdict
@@ -126,7 +137,7 @@ def blame_own_node(folder: JobFolder, shard: int, node: str) -> bool:
     """
     records = folder.attempts(f"{shard:05d}.")
     blamed = {record["host"] for record in records if "own_class" in record} - {node}
-    if len(blamed) >= MAX_NODES_PROVED_FAULTY:
+    if len(blamed) >= MAX_PROOFS:
         for other in blamed:
             clear_node(folder.run_url, other)
         return False
@@ -141,19 +152,20 @@ def blame_own_node(folder: JobFolder, shard: int, node: str) -> bool:
 
 def _blame(folder: JobFolder, verdict: Verdict, cause: Cause, history: Sequence[Verdict]) -> Verdict:
     """Exclude the nodes at fault, or clear earlier ones if the error has followed the job."""
-    if not verdict.suspects:
-        return verdict
-    alike = [each for each in since_progress([*history, verdict])[:-1] if _is_alike(each, verdict)]
-    blamed = {node for each in alike for node in each.excluded}
-    if cause.is_certain:
-        is_job = len(blamed - set(verdict.suspects)) >= MAX_NODES_PROVED_FAULTY
+    streak = since_progress([*history, verdict])[:-1]
+    alike = [each for each in streak if _is_alike(each, verdict)]
+    blaming = [each for each in alike if each.excluded]
+    if cause.is_certain and verdict.suspects:
+        is_job = sum(not set(each.excluded) & set(verdict.suspects) for each in blaming) >= MAX_PROOFS
     else:
-        is_job = bool(blamed) and cause.kind != "node"
+        is_job = bool(blaming) and cause.kind != "node"
     if is_job:
         for each in alike:
             _acquit(folder, each)
         return replace(verdict, suspects=())
-    suspected = {node for each in history for node in each.suspects}
+    # Any node meets an I/O error now and then, so that counts only if it recurs at once.
+    earlier = alike if cause.kind == "storage" else [each for each in history if each.kind != "storage"]
+    suspected = {node for each in earlier for node in each.suspects}
     excluded = tuple(node for node in verdict.suspects if cause.is_certain or node in suspected)
     reason = cause.error if cause.is_certain else f"it has ended the job twice, last with: {cause.error}"
     for node in excluded:
@@ -176,7 +188,7 @@ def _acquit(folder: JobFolder, verdict: Verdict) -> None:
         details = {"host": node, "is_cleared": True}
         event = Event(kind="excluded_node", text=text, job=folder.job.name, key=key, details=details)
         record_event(folder.run_url, event)
-    for record in rank_records(folder, verdict.attempt) if verdict.excluded else ():
+    for record in folder.rank_records(verdict.attempt) if verdict.excluded else ():
         if "own_class" in record:
             folder.write_attempt({**record, "class": record["own_class"]})
     _write(folder, replace(verdict, suspects=(), excluded=()))

@@ -92,7 +92,9 @@ def excluded_nodes(run_url: str) -> list[str]:
     return [exclusion.node for exclusion in read_exclusions(run_url)]
 
 
-def affordable(excluded: Sequence[str], *, nodes: Set[str], num_needed: int) -> list[str]:
+def affordable(
+    excluded: Sequence[str], *, nodes: Set[str], num_needed: int, unavailable: Set[str] = frozenset()
+) -> list[str]:
     """Return the excluded nodes that a job can do without.
 
     A job that excludes too many nodes could never start. So the nodes that have been excluded for the
@@ -102,12 +104,14 @@ def affordable(excluded: Sequence[str], *, nodes: Set[str], num_needed: int) -> 
         excluded: names, oldest first.
         nodes: all nodes that the job could run on; empty if they are unknown.
         num_needed: nodes that the job takes.
+        unavailable: nodes that the job cannot get now, such as those that are down.
     """
     if not nodes:
         return list(excluded)
     known = [node for node in excluded if node in nodes]  # SLURM refuses a name that it does not know
-    num_lacking = num_needed - (len(nodes) - len(known))
-    return known[max(0, num_lacking) :]
+    num_lacking = num_needed - len(nodes - unavailable - set(known))
+    reused = [node for node in known if node not in unavailable][: max(0, num_lacking)]
+    return [node for node in known if node not in reused]
 
 
 def _url(run_url: str, node: str) -> str:

@@ -16,7 +16,7 @@ from typing import Any
 
 from tokenmill.executors.failures import CLASSES, NOT_THE_NODE
 
-__all__ = ["Cause", "StepEnd", "find_cause", "summary"]
+__all__ = ["Cause", "StepEnd", "find_cause", "is_minority", "summary"]
 
 MAX_SUMMARY_CHARACTERS = 400
 Record = Mapping[str, Any]
@@ -56,6 +56,14 @@ class Cause:
     """Whether one such failure is enough to exclude them."""
 
 
+def is_minority(num_faulty: int, num_nodes: int) -> bool:
+    """Return whether so few nodes show a fault that it can be theirs, and not the job's or the storage's.
+
+    It is not enough that some node is spared: SLURM kills ranks before they can record a common error.
+    """
+    return num_faulty < num_nodes and num_faulty <= max(2, num_nodes // 8)
+
+
 def summary(error: str) -> str:
     """Return an error with its details on one line of limited length."""
     lines = [line.strip() for line in error.splitlines() if not line.startswith(("  where:", "  fix:"))]
@@ -84,8 +92,8 @@ def find_cause(records: Sequence[Record], end: StepEnd) -> Cause:
         named = {rank for record in records for rank in record.get("hangs", ())}
         culprits = [record for record in records if record["rank"] in named]
     suspects = _hosts(culprits)
-    # A faulty GPU is blamed even if the gang has one node. Any other error must spare some node.
-    is_local = len(suspects) < len(nodes) or (kind == "hardware" and len(nodes) == 1)
+    # A faulty GPU is blamed even if the gang has one node.
+    is_local = is_minority(len(suspects), len(nodes)) or (kind == "hardware" and len(nodes) == 1)
     return Cause(
         kind=kind,
         error=summary(str(worst.get("error", ""))),
@@ -119,7 +127,7 @@ def _cause_without_error(records: Sequence[Record], end: StepEnd, nodes: set[str
     return Cause(
         kind=reported or ("killed" if has_begun else "launch"),
         error=f"{what} ({end.first_exit})" if first and end.first_exit else what,
-        nodes=tuple(sorted(suspects)) if len(suspects) < len(nodes) else (),
+        nodes=tuple(sorted(suspects)) if is_minority(len(suspects), len(nodes)) else (),
         is_certain=not has_begun,
     )
 

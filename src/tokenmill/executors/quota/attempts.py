@@ -26,6 +26,8 @@ class AttemptFiles:
         """Write or rewrite a record; failures and stops are written durably."""
         url = self.record_url(record["shard"], record["attempt"], record["rank"])
         durable = record["outcome"] not in ("running", "done", "late")
+        if record["outcome"] == "lost" and str(record.get("error")).startswith("GangError:"):
+            durable = False  # one of thousands that only followed the rank at fault
         storage.write_atomic(url, storage.dump_json(dict(record)), durable=durable)
 
     def record_url(self, shard: int, attempt: str, rank: int) -> str:
@@ -54,6 +56,33 @@ class AttemptFiles:
 
         group = int(shard) // PER_GROUP if is_shard else None
         return (record for _, record in self._records(is_wanted, group, set()))
+
+    def read_ranks(self, attempt: str) -> list[dict[str, Any]]:
+        """Records of one attempt of an unfinished gang; the folders of its other attempts are not listed."""
+        names = storage.list_names(storage.join(self._url, _RECORDS))
+        paths = [f"{_RECORDS}/{name}" for name in names if f".{attempt}." in name]
+        if attempt in names:
+            inside = storage.list_names(storage.join(self._url, _RECORDS, attempt))
+            paths += [f"{_RECORDS}/{attempt}/{name}" for name in inside]
+        records = (self._parse(path, data) for path, data in read_present(self._url, paths))
+        return sorted(records, key=lambda record: record["rank"])
+
+    def read_recent(self, part: str) -> list[dict[str, Any]]:
+        """Records of an unfinished gang for ``JobFolder.recent_attempts``, by attempt and rank."""
+        firsts = sorted(self._read_one_rank(), key=lambda record: record["started"])
+        records: list[dict[str, Any]] = []
+        for first in (each for each in firsts if part in f"{each['shard']:05d}.{each['attempt']}."):
+            is_open = first["outcome"] == "running" or first.get("progress") == firsts[-1].get("progress")
+            records += self.read_ranks(first["attempt"]) if is_open else [first]
+        return records
+
+    def _read_one_rank(self) -> list[dict[str, Any]]:
+        """One record of each attempt of an unfinished gang: rank 0's, if that began."""
+        firsts: dict[str, str] = {}
+        for name in storage.list_names(storage.join(self._url, _RECORDS)):
+            if "." in name:
+                firsts.setdefault(name.split(".")[1], f"{_RECORDS}/{name}")
+        return [self._parse(path, data) for path, data in read_present(self._url, firsts.values())]
 
     def read_new(self, ended: set[str], *, only_rank0: bool = False) -> Iterator[dict[str, Any]]:
         """Records that earlier calls with the same set ``ended`` have not returned as ended.
@@ -105,6 +134,8 @@ class AttemptFiles:
 
     def has_begun(self, launch: str) -> bool:
         """Whether a task of the launch has begun an attempt."""
+        if any(f".{launch}-" in name for name in storage.list_names(storage.join(self._url, _RECORDS))):
+            return True  # without listing the folders of a large gang's attempts
         singles = self._layout.paths(_RECORDS)
         return any(f".{launch}-" in path for path in singles) or any(self.read(f"{launch}-"))
 

@@ -109,6 +109,8 @@ class Checkpointer:
         self.metrics: list[dict[str, Any]] = []
         self.on_saved: Callable[[int], None] = lambda step: None
         self._recovery = Recovery(url, everyone, log, task)
+        self._stale_metrics: dict[int, str] = {}
+        """Files of metrics that were beyond the checkpoint when it was loaded."""
         self._last_step = 0  # of the checkpoint that was last loaded or completed
         self._abandoned: list[int] = []  # checkpoints after the target of a rollback
         self._has_saved = False
@@ -232,6 +234,11 @@ class Checkpointer:
         return opened.state
 
     def _resume(self, opened: Checkpoint | None, held: Sequence[LocalTensor]) -> State | None:
+        if self._everyone.rank == 0:
+            done = opened.state.step if opened else 0
+            self._stale_metrics = {
+                step: url for step, url in _metrics_files(self._url).items() if step > done
+            }
         if opened is None:
             self._recovery.settle(0)
             return None
@@ -324,9 +331,11 @@ class Checkpointer:
         """Write the records since the last checkpoint, in place of those of failed or abandoned saves."""
         new = [storage.dump_json(line) for line in lines if line["step"] > self._last_step]
         storage.write_atomic(storage.join(self._url, "metrics", f"{step:06d}.jsonl"), b"".join(new))
-        for other, url in _metrics_files(self._url).items():
-            if other > self._last_step and other != step:
+        # Later files than these are a successor's, if this rank was cut off during the save.
+        for other, url in self._stale_metrics.items():
+            if other != step:
                 storage.remove(url)
+        self._stale_metrics = {}
 
 
 def _metrics_files(url: str) -> dict[int, str]:
@@ -338,8 +347,15 @@ def _metrics_files(url: str) -> dict[int, str]:
 def read_metrics(url: str, *, last_step: float = math.inf) -> list[dict[str, Any]]:
     """The metrics records in a run's checkpoint folder, up to the checkpoint of a step, oldest first."""
     with storage_errors(url, "read the metrics of"):
-        parts = [storage.read_bytes(file) for step, file in _metrics_files(url).items() if step <= last_step]
-    return [json.loads(line) for part in parts for line in part.splitlines()]
+        parts = {
+            step: storage.read_bytes(file) for step, file in _metrics_files(url).items() if step <= last_step
+        }
+    records: list[dict[str, Any]] = []
+    covered = -1  # the file of a rank that was cut off may overlap with those of its successor
+    for step, part in parts.items():
+        records += [record for line in part.splitlines() if (record := json.loads(line))["step"] > covered]
+        covered = step
+    return records
 
 
 def _differences(name: str, ours: Any, theirs: Any) -> dict[str, tuple[Any, Any]]:

@@ -23,9 +23,9 @@ from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Checkpoint
 from tokenmill.checkpoint_index import INDEX_NAME, known_steps, record_newest, storage_errors
 from tokenmill.errors import FormatError, GangError, NodeError, StorageError
+from tokenmill.executors.checkpoint_requests import allowed_skips, remove_requests
 from tokenmill.executors.job import Task
 from tokenmill.parallel.collectives import Group, gather_objects
-from tokenmill.training.checkpointing.requests import allowed_skips, remove_requests
 
 __all__ = ["Recovery", "set_aside"]
 

@@ -111,7 +111,7 @@ class StatusWriter:
             return
         with self._advisory("the age of the checkpoint"):
             index = storage.join(step_folder(self._task.progress_url, step), INDEX_NAME)
-            statuses = read_training_statuses(self._task.job_url)
+            statuses = read_training_statuses(self._task.job_url, on_error=self._task.log.debug)
             times = [each.checkpoint_time for each in statuses if each.checkpoint_step == step]
             if storage.exists(index):
                 self._set_checkpoint(step, times[-1] if times else storage.written_at(index))

@@ -25,7 +25,7 @@ from tokenmill.executors.backends.slurm.container_faults import check_last_start
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.mounts import host_view
 from tokenmill.executors.backends.slurm.queue_view import QueueView, jobs_command, submission_of
-from tokenmill.executors.backends.slurm.queued import nodes_of_partitions, update_exclusions
+from tokenmill.executors.backends.slurm.queued import controller_nodes, nodes_of_partitions, update_exclusions
 from tokenmill.executors.backends.slurm.script import (
     NAME_PREFIX,
     LaunchChunk,
@@ -41,7 +41,6 @@ from tokenmill.executors.frozen.launches import LaunchCode
 from tokenmill.executors.job import Resources
 from tokenmill.executors.launch import Launch, Obstacle, record_intent
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.nodes.exclusions import affordable
 
 __all__ = ["NAME_PREFIX", "SlurmExecutor", "batch_script", "check_folder", "chunks_of", "job_name"]
 
@@ -120,12 +119,13 @@ class SlurmExecutor:
         if not excluded:
             return ()
         nodes = nodes_of_partitions(find_partitions(resources, self.site, self._cluster))
-        return tuple(affordable(excluded, nodes=nodes, num_needed=num_needed))
+        return tuple(nodes.affordable(excluded, num_needed, controller_nodes() if num_needed > 1 else set()))
 
     def avoid(self, launches: Sequence[Launch], excluded: Sequence[str], cleared: Sequence[str]) -> bool:
         """As ``ChoosesNodes.avoid``."""
         chunks = [(launch, chunk) for launch in launches for chunk in chunks_of(launch, self.max_array_size)]
-        return update_exclusions([job_name(launch, chunk) for launch, chunk in chunks], excluded, cleared)
+        names = [job_name(launch, chunk) for launch, chunk in chunks]
+        return update_exclusions(names, excluded, cleared, controller_nodes())
 
     def failed_hosts(self, launch: Launch) -> list[str]:
         """As ``ChoosesNodes.failed_hosts``; from the controller, which remembers a job for ``MinJobAge``."""

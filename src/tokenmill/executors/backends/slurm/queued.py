@@ -1,41 +1,75 @@
 """Changes to jobs that are queued already: they learn of the nodes that were excluded meanwhile."""
 
-import contextlib
 import logging
-from collections.abc import Sequence
+import re
+from collections.abc import Sequence, Set
+from dataclasses import dataclass
 
+from tokenmill.environment import variable
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends.slurm.client import run_client
 from tokenmill.executors.backends.slurm.hostlist import expand_hostlist
 from tokenmill.executors.nodes.exclusions import affordable
 
-__all__ = ["nodes_of_partitions", "update_exclusions"]
+__all__ = ["PartitionNodes", "controller_nodes", "nodes_of_partitions", "update_exclusions"]
 
+_UNAVAILABLE = re.compile(r"down|drain|fail|inval|\*")
+"""States in sinfo(1); an asterisk marks a node that does not respond."""
 _log = logging.getLogger("tokenmill.slurm")
 
 
-def nodes_of_partitions(partitions: str | None) -> set[str]:
-    """Return the nodes of some partitions, or with None of all; nothing if SLURM does not answer."""
-    with contextlib.suppress(SubmissionError):
-        answer = run_client(["sinfo", "--all", "--noheader", "--format=%R|%N"])
-        rows = [line.strip().partition("|") for line in answer.splitlines()]
-        lists = [nodes for name, _, nodes in rows if partitions is None or name in partitions.split(",")]
-        return {node for nodes in lists for node in expand_hostlist(nodes)}
-    return set()
+@dataclass(frozen=True)
+class PartitionNodes:
+    """The nodes of some partitions; none if SLURM has not answered."""
+
+    names: frozenset[str] = frozenset()
+    unavailable: frozenset[str] = frozenset()
+    """Those that are down, drained or failing."""
+
+    def affordable(
+        self, excluded: Sequence[str], num_needed: int, taken: Set[str] = frozenset()
+    ) -> list[str]:
+        """Return the excluded nodes that a job can do without, if it cannot count on the ``taken`` ones."""
+        unavailable = self.unavailable | taken
+        return affordable(excluded, nodes=self.names, num_needed=num_needed, unavailable=unavailable)
 
 
-def update_exclusions(names: Sequence[str], excluded: Sequence[str], cleared: Sequence[str] = ()) -> bool:
+def nodes_of_partitions(partitions: str | None) -> PartitionNodes:
+    """Return the nodes of a comma-separated list of partitions, or with None of all."""
+    try:
+        answer = run_client(["sinfo", "--all", "--noheader", "--format=%R|%T|%N"])
+    except SubmissionError:
+        return PartitionNodes()
+    names: set[str] = set()
+    unavailable: set[str] = set()
+    for line in answer.split():
+        partition, state, hostlist = line.split("|")
+        if partitions is None or partition in partitions.split(","):
+            names.update(expand_hostlist(hostlist))
+            unavailable.update(expand_hostlist(hostlist) if _UNAVAILABLE.search(state) else ())
+    return PartitionNodes(frozenset(names), frozenset(unavailable))
+
+
+def controller_nodes() -> set[str]:
+    """Return the node of this driver if it is a job, since a gang may need the core that it holds."""
+    return {variable("SLURMD_NODENAME")} - {""}
+
+
+def update_exclusions(
+    names: Sequence[str], excluded: Sequence[str], cleared: Sequence[str] = (), taken: Set[str] = frozenset()
+) -> bool:
     """Make pending jobs avoid the excluded nodes; return False if that has to be tried again.
 
     Args:
         names: the names of the jobs at the scheduler.
         excluded: nodes to avoid, oldest first, besides those that a job avoids for other reasons.
         cleared: nodes that the jobs may use again.
+        taken: nodes that the jobs cannot count on.
     """
     if not names:
         return True
     query = ["squeue", "--all", "--noheader", "--states=PENDING", f"--name={','.join(names)}"]
-    partitions: dict[str, set[str]] = {}
+    partitions: dict[str, PartitionNodes] = {}
     try:
         for line in run_client([*query, "--format=%i|%D|%P|%x"]).splitlines():
             job_id, num_nodes, partition, listed = line.strip().split("|")
@@ -43,8 +77,8 @@ def update_exclusions(names: Sequence[str], excluded: Sequence[str], cleared: Se
                 partitions[partition] = nodes_of_partitions(partition)
             before = set(expand_hostlist(listed)) - {"(null)"}
             others = before - {*excluded, *cleared}
-            nodes = partitions[partition] - others
-            wanted = others | set(affordable(excluded, nodes=nodes, num_needed=int(num_nodes.split("-")[0])))
+            num_needed = int(num_nodes.split("-")[0])
+            wanted = others | set(partitions[partition].affordable(excluded, num_needed, others | taken))
             if wanted != before:
                 array_id = job_id.partition("_")[0]  # an array's id stands for all its pending tasks
                 run_client(

@@ -8,11 +8,13 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from tokenmill.environment import variable
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends.slurm.client import run_client
 from tokenmill.executors.backends.slurm.hostlist import expand_hostlist
 
 __all__ = [
+    "NO_FOLDER",
     "OVERLAP",
     "Allocation",
     "check_nodes",
@@ -22,6 +24,8 @@ __all__ = [
     "size_of_log",
 ]
 
+NO_FOLDER = "it cannot use the run folder"
+"""Beginning of the reason for a node that has answered its check with an error."""
 CHECK_SECONDS = 20.0
 """Time in which a node must answer the check; a healthy one needs a fraction of a second."""
 OVERLAP = ("--overlap", "--mem=0")
@@ -72,7 +76,9 @@ class Allocation:
                 time.sleep(_RETRY_SECONDS)
                 continue
             running = [nodes for state, _, nodes in rows if state == "RUNNING"]
-            return list(dict.fromkeys(node for nodes in running for node in expand_hostlist(nodes)))
+            nodes = list(dict.fromkeys(node for hostlist in running for node in expand_hostlist(hostlist)))
+            # A batch host that was cut off may return to find its job, with the same id, running elsewhere.
+            return nodes if variable("SLURMD_NODENAME") in nodes else []
         return []
 
     def signal_steps(self, name: str) -> bool:
@@ -102,7 +108,7 @@ def check_nodes(nodes: Sequence[str], folder: str) -> dict[str, str] | None:
         return None
     silent = f"it did not answer a check of the run folder within {CHECK_SECONDS:g} s"
     return {
-        node: f"it cannot use the run folder ({answers[node]})" if node in answers else silent
+        node: f"{NO_FOLDER} ({answers[node]})" if node in answers else silent
         for node in nodes
         if answers.get(node) != "ok"
     }

@@ -2,20 +2,24 @@
 
 import logging
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 
 from tokenmill import storage
 from tokenmill.errors import NodeError
 from tokenmill.executors import worker
 from tokenmill.executors.backends.slurm.queued import nodes_of_partitions
-from tokenmill.executors.backends.slurm.supervisor.allocation import check_nodes
+from tokenmill.executors.backends.slurm.supervisor.allocation import NO_FOLDER, check_nodes
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.nodes.exclusions import Exclusion, affordable, exclude_node, excluded_nodes
+from tokenmill.executors.nodes.exclusions import Exclusion, exclude_node, excluded_nodes
+from tokenmill.executors.nodes.suspects import is_minority
 
 __all__ = ["NodeChooser"]
 
 NUM_CHECKS = 2
-"""Checks in a row that a node must fail: after an outage, nodes get the file system back one by one."""
+"""Checks in a row that a node must fail."""
+MAX_COMMON_FAULT_SECONDS = 1800.0
+"""Time for which many nodes may fail their check before they are blamed, and not the storage."""
 MAX_ALONE_SECONDS = 60.0
 """Time for which the batch host may be the only node without the run folder."""
 _RECHECK_SECONDS = 3.0
@@ -48,19 +52,34 @@ class NodeChooser:
         self._alone_since: float | None = None
         self.spares: list[str] = []
 
-    def choose(self, list_nodes: Callable[[], list[str]], attempt: str) -> list[str] | None:
-        """Check the nodes that ``list_nodes`` returns and choose; None if too few are good."""
+    def choose(
+        self, list_nodes: Callable[[], list[str]], attempt: str, saw_outage: Callable[[], bool]
+    ) -> list[str] | None:
+        """Check the nodes that ``list_nodes`` returns and choose; None if too few are good.
+
+        While ``saw_outage`` returns True no node is blamed, since they get a file system back one by one.
+        """
         self._alone_since = None
         granted = int(worker.variable("SLURM_JOB_NUM_NODES") or 0) if self._num_spares else 0
         self._num_needed = self._num_needed or max(granted, len(list_nodes())) - self._num_spares
         faulty: set[str] = set()
+        num_failed: Counter[str] = Counter()
+        deadline = time.monotonic() + MAX_COMMON_FAULT_SECONDS
         while True:
             usable = self._usable([node for node in list_nodes() if node not in faulty])
             if len(usable) < max(1, self._num_needed):
                 return None
-            if not (found := self._find_faulty(usable, attempt)):
+            if not (found := self._check(usable)):
                 break
-            faulty |= found
+            is_common = (
+                not is_minority(len(found), len({*usable, self._batch_host})) and time.monotonic() < deadline
+            )
+            num_failed = Counter() if is_common or saw_outage() else num_failed + Counter(found.keys())
+            if proved := {node: why for node, why in found.items() if num_failed[node] >= NUM_CHECKS}:
+                self._exclude(proved, attempt)
+                faulty |= proved.keys()
+            else:
+                self._pause(_RECHECK_SECONDS)
         self._last = sorted(usable[: self._num_needed])
         self.spares = usable[self._num_needed :]
         return self._last
@@ -68,10 +87,11 @@ class NodeChooser:
     def find_dead(self, nodes: Sequence[str], attempt: str) -> list[str]:
         """Exclude and return those nodes of a step that do not answer, while the batch host does."""
         faulty = check_nodes(list(dict.fromkeys([*nodes, self._batch_host])), self._path) or {}
-        if self._batch_host in faulty:  # then the storage is the likelier cause
-            return []
-        self._exclude(faulty, attempt)
-        return list(faulty)
+        dead = {node: why for node, why in faulty.items() if not why.startswith(NO_FOLDER)}
+        if self._batch_host in faulty or not is_minority(len(dead), len({*nodes, self._batch_host})):
+            return []  # the storage is the likelier cause
+        self._exclude(dead, attempt)
+        return list(dead)
 
     def _usable(self, nodes: Sequence[str]) -> list[str]:
         """Return the nodes that may get ranks, the best first."""
@@ -81,7 +101,7 @@ class NodeChooser:
         usable.sort(key=lambda node: (node == self._batch_host, node not in self._last))
         if len(usable) < self._num_needed:
             cluster = nodes_of_partitions(worker.variable("SLURM_JOB_PARTITION"))
-            avoided = affordable(excluded, nodes=cluster, num_needed=self._num_needed)
+            avoided = cluster.affordable(excluded, self._num_needed)
             if reused := [node for node in excluded if node in nodes and node not in avoided]:
                 _log.warning(
                     "the partition has too few other nodes, so %s may be used again", ", ".join(reused)
@@ -100,20 +120,15 @@ class NodeChooser:
         if time.monotonic() > self._alone_since + MAX_ALONE_SECONDS:
             raise NodeError("this node has lost the run folder", where=f"{self._batch_host}, {self._path}")
 
-    def _find_faulty(self, nodes: Sequence[str], attempt: str) -> set[str]:
-        """Return the nodes that fail their check, and exclude them."""
-        if list(nodes) == [self._batch_host]:  # the supervisor writes from there itself
-            return set()
-        num_failed = 0
-        while faulty := check_nodes(nodes, self._path):
+    def _check(self, nodes: Sequence[str]) -> dict[str, str]:
+        """Return the nodes that fail a check, with the reasons."""
+        # A gang on the batch host alone needs no step for this: the supervisor writes from there itself.
+        faulty = check_nodes(nodes, self._path) if list(nodes) != [self._batch_host] else None
+        if faulty:
+            _log.warning("%d of %d nodes fail a check", len(faulty), len(nodes))
             # If the batch host fails too, this raises, and the supervisor waits for the storage.
-            storage.write_atomic(storage.join(self._path, "supervised.json"), b"{}")
-            num_failed += 1
-            if num_failed == NUM_CHECKS:
-                self._exclude(faulty, attempt)
-                return set(faulty)
-            self._pause(_RECHECK_SECONDS)
-        return set()
+            storage.write_atomic(storage.join(self._path, ".check"), b"ok")
+        return faulty or {}
 
     def _exclude(self, faulty: Mapping[str, str], attempt: str) -> None:
         for node, reason in faulty.items():

@@ -2,6 +2,7 @@
 
 import argparse
 import contextlib
+import itertools
 import logging
 import os
 import shutil
@@ -30,15 +31,14 @@ from tokenmill.executors.backends.slurm.supervisor.allocation import (
     read_log,
     size_of_log,
 )
-from tokenmill.executors.backends.slurm.supervisor.host_watch import watching_batch_host
+from tokenmill.executors.backends.slurm.supervisor.host_watch import HostWatch
 from tokenmill.executors.backends.slurm.supervisor.node_choice import NodeChooser
 from tokenmill.executors.backends.slurm.supervisor.step_watch import StepWatch
-from tokenmill.executors.failures import is_outage, quarantine_reason
+from tokenmill.executors.failures import is_outage
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.nodes.blame import (
     Verdict,
     judge_attempt,
-    rank_records,
     read_verdicts,
     report_stop,
     since_progress,
@@ -104,6 +104,9 @@ class _Supervisor:
         )
         self._watch = StepWatch(self._folder, options.launch, options.poll_seconds)
         self._chooser = NodeChooser(self._folder, options.launch, options.spare_nodes, self._pause)
+        self._host_watch = HostWatch(worker.variable("SLURMD_NODENAME"), options.poll_seconds)
+        self._passed_on: set[str] = set()
+        """Excluded nodes that the queued segments have been asked to avoid."""
         self._next_check = float("inf")
         self._attempt = ""
         self._nodes: list[str] = []
@@ -111,14 +114,17 @@ class _Supervisor:
     def run(self) -> int:
         for number in (signal.SIGTERM, signal.SIGUSR1):
             signal.signal(number, self._on_signal)
-        self._patiently(self._take_over)
         try:
+            if self._options.spare_nodes:
+                self._host_watch.move_to(self._allocation.nodes())
+            self._patiently(self._take_over)
             step = 0
             while (code := self._start_step(step)) is None:
                 step += 1
         finally:
             self._watch.report("ended")
             self._watch.send_alerts(wait=True)
+            self._host_watch.close()
         return code
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
@@ -127,7 +133,7 @@ class _Supervisor:
             self._process.send_signal(number)
 
     def _is_ending(self) -> bool:
-        return self._is_signalled or time.monotonic() > self._deadline
+        return self._is_signalled or self._watch.is_superseded or time.monotonic() > self._deadline
 
     def _pause(self, seconds: float) -> None:
         """Sleep; raises ``_EndingError`` if the job ends meanwhile."""
@@ -157,10 +163,10 @@ class _Supervisor:
         granted = 60 * -(-limit // 60)  # SLURM counts whole minutes
         if granted > options.signal_seconds:
             self._deadline = self._began + granted - options.signal_seconds
-        # The driver blames the batch host of a launch that has left neither this nor an attempt.
-        storage.write_atomic(storage.join(self._url, "supervised.json"), b"{}", durable=False)
+        self._passed_on = set(folder.intent(options.launch).get("exclude", ()))
+        self._watch.claim()
         attempt = self._watch.last_attempt()
-        records = rank_records(folder, attempt) if attempt and not folder.done() else []
+        records = folder.rank_records(attempt) if attempt and not folder.done() else []
         if _has_failed(records):
             self._judge(attempt, StepEnd(is_interrupted=True))
         elif records:
@@ -174,7 +180,9 @@ class _Supervisor:
         restart = int(worker.variable("SLURM_RESTART_COUNT") or 0)
         place = TaskPosition(launch=options.launch, segment=options.segment, restart=restart, step=step)
         attempt = attempt_name(place, "gang")
-        nodes = self._patiently(lambda: self._chooser.choose(self._allocation.nodes, attempt))
+        nodes = self._patiently(
+            lambda: self._chooser.choose(self._allocation.nodes, attempt, lambda: self._watch.saw_outage)
+        )
         self._patiently(self._update_segments)
         if nodes is None:
             return self._give_up("too few good nodes are left in the allocation")
@@ -182,13 +190,12 @@ class _Supervisor:
         self._patiently(lambda: self._watch.begin(attempt, nodes, self._chooser.spares))
         _log.info("attempt %s starts on %s", attempt, ",".join(nodes))
         log_start = size_of_log(self._output)
-        watchers = nodes if options.spare_nodes else []
-        with watching_batch_host(worker.variable("SLURMD_NODENAME"), watchers, options.poll_seconds):
-            code, dead = self._run_ranks(step, log_start)
+        self._host_watch.move_to(nodes if options.spare_nodes else ())
+        code, dead = self._run_ranks(step, log_start)
         if code == 0:
             return worker.EXIT_DONE
         remaining = self._allocation.nodes()
-        if not remaining:  # the job is cancelled, preempted or over; that is no failure of the attempt
+        if not remaining or self._watch.is_superseded:  # the job is over, which is no failure of the attempt
             return worker.EXIT_STOPPED
         log = read_log(self._output, log_start)
         first_nodes, first_exit = find_first_exits(log)
@@ -212,7 +219,9 @@ class _Supervisor:
                     return self._process.wait(self._options.poll_seconds), []
                 # SLURM's own notice is lost if it came between two steps.
                 should_stop = self._watch.poll() or (step > 0 and time.monotonic() > self._deadline)
-                if should_stop and not is_asked:
+                if self._watch.is_superseded:
+                    self._process.kill()
+                elif should_stop and not is_asked:
                     is_asked = self._allocation.signal_steps(self._options.notice)
                 if dead := self._find_dead(log_start):
                     self._process.kill()
@@ -222,7 +231,7 @@ class _Supervisor:
         """Return the nodes that an ending srun waits for in vain, until SlurmdTimeout: five minutes."""
         if self._next_check == float("inf") and is_terminating(read_log(self._output, log_start)):
             self._next_check = time.monotonic() + _TERMINATION_SECONDS
-        if time.monotonic() < self._next_check or self._is_signalled:
+        if time.monotonic() < self._next_check or self._is_signalled or self._watch.is_superseded:
             return []
         dead = []
         with contextlib.suppress(OSError, TokenmillError):  # the next poll checks again
@@ -235,7 +244,7 @@ class _Supervisor:
         self._watch.check_storage()
         if (settled := self._settled_code()) is not None:
             return settled
-        records = rank_records(self._folder, self._attempt)
+        records = self._folder.rank_records(self._attempt)
         has_stopped = code == worker.EXIT_STOPPED or any(record["outcome"] == "stopped" for record in records)
         if has_stopped and not _has_failed(records) and not end.failed_nodes:
             return self._after_stop()
@@ -246,9 +255,7 @@ class _Supervisor:
             self._cancel_segments()  # they ask for the same memory
             return self._give_up("the ranks need more memory")
         streak = since_progress(read_verdicts(self._folder))
-        last = streak[-MAX_STARTS_WITHOUT_RANKS:]
-        has_no_ranks = all(each.progress is None and not each.excluded for each in last)
-        if has_no_ranks and len(last) == MAX_STARTS_WITHOUT_RANKS and verdict.kind != "storage":
+        if _starts_nowhere(streak, self._folder.job.resources.max_lost):
             return self._give_up("no rank begins")
         self._watch.report("restarting", f"the last attempt ended {verdict.text}")
         self._watch.send_alerts()
@@ -270,9 +277,7 @@ class _Supervisor:
         folder = self._folder
         verdict = judge_attempt(folder, attempt, end)
         _log.warning("attempt %s ended %s", attempt, verdict.text)
-        streak = since_progress(read_verdicts(folder))
-        records = [record for each in streak for record in rank_records(folder, each.attempt)]
-        if reason := quarantine_reason(records, folder.job.resources):
+        if reason := folder.quarantine_reason(0):
             folder.quarantine(0, reason)
         return verdict
 
@@ -295,8 +300,10 @@ class _Supervisor:
         return [storage.read_json(url)["name"] for url in urls if storage.exists(url)]
 
     def _update_segments(self) -> None:
-        if excluded := excluded_nodes(self._folder.run_url):
-            update_exclusions(self._later_segments(), excluded)
+        excluded = excluded_nodes(self._folder.run_url)
+        if excluded or self._passed_on:
+            update_exclusions(self._later_segments(), excluded, sorted(self._passed_on - set(excluded)))
+            self._passed_on.update(excluded)
 
     def _cancel_segments(self) -> None:
         for name in reversed(self._later_segments()):  # else each would release the next
@@ -306,6 +313,13 @@ class _Supervisor:
     def _give_up(self, reason: str) -> int:
         _log.warning("this submission ends: %s", reason)
         return worker.EXIT_FAILED
+
+
+def _starts_nowhere(streak: Sequence[Verdict], max_lost: int) -> bool:
+    """Whether steps keep ending before any rank begins, so that no retry limit counts them."""
+    empty = list(itertools.takewhile(lambda verdict: verdict.progress is None, reversed(streak)))
+    unexplained = [verdict for verdict in empty if not verdict.excluded and verdict.kind != "storage"]
+    return len(unexplained) >= MAX_STARTS_WITHOUT_RANKS or len(empty) >= max_lost
 
 
 def _has_failed(records: Sequence[dict[str, object]]) -> bool:

@@ -1,10 +1,12 @@
 """The supervisor's work while the ranks run: it watches the run folder, and reports its own state.
 
-submissions/<launch>/supervisor.json
+submissions/<launch>/supervisor.json   its state, for ``status``
+submissions/<launch>/supervised.json   the token of the newest supervisor of the launch
 """
 
 import contextlib
 import logging
+import os
 import subprocess
 import sys
 import time
@@ -32,11 +34,15 @@ class StepWatch:
 
     Attributes:
         replaced_nodes: the excluded nodes that the current step is stopped for; empty if there are none.
+        is_superseded: whether a later supervisor has taken over, while this one's node was cut off.
     """
 
     def __init__(self, folder: JobFolder, launch: str, poll_seconds: float) -> None:
         self._folder = folder
         self._url = folder.at("submissions", launch, "supervisor.json")
+        self._claim_url = folder.at("submissions", launch, "supervised.json")
+        self._token = os.urandom(8).hex()
+        self.is_superseded = False
         self._poll_seconds = poll_seconds
         self._state: dict[str, object] = {"state": "starting", "attempt": "", "nodes": [], "spares": []}
         self._nodes: Sequence[str] = ()
@@ -53,6 +59,10 @@ class StepWatch:
     def saw_outage(self) -> bool:
         """Whether the run folder was away or full so recently that this explains the end of a step."""
         return time.monotonic() - self._last_outage < max(60.0, 3 * self._poll_seconds)
+
+    def claim(self) -> None:
+        """Take over from earlier supervisors. Without a claim, the driver blames the batch host."""
+        storage.write_atomic(self._claim_url, storage.dump_json(self._token))
 
     def last_attempt(self) -> str:
         """Return the attempt that a supervisor of this launch started last; empty if there was none."""
@@ -81,6 +91,9 @@ class StepWatch:
 
     def check_storage(self) -> None:
         """Write the state, which raises while the run folder is away or full; then report a past outage."""
+        self.is_superseded = storage.read_json(self._claim_url) != self._token
+        if self.is_superseded:
+            return
         # Only fsync shows an error on NFS, and on file systems that allocate blocks late.
         storage.write_atomic(self._url, storage.dump_json(self._state))
         if self._outage is not None and record_event(self._folder.run_url, self._outage):
@@ -97,10 +110,12 @@ class StepWatch:
         """Return whether the ranks should save and stop, for a cancellation or to replace a node."""
         try:
             self.check_storage()
+            if self._folder.is_cancelled():
+                return True
             self._find_slow_node()
             self._num_polls += 1
             self.send_alerts()
-            return bool(self.replaced_nodes) or self._folder.is_cancelled()
+            return bool(self.replaced_nodes)
         except (OSError, TokenmillError) as error:
             if is_outage(error):
                 self.note_outage(error)
@@ -125,7 +140,7 @@ class StepWatch:
     def _find_slow_node(self) -> None:
         """Exclude a node that the training found to be slow for long; replace it now if there is a spare."""
         run_url, attempt = self._folder.run_url, self._state["attempt"]
-        for name, event in read_events(run_url, self._known).items():
+        for name, event in read_events(run_url, self._known, _log.debug).items():
             node = event.details.get("host")
             is_lasting = event.kind == "straggler" and event.details.get("replace")
             if is_lasting and event.details.get("attempt") == attempt and node in self._nodes:
