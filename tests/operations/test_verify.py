@@ -267,7 +267,7 @@ def test_on_an_object_store(
     text_folder: Path, tmp_path: Path, s3_base: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tokenmill.executors.control.polling._STORE_PAUSE_SECONDS", 0.1)
-    monkeypatch.setattr("tokenmill.executors.control.driver._PAUSE_FACTOR", 0.0)
+    monkeypatch.setattr("tokenmill.executors.control.polling._PAUSE_FACTOR", 0.0)
     recipe = make_chain(text_folder, tmp_path / "secret")
     url = storage.join(s3_base, "run")
     run_recipe(recipe, url, LocalExecutor())

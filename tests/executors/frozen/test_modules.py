@@ -81,3 +81,12 @@ def test_a_package_beyond_a_limit_is_left_out_whole(
     assert "spaced/rules.py" in names
     assert not [name for name in names if name.startswith("own/")]
     assert list(found.skipped) == ["own"]
+
+
+def test_private_files_stay_out_of_a_snapshot(home: Path) -> None:
+    (home / "own/near.py").write_text("NAMES = '.env', 'key.txt', 'notes.txt'\n")
+    for name in (".env", "key.txt"):
+        (home / "own" / name).write_text("secret")
+    (home / "own/key.txt").chmod(0o600)
+    names = frozen_names(UserModules([str(home)]), home)
+    assert names & {"own/.env", "own/key.txt", "own/notes.txt"} == {"own/notes.txt"}

@@ -1,6 +1,7 @@
 """Unreadable is not damaged: no start deletes a checkpoint, or begins anew without the user's word."""
 
 import errno
+import json
 import os
 import shutil
 from collections.abc import Callable
@@ -13,11 +14,16 @@ from recovery_programs import start_with_a_bad_reader
 from training_programs import changed
 from training_runs import Inputs, files, metrics, one, steps, two
 
-from tokenmill import checkpoint, storage
+from tokenmill import checkpoint, recipes, storage
 from tokenmill.errors import FormatError, StorageError
+from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.checkpoint_requests import allow_skips, allowed_skips
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.events import read_events
+from tokenmill.operations.verify import repair, verify
+from tokenmill.tokens.shards import ShardWriter
 from tokenmill.training.checkpointing import recovery
+from tokenmill.training.checkpointing.checkpointer import read_metrics
 
 SHARD = "shard-00000.safetensors"
 
@@ -201,3 +207,31 @@ def test_one_reader_is_not_believed(tmp_path: Path, inputs: Inputs) -> None:
         )
         assert succeeded(results) == expected
     assert contents(tmp_path / "progress") == before
+
+
+@pytest.mark.parametrize("damage", [flip, Path.unlink])
+def test_a_training_continues_after_verify_has_repaired_its_checkpoint(tmp_path, damage):
+    config = {"preset": "test", "seq_len": 16, "batch_size": 2, "num_steps": 4, "checkpoint_every_steps": 2}
+    writer = ShardWriter(vocab_size=64, tokenizer_sha256="0" * 64, end_id=0)
+    writer.add([1 + index % 60 for index in range(500)])
+    with storage.create(str(tmp_path / "a.tokens")) as file:
+        writer.write(file)
+    train = {"entry": "tokenmill.training.trainer.run", "layout": "gang", "inputs": {"tokens": "tokens"}}
+    values = {"name": "r", "inputs": {"tokens": str(tmp_path / "a.tokens")}}
+    (tmp_path / "r.yaml").write_text(json.dumps(values | {"jobs": {"train": train | {"config": config}}}))
+    recipe, run = recipes.load_recipe(str(tmp_path / "r.yaml")), str(tmp_path / "run")
+    run_recipe(recipe, run, LocalExecutor())
+    [shard] = tmp_path.glob(f"run/jobs/*/progress/step-000004/{SHARD}")
+    weights = shard.read_bytes()
+    damage(shard)
+    repair(run, verify(run).damages, LocalExecutor())
+    run_recipe(recipe, run, LocalExecutor())
+    assert shard.read_bytes() == weights
+
+
+def test_metrics_of_a_rank_that_was_cut_off_count_once(tmp_path):
+    (tmp_path / "metrics").mkdir()
+    for first, last in ((1, 4), (1, 6), (5, 8)):  # the second is the late one
+        lines = (json.dumps({"step": step}) + "\n" for step in range(first, last + 1))
+        (tmp_path / f"metrics/{last:06d}.jsonl").write_text("".join(lines))
+    assert [record["step"] for record in read_metrics(str(tmp_path))] == list(range(1, 9))
