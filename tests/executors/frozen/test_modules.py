@@ -84,7 +84,7 @@ def test_a_package_beyond_a_limit_is_left_out_whole(
 
 
 def test_private_files_stay_out_of_a_snapshot(home: Path) -> None:
-    (home / "own/near.py").write_text("NAMES = '.env', 'key.txt', 'notes.txt'\n")
+    (home / "own/near.py").write_text("NAMES = __file__, '.env', 'key.txt', 'notes.txt'\n")
     for name in (".env", "key.txt"):
         (home / "own" / name).write_text("secret")
     (home / "own/key.txt").chmod(0o600)

@@ -211,9 +211,10 @@ def test_one_reader_is_not_believed(tmp_path: Path, inputs: Inputs) -> None:
 
 @pytest.mark.parametrize("damage", [flip, Path.unlink])
 def test_a_training_continues_after_verify_has_repaired_its_checkpoint(tmp_path, damage):
-    config = {"preset": "test", "seq_len": 16, "batch_size": 2, "num_steps": 4, "checkpoint_every_steps": 2}
+    config = {"preset": "test", "seq_len": 16, "batch_size": 8, "num_steps": 4, "checkpoint_every_steps": 2}
+    config["schedule"] = {"warmup_steps": 1}
     writer = ShardWriter(vocab_size=64, tokenizer_sha256="0" * 64, end_id=0)
-    writer.add([1 + index % 60 for index in range(500)])
+    writer.add([1 + index % 60 for index in range(900)])
     with storage.create(str(tmp_path / "a.tokens")) as file:
         writer.write(file)
     train = {"entry": "tokenmill.training.trainer.run", "layout": "gang", "inputs": {"tokens": "tokens"}}
