@@ -18,7 +18,6 @@ from tokenmill.executors.inputs.finder import HOME
 from tokenmill.executors.inputs.listing import list_input
 from tokenmill.executors.inputs.model_names import path_or_hub
 from tokenmill.executors.job import Recipe, Resources
-from tokenmill.models.import_memory import estimate_import_bytes
 from tokenmill.tokens.given import replacing_inputs
 
 _ENTRY = "tokenmill.training.checkpointing.pretrained.run_import"
@@ -102,6 +101,8 @@ def with_imports(jobs: Jobs, inputs: Inputs) -> tuple[dict[str, Mapping[str, Any
 
 def with_import_memory(recipe: Recipe) -> Recipe:
     """Recipe whose imports ask for the memory that their models need, unless it names an amount."""
+    from tokenmill.models.import_memory import estimate_import_bytes  # deferred: it imports numpy
+
     jobs = []
     for job in recipe.jobs:
         texts = recipe.inputs.get(job.inputs.get("model", ""), ())

@@ -42,7 +42,7 @@ def complete(folder):
 
 def test_what_waits_and_why(folders, tmp_path, monkeypatch):
     slurm = Slurm()
-    monkeypatch.setattr(queue, "make_executor", lambda placement: slurm)
+    monkeypatch.setattr(queue, "make_executor", lambda placement, only_look: slurm)
     seen = Queue(str(tmp_path / "run"))
     assert seen.pending() == {}
     assert seen.is_active()
@@ -60,13 +60,14 @@ def test_what_waits_and_why(folders, tmp_path, monkeypatch):
 def test_a_queue_that_does_not_answer_may_hold_something(folders, tmp_path, monkeypatch):
     slurm = Slurm()
     slurm.answers = (None, None)
-    monkeypatch.setattr(queue, "make_executor", lambda placement: slurm)
+    monkeypatch.setattr(queue, "make_executor", lambda placement, only_look: slurm)
     seen = Queue(str(tmp_path / "run"))
     assert seen.is_active()
     assert seen.pending() == {}
 
 
-def test_where_there_is_no_slurm_the_folder_is_read(folders, tmp_path):
+def test_where_there_is_no_slurm_the_folder_is_read(folders, tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
     seen = Queue(str(tmp_path / "run"))  # and the site's file is not there either
     assert seen.is_active()
     for folder in folders.values():

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.errors import FormatError
+from tokenmill.errors import FormatError, StorageError
 from tokenmill.models.gguf.file import GgufFile
 from tokenmill.models.huggingface.families import read_config
 from tokenmill.storage import FileInfo
@@ -31,10 +31,13 @@ def estimate_import_bytes(files: Sequence[FileInfo], shard_bytes: int) -> int:
     """
     max_values = _VALUES_PER_BYTE * sum(file.num_bytes for file in files)
     configs = sorted((file.url for file in files if file.url.endswith("/config.json")), key=len)
-    if configs:
-        largest = _largest_of_config(storage.read_json(configs[0]))
-    else:
-        largest = max((_largest_of_gguf(file) for file in files if file.url.endswith(".gguf")), default=0)
+    try:
+        if configs:
+            largest = _largest_of_config(storage.read_json(configs[0]))
+        else:
+            largest = max((_largest_of_gguf(file) for file in files if file.url.endswith(".gguf")), default=0)
+    except (FormatError, StorageError):  # the import itself explains what is wrong with the file
+        largest = 0
     tensor_bytes = _NUM_COPIES * _VALUE_BYTES * min(largest, max_values)
     file_bytes = 2 * min(shard_bytes, _VALUE_BYTES * max_values)
     return math.ceil((_PROCESS_BYTES + tensor_bytes + file_bytes) / 1e9) * 10**9

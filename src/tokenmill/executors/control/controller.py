@@ -132,7 +132,7 @@ def _new_controller(run_url: str, kind: str, executor: SlurmExecutor) -> Control
 
 def _submit(controller: Controller, executor: SlurmExecutor, after: Sequence[str]) -> str:
     path = storage.join(controller.url, "controller.sbatch")
-    intent = {"kind": controller.kind, "name": controller.name, "after": list(after)}
+    intent: dict[str, Any] = {"kind": controller.kind, "name": controller.name, "after": list(after)}
     intent |= {"owner": user_name(os.getuid()), "cluster": executor.cluster_name}
     intent |= {"is_standby": controller.is_standby}
     storage.write_atomic(storage.join(controller.url, "intent.json"), storage.dump_json(intent))

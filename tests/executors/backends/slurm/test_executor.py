@@ -1,6 +1,7 @@
 """Batch scripts as pure functions: golden files, and what SLURM's answers are taken to mean."""
 
 import dataclasses
+import getpass
 import json
 import os
 import sys
@@ -45,6 +46,9 @@ class NoFolder:
 
     def at(self, *parts: str) -> str:
         return "/".join([self.url, *parts])
+
+    def intent(self, launch: str) -> dict[str, str]:
+        return {"executor": "slurm", "owner": getpass.getuser()}
 
 
 def launch_of(job: Job, tasks: int) -> Launch:

@@ -36,9 +36,10 @@ SITE = Site(name="s", gpu_partition="gpu")
 
 @pytest.fixture
 def cluster(monkeypatch):
-    monkeypatch.setattr(
-        slurm_limits, "run_client", lambda words: next(ANSWERS[w] for w in words if w in ANSWERS)
-    )
+    for module in (slurm_limits.__name__, "tokenmill.executors.backends.slurm.client"):
+        monkeypatch.setattr(
+            f"{module}.run_client", lambda words, **_: next(ANSWERS[w] for w in words if w in ANSWERS)
+        )
     return slurm_limits.ClusterFacts()
 
 
