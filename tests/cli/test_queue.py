@@ -72,7 +72,7 @@ def test_where_there_is_no_slurm_the_folder_is_read(folders, tmp_path, monkeypat
     assert seen.is_active()
     for folder in folders.values():
         complete(folder)
-    assert not seen.is_active()
+    assert not Queue(str(tmp_path / "run")).is_active()
 
 
 def test_processes_end_with_their_driver(folders, tmp_path):

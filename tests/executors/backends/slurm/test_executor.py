@@ -252,9 +252,13 @@ def test_nothing_is_concluded_while_squeue_does_not_answer(programs: Path) -> No
     fake(programs, "squeue", "exit 1")
     executor = slurm.SlurmExecutor(SITE)
     assert executor.live([launch_of(ARRAY, 1)]) is None
-    fake(programs, "squeue", f"echo 'tokenmill-filter-{PREVIEW_TOKEN}-c0|PENDING'; echo 'other|RUNNING'")
+    fake(
+        programs,
+        "squeue",
+        f"echo 'tokenmill-filter-{PREVIEW_TOKEN}-c0|1|me|PENDING|cpu|None'; echo 'other|2|me|RUNNING||'",
+    )
     assert executor.live([launch_of(ARRAY, 1)]) == {PREVIEW_TOKEN}
-    fake(programs, "squeue", "echo 'tokenmill-filter-12345678-c0|RUNNING'")
+    fake(programs, "squeue", "echo 'tokenmill-filter-12345678-c0|3|me|RUNNING|cpu|None'")
     assert executor.live([launch_of(ARRAY, 1)]) == set()
 
 

@@ -141,9 +141,9 @@ def test_a_pending_job_keeps_its_own_exclusions_and_enough_nodes():
     flags = ["--parsable", "--hold", "--nodes=2", "--exclude=n1", f"--job-name={name}", "--output=/dev/null"]
     job_id = slurm("sbatch", *flags, "--wrap=true")
     try:
-        assert update_exclusions([name], ["n2", "n3"])
+        assert update_exclusions({name: 2}, ["n2", "n3"])
         assert slurm("squeue", "--noheader", f"--jobs={job_id}", "--format=%x") in ("n1,n3", "n[1,3]")
-        assert update_exclusions([name], [], cleared=["n3"])
+        assert update_exclusions({name: 2}, [], cleared=["n3"])
         assert slurm("squeue", "--noheader", f"--jobs={job_id}", "--format=%x") == "n1"
     finally:
         slurm("scancel", job_id)

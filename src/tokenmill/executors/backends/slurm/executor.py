@@ -123,9 +123,13 @@ class SlurmExecutor:
 
     def avoid(self, launches: Sequence[Launch], excluded: Sequence[str], cleared: Sequence[str]) -> bool:
         """As ``ChoosesNodes.avoid``."""
-        chunks = [(launch, chunk) for launch in launches for chunk in chunks_of(launch, self.max_array_size)]
-        names = [job_name(launch, chunk) for launch, chunk in chunks]
-        return update_exclusions(names, excluded, cleared, controller_nodes())
+        jobs: dict[str, int] = {}
+        for launch in launches:
+            num_nodes = 1
+            if launch.folder.job.layout == "gang":
+                num_nodes = count_needed_nodes(self._fitted(launch).asked, self.site, self._cluster)
+            jobs |= {job_name(launch, chunk): num_nodes for chunk in chunks_of(launch, self.max_array_size)}
+        return update_exclusions(jobs, excluded, cleared, controller_nodes())
 
     def failed_hosts(self, launch: Launch) -> list[str]:
         """As ``ChoosesNodes.failed_hosts``; from the controller, which remembers a job for ``MinJobAge``."""

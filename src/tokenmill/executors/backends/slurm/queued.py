@@ -2,7 +2,7 @@
 
 import logging
 import re
-from collections.abc import Sequence, Set
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
 
 from tokenmill.environment import variable
@@ -56,29 +56,32 @@ def controller_nodes() -> set[str]:
 
 
 def update_exclusions(
-    names: Sequence[str], excluded: Sequence[str], cleared: Sequence[str] = (), taken: Set[str] = frozenset()
+    jobs: Mapping[str, int],
+    excluded: Sequence[str],
+    cleared: Sequence[str] = (),
+    taken: Set[str] = frozenset(),
 ) -> bool:
     """Make pending jobs avoid the excluded nodes; return False if that has to be tried again.
 
     Args:
-        names: the names of the jobs at the scheduler.
+        jobs: name at the scheduler -> the nodes that it takes. After a requeue, squeue reports only those
+            that the job had left.
         excluded: nodes to avoid, oldest first, besides those that a job avoids for other reasons.
         cleared: nodes that the jobs may use again.
         taken: nodes that the jobs cannot count on.
     """
-    if not names:
+    if not jobs:
         return True
-    query = ["squeue", "--all", "--noheader", "--states=PENDING", f"--name={','.join(names)}"]
+    query = ["squeue", "--all", "--noheader", "--states=PENDING", f"--name={','.join(jobs)}"]
     partitions: dict[str, PartitionNodes] = {}
     try:
-        for line in run_client([*query, "--format=%i|%D|%P|%x"]).splitlines():
-            job_id, num_nodes, partition, listed = line.strip().split("|")
+        for line in run_client([*query, "--format=%i|%j|%P|%x"]).splitlines():
+            job_id, name, partition, listed = line.strip().split("|")
             if partition not in partitions:
                 partitions[partition] = nodes_of_partitions(partition)
             before = set(expand_hostlist(listed)) - {"(null)"}
             others = before - {*excluded, *cleared}
-            num_needed = int(num_nodes.split("-")[0])
-            wanted = others | set(partitions[partition].affordable(excluded, num_needed, others | taken))
+            wanted = others | set(partitions[partition].affordable(excluded, jobs[name], others | taken))
             if wanted != before:
                 array_id = job_id.partition("_")[0]  # an array's id stands for all its pending tasks
                 run_client(

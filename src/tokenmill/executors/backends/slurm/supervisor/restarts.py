@@ -302,7 +302,9 @@ class _Supervisor:
     def _update_segments(self) -> None:
         excluded = excluded_nodes(self._folder.run_url)
         if excluded or self._passed_on:
-            update_exclusions(self._later_segments(), excluded, sorted(self._passed_on - set(excluded)))
+            num_nodes = int(worker.variable("SLURM_JOB_NUM_NODES") or 1)
+            segments = dict.fromkeys(self._later_segments(), num_nodes)
+            update_exclusions(segments, excluded, sorted(self._passed_on - set(excluded)))
             self._passed_on.update(excluded)
 
     def _cancel_segments(self) -> None:
