@@ -36,16 +36,17 @@ __all__ = ["nodes"]
 def nodes(
     run_dir: RunArgument,
     exclude: Annotated[
-        str,
+        list[str] | None,
         typer.Option(
             "--exclude",
             metavar="NODES",
             help="Avoid these nodes too, such as gpu[03,07]. A running gang leaves them if it has spares.",
         ),
-    ] = "",
+    ] = None,
     clear: Annotated[
-        str, typer.Option("--clear", metavar="NODES", help="Use these nodes again; `all` clears the list.")
-    ] = "",
+        list[str] | None,
+        typer.Option("--clear", metavar="NODES", help="Use these nodes again; `all` clears the list."),
+    ] = None,
     *,
     placement: PlacementOptions,
     output: Output,
@@ -54,7 +55,7 @@ def nodes(
     read_run(run_dir)
     run_url = storage.absolute(run_dir)
     if exclude or clear:
-        _change(run_url, exclude, clear, load_placement(run_dir, placement))
+        _change(run_url, ",".join(exclude or ()), ",".join(clear or ()), load_placement(run_dir, placement))
     exclusions = read_exclusions(run_url)
     rows = [
         (each.node, time.strftime("%Y-%m-%d %H:%M", time.localtime(each.time)), each.job or "-", each.reason)
@@ -87,7 +88,7 @@ def _change(run_url: str, exclude: str, clear: str, placement: PlacementOptions)
         if node not in before:
             raise unknown("excluded node", node, before, "--clear")
     for node in cleared:
-        clear_node(run_url, node)
+        clear_node(run_url, node, f"cleared by {getpass.getuser()}")
     for node in added:
         exclude_node(run_url, Exclusion(node=node, reason=f"excluded by {getpass.getuser()}"))
     folders = [folder for folder in folders_of(run_url).values() if folder.manifest() is None]

@@ -81,6 +81,11 @@ def load_notify_options(run_dir: str, telling: NotifyOptions) -> NotifyOptions:
 
 def warn_if_detached(telling: NotifyOptions, executor: Executor) -> None:
     """Warn that the notifications of a detached run depend on the network of its compute nodes."""
+    if telling.prometheus:
+        _warn(
+            "with --detach no driver keeps the file of --prometheus current; use --controller job, or let "
+            "cron run `tokenmill status RUN --prometheus FILE`"
+        )
     if telling.notify or site_of(executor).notify:
         _warn(
             "with --detach notifications are sent from compute nodes; if those do not reach the targets, let "

@@ -120,6 +120,7 @@ def start_run(
     for line in changes:
         print(line, file=sys.stderr)
     executor = make_executor(placement, run_dir, only_look=manner.dry_run)
+    check_kind(manner.controller, executor)
     loaded, estimates = fit_recipe(run.recipe, run.file, run_dir, manner.hardware)
     if manner.dry_run:
         show_plan(output, loaded, run_dir, executor, manner.hardware)
@@ -138,7 +139,6 @@ def start_run(
     if executor.name in ("slurm", "mpi"):
         download_models(loaded, run_dir)
     compile_ahead([(job.entry, job.config) for job in loaded.jobs], is_here=is_here)
-    check_kind(manner.controller, executor)
     if manner.detach and manner.controller == "process":
         warn_if_detached(telling, executor)
     detach = manner.detach or manner.controller != "process"
@@ -164,7 +164,8 @@ def start_run(
 def leave_run(run_dir: str, controller: str, executor: Executor) -> None:
     """Queue the job that continues a run whose driver has detached."""
     if controller != "process":
-        hand_over(run_dir, controller, executor)
+        if job_id := hand_over(run_dir, controller, executor):
+            print(f"the run continues to its end: its controller is SLURM job {job_id}", file=sys.stderr)
     elif sentence := leave_gate(run_dir, executor):
         print(sentence, file=sys.stderr)
 

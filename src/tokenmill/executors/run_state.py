@@ -251,8 +251,20 @@ def _stopped_message(folder: JobFolder, launch: str, reason: str) -> str:
     message = f"nothing runs or is queued; {resume_hint(folder)}"
     if reason:
         return f"{message}; {reason}"
-    tail = folder.output_tail(launch)
-    return f"{message}; the last output of its tasks: {tail}" if tail else message
+    if tail := folder.output_tail(launch):
+        return f"{message}; the last output of its tasks: {tail}"
+    return "; ".join(filter(None, [message, missing_log_hint(folder, launch)]))
+
+
+def missing_log_hint(folder: JobFolder, launch: str) -> str:
+    """The likely cause, if a launch has left SLURM's queue without any log; else empty."""
+    has_log = any(name.endswith(".out") for name in storage.list_names(folder.at("submissions", launch)))
+    if has_log or folder.intent(launch).get("executor") != "slurm" or folder.attempt_files.has_begun(launch):
+        return ""
+    return (
+        "SLURM has not even created a log, so unless the job was cancelled in the queue, its node cannot "
+        "write to the run folder: --run-dir must be shared and writable there, not /tmp or a read-only home"
+    )
 
 
 def _reasons(quarantined: Mapping[int, str]) -> str:

@@ -257,7 +257,7 @@ def _channel(target: str, mail: Mail, variable: Callable[[str], str]) -> Channel
         return _webhook(target, target)
     if kind == "file":
         try:
-            return _webhook(Path(rest).expanduser().read_text(encoding="utf-8").strip(), target)
+            return _webhook(Path(rest).expanduser().read_text(encoding="utf-8-sig").strip(), target)
         except OSError as error:
             raise ConfigError(
                 "the file of a webhook cannot be read", where=target, got=error.strerror or str(error)
@@ -279,7 +279,12 @@ def _webhook(url: str, target: str) -> Channel:
     parts = urllib.parse.urlsplit(url)
     is_given = target == url
     if parts.scheme not in ("http", "https") or not parts.hostname:
-        raise ConfigError("no webhook URL", where=target, expected="https://...", got="something else")
+        raise ConfigError(
+            "no webhook URL",
+            where=target,
+            expected="https://...",
+            got="something else" if url else "nothing: it is empty or not set",
+        )
     name = f"webhook of {parts.hostname}" + ("" if is_given else f" ({target})")
 
     def send(notice: Message, redactor: Redactor) -> None:

@@ -174,3 +174,9 @@ def test_only_attempts_since_the_last_checkpoint_are_read_whole(folder):
 def test_nodes_that_are_down_do_not_count_as_replacements():
     nodes = {"a", "b", "c", "d"}
     assert affordable(["a", "b"], nodes=nodes, num_needed=2, unavailable={"a", "c"}) == ["a"]
+
+
+@pytest.mark.parametrize("outcome", [BUG, KILLED])
+@pytest.mark.parametrize(("has_spare", "suspects"), [(True, ("a",)), (False, ())])
+def test_the_only_node_of_a_gang_is_suspected_if_there_is_a_spare(outcome, has_spare, suspects):
+    assert find_cause(ranks(PEER, outcome, hosts="aa"), StepEnd(has_spare=has_spare)).nodes == suspects

@@ -22,7 +22,7 @@ from tokenmill.executors.nodes.exclusions import (
     read_exclusions,
 )
 from tokenmill.executors.nodes.suspects import StepEnd
-from tokenmill.executors.run_state import job_status
+from tokenmill.executors.run_state import job_status, missing_log_hint
 
 MAX_IDLE_LAUNCHES = 3
 """Launches in a row of a job in which no task began an attempt."""
@@ -110,7 +110,7 @@ def blame_idle_launch(folder: JobFolder, launch: str, failed_hosts: Callable[[],
     is_supervised = storage.exists(folder.at("submissions", launch, "supervised.json"))
     if is_supervised or folder.intent(launch).get("after") or folder.attempt_files.has_begun(launch):
         return
-    reason = f"{_NO_START}: {folder.output_tail(launch) or 'nothing was printed'}"
+    reason = f"{_NO_START}: {folder.output_tail(launch) or _silence(folder, launch)}"
     for node in failed_hosts():
         exclude_node(
             folder.run_url, Exclusion(node=node, reason=reason, job=folder.job.name, evidence=launch)
@@ -122,7 +122,7 @@ def acquit_idle_launches(folder: JobFolder) -> list[str]:
     tokens = folder.launch_order()[-MAX_IDLE_LAUNCHES:]
     exclusions = [each for each in read_exclusions(folder.run_url) if each.evidence[:8] in tokens]
     for exclusion in exclusions:
-        clear_node(folder.run_url, exclusion.node)
+        clear_node(folder.run_url, exclusion.node, "the job starts on no other node either")
     return [exclusion.node for exclusion in exclusions]
 
 
@@ -189,13 +189,8 @@ def failure_of(
 
 
 def _idle_reason(folder: JobFolder, launch: Launch) -> str:
-    if output := folder.output_tail(launch.token):
-        return f"see {launch.url}: {output}"
-    has_log = any(name.endswith(".out") for name in storage.list_names(launch.url))
-    if has_log or folder.intent(launch.token).get("executor") != "slurm":
-        return f"see {launch.url}: nothing was printed"
-    return (
-        f"nothing was printed, and SLURM has not even created its log in {launch.url}. Unless the jobs were "
-        "cancelled in the queue, the compute nodes cannot write there: choose a --run-dir on a file system "
-        "that they share with this host and mount writable, not /tmp or a read-only home"
-    )
+    return f"see {launch.url}: {folder.output_tail(launch.token) or _silence(folder, launch.token)}"
+
+
+def _silence(folder: JobFolder, launch: str) -> str:
+    return "; ".join(filter(None, ["nothing was printed", missing_log_hint(folder, launch)]))

@@ -125,7 +125,7 @@ def judge_attempt(folder: JobFolder, attempt: str, end: StepEnd, *, on_cluster: 
                 folder.write_attempt, [new for new, old in zip(closed, records, strict=True) if new != old]
             )
         )
-    _alert(folder, verdict)
+    _alert(folder, verdict, sorted({*end.nodes, *(record["host"] for record in records)}))
     _write(folder, verdict)
     return verdict
 
@@ -139,7 +139,7 @@ def blame_own_node(folder: JobFolder, shard: int, node: str) -> bool:
     blamed = {record["host"] for record in records if "own_class" in record} - {node}
     if len(blamed) >= MAX_PROOFS:
         for other in blamed:
-            clear_node(folder.run_url, other)
+            clear_node(folder.run_url, other, "the error for which it was excluded recurs on other nodes")
         return False
     for record in records:
         if (record["host"], record["outcome"], record.get("class")) == (node, "error", "hardware"):
@@ -182,12 +182,7 @@ def _is_alike(one: Verdict, other: Verdict) -> bool:
 def _acquit(folder: JobFolder, verdict: Verdict) -> None:
     """Take back the blame on nodes, so that the attempt counts against the job again."""
     for node in verdict.excluded:
-        clear_node(folder.run_url, node)
-        text = f"node {node} is used again: the error for which it was excluded recurs on other nodes"
-        key = f"{node} {verdict.attempt} cleared"
-        details = {"host": node, "is_cleared": True}
-        event = Event(kind="excluded_node", text=text, job=folder.job.name, key=key, details=details)
-        record_event(folder.run_url, event)
+        clear_node(folder.run_url, node, "the error for which it was excluded recurs on other nodes")
     for record in folder.rank_records(verdict.attempt) if verdict.excluded else ():
         if "own_class" in record:
             folder.write_attempt({**record, "class": record["own_class"]})
@@ -213,15 +208,21 @@ def _closed(
     return record
 
 
-def _alert(folder: JobFolder, verdict: Verdict) -> None:
+def _alert(folder: JobFolder, verdict: Verdict, nodes: Sequence[str]) -> None:
     job = folder.job.name
     text = f"attempt {verdict.attempt} of job {job} ended {verdict.text}"
+    if len(nodes) == 1 and not verdict.suspects:
+        text += f" (all its ranks were on {nodes[0]})"
     details = {"attempt": verdict.attempt, "class": verdict.kind, "hosts": list(verdict.suspects)}
     kinds = [_EVENT_KINDS[verdict.kind]] if verdict.kind in _EVENT_KINDS else []
     if verdict.kind != "mistake":  # else no restart follows, and the run's end has its own notification
         kinds.append("restart")
     for kind in kinds:
-        sequel = "; the job restarts, if it has attempts left" if kind == "restart" else ""
+        sequel = (
+            "; the job restarts by itself, unless a notification of its failure follows"
+            if kind == "restart"
+            else ""
+        )
         event = Event(kind=kind, text=text + sequel, job=job, key=verdict.attempt, details=details)
         record_event(folder.run_url, event)
 

@@ -66,11 +66,15 @@ def exclude_node(run_url: str, exclusion: Exclusion) -> None:
     record_event(run_url, event)
 
 
-def clear_node(run_url: str, node: str) -> None:
-    """Let the run use a node again."""
+def clear_node(run_url: str, node: str, reason: str) -> None:
+    """Let the run use a node again, and raise the alert that takes back the one of its exclusion."""
     check_node_name(node)
-    if run_url:
+    if run_url and storage.exists(_url(run_url, node)):
         storage.remove(_url(run_url, node))
+        details = {"host": node, "is_cleared": True}
+        record_event(
+            run_url, Event(kind="excluded_node", text=f"node {node} is used again: {reason}", details=details)
+        )
 
 
 def read_exclusions(run_url: str) -> list[Exclusion]:

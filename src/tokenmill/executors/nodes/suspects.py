@@ -30,6 +30,8 @@ class StepEnd:
     """Nodes on which the ranks were started."""
     failed_nodes: tuple[str, ...] = ()
     """Those that the scheduler has lost."""
+    has_spare: bool = False
+    """Whether another node is at hand, on which a gang of one node can show whose fault its failure is."""
     first_nodes: tuple[str, ...] = ()
     """Those whose ranks ended before the scheduler ended the others."""
     first_exit: str = ""
@@ -93,7 +95,9 @@ def find_cause(records: Sequence[Record], end: StepEnd) -> Cause:
         culprits = [record for record in records if record["rank"] in named]
     suspects = _hosts(culprits)
     # A faulty GPU is blamed even if the gang has one node.
-    is_local = is_minority(len(suspects), len(nodes)) or (kind == "hardware" and len(nodes) == 1)
+    is_local = is_minority(len(suspects), len(nodes)) or (
+        len(nodes) == 1 and (kind == "hardware" or end.has_spare)
+    )
     return Cause(
         kind=kind,
         error=summary(str(worst.get("error", ""))),
@@ -124,10 +128,11 @@ def _cause_without_error(records: Sequence[Record], end: StepEnd, nodes: set[str
         return Cause(kind="lost", error=summary(next(errors, "its ranks ended")))
     has_begun = bool(suspects & began)
     what = "a rank ended unexpectedly" if has_begun else "its ranks did not start"
+    is_local = is_minority(len(suspects), len(nodes)) or (len(nodes) == 1 and end.has_spare)
     return Cause(
         kind=reported or ("killed" if has_begun else "launch"),
         error=f"{what} ({end.first_exit})" if first and end.first_exit else what,
-        nodes=tuple(sorted(suspects)) if is_minority(len(suspects), len(nodes)) else (),
+        nodes=tuple(sorted(suspects)) if is_local else (),
         is_certain=not has_begun,
     )
 

@@ -24,7 +24,12 @@ from tokenmill.executors.backends.slurm.container import HostView, missing_image
 from tokenmill.executors.backends.slurm.container_faults import check_last_start, image_error
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.mounts import host_view
-from tokenmill.executors.backends.slurm.queue_view import QueueView, jobs_command, submission_of
+from tokenmill.executors.backends.slurm.queue_view import (
+    QueueView,
+    controllers_of,
+    jobs_command,
+    submission_of,
+)
 from tokenmill.executors.backends.slurm.queued import controller_nodes, nodes_of_partitions, update_exclusions
 from tokenmill.executors.backends.slurm.script import (
     NAME_PREFIX,
@@ -129,6 +134,9 @@ class SlurmExecutor:
             if launch.folder.job.layout == "gang":
                 num_nodes = count_needed_nodes(self._fitted(launch).asked, self.site, self._cluster)
             jobs |= {job_name(launch, chunk): num_nodes for chunk in chunks_of(launch, self.max_array_size)}
+        for run_url in {launch.folder.run_url for launch in launches}:
+            for controller in controllers_of(run_url):
+                jobs |= {f"{NAME_PREFIX}-{kind}-{controller.token}-c0": 1 for kind in ("job", "gate")}
         return update_exclusions(jobs, excluded, cleared, controller_nodes())
 
     def failed_hosts(self, launch: Launch) -> list[str]:

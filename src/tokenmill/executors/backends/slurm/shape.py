@@ -57,6 +57,16 @@ def with_shape(resources: Resources, job: str, site: Site, cluster: ClusterFacts
         if not (groups or resources.spare_nodes or is_packed):
             return resources
     _warn_of_split_groups(resources, job, per_node)
+    num_nodes = num_ranks // per_node + resources.spare_nodes
+    partitions = find_partitions(resources, site, cluster)
+    num_known = sum(
+        int(each["count"]) for each in cluster.node_types if each["partition"] in partitions.split(",")
+    )
+    if 0 < num_known < num_nodes:
+        warn_once(
+            f"job {job} asks for {num_nodes} nodes, {resources.spare_nodes} of them spare, and can never "
+            f"start: partition {partitions} has {num_known}"
+        )
     return replace(resources, tasks_per_node=per_node)
 
 

@@ -40,7 +40,7 @@ _CHECK = (
 )
 """Shell code, so that the check needs neither Python nor anything else from the shared file system."""
 _LAUNCH_FAILED = re.compile(r"launch for \S+ failed on node (\S+?):? (.*)")
-_EXIT = re.compile(r"srun: error: (\S+): tasks? [\d,-]+: (.+)")
+_EXIT = re.compile(r"srun: error: (\S+): (tasks? [\d,-]+: .+)")
 _TERMINATING = re.compile(r"Terminating (?:StepId|job step)")
 _log = logging.getLogger("tokenmill.worker")
 
@@ -157,7 +157,7 @@ def find_first_exits(log: str) -> tuple[tuple[str, ...], str]:
     ...     "srun: launch/slurm: _step_signal: Terminating StepId=7.0\n"
     ...     "srun: error: n1: task 0: Killed\n"
     ... )
-    (('n2',), 'Segmentation fault')
+    (('n2',), 'task 1: Segmentation fault')
     """
     exits = _EXIT.findall(_TERMINATING.split(log, maxsplit=1)[0])
     nodes = dict.fromkeys(node for hostlist, _ in exits for node in expand_hostlist(hostlist))

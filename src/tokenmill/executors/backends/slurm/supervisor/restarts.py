@@ -190,7 +190,10 @@ class _Supervisor:
         self._patiently(lambda: self._watch.begin(attempt, nodes, self._chooser.spares))
         _log.info("attempt %s starts on %s", attempt, ",".join(nodes))
         log_start = size_of_log(self._output)
-        self._host_watch.move_to(nodes if options.spare_nodes else ())
+        if options.spare_nodes:
+            # Once the batch host has all the ranks, a node that is excluded can still watch it.
+            is_alone = nodes == [worker.variable("SLURMD_NODENAME")]
+            self._host_watch.move_to(self._allocation.nodes() if is_alone else nodes)
         code, dead = self._run_ranks(step, log_start)
         if code == 0:
             return worker.EXIT_DONE
@@ -202,6 +205,7 @@ class _Supervisor:
         end = StepEnd(
             nodes=tuple(nodes),
             failed_nodes=tuple(node for node in nodes if node not in remaining or node in dead),
+            has_spare=bool(self._chooser.spares),
             first_nodes=first_nodes,
             first_exit=first_exit,
             is_out_of_memory=reports_out_of_memory(log.encode()),

@@ -1,0 +1,49 @@
+"""``tokenmill nodes``, and what ``status`` says of a launch that has left no log."""
+
+import ledgers
+import pytest
+from typer.testing import CliRunner
+
+from tokenmill import storage
+from tokenmill.cli import app
+from tokenmill.executors.events import read_events
+from tokenmill.executors.run_state import missing_log_hint
+
+
+@pytest.fixture
+def run(tmp_path, fake_slurm):
+    ledgers.make_run(tmp_path / "run", {"upper": 4}, {})
+    (tmp_path / "site.yaml").write_text("name: lab\n")
+    value = {"executor": "slurm", "site": str(tmp_path / "site.yaml"), "workers": 0}
+    storage.write_atomic(str(tmp_path / "run" / "placement.json"), storage.dump_json(value))
+    return str(tmp_path / "run")
+
+
+def nodes(run, *words):
+    return CliRunner().invoke(app, ["nodes", run, "--quiet", *words])
+
+
+def test_nodes_are_excluded_and_cleared_with_an_event_each(run):
+    assert nodes(run, "--exclude", "n[1-2]", "--exclude", "n3").stdout == "n1,n2,n3\n"
+    assert nodes(run, "--clear", "n2").stdout == "n1,n3\n"
+    assert not nodes(run, "--clear", "all").stdout.strip()
+    events = read_events(run).values()
+    assert sorted(event.details["host"] for event in events if "is_cleared" in event.details) == [
+        "n1",
+        "n2",
+        "n3",
+    ]
+
+
+@pytest.mark.parametrize("words", [("--exclude", "../run"), ("--exclude", "n[2-1]"), ("--clear", "n1")])
+def test_bad_names_change_nothing(run, words):
+    assert nodes(run, *words).exit_code == 1
+    assert not read_events(run)
+
+
+def test_a_launch_without_a_log_points_at_the_run_folder(tmp_path):
+    folder = ledgers.make_run(tmp_path / "run", {"upper": 4}, {})["upper"]
+    ledgers.launch(folder, "aaaaaaaa", executor="slurm")
+    assert "cannot write to the run folder" in missing_log_hint(folder, "aaaaaaaa")
+    storage.write_atomic(folder.at("submissions", "aaaaaaaa", "chunk0.7.out"), b"")
+    assert missing_log_hint(folder, "aaaaaaaa") == ""
