@@ -2,11 +2,12 @@
 
 import pytest
 
+from tokenmill.executors.backends.slurm.queued import PartitionNodes
 from tokenmill.executors.backends.slurm.supervisor import node_choice
 from tokenmill.executors.backends.slurm.supervisor.step_watch import StepWatch
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Job, Recipe, Sharding
-from tokenmill.executors.nodes.exclusions import excluded_nodes
+from tokenmill.executors.nodes.exclusions import Exclusion, exclude_node, excluded_nodes
 
 NODES = [f"n{number:02d}" for number in range(64)]
 
@@ -46,3 +47,13 @@ def test_a_supervisor_that_was_cut_off_leaves_the_state_to_its_successor(folder)
         watch.begin(attempt, ["n01"], [])
     old.report("ended")
     assert (old.is_superseded, new.is_superseded, new.last_attempt()) == (True, False, "0a-s0r1")
+
+
+def test_an_excluded_node_that_the_job_was_granted_is_used_until_it_fails_again(folder, monkeypatch):
+    monkeypatch.setattr(node_choice, "check_nodes", lambda *_: {})
+    monkeypatch.setattr(node_choice, "nodes_of_partitions", lambda _: PartitionNodes(frozenset(NODES)))
+    exclude_node(folder.run_url, Exclusion(node="n01", reason="before", time=1.0))
+    chooser = node_choice.NodeChooser(folder, "0a", 0, pause=lambda seconds: None)
+    assert chooser.choose(lambda: NODES[:2], "0a-s0r0", lambda: False) == NODES[:2]
+    exclude_node(folder.run_url, Exclusion(node="n01", reason="again", time=2.0))
+    assert chooser.choose(lambda: NODES[:2], "0a-s0r0n1", lambda: False) is None

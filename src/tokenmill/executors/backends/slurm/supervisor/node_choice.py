@@ -11,7 +11,7 @@ from tokenmill.executors import worker
 from tokenmill.executors.backends.slurm.queued import nodes_of_partitions
 from tokenmill.executors.backends.slurm.supervisor.allocation import NO_FOLDER, check_nodes
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.nodes.exclusions import Exclusion, exclude_node, excluded_nodes
+from tokenmill.executors.nodes.exclusions import Exclusion, exclude_node, read_exclusions
 from tokenmill.executors.nodes.suspects import is_minority
 
 __all__ = ["NodeChooser"]
@@ -48,6 +48,8 @@ class NodeChooser:
         self._pause = pause
         self._batch_host = worker.variable("SLURMD_NODENAME")
         self._num_needed = 0
+        self._inherited: list[Exclusion] | None = None
+        """The exclusions that were in force when SLURM granted the allocation."""
         self._last: list[str] = []
         self._alone_since: float | None = None
         self.spares: list[str] = []
@@ -95,13 +97,19 @@ class NodeChooser:
 
     def _usable(self, nodes: Sequence[str]) -> list[str]:
         """Return the nodes that may get ranks, the best first."""
-        excluded = excluded_nodes(self._folder.run_url)
+        exclusions = read_exclusions(self._folder.run_url)
+        excluded = [exclusion.node for exclusion in exclusions]
+        if self._inherited is None:
+            self._inherited = exclusions
         usable = [node for node in nodes if node not in excluded]
         # Nodes that have worked stay, with their caches. The batch host is the last to get ranks.
         usable.sort(key=lambda node: (node == self._batch_host, node not in self._last))
         if len(usable) < self._num_needed:
             cluster = nodes_of_partitions(worker.variable("SLURM_JOB_PARTITION"))
             avoided = cluster.affordable(excluded, self._num_needed)
+            # The job was allowed these for want of others, so another submission would only get them again.
+            granted = {exclusion.node for exclusion in exclusions if exclusion in self._inherited}
+            avoided = [node for node in avoided if node not in granted]
             if reused := [node for node in excluded if node in nodes and node not in avoided]:
                 _log.warning(
                     "the partition has too few other nodes, so %s may be used again", ", ".join(reused)
