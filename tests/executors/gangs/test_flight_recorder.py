@@ -18,7 +18,10 @@ def test_each_attempt_gets_its_folder_and_the_settings_of_the_user_win(
     task = new_task(str(tmp_path))
     for task.attempt in ("first", "second"):
         start_flight_recorder(task)
-        assert os.environ["TORCH_FR_DUMP_TEMP_FILE"] == f"{tmp_path}/flight_recorder/{task.attempt}/rank_"
+        assert (
+            os.environ["TORCH_FR_DUMP_TEMP_FILE"]
+            == f"{tmp_path}/flight_recorder/{task.attempt}/rank_{task.rank}"
+        )
         assert (tmp_path / "flight_recorder" / task.attempt).is_dir()
     assert "TORCH_FR_BUFFER_SIZE" not in os.environ
     assert os.environ["TORCH_NCCL_DUMP_ON_TIMEOUT"] == "0"

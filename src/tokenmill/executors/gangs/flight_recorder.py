@@ -37,8 +37,9 @@ def start_flight_recorder(task: Task) -> None:
     if storage.is_local(task.job_url) and not (user_variable(_FILE) or variable(_FORMER_FILE)):
         folder = storage.local_path(task.job_url).absolute() / "flight_recorder" / task.attempt
         storage.make_folders(str(folder))
-        values[_FILE] = str(folder / "rank_")
-        values["TORCH_FR_DUMP_DYNAMIC_FILE_NAME"] = "1"  # else a process keeps the folder of its first job
+        # Without this a process keeps its first job's folder. With it, torch appends no rank to the name.
+        values["TORCH_FR_DUMP_DYNAMIC_FILE_NAME"] = "1"
+        values[_FILE] = str(folder / f"rank_{task.rank}")
     set_defaults(values)
     if not user_variable(_PIPE):
         atexit.register(_pipe_of(task).unlink, missing_ok=True)
@@ -54,10 +55,9 @@ def request_flight_record(task: Task) -> None:
             os.write(descriptor, b"1\n")
         finally:
             os.close(descriptor)
-        place = variable(_FILE) or variable(_FORMER_FILE)
-        task.log.info(
-            "NCCL's flight recorder writes to %s", f"{place}{task.rank}" if place else "torch's cache"
-        )
+        prefix = user_variable(_FILE) or variable(_FORMER_FILE)
+        place = f"{prefix}{task.rank}" if prefix else variable(_FILE) or "torch's cache"
+        task.log.info("NCCL's flight recorder writes to %s", place)
 
 
 def _pipe_of(task: Task) -> Path:

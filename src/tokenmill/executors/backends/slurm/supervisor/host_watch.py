@@ -14,6 +14,7 @@ __all__ = ["HostWatch"]
 
 _WATCH = """
 trap '' USR1  # the notice of the time limit goes to every step
+sleep "$((SLURM_PROCID * 3))"  # else both watchers would requeue at once, and that counts twice
 while sleep "$1"; do
     list=$(squeue --all --noheader --states=RUNNING --jobs="$SLURM_JOB_ID" --format=%N) || continue
     nodes=$(scontrol show hostnames "$list") && [ -n "$list" ] || continue
