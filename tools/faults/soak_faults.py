@@ -233,7 +233,6 @@ class Kind:
 
 
 _UNTOUCHED = "no job of the run is on a login host, and the gang does not pause"
-_REPLACED = "the gang does not pause, and the next controller takes over by itself"
 KINDS = {
     "killed_rank": Kind(inject=killed_rank, alerts=("restart",), is_repeated=True),
     "frozen_rank": Kind(inject=frozen_rank, alerts=("stall", "restart"), is_repeated=True),
@@ -247,8 +246,8 @@ KINDS = {
     "changed_source": Kind(inject=changed_source, alerts=("code_changed",)),
     "login_reboot": Kind(inject=login_reboot, why_silent=_UNTOUCHED),
     "slurmctld_reboot": Kind(inject=slurmctld_reboot, why_silent=_UNTOUCHED),
-    "killed_controller": Kind(inject=killed_controller, why_silent=_REPLACED, num_steps=80),
-    "controller_crash": Kind(inject=controller_crash, why_silent=_REPLACED, num_steps=80),
+    "killed_controller": Kind(inject=killed_controller, alerts=("restart",), num_steps=80),
+    "controller_crash": Kind(inject=controller_crash, alerts=("restart",), num_steps=80),
     "time_limit": Kind(inject=time_limit, alerts=("restart",), num_steps=100),
     "preemption": Kind(inject=preemption, alerts=("restart",)),
     "requeue": Kind(inject=requeue, alerts=("restart",), is_repeated=True),

@@ -23,6 +23,7 @@ from tokenmill.executors.control.controller import (
     controller_script,
 )
 from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.events import read_events
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.run_state import recipe_status
 
@@ -133,6 +134,7 @@ class TestRealSlurm(Gates):
             assert time.monotonic() < deadline, "no standby took over"
             time.sleep(0.1)
         wait_for(run, "complete")
+        assert any("controller was killed" in event.text for event in read_events(str(run)).values())
 
     def test_a_driver_near_its_limit_hands_over(self, text_folder: Path, tmp_path: Path) -> None:
         run_recipe(make_recipe(text_folder, shards=20, tasks=2), str(tmp_path / "reference"), LocalExecutor())

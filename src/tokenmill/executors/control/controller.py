@@ -23,6 +23,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.config import unknown
+from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
 from tokenmill.executors.backends.slurm.client import cancel_jobs, run_client, submit, warn_once
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
@@ -35,6 +36,7 @@ from tokenmill.executors.backends.slurm.script import (
     setup_lines,
     with_site,
 )
+from tokenmill.executors.events import Event, record_event
 from tokenmill.executors.failures import error_class
 from tokenmill.executors.frozen.snapshot import code_lines, read_frozen, snapshot_path
 from tokenmill.executors.job import Resources
@@ -152,6 +154,7 @@ def with_standby(run_url: str, kind: str, executor: Executor, job_id: str) -> It
     if kind == "process" or not job_id or not isinstance(executor, SlurmExecutor):
         yield
         return
+    _report_replacement(run_url, job_id)
     # A requeued controller finds its standby under the same name.
     token = hashlib.sha256(f"{storage.absolute(run_url)} {job_id}".encode()).hexdigest()[:8]
     standby = replace(_new_controller(run_url, kind, executor), token=token, is_standby=True)
@@ -172,6 +175,15 @@ def with_standby(run_url: str, kind: str, executor: Executor, job_id: str) -> It
         if not is_needed:
             with contextlib.suppress(SubmissionError):  # it then finds nothing to do
                 cancel_jobs([standby.name])
+
+
+def _report_replacement(run_url: str, job_id: str) -> None:
+    """Raise an alert if this controller is a standby or was requeued, since its predecessor has then died."""
+    name = variable("SLURM_JOB_NAME")
+    restart = variable("SLURM_RESTART_COUNT") or "0"
+    if restart != "0" or any(each["name"] == name and each.get("is_standby") for each in _intents(run_url)):
+        text = f"the run's controller was killed or lost its node; SLURM job {job_id} has taken over"
+        record_event(run_url, Event(kind="restart", text=text, key=f"controller {job_id} {restart}"))
 
 
 def _count_recent_standbys(run_url: str) -> int:
