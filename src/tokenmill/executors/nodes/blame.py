@@ -89,7 +89,14 @@ def lift_suspicion(folder: JobFolder, nodes: Collection[str]) -> None:
             _write(folder, replace(verdict, suspects=suspects))
 
 
-def judge_attempt(folder: JobFolder, attempt: str, end: StepEnd, *, on_cluster: bool = True) -> Verdict:
+def judge_attempt(
+    folder: JobFolder,
+    attempt: str,
+    end: StepEnd,
+    *,
+    on_cluster: bool = True,
+    records: Sequence[Mapping[str, Any]] | None = None,
+) -> Verdict:
     """Find the cause of a failed attempt, exclude the nodes at fault, and raise the alerts.
 
     Safe to interrupt and to repeat, since the verdict is written last.
@@ -99,11 +106,12 @@ def judge_attempt(folder: JobFolder, attempt: str, end: StepEnd, *, on_cluster: 
         attempt: its name; none of its ranks may still run.
         end: what the scheduler knows of it.
         on_cluster: False for executors that neither choose their nodes nor wait for a full disk.
+        records: those of its ranks, if the caller has read them; thousands of GPUs wait while they are read.
     """
     history = read_verdicts(folder)
     if known := [verdict for verdict in history if verdict.attempt == attempt]:
         return known[0]
-    records = folder.rank_records(attempt)
+    records = folder.rank_records(attempt) if records is None else records
     cause = find_cause(records, end)
     verdict = Verdict(
         attempt=attempt,

@@ -168,7 +168,7 @@ class _Supervisor:
         attempt = self._watch.last_attempt()
         records = folder.rank_records(attempt) if attempt and not folder.done() else []
         if _has_failed(records):
-            self._judge(attempt, StepEnd(is_interrupted=True))
+            self._judge(attempt, StepEnd(is_interrupted=True), records)
         elif records:
             report_stop(folder, attempt)
 
@@ -252,7 +252,7 @@ class _Supervisor:
         has_stopped = code == worker.EXIT_STOPPED or any(record["outcome"] == "stopped" for record in records)
         if has_stopped and not _has_failed(records) and not end.failed_nodes:
             return self._after_stop()
-        verdict = self._judge(self._attempt, replace(end, is_outage=self._watch.saw_outage))
+        verdict = self._judge(self._attempt, replace(end, is_outage=self._watch.saw_outage), records)
         if (settled := self._settled_code()) is not None:
             return settled
         if verdict.kind == "oom":
@@ -276,10 +276,10 @@ class _Supervisor:
         report_stop(self._folder, self._attempt)
         return worker.EXIT_STOPPED
 
-    def _judge(self, attempt: str, end: StepEnd) -> Verdict:
+    def _judge(self, attempt: str, end: StepEnd, records: Sequence[dict[str, object]]) -> Verdict:
         """Judge a failed attempt, and quarantine the job if that was its last."""
         folder = self._folder
-        verdict = judge_attempt(folder, attempt, end)
+        verdict = judge_attempt(folder, attempt, end, records=records)
         _log.warning("attempt %s ended %s", attempt, verdict.text)
         if reason := folder.quarantine_reason(0):
             folder.quarantine(0, reason)
