@@ -25,12 +25,12 @@ from tokenmill.evaluation.benchmarks_config import (
     job_name,
 )
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
+from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.evaluation.harness.catalog import PREFIX, task_names
 from tokenmill.evaluation.harness.config import HarnessConfig
 from tokenmill.evaluation.harness.jobs import harness_jobs
 from tokenmill.evaluation.harness.prepare import write_requests
 from tokenmill.evaluation.preflight import ModelFacts, facts_of, request_tokens, tokens_needed
-from tokenmill.evaluation.sandbox import SandboxConfig
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.items import whole_file
 from tokenmill.evaluation.tasks.manager import OTHERS, TaskManager

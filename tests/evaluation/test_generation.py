@@ -17,7 +17,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.evaluation import runner
 from tokenmill.evaluation.evaluate_config import EvaluateConfig, GenerativeConfig
 from tokenmill.evaluation.generation import local_generator, score_problems
-from tokenmill.evaluation.sandbox import SandboxConfig
+from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, load_engine

@@ -7,8 +7,7 @@ tasks        benchmark rows and few-shot examples to multiple-choice items and g
 evaluator    the loop over one shard; journal makes it resumable
 backend      the model: a local engine, a gang, or an endpoint (remote)
 scoring      log-likelihoods of choices and texts
-generation   generated answers, graded by answers and math_values; code runs in the sandbox
-             replies and programs find the answer of a chat or thinking model; diagnosis warns of lost ones
+generation   generated answers, which grading/ scores
 results      file formats and aggregation, with metrics and uncertainty; step_results for a training
 preflight    template and context of a model before any job; benchmarks_config for a recipe's benchmarks
 analysis/    entries that compare, rank and publish results

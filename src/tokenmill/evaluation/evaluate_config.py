@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill.errors import ConfigError
-from tokenmill.evaluation.sandbox import SandboxConfig
+from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.evaluation.tasks.core_items import check_core_model
 from tokenmill.evaluation.tasks.suites import PromptingConfig
 from tokenmill.inference.configs import EndpointConfig, EngineConfig

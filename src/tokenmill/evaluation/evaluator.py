@@ -8,14 +8,14 @@ from typing import Any, TypeVar
 
 from tokenmill import __version__, storage
 from tokenmill.errors import ConfigError
-from tokenmill.evaluation.answers import ONLY_REASONING, TIMEOUT, check_judge
 from tokenmill.evaluation.backend import ModelBackend, Question, open_backend
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
+from tokenmill.evaluation.grading.answers import ONLY_REASONING, TIMEOUT, check_judge
+from tokenmill.evaluation.grading.replies import opened_reasoning
+from tokenmill.evaluation.grading.sandbox import Sandbox
 from tokenmill.evaluation.journal import Journal
 from tokenmill.evaluation.metrics import Record
-from tokenmill.evaluation.replies import opened_reasoning
 from tokenmill.evaluation.results import DETAILS_VERSION, duplicate_item_error
-from tokenmill.evaluation.sandbox import Sandbox
 from tokenmill.evaluation.scoring import HeldoutText, question_ids
 from tokenmill.evaluation.tasks.core import CORE_TASKS
 from tokenmill.evaluation.tasks.core_items import check_core_model

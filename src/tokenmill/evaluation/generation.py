@@ -9,12 +9,18 @@ Generation is a function, backed by the local engine (``local_generator``) or by
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from tokenmill.evaluation.answers import judge, sample_metrics
-from tokenmill.evaluation.diagnosis import answer_fields
 from tokenmill.evaluation.evaluate_config import GenerativeConfig
+from tokenmill.evaluation.grading.answers import judge, sample_metrics
+from tokenmill.evaluation.grading.diagnosis import answer_fields
+from tokenmill.evaluation.grading.replies import (
+    ModelResponse,
+    ReplyLimits,
+    cut_reply,
+    opened_reasoning,
+    reply_limits,
+)
+from tokenmill.evaluation.grading.sandbox import Sandbox
 from tokenmill.evaluation.metrics import Record
-from tokenmill.evaluation.replies import ModelResponse, ReplyLimits, cut_reply, opened_reasoning, reply_limits
-from tokenmill.evaluation.sandbox import Sandbox
 from tokenmill.evaluation.scoring import num_shared
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.inference.engine import Engine

@@ -9,8 +9,7 @@ from typing import TypeVar
 from tokenmill.errors import InputError
 from tokenmill.evaluation.evaluate_config import GenerativeConfig
 from tokenmill.evaluation.generation import GenerateFn, group_by_limits
-from tokenmill.evaluation.metrics import Record
-from tokenmill.evaluation.replies import (
+from tokenmill.evaluation.grading.replies import (
     ModelResponse,
     ReplyLimits,
     cut_reply,
@@ -18,6 +17,7 @@ from tokenmill.evaluation.replies import (
     opened_reasoning,
     reply_limits,
 )
+from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.scoring import choice_record
 from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.inference.endpoint import Endpoint, GeneratedText, TextPrompt, TextScoreRequest

@@ -24,8 +24,9 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import FormatError, InputError
-from tokenmill.evaluation import diagnosis, metrics
+from tokenmill.evaluation import metrics
 from tokenmill.evaluation.core_metric import core_groups, report_core
+from tokenmill.evaluation.grading import diagnosis
 from tokenmill.evaluation.metrics import Estimate, Record, choice_scores
 from tokenmill.evaluation.tasks.core import CORE_METRIC, CORE_TASKS
 from tokenmill.executors.job import Piece, Task

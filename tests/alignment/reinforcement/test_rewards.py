@@ -16,7 +16,7 @@ from tokenmill.alignment.reinforcement.rewards import (
     RewardSample,
 )
 from tokenmill.errors import ConfigError, EndpointError, TrainingError
-from tokenmill.evaluation.sandbox import SandboxConfig
+from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.inference.configs import EndpointConfig
 
 
@@ -81,7 +81,9 @@ def test_checkers_read_nested_columns_and_no_reasoning():
 
 
 def test_an_answer_that_keeps_the_checker_busy_has_no_reward(monkeypatch):
-    monkeypatch.setattr("tokenmill.evaluation.answers.compare_values", lambda answer, _: (answer, None))
+    monkeypatch.setattr(
+        "tokenmill.evaluation.grading.answers.compare_values", lambda answer, _: (answer, None)
+    )
     counts = Counter()
     np.testing.assert_equal(CheckerReward().scores([sample("1", answer=1)], counts), [math.nan])
     assert counts == {"checker_timeout": 1}

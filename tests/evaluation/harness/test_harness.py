@@ -19,6 +19,7 @@ from trained import TrainedModel, pieces_of
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis.pairs import compare_pairs, pair
 from tokenmill.evaluation.analysis.tables import table_of
+from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.evaluation.harness import catalog, jobs
 from tokenmill.evaluation.harness.answering import HarnessAnswerer
 from tokenmill.evaluation.harness.config import HarnessConfig
@@ -26,7 +27,6 @@ from tokenmill.evaluation.harness.folder import HarnessItem
 from tokenmill.evaluation.harness.grading import grade, results_of
 from tokenmill.evaluation.harness.prepare import write_requests
 from tokenmill.evaluation.results import read_details
-from tokenmill.evaluation.sandbox import SandboxConfig
 from tokenmill.executors.job import Piece, Task
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import load_engine

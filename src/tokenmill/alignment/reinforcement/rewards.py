@@ -28,8 +28,8 @@ from tokenmill.alignment.session import Session
 from tokenmill.alignment.weights import Role
 from tokenmill.data.filters.custom_code import import_custom
 from tokenmill.errors import ConfigError, InputError, TrainingError
-from tokenmill.evaluation.answers import TIMEOUT, check_judge, judge
-from tokenmill.evaluation.sandbox import Sandbox, SandboxConfig
+from tokenmill.evaluation.grading.answers import TIMEOUT, check_judge, judge
+from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.parallel.collectives import gather_objects

@@ -7,7 +7,7 @@ from html import escape
 from typing import Any, Literal
 
 from tokenmill.evaluation.analysis.signal import LOWER_IS_BETTER
-from tokenmill.evaluation.diagnosis import counts_of
+from tokenmill.evaluation.grading.diagnosis import counts_of
 from tokenmill.evaluation.metrics import Estimate, mean, mean_of
 from tokenmill.html.page import page_section, table
 

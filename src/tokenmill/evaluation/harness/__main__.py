@@ -9,9 +9,9 @@ from typing import Any
 from unittest import mock
 
 from tokenmill.errors import TokenmillError
+from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.evaluation.harness.catalog import lm_eval
 from tokenmill.evaluation.harness.execution import confine, sandboxed_code_eval
-from tokenmill.evaluation.sandbox import SandboxConfig
 
 __all__ = ["main"]
 

@@ -13,12 +13,14 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import FormatError
-from tokenmill.evaluation.answers import PYTHON
 from tokenmill.evaluation.backend import ModelBackend, open_backend
-from tokenmill.evaluation.diagnosis import answer_fields
 from tokenmill.evaluation.evaluate_config import EvaluateConfig, GenerativeConfig
 from tokenmill.evaluation.evaluator import evaluate_resumably, make_header, make_task_manager, update_counters
 from tokenmill.evaluation.generation import local_generator
+from tokenmill.evaluation.grading.answers import PYTHON
+from tokenmill.evaluation.grading.diagnosis import answer_fields
+from tokenmill.evaluation.grading.programs import chat_program
+from tokenmill.evaluation.grading.replies import ModelResponse, answer_of
 from tokenmill.evaluation.harness.catalog import lm_eval
 from tokenmill.evaluation.harness.folder import (
     GENERATE,
@@ -29,8 +31,6 @@ from tokenmill.evaluation.harness.folder import (
     split_conversations,
 )
 from tokenmill.evaluation.metrics import Record
-from tokenmill.evaluation.programs import chat_program
-from tokenmill.evaluation.replies import ModelResponse, answer_of
 from tokenmill.evaluation.scoring import encode_choices, windows
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.executors.job import Task

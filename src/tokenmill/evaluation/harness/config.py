@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from tokenmill.errors import ConfigError
-from tokenmill.evaluation.sandbox import SandboxConfig
+from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.inference.generation.sampling import SamplingConfig
 
 __all__ = ["HarnessConfig"]

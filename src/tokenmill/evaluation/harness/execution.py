@@ -17,8 +17,8 @@ from typing import Any
 import numpy as np
 
 from tokenmill.errors import ConfigError
-from tokenmill.evaluation.answers import pass_at_k
-from tokenmill.evaluation.sandbox import Sandbox, SandboxConfig
+from tokenmill.evaluation.grading.answers import pass_at_k
+from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig
 
 __all__ = ["confine", "sandboxed_code_eval"]
 

@@ -11,15 +11,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from tokenmill.evaluation import diagnosis, metrics, uncertainty
+from tokenmill.evaluation import metrics, uncertainty
 from tokenmill.evaluation.analysis.history import metric_name
-from tokenmill.evaluation.answers import pass_at_k
+from tokenmill.evaluation.grading import diagnosis
+from tokenmill.evaluation.grading.answers import pass_at_k
+from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.evaluation.harness.folder import GENERATE, LOGLIKELIHOOD, HarnessItem
 from tokenmill.evaluation.harness.stored import restore_group
 from tokenmill.evaluation.harness.verdicts import Verdicts, score_answers
 from tokenmill.evaluation.metrics import Estimate, Record
 from tokenmill.evaluation.results import summarise
-from tokenmill.evaluation.sandbox import SandboxConfig
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 
 __all__ = ["GradedTask", "grade", "result_name", "results_of"]

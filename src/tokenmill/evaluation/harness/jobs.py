@@ -14,6 +14,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import IdentityError, InputError
+from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.evaluation.harness import folder
 from tokenmill.evaluation.harness.catalog import harness_version
 from tokenmill.evaluation.harness.config import HarnessConfig
@@ -21,7 +22,6 @@ from tokenmill.evaluation.harness.folder import HarnessItem, lines_of, read_mani
 from tokenmill.evaluation.harness.grading import GradedTask, grade, results_of
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import read_details, report
-from tokenmill.evaluation.sandbox import SandboxConfig
 from tokenmill.executors.estimate import checker
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports

@@ -21,6 +21,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError, MissingExtraError
+from tokenmill.evaluation.grading.sandbox import Sandbox
 from tokenmill.evaluation.harness import folder
 from tokenmill.evaluation.harness.catalog import (
     PREFIX,
@@ -35,7 +36,6 @@ from tokenmill.evaluation.harness.execution import confine, sandboxed_code_eval
 from tokenmill.evaluation.harness.folder import GENERATE, HarnessItem
 from tokenmill.evaluation.harness.stored import files_of, store_group, store_task
 from tokenmill.evaluation.harness.verdicts import bare_model, score_answers
-from tokenmill.evaluation.sandbox import Sandbox
 from tokenmill.tokens.special import TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.evaluation.harness.catalog import lm_eval
 from tokenmill.evaluation.harness.execution import confine, sandboxed_code_eval
 from tokenmill.evaluation.harness.folder import (
@@ -16,7 +17,6 @@ from tokenmill.evaluation.harness.folder import (
     conversation_text,
 )
 from tokenmill.evaluation.harness.stored import restore_task
-from tokenmill.evaluation.sandbox import SandboxConfig
 
 __all__ = ["Verdicts", "bare_model", "score_answers"]
 

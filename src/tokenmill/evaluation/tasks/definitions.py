@@ -79,7 +79,7 @@ class GenerativeDefinition(TaskDefinition):
     solution: str = ""
     """Template of what follows the query in an example; empty: a space and the first right answer."""
     judge: str = "exact"
-    """Name of a judge in ``evaluation.answers``."""
+    """Name of a judge in ``evaluation.grading.answers``."""
     stops: tuple[str, ...] = ()
     """Stop sequences."""
     max_new_tokens: int = 256

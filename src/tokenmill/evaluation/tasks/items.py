@@ -83,7 +83,7 @@ class Problem:
     answers: tuple[str, ...]
     """Right answers, at least one; for programs the test that must pass."""
     judge: str
-    """Name of a judge in ``evaluation.answers``."""
+    """Name of a judge in ``evaluation.grading.answers``."""
     stops: tuple[str, ...] = ()
     """Stop sequences; not part of the answer."""
     max_new_tokens: int = 256

@@ -76,7 +76,7 @@ class GenerativeQuestion:
     answers: tuple[str, ...]
     """Right answers; for programs the test that must pass."""
     judge: str
-    """Name of a judge in ``evaluation.answers``."""
+    """Name of a judge in ``evaluation.grading.answers``."""
     stops: tuple[str, ...] = ()
     """Stop sequences."""
     max_new_tokens: int = 256

@@ -24,9 +24,9 @@ from fractions import Fraction
 from types import MappingProxyType
 
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.evaluation.math_values import check_installed, compare_values
-from tokenmill.evaluation.programs import chat_program
-from tokenmill.evaluation.sandbox import ProgramResult, Sandbox, SandboxConfig
+from tokenmill.evaluation.grading.math_values import check_installed, compare_values
+from tokenmill.evaluation.grading.programs import chat_program
+from tokenmill.evaluation.grading.sandbox import ProgramResult, Sandbox, SandboxConfig
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.tokens.chat.parsing import final_answer
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.evaluation.answers import (
+from tokenmill.evaluation.grading.answers import (
     JUDGES,
     GradedAnswer,
     check_judge,
@@ -19,7 +19,7 @@ from tokenmill.evaluation.answers import (
     pass_at_k,
     sample_metrics,
 )
-from tokenmill.evaluation.sandbox import Sandbox, SandboxConfig
+from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig
 from tokenmill.evaluation.tasks.items import Problem
 
 
@@ -217,7 +217,7 @@ def test_equal_values_vote_together() -> None:
 
 def test_an_answer_that_keeps_the_checker_busy(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr("tokenmill.evaluation.math_values.MAX_CPU_SECONDS", 0.2)
+        patch.setattr("tokenmill.evaluation.grading.math_values.MAX_CPU_SECONDS", 0.2)
         busy = JUDGES["boxed"](r"\boxed{9^{9^{9^{9}}}}", ["1"])
     assert (busy.right, busy.remark) == (False, "checker_timeout")
     assert JUDGES["boxed"](r"\boxed{9^0}", ["1"]).right

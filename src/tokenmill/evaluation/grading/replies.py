@@ -11,7 +11,7 @@ A task's stop strings and token limit are made for a base model's answer. They d
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from tokenmill.evaluation.answers import PYTHON
+from tokenmill.evaluation.grading.answers import PYTHON
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.tokens.chat.formats import REASONING_MARKS
 from tokenmill.tokens.chat.parsing import final_answer

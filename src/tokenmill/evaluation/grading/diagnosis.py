@@ -10,9 +10,9 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from tokenmill.evaluation.answers import PYTHON
+from tokenmill.evaluation.grading.answers import PYTHON
+from tokenmill.evaluation.grading.replies import ModelResponse, has_reasoning
 from tokenmill.evaluation.metrics import Record
-from tokenmill.evaluation.replies import ModelResponse, has_reasoning
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.tokens.chat.parsing import final_answer
 

@@ -12,15 +12,15 @@ import tokenizers
 from served import Handler, Server, serving
 
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.evaluation.diagnosis import counts_of, warnings_of
 from tokenmill.evaluation.evaluate_config import EvaluateConfig, GenerativeConfig
 from tokenmill.evaluation.evaluator import check_questions
 from tokenmill.evaluation.generation import GenerateFn, local_generator, score_problems
-from tokenmill.evaluation.programs import chat_program
+from tokenmill.evaluation.grading.diagnosis import counts_of, warnings_of
+from tokenmill.evaluation.grading.programs import chat_program
+from tokenmill.evaluation.grading.replies import answer_of
+from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.evaluation.remote import remote_generator
-from tokenmill.evaluation.replies import answer_of
 from tokenmill.evaluation.results import summarise
-from tokenmill.evaluation.sandbox import SandboxConfig
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.items import Problem, item_of
 from tokenmill.inference.configs import EndpointConfig

@@ -19,7 +19,7 @@ import pytest
 
 import tokenmill
 from tokenmill.errors import ConfigError
-from tokenmill.evaluation.sandbox import Isolation, Sandbox, SandboxConfig
+from tokenmill.evaluation.grading.sandbox import Isolation, Sandbox, SandboxConfig
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="programs run on Linux only")
 MakeSandbox = Callable[..., Sandbox]
@@ -193,7 +193,7 @@ def test_a_program_ends_with_the_process_that_asked_for_it(
 import sys, tempfile
 tempfile.tempdir = {str(tmp_path)!r}  # a process that is killed leaves its folder
 sys.path.insert(0, {str(Path(tokenmill.__file__).parents[1])!r})
-from tokenmill.evaluation.sandbox import Sandbox, SandboxConfig
+from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig
 config = SandboxConfig(
     allow=True, isolation={isolation!r}, wall_seconds=120, environment={{"MARK": {mark!r}}}
 )

@@ -1,0 +1,10 @@
+"""Grading of the answers that a model generates.
+
+replies, programs   find the answer, or the code, in the reply of a chat or thinking model
+answers             compares an answer with the references
+math_values         compares mathematical expressions, in the process ``math_worker``
+sandbox             runs generated programs, under the process ``sandbox_supervisor``
+diagnosis           warns of answers that were cut off or not found
+"""
+
+__all__: list[str] = []
