@@ -19,14 +19,14 @@ inputs:
 
 jobs:
   topics:
-    entry: tokenmill.data.topic_jobs.run_topics
+    entry: tokenmill.data.selection.topic_jobs.run_topics
     inputs: {documents: seeds}
     config:
       num_documents: 5000
       shape: {num_topics: 24, num_terms: 1024}
     sharding: {mode: whole}
   prompts:
-    entry: tokenmill.data.prompts.run_prompts
+    entry: tokenmill.data.selection.prompts.run_prompts
     inputs: {documents: seeds, topics: topics.topics}
     config: {prompts_per_seed: 3, extract_characters: 1200}
     sharding: {over: documents}

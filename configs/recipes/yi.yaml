@@ -123,14 +123,14 @@ jobs:
 
   # Clusters by words; drops clusters whose label indicates advertising.
   topics:
-    entry: tokenmill.data.topic_jobs.run_topics
+    entry: tokenmill.data.selection.topic_jobs.run_topics
     inputs: {documents: exact.documents}
     config:
       shape: {num_topics: 24}
       mean_keys: [language_score]
     sharding: {mode: whole}
   documents:
-    entry: tokenmill.data.topic_jobs.run_filter
+    entry: tokenmill.data.selection.topic_jobs.run_filter
     inputs: {documents: exact.documents, topics: topics.topics}
     config: {left_out_words: [casino, viagra, coupon, jackpot, escort]}
     sharding: {over: documents}

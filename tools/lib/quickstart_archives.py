@@ -9,7 +9,7 @@ from pathlib import Path
 
 from lib.quickstart_progress import Stage
 
-from tokenmill.data.package_index import FIX, Archive, download, obtain_archive
+from tokenmill.data.trained.package_index import FIX, Archive, download, obtain_archive
 from tokenmill.errors import InputError, StorageError
 
 __all__ = ["Archive", "check_space", "obtain"]

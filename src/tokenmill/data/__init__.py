@@ -9,12 +9,12 @@ Jobs exchange files in the documents format (``document``).
     pipeline                 passes documents through blocks, from ``readers`` to ``writers``
     formats/                 parsers: web archives, JSON lines, Parquet, CSV, text
     extract, extraction/     main text of HTML pages
-    words/                   word splitting and normalisation
+    text/, words/            lines and characters; word splitting and normalisation
     filters/                 blocks that drop or edit documents
     trained/                 models behind trained filters, and the jobs that train them
     dedup/, decontaminate    removal of duplicates and of benchmark items
     stats/, inspect/         corpus statistics, search and HTML views
-    topics, prompts          topic clusters; prompts for synthetic text
+    selection/               quality buckets, upsampling, topic clusters, prompts for synthetic text
     tokenize, text_index     token shards, or an index for tokenizing on the fly
     fetch                    copies of remote input, for nodes without internet
     dataset_folder           export for Hugging Face's ``datasets``

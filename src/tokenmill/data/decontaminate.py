@@ -34,7 +34,7 @@ import orjson
 from tokenmill import storage
 from tokenmill.data.document import ByteSink, Document
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.mapped import BinaryFormat, map_format
+from tokenmill.data.text.mapped import BinaryFormat, map_format
 from tokenmill.data.words import Hashes, words_of
 from tokenmill.data.words.chunks import Offsets, chunk_layout, letters_of, ngram_hashes
 from tokenmill.errors import ConfigError, FormatError, InputError

@@ -24,7 +24,7 @@ import numpy.typing as npt
 from tokenmill import storage
 from tokenmill.data.document import ByteSink
 from tokenmill.data.formats.lines import text_lines
-from tokenmill.data.mapped import BinaryFormat, map_format
+from tokenmill.data.text.mapped import BinaryFormat, map_format
 from tokenmill.errors import FormatError, InputError
 
 _HEADER = struct.Struct("<8sIIQ")

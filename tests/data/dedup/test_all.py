@@ -14,8 +14,8 @@ from tokenmill.data.dedup.clusters import ClustersConfig, run_clusters
 from tokenmill.data.dedup.drop import DuplicateFilterConfig, run_filter
 from tokenmill.data.dedup.exact import ExactConfig, run_hashes
 from tokenmill.data.dedup.order import PriorityConfig
-from tokenmill.data.plain import plain
 from tokenmill.data.readers import read_documents
+from tokenmill.data.text.plain import plain
 from tokenmill.executors.job import Piece, Task
 
 Step = tuple[Callable[[Any, Task], None], Any, str]

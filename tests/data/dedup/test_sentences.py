@@ -21,8 +21,8 @@ from tokenmill.data.dedup.sentences import (
     run_spans,
 )
 from tokenmill.data.document import Document
-from tokenmill.data.plain import plain
 from tokenmill.data.readers import read_documents
+from tokenmill.data.text.plain import plain
 from tokenmill.data.words import languages, lexicon, normalise, split_words, words_of
 from tokenmill.data.words.rules import SENTENCE_ENDS
 from tokenmill.errors import ConfigError

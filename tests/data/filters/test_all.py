@@ -19,7 +19,7 @@ from tokenmill.data.decontaminate import IndexedItem, write_index
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block
 from tokenmill.data.pipeline import BLOCKS, BlockConfig
-from tokenmill.data.plain import plain
+from tokenmill.data.text.plain import plain
 from tokenmill.data.trained.fasttext_training import FastTextWeights, ModelShape
 from tokenmill.data.words import lexicon, words_of
 from tokenmill.data.words.chunks import ngram_hashes

@@ -44,10 +44,10 @@ from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.compared import compared_words
 from tokenmill.data.document import ByteSink, Document
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.mapped import BinaryFormat, map_file, map_format
 from tokenmill.data.pipeline import pieces_of, run_blocks
-from tokenmill.data.plain import join_lines, lines_of, plain_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.text.mapped import BinaryFormat, map_file, map_format
+from tokenmill.data.text.plain import join_lines, lines_of, plain_of
 from tokenmill.data.words.chunks import letters_of, ngram_hashes
 from tokenmill.data.words.hashes import Hashes
 from tokenmill.data.writers import WriterConfig

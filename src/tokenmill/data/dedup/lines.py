@@ -34,8 +34,8 @@ from tokenmill.data.dedup.tables import (
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.pipeline import pieces_of, run_blocks
-from tokenmill.data.plain import join_lines, lines_of, plain_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.text.plain import join_lines, lines_of, plain_of
 from tokenmill.data.words import normalise
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError

@@ -25,8 +25,8 @@ from tokenmill.data.dedup.tables import Rows, comparison_flags, rows_of_files, r
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.pipeline import excerpt, pieces_of, run_blocks
-from tokenmill.data.plain import plain_of, source_pieces
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.text.plain import plain_of, source_pieces
 from tokenmill.data.words import Hashes
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, FormatError

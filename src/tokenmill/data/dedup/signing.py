@@ -8,8 +8,8 @@ import numpy as np
 from tokenmill.data.dedup.order import PriorityConfig, SortKeys, content_hash, runs_of
 from tokenmill.data.dedup.signatures import Band, Rows, Signatures
 from tokenmill.data.document import Document
-from tokenmill.data.plain import plain_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.text.plain import plain_of
 from tokenmill.executors.job import Piece, Task
 
 _FIRST_ROWS = 1024

@@ -31,7 +31,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.data.document import ByteSink
-from tokenmill.data.mapped import BinaryFormat, map_format
+from tokenmill.data.text.mapped import BinaryFormat, map_format
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.native import compiled, optional
 

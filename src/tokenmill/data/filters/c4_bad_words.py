@@ -16,7 +16,7 @@ from typing import Literal
 from tokenmill import storage
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.plain import plain_of
+from tokenmill.data.text.plain import plain_of
 from tokenmill.data.words.languages import DEFAULT, check_code
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.values import Place

@@ -9,7 +9,7 @@ from typing import Literal
 
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.plain import plain_of
+from tokenmill.data.text.plain import plain_of
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -17,7 +17,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.code_languages import language_of
 from tokenmill.data.filters.code_origin import path_of
-from tokenmill.data.plain import plain_of
+from tokenmill.data.text.plain import plain_of
 
 _LONG_LINES = frozenset(("HTML", "JSON", "Markdown", "Roff", "Roff Manpage", "SMT", "TeX", "Text", "XML"))
 _DATA = frozenset(("Text", "JSON", "YAML", "Web Ontology Language", "Graphviz (DOT)"))

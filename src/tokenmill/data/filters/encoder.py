@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block
-from tokenmill.data.plain import plain_of
+from tokenmill.data.text.plain import plain_of
 from tokenmill.data.trained.encoder_files import folder_of, load_encoder, urls_of
 from tokenmill.data.trained.model_languages import LanguageCheck, languages_of_card
 from tokenmill.data.words.languages import check_code

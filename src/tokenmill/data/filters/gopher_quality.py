@@ -11,7 +11,7 @@ import numpy as np
 
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.lines import blank_at, break_width
+from tokenmill.data.text.lines import blank_at, break_width
 from tokenmill.data.words import Words, word_hash, words_of
 from tokenmill.data.words.hashes import BLANKS, Bytes
 from tokenmill.data.words.languages import check_code

@@ -14,7 +14,7 @@ from typing import Any, Literal
 from tokenmill import storage
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.plain import plain_of
+from tokenmill.data.text.plain import plain_of
 from tokenmill.data.trained.fasttext_model import local_file
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.native import optional

@@ -13,7 +13,7 @@ from typing import Literal
 
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.plain import join_lines, lines_of, plain_of
+from tokenmill.data.text.plain import join_lines, lines_of, plain_of
 from tokenmill.errors import ConfigError
 from tokenmill.values import added
 

@@ -13,7 +13,7 @@ from typing import Literal
 
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.plain import join_lines, lines_of, plain_of
+from tokenmill.data.text.plain import join_lines, lines_of, plain_of
 
 _COUNTER = re.compile(
     r"(?i)[\d.,]+[km]?\s+(?:likes?|shares?|comments?|retweets?|reposts?|quotes?|bookmarks?|upvotes?|downvotes?"

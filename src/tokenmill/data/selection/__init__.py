@@ -1,4 +1,4 @@
-"""Data selection: quality buckets by percentile, and upsampling.
+"""Data selection: quality buckets by percentile, upsampling, topics and synthetic text.
 
     copies      ids of copies, and the base of blocks that repeat documents
     upsample    the block that repeats documents by a number in their metadata
@@ -6,6 +6,8 @@
     budget      copies per bucket for a budget of tokens
     buckets     the jobs that assign buckets and repeat by bucket
     rephrase    prompts that rewrite documents by bucket, and the cleaning of the answers
+    topics      clusters of documents by topic; ``topic_jobs`` has their jobs
+    prompts     prompts for synthetic text
 
 >>> from tokenmill.data.selection.copies import copy_id, original_id
 >>> original_id(copy_id("page", "2"))

@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.data.document import Document
-from tokenmill.data.plain import plain_of
+from tokenmill.data.text.plain import plain_of
 from tokenmill.data.words import ALPHABETIC, SYMBOL, sentences_per_line, words_of
 from tokenmill.native import compiled
 

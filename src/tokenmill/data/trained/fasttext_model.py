@@ -22,7 +22,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill import storage
-from tokenmill.data.mapped import map_file
+from tokenmill.data.text.mapped import map_file
 from tokenmill.data.trained import fasttext_kernel as kernel
 from tokenmill.data.trained import fasttext_output as output
 from tokenmill.errors import ConfigError, InputError

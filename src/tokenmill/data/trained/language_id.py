@@ -11,7 +11,7 @@ import zipfile
 from pathlib import Path
 
 from tokenmill import storage
-from tokenmill.data.package_index import Archive, obtain_archive
+from tokenmill.data.trained.package_index import Archive, obtain_archive
 from tokenmill.errors import InputError, StorageError
 from tokenmill.executors.worker import variable
 

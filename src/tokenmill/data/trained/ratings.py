@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from tokenmill import storage
 from tokenmill.data.filters.sample import draw
 from tokenmill.data.pipeline import excerpt, pieces_of
-from tokenmill.data.prompts import cut
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.selection.prompts import cut
 from tokenmill.data.writers import PortWriter
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task

@@ -25,8 +25,8 @@ from tokenmill.data.filters.base import Block, Filter
 from tokenmill.data.filters.encoder import EncoderClassifier, EncoderConfig
 from tokenmill.data.filters.sample import draw
 from tokenmill.data.pipeline import pieces_of, run_blocks
-from tokenmill.data.plain import plain_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.text.plain import plain_of
 from tokenmill.data.trained import encoder_files, train_classifier
 from tokenmill.data.trained.agreement import report_agreement
 from tokenmill.data.trained.fasttext_model import FastTextModel, load_text_model

@@ -24,7 +24,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.data.document import Document
-from tokenmill.data.plain import bytes_of, plain_of
+from tokenmill.data.text.plain import bytes_of, plain_of
 from tokenmill.data.words import languages
 from tokenmill.data.words.characters import (
     ALPHABETIC,

@@ -17,7 +17,7 @@ from tokenmill.data.filters.base import Block
 from tokenmill.data.inspect.atlas import sample
 from tokenmill.data.pipeline import pieces_of, run_blocks
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
-from tokenmill.data.topics import Topics, TopicsShape, find_topics
+from tokenmill.data.selection.topics import Topics, TopicsShape, find_topics
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task

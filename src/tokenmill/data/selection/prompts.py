@@ -21,8 +21,8 @@ from hashlib import blake2b
 from tokenmill.data.document import Document, batched
 from tokenmill.data.pipeline import excerpt, pieces_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
-from tokenmill.data.topic_jobs import topics_of
-from tokenmill.data.topics import Topics
+from tokenmill.data.selection.topic_jobs import topics_of
+from tokenmill.data.selection.topics import Topics
 from tokenmill.data.writers import PortWriter
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task

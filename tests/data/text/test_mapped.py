@@ -4,7 +4,7 @@ import fsspec
 import numpy as np
 import pytest
 
-from tokenmill.data.mapped import map_file
+from tokenmill.data.text.mapped import map_file
 from tokenmill.errors import InputError
 
 

@@ -5,10 +5,17 @@ import pytest
 
 from tokenmill.config import build
 from tokenmill.data.document import Document, DocumentWriter
-from tokenmill.data.prompts import Audience, PromptFormat, PromptsConfig, cut, prompts_of, run_prompts
 from tokenmill.data.readers import read_documents
-from tokenmill.data.topic_jobs import TopicsConfig, run_topics
-from tokenmill.data.topics import TopicsShape
+from tokenmill.data.selection.prompts import (
+    Audience,
+    PromptFormat,
+    PromptsConfig,
+    cut,
+    prompts_of,
+    run_prompts,
+)
+from tokenmill.data.selection.topic_jobs import TopicsConfig, run_topics
+from tokenmill.data.selection.topics import TopicsShape
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Piece, Task
 

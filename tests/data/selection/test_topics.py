@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from tokenmill.data.document import Document
-from tokenmill.data.topics import Topics, TopicsShape, find_topics
+from tokenmill.data.selection.topics import Topics, TopicsShape, find_topics
 from tokenmill.errors import FormatError, InputError
 
 THEMES = {

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from tokenmill.data.document import Document
-from tokenmill.data.plain import bytes_of, join_lines, lines_of, plain, plain_of, source_pieces
+from tokenmill.data.text.plain import bytes_of, join_lines, lines_of, plain, plain_of, source_pieces
 
 PARTS = [
     "a",

@@ -5,8 +5,8 @@ import pytest
 
 from tokenmill.data.document import Document, DocumentWriter
 from tokenmill.data.readers import read_documents
-from tokenmill.data.topic_jobs import TopicFilterConfig, TopicsConfig, run_filter, run_topics
-from tokenmill.data.topics import TopicsShape
+from tokenmill.data.selection.topic_jobs import TopicFilterConfig, TopicsConfig, run_filter, run_topics
+from tokenmill.data.selection.topics import TopicsShape
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Piece, Task
 

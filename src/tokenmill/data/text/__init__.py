@@ -1,0 +1,8 @@
+"""Operations on the characters and lines of a text, which extraction, filters and deduplication share.
+
+lines    finds and measures the lines of UTF-8 text
+plain    normalizes text
+mapped   maps files into memory
+"""
+
+__all__: list[str] = []
