@@ -24,14 +24,14 @@ from tokenmill.config import Place
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.benchmarks_config import BenchmarksConfig
 from tokenmill.executors.backends.slurm.site import Site
-from tokenmill.executors.budget import BudgetSplit
 from tokenmill.executors.inputs.finder import InputFinder, check_files, input_url, is_bare_name
 from tokenmill.executors.inputs.task_limit import with_task_limits
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.named_files import find, is_path, named_files
+from tokenmill.executors.planning.budget import BudgetSplit
+from tokenmill.executors.planning.sizes import leave_open
+from tokenmill.executors.planning.workload import workload_of
 from tokenmill.executors.ports import Ports, check_port, ports_of
-from tokenmill.executors.sizes import leave_open
-from tokenmill.executors.workload import workload_of
 from tokenmill.external_models import with_encoders, with_hub_names, with_import_memory, with_imports
 from tokenmill.tokens import given
 

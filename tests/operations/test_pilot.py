@@ -15,8 +15,8 @@ from tokenmill import recipes
 from tokenmill.cli import app
 from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.graph import lay_out
+from tokenmill.executors.planning.workload import Workload
 from tokenmill.executors.run_state import folders_of
-from tokenmill.executors.workload import Workload
 from tokenmill.operations.pilot import Measurement, _line, pilot_recipe
 from tokenmill.operations.prediction import _duplicates, predict
 

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from tokenmill import recipes
 from tokenmill.cli import app
 from tokenmill.cli.estimates import estimate_jobs
-from tokenmill.executors.estimate import estimator_of
+from tokenmill.executors.planning.estimate import estimator_of
 from tokenmill.training.trainer import run
 
 ROOT = Path(__file__).parents[2]

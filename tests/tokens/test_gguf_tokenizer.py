@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tokenmill.errors import FormatError
-from tokenmill.executors.estimate import InputOrigin
+from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.tokens.files import load_gguf_tokenizer
 from tokenmill.tokens.gguf_rules import RULES
 from tokenmill.tokens.gguf_tokenizer import tokenizer_files, tokenizer_json

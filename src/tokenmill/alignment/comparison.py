@@ -32,8 +32,8 @@ from tokenmill.alignment.session import Session, open_session
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import InputError
 from tokenmill.evaluation.uncertainty import t_critical_value
-from tokenmill.executors.estimate import estimator
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.estimate import estimator
 from tokenmill.executors.ports import ports
 from tokenmill.values import added
 

@@ -20,8 +20,8 @@ from tokenmill.data.readers import ReaderConfig, account_of, read_documents, rep
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import Workload, workload
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.special import TEMPLATE_NAME, TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer

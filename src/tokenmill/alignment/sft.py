@@ -12,8 +12,8 @@ from tokenmill.alignment.model import ExampleModel, Loss
 from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
-from tokenmill.executors.estimate import estimator
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.estimate import estimator
 from tokenmill.executors.ports import ports
 
 

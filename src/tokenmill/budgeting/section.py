@@ -14,13 +14,13 @@ from tokenmill.budgeting.text import Reading, TextAmount, amount_of, reading_of,
 from tokenmill.config import Place
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.tasks.suites import SUITES
-from tokenmill.executors.budget import BudgetSplit, BudgetStage
 from tokenmill.executors.graph import source_of
 from tokenmill.executors.inputs.finder import InputFinder
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.ledger import input_files
 from tokenmill.executors.plan import InputFile
-from tokenmill.executors.workload import workload_of
+from tokenmill.executors.planning.budget import BudgetSplit, BudgetStage
+from tokenmill.executors.planning.workload import workload_of
 from tokenmill.external_models import Inputs, Jobs
 from tokenmill.html import units
 

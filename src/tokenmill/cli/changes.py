@@ -6,9 +6,9 @@ from typing import Any
 
 from tokenmill import config, storage
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.executors.estimate import continuation_of
 from tokenmill.executors.graph import Node, lay_out
 from tokenmill.executors.job import Recipe
+from tokenmill.executors.planning.estimate import continuation_of
 from tokenmill.executors.run_state import read_run
 
 _MAX_SHOWN = 3

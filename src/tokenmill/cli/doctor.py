@@ -28,11 +28,11 @@ from tokenmill.errors import JobError, SubmissionError
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.estimate import Hardware
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor, launches_of
 from tokenmill.executors.named_files import load_hardware
+from tokenmill.executors.planning.estimate import Hardware
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.html import units
 from tokenmill.operations.progress import progress

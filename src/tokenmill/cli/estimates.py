@@ -11,7 +11,11 @@ import typer
 
 from tokenmill import config, recipes, storage
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.estimate import (
+from tokenmill.executors.graph import Node, lay_out, source_of
+from tokenmill.executors.job import Job, Recipe, Resources
+from tokenmill.executors.ledger import input_files
+from tokenmill.executors.named_files import load_hardware
+from tokenmill.executors.planning.estimate import (
     EstimateRequest,
     Hardware,
     InputOrigin,
@@ -21,10 +25,6 @@ from tokenmill.executors.estimate import (
     is_before_queue,
     problem_text,
 )
-from tokenmill.executors.graph import Node, lay_out, source_of
-from tokenmill.executors.job import Job, Recipe, Resources
-from tokenmill.executors.ledger import input_files
-from tokenmill.executors.named_files import load_hardware
 from tokenmill.executors.sources import Source
 from tokenmill.operations.tables import print_table
 

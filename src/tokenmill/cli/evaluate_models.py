@@ -20,7 +20,7 @@ from tokenmill.evaluation.benchmarks_config import COMMAND, RANKING_JOB, job_nam
 from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES
 from tokenmill.executors.backends.gpus import visible_gpus
 from tokenmill.executors.inputs.model_names import downloaded, path_or_hub
-from tokenmill.executors.other_runs import results_of
+from tokenmill.executors.inputs.other_runs import results_of
 from tokenmill.executors.run_state import folders_of
 from tokenmill.external_models import is_external
 from tokenmill.operations.tables import print_table, print_wrapped

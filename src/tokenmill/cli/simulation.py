@@ -9,7 +9,7 @@ import typer
 
 from tokenmill import config, recipes, storage
 from tokenmill.cli.command import Output
-from tokenmill.executors.control.forecast import JobSize
+from tokenmill.executors.planning.forecast import JobSize
 from tokenmill.simulation.compare import simulate_variants
 from tokenmill.simulation.expected import expected_sizes, with_sizes
 from tokenmill.simulation.measured import with_measured

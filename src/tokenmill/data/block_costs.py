@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from tokenmill.data.extract import ExtractConfig
 from tokenmill.data.writers import WriterConfig
-from tokenmill.executors.workload import Workload
+from tokenmill.executors.planning.workload import Workload
 
 __all__ = ["pipeline_workload"]
 

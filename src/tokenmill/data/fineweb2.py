@@ -22,8 +22,8 @@ from tokenmill.data.words import languages
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError, MissingExtraError
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import workload
 from tokenmill.native import optional
 from tokenmill.values import Place, unknown
 

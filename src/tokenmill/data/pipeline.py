@@ -50,8 +50,8 @@ from tokenmill.data.trained.encoder_files import PACKAGES
 from tokenmill.data.writers import PortWriter, WriterConfig
 from tokenmill.errors import ConfigError, InputError, TokenmillError
 from tokenmill.executors.job import Piece, Task
+from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import workload
 
 BlockConfig = (
     UrlConfig

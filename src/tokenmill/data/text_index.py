@@ -39,8 +39,8 @@ from tokenmill.data.tokenize import (
 )
 from tokenmill.errors import FormatError, InputError, VersionError
 from tokenmill.executors.job import Piece, Task
+from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import Workload, workload
 from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.tokenizer import Tokenizer
 

@@ -25,11 +25,11 @@ from tokenmill.data.readers import Account, ReaderConfig, account_of, read_docum
 from tokenmill.data.selection.copies import original_id
 from tokenmill.data.tokenizer_report import add_to_report
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.executors.estimate import EstimateRequest, Findings, checker
 from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.executors.plan import SPLITTABLE
+from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker
+from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import Workload, workload
 from tokenmill.tokens import files
 from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.origins import tokenizer_at

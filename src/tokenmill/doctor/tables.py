@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from tokenmill.doctor.diagnosis import Diagnosis
 from tokenmill.doctor.evidence import Evidence
 from tokenmill.doctor.findings import deviations, link_bandwidths
-from tokenmill.executors.estimate import EstimateTable
+from tokenmill.executors.planning.estimate import EstimateTable
 from tokenmill.html import units
 
 __all__ = ["kernel_table", "main_tables"]

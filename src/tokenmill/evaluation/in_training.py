@@ -23,8 +23,8 @@ from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.evaluator import check_questions, make_header, make_task_manager, read_items
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.step_results import StepResults, scores_of
-from tokenmill.executors.estimate import checker, continues, estimator
 from tokenmill.executors.job import Task, TaskStopped
+from tokenmill.executors.planning.estimate import checker, continues, estimator
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.inference.engine import Engine, check_engine
 from tokenmill.models.dtypes import dtype_name

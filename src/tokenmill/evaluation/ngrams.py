@@ -19,8 +19,8 @@ from numpy.typing import NDArray
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import Workload, workload
 from tokenmill.tokens.shards import TokenShard, check_tokenizer, open_shards
 
 __all__ = ["NgramConfig", "ngram_losses", "run"]

@@ -20,10 +20,10 @@ from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.items import PREPARED
 from tokenmill.evaluation.tasks.manager import OTHERS
 from tokenmill.evaluation.tasks.suites import SUITES
-from tokenmill.executors.estimate import checker
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.estimate import checker
+from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import Workload, workload
 from tokenmill.models.origins import check_model_inputs
 from tokenmill.values import nearest
 

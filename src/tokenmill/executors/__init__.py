@@ -4,7 +4,7 @@ A recipe passes these steps::
 
     graph       gives every job its identity and folder
     plan        cuts a job's inputs into shards
-    sizes       chooses the size of shards, time and memory, where the recipe names none
+    planning/   chooses the size of shards, time and memory, where the recipe names none
     control/    the driver polls the jobs and launches those that can run; the dry run
     launch      the interface of backends/: local, processes, mpi, torchrun, slurm
     worker      one task; works through shards (array) or as one rank (gangs/)
@@ -12,9 +12,9 @@ A recipe passes these steps::
 
 The other modules, by subject::
 
-    entries     job, ports, workload, estimate, secrets
+    entries     job, ports, secrets
     run folder  ledger, commits, run_state, latest, quota/
-    inputs      inputs/, sources, other_runs, changes
+    inputs      inputs/, sources, changes
     failures    failures, leases, stop
 
 >>> from tokenmill.executors.plan import InputFile, cut

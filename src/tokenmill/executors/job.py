@@ -24,12 +24,12 @@ from typing import Any, Literal
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, StorageError
-from tokenmill.executors.budget import BudgetSplit
 from tokenmill.executors.events import Event, EventKind, record_event
 from tokenmill.executors.gangs.pace import Pace
 from tokenmill.executors.gangs.world import TaskWorld
+from tokenmill.executors.planning.budget import BudgetSplit
+from tokenmill.executors.planning.workload import Workload
 from tokenmill.executors.quota.layout import output_subfolder, reference_to
-from tokenmill.executors.workload import Workload
 from tokenmill.telemetry import Counters, Report
 
 __all__ = [

@@ -4,8 +4,8 @@ from pathlib import Path
 
 from tokenmill import config, storage
 from tokenmill.errors import ConfigError
-from tokenmill.executors.estimate import Hardware
 from tokenmill.executors.inputs.finder import HOME
+from tokenmill.executors.planning.estimate import Hardware
 
 __all__ = ["find", "is_path", "load_hardware", "named_files"]
 

@@ -19,7 +19,7 @@ from typing import Any, overload
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
 from tokenmill.executors.job import Job, Piece, Shard
-from tokenmill.executors.sizes import expected_shards, measured_input, target_bytes
+from tokenmill.executors.planning.sizes import expected_shards, measured_input, target_bytes
 
 SPLITTABLE = (
     ".warc",

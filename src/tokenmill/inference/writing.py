@@ -3,8 +3,8 @@
 checkpoint, tokenizer, prompts ──run──▶ text/<shard>.jsonl
 """
 
-from tokenmill.executors.estimate import checker
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.estimate import checker
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.inference.configs import GenerateConfig
 from tokenmill.models.origins import check_model_inputs

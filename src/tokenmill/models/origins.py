@@ -9,7 +9,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.executors.estimate import EstimateRequest, Findings, InputOrigin
+from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.origins import Vocabulary, check_same, has_entry, shards_at, tokenizer_at

@@ -1,6 +1,6 @@
 """A run's budget for display: the planned time of its stages, beside the time that they took.
 
-Budgets are the plain values of ``executors.budget.BudgetSplit``.
+Budgets are the plain values of ``executors.planning.budget.BudgetSplit``.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

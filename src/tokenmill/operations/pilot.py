@@ -9,11 +9,11 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.control.forecast import Forecast
 from tokenmill.executors.graph import Node, lay_out
 from tokenmill.executors.job import Job, Recipe
+from tokenmill.executors.planning.forecast import Forecast
+from tokenmill.executors.planning.sizes import measured_input
 from tokenmill.executors.quota.layout import is_reference
-from tokenmill.executors.sizes import measured_input
 from tokenmill.operations.funnel import blocks_of
 
 __all__ = ["Measurement", "measure", "pilot_recipe"]

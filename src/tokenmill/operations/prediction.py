@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tokenmill import storage
-from tokenmill.executors.control.forecast import Forecast, JobSize, num_tasks_of
 from tokenmill.executors.graph import Node
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.launch import Executor
+from tokenmill.executors.planning.forecast import Forecast, JobSize, num_tasks_of
+from tokenmill.executors.planning.sizes import expected_shards, measured_input
+from tokenmill.executors.planning.workload import Workload
 from tokenmill.executors.quota.intermediates import releases, with_release
-from tokenmill.executors.sizes import expected_shards, measured_input
-from tokenmill.executors.workload import Workload
 from tokenmill.html import units
 from tokenmill.operations.pilot import Measurement
 

@@ -13,11 +13,11 @@ import numpy.typing as npt
 
 from tokenmill.errors import InputError
 from tokenmill.executors.control.driver import Driver
-from tokenmill.executors.control.forecast import JobSize
 from tokenmill.executors.graph import Node, lay_out, write_run
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.ledger import input_files
 from tokenmill.executors.plan import make_plan
+from tokenmill.executors.planning.forecast import JobSize
 from tokenmill.simulation.cluster import Cluster
 from tokenmill.simulation.events import Events
 from tokenmill.simulation.executor import SimulatedExecutor

@@ -22,8 +22,8 @@ from numpy.typing import NDArray
 from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.job import Piece, Task
+from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import Workload, workload
 from tokenmill.tokens.shards import ShardOutput, TokenShard
 
 _MAGIC = b"MMIDIDX\x00\x00"

@@ -29,8 +29,8 @@ from numpy.typing import NDArray
 from tokenmill import storage, values
 from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
 from tokenmill.executors.job import Piece, Task
+from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import Workload, workload
 from tokenmill.tokens.mixture import key_of, permutation
 from tokenmill.tokens.shards import ShardOutput, TokenShard, open_shards
 

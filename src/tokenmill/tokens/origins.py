@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from tokenmill import moved, storage
 from tokenmill.errors import ConfigError, InputError, MissingExtraError
-from tokenmill.executors.estimate import InputOrigin
 from tokenmill.executors.plan import InputFile
+from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.given import IMPORTER, TRAINER
 from tokenmill.tokens.ranges import map_reads

@@ -14,8 +14,8 @@ from dataclasses import dataclass, field, replace
 from tokenmill.data.text_index import TextShard
 from tokenmill.data.tokenize import load_tokenizer
 from tokenmill.errors import InputError, TokenmillError
-from tokenmill.executors.estimate import EstimateRequest, Findings, checker, continues, estimator
 from tokenmill.executors.job import Piece, Task
+from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker, continues, estimator
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.tokens.tokenizer import END_TOKEN
 from tokenmill.training.checkpointing.previous_run import continued_step

@@ -13,8 +13,8 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.executors.estimate import InputOrigin
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.tokens.origins import has_entry, shards_at
 from tokenmill.training.planning.size_choice import choose, expected_training, guess_flops, stored_size

@@ -10,8 +10,8 @@ outputs  checkpoint/…  the files of the last checkpoint
 
 from dataclasses import replace
 
-from tokenmill.executors.estimate import checker, continues, estimator
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.estimate import checker, continues, estimator
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.training.checkpointing.previous_run import continued_step
 from tokenmill.training.mixing.weights import INPUT as WEIGHTS

@@ -17,9 +17,9 @@ from tokenmill import checkpoint, storage
 from tokenmill.cli import app
 from tokenmill.cli import checkpoint as checkpoint_command
 from tokenmill.executors.checkpoint_requests import allowed_skips, pending_saves, request_save
-from tokenmill.executors.estimate import EstimateRequest
 from tokenmill.executors.events import read_events
 from tokenmill.executors.named_files import load_hardware
+from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.executors.training_status import read_training_statuses
 from tokenmill.training.checkpointing import trigger
 from tokenmill.training.learner import Learner

@@ -10,7 +10,7 @@ from tokenmill.alignment.planning.fit import Fit, choose, gib, refusal, setup_of
 from tokenmill.alignment.planning.memory import Setup, host_bytes, import_bytes, layout_of, num_learning
 from tokenmill.alignment.planning.origins import importer_of, max_tokens_at, sizes_at
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.executors.estimate import EstimateRequest, EstimateTable, JobEstimate, problem_text
+from tokenmill.executors.planning.estimate import EstimateRequest, EstimateTable, JobEstimate, problem_text
 from tokenmill.training.checkpointing.checkpointer import SavePolicy
 from tokenmill.training.planning.calibration import measure_hardware
 from tokenmill.training.planning.checkpoint_disk import CheckpointPlan, checkpoint_bytes, with_checkpoints

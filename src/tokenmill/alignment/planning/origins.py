@@ -2,7 +2,7 @@
 
 from tokenmill import checkpoint, moved, storage, values
 from tokenmill.alignment.examples import max_tokens_of
-from tokenmill.executors.estimate import InputOrigin
+from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import CONFIG_NAME, HfModel
 from tokenmill.models.presets import PRESETS, preset

@@ -23,8 +23,8 @@ from tokenmill.alignment.preferences.losses import LOSSES, LossOptions, Side, ag
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.estimate import estimator
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.estimate import estimator
 from tokenmill.executors.ports import ports
 from tokenmill.values import changed
 

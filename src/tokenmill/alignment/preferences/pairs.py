@@ -24,8 +24,8 @@ from tokenmill.alignment.reinforcement.rewards import (
 from tokenmill.alignment.reinforcement.sampling import SampleRequest, check_sampling, sample, with_answers
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
-from tokenmill.executors.estimate import estimator
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.estimate import estimator
 from tokenmill.executors.ports import Ports, ports
 
 

@@ -18,8 +18,8 @@ from tokenmill.alignment.planning.work import PART_EXAMPLES
 from tokenmill.alignment.session import Session, open_session
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import ConfigError, TrainingError
-from tokenmill.executors.estimate import estimator
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.estimate import estimator
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.parallel.parts import divide
 

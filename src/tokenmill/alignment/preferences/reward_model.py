@@ -18,8 +18,8 @@ from tokenmill.alignment.planning.work import HeldModel, Work
 from tokenmill.alignment.preferences.losses import agreement, bradley_terry
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
-from tokenmill.executors.estimate import estimator
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.estimate import estimator
 from tokenmill.executors.ports import ports
 from tokenmill.tokens.special import SpecialTokens
 

@@ -29,8 +29,8 @@ from tokenmill.alignment.session import Session, open_session
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import TrainingError
-from tokenmill.executors.estimate import estimator
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.estimate import estimator
 from tokenmill.executors.ports import ports
 from tokenmill.kernels.cpu.memory import release_freed_memory
 

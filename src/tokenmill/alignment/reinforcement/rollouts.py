@@ -30,8 +30,8 @@ from tokenmill.alignment.reinforcement.rewards import MODEL_INPUT, TOKENIZER_INP
 from tokenmill.alignment.reinforcement.sampling import SampleRequest, sample_part
 from tokenmill.alignment.session import Session
 from tokenmill.errors import GangError, InputError, JobError, TokenmillError
-from tokenmill.executors.estimate import EstimateRequest, JobEstimate, estimator, problem_text
 from tokenmill.executors.job import Task, TaskStopped
+from tokenmill.executors.planning.estimate import EstimateRequest, JobEstimate, estimator, problem_text
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.executors.run_state import folders_of
 from tokenmill.inference.configs import EngineConfig

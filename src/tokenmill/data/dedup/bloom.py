@@ -53,8 +53,8 @@ from tokenmill.data.words.hashes import Hashes
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import workload
 from tokenmill.native import compiled
 
 Bits = npt.NDArray[np.uint64]

@@ -20,8 +20,8 @@ from tokenmill.data.dedup.tables import write_blocks
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.errors import FormatError
 from tokenmill.executors.job import Piece, Task
+from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import workload
 from tokenmill.native import compiled
 
 _ROW_BYTES = 64

@@ -19,8 +19,8 @@ from tokenmill.data.dedup.tables import TableFile, table_writer
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.job import Piece, Task
+from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import workload
 
 _BLOCK_PAIRS = 1 << 20
 _NUM_POWERS = 64

@@ -14,8 +14,8 @@ from tokenmill.data.pipeline import excerpt, pieces_of, run_blocks
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.writers import WriterConfig
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import workload
 from tokenmill.telemetry import Report
 
 _MAX_PAIRS_SHOWN, _MAX_REMEMBERED, _MAX_DOMAINS = 8, 2000, 50

@@ -24,8 +24,8 @@ from tokenmill.data.dedup.tables import TableFile
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Piece, Task
+from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import workload
 
 Bits = npt.NDArray[np.uint8]
 _BLOCK_ROWS = 1 << 20

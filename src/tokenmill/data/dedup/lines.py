@@ -40,8 +40,8 @@ from tokenmill.data.words import normalise
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import workload
 
 _MAX_SHOWN = 20
 

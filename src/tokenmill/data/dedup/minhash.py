@@ -34,8 +34,8 @@ from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.words.hashes import Hashes
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import workload
 from tokenmill.native import compiled, compiled_lean, optional
 
 __all__ = [

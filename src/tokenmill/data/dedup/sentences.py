@@ -31,8 +31,8 @@ from tokenmill.data.words import Hashes
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import workload
 from tokenmill.native import compiled
 
 _MAX_SHOWN = 8

@@ -46,8 +46,8 @@ from tokenmill.data.text.plain import plain_of, source_pieces
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import workload
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Literal
 
 from tokenmill.data.writers import WriterConfig
-from tokenmill.executors.workload import Workload
+from tokenmill.executors.planning.workload import Workload
 
 __all__ = [
     "Method",

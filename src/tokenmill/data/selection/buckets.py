@@ -34,8 +34,8 @@ from tokenmill.data.tokenize import TokenizeConfig, encode_documents, load_token
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
 from tokenmill.executors.job import Piece, Task
+from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import Workload, workload
 
 __all__ = [
     "BUCKET_KEY",

@@ -26,8 +26,8 @@ from tokenmill.data.selection.topics import Topics
 from tokenmill.data.writers import PortWriter
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import Workload, workload
 
 _BATCH, _MAX_SHOWN = 256, 6
 _SENTENCE_ENDS = (". ", "! ", "? ", ".\n", "。")

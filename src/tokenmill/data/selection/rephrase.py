@@ -20,8 +20,8 @@ from tokenmill.data.selection.copies import copy_id, number_at
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import Workload, workload
 
 __all__ = ["CleanRewrite", "Rewrite", "RewritePromptsConfig", "run_prompts"]
 

@@ -21,8 +21,8 @@ from tokenmill.data.selection.topics import Topics, TopicsShape, find_topics
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import Workload, workload
 
 _BATCH = 256
 

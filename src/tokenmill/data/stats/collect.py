@@ -20,8 +20,8 @@ from tokenmill.data.stats.shard_tallies import ShardValues
 from tokenmill.data.stats.tally import MeasureTally, Tallies
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import Workload, workload
 from tokenmill.native import optional
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.values import changed

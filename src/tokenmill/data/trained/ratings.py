@@ -17,8 +17,8 @@ from tokenmill.data.selection.prompts import cut
 from tokenmill.data.writers import PortWriter
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import Workload, workload
 
 __all__ = ["RatingSampleConfig", "parse_rating", "run_sample"]
 

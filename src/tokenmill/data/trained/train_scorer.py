@@ -41,8 +41,8 @@ from tokenmill.data.trained.ratings import parse_rating
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import Workload, workload
 
 __all__ = ["ScorerConfig", "TrainScorerConfig", "fit_ridge", "run", "run_score"]
 

@@ -22,8 +22,8 @@ from tokenmill.evaluation.harness.folder import HarnessItem, lines_of, read_mani
 from tokenmill.evaluation.harness.grading import GradedTask, grade, results_of
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import read_details, report
-from tokenmill.executors.estimate import checker
 from tokenmill.executors.job import Piece, Task
+from tokenmill.executors.planning.estimate import checker
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.models.origins import check_model_inputs

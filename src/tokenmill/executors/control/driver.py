@@ -26,7 +26,6 @@ from tokenmill.executors.backends.gpus import SharesGpus
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.changes import is_outdated, renew_plan, warn_of_changes
 from tokenmill.executors.control.driver_lock import DriverLock, lock_run
-from tokenmill.executors.control.forecast import Forecast, JobSize
 from tokenmill.executors.control.job_progress import JobProgress
 from tokenmill.executors.control.polling import poll_until_done
 from tokenmill.executors.control.postmortem import (
@@ -40,7 +39,6 @@ from tokenmill.executors.control.postmortem import (
     losses,
     next_resources,
 )
-from tokenmill.executors.control.widths import LaunchSizer
 from tokenmill.executors.frozen.updates import prepare_code, resume_command
 from tokenmill.executors.graph import Node, lay_out, refuse_foreign, write_run
 from tokenmill.executors.inputs.pins import pin_inputs
@@ -55,6 +53,8 @@ from tokenmill.executors.launch import (
     new_token,
 )
 from tokenmill.executors.leases import LaunchMonitor
+from tokenmill.executors.planning.forecast import Forecast, JobSize
+from tokenmill.executors.planning.widths import LaunchSizer
 from tokenmill.executors.quota.restore import restore_released
 from tokenmill.executors.run_state import JobStatus, job_status
 

@@ -4,11 +4,11 @@ import re
 from dataclasses import dataclass, field, replace
 
 from tokenmill import storage
-from tokenmill.executors.control.forecast import Forecast, JobSize, granted_resources, num_tasks_of
 from tokenmill.executors.graph import Node, lay_out
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor, Launch
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.planning.forecast import Forecast, JobSize, granted_resources, num_tasks_of
 from tokenmill.executors.quota.restore import jobs_to_do
 
 PREVIEW_TOKEN = "0" * 8

@@ -17,9 +17,9 @@ from tokenmill.errors import ConfigError, InputError, NetworkError
 from tokenmill.executors.inputs.crawl import SCHEME, is_paths_file
 from tokenmill.executors.inputs.listing import list_input
 from tokenmill.executors.inputs.options import split_options
+from tokenmill.executors.inputs.other_runs import FormatOption, find_result, refuse_mixed, result_named
 from tokenmill.executors.job import Result
 from tokenmill.executors.latest import pinned
-from tokenmill.executors.other_runs import FormatOption, find_result, refuse_mixed, result_named
 from tokenmill.executors.run_state import folders_of
 
 __all__ = ["FETCH_RUN", "HOME", "InputFinder", "check_files", "input_url", "is_bare_name"]

@@ -6,10 +6,10 @@
 Every answer is saved as it arrives (``answers``), so a killed attempt loses only the rows in flight.
 """
 
-from tokenmill.executors.estimate import checker
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.estimate import checker
+from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
-from tokenmill.executors.workload import Workload, workload
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.models.origins import check_model_inputs
 

@@ -19,8 +19,8 @@ from torch import Tensor, nn
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box, Checkpoint
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.estimate import checker
 from tokenmill.executors.job import Task, TaskStopped
+from tokenmill.executors.planning.estimate import checker
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import task_engine, threads

@@ -14,8 +14,8 @@ from torch import Tensor
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box, State
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.estimate import checker
 from tokenmill.executors.job import Task, TaskStopped
+from tokenmill.executors.planning.estimate import checker
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, task_engine, threads

@@ -3,7 +3,7 @@
 import math
 from dataclasses import asdict, dataclass, replace
 
-from tokenmill.executors.estimate import EstimateTable, JobEstimate
+from tokenmill.executors.planning.estimate import EstimateTable, JobEstimate
 from tokenmill.html import units
 
 __all__ = ["CheckpointPlan", "checkpoint_bytes", "with_checkpoints"]

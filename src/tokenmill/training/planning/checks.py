@@ -6,7 +6,7 @@ They refuse what the job would refuse, and warn of what it would accept but is s
 from collections.abc import Sequence
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors.estimate import EstimateRequest, Findings
+from tokenmill.executors.planning.estimate import EstimateRequest, Findings
 from tokenmill.models.origins import KnownModel, model_at, positions_warning
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.origins import Vocabulary, check_same, shards_at, tokenizer_at

@@ -6,7 +6,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from tokenmill.checkpoint_index import INDEX_NAME, read_index, state_of
-from tokenmill.executors.estimate import (
+from tokenmill.executors.planning.estimate import (
     EstimateRequest,
     EstimateTable,
     Hardware,

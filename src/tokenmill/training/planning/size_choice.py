@@ -8,8 +8,8 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.backends.gpus import visible_gpus
-from tokenmill.executors.estimate import Hardware
 from tokenmill.executors.job import Task
+from tokenmill.executors.planning.estimate import Hardware
 from tokenmill.models.presets import preset
 from tokenmill.tokens.shards import open_shards
 from tokenmill.training.planning.fitting import MAX_SHARE

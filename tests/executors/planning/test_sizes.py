@@ -9,12 +9,12 @@ import yaml
 from tokenmill import recipes
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.local import LocalExecutor
-from tokenmill.executors.control.forecast import JobSize, granted_resources
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Job, Recipe, Resources, Sharding
 from tokenmill.executors.plan import InputFile, make_plan, sample
-from tokenmill.executors.sizes import expected_shards, leave_open, sized_resources
-from tokenmill.executors.workload import Workload
+from tokenmill.executors.planning.forecast import JobSize, granted_resources
+from tokenmill.executors.planning.sizes import expected_shards, leave_open, sized_resources
+from tokenmill.executors.planning.workload import Workload
 
 EXTRACTION = Workload(seconds_per_gb=1600)
 

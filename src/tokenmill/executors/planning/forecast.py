@@ -8,7 +8,7 @@ from tokenmill.executors.job import Job, Resources
 from tokenmill.executors.launch import Executor, Scheduler
 from tokenmill.executors.ledger import JobFolder, input_files
 from tokenmill.executors.plan import count_shards, load_header
-from tokenmill.executors.sizes import expected_shards, measured_input, sized_resources
+from tokenmill.executors.planning.sizes import expected_shards, measured_input, sized_resources
 from tokenmill.executors.sources import Source
 
 __all__ = ["Forecast", "JobSize", "granted_resources", "num_tasks_of"]

@@ -9,8 +9,8 @@ from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Job, Recipe, Sharding
 from tokenmill.executors.launch import BlockingExecutor, record_intent
-from tokenmill.executors.sizes import leave_open
-from tokenmill.executors.workload import Workload
+from tokenmill.executors.planning.sizes import leave_open
+from tokenmill.executors.planning.workload import Workload
 
 
 class Queue(BlockingExecutor):

@@ -4,10 +4,10 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from tokenmill.executors.control.forecast import JobSize, granted_resources, num_tasks_of
 from tokenmill.executors.graph import Node
 from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Executor, Launch
+from tokenmill.executors.planning.forecast import JobSize, granted_resources, num_tasks_of
 
 __all__ = ["LaunchSizer"]
 

@@ -5,7 +5,7 @@ from collections.abc import Set
 from dataclasses import replace
 
 from tokenmill.executors.job import Job, Resources, Sharding
-from tokenmill.executors.workload import Workload
+from tokenmill.executors.planning.workload import Workload
 
 __all__ = ["expected_shards", "leave_open", "measured_input", "sized_resources", "target_bytes"]
 
