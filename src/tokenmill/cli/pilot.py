@@ -17,8 +17,8 @@ from tokenmill.executors.graph import lay_out
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.html import units
 from tokenmill.native.ahead import compile_ahead
-from tokenmill.operations.pilot import measure, pilot_recipe
-from tokenmill.operations.prediction import Prediction, Range, disk_warnings, predict
+from tokenmill.operations.planning.pilot import measure, pilot_recipe
+from tokenmill.operations.planning.prediction import Prediction, Range, disk_warnings, predict
 from tokenmill.operations.tables import print_table
 
 __all__ = ["pilot_url", "run_pilot", "show_prediction"]

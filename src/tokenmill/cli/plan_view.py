@@ -13,7 +13,7 @@ from tokenmill.executors.inputs.task_limit import describe_task_limits
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.html import units
-from tokenmill.operations.budget import print_budget
+from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.tables import print_plan
 
 __all__ = ["show_plan"]

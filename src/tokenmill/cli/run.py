@@ -51,7 +51,7 @@ from tokenmill.executors.quota.intermediates import releases, with_release
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.native.ahead import compile_ahead
 from tokenmill.operations import report as reports
-from tokenmill.operations.budget import print_budget
+from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.progress import progress
 from tokenmill.operations.results import print_next, print_results, results_of
 from tokenmill.operations.tables import print_views

@@ -7,6 +7,6 @@ report, funnel, report_page, results     report.json, report.html, and the summa
 explain, attach, cancel                  examine or stop a job or a shard
 verify, gc, idle                         check and remove files, unless tasks may still need them
 alerts, notify, prometheus               alerts, notifications and metrics
-pilot, prediction                        a sample through the recipe, and what follows for the whole
+planning/                                pilot runs, their predictions, and the time budget
 site_probe                               a first site file for a cluster
 """

@@ -21,10 +21,10 @@ from tokenmill.executors.quota.marks import released_ports
 from tokenmill.executors.run_state import JobStatus, driver_of, job_status, queue_of, read_run
 from tokenmill.executors.secrets import Redactor
 from tokenmill.operations import cost
-from tokenmill.operations.budget import with_times
 from tokenmill.operations.funnel import funnel_of, reading_of
 from tokenmill.operations.goodput import AttemptHistory
 from tokenmill.operations.job_labels import overall_state
+from tokenmill.operations.planning.budget import with_times
 from tokenmill.operations.report_page import html_page
 from tokenmill.operations.training_labels import collect_events
 from tokenmill.telemetry import Counters

@@ -6,7 +6,7 @@ from typing import Any
 
 from tokenmill.html import svg, units
 from tokenmill.html.page import details, figure_grid, meter, page_section, table, whole_page
-from tokenmill.operations import budget
+from tokenmill.operations.planning import budget
 from tokenmill.operations.training_labels import goodput_label, goodput_rows, progress_label
 from tokenmill.storage import dump_json
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.html.units import printable
-from tokenmill.operations.budget import print_budget
+from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.tables import (
     print_funnel,
     print_heading,

@@ -16,7 +16,7 @@ from tokenmill.executors.planning.sizes import expected_shards, measured_input
 from tokenmill.executors.planning.workload import Workload
 from tokenmill.executors.quota.intermediates import releases, with_release
 from tokenmill.html import units
-from tokenmill.operations.pilot import Measurement
+from tokenmill.operations.planning.pilot import Measurement
 
 __all__ = ["JobPrediction", "Prediction", "Range", "disk_warnings", "predict"]
 

@@ -17,8 +17,8 @@ from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.planning.workload import Workload
 from tokenmill.executors.run_state import folders_of
-from tokenmill.operations.pilot import Measurement, _line, pilot_recipe
-from tokenmill.operations.prediction import _duplicates, predict
+from tokenmill.operations.planning.pilot import Measurement, _line, pilot_recipe
+from tokenmill.operations.planning.prediction import _duplicates, predict
 
 PIPELINE = "tokenmill.data.pipeline.run"
 JOBS = {

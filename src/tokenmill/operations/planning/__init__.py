@@ -1,0 +1,8 @@
+"""Predictions of a whole run, as users see them.
+
+pilot        runs a recipe on a sample of its input, and measures every job
+prediction   scales the pilot's measurements to the whole input
+budget       shows the planned time of each stage beside the time that it took
+"""
+
+__all__: list[str] = []
