@@ -87,7 +87,7 @@ jobs:
     sharding: {over: rows}
 
   size:
-    entry: tokenmill.training.sizing.run
+    entry: tokenmill.training.planning.sizing.run
     inputs: {tokens: tokens.train, heldout: tokens.heldout}
     after: [examples, pairs]  # which would also disturb its measurement of a CPU
     sharding: {mode: whole}

@@ -13,7 +13,7 @@ inputs:
 
 jobs:
   size:
-    entry: tokenmill.training.sizing.run
+    entry: tokenmill.training.planning.sizing.run
     inputs: {tokens: tokens, heldout: heldout}
     config: {minutes: 10, max_epochs: 1}
     sharding: {mode: whole}

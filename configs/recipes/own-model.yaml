@@ -57,7 +57,7 @@ jobs:
 
   # The more compute, the larger the best vocabulary.
   vocabulary:
-    entry: tokenmill.training.sizing.run_vocabulary
+    entry: tokenmill.training.planning.sizing.run_vocabulary
     config: ${jobs.size.config}
     sharding: {mode: whole}
   tokenizer:
@@ -73,7 +73,7 @@ jobs:
 
   # Benchmarks this machine for a few seconds, and chooses model, batch, learning rates and steps.
   size:
-    entry: tokenmill.training.sizing.run
+    entry: tokenmill.training.planning.sizing.run
     inputs: {tokens: tokens.train, heldout: tokens.heldout}
     config: {minutes: 10}
     sharding: {mode: whole}

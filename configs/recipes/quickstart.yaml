@@ -61,7 +61,7 @@ jobs:
 
   # Model, batch, learning rates and steps follow from the budget: about five minutes on two cores.
   size:
-    entry: tokenmill.training.sizing.run
+    entry: tokenmill.training.planning.sizing.run
     inputs: {tokens: tokens.train, heldout: tokens.heldout}
     config: {flops: 1.2e+13, num_ranks: "${jobs.train.resources.tasks}"}
     sharding: {mode: whole}

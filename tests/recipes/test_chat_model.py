@@ -111,7 +111,10 @@ def test_the_plan_for_gpus_is_that_of_the_budget():
         ("inputs.documents=nowhere/at/all", "is not there"),
         ("inputs.documents=null", "'documents' is not given"),
         ("inputs.conversations=null", "'conversations' is not given"),
-        ("jobs.size.entry=tokenmill.training.sizing.run_vocabulary", "a budget cannot size this recipe"),
+        (
+            "jobs.size.entry=tokenmill.training.planning.sizing.run_vocabulary",
+            "a budget cannot size this recipe",
+        ),
         ("jobs.size.config.seq_lenn=5", "did you mean 'seq_len'"),
         ("jobs.tokenizer.config.stop_tokens=[x]", "no special token"),
     ],

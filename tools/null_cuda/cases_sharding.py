@@ -20,12 +20,12 @@ from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
-from tokenmill.training.auto_options import resolve_auto
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
 from tokenmill.training.learner import build_learner
 from tokenmill.training.loader import Batch
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.parallel_model import ParallelModel
+from tokenmill.training.planning.auto_options import resolve_auto
 from tokenmill.training.planning.memory import TrainingLayout, memory_of
 from tokenmill.training.trainer_config import TrainerConfig
 

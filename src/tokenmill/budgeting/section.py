@@ -124,7 +124,7 @@ def _only_job(roles: Mapping[str, str], role: str, place: Place) -> str:
         what = (
             f"reads the input {_DOCUMENTS}"
             if role == "read"
-            else "has the entry tokenmill.training.sizing.run"
+            else "has the entry tokenmill.training.planning.sizing.run"
         )
         raise ConfigError(
             "a budget cannot size this recipe",

@@ -18,8 +18,8 @@ from tokenmill.training.mixing.weights import INPUT as WEIGHTS
 from tokenmill.training.mixing.weights import weighted
 from tokenmill.training.planning.checks import check_training
 from tokenmill.training.planning.estimate import estimate_training
-from tokenmill.training.sizing import INPUT as SIZE
-from tokenmill.training.sizing import sized
+from tokenmill.training.planning.sizing import INPUT as SIZE
+from tokenmill.training.planning.sizing import sized
 from tokenmill.training.trainer_config import TrainerConfig
 
 

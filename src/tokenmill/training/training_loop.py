@@ -19,7 +19,6 @@ from tokenmill.parallel.devices import DTYPES
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.telemetry import NoTracker, Tracker
 from tokenmill.tokens.shards import TokenShard, TokenSource, open_shards
-from tokenmill.training.auto_options import resolve_auto
 from tokenmill.training.checkpointing.checkpointer import (
     Checkpointer,
     RunIdentity,
@@ -51,6 +50,7 @@ from tokenmill.training.monitoring.profiler import StepProfiler
 from tokenmill.training.monitoring.trackers import open_trackers
 from tokenmill.training.monitoring.watch import Watch
 from tokenmill.training.parallel_config import check
+from tokenmill.training.planning.auto_options import resolve_auto
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.lr import learning_rate
 from tokenmill.training.trainer_config import TrainerConfig

@@ -7,7 +7,7 @@ from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import CONFIG_NAME, HfModel
 from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.training.sizing import planned
+from tokenmill.training.planning.sizing import planned
 from tokenmill.training.trainer_config import TrainerConfig
 
 __all__ = ["importer_of", "max_tokens_at", "sizes_at"]

@@ -12,8 +12,8 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.origins import Vocabulary, check_same, shards_at, tokenizer_at
 from tokenmill.tokens.special import END_TOKEN
 from tokenmill.training.planning.refusal import layout_refusal
+from tokenmill.training.planning.sizing import INPUT as SIZE
 from tokenmill.training.planning.spec import resolve_spec
-from tokenmill.training.sizing import INPUT as SIZE
 from tokenmill.training.trainer_config import TrainerConfig
 
 __all__ = ["check_training"]

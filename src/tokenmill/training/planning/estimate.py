@@ -14,8 +14,8 @@ from tokenmill.executors.planning.estimate import (
     JobEstimate,
     problem_text,
 )
-from tokenmill.training import sizing
 from tokenmill.training.parallel_config import ParallelConfig
+from tokenmill.training.planning import sizing
 from tokenmill.training.planning.checkpoint_disk import CheckpointPlan, checkpoint_bytes, with_checkpoints
 from tokenmill.training.planning.fitting import fitted
 from tokenmill.training.planning.layout_search import (

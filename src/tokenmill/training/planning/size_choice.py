@@ -15,6 +15,7 @@ from tokenmill.tokens.shards import open_shards
 from tokenmill.training.planning.fitting import MAX_SHARE
 from tokenmill.training.planning.layout_search import propose
 from tokenmill.training.planning.memory import TrainingLayout
+from tokenmill.training.planning.sizing_config import SizingConfig
 from tokenmill.training.scaling.rules import (
     MIN_STEPS,
     TrainingBudget,
@@ -23,7 +24,6 @@ from tokenmill.training.scaling.rules import (
     training_for,
     with_tokens,
 )
-from tokenmill.training.sizing_config import SizingConfig
 from tokenmill.training.trainer_config import TrainerConfig
 
 __all__ = ["ExpectedTraining", "choose", "expected_training", "guess_flops", "stored_size", "write_size"]

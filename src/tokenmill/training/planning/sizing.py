@@ -18,8 +18,8 @@ from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.tokens.origins import has_entry, shards_at
 from tokenmill.training.planning.size_choice import choose, expected_training, guess_flops, stored_size
+from tokenmill.training.planning.sizing_config import SizingConfig
 from tokenmill.training.scaling.rules import vocab_size_for
-from tokenmill.training.sizing_config import SizingConfig
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.values import Place, build, plain
 

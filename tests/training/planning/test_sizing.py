@@ -12,12 +12,11 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.named_files import load_hardware
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.models.huggingface.families import family_of
-from tokenmill.training import sizing
-from tokenmill.training.planning import size_choice
+from tokenmill.training.planning import size_choice, sizing
 from tokenmill.training.planning.estimate import estimate_training
+from tokenmill.training.planning.sizing import sized
+from tokenmill.training.planning.sizing_config import SizingConfig
 from tokenmill.training.schedules.lr import ScheduleConfig
-from tokenmill.training.sizing import sized
-from tokenmill.training.sizing_config import SizingConfig
 from tokenmill.training.trainer import run
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.values import build, plain
