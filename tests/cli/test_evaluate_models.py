@@ -115,7 +115,7 @@ def test_bad_input_is_refused_before_any_job(words, expected, monkeypatch) -> No
     def missing(_):
         raise MissingExtraError.of("lm-eval", "harness", "tasks")
 
-    monkeypatch.setattr("tokenmill.benchmarking.task_names", missing)
+    monkeypatch.setattr("tokenmill.recipes.benchmarks.task_names", missing)
     assert expected in " ".join(invoke("evaluate", *words.split(), code=1).output.split())
     assert not Path("runs").exists()
 

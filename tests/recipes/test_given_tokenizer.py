@@ -17,7 +17,7 @@ from tokenmill.cli.estimates import fit_recipe
 from tokenmill.errors import ConfigError, InputError, TokenmillError
 from tokenmill.executors.graph import lay_out
 from tokenmill.models.presets import preset
-from tokenmill.tokens.given import IMPORTER, TRAINER
+from tokenmill.recipes.given_tokenizer import IMPORTER, TRAINER
 from tokenmill.tokens.shards import ShardWriter, TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.values import plain

@@ -16,14 +16,14 @@ from tokenmill.cli.run import RecipeRun, RunMode, serve_torchrun_rank, start_run
 from tokenmill.config import Place, Values, parse_yaml, unknown
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis import scorecard
-from tokenmill.evaluation.benchmarks_config import COMMAND, RANKING_JOB, job_name
 from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES
 from tokenmill.executors.backends.gpus import visible_gpus
 from tokenmill.executors.inputs.model_names import downloaded, path_or_hub
 from tokenmill.executors.inputs.other_runs import results_of
 from tokenmill.executors.run_state import folders_of
-from tokenmill.external_models import is_external
 from tokenmill.operations.tables import print_table, print_wrapped
+from tokenmill.recipes.benchmarks_config import COMMAND, RANKING_JOB, job_name
+from tokenmill.recipes.external_models import is_external
 
 __all__ = ["evaluate_models"]
 

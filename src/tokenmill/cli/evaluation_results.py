@@ -15,12 +15,12 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError, InputError, TokenmillError
 from tokenmill.evaluation.analysis import leaderboard as boards
 from tokenmill.evaluation.analysis import scorecard
-from tokenmill.evaluation.benchmarks_config import RANKING_JOB
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import read_details
 from tokenmill.executors.job import Piece
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import folders_of
+from tokenmill.recipes.benchmarks_config import RANKING_JOB
 from tokenmill.values import unknown
 
 

@@ -9,7 +9,6 @@ backend      the model: a local engine, a gang, or an endpoint (remote)
 scoring      log-likelihoods of choices and texts
 generation   generated answers, which grading/ scores
 results      file formats and aggregation, with metrics and uncertainty; step_results for a training
-preflight    template and context of a model before any job; benchmarks_config for a recipe's benchmarks
 analysis/    entries that compare, rank and publish results
 
 >>> from tokenmill.evaluation.metrics import mean

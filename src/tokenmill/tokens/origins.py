@@ -10,13 +10,13 @@ from tokenmill.errors import ConfigError, InputError, MissingExtraError
 from tokenmill.executors.plan import InputFile
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.tokens.files import load_tokenizer
-from tokenmill.tokens.given import IMPORTER, TRAINER
 from tokenmill.tokens.ranges import map_reads
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.tokens.special import END_TOKEN
 
 __all__ = ["Vocabulary", "check_same", "has_entry", "shards_at", "tokenizer_at"]
 
+TRAINER, IMPORTER = "tokenmill.data.tokenize.run_train", "tokenmill.data.tokenize.run_import"
 _MAX_LOCAL_SHARDS, _MAX_REMOTE_SHARDS = 20_000, 256
 """Of more shards a sample is checked; the job checks all."""
 _PASSED_ON = {

@@ -21,7 +21,7 @@ SCRIPT = """
 import sys
 import torch
 from tokenmill import storage
-from tokenmill.external_models import is_external
+from tokenmill.recipes.external_models import is_external
 from tokenmill.models.huggingface.convert import HfModel
 
 assert is_external("hf://someone/tiny")

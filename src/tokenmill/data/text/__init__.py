@@ -1,7 +1,7 @@
 """Operations on the characters and lines of a text, which extraction, filters and deduplication share.
 
 lines    finds and measures the lines of UTF-8 text
-plain    normalizes text
+plain    normalizes the whitespace of a text
 mapped   maps files into memory
 """
 

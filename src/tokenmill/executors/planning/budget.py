@@ -1,4 +1,4 @@
-"""The division of a run's time among its stages, as the run records it; ``tokenmill.budgeting`` makes it."""
+"""The division of a run's time among its stages, as the run records it; ``recipes.budget`` makes it."""
 
 from dataclasses import dataclass
 

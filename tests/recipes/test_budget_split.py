@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from tokenmill.budgeting.config import BudgetConfig
-from tokenmill.budgeting.split import split_budget
-from tokenmill.budgeting.text import TextAmount, amount_of, reading_of
 from tokenmill.executors.inputs.listing import files_of_paths
 from tokenmill.executors.plan import InputFile
+from tokenmill.recipes.budget.config import BudgetConfig
+from tokenmill.recipes.budget.split import split_budget
+from tokenmill.recipes.budget.text import TextAmount, amount_of, reading_of
 
 
 def amount(name: str, num_bytes: float) -> TextAmount:

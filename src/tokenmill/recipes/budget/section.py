@@ -8,9 +8,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tokenmill import config, moved
-from tokenmill.budgeting.config import BudgetConfig
-from tokenmill.budgeting.split import StageSizes, split_budget
-from tokenmill.budgeting.text import Reading, TextAmount, amount_of, reading_of, rounded
 from tokenmill.config import Place
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.tasks.suites import SUITES
@@ -21,8 +18,11 @@ from tokenmill.executors.ledger import input_files
 from tokenmill.executors.plan import InputFile
 from tokenmill.executors.planning.budget import BudgetSplit, BudgetStage
 from tokenmill.executors.planning.workload import workload_of
-from tokenmill.external_models import Inputs, Jobs
 from tokenmill.html import units
+from tokenmill.recipes.budget.config import BudgetConfig
+from tokenmill.recipes.budget.split import StageSizes, split_budget
+from tokenmill.recipes.budget.text import Reading, TextAmount, amount_of, reading_of, rounded
+from tokenmill.recipes.external_models import Inputs, Jobs
 
 __all__ = ["with_budget"]
 

@@ -123,7 +123,7 @@ def test_a_published_file_must_have_its_checksum(web: Any) -> None:
 
 def test_core_needs_no_files_of_examples(monkeypatch: pytest.MonkeyPatch) -> None:
     row = Publication(url="made up", split="all", rows=({"query": "q", "choices": ["a", "b"], "gold": 0},))
-    monkeypatch.setattr("tokenmill.evaluation.tasks.names.fetch", lambda name, _: fetch(name, row))
+    monkeypatch.setattr("tokenmill.recipes.benchmark_names.fetch", lambda name, _: fetch(name, row))
     recipe = evaluation("core")
     assert stems(recipe.inputs["items"]) == [f"{name}.all" for name in SUITES["core"].asks]
     assert set(recipe.inputs) == {"model", "items"}

@@ -10,8 +10,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from tokenmill import values
-from tokenmill.budgeting.config import BudgetConfig
-from tokenmill.budgeting.text import TextAmount, rounded
+from tokenmill.recipes.budget.config import BudgetConfig
+from tokenmill.recipes.budget.text import TextAmount, rounded
 from tokenmill.training.planning.size_choice import ExpectedTraining, expected_training, guess_flops
 from tokenmill.training.planning.sizing_config import SizingConfig
 from tokenmill.training.scaling.rules import seq_len_for, vocab_size_for

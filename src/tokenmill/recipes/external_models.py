@@ -18,7 +18,7 @@ from tokenmill.executors.inputs.finder import HOME
 from tokenmill.executors.inputs.listing import list_input
 from tokenmill.executors.inputs.model_names import path_or_hub
 from tokenmill.executors.job import Recipe, Resources
-from tokenmill.tokens.given import replacing_inputs
+from tokenmill.recipes.given_tokenizer import replacing_inputs
 
 _ENTRY = "tokenmill.training.checkpointing.pretrained.run_import"
 _ENCODER_ENTRY = "tokenmill.data.trained.encoder_files.run_import"

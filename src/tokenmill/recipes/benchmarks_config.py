@@ -1,4 +1,4 @@
-"""The section ``benchmarks`` of a recipe; ``tokenmill.benchmarking`` makes its jobs."""
+"""The section ``benchmarks`` of a recipe; ``tokenmill.recipes.benchmarks`` makes its jobs."""
 
 import re
 from collections.abc import Mapping

@@ -19,10 +19,8 @@ from pathlib import Path
 from typing import Any
 
 from tokenmill import config, values
-from tokenmill.budgeting.config import BudgetConfig
 from tokenmill.config import Place
 from tokenmill.errors import ConfigError
-from tokenmill.evaluation.benchmarks_config import BenchmarksConfig
 from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.inputs.finder import InputFinder, check_files, input_url, is_bare_name
 from tokenmill.executors.inputs.task_limit import with_task_limits
@@ -32,12 +30,13 @@ from tokenmill.executors.planning.budget import BudgetSplit
 from tokenmill.executors.planning.sizes import leave_open
 from tokenmill.executors.planning.workload import workload_of
 from tokenmill.executors.ports import Ports, check_port, ports_of
-from tokenmill.external_models import with_encoders, with_hub_names, with_import_memory, with_imports
-from tokenmill.tokens import given
+from tokenmill.recipes import given_tokenizer as given
+from tokenmill.recipes.benchmarks_config import BenchmarksConfig
+from tokenmill.recipes.budget.config import BudgetConfig
+from tokenmill.recipes.external_models import with_encoders, with_hub_names, with_import_memory, with_imports
 
 __all__ = [
     "check_packages",
-    "find",
     "find_recipe",
     "list_recipes",
     "load_outline",
@@ -151,7 +150,7 @@ def _with_budget(
     """A recipe with the values that its section ``budget`` chooses, and the division of its time."""
     if recipe.budget is None:
         return recipe, None
-    from tokenmill.budgeting.section import with_budget  # deferred: few recipes have a budget
+    from tokenmill.recipes.budget.section import with_budget  # deferred: few recipes have a budget
 
     budget = config.build(BudgetConfig, recipe.budget, place.at("budget"))
     jobs, inputs, split = with_budget(budget, recipe.jobs, recipe.inputs, place, need_inputs=need_inputs)
@@ -180,7 +179,7 @@ def _overridden(
     if not options.suite and not options.tasks:
         _check_overrides(values.mapping, later)
         return values, lambda _: None
-    from tokenmill.benchmarking import Benchmarking  # deferred: few runs name a suite
+    from tokenmill.recipes.benchmarks import Benchmarking  # deferred: few runs name a suite
 
     section = Benchmarking(options, values.place)
     jobs, inputs = section.added_to(values.mapping["jobs"], recipe.inputs, need_inputs=need_inputs)
@@ -192,13 +191,13 @@ def _overridden(
 def _with_benchmarks(
     jobs: dict[str, Any], inputs: dict[str, Any], place: Place
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Jobs and inputs with fetched benchmarks in place of their names; see ``evaluation.tasks.names``."""
+    """Jobs and inputs with fetched benchmarks in place of their names; see ``recipes.benchmark_names``."""
     texts = (
         text for value in inputs.values() for text in ([value] if isinstance(value, str) else value or ())
     )
     if not any(map(is_bare_name, texts)):
         return jobs, inputs
-    from tokenmill.evaluation.tasks.names import with_benchmarks  # deferred: few recipes name benchmarks
+    from tokenmill.recipes.benchmark_names import with_benchmarks  # deferred: few recipes name benchmarks
 
     return with_benchmarks(jobs, inputs, place)
 

@@ -17,20 +17,12 @@ from typing import Any
 from tokenmill import config, storage
 from tokenmill.config import Place
 from tokenmill.errors import ConfigError, MissingExtraError
-from tokenmill.evaluation.benchmarks_config import (
-    COMMAND,
-    RANKING_JOB,
-    BenchmarkedModel,
-    BenchmarksConfig,
-    job_name,
-)
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.evaluation.harness.catalog import PREFIX, task_names
 from tokenmill.evaluation.harness.config import HarnessConfig
 from tokenmill.evaluation.harness.jobs import harness_jobs
 from tokenmill.evaluation.harness.prepare import write_requests
-from tokenmill.evaluation.preflight import ModelFacts, facts_of, request_tokens, tokens_needed
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.items import whole_file
 from tokenmill.evaluation.tasks.manager import OTHERS, TaskManager
@@ -40,8 +32,16 @@ from tokenmill.executors.inputs.finder import InputFinder
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.ledger import input_files
 from tokenmill.executors.plan import InputFile
-from tokenmill.external_models import Inputs, Jobs, with_hub_names
 from tokenmill.models.import_memory import count_quantized_parameters
+from tokenmill.recipes.benchmarks_config import (
+    COMMAND,
+    RANKING_JOB,
+    BenchmarkedModel,
+    BenchmarksConfig,
+    job_name,
+)
+from tokenmill.recipes.external_models import Inputs, Jobs, with_hub_names
+from tokenmill.recipes.preflight import ModelFacts, facts_of, request_tokens, tokens_needed
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__ = ["Benchmarking"]
