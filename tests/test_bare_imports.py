@@ -25,9 +25,8 @@ NEEDS_MORE |= dict.fromkeys(
     (
         f"tokenmill.kernels.cpu.{n}"
         for n in (
-            *("atomics", "numba_ops", "numba_packed", "paged_attention", "shared_products"),
-            *("machine_code", "product_code", "row_tiles"),
-            *("pass_program", "pass_steps", "tile_code", "vector_code"),
+            *("atomics", "numba_ops", "paged_attention", "machine_code", "product_code"),
+            *("pass_program", "pass_steps", "tile_code"),
         )
     ),
     "numba",

@@ -5,13 +5,13 @@ from typing import Any
 
 import pytest
 
+from tokenmill.compat.gang_hosts import bad_hosts_of_gang
 from tokenmill.errors import GangError, HangError, InputError, NodeError, StartError, StorageError, WorldError
 from tokenmill.executors.failures import (
     CLASSES,
     LOST,
     STATES,
     bad_hosts,
-    bad_hosts_of_gang,
     death_class,
     error_class,
     grow_resources,

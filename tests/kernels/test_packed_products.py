@@ -67,7 +67,7 @@ def test_products(kind: str, num_inputs: int, width: int, monkeypatch: pytest.Mo
 @pytest.mark.slow  # only released programs use these kernels
 @pytest.mark.parametrize("kind", KINDS)
 def test_threads_that_share_a_product(kind: str) -> None:
-    helpers = importlib.import_module("tokenmill.kernels.cpu.shared_products").Helpers(2)
+    helpers = importlib.import_module("tokenmill.compat.shared_products").Helpers(2)
     for num_inputs, num_rows, width in ((1, 1537, 576), (5, 700, 130), (1, 1, 64)):
         packed = pack(torch.randn(num_rows, width), kind)
         inputs, one = torch.randn(num_inputs, width), torch.empty(num_inputs, num_rows)

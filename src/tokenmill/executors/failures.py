@@ -70,8 +70,6 @@ _WHOLE_LIMIT = 0.8
 """Share of the time limit above which one shard counts as having used all of it."""
 _BAD_SHARDS = 3
 """Different shards that fail on one node before it is avoided."""
-_BAD_ATTEMPTS = 2
-"""Attempts of a gang that end because of ranks on one node before it is avoided."""
 NOT_THE_NODE = ("mistake", "cancelled", "preempted", "network", "timeout", "cut", "oom")
 """Classes that would have been the same on any node."""
 _OUTAGE_ERRORS = (errno.EIO, errno.ESTALE, errno.ENOTCONN, errno.EHOSTDOWN, errno.ESHUTDOWN)
@@ -280,16 +278,3 @@ def bad_hosts(records: Sequence[Mapping[str, Any]]) -> list[str]:
     if not good:
         return []  # the nodes are not the cause
     return sorted(host for host, shards in failed.items() if len(shards) >= _BAD_SHARDS and host not in good)
-
-
-def bad_hosts_of_gang(records: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Sorted nodes whose ranks caused several attempts of a gang to fail; ``nodes.blame`` succeeds this."""
-    hosts: dict[str, set[str]] = defaultdict(set)
-    for record in records:
-        hosts[str(record["attempt"])].add(str(record["host"]))
-    attempts: dict[str, set[str]] = defaultdict(set)
-    for record in at_fault(records):
-        if record.get("class") not in NOT_THE_NODE:
-            attempts[str(record["attempt"])].add(str(record["host"]))
-    blamed = Counter(host for name, bad in attempts.items() if bad < hosts[name] for host in bad)
-    return sorted(host for host, count in blamed.items() if count >= _BAD_ATTEMPTS)

@@ -12,11 +12,9 @@ Shapes: N rows of a weight, K columns, B blocks of a row, T inputs.
 
 import functools
 import importlib
-import os
 from dataclasses import dataclass
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import functional
@@ -218,38 +216,10 @@ def _nf4_table(device: torch.device) -> Tensor:
     return torch.tensor(NF4, device=device)
 
 
-def multiply(inputs: Tensor, packed: PackedWeight, outputs: Tensor) -> None:
-    """``product`` of a few inputs by a Numba kernel, into existing outputs.
-
-    Args:
-        inputs: [..., K] float32, contiguous.
-        packed: a weight with ``arrays``.
-        outputs: [..., N], as the inputs.
-    """
-    num_rows = packed.values.shape[0]
-    rows = inputs.numpy().reshape(-1, packed.num_columns)
-    multiply_rows(packed.arrays, rows, outputs.numpy().reshape(-1, num_rows))
-
-
-def multiply_rows(arrays: Any, inputs: Any, outputs: Any) -> None:
-    """As ``multiply``, for ``PackedWeight.arrays`` and arrays [T, K] and [T, N] of float32."""
-    num_helpers = torch.get_num_threads() - 1
-    if num_helpers == 0 or not _helpers(num_helpers).multiply(arrays, inputs, outputs):
-        num_rows, num_blocks = arrays.scales.shape
-        pair = np.empty((2, num_blocks * BLOCK), np.float32)
-        _numba_kernels().multiply(arrays, inputs, outputs, pair, 0, num_rows)
-
-
-@functools.cache
-def _helpers(number: int) -> Any:
-    """Threads that share products; a process that is forked has none of them, and starts its own."""
-    os.register_at_fork(after_in_child=_helpers.cache_clear)
-    return importlib.import_module("tokenmill.kernels.cpu.shared_products").Helpers(number)
-
-
 @functools.cache
 def _numba_kernels() -> Any:
     try:
+        # Only the released property ``arrays`` needs this, so it goes by the released name.
         return importlib.import_module("tokenmill.kernels.cpu.numba_packed")
     except MissingExtraError:
         return None

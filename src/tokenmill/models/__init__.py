@@ -7,7 +7,7 @@
     decoder            transformer, stage_boundary; its layers: attention, latent_attention, experts, norms,
                        rope, per_layer
     recurrent layers   mamba, delta_net; what they share: recurrent
-    parameters         parameters (placement, initialisation), module_shapes
+    parameters         parameters (placement, initialisation)
     formats            huggingface/, gguf/
 
 To add a model family:

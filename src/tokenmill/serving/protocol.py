@@ -1,13 +1,11 @@
 """HTTP handling shared by all APIs: JSON and its schemas, server-sent events, and errors."""
 
-import asyncio
 import codecs
 import json
-from collections.abc import Coroutine, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import orjson
-from fastapi import Request
 from fastapi.responses import JSONResponse, Response
 from pydantic import BaseModel, TypeAdapter, model_validator
 
@@ -20,7 +18,6 @@ __all__ = [
     "STREAMS",
     "RequestBody",
     "body_schema",
-    "cancel_on_disconnect",
     "error_response",
     "event",
     "json_response",
@@ -28,8 +25,6 @@ __all__ = [
     "parse_json",
 ]
 
-_CLIENT_CLOSED_REQUEST = 499
-"""nginx's status code; it appears only in the log."""
 _TYPES = {401: "authentication_error", 429: "overloaded", 500: "server_error", 503: "unhealthy"}
 _CODES: Mapping[object, str] = {
     401: "invalid_api_key",
@@ -142,20 +137,3 @@ def error_response(path: str, status: int, message: str, error: TokenmillError |
     if path in _TGI_PATHS and status in (400, 500):
         status, kind = (422, "validation") if status == 400 else (500, "generation")
     return JSONResponse({"error": message, "error_type": kind}, status_code=status)
-
-
-async def cancel_on_disconnect(request: Request, answer: Coroutine[Any, Any, Response]) -> Response:
-    """Await a response, and cancel it if the client disconnects. The body must have been read."""
-    work, watch = asyncio.create_task(answer), asyncio.create_task(_wait_for_disconnect(request))
-    try:
-        await asyncio.wait({work, watch}, return_when=asyncio.FIRST_COMPLETED)
-        return work.result() if work.done() else Response(status_code=_CLIENT_CLOSED_REQUEST)
-    finally:
-        work.cancel()
-        watch.cancel()
-        await asyncio.gather(work, watch, return_exceptions=True)
-
-
-async def _wait_for_disconnect(request: Request) -> None:
-    while (await request.receive())["type"] != "http.disconnect":
-        pass

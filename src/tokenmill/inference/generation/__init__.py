@@ -6,5 +6,4 @@ requests     decoding (prompts, stopping criteria, results), sequences
 KV cache     pages (allocator, prefix caching), paged_cache (tensors, attention), kv_cache (as rows)
 decoders     cpu_decoder, compiled_decoder; a GPU has ``inference.gpu``
 sampling     sampling (one row), next_tokens (a step)
-front        stage_decoding
 """

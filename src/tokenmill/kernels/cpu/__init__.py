@@ -4,5 +4,4 @@ one thread        one_thread ─▶ numba_ops; paged_attention
 quantized matmul  panel_products ─▶ product_code ─▶ machine_code; panels is the layout of the weights
 a forward pass    pass_program ─▶ pass_steps ─▶ tile_code, product_code; atomics synchronises its threads
 allocator         memory
-released only     shared_products ─▶ numba_packed ─▶ vector_code; row_tiles
 """

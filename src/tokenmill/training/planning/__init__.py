@@ -3,6 +3,6 @@
     spec ──► estimate ──► fitting, layout_search ──► speed, memory ──► activations, model_states
 
 ``estimate`` builds the tables of ``tokenmill plan``. ``checks`` compares a training with its inputs before
-the queue, and ``refusal`` with its number of ranks. ``suggestions`` has published scaling laws. Torch is
+the queue, and ``refusal`` with its number of ranks. Torch is
 imported only to measure this machine: by ``calibration``, and by ``size_choice`` for the sizing job.
 """

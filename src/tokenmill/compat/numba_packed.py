@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.kernels.cpu.vector_code import LANES, dot_int4, dot_int8, dots
+from tokenmill.compat.vector_code import LANES, dot_int4, dot_int8, dots
 from tokenmill.native import compiled_numeric
 
 Floats = npt.NDArray[np.float32]

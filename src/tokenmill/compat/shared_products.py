@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.compat.numba_packed import BLOCK, Floats, PackedArrays, multiply
 from tokenmill.kernels.cpu.atomics import add, load, matrix_at, nanoseconds, replace, sched_yield, store
-from tokenmill.kernels.cpu.numba_packed import BLOCK, Floats, PackedArrays, multiply
 from tokenmill.native import compiled_numeric
 
 MAX_WIDTH = 1 << 17

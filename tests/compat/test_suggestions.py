@@ -2,8 +2,8 @@
 
 import pytest
 
+from tokenmill.compat.suggestions import rescale, suggest
 from tokenmill.errors import ConfigError
-from tokenmill.training.planning.suggestions import rescale, suggest
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,8 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from tokenmill.compat.numba_packed import BLOCK, HALF, INT4, INT8
 from tokenmill.kernels.cpu.atomics import cgutils, ir
-from tokenmill.kernels.cpu.numba_packed import BLOCK, HALF, INT4, INT8
 from tokenmill.kernels.cpu.tile_code import AHEAD_BYTES, LANES, TILE_ROWS, TileCode, dot_lanes, instructions
 
 __all__ = [

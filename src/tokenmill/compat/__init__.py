@@ -1,0 +1,7 @@
+"""Released code that tokenmill itself no longer uses. It stays so that users' programs keep working.
+
+Nothing else in tokenmill imports this package: ``moved.txt`` leads from the released names to it. It gets
+fixes, but no features. docs/api.md names the successor of each module.
+"""
+
+__all__: list[str] = []

@@ -1,0 +1,49 @@
+"""Cascade attention over static KV caches; the paged KV cache shares prefixes today."""
+
+from torch import Tensor
+
+from tokenmill.inference.generation.kv_cache import StaticCache
+from tokenmill.inference.packed_rows import merge_attention
+from tokenmill.kernels.attention import ScoreOptions, attention_with_lse
+
+__all__ = ["Branches"]
+
+
+class Branches:
+    """Cascade attention: rows that continue one prefix, whose keys and values are stored once.
+
+    A row attends to the prefix and to its own tokens separately, and the results are merged by their
+    log-sum-exp. The queries of all rows meet the prefix's keys in one matrix product.
+
+    Args:
+        prefix: KV cache of the prefix, one row.
+        own: KV cache of the rows' own tokens; None for a single forward pass.
+        mask: [B, 1, S, K] bool, which of a row's own tokens a query may attend to, each to one at least;
+            None: causal.
+    """
+
+    def __init__(
+        self, prefix: StaticCache, own: StaticCache | None = None, mask: Tensor | None = None
+    ) -> None:
+        self._prefix, self._own, self._mask = prefix, own, mask
+        self._layer = 0
+
+    def update(self, layer: int, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
+        """Keys and values of the rows' own tokens [B, KVH, K, D]."""
+        self._layer = layer
+        return (key, value) if self._own is None else self._own.update(layer, key, value)
+
+    def attend(
+        self, query: Tensor, key: Tensor, value: Tensor, options: ScoreOptions | None = None
+    ) -> Tensor:
+        """Attention [B, N, S, D] over the prefix and the rows' own keys, in the layer updated last."""
+        soft_cap = options.soft_cap if options else 0.0
+        rows, heads, length, head_dim = query.shape
+        together = query.transpose(0, 1).reshape(1, heads, rows * length, head_dim)
+        prefix, prefix_lse = attention_with_lse(together, *self._prefix.held(self._layer), soft_cap=soft_cap)
+        prefix = prefix.view(heads, rows, length, head_dim).transpose(0, 1)
+        prefix_lse = prefix_lse.view(heads, rows, length).transpose(0, 1)
+        own = attention_with_lse(
+            query, key, value, causal=self._mask is None, mask=self._mask, soft_cap=soft_cap
+        )
+        return merge_attention((prefix, prefix_lse), own, options)

@@ -1,0 +1,25 @@
+"""The first rule for the bad nodes of a gang, which ``executors.nodes.blame`` has replaced."""
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from tokenmill.executors.failures import NOT_THE_NODE, at_fault
+
+__all__ = ["bad_hosts_of_gang"]
+
+_BAD_ATTEMPTS = 2
+"""Attempts of a gang that end because of ranks on one node before it is avoided."""
+
+
+def bad_hosts_of_gang(records: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return the sorted nodes whose ranks caused several attempts of a gang to fail."""
+    hosts: dict[str, set[str]] = defaultdict(set)
+    for record in records:
+        hosts[str(record["attempt"])].add(str(record["host"]))
+    attempts: dict[str, set[str]] = defaultdict(set)
+    for record in at_fault(records):
+        if record.get("class") not in NOT_THE_NODE:
+            attempts[str(record["attempt"])].add(str(record["host"]))
+    blamed = Counter(host for name, bad in attempts.items() if bad < hosts[name] for host in bad)
+    return sorted(host for host, count in blamed.items() if count >= _BAD_ATTEMPTS)

@@ -1,0 +1,45 @@
+"""Matmuls with quantized weights by the Numba kernels that ``kernels.cpu.panel_products`` has replaced."""
+
+import functools
+import importlib
+import os
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from tokenmill.kernels.packed_products import BLOCK, PackedWeight
+
+__all__ = ["multiply", "multiply_rows"]
+
+
+def multiply(inputs: Tensor, packed: PackedWeight, outputs: Tensor) -> None:
+    """``product`` of a few inputs by a Numba kernel, into existing outputs.
+
+    Args:
+        inputs: [..., K] float32, contiguous.
+        packed: a weight with ``arrays``.
+        outputs: [..., N], as the inputs.
+    """
+    num_rows = packed.values.shape[0]
+    rows = inputs.numpy().reshape(-1, packed.num_columns)
+    multiply_rows(packed.arrays, rows, outputs.numpy().reshape(-1, num_rows))
+
+
+def multiply_rows(arrays: Any, inputs: Any, outputs: Any) -> None:
+    """As ``multiply``, for ``PackedWeight.arrays`` and arrays [T, K] and [T, N] of float32."""
+    num_helpers = torch.get_num_threads() - 1
+    if num_helpers == 0 or not _helpers(num_helpers).multiply(arrays, inputs, outputs):
+        num_rows, num_blocks = arrays.scales.shape
+        pair = np.empty((2, num_blocks * BLOCK), np.float32)
+        importlib.import_module("tokenmill.compat.numba_packed").multiply(
+            arrays, inputs, outputs, pair, 0, num_rows
+        )
+
+
+@functools.cache
+def _helpers(number: int) -> Any:
+    """Threads that share products; a process that is forked has none of them, and starts its own."""
+    os.register_at_fork(after_in_child=_helpers.cache_clear)
+    return importlib.import_module("tokenmill.compat.shared_products").Helpers(number)
