@@ -69,7 +69,7 @@ def test_a_result_is_what_the_run_has_now(
     executor: Executor,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1] / "support"), prepend=":")
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2] / "support"), prepend=":")
     monkeypatch.chdir(tmp_path)
     recipe = recipes.load_recipe(second, ["inputs.text=runs/a:upper.lines"])
     assert recipe.inputs == {"text": (f"{earlier}:upper.lines",)}

@@ -32,7 +32,7 @@ _ROLES = {
     for role, entry in {
         "tokenizer": "data.tokenize.run_train",
         "tokens": "data.tokenize.run",
-        "size": "training.sizing.run",
+        "size": "training.planning.sizing.run",
         "train": "training.trainer.run",
         "examples": "alignment.prepare.run",
         "sft": "alignment.sft.run",
