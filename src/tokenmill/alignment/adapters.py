@@ -25,7 +25,7 @@ from tokenmill.alignment.weights import adopt_checkpoint, write_weights
 from tokenmill.checkpoint import Box, Checkpoint
 from tokenmill.errors import FormatError, InputError
 from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.kernels.packed_products import pack, unpacked
 from tokenmill.models.huggingface.convert import (
     assemble_parameters,
@@ -233,6 +233,7 @@ class AdapterMergeConfig:
     """Round the model's matrices to NF4 first, as an adapter of QLoRA has seen them."""
 
 
+@role("conversion", model_from="checkpoint", tokenizer_from="tokenizer")
 @ports(lambda _: Ports(needs=("checkpoint", "tokenizer", "adapter"), gives=("checkpoint", "tokenizer")))
 def run_merge(config: AdapterMergeConfig, task: Task) -> None:
     """Entry: add an adapter to a model's weights; raises what ``read_adapter`` raises."""

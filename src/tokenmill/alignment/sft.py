@@ -14,7 +14,7 @@ from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import estimator
-from tokenmill.executors.ports import ports
+from tokenmill.executors.ports import ports, role
 
 
 def objective(_: ExampleModel, batch: Sequence[Example]) -> tuple[Sequence[Example], Loss]:
@@ -23,6 +23,7 @@ def objective(_: ExampleModel, batch: Sequence[Example]) -> tuple[Sequence[Examp
     return batch, lambda _, logprobs: {"loss": -logprobs[0].sum() / num_tokens}
 
 
+@role("sft", model_from="checkpoint")
 @estimator(estimate_alignment, before_queue=True)
 @ports(OfflineConfig.ports)
 def run(config: OfflineConfig, task: Task) -> None:

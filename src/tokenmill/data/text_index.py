@@ -40,7 +40,7 @@ from tokenmill.data.tokenize import (
 from tokenmill.errors import FormatError, InputError, VersionError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -76,6 +76,7 @@ class _Index:
             file.write(np.array(column, "<u4").tobytes())
 
 
+@role("text_index")
 @ports(
     lambda config: Ports(needs=(config.documents_input, config.tokenizer_input), gives=("train", "heldout"))
 )

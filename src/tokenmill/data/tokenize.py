@@ -29,7 +29,7 @@ from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.executors.plan import SPLITTABLE
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker
 from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.tokens import files
 from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.origins import tokenizer_at
@@ -148,6 +148,7 @@ def _training_workload(config: TrainTokenizerConfig) -> Workload:
     )
 
 
+@role("tokenizer")
 @ports(
     lambda config: Ports(
         needs=(config.documents_input, *["size"] * (not config.vocab_size)),
@@ -273,6 +274,7 @@ def _check_tokenizer(config: TokenizeConfig | TokenizerImportConfig, request: Es
     return Findings()
 
 
+@role("tokenizer_import", tokenizer_from="tokenizer")
 @checker(_check_tokenizer)
 @ports(lambda _: Ports(needs=("tokenizer",), gives=("tokenizer",)))
 @workload(lambda _: Workload(seconds_per_gb=300, max_read_bytes=50_000_000, outputs={"tokenizer": 0}))
@@ -304,6 +306,7 @@ def _tokenizing_workload(config: TokenizeConfig) -> Workload:
     )
 
 
+@role("tokens")
 @checker(_check_tokenizer)
 @ports(
     lambda config: Ports(needs=(config.documents_input, config.tokenizer_input), gives=("train", "heldout"))

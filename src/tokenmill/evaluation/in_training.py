@@ -25,7 +25,7 @@ from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.step_results import StepResults, scores_of
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.planning.estimate import checker, continues, estimator
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.inference.engine import Engine, check_engine
 from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.parameters import fill_buffers
@@ -94,6 +94,7 @@ def ports_of_evaluated_training(config: InTrainingConfig) -> Ports:
     )
 
 
+@role("pretraining", config_at="trainer")
 @checker(lambda config, request: check_training(config.trainer, request, key="config.trainer"))
 @continues(continued_step)
 @estimator(lambda config, request: estimate_training(config.trainer, request, key="config.trainer"))

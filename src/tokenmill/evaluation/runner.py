@@ -23,7 +23,7 @@ from tokenmill.evaluation.tasks.suites import SUITES
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import checker
 from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.models.origins import check_model_inputs
 from tokenmill.values import nearest
 
@@ -50,6 +50,7 @@ def ports_of_evaluation(config: EvaluateConfig) -> Ports:
     )
 
 
+@role("evaluation")
 @checker(check_model_inputs)
 @ports(ports_of_evaluation)
 @workload(lambda _: Workload(max_shard_bytes=2_000_000))

@@ -1,9 +1,11 @@
-"""Declared inputs and outputs of an entry, so that a typo in a recipe is found before anything runs.
+"""Declarations of an entry: its inputs and outputs, and its role in a recipe.
 
-    @ports(lambda config: Ports(needs=(config.signatures,), gives=("pairs",)))
-    def run_buckets(config: BucketsConfig, task: Task) -> None: ...
+    @role("sft", model_from="checkpoint")
+    @ports(lambda config: Ports(needs=("checkpoint", "examples"), gives=("checkpoint",)))
+    def run(config: SftConfig, task: Task) -> None: ...
 
-An entry without a declaration is not checked.
+With the ports, a typo in a recipe is found before anything runs. With the role, a plan knows which model or
+tokenizer a job will write. An entry without a declaration is not checked.
 """
 
 import difflib
@@ -11,15 +13,52 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from tokenmill.errors import ConfigError
-from tokenmill.values import Place, nearest, unknown
+from tokenmill.errors import ConfigError, MissingExtraError
+from tokenmill.values import Place, load_entry, nearest, unknown
 
-__all__ = ["ONLY", "Describe", "Function", "Ports", "check_port", "ports", "ports_of"]
+__all__ = [
+    "ONLY",
+    "ROLES",
+    "Describe",
+    "EntryRole",
+    "Function",
+    "Ports",
+    "check_port",
+    "entry_name",
+    "ports",
+    "ports_of",
+    "role",
+    "role_of",
+    "role_of_entry",
+]
 
 ONLY = ""
 """Placeholder for the one input that has no other use, whatever its name."""
 Describe = Callable[[Any], "Ports"]
 Function = TypeVar("Function", bound=Callable[..., None])
+ROLES: Mapping[str, str] = {
+    "tokenizer": "trains a tokenizer",
+    "tokenizer_import": "copies a tokenizer that exists",
+    "tokens": "tokenizes documents into token shards",
+    "text_index": "indexes documents for a training that tokenizes them itself",
+    "tokens_merge": "rewrites token shards with the same tokenizer",
+    "tokens_import": "converts tokens of another format into token shards",
+    "size": "chooses the model and the batch of a pretraining",
+    "pretraining": "trains a model on tokens",
+    "import": "converts an external model into a checkpoint",
+    "encoder_import": "converts an external encoder for the block `encoder`",
+    "examples": "tokenizes conversations, preferences or prompts",
+    "sft": "fine-tunes a model on conversations",
+    "reference": "adds the log-probabilities of a reference model to preferences",
+    "dpo": "tunes a model on preferences",
+    "reinforcement": "tunes a model on its own answers",
+    "conversion": "changes the weights of a model without training, as quantization does",
+    "evaluation": "runs benchmarks on a model",
+    "leaderboard": "puts the results of evaluations side by side",
+    "generation": "writes text with a model",
+    "export": "converts a checkpoint into an external format",
+}
+"""Each role, and what a job with it does. ``docs/extending.md`` lists what a role promises."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,3 +135,61 @@ def ports_of(function: Callable[..., None], config: Any) -> Ports | None:
     """Ports of an entry under a config; None if it declares none."""
     describe: Describe | None = getattr(function, "ports", None)
     return describe(config) if describe is not None else None
+
+
+@dataclass(frozen=True, kw_only=True)
+class EntryRole:
+    """The part that an entry plays in a recipe. Unlike its ports, it does not depend on the config."""
+
+    name: str = ""
+    """A key of ``ROLES``; empty for an entry that declares no role."""
+    model_from: str = ""
+    """The input whose model the job passes on, with the same sizes and the same tokenizer."""
+    tokenizer_from: str = ""
+    """The input whose tokenizer the job passes on in its port ``tokenizer``."""
+    config_at: str = ""
+    """The field of the entry's config that holds the options of the role; empty: the config itself."""
+
+
+def role(
+    name: str, *, model_from: str = "", tokenizer_from: str = "", config_at: str = ""
+) -> Callable[[Function], Function]:
+    """Return a decorator that declares the role of an entry; the arguments are those of ``EntryRole``.
+
+    Raises:
+        ConfigError: the name is not in ``ROLES``.
+    """
+
+    def mark(function: Function) -> Function:
+        if name not in ROLES:
+            raise unknown("role", name, ROLES, f"@role of {entry_name(function)}")
+        function.__dict__["role"] = EntryRole(
+            name=name, model_from=model_from, tokenizer_from=tokenizer_from, config_at=config_at
+        )
+        return function
+
+    return mark
+
+
+def role_of(function: Callable[..., None]) -> EntryRole:
+    """Return the role of an entry; its name is empty if the entry declares none."""
+    declared: EntryRole = getattr(function, "role", EntryRole())
+    return declared
+
+
+def role_of_entry(entry: str) -> EntryRole:
+    """Return the role of the entry with this dotted name, which may be a name of an earlier release.
+
+    An entry that cannot be imported has no role. The error is left to the code that loads the job, which
+    knows its place in the recipe.
+    """
+    try:
+        function, _ = load_entry(entry)
+    except (ConfigError, MissingExtraError):
+        return EntryRole()
+    return role_of(function)
+
+
+def entry_name(function: Callable[..., None]) -> str:
+    """Return the dotted name by which a recipe names an entry."""
+    return f"{function.__module__}.{function.__name__}"

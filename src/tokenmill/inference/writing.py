@@ -5,11 +5,12 @@ checkpoint, tokenizer, prompts ──run──▶ text/<shard>.jsonl
 
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import checker
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.inference.configs import GenerateConfig
 from tokenmill.models.origins import check_model_inputs
 
 
+@role("generation")
 @checker(check_model_inputs)
 @ports(lambda _: Ports(needs=("checkpoint", "tokenizer"), gives=("text",), packages=("torch",)))
 def run(config: GenerateConfig, task: Task) -> None:

@@ -23,7 +23,7 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.tokens.shards import ShardOutput, TokenShard
 
 _MAGIC = b"MMIDIDX\x00\x00"
@@ -99,6 +99,7 @@ def write_index(file: Any, lengths: NDArray[np.int64], *, code: int, item_bytes:
     file.write(np.arange(len(lengths) + 1, dtype="<i8").tobytes())
 
 
+@role("tokens_import")
 @ports(lambda config: Ports(needs=(config.input,), gives=(config.port,)))
 @workload(lambda config: Workload(over=config.input, seconds_per_gb=25, memory_per_byte=0.2))
 def run_import(config: MegatronImportConfig, task: Task) -> None:

@@ -30,7 +30,7 @@ from tokenmill import storage, values
 from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.planning.workload import Workload, workload
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.tokens.mixture import key_of, permutation
 from tokenmill.tokens.shards import ShardOutput, TokenShard, open_shards
 
@@ -166,6 +166,7 @@ def _workload(config: ShardMergeConfig) -> Workload:
     )
 
 
+@role("tokens_merge")
 @ports(lambda config: Ports(needs=(config.input, *filter(None, [config.order])), gives=(config.port,)))
 @workload(_workload)
 def run(config: ShardMergeConfig, task: Task) -> None:

@@ -16,7 +16,7 @@ from tokenmill.data.tokenize import load_tokenizer
 from tokenmill.errors import InputError, TokenmillError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker, continues, estimator
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.tokens.tokenizer import END_TOKEN
 from tokenmill.training.checkpointing.previous_run import continued_step
 from tokenmill.training.planning.checks import check_training
@@ -59,6 +59,7 @@ def _check(config: OnTheFlyConfig, request: EstimateRequest) -> Findings:
     )
 
 
+@role("pretraining", config_at="trainer")
 @checker(_check)
 @continues(continued_step)
 @estimator(lambda config, request: estimate_training(config.trainer, request, key="config.trainer"))

@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import checker, continues, estimator
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.training.checkpointing.previous_run import continued_step
 from tokenmill.training.mixing.weights import INPUT as WEIGHTS
 from tokenmill.training.mixing.weights import weighted
@@ -36,6 +36,7 @@ def _ports(config: TrainerConfig) -> Ports:
     return replace(training, takes=(*training.takes, WEIGHTS))
 
 
+@role("pretraining")
 @checker(check_training)
 @continues(continued_step)
 @estimator(estimate_training)

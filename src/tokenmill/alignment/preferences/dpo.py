@@ -25,7 +25,7 @@ from tokenmill.alignment.weights import Role
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import estimator
-from tokenmill.executors.ports import ports
+from tokenmill.executors.ports import ports, role
 from tokenmill.values import changed
 
 
@@ -140,6 +140,7 @@ def _side(logprobs: Tensor, answer: Answer) -> Side:
     return Side(logprobs, answer.reference)
 
 
+@role("dpo", model_from="checkpoint")
 @estimator(estimate_alignment, before_queue=True)
 @ports(DpoConfig.ports)
 def run(config: DpoConfig, task: Task) -> None:

@@ -20,10 +20,11 @@ from tokenmill.alignment.weights import Role
 from tokenmill.errors import ConfigError, TrainingError
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import estimator
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.parallel.parts import divide
 
 
+@role("reference")
 @estimator(estimate_alignment, before_queue=True)
 @ports(lambda _: Ports(needs=INPUTS, gives=("examples",), packages=("torch",)))
 def run(config: ModelOptions, task: Task) -> None:

@@ -31,7 +31,7 @@ from tokenmill.alignment.weights import Role
 from tokenmill.errors import TrainingError
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import estimator
-from tokenmill.executors.ports import ports
+from tokenmill.executors.ports import ports, role
 from tokenmill.kernels.cpu.memory import release_freed_memory
 
 MAX_FLAT_STEPS = 20
@@ -39,6 +39,7 @@ MAX_FLAT_STEPS = 20
 _NUM_SHOWN = 8
 
 
+@role("reinforcement", model_from="checkpoint")
 @estimator(estimate_alignment, before_queue=True)
 @ports(OnPolicyConfig.ports)
 def run(config: OnPolicyConfig, task: Task) -> None:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from tokenmill import storage
 from tokenmill.errors import FormatError, InputError, MissingExtraError
 from tokenmill.executors.job import Resources, Task
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.ports import Ports, ports, role
 
 if TYPE_CHECKING:
     from tokenmill.encoders import SequenceClassifier
@@ -45,6 +45,7 @@ class EncoderImportConfig:
     """The import has no options."""
 
 
+@role("encoder_import")
 @ports(lambda _: Ports(needs=("model",), gives=("model",)))
 def run_import(config: EncoderImportConfig, task: Task) -> None:
     """Entry: copy the model of the input ``model`` into the run (sharding mode whole).

@@ -23,7 +23,7 @@ from tokenmill.evaluation.analysis.signal import check_comparable
 from tokenmill.evaluation.metrics import Estimate, mean_of
 from tokenmill.evaluation.uncertainty import interval
 from tokenmill.executors.job import Task
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.html.page import page_section, whole_page
 from tokenmill.values import added
 
@@ -91,6 +91,7 @@ class LeaderboardEntry:
     scores: Scores
 
 
+@role("leaderboard")
 @ports(lambda config: Ports(needs=sum(config.sources.values(), ()) or ("results",), gives=("leaderboard",)))
 def run(config: LeaderboardConfig, task: Task) -> None:
     """Entry: rank the models.

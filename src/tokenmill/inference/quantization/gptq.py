@@ -21,7 +21,7 @@ from tokenmill.checkpoint import Box, Checkpoint
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.planning.estimate import checker
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import task_engine, threads
 from tokenmill.inference.loading import lone_world
@@ -67,6 +67,7 @@ class GptqConfig:
     """Device and threads. GPTQ always computes in float32, which holds the rounded weights exactly."""
 
 
+@role("conversion", model_from="checkpoint")
 @checker(check_model_inputs)
 @ports(lambda _: Ports(needs=("checkpoint", "tokens"), gives=("checkpoint",), packages=("torch",)))
 def run(config: GptqConfig, task: Task) -> None:

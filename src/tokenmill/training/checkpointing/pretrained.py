@@ -25,7 +25,7 @@ from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box, Checkpoint, State
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.executors.job import Piece, Task
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.models.gguf.reader import GgufModel, parts_of
 from tokenmill.models.gguf.writer import PACKED, write_gguf
 from tokenmill.models.huggingface.convert import (
@@ -109,6 +109,7 @@ class _Model(Protocol):
         """Name -> weight."""
 
 
+@role("import", model_from="model", tokenizer_from="model")
 @ports(lambda _: Ports(needs=("model",), gives=("checkpoint", "tokenizer")))
 def run_import(config: ModelImportConfig, task: Task) -> None:
     """Entry: import a model. Input ``model``: the files of a folder, or one ``*.gguf`` file.
@@ -216,6 +217,7 @@ def _split_into_shards(weights: Iterable[tuple[str, Tensor]], limit: int) -> Ite
     yield boxes
 
 
+@role("export", model_from="checkpoint")
 @ports(lambda _: Ports(needs=("checkpoint",), takes=("tokenizer",), gives=("model",)))
 def run_export(config: ModelExportConfig, task: Task) -> None:
     """Entry: export a Hugging Face folder or a GGUF file. Inputs ``checkpoint`` and usually ``tokenizer``.

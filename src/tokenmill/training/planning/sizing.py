@@ -15,7 +15,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import InputOrigin
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.tokens.origins import has_entry, shards_at
 from tokenmill.training.planning.size_choice import choose, expected_training, guess_flops, stored_size
 from tokenmill.training.planning.sizing_config import SizingConfig
@@ -29,6 +29,7 @@ _NESTED = ("schedule", "optimizer", "guard", "parallel")
 _OF_THE_MODEL = ("model", "bigram_init_steps")
 
 
+@role("size")
 @ports(lambda _: Ports(needs=("tokens",), takes=("heldout",), gives=("size",), packages=("torch",)))
 def run(config: SizingConfig, task: Task) -> None:
     """Entry: choose the sizes of a training (sharding mode whole).
