@@ -1,14 +1,36 @@
-"""From a recipe file to jobs."""
+"""From a recipe file to jobs that are checked as a whole, before any of them starts.
+
+    file ── --set ──▶ RecipeDraft ── PASSES ──▶ RecipeDraft ── building ──▶ Recipe
+
+    loading            reads recipes and sites, and lists the passes in their order
+    draft              the value that every pass takes and returns
+    overrides          applies ``--set``, and refuses what would have no effect
+    references         resolves ``${jobs.…}`` and ``${inputs.…}``
+    building           imports every entry, builds its config and checks the names in the graph
+
+The passes that add or complete jobs::
+
+    benchmarks         the section ``benchmarks``, with ``benchmarks_config`` and ``preflight``
+    budget/            the section ``budget``
+    external_models    import jobs for models and encoders that tokenmill did not train
+    given_tokenizer    an import in place of the training of a tokenizer
+    benchmark_names    the files of the suites and benchmarks that an input names
+
+One rule holds for all passes: a value that the user wrote, in the file or by ``--set``, is never replaced by
+one that a pass chooses, even if it equals the default.
+
+>>> [job.name for job in load_recipe("tokens", need_inputs=False).jobs]
+['tokenizer', 'tokens']
+"""
 
 from tokenmill.executors.named_files import find
+from tokenmill.recipes.building import check_packages, recipe_of_run
 from tokenmill.recipes.loading import (
-    check_packages,
     find_recipe,
     list_recipes,
     load_outline,
     load_recipe,
     load_site,
-    recipe_of_run,
     recipe_of_values,
     replaced_mappings,
 )

@@ -1,6 +1,6 @@
 """Suites and benchmarks by name, where a recipe takes their files.
 
-    inputs.items=[letters, mine.jsonl] ──with_benchmarks──▶ items: the copies of nine benchmarks, mine.jsonl
+    inputs.items=[letters, mine.jsonl] ─────────────────▶ items: the copies of nine benchmarks, mine.jsonl
                                                             shots: the copies of their few-shot rows
                                                             suite: letters
 
@@ -20,24 +20,24 @@ from tokenmill.evaluation.tasks.cache import fetch
 from tokenmill.evaluation.tasks.items import whole_file
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES
-from tokenmill.executors.inputs.finder import InputFinder, is_bare_name
+from tokenmill.executors.inputs.finder import HOME, InputFinder, is_bare_name
 from tokenmill.executors.inputs.listing import list_input
 from tokenmill.executors.job import Piece
+from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
+from tokenmill.recipes.overrides import find_job_overrides
 
-__all__ = ["benchmarks_of", "is_name", "with_benchmarks"]
+__all__ = ["fetch_named_benchmarks"]
 
-_Job = Mapping[str, Any]
-_Inputs = Mapping[str, str | Sequence[str] | None]
 _log = logging.getLogger("tokenmill.driver")
 
 
 def is_name(text: str) -> bool:
-    """Whether a text names a built-in suite or benchmark."""
+    """Return whether a text names a built-in suite or benchmark."""
     return text in SUITES or text in BENCHMARKS
 
 
 def benchmarks_of(names: Iterable[str], where: str = "") -> list[str]:
-    """Benchmarks of suites and benchmarks, in order, each once.
+    """Return the benchmarks that some names of suites and benchmarks stand for, in order and each once.
 
     >>> benchmarks_of(["piqa", "blimp", "piqa"])
     ['piqa', 'blimp']
@@ -53,10 +53,8 @@ def benchmarks_of(names: Iterable[str], where: str = "") -> list[str]:
     return list(dict.fromkeys(found))
 
 
-def with_benchmarks(
-    jobs: Mapping[str, _Job], inputs: _Inputs, place: Place
-) -> tuple[dict[str, _Job], dict[str, Any]]:
-    """Jobs and inputs of a recipe, with the fetched files in place of names.
+def fetch_named_benchmarks(draft: RecipeDraft) -> RecipeDraft:
+    """Put the fetched files in place of the names of suites and benchmarks among the inputs.
 
     A job that evaluates them gets the suite that is named, and the few-shot rows that its prompts need.
 
@@ -64,34 +62,25 @@ def with_benchmarks(
         ConfigError: one job would evaluate two suites, or its config is wrong.
         InputError: a name is unknown, or a benchmark cannot be fetched.
     """
-    new_jobs, new_inputs = dict(jobs), dict(inputs)
-    readers = {name: str(_inputs_of(job).get("items")) for name, job in jobs.items()}
-    for key, value in inputs.items():
-        names = [text for text in _texts(value) if key in readers.values() and is_bare_name(text)]
+    for key, value in draft.inputs.items():
+        readers = [job for job in draft.jobs if draft.inputs_of(job).get("items") == key]
+        names = [text for text in paths_of(value) if readers and is_bare_name(text)]
         if not names:
             continue
-        _check_names(names, key, place)
+        _check_names(names, key, draft.place)
         benchmarks = benchmarks_of(names)
-        for name in (name for name, read in readers.items() if read == key):
-            at = place.at("jobs", name)
-            job, options = _with_suite(jobs[name], names, at)
-            new_jobs[name] = _with_shots(job, options, benchmarks, new_inputs, place) if options else job
+        for reader in readers:
+            job, options = _with_suite(draft, reader, names)
+            draft = draft.with_job(reader, job)
+            draft = _with_shots(draft, reader, options, benchmarks) if options else draft
         copies = [fetch(name, rows) for name in benchmarks if (rows := BENCHMARKS[name].rows)]
-        new_inputs[key] = (*copies, *(text for text in _texts(value) if text not in names))
-    return new_jobs, new_inputs
-
-
-def _inputs_of(job: _Job) -> Mapping[str, str]:
-    inputs = job.get("inputs")
-    return inputs if isinstance(inputs, Mapping) else {}
-
-
-def _texts(value: str | Sequence[str] | None) -> Sequence[str]:
-    return [value] if isinstance(value, str) else value or ()
+        draft = draft.with_input(key, (*copies, *(text for text in paths_of(value) if text not in names)))
+    return draft
 
 
 def _check_names(names: Sequence[str], key: str, place: Place) -> None:
-    where, known = str(place.at("inputs", key)), sorted({*SUITES, *BENCHMARKS})
+    where = str(place.at("inputs", key))
+    known = sorted({*SUITES, *BENCHMARKS})
     for name in names:
         if not is_name(name):
             raise InputError(
@@ -111,14 +100,19 @@ def _check_names(names: Sequence[str], key: str, place: Place) -> None:
             )
 
 
-def _with_suite(job: _Job, names: Sequence[str], place: Place) -> tuple[_Job, EvaluateConfig | None]:
-    """A job that evaluates the named suite, and its options; None if it does not evaluate."""
+def _with_suite(
+    draft: RecipeDraft, reader: str, names: Sequence[str]
+) -> tuple[JobValues, EvaluateConfig | None]:
+    """Return a job with the named suite in its config, and its options; None if it does not evaluate."""
+    job = draft.jobs[reader]
+    place = draft.place.at("jobs", reader)
     _, cls = config.load_entry(str(job.get("entry")), str(place.at("entry")))
     given = job.get("config") or {}
     built = config.build(cls, given, place.at("config"))
     options = getattr(built, "evaluation", built)
-    is_evaluation, is_nested = isinstance(options, EvaluateConfig), options is not built
-    # a name that is also a benchmark's needs no suite, so it may be given beside one
+    is_evaluation = isinstance(options, EvaluateConfig)
+    is_nested = options is not built
+    # A name that is also a benchmark's needs no suite, so it may be given beside one.
     suites = [name for name in dict.fromkeys(names) if name in SUITES]
     suites = [name for name in suites if name not in BENCHMARKS] or suites
     for name in suites:
@@ -129,7 +123,10 @@ def _with_suite(job: _Job, names: Sequence[str], place: Place) -> tuple[_Job, Ev
             )
     if not is_evaluation:
         return job, None
-    if not suites or options.suite not in ("", DEFAULT):
+    # The shipped recipe evaluate spells out the default suite in its file, and a name among the items is the
+    # later wish. An override is as late, so it stays.
+    is_set = any(keys[-1:] == ("suite",) for keys, _ in find_job_overrides(draft, reader))
+    if not suites or options.suite not in ("", DEFAULT) or (is_set and options.suite):
         return job, options
     if len(suites) > 1:
         raise ConfigError(
@@ -137,6 +134,12 @@ def _with_suite(job: _Job, names: Sequence[str], place: Place) -> tuple[_Job, Ev
             where=str(place.at("inputs", "items")),
             got=", ".join(suites),
             fix="start a run for each, or name one suite and further benchmarks",
+        )
+    if options.suite not in ("", suites[0]) and not place.source.startswith(str(HOME / "configs")):
+        _log.warning(
+            "%s: the items name the suite %s, which is evaluated in place of %s; to keep that: --set %s=%s",
+            *(place, suites[0], options.suite),
+            *(f"jobs.{reader}.config.{'evaluation.' if is_nested else ''}suite", options.suite),
         )
     chosen = {"suite": suites[0], **({"as_chat": True} if SUITES[suites[0]].as_chat else {})}
     own = chosen | {key: value for key, value in _own(given, is_nested).items() if key != "suite"}
@@ -150,31 +153,31 @@ def _own(given: Mapping[str, Any], is_nested: bool) -> Mapping[str, Any]:
 
 
 def _with_shots(
-    job: _Job, options: EvaluateConfig, benchmarks: Sequence[str], inputs: dict[str, Any], place: Place
-) -> _Job:
-    """A job with the few-shot rows that it needs and is not given; they are added to ``inputs``."""
-    wired = _inputs_of(job)
+    draft: RecipeDraft, job: str, options: EvaluateConfig, benchmarks: Sequence[str]
+) -> RecipeDraft:
+    """Give a job the few-shot rows that its prompts need and that it is not given."""
+    wired = draft.inputs_of(job)
     key = wired.get("shots", f"{wired['items']}-shots")
-    if "shots" in wired and key not in inputs:  # another job writes them
-        return job
-    definitions, shots = (_pieces(name, inputs, place) for name in (wired.get("tasks", ""), key))
+    if "shots" in wired and key not in draft.inputs:  # another job writes them
+        return draft
+    definitions = _pieces(draft, wired.get("tasks", ""))
+    shots = _pieces(draft, key)
     manager = TaskManager(options.suite, options.formats, options.asks, definitions, shots)
     copies = []
     for name in filter(manager.lacks_shots, benchmarks):
         if (publication := BENCHMARKS[name].shots) is None:
             raise ConfigError(
                 f"{name} publishes no rows for few-shot examples",
-                where=str(place.at("inputs", wired["items"])),
+                where=str(draft.place.at("inputs", wired["items"])),
                 fix=f"give the job a file {name}.jsonl as its input shots, or set num_shots to 0 in asks",
             )
         copies.append(fetch(name, publication))
     if not (shots or copies):
-        return job
-    inputs[key] = (*_texts(inputs.get(key)), *copies)
-    return {**job, "inputs": {**wired, "shots": key}}
+        return draft
+    return draft.with_input(key, (*paths_of(draft.inputs.get(key)), *copies)).rewired(job, {"shots": key})
 
 
-def _pieces(key: str, inputs: _Inputs, place: Place) -> list[Piece]:
-    """Files of a recipe input; none if it is not given."""
-    urls = InputFinder(True, place).urls(key, inputs[key]) if inputs.get(key) else ()
+def _pieces(draft: RecipeDraft, key: str) -> list[Piece]:
+    """Return the files of a recipe input; none if it is not given."""
+    urls = InputFinder(True, draft.place).urls(key, draft.inputs[key]) if draft.inputs.get(key) else ()
     return [whole_file(file.url, num_bytes=file.num_bytes) for url in urls for file in list_input(url)]

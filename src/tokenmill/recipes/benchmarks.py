@@ -40,22 +40,32 @@ from tokenmill.recipes.benchmarks_config import (
     BenchmarksConfig,
     job_name,
 )
-from tokenmill.recipes.external_models import Inputs, Jobs, with_hub_names
+from tokenmill.recipes.draft import Inputs, Jobs, RecipeDraft
+from tokenmill.recipes.external_models import resolve_hub_names
 from tokenmill.recipes.preflight import ModelFacts, facts_of, request_tokens, tokens_needed
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["Benchmarking"]
+__all__ = ["add_benchmark_jobs"]
 
-_ITEMS, _REQUESTS = "benchmark-items", "benchmark-requests"
+_ITEMS = "benchmark-items"
+_REQUESTS = "benchmark-requests"
 _PROGRAMMING = ("humaneval", "mbpp")
 """Beginnings of the names of benchmarks that run generated programs."""
 _MAX_SHARDS = 8
 _SHARD_ITEMS = 256
 """Fewer items are not worth loading a model for."""
 _TEMPERATURE = 0.6
-"""Of several samples, unless the suite or the user gives one."""
+"""The temperature for several samples, unless the suite or the user gives one."""
 _MEMORY_BYTES = 4_000_000_000
-"""Of a task, beside its model."""
+"""The memory that a task needs beside its model."""
+
+
+def add_benchmark_jobs(draft: RecipeDraft, options: BenchmarksConfig) -> RecipeDraft:
+    """Add the jobs of a section that names a suite or tasks; raises the errors of ``Benchmarking``."""
+    section = Benchmarking(options, draft.place)
+    jobs, inputs = section.added_to(draft.jobs, draft.inputs, need_inputs=draft.need_inputs)
+    # The lengths of the prompts are known only once a later pass has fetched the benchmarks.
+    return replace(draft, jobs=jobs, inputs=inputs, late_checks=(*draft.late_checks, section.check_prompts))
 
 
 class Benchmarking:
@@ -63,14 +73,15 @@ class Benchmarking:
 
     Args:
         options: the section.
-        place: of the recipe.
+        place: the recipe's file, for errors.
 
     Raises:
         ConfigError: a suite or a task is unknown, or nothing is left to evaluate.
     """
 
     def __init__(self, options: BenchmarksConfig, place: Place) -> None:
-        self._options, self._place = options, place
+        self._options = options
+        self._place = place
         if options.suite and options.suite not in SUITES:
             error = config.unknown("suite", options.suite, SUITES, self._where("suite"))
             fix = f"it is a benchmark: {self._option('tasks', options.suite)}"
@@ -84,13 +95,15 @@ class Benchmarking:
         self._written = ""
 
     def _choose_tasks(self) -> tuple[list[str], list[str]]:
-        """Our benchmarks with files of rows, and the tasks of the harness."""
-        options, suite = self._options, self._suite
-        own, harness = list(suite.asks), list(suite.harness)
+        """Return the built-in benchmarks and the files of rows, and apart from them the harness's tasks."""
+        options = self._options
+        own = list(self._suite.asks)
+        harness = list(self._suite.harness)
         for name in options.skip:
             if name not in (*own, *harness):
                 raise config.unknown("benchmark of the suite", name, [*own, *harness], self._where("skip"))
-        own, harness = ([name for name in names if name not in options.skip] for names in (own, harness))
+        own = [name for name in own if name not in options.skip]
+        harness = [name for name in harness if name not in options.skip]
         for name in options.tasks:
             if name in BENCHMARKS or ("." in name and storage.list_files(storage.absolute(name))):
                 own.append(name)
@@ -106,11 +119,14 @@ class Benchmarking:
 
     def _check_name(self, name: str) -> None:
         """Refuse a name that is no task of the harness, with the nearest of its and ours."""
-        bare, known = name.removeprefix(PREFIX), [*BENCHMARKS, *SUITES]
+        bare = name.removeprefix(PREFIX)
+        known = [*BENCHMARKS, *SUITES]
         try:
-            theirs, expected = task_names(self._options.include), "or a task of lm-evaluation-harness"
+            theirs = task_names(self._options.include)
+            expected = "or a task of lm-evaluation-harness"
         except MissingExtraError as error:
-            theirs, expected = (), f"or, after {error.fix}, a task of lm-evaluation-harness"
+            theirs = ()
+            expected = f"or, after {error.fix}, a task of lm-evaluation-harness"
         if bare not in theirs:
             raise ConfigError(
                 f"unknown task {name!r}",
@@ -120,7 +136,7 @@ class Benchmarking:
             )
 
     def added_to(self, jobs: Jobs, inputs: Inputs, *, need_inputs: bool) -> tuple[Jobs, Inputs]:
-        """Jobs and inputs of a recipe with those of the section; without ``need_inputs`` nothing is read.
+        """Return a recipe's jobs and inputs with the section's; without ``need_inputs`` nothing is read.
 
         Raises:
             ConfigError: a model lacks the template or the context that the suite needs, or programs may not
@@ -153,7 +169,7 @@ class Benchmarking:
         return {**jobs, **added}, new_inputs
 
     def _open_tokenizers(self, inputs: Inputs, *, need_inputs: bool) -> dict[str, None]:
-        """Optional tokenizers that are not given, as inputs that the import of a model fills."""
+        """Return the optional tokenizers that are not given as required inputs, which an import fills."""
         missing = {one.tokenizer for one in self._options.models.values() if inputs.get(one.tokenizer) == ()}
         if missing and need_inputs and not any(facts.tokenizer for facts in self._facts.values()):
             fix = f"--set inputs.{min(missing)}=PATH"
@@ -161,7 +177,8 @@ class Benchmarking:
         return dict.fromkeys(missing)
 
     def _own_jobs(self, name: str, model: BenchmarkedModel) -> dict[str, Mapping[str, Any]]:
-        options, (num_samples, temperature) = self._options, self._sampling()
+        options = self._options
+        num_samples, temperature = self._sampling()
         writing = {
             "max_new_tokens": self._max_new_tokens,
             "num_samples": num_samples,
@@ -189,7 +206,8 @@ class Benchmarking:
         }
 
     def _harness_config(self) -> HarnessConfig:
-        options, (num_samples, temperature) = self._options, self._sampling()
+        options = self._options
+        num_samples, temperature = self._sampling()
         of_suite = {task: num for task, num in self._suite.harness_shots.items() if task in self._harness}
         return HarnessConfig(
             tasks=tuple(self._harness),
@@ -206,7 +224,7 @@ class Benchmarking:
         )
 
     def _requests(self) -> str:
-        """Folder of the harness's requests; all models get the same, so RULER's go by the first tokenizer."""
+        """Write the harness's requests and return their folder. RULER's are cut by the first tokenizer."""
         tokenizer = next((facts.tokenizer for facts in self._facts.values() if facts.tokenizer), None)
         context = min(filter(None, (facts.context_tokens for facts in self._facts.values())), default=0)
         return write_requests(self._harness_config(), tokenizer, context_tokens=context)
@@ -241,8 +259,9 @@ class Benchmarking:
         }
 
     def _sampling(self) -> tuple[int, float]:
-        """Number of samples and temperature."""
-        options, suite = self._options, self._suite.generation
+        """Return the number of samples for each problem, and their temperature."""
+        options = self._options
+        suite = self._suite.generation
         num_samples = options.samples or suite.num_samples
         usual = suite.temperature or (_TEMPERATURE if num_samples > 1 else 0.0)
         if num_samples > 1 and options.temperature == 0:
@@ -261,7 +280,7 @@ class Benchmarking:
         return self._options.shards or min(worthwhile, _MAX_SHARDS)
 
     def _resources(self, name: str) -> dict[str, Any]:
-        """On a CPU the weights are held in float32, twice the size of the usual files."""
+        """Return the resources for a model. A CPU holds it in float32, twice the size of the usual files."""
         known = [facts.num_bytes for facts in self._facts.values()]
         weights = (
             0 if self._options.resources.get("gpus") else 2 * (self._facts[name].num_bytes or max(known))
@@ -271,7 +290,8 @@ class Benchmarking:
     def _facts_of(self, name: str, model: BenchmarkedModel, inputs: Inputs) -> ModelFacts:
         references = {"checkpoint": model.checkpoint, "tokenizer": model.tokenizer}
         given = {reference: value for reference in references.values() if (value := inputs.get(reference))}
-        named = with_hub_names({name: {"inputs": references}}, given, self._place.at("inputs"))
+        alone = RecipeDraft(jobs={name: {"inputs": references}}, inputs=given, place=self._place)
+        named = resolve_hub_names(alone).inputs
         finder = InputFinder(True, self._place)
         urls = {reference: finder.urls(reference, value) for reference, value in named.items()}
         known = Recipe(name=name, inputs=urls, jobs=(), results=finder.results)
@@ -302,7 +322,7 @@ class Benchmarking:
             plain = "--no-chat" if self._place.source == COMMAND else self._option("chat", "false")
             raise ConfigError(
                 "the model has no chat template"
-                + f", which the suite {self._suite.name} needs" * is_of_suite,
+                + (f", which the suite {self._suite.name} needs" if is_of_suite else ""),
                 where=name,
                 expected="a chat model: chat_template in the files of its tokenizer",
                 fix=f"for a pretrained model {self._option('suite', 'base')}, or ask in plain text: {plain}",
@@ -334,7 +354,7 @@ class Benchmarking:
             needed |= request_tokens(self._written, facts.tokenizer) if self._written else {}
             if long := [task for task, length in needed.items() if length > facts.context_tokens]:
                 may_skip = set(long) < {*self._suite.asks, *self._suite.harness}
-                fixes = [self._option("skip", *self._options.skip, *long)] * may_skip
+                fixes = [self._option("skip", *self._options.skip, *long)] if may_skip else []
                 fixes += [f"accept left-truncated prompts: {self._option('truncate')}"]
                 length = max(needed.values())
                 raise _too_short(name, ", ".join(long), length, facts.context_tokens, ", or ".join(fixes))
@@ -353,7 +373,7 @@ class Benchmarking:
         return f"--{key}" if self._place.source == COMMAND else str(self._place.at("benchmarks", key))
 
     def _option(self, key: str, *values: object) -> str:
-        """An option as it is typed, for the command or for a recipe; without values, a flag."""
+        """Return an option as it is typed, for the command or for a recipe; without values, a flag."""
         text = ",".join(map(str, values))
         if self._place.source == COMMAND:
             return f"--{key.replace('_', '-')} {text}".rstrip()
@@ -362,7 +382,7 @@ class Benchmarking:
 
 
 def _files(recipe: Recipe, name: str) -> list[InputFile]:
-    """Files of a recipe input; none if it is not given, or is the output of a job."""
+    """Return the files of a recipe input; none if it is not given, or is the output of a job."""
     source = source_of(recipe, name) if name in recipe.inputs else None
     return input_files(source, name) if source else []
 

@@ -72,7 +72,7 @@ class BenchmarksConfig:
 
 
 def job_name(text: str) -> str:
-    """A text as a part of the name of a job or a folder.
+    """Return a text as a part of the name of a job or a folder.
 
     >>> job_name("Qwen3-0.6B step 5")
     'Qwen3-0_6B_step_5'

@@ -6,32 +6,36 @@ The inputs ``reference``, ``teacher`` and ``reward_model`` of alignment are impo
 brings its own tokenizer, as the input ``reward_tokenizer``. So is the model of a block ``encoder``.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.config import Place
 from tokenmill.errors import ConfigError
 from tokenmill.executors.inputs.downloads import MODEL_INPUTS, TOKENIZER_INPUTS
 from tokenmill.executors.inputs.finder import HOME
 from tokenmill.executors.inputs.listing import list_input
 from tokenmill.executors.inputs.model_names import path_or_hub
-from tokenmill.executors.job import Recipe, Resources
+from tokenmill.executors.job import Job, Recipe, Resources
+from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
 from tokenmill.recipes.given_tokenizer import replacing_inputs
+
+__all__ = [
+    "import_encoders",
+    "import_external_models",
+    "is_external",
+    "resolve_hub_names",
+    "with_import_memory",
+]
 
 _ENTRY = "tokenmill.training.checkpointing.pretrained.run_import"
 _ENCODER_ENTRY = "tokenmill.data.trained.encoder_files.run_import"
 _WEIGHTS = (".safetensors", ".bin")
 _MODELS = tuple(key for key in MODEL_INPUTS if key != "model")
-"""Inputs of a job that hold a checkpoint."""
+"""Inputs of a job that hold a checkpoint. The input ``model`` is that of an import itself."""
 _NAMED = (*MODEL_INPUTS, *TOKENIZER_INPUTS)
 """Inputs of a job that may be given by their name on the Hub."""
 _TOKENIZERS = ("/tokenizer.json", "/tokenizer.model")
-Jobs = Mapping[str, Mapping[str, Any]]
-"""Name of a job -> its values."""
-Inputs = Mapping[str, str | Sequence[str] | None]
-"""Name of a recipe input -> its paths."""
 
 
 def is_external(url: str) -> bool:
@@ -41,38 +45,40 @@ def is_external(url: str) -> bool:
     return ("config.json" in names and has_weights) or any(name.endswith(".gguf") for name in names)
 
 
-def with_hub_names(jobs: Jobs, inputs: Inputs, place: Place) -> dict[str, Any]:
-    """Inputs of a recipe, with the URL of each model or tokenizer that is given by its name on the Hub.
+def resolve_hub_names(draft: RecipeDraft) -> RecipeDraft:
+    """Replace the name of each model or tokenizer on the Hub, among the recipe's inputs, by its URL.
 
     Raises:
         InputError: a name is neither a path nor on the Hub.
     """
-    named = {str(_inputs_of(job).get(key)) for job in jobs.values() for key in _NAMED}
-    named.update(replacing_inputs(jobs, inputs))
+    if not draft.need_inputs:
+        return draft
+    named = {source for key in _NAMED for source in draft.sources_of(key)}
+    named.update(replacing_inputs(draft.jobs, draft.inputs))
 
     def find(name: str, text: str) -> str:
         if storage.is_local(text) and (HOME / text).exists():  # a file of the installation
             return text
-        return path_or_hub(text, where=str(place.at(name)), missing=f"the input {name!r} is not there")
+        where = str(draft.place.at("inputs", name))
+        return path_or_hub(text, where=where, missing=f"the input {name!r} is not there")
 
-    found: dict[str, Any] = dict(inputs)
-    for name, value in inputs.items():
+    for name, value in draft.inputs.items():
         if name in named and value:
-            found[name] = find(name, value) if isinstance(value, str) else tuple(find(name, t) for t in value)
-    return found
+            urls = tuple(find(name, text) for text in paths_of(value))
+            draft = draft.with_input(name, urls[0] if isinstance(value, str) else urls)
+    return draft
 
 
-def with_imports(jobs: Jobs, inputs: Inputs) -> tuple[dict[str, Mapping[str, Any]], dict[str, Any]]:
-    """Jobs and inputs of a recipe, with an import job first for every external model given as a checkpoint.
+def import_external_models(draft: RecipeDraft) -> RecipeDraft:
+    """Add an import job for every external model that is given where jobs read a checkpoint.
 
     Raises:
         ConfigError: several models are given for one input.
     """
-    new_jobs, new_inputs = dict(jobs), dict(inputs)
-    given = {key: {_inputs_of(job).get(key, "") for job in jobs.values()} for key in _MODELS}
-    for name in sorted(set[str]().union(*given.values()) & inputs.keys()):
-        value = inputs[name]
-        urls = [value] if isinstance(value, str) else value or ()
+    sources = {source for key in _MODELS for source in draft.sources_of(key)}
+    given = draft.inputs
+    for name in sorted(sources & given.keys()):
+        urls = paths_of(given[name])
         if not any(is_external(storage.absolute(url)) for url in urls):
             continue
         if len(urls) > 1:
@@ -83,66 +89,93 @@ def with_imports(jobs: Jobs, inputs: Inputs) -> tuple[dict[str, Mapping[str, Any
                 got=", ".join(urls),
                 fix="evaluate each external model in a run of its own",
             )
-        importer = f"import-{name}"
-        tokenizers = {
-            reference
-            for reference in map(_tokenizer_of, new_jobs.values())
-            if name in given["checkpoint"] and inputs.get(reference, "") in (None, value)
-        }
-        if name in given["reward_model"] and _has_tokenizer(urls[0]):
-            new_jobs = {key: _with_reward_tokenizer(job, name, importer) for key, job in new_jobs.items()}
-        new_jobs = {key: _rewire(job, name, tokenizers, importer) for key, job in new_jobs.items()}
-        new_jobs = {importer: _import_job(_ENTRY, name), **new_jobs}
-        for reference in tokenizers:
-            if not any(reference in _inputs_of(job).values() for job in new_jobs.values()):
-                del new_inputs[reference]
-    return new_jobs, new_inputs
+        draft = _import_model(draft, name)
+    return draft
 
 
-def with_import_memory(recipe: Recipe) -> Recipe:
-    """Recipe whose imports ask for the memory that their models need, unless it names an amount."""
-    from tokenmill.models.import_memory import estimate_import_bytes  # deferred: it imports numpy
+def _import_model(draft: RecipeDraft, model: str) -> RecipeDraft:
+    """Add the import of a recipe input as the first job, and let all jobs read its outputs instead."""
+    importer = f"import-{model}"
+    path = draft.inputs[model]
+    # The model's own tokenizer serves where none is given, or where the model's path is given again.
+    tokenizers = {
+        source
+        for source in draft.sources_of("tokenizer")
+        if model in draft.sources_of("checkpoint") and draft.inputs.get(source, "") in (None, path)
+    }
+    has_reward_tokenizer = model in draft.sources_of("reward_model") and _has_tokenizer(paths_of(path)[0])
+    for job in draft.jobs:
+        inputs = draft.inputs_of(job)
+        sources = {key: f"{importer}.checkpoint" for key in _MODELS if inputs.get(key) == model}
+        if str(inputs.get("tokenizer")) in tokenizers:
+            sources["tokenizer"] = f"{importer}.tokenizer"
+        if has_reward_tokenizer and "reward_model" in sources and "reward_tokenizer" not in inputs:
+            sources["reward_tokenizer"] = f"{importer}.tokenizer"
+        draft = draft.rewired(job, sources)
+    draft = replace(draft, jobs={importer: _import_job(_ENTRY, model), **draft.jobs})
+    for source in tokenizers:
+        if not any(source in draft.inputs_of(job).values() for job in draft.jobs):
+            draft = draft.without_input(source)
+    return draft
 
-    jobs = []
-    for job in recipe.jobs:
-        texts = recipe.inputs.get(job.inputs.get("model", ""), ())
-        is_open = job.entry == _ENTRY and job.resources.memory_bytes == Resources.memory_bytes
-        paths = [text for text in texts if is_open and text not in recipe.results]
-        files = [file for path in paths for file in list_input(path)]
-        needed = estimate_import_bytes(files, job.config["shard_bytes"]) if files else 0
-        memory = max(job.resources.memory_bytes, min(needed, job.resources.max_memory_bytes or needed))
-        jobs.append(replace(job, resources=replace(job.resources, memory_bytes=memory)))
+
+def with_import_memory(recipe: Recipe, keep: Collection[str] = ()) -> Recipe:
+    """Return the recipe with the memory that each import needs for its model, unless it names an amount.
+
+    Args:
+        recipe: a loaded recipe.
+        keep: names of the jobs whose memory the user wrote, which may equal the default.
+    """
+    jobs = [
+        _with_memory(job, recipe)
+        if job.entry == _ENTRY
+        and job.name not in keep
+        and job.resources.memory_bytes == Resources.memory_bytes
+        else job
+        for job in recipe.jobs
+    ]
     return replace(recipe, jobs=tuple(jobs))
 
 
-def with_encoders(jobs: Jobs, inputs: Inputs) -> tuple[dict[str, Mapping[str, Any]], dict[str, Any]]:
-    """Jobs and inputs of a recipe, with an import job for the model of each block ``encoder``.
+def _with_memory(job: Job, recipe: Recipe) -> Job:
+    from tokenmill.models.import_memory import estimate_import_bytes  # deferred: it imports numpy
 
-    A model that a job of the recipe writes needs none.
-    """
-    new_jobs: dict[str, Mapping[str, Any]] = {}
-    new_inputs = dict(inputs)
-    for name, job in jobs.items():
-        config, job_inputs = job.get("config"), dict(_inputs_of(job))
+    paths = [
+        text for text in recipe.inputs.get(job.inputs.get("model", ""), ()) if text not in recipe.results
+    ]
+    files = [file for path in paths for file in list_input(path)]
+    needed = estimate_import_bytes(files, job.config["shard_bytes"]) if files else 0
+    memory = max(job.resources.memory_bytes, min(needed, job.resources.max_memory_bytes or needed))
+    return replace(job, resources=replace(job.resources, memory_bytes=memory))
+
+
+def import_encoders(draft: RecipeDraft) -> RecipeDraft:
+    """Add an import job for the model of each block ``encoder``, unless a job of the recipe writes it."""
+    jobs: dict[str, JobValues] = {}
+    inputs = dict(draft.inputs)
+    for name, job in draft.jobs.items():
+        config = job.get("config")
         blocks = config.get("blocks") if isinstance(config, Mapping) else None
         blocks = list(blocks) if isinstance(blocks, list) else []
+        sources: dict[str, str] = {}
         for index, block in enumerate(blocks):
             if not (path := _encoder_path(block)):
                 continue
-            key = source = f"{name}-encoder-{index}"
+            key = f"{name}-encoder-{index}"
+            source = key
             if path.startswith("input:"):
                 key = path.removeprefix("input:")
-                source = job_inputs.get(key, "")
+                source = draft.inputs_of(name).get(key, "")
             elif path.startswith("${inputs."):
                 source = path.removeprefix("${inputs.").removesuffix("}")
             else:
-                new_inputs[source] = path
-            if source in new_inputs:
-                importer = f"import-{source}"
-                new_jobs[importer] = _import_job(_ENCODER_ENTRY, source)
-                job_inputs[key], blocks[index] = f"{importer}.model", {**block, "model_path": f"input:{key}"}
-        new_jobs[name] = job if job_inputs == _inputs_of(job) else _with_blocks(job, job_inputs, blocks)
-    return new_jobs, new_inputs
+                inputs[source] = path
+            if source in inputs:
+                jobs[f"import-{source}"] = _import_job(_ENCODER_ENTRY, source)
+                sources[key] = f"import-{source}.model"
+                blocks[index] = {**block, "model_path": f"input:{key}"}
+        jobs[name] = _with_encoders(draft, name, sources, blocks) if sources else job
+    return replace(draft, jobs=jobs, inputs=inputs)
 
 
 def _encoder_path(block: object) -> str:
@@ -151,44 +184,20 @@ def _encoder_path(block: object) -> str:
     return path if isinstance(path, str) else ""
 
 
-def _with_blocks(job: Mapping[str, Any], inputs: Mapping[str, str], blocks: list[Any]) -> Mapping[str, Any]:
-    """Job with more inputs; if it had only one, its shards are still cut over that."""
-    changed = {**job, "inputs": inputs, "config": {**job["config"], "blocks": blocks}}
-    sharding, before = job.get("sharding") or {}, list(_inputs_of(job))
+def _with_encoders(draft: RecipeDraft, name: str, sources: Mapping[str, str], blocks: list[Any]) -> JobValues:
+    """Return a job that reads imported encoders. If it had one input, its shards are still cut over that."""
+    job = draft.rewired(name, sources).jobs[name]
+    changed = {**job, "config": {**job["config"], "blocks": blocks}}
+    sharding = job.get("sharding") or {}
+    before = list(draft.inputs_of(name))
     if len(before) == 1 and isinstance(sharding, Mapping) and sharding.get("mode", "pieces") == "pieces":
         changed["sharding"] = {"over": before[0], **sharding}
     return changed
 
 
-def _import_job(entry: str, model: str) -> Mapping[str, Any]:
+def _import_job(entry: str, model: str) -> JobValues:
     return {"entry": entry, "inputs": {"model": model}, "sharding": {"mode": "whole"}}
-
-
-def _inputs_of(job: Mapping[str, Any]) -> Mapping[str, str]:
-    inputs = job.get("inputs")
-    return inputs if isinstance(inputs, Mapping) else {}
-
-
-def _tokenizer_of(job: Mapping[str, Any]) -> str:
-    return str(_inputs_of(job).get("tokenizer", ""))
 
 
 def _has_tokenizer(url: str) -> bool:
     return any(file.url.endswith(_TOKENIZERS) for file in storage.list_files(storage.absolute(url)))
-
-
-def _with_reward_tokenizer(job: Mapping[str, Any], model: str, importer: str) -> Mapping[str, Any]:
-    if _inputs_of(job).get("reward_model") != model:
-        return job
-    return {**job, "inputs": {"reward_tokenizer": f"{importer}.tokenizer", **_inputs_of(job)}}
-
-
-def _rewire(job: Mapping[str, Any], model: str, tokenizers: set[str], importer: str) -> Mapping[str, Any]:
-    """Job whose inputs ``model`` and ``tokenizers`` are replaced by the importer's outputs."""
-    changed = {}
-    for key, reference in _inputs_of(job).items():
-        if key in _MODELS and reference == model:
-            changed[key] = f"{importer}.checkpoint"
-        if key == "tokenizer" and reference in tokenizers:
-            changed[key] = f"{importer}.tokenizer"
-    return {**job, "inputs": {**_inputs_of(job), **changed}} if changed else job

@@ -9,62 +9,61 @@ So the other jobs, and ``RUN:tokenizer.tokenizer``, are the same in both cases.
 """
 
 from collections.abc import Mapping, Sequence
-from typing import Any
 
-from tokenmill import moved, storage
+from tokenmill import storage
 from tokenmill.errors import ConfigError
+from tokenmill.executors.ports import role_of_entry
+from tokenmill.recipes.draft import Jobs, RecipeDraft
+from tokenmill.recipes.overrides import find_job_overrides
 from tokenmill.tokens.special import ADDED_NAME, COMPANIONS, PIECES_NAME, TOKENIZER_NAME
 
-__all__ = ["IMPORTER", "PREFIX", "TRAINER", "replacing_inputs", "with_given_tokenizers"]
+__all__ = ["PREFIX", "replacing_inputs", "use_given_tokenizers"]
 
-TRAINER, IMPORTER = "tokenmill.data.tokenize.run_train", "tokenmill.data.tokenize.run_import"
+TRAINER = "tokenmill.data.tokenize.run_train"
+IMPORTER = "tokenmill.data.tokenize.run_import"
 PREFIX = "given-"
 """Put before the name of such an input, since a job and an input cannot share one."""
-_Jobs = Mapping[str, Mapping[str, Any]]
-_Paths = str | Sequence[str] | None
 
 
-def replacing_inputs(jobs: _Jobs, inputs: Mapping[str, object]) -> list[str]:
-    """Inputs of a recipe file that have the name of a job that trains a tokenizer."""
-    entries = {name: moved.first_name(str(jobs[name].get("entry"))) for name in inputs if name in jobs}
-    return [name for name, entry in entries.items() if entry == TRAINER]
+def replacing_inputs(jobs: Jobs, inputs: Mapping[str, object]) -> list[str]:
+    """Return the inputs of a recipe file that have the name of a job that trains a tokenizer."""
+    shared = [name for name in inputs if name in jobs]
+    return [name for name in shared if role_of_entry(str(jobs[name].get("entry"))).name == "tokenizer"]
 
 
-def with_given_tokenizers(
-    jobs: _Jobs, inputs: Mapping[str, _Paths], overrides: Sequence[str] = (), *, need_inputs: bool = True
-) -> tuple[dict[str, Mapping[str, Any]], dict[str, Any]]:
-    """Jobs and inputs of a recipe, with an import in place of each training whose tokenizer is given.
-
-    Without ``need_inputs`` no server is asked for its files.
+def use_given_tokenizers(draft: RecipeDraft) -> RecipeDraft:
+    """Put an import in place of each training of a tokenizer whose result is given as an input.
 
     Raises:
         ConfigError: an override sets an option of a training that does not take place.
     """
-    new_jobs, new_inputs = dict(jobs), dict(inputs)
-    for name in replacing_inputs(jobs, inputs):
-        if not (given := new_inputs.pop(name)):
+    for name in replacing_inputs(draft.jobs, draft.inputs):
+        given = draft.inputs[name]
+        draft = draft.without_input(name)
+        if not given:
             continue
-        if unused := [text for text in overrides if text.strip().startswith(f"jobs.{name}.config")]:
+        # The import keeps the resources of the job that it replaces, and nothing else.
+        if unused := [text for keys, text in find_job_overrides(draft, name) if keys[:1] != ("resources",)]:
             raise ConfigError(
                 "an option for training a tokenizer, though one is given",
                 where=f"--set {unused[0]}",
                 got=f"inputs.{name}={given}",
                 fix="leave out one of the two",
             )
-        if isinstance(given, str) and (need_inputs or storage.is_local(given)):
+        if isinstance(given, str) and (draft.need_inputs or storage.is_local(given)):
             given = _without_weights(given)
-        new_inputs[PREFIX + name] = given
-        new_jobs[name] = {
+        importer = {
             "entry": IMPORTER,
             "inputs": {"tokenizer": PREFIX + name},
             "sharding": {"mode": "whole"},
-            "resources": jobs[name].get("resources", {}),
+            "resources": draft.jobs[name].get("resources", {}),
         }
-    return new_jobs, new_inputs
+        draft = draft.with_input(PREFIX + name, given).with_job(name, importer)
+    return draft
 
 
-def _without_weights(path: str) -> _Paths:
-    """The tokenizer's own files, if the path is the folder or repository of a model; else the path."""
+def _without_weights(path: str) -> str | Sequence[str]:
+    """Return the tokenizer's own files if the path is the folder or repository of a model; else the path."""
     urls = [] if "*" in path else [file.url for file in storage.list_files(storage.absolute(path))]
     depth = min((url.count("/") for url in urls), default=0)
     names = [url.rpartition("/")[2] for url in urls if url.count("/") == depth]

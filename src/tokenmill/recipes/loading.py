@@ -1,64 +1,47 @@
-"""Recipes and sites from YAML, checked as a whole before anything starts.
+"""Loading of recipes and sites from YAML. ``PASSES`` lists everything that rewrites a recipe on its way."""
 
-    configs/recipes/quickstart.yaml ─┐
-    --set inputs.crawl=PATH ─────────┴─ load_recipe ─> Recipe(jobs with complete, typed configs)
-    slurm/<site>.yaml ───────────────── load_site ───> Site
-    configs/recipes/quickstart.yaml ─── load_outline ─> Recipe(inputs and jobs as written; nothing imported)
-
-Only this module sees every package: it imports the entry of each job and builds the entry's config, so that a
-typo in the last job stops the run before the first one starts.
-"""
-
-import dataclasses
-import importlib.util
-import re
-import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tokenmill import config, values
-from tokenmill.config import Place
+from tokenmill import config
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.site import Site
-from tokenmill.executors.inputs.finder import InputFinder, check_files, input_url, is_bare_name
+from tokenmill.executors.inputs.finder import is_bare_name
 from tokenmill.executors.inputs.task_limit import with_task_limits
-from tokenmill.executors.job import Job, Recipe
+from tokenmill.executors.job import Recipe
 from tokenmill.executors.named_files import find, is_path, named_files
-from tokenmill.executors.planning.budget import BudgetSplit
-from tokenmill.executors.planning.sizes import leave_open
-from tokenmill.executors.planning.workload import workload_of
-from tokenmill.executors.ports import Ports, check_port, ports_of
-from tokenmill.recipes import given_tokenizer as given
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
-from tokenmill.recipes.budget.config import BudgetConfig
-from tokenmill.recipes.external_models import with_encoders, with_hub_names, with_import_memory, with_imports
+from tokenmill.recipes.building import build_job, build_recipe
+from tokenmill.recipes.draft import RecipeDraft, paths_of
+from tokenmill.recipes.external_models import (
+    import_encoders,
+    import_external_models,
+    resolve_hub_names,
+    with_import_memory,
+)
+from tokenmill.recipes.given_tokenizer import use_given_tokenizers
+from tokenmill.recipes.overrides import apply_overrides, apply_pending_overrides, describe_side_effects
+from tokenmill.recipes.references import resolve_input_references, resolve_job_references
 
 __all__ = [
-    "check_packages",
+    "PASSES",
     "find_recipe",
     "list_recipes",
     "load_outline",
     "load_recipe",
     "load_site",
-    "recipe_of_run",
     "recipe_of_values",
     "replaced_mappings",
 ]
 
 _RECIPES = "configs/recipes"
-_RECIPE_KEYS = ("name", "inputs", "jobs", "secrets", "benchmarks", "budget")
-_WITHOUT_SECTION = {
-    "benchmarks": "after the run: tokenmill evaluate RUN --suite NAME",
-    "budget": "the recipe chat-model has one; a job size takes --set jobs.size.config.minutes=N",
-}
-"""Section -> advice for a recipe that lacks it."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class _RecipeValues:
-    """A recipe file."""
+class _RecipeFile:
+    """The keys of a recipe file."""
 
     name: str
     jobs: Mapping[str, Mapping[str, Any]]
@@ -68,18 +51,64 @@ class _RecipeValues:
     budget: Mapping[str, Any] | None = None
 
 
-@dataclass(frozen=True, kw_only=True)
-class _CheckedJob:
-    """A job whose entry was imported and whose config was built."""
+# These three passes import their module only for a recipe that needs it, so that other commands start sooner.
 
-    job: Job
-    config: Any
-    ports: Ports | None
-    place: Place
+
+def _add_benchmark_jobs(draft: RecipeDraft) -> RecipeDraft:
+    if draft.benchmarks is None:
+        return draft
+    place = draft.place.at("benchmarks")
+    options = config.build(
+        BenchmarksConfig, resolve_job_references(draft.benchmarks, draft.jobs, place), place
+    )
+    if not options.suite and not options.tasks:
+        return draft
+    from tokenmill.recipes.benchmarks import add_benchmark_jobs
+
+    return add_benchmark_jobs(draft, options)
+
+
+def _apply_budget(draft: RecipeDraft) -> RecipeDraft:
+    if draft.budget is None:
+        return draft
+    from tokenmill.recipes.budget.section import apply_budget
+
+    return apply_budget(draft)
+
+
+def _fetch_named_benchmarks(draft: RecipeDraft) -> RecipeDraft:
+    paths = (path for value in draft.inputs.values() for path in paths_of(value))
+    if not draft.need_inputs or not any(map(is_bare_name, paths)):
+        return draft
+    from tokenmill.recipes.benchmark_names import fetch_named_benchmarks
+
+    return fetch_named_benchmarks(draft)
+
+
+PASSES: tuple[Callable[[RecipeDraft], RecipeDraft], ...] = (
+    # First, so that all later passes treat the jobs that it adds like those of the file.
+    _add_benchmark_jobs,
+    # Right after it: from here on the draft has every value that the user wrote.
+    apply_pending_overrides,
+    # Before the passes that add imports, since it sizes every job that it sees and leaves out some.
+    _apply_budget,
+    # Before the names on the Hub are resolved, since it turns the model of a block into a recipe input.
+    import_encoders,
+    # Before the two passes that list the files of a model or a tokenizer.
+    resolve_hub_names,
+    # Before the import of models, which may take a tokenizer from the model if the recipe has none.
+    use_given_tokenizers,
+    import_external_models,
+    # After all passes that change the path of an input which a config may refer to.
+    resolve_input_references,
+    # Last, since it builds the configs of the jobs that evaluate, which must have no references left.
+    _fetch_named_benchmarks,
+)
+"""The rewrites of a recipe, in their order. Each returns the draft unchanged if it has nothing to do."""
 
 
 def load_recipe(path: str, overrides: Sequence[str] = (), *, need_inputs: bool = True) -> Recipe:
-    """Recipe of a YAML file with overrides applied; every job's config is built and complete.
+    """Return the recipe of a YAML file with overrides applied; every job's config is built and complete.
 
     Args:
         path: a file, or the name of a recipe in ``configs/recipes``. The text ``${inputs.NAME}`` in a
@@ -103,118 +132,53 @@ def load_recipe(path: str, overrides: Sequence[str] = (), *, need_inputs: bool =
 def recipe_of_values(
     values: config.Values, overrides: Sequence[str] = (), *, need_inputs: bool = True
 ) -> Recipe:
-    """Recipe of the values that a file would have; otherwise as ``load_recipe``."""
-    optional = _optional_inputs(values.mapping)
-    values, check_prompts = _overridden(values, overrides, need_inputs=need_inputs)
-    recipe, split = _with_budget(_recipe_values(values), values.place, need_inputs=need_inputs)
-    with_models, named = with_encoders(recipe.jobs, recipe.inputs)
-    recipe = dataclasses.replace(recipe, jobs=with_models)
-    if need_inputs:
-        named = with_hub_names(recipe.jobs, named, values.place.at("inputs"))
-    replaced = given.with_given_tokenizers(recipe.jobs, named, overrides, need_inputs=need_inputs)
-    all_jobs, all_inputs = with_imports(*replaced)
-    optional &= all_inputs.keys()
-    recipe = dataclasses.replace(recipe, jobs=all_jobs, inputs=all_inputs)
-    jobs = {
-        name: _resolve_inputs(job, recipe.inputs, values.place.at("jobs", name))
-        for name, job in recipe.jobs.items()
-    }
-    if need_inputs:
-        jobs, all_inputs = _with_benchmarks(jobs, all_inputs, values.place)
-        recipe = dataclasses.replace(recipe, inputs=all_inputs)
-    places = {name: values.place.at("jobs", name) for name in jobs}
-    checked = {name: _sized_job(name, jobs[name], place) for name, place in places.items()}
-    _check_names(checked, recipe.inputs)
-    finder = InputFinder(need_inputs, values.place)
-    inputs = {
-        name: finder.urls(name.removeprefix(given.PREFIX), value)
-        for name, value in recipe.inputs.items()
-        if value or name not in optional
-    }
-    inputs |= dict.fromkeys(optional - inputs.keys(), ())
-    if need_inputs:
-        for item in checked.values():
-            check_files(item.config, item.place.at("config"))
-    ordered = tuple(item.job for item in checked.values())
-    loaded = Recipe(
-        name=recipe.name, inputs=inputs, jobs=ordered, secrets=recipe.secrets, results=finder.results
+    """Return the recipe of the values that a file would have; otherwise as ``load_recipe``."""
+    draft = _read_draft(values, overrides, need_inputs=need_inputs)
+    for rewrite in PASSES:
+        draft = rewrite(draft)
+    recipe = build_recipe(draft)
+    for check in draft.late_checks:
+        check(recipe)
+    if not need_inputs:
+        return recipe
+    # These two follow from the files of the inputs, so they come after the inputs are found.
+    with_memory = [name for name, job in draft.jobs.items() if "memory_bytes" in (job.get("resources") or ())]
+    return with_task_limits(with_import_memory(recipe, keep=with_memory))
+
+
+def _read_draft(values: config.Values, overrides: Sequence[str], *, need_inputs: bool) -> RecipeDraft:
+    """Return the draft of a recipe file, with its overrides and its references between jobs resolved."""
+    written = values.mapping.get("inputs")
+    optional = [name for name in written if written[name] == []] if isinstance(written, Mapping) else []
+    values, pending = apply_overrides(values, overrides)
+    file = config.build(_RecipeFile, values.mapping, values.place)
+    if not file.jobs and not file.benchmarks:
+        raise ConfigError(
+            "a recipe without jobs", where=values.place.source, expected="jobs: {name: {entry: ...}}"
+        )
+    return RecipeDraft(
+        name=file.name,
+        jobs=resolve_job_references(file.jobs, file.jobs, values.place.at("jobs")),
+        inputs=file.inputs,
+        secrets=file.secrets,
+        place=values.place,
+        need_inputs=need_inputs,
+        optional_inputs=frozenset(optional),
+        overrides=tuple(overrides),
+        pending_overrides=pending,
+        benchmarks=file.benchmarks if "benchmarks" in values.mapping else None,
+        budget=file.budget,
     )
-    check_prompts(loaded)
-    loaded = with_task_limits(with_import_memory(loaded)) if need_inputs else loaded
-    return dataclasses.replace(loaded, budget=split)
-
-
-def _with_budget(
-    recipe: _RecipeValues, place: Place, *, need_inputs: bool
-) -> tuple[_RecipeValues, BudgetSplit | None]:
-    """A recipe with the values that its section ``budget`` chooses, and the division of its time."""
-    if recipe.budget is None:
-        return recipe, None
-    from tokenmill.recipes.budget.section import with_budget  # deferred: few recipes have a budget
-
-    budget = config.build(BudgetConfig, recipe.budget, place.at("budget"))
-    jobs, inputs, split = with_budget(budget, recipe.jobs, recipe.inputs, place, need_inputs=need_inputs)
-    return dataclasses.replace(recipe, jobs=jobs, inputs=inputs), split
-
-
-def _overridden(
-    values: config.Values, overrides: Sequence[str], *, need_inputs: bool
-) -> tuple[config.Values, Callable[[Recipe], None]]:
-    """Values with the overrides and the jobs of the section ``benchmarks``, and its check of the recipe."""
-    if "benchmarks" not in values.mapping:
-        _check_overrides(values.mapping, overrides)
-        return config.override(values, overrides), lambda _: None
-    written = values.mapping.get("jobs") or ()
-    paths = {text: config.parse_override(text)[0] for text in overrides}
-    later = [
-        text for text, path in paths.items() if path[0] == "jobs" and path[1:] and path[1] not in written
-    ]
-    first = [text for text in overrides if text not in later]
-    _check_overrides(values.mapping, first)
-    values = config.override(values, first)
-    recipe, place = _recipe_values(values), values.place.at("benchmarks")
-    options = config.build(
-        BenchmarksConfig, _resolve_job_references(recipe.benchmarks, recipe.jobs, place), place
-    )
-    if not options.suite and not options.tasks:
-        _check_overrides(values.mapping, later)
-        return values, lambda _: None
-    from tokenmill.recipes.benchmarks import Benchmarking  # deferred: few runs name a suite
-
-    section = Benchmarking(options, values.place)
-    jobs, inputs = section.added_to(values.mapping["jobs"], recipe.inputs, need_inputs=need_inputs)
-    values = config.Values({**values.mapping, "jobs": jobs, "inputs": inputs}, values.place)
-    _check_overrides(values.mapping, later)
-    return config.override(values, later), section.check_prompts
-
-
-def _with_benchmarks(
-    jobs: dict[str, Any], inputs: dict[str, Any], place: Place
-) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Jobs and inputs with fetched benchmarks in place of their names; see ``recipes.benchmark_names``."""
-    texts = (
-        text for value in inputs.values() for text in ([value] if isinstance(value, str) else value or ())
-    )
-    if not any(map(is_bare_name, texts)):
-        return jobs, inputs
-    from tokenmill.recipes.benchmark_names import with_benchmarks  # deferred: few recipes name benchmarks
-
-    return with_benchmarks(jobs, inputs, place)
 
 
 def replaced_mappings(path: str, overrides: Sequence[str]) -> list[str]:
-    """A note for each override that replaces a mapping of a recipe, and so drops some of its values."""
+    """Return a note for each override that drops values of a recipe, or changes more than its own key."""
     values = config.load_yaml(find_recipe(path))
-    return [
-        f"--set {text.partition('=')[0]}={{…}} drops the recipe's {', '.join(keys)}; to keep them: "
-        f"--set {shlex.quote(text.replace('=', '+=', 1))}"
-        for text in overrides
-        if (keys := config.dropped_keys(values, text))
-    ]
+    return [note for text in overrides for note in describe_side_effects(values, text)]
 
 
 def load_outline(values: config.Values) -> Recipe:
-    """Graph of a recipe file as it is written: no entry is imported and no input searched, so it cannot run.
+    """Return the graph of a recipe file as it is written. It cannot run: its configs are not built.
 
     Its inputs are the file's defaults; required and optional ones have no paths, and one that would replace
     a job is left out.
@@ -222,23 +186,20 @@ def load_outline(values: config.Values) -> Recipe:
     Raises:
         ConfigError: the file or the graph is wrong.
     """
-    recipe = _recipe_values(values)
-    jobs = tuple(_job(name, job, values.place.at("jobs", name)) for name, job in recipe.jobs.items())
-    inputs = {
-        name: (paths,) if isinstance(paths, str) else paths or ()
-        for name, paths in recipe.inputs.items()
-        if name not in given.replacing_inputs(recipe.jobs, recipe.inputs)
-    }
-    return Recipe(name=recipe.name, inputs=inputs, jobs=jobs, secrets=recipe.secrets)
+    draft = _read_draft(values, (), need_inputs=False)
+    jobs = tuple(build_job(name, job, draft.place.at("jobs", name)) for name, job in draft.jobs.items())
+    # A job and an input cannot share a name, unless the input replaces the job.
+    inputs = {name: paths_of(paths) for name, paths in draft.inputs.items() if name not in draft.jobs}
+    return Recipe(name=draft.name, inputs=inputs, jobs=jobs, secrets=draft.secrets)
 
 
 def list_recipes() -> dict[str, str]:
-    """Name -> file of the shipped recipes, and of those in ``configs/recipes`` of the working directory."""
+    """Return the file of each recipe by its name: the shipped ones, and those in ``./configs/recipes``."""
     return named_files(_RECIPES)
 
 
 def find_recipe(name: str) -> str:
-    """URL of a recipe given by path or by name.
+    """Return the URL of a recipe that is given by path or by name.
 
     Raises:
         ConfigError: there is none.
@@ -254,35 +215,8 @@ def find_recipe(name: str) -> str:
         raise ConfigError(error.what, where=error.where, expected=error.expected, fix=fix) from None
 
 
-def recipe_of_run(values: Mapping[str, Any], where: str) -> Recipe:
-    """Recipe that a run recorded in the file ``where``, checked against the installed code.
-
-    Raises:
-        ConfigError: an entry or a config does not fit the installed version.
-    """
-    place = Place(where, ("recipe",))
-    recipe = config.build(Recipe, values, place)
-    for job in recipe.jobs:
-        _with_config(job, place.at("jobs", job.name))
-    return recipe
-
-
-def check_packages(recipe: Recipe) -> None:
-    """Refuse a recipe whose jobs need packages that are not installed here, before the first one begins.
-
-    Raises:
-        MissingExtraError: a package is missing.
-    """
-    for job in recipe.jobs:
-        function, cls = config.load_entry(job.entry)
-        ports = ports_of(function, config.build(cls, job.config, Place(job.name)))
-        for package in ports.packages if ports else ():
-            if importlib.util.find_spec(package) is None:
-                raise values.missing_package(package, f"jobs.{job.name}, {job.entry}")
-
-
 def load_site(name: str) -> Site:
-    """Site of a YAML file, given by path or by its name in ``slurm``.
+    """Return the site of a YAML file, which is given by path or by its name in ``slurm``.
 
     Raises:
         ConfigError: no such site, or a wrong key or value.
@@ -290,143 +224,3 @@ def load_site(name: str) -> Site:
     url = find("site", name, "slurm")
     values = config.load_yaml(url)
     return config.build(Site, {"name": Path(url).stem, **values.mapping}, values.place)
-
-
-def _recipe_values(values: config.Values) -> _RecipeValues:
-    """Values of a recipe file, with the references between jobs resolved."""
-    recipe = config.build(_RecipeValues, values.mapping, values.place)
-    if not recipe.jobs and not recipe.benchmarks:
-        raise ConfigError(
-            "a recipe without jobs", where=values.place.source, expected="jobs: {name: {entry: ...}}"
-        )
-    jobs = _resolve_job_references(recipe.jobs, recipe.jobs, values.place.at("jobs"))
-    return dataclasses.replace(recipe, jobs=jobs)
-
-
-def _check_overrides(mapping: Mapping[str, Any], overrides: Sequence[str]) -> None:
-    """Refuse an override that would create a job or an input which the recipe does not have."""
-    for text in overrides:
-        path, value = config.parse_override(text)
-        if path[0] not in _RECIPE_KEYS:
-            raise config.unknown("key", path[0], _RECIPE_KEYS, f"--set {text}")
-        if path[0] in _WITHOUT_SECTION and path[0] not in mapping:
-            fix = _WITHOUT_SECTION[path[0]]
-            raise ConfigError(f"the recipe has no section {path[0]}", where=f"--set {text}", fix=fix)
-        known = mapping.get(path[0])
-        merged = value if config.is_merge(text) and isinstance(value, Mapping) else ()
-        for name in path[1:2] or merged:
-            if path[0] in ("inputs", "jobs") and isinstance(known, Mapping) and name not in known:
-                raise config.unknown(path[0].removesuffix("s"), str(name), known, f"--set {text}")
-
-
-def _optional_inputs(mapping: Mapping[str, Any]) -> set[str]:
-    """Inputs that are an empty list in the recipe's file."""
-    inputs = mapping.get("inputs")
-    return {name for name, value in inputs.items() if value == []} if isinstance(inputs, Mapping) else set()
-
-
-def _resolve_job_references(
-    value: Any, jobs: Mapping[str, Any], place: Place, trail: tuple[str, ...] = ()
-) -> Any:
-    """Value with every ``${jobs.JOB.KEY…}`` replaced by its target; ``trail`` detects cycles."""
-    if isinstance(value, Mapping):
-        return {key: _resolve_job_references(item, jobs, place.at(key), trail) for key, item in value.items()}
-    if isinstance(value, list):
-        return [
-            _resolve_job_references(item, jobs, place.at(index), trail) for index, item in enumerate(value)
-        ]
-    if not (isinstance(value, str) and (match := re.fullmatch(r"\$\{jobs\.(.*)\}", value))):
-        return value
-    if value in trail:
-        raise ConfigError("values refer to each other", where=str(place), got=" -> ".join([*trail, value]))
-    target: Any = jobs
-    path, has_fallback, fallback = match[1].partition(":-")
-    for depth, key in enumerate(path.split(".")):
-        known = target if isinstance(target, Mapping) else {}
-        if key not in known and has_fallback and depth:
-            return config.parse_override(f"value={fallback}")[1]
-        if key not in known:
-            raise config.unknown("key", key, known, f"{place}, {value}")
-        target = known[key]
-    return _resolve_job_references(target, jobs, place, (*trail, value))
-
-
-def _resolve_inputs(value: Any, inputs: Mapping[str, object], place: Place) -> Any:
-    """Value with every ``${inputs.NAME}`` replaced by the path of that recipe input."""
-    if isinstance(value, Mapping):
-        return {key: _resolve_inputs(item, inputs, place.at(key)) for key, item in value.items()}
-    if isinstance(value, list):
-        return [_resolve_inputs(item, inputs, place.at(index)) for index, item in enumerate(value)]
-    if not (isinstance(value, str) and re.search(r"\$\{inputs?\b", value)):
-        return value
-    if not (match := re.fullmatch(r"\$\{inputs\.(.*)\}", value)):
-        raise ConfigError(
-            "not the path of an input",
-            where=str(place),
-            expected="${inputs.NAME} and nothing else",
-            got=value,
-        )
-    if match[1] not in inputs:
-        raise config.unknown("input", match[1], inputs, place)
-    path = inputs[match[1]]
-    if path in ((), ""):  # an optional input that is not given
-        return ""
-    if isinstance(path, tuple):
-        raise ConfigError("a list where one path is needed", where=str(place), got=value)
-    return input_url(str(path)) if path is not None else value
-
-
-def _job(name: str, mapping: Mapping[str, Any], place: Place) -> Job:
-    """A job of a recipe file; its name is the key above it."""
-    if "name" in mapping:
-        raise config.unknown(
-            "key", "name", {item.name for item in dataclasses.fields(Job)} - {"name"}, place.at("name")
-        )
-    return config.build(Job, {**mapping, "name": name}, place)
-
-
-def _sized_job(name: str, mapping: Mapping[str, Any], place: Place) -> _CheckedJob:
-    """A job with its complete config; the sizes that the recipe leaves open follow from its workload."""
-    checked = _with_config(_job(name, mapping, place), place)
-    function, _ = config.load_entry(checked.job.entry)
-    named = {*(mapping.get("sharding") or ()), *(mapping.get("resources") or ())}
-    job = leave_open(checked.job, checked.job.workload or workload_of(function, checked.config), named)
-    return dataclasses.replace(checked, job=_with_node_groups(job, checked.config))
-
-
-def _with_node_groups(job: Job, built: object) -> Job:
-    """A gang whose tensor and expert parallel groups are to share a node, unless the recipe names groups."""
-    groups = getattr(getattr(built, "parallel", None), "node_groups", ())
-    if job.layout != "gang" or job.resources.node_groups or not groups:
-        return job
-    return dataclasses.replace(job, resources=dataclasses.replace(job.resources, node_groups=groups))
-
-
-def _with_config(job: Job, place: Place) -> _CheckedJob:
-    """Import the job's entry, build its config and fill in the defaults."""
-    function, cls = config.load_entry(job.entry, str(place.at("entry")))
-    built = config.build(cls, job.config, place.at("config"))
-    now, former = config.plain(built), config.plain(built, former_defaults=True)
-    full = dataclasses.replace(job, config=now, former_config={} if former == now else former)
-    return _CheckedJob(job=full, config=built, ports=ports_of(function, built), place=place)
-
-
-def _check_names(jobs: Mapping[str, _CheckedJob], inputs: Mapping[str, object]) -> None:
-    """Reject references to inputs, ports and jobs that do not exist."""
-    for checked in jobs.values():
-        job, place = checked.job, checked.place
-        for key, reference in job.inputs.items():
-            parent, _, port = reference.partition(".")
-            at = place.at("inputs", key)
-            if parent not in jobs and reference not in inputs:
-                raise config.unknown("job or input of the recipe", parent, [*jobs, *inputs], at)
-            if parent in jobs and (parent_ports := jobs[parent].ports) is not None:
-                check_port(port, parent_ports.gives, at)
-        for index, other in enumerate(job.after):
-            if other not in jobs:
-                raise config.unknown("job", other, jobs, place.at("after", index))
-        for key, name in (("over", job.sharding.over), ("each", job.sharding.each)):
-            if name and name not in job.inputs:
-                raise config.unknown("input", name, job.inputs, place.at("sharding", key))
-        if checked.ports is not None:
-            checked.ports.check_inputs(list(job.inputs), place)

@@ -1,7 +1,8 @@
 """Training options: model, data, schedules, checkpoints and parallelism."""
 
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from operator import attrgetter
 from typing import Any, Literal
 
 from tokenmill import values
@@ -41,6 +42,28 @@ _PLACEMENT = (
     "trackers",
 )
 """Fields that do not affect what a run learns, and so may change between attempts."""
+SIZE_INPUT = "size"
+"""Name of the input whose values complete the config of a training."""
+SIZED_SECTIONS = ("schedule", "optimizer", "guard", "parallel")
+"""Fields whose options that input sets one by one."""
+SIZED_FIELDS = (
+    *SIZED_SECTIONS,
+    "preset",
+    "dtype",
+    "seq_len",
+    "batch_size",
+    "microbatch_size",
+    "num_steps",
+    "num_workers",
+    "heldout_every_steps",
+    "heldout_sequences",
+    "last_heldout_sequences",
+    "checkpoint_every_steps",
+    "bigram_init_steps",
+    "device",
+    "num_threads",
+)
+"""Fields that it may set. Only these are pinned, because a pin changes the identity of the job."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -138,6 +161,9 @@ class TrainerConfig:
     straggler_seconds: float = added(300.0)
     """A rank that costs a fifth of the speed for so long is reported as a node to replace; the first alert
     comes sooner. 0: ranks are not timed."""
+    pinned: tuple[str, ...] = added(())
+    """Dotted keys that keep their default although the input ``size`` has another value. Loading a recipe
+    fills this in with the defaults that it or ``--set`` spells out."""
 
     def __post_init__(self) -> None:
         for name in (
@@ -176,6 +202,21 @@ class TrainerConfig:
         mixture_stages(self.mixture, seq_len=self.seq_len)
         self.learning_rates()
 
+    def pin_defaults(self, written: Mapping[str, Any], inputs: Collection[str]) -> "TrainerConfig":
+        """Return the config in which the input ``size`` cannot replace the defaults that the user wrote.
+
+        Args:
+            written: the values from which this config was built.
+            inputs: the names of its job's inputs.
+        """
+        if SIZE_INPUT not in inputs or SIZE_INPUT in self.mixture:
+            return self
+        default = TrainerConfig()
+        keys = [key for key in written if key in SIZED_FIELDS and key not in SIZED_SECTIONS]
+        keys += [f"{section}.{key}" for section in SIZED_SECTIONS for key in written.get(section, ())]
+        pinned = {key for key in keys if attrgetter(key)(self) == attrgetter(key)(default)}
+        return replace(self, pinned=tuple(sorted({*self.pinned, *pinned})))
+
     def check_bigram_init(self, model: TransformerConfig) -> None:
         """Raise ConfigError if ``bigram_init_steps`` is set for a model that it does not suit."""
         if self.bigram_init_steps and model.init != "zero_outputs":
@@ -202,7 +243,9 @@ class TrainerConfig:
 
     def learned(self) -> dict[str, Any]:
         """Plain values of the fields that determine what the run learns."""
-        return {key: value for key, value in values.plain(self).items() if key not in _PLACEMENT}
+        pinned = tuple(key for key in self.pinned if key.partition(".")[0] not in _PLACEMENT)
+        options = values.plain(replace(self, pinned=pinned) if self.pinned else self)
+        return {key: value for key, value in options.items() if key not in _PLACEMENT}
 
     def learning_rates(self, batches: BatchSchedule | None = None) -> LearningRateSchedule:
         """The learning rate schedule in tokens; a branched run passes its own ``batches``."""

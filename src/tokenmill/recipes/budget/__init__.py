@@ -5,7 +5,7 @@
 
 config    the section
 text      tokens and CPU time that files give and take, and the choice of a share of them
-split     the division of the time; a pure function
+split     the time of each stage; a pure function
 section   fills in what the recipe's jobs leave open
 """
 

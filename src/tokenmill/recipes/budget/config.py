@@ -8,7 +8,8 @@ from tokenmill.errors import ConfigError
 
 __all__ = ["BudgetConfig"]
 
-_DEFAULT_MINUTES, _DEFAULT_HARDWARE = 30.0, "h100"
+_DEFAULT_MINUTES = 30.0
+_DEFAULT_HARDWARE = "h100"
 _CPUS_PER_GPU = 8
 
 

@@ -1,13 +1,15 @@
 """Values that a budget gives to the jobs of a recipe. Values of the file and of ``--set`` stay.
 
-Jobs are recognized by their entries, so a copy of ``chat-model`` may rename them and add others.
+Jobs are recognized by the roles of their entries, so a copy of ``chat-model`` may rename them, add others,
+and use a custom entry that declares one of these roles.
 """
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
-from tokenmill import config, moved
+from tokenmill import config
 from tokenmill.config import Place
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.tasks.suites import SUITES
@@ -22,76 +24,78 @@ from tokenmill.html import units
 from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.budget.split import StageSizes, split_budget
 from tokenmill.recipes.budget.text import Reading, TextAmount, amount_of, reading_of, rounded
-from tokenmill.recipes.external_models import Inputs, Jobs
+from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
 
-__all__ = ["with_budget"]
+__all__ = ["apply_budget"]
 
-_Job = Mapping[str, Any]
-_ROLES = {
-    moved.first_name(f"tokenmill.{entry}"): role
-    for role, entry in {
-        "tokenizer": "data.tokenize.run_train",
-        "tokens": "data.tokenize.run",
-        "size": "training.planning.sizing.run",
-        "train": "training.trainer.run",
-        "examples": "alignment.prepare.run",
-        "sft": "alignment.sft.run",
-        "reference": "alignment.preferences.reference.run",
-        "dpo": "alignment.preferences.dpo.run",
-        "evaluate": "evaluation.runner.run",
-        "scores": "evaluation.analysis.leaderboard.run",
-        "answers": "inference.writing.run",
-        "export": "training.checkpointing.pretrained.run_export",
-    }.items()
-}
 _STAGES = {
-    "pretraining": ("size", "train"),
+    "pretraining": ("size", "pretraining"),
     "SFT": ("examples", "sft"),
     "DPO": ("pairs", "reference", "dpo"),
-    "evaluation": ("evaluate", "scores"),
-    "export": ("answers", "export"),
+    "evaluation": ("evaluation", "leaderboard"),
+    "export": ("generation", "export"),
 }
-"""Stage -> roles of its jobs; all others prepare data."""
-_DOCUMENTS, _PREFERENCES, _ITEMS = "documents", "preferences", "items"
+"""The roles of the jobs of each stage; all other jobs prepare data. The budget adds two roles to those of
+the entries: ``read`` for the job that reads the documents, and ``pairs`` for the examples of preferences."""
+_DOCUMENTS = "documents"
+_PREFERENCES = "preferences"
+_ITEMS = "items"
 _ENOUGH_TEXT = TextAmount(num_bytes=1e14, num_tokens=3.5e13, cpu_seconds=5e7)
-"""Assumed where inputs need not exist."""
+"""The text that is assumed where inputs need not exist: more than any budget reads."""
 _STORED_BYTES_PER_TOKEN = 1.5
-_DOCUMENT_TOKENS, _ITEM_TOKENS, _MIN_HELDOUT_TOKENS = 2500, 150, 2e5
-_CPU_SFT_RATE, _GPU_SFT_RATE, _DPO_RATE = 0.25, 0.1, 0.02
-"""Learning rates: of SFT in that of pretraining, of DPO in that of SFT."""
-_GPU_BATCH_SIZE, _MAX_BATCH_SIZE, _GPU_CHECKPOINT_STEPS = 8, 128, 500
-_MAX_THREADS, _MAX_ANSWER_TOKENS = 8, 256
-_TIME_MARGIN, _MIN_TIME_SECONDS = 1.5, 600
+"""Compressed documents, for the estimate of the first job's output."""
+_DOCUMENT_TOKENS = 2500
+_ITEM_TOKENS = 150
+"""Typical lengths of a held-out document and of a benchmark item, which turn tokens into counts."""
+_MIN_HELDOUT_TOKENS = 2e5
+_CPU_SFT_RATE = 0.25
+_GPU_SFT_RATE = 0.1
+"""The learning rate of SFT, as a share of that of pretraining."""
+_DPO_RATE = 0.02
+"""The learning rate of DPO, as a share of that of SFT."""
+_GPU_BATCH_SIZE = 8
+_MAX_BATCH_SIZE = 128
+_GPU_CHECKPOINT_STEPS = 500
+_MAX_THREADS = 8
+_MAX_ANSWER_TOKENS = 256
+_TIME_MARGIN = 1.5
+_MIN_TIME_SECONDS = 600
+"""A job's time limit is this plus the margin times its stage's time, since the split is only an estimate."""
 _GB = 10**9
 
 
-def with_budget(
-    budget: BudgetConfig, jobs: Jobs, inputs: Inputs, place: Place, *, need_inputs: bool
-) -> tuple[Jobs, dict[str, Any], BudgetSplit]:
-    """Jobs and inputs of a recipe, sized for a budget; without ``need_inputs`` there is enough text.
+def apply_budget(draft: RecipeDraft) -> RecipeDraft:
+    """Size the jobs of a recipe for its section ``budget``. Without ``need_inputs`` there is enough text.
 
     Raises:
-        ConfigError: the recipe lacks a job that a budget sizes, or no model fits the GPUs.
+        ConfigError: the section is wrong, the recipe lacks a job that a budget sizes, or no model fits.
         InputError: the documents are not there.
     """
-    has_preferences = bool(inputs.get(_PREFERENCES)) or not need_inputs
-    jobs = jobs if has_preferences else _without_preferences(jobs)
-    roles = {name: _role(job) for name, job in jobs.items()}
-    first, size = (_only_job(roles, role, place) for role in ("read", "size"))
-    files, urls = _listed(inputs.get(_DOCUMENTS), place) if need_inputs else ({}, {})
+    place = draft.place
+    budget = config.build(BudgetConfig, draft.budget or {}, place.at("budget"))
+    if draft.need_inputs and not draft.inputs.get(_PREFERENCES):
+        draft = _without_preferences(draft)
+    roles = {name: _role(draft, name) for name in draft.jobs}
+    first = _only_job(roles, "read", place)
+    size = _only_job(roles, "size", place)
+    files, urls = _listed(draft.inputs.get(_DOCUMENTS), place) if draft.need_inputs else ({}, {})
     listed = [file for each in files.values() for file in each]
-    text = amount_of(listed, _page_seconds(jobs[first], place.at("jobs", first))) if files else _ENOUGH_TEXT
-    split = split_budget(budget, text, jobs[size].get("config"))
+    text = _ENOUGH_TEXT
+    if files:
+        text = amount_of(listed, _page_seconds(draft.jobs[first], place.at("jobs", first)))
+    split = split_budget(budget, text, draft.jobs[size].get("config"))
     reading = reading_of(files, urls, split.text_share) if files else Reading(texts=())
-    sizes = _Sizes(budget, split, _num_benchmarks(inputs.get(_ITEMS)))
-    filled = {name: _merged(sizes.values(roles[name], job), job) for name, job in jobs.items()}
-    filled[first] = _reading_job(filled[first], reading, text)
+    sizes = _Sizes(budget, split, _num_benchmarks(draft.inputs.get(_ITEMS)))
+    for name, job in draft.jobs.items():
+        draft = draft.with_job(name, _merged(sizes.values(roles[name], draft.inputs_of(name)), job))
+    draft = draft.with_job(first, _reading_job(draft, first, reading, text))
+    draft = draft.with_input(_DOCUMENTS, reading.texts or draft.inputs.get(_DOCUMENTS))
     stages = tuple(
         BudgetStage(name=stage, jobs=names, seconds=seconds, work=sizes.work(stage, text))
         for stage, seconds in split.seconds.items()
         if (names := tuple(name for name, role in roles.items() if _stage(role) == stage))
     )
-    cores = f"{budget.num_cpus} core{'s' * (budget.num_cpus > 1)}"
+    cores = "1 core" if budget.num_cpus == 1 else f"{budget.num_cpus} cores"
     record = BudgetSplit(
         seconds=budget.seconds,
         machine=f"{budget.gpus} {budget.gpu_kind} and {cores}" if budget.gpus else cores,
@@ -99,23 +103,19 @@ def with_budget(
         stages=stages,
         warnings=tuple(sizes.warnings(stages)),
     )
-    return filled, {**inputs, _DOCUMENTS: reading.texts or inputs.get(_DOCUMENTS)}, record
+    return replace(draft, budget_split=record)
 
 
-def _role(job: _Job) -> str:
-    if _DOCUMENTS in _inputs(job).values():
+def _role(draft: RecipeDraft, job: str) -> str:
+    sources = draft.inputs_of(job).values()
+    if _DOCUMENTS in sources:
         return "read"
-    role = _ROLES.get(moved.first_name(str(job.get("entry"))), "other")
-    return "pairs" if role == "examples" and _PREFERENCES in _inputs(job).values() else role
+    role = draft.role_of(job)
+    return "pairs" if role == "examples" and _PREFERENCES in sources else role
 
 
 def _stage(role: str) -> str:
     return next((stage for stage, roles in _STAGES.items() if role in roles), "data")
-
-
-def _inputs(job: _Job) -> Mapping[str, str]:
-    inputs = job.get("inputs")
-    return inputs if isinstance(inputs, Mapping) else {}
 
 
 def _only_job(roles: Mapping[str, str], role: str, place: Place) -> str:
@@ -136,31 +136,31 @@ def _only_job(roles: Mapping[str, str], role: str, place: Place) -> str:
     return names[0]
 
 
-def _without_preferences(jobs: Jobs) -> Jobs:
-    """Jobs without those of DPO and its evaluation; the others get the model that DPO would start from."""
-    gone = {name for name, job in jobs.items() if _stage(_role(job)) == "DPO"}
-    before = {f"{name}.checkpoint": _inputs(jobs[name]).get("checkpoint", "") for name in gone}
+def _without_preferences(draft: RecipeDraft) -> RecipeDraft:
+    """Leave out DPO and its evaluation; later jobs get the model that DPO would have started from."""
+    gone = {name for name in draft.jobs if _stage(_role(draft, name)) == "DPO"}
+    before = {f"{name}.checkpoint": draft.inputs_of(name).get("checkpoint", "") for name in gone}
     gone |= {
         name
-        for name, job in jobs.items()
-        if _role(job) == "evaluate" and _inputs(job).get("checkpoint") in before
+        for name in draft.jobs
+        if _role(draft, name) == "evaluation" and draft.inputs_of(name).get("checkpoint") in before
     }
     kept = {}
-    for name in (name for name in jobs if name not in gone):
-        wired = {key: before.get(value, value) for key, value in _inputs(jobs[name]).items()}
+    for name in (name for name in draft.jobs if name not in gone):
+        wired = {key: before.get(value, value) for key, value in draft.inputs_of(name).items()}
         inputs = {key: value for key, value in wired.items() if value.partition(".")[0] not in gone}
-        after = [other for other in jobs[name].get("after", ()) if other not in gone]
-        kept[name] = {**jobs[name], "inputs": inputs, "after": after}
-    return kept
+        after = [other for other in draft.jobs[name].get("after", ()) if other not in gone]
+        kept[name] = {**draft.jobs[name], "inputs": inputs, "after": after}
+    return replace(draft, jobs=kept)
 
 
 def _listed(
     value: str | Sequence[str] | None, place: Place
 ) -> tuple[dict[str, list[InputFile]], dict[str, str]]:
-    """Files of each path of the documents, and the URLs of the paths that are no result of a run."""
+    """Return the files of each path of the documents, and the URLs of the paths that name no run's result."""
     finder = InputFinder(True, place)
     urls = finder.urls(_DOCUMENTS, value)
-    paths = dict(zip([value] if isinstance(value, str) else value or (), urls, strict=True))
+    paths = dict(zip(paths_of(value), urls, strict=True))
     files = {}
     for text, url in paths.items():
         known = Recipe(name="budget", inputs={_DOCUMENTS: (url,)}, jobs=(), results=finder.results)
@@ -169,21 +169,21 @@ def _listed(
     return files, {text: url for text, url in paths.items() if url not in finder.results}
 
 
-def _page_seconds(job: _Job, place: Place) -> float:
-    """CPU seconds of a job for a GB of compressed pages."""
+def _page_seconds(job: JobValues, place: Place) -> float:
+    """Return the CPU seconds that a job takes for a GB of compressed pages."""
     function, cls = config.load_entry(str(job.get("entry")), str(place.at("entry")))
     workload = workload_of(function, config.build(cls, job.get("config") or {}, place.at("config")))
     return workload.seconds_per_gb if workload else 0.0
 
 
 def _num_benchmarks(items: str | Sequence[str] | None) -> int:
-    texts = [items] if isinstance(items, str) else items or ()
-    return sum(len(SUITES[text].asks) if text in SUITES else 1 for text in texts)
+    return sum(len(SUITES[text].asks) if text in SUITES else 1 for text in paths_of(items))
 
 
-def _reading_job(job: _Job, reading: Reading, text: TextAmount) -> dict[str, Any]:
-    """The first job with its share of the documents, and with a workload that suits their format."""
-    [key] = [key for key, value in _inputs(job).items() if value == _DOCUMENTS]
+def _reading_job(draft: RecipeDraft, name: str, reading: Reading, text: TextAmount) -> dict[str, Any]:
+    """Return the first job with its share of the documents, and with a workload that suits their format."""
+    job = draft.jobs[name]
+    [key] = [key for key, value in draft.inputs_of(name).items() if value == _DOCUMENTS]
     per_byte = reading.byte_share * reading.document_share / max(1, text.num_bytes)
     own: dict[str, Any] = {
         "workload": {
@@ -202,8 +202,8 @@ def _reading_job(job: _Job, reading: Reading, text: TextAmount) -> dict[str, Any
     return _merged(own, job)
 
 
-def _merged(chosen: _Job, given: _Job) -> dict[str, Any]:
-    """Given values, and at every depth the chosen ones that they lack."""
+def _merged(chosen: JobValues, given: JobValues) -> dict[str, Any]:
+    """Return the given values, and at every depth the chosen ones that they lack."""
     merged = {**chosen, **given}
     for key in chosen.keys() & given.keys():
         if isinstance(chosen[key], Mapping) and isinstance(given[key], Mapping):
@@ -212,10 +212,12 @@ def _merged(chosen: _Job, given: _Job) -> dict[str, Any]:
 
 
 class _Sizes:
-    """Config and resources of each role, and the same in words."""
+    """The config and the resources that a budget gives to each role, and their description for the plan."""
 
     def __init__(self, budget: BudgetConfig, split: StageSizes, num_benchmarks: int) -> None:
-        self._budget, self._split, self._num_benchmarks = budget, split, num_benchmarks
+        self._budget = budget
+        self._split = split
+        self._num_benchmarks = num_benchmarks
         self._training = split.training.config
         assert self._training.model is not None
         self._model = self._training.model
@@ -223,17 +225,19 @@ class _Sizes:
         self._num_documents = max(4, split.scored_tokens // 2 // _DOCUMENT_TOKENS)
         self._num_items = max(20, split.scored_tokens // 2 // _ITEM_TOKENS // max(1, num_benchmarks))
 
-    def values(self, role: str, job: _Job) -> dict[str, Any]:
-        """Values of a job in a role."""
+    def values(self, role: str, inputs: Mapping[str, str]) -> dict[str, Any]:
+        """Return the values for a job with this role and these inputs."""
         limit = _MIN_TIME_SECONDS + _TIME_MARGIN * self._split.seconds[_stage(role)]
         resources = {"time_seconds": 60 * math.ceil(limit / 60), **self._resources(role)}
-        found: dict[str, Any] = {"config": self._config(role, job), "resources": resources}
+        found: dict[str, Any] = {"config": self._config(role, inputs), "resources": resources}
         if role == "reference":
             found["sharding"] = {"count": max(1, self._budget.gpus)}
         return found
 
-    def _config(self, role: str, job: _Job) -> dict[str, Any]:
-        split, seq_len, engine = self._split, self._training.seq_len, {"num_threads": self._threads}
+    def _config(self, role: str, inputs: Mapping[str, str]) -> dict[str, Any]:
+        split = self._split
+        seq_len = self._training.seq_len
+        engine = {"num_threads": self._threads}
         heldout = max(_MIN_HELDOUT_TOKENS, split.text_tokens / 1000) / max(1, split.text_tokens)
         rate = _GPU_SFT_RATE if self._budget.gpus else _CPU_SFT_RATE
         by_role: dict[str, dict[str, Any]] = {
@@ -249,13 +253,13 @@ class _Sizes:
             "pairs": {"max_tokens": seq_len, "max_total_tokens": split.dpo_tokens},
             "reference": engine,
             "dpo": self._tuning(split.dpo_tokens, rate * _DPO_RATE),
-            "evaluate": {
+            "evaluation": {
                 "max_items": self._num_items,
                 "max_heldout_documents": self._num_documents,
                 "engine": engine,
             },
-            "scores": {"models": {key: key for key in _inputs(job)}, "columns": list(_inputs(job))},
-            "answers": {"max_new_tokens": min(_MAX_ANSWER_TOKENS, seq_len // 4), "engine": engine},
+            "leaderboard": {"models": {key: key for key in inputs}, "columns": list(inputs)},
+            "generation": {"max_new_tokens": min(_MAX_ANSWER_TOKENS, seq_len // 4), "engine": engine},
         }
         return by_role.get(role, {})
 
@@ -271,22 +275,23 @@ class _Sizes:
         return chosen
 
     def _resources(self, role: str) -> dict[str, int]:
-        gpus, cpus = self._budget.gpus, self._budget.num_cpus
+        gpus = self._budget.gpus
+        cpus = self._budget.num_cpus
         one = {"gpus": 1, "cpus": cpus // gpus} if gpus else {"cpus": self._threads}
         widest = {"cpus": self._split.sizing.num_threads or cpus}
         gang = {"tasks": max(1, gpus), **one}
-        # weights, gradients and optimizer, or a rank's part of a checkpoint while it is written
+        # This holds weights, gradients and optimizer, or a rank's part of a checkpoint while it is written.
         states = {"memory_bytes": self._memory(24 / max(1, gpus))}
-        # on GPUs the estimates of these jobs give their memory
+        # On GPUs the estimates of these jobs give their memory.
         tuning = {} if gpus else states
         by_role = {
             "size": {} if gpus else widest | states,
-            "train": gang | states | ({} if gpus else widest),
+            "pretraining": gang | states | ({} if gpus else widest),
             "sft": gang | tuning,
             "dpo": gang | tuning,
             "reference": one | tuning,
-            "evaluate": one | {"memory_bytes": self._memory(4)},
-            "answers": one | {"memory_bytes": self._memory(4)},
+            "evaluation": one | {"memory_bytes": self._memory(4)},
+            "generation": one | {"memory_bytes": self._memory(4)},
             "export": {"memory_bytes": self._memory(8)},
         }
         return by_role.get(role, {"tasks": cpus})
@@ -296,8 +301,9 @@ class _Sizes:
         return _GB * (base + math.ceil(bytes_per_parameter * self._model.num_parameters / _GB))
 
     def work(self, stage: str, text: TextAmount) -> str:
-        """Work of a stage, in words."""
-        split, training = self._split, self._training
+        """Describe the work of a stage for the plan."""
+        split = self._split
+        training = self._training
         read = f"{units.size(split.text_share * text.num_bytes)} of {units.size(text.num_bytes)}"
         items = f", {self._num_items:,} items of each benchmark" if self._num_benchmarks else ""
         return {
@@ -311,8 +317,10 @@ class _Sizes:
         }[stage]
 
     def warnings(self, stages: Sequence[BudgetStage]) -> list[str]:
-        """Stages that are left out, and a budget that does not suit the run."""
-        split, budget, found = self._split, self._budget, []
+        """Return warnings about stages that are left out, and about a budget that does not suit the run."""
+        split = self._split
+        budget = self._budget
+        found = []
         total = sum(stage.seconds for stage in stages)
         epochs = self._training.consumed_tokens(self._training.num_steps) / max(1, split.text_tokens)
         if all(stage.name != "DPO" for stage in stages):

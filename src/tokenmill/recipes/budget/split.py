@@ -1,4 +1,4 @@
-"""The division of a budget among the stages of a chat model.
+"""The split of a budget among the stages of a chat model.
 
 SFT, DPO and the evaluations get fixed shares, the data as much as its text takes, and pretraining the rest.
 So other conversations, preferences or benchmarks never repeat the pretraining; a stage that has less work
@@ -19,21 +19,30 @@ from tokenmill.training.scaling.rules import seq_len_for, vocab_size_for
 __all__ = ["StageSizes", "split_budget"]
 
 _SHARES = {"SFT": 0.06, "DPO": 0.04, "evaluation": 0.03, "export": 0.0}
-_MAX_DATA_SHARE, _MAX_TOKENIZER_SHARE, _MIN_PRETRAINING_SHARE = 0.2, 0.02, 0.25
+_MAX_DATA_SHARE = 0.2
+_MAX_TOKENIZER_SHARE = 0.02
+_MIN_PRETRAINING_SHARE = 0.25
+"""The starts of the jobs may use up a small budget; pretraining then still gets this share of it."""
 _CPU_STARTS = {"data": 30, "pretraining": 20, "SFT": 15, "DPO": 15, "evaluation": 25, "export": 10}
 """Seconds that the jobs of a stage take to start, to load and to save."""
 _GPU_START_FACTOR = 4.0
-_TOKENIZER_SECONDS_PER_BYTE, _BYTES_PER_TOKEN = 4e-7, 4.3
-_MIN_TOKENIZER_BYTES, _MAX_TOKENIZER_BYTES = 5e6, 1e9
-_CPU_TEXT_MARGIN, _GPU_TEXT_MARGIN = 2.0, 1.25
+_TOKENIZER_SECONDS_PER_BYTE = 4e-7
+_BYTES_PER_TOKEN = 4.3
+_MIN_TOKENIZER_BYTES = 5e6
+_MAX_TOKENIZER_BYTES = 1e9
+_CPU_TEXT_MARGIN = 2.0
+_GPU_TEXT_MARGIN = 1.25
 """Text that is prepared per token of the training: a CPU's speed is not known before it is measured."""
 _MIN_TEXT_TOKENS = 1e6
-_MIN_SEQ_LEN, _MIN_SMALL_SEQ_LEN, _SMALL_FLOPS = 512, 256, 1e13
+_SMALL_FLOPS = 1e13
+_MIN_SMALL_SEQ_LEN = 256
+_MIN_SEQ_LEN = 512
 """A conversation needs more positions than the smallest budgets would learn text best with."""
 _MAX_THREADS = 16
 _TUNING_SPEED = 0.6
-"""Tokens a second of SFT and DPO, in those of pretraining."""
+"""The speed of SFT and DPO in tokens a second, as a share of that of pretraining."""
 _FORWARD_COST = 1 / 3
+"""The share of a training step that the forward pass takes; the backward pass takes twice as long."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,11 +50,11 @@ class StageSizes:
     """Time and work of the stages."""
 
     seconds: Mapping[str, float]
-    """Stage -> wall time."""
+    """The wall time of each stage."""
     text_share: float
     """Share of the documents that is read."""
     text_tokens: int
-    """Tokens that it should give."""
+    """Tokens that this share of the documents should give."""
     is_short_of_cores: bool
     """Whether more text would be read with more cores."""
     tokenizer_bytes: int
@@ -56,7 +65,7 @@ class StageSizes:
     """Most tokens that SFT learns from, over all epochs."""
     dpo_tokens: int
     scored_tokens: int
-    """Tokens of one of the three evaluations."""
+    """Tokens that each of the three evaluations scores."""
 
 
 def split_budget(
@@ -67,13 +76,16 @@ def split_budget(
     Raises:
         ConfigError: no such hardware, or the model for the budget fits no layout of the GPUs.
     """
-    total, factor = budget.seconds, _GPU_START_FACTOR if budget.gpus else 1.0
+    total = budget.seconds
+    factor = _GPU_START_FACTOR if budget.gpus else 1.0
     starts = {stage: factor * seconds for stage, seconds in _CPU_STARTS.items()}
     left = total * (1 - sum(_SHARES.values())) - sum(starts.values())
 
     def sizing_for(seconds: float, num_tokens: float) -> SizingConfig:
         return _sizing(budget, max(seconds, _MIN_PRETRAINING_SHARE * total), num_tokens, given or {})
 
+    # The text that is needed follows from the training, and the training's time from that text. So a first
+    # training is sized as if the data took no time.
     first = sizing_for(left, 0)
     vocab_size = vocab_size_for(guess_flops(first))
     config = expected_training(first, vocab_size).config

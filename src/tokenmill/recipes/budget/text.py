@@ -18,12 +18,16 @@ _PAGES = re.compile(r"\.(warc|arc|html?|pdf)(\.\w+)?$")
 _WET = re.compile(r"\.wet(\.\w+)?$")
 # Tokens that the filters keep of a stored byte. FineWeb's first filters kept 36 trillion tokens of 96 dumps
 # of Common Crawl (arXiv 2406.17557), and a dump has about 80 TB.
-_OF_PAGES, _OF_WET, _OF_PARQUET, _OF_TEXT = 0.001, 0.03, 0.35, 0.2
-_PAGE_COMPRESSION, _TEXT_COMPRESSION = 5.0, 2.7
+_OF_PAGES = 0.001
+_OF_WET = 0.03
+_OF_PARQUET = 0.35
+_OF_TEXT = 0.2
+_PAGE_COMPRESSION = 5.0
+_TEXT_COMPRESSION = 2.7
 _SECONDS_PER_TOKEN = 1.5e-6
 """CPU time of filters, deduplication and tokenization."""
 _MAX_WORTHWHILE_SHARE = 0.8
-"""Of a larger share everything is read."""
+"""If more than this share of an input is needed, all of it is read."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,7 +37,7 @@ class TextAmount:
     num_bytes: float
     num_tokens: float
     cpu_seconds: float
-    """From the files to token shards."""
+    """CPU time of all jobs from the files to token shards."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,12 +53,13 @@ class Reading:
 
 
 def amount_of(files: Sequence[InputFile], page_seconds_per_gb: float) -> TextAmount:
-    """Amount of text in files, given the CPU time of extracting a GB of compressed pages.
+    """Estimate the amount of text in files, given the CPU time of extracting a GB of compressed pages.
 
     >>> round(amount_of([InputFile(url="a", name="a.parquet", num_bytes=10**9)], 300).num_tokens / 1e6)
     350
     """
-    tokens = seconds = 0.0
+    tokens = 0.0
+    seconds = 0.0
     for file in files:
         name = file.name.lower().partition("?")[0]
         is_packed = _COMPRESSED.search(name) is not None
@@ -73,17 +78,18 @@ def amount_of(files: Sequence[InputFile], page_seconds_per_gb: float) -> TextAmo
 
 
 def reading_of(files: Mapping[str, Sequence[InputFile]], urls: Mapping[str, str], share: float) -> Reading:
-    """The way to read a share of an input.
+    """Choose how to read a share of an input.
 
     Args:
         files: each path of the input, as it was given -> its files.
         urls: the same paths -> their URLs, for those of which files can be chosen.
-        share: of the bytes.
+        share: the share of the bytes that is to be read.
     """
     if share > _MAX_WORTHWHILE_SHARE:
         return Reading(texts=tuple(files))
     wanted = share * sum(file.num_bytes for listed in files.values() for file in listed)
-    texts, chosen = [], list[tuple[str, int]]()
+    texts = []
+    chosen: list[tuple[str, int]] = []
     for text, listed in files.items():
         options = split_options(text)[1]
         # of several paths with few files each, one file of each would distort their mixture
@@ -111,5 +117,5 @@ def _size(files: Sequence[InputFile]) -> int:
 
 
 def rounded(value: float, digits: int = 2) -> float:
-    """A value with so many significant digits."""
+    """Round a value to so many significant digits."""
     return float(f"{value:.{digits}g}")

@@ -1,7 +1,7 @@
 """The jobs that turn a budget into a vocabulary size and a training.
 
     run_vocabulary ──▶ size/size.json ──▶ the job that trains a tokenizer
-    tokens ──run──▶ size/size.json ──sized──▶ options that a training's config leaves at their defaults
+    tokens ──run──▶ size/size.json ──sized──▶ the options that a training's config does not name
 
 The machine is measured once and the result stored, so later jobs depend on the file, not on the machine.
 The rules are in ``scaling/rules.py``.
@@ -20,13 +20,13 @@ from tokenmill.tokens.origins import has_entry, shards_at
 from tokenmill.training.planning.size_choice import choose, expected_training, guess_flops, stored_size
 from tokenmill.training.planning.sizing_config import SizingConfig
 from tokenmill.training.scaling.rules import vocab_size_for
-from tokenmill.training.trainer_config import TrainerConfig
+from tokenmill.training.trainer_config import SIZE_INPUT, SIZED_SECTIONS, TrainerConfig
 from tokenmill.values import Place, build, plain
 
-INPUT = "size"
-"""Name of the training input that takes this job's output."""
-_NESTED = ("schedule", "optimizer", "guard", "parallel")
+INPUT = SIZE_INPUT
 _OF_THE_MODEL = ("model", "bigram_init_steps")
+"""Options of the file that hold only for its own model."""
+_DEFAULTS = TrainerConfig()
 
 
 @role("size")
@@ -55,7 +55,7 @@ def run_vocabulary(config: SizingConfig, task: Task) -> None:
 
 
 def sized(config: TrainerConfig, task: Task) -> TrainerConfig:
-    """A training config with its default values replaced by those of the input ``size``."""
+    """Return a training config whose open options have the values of the input ``size``, if it has one."""
     pieces = [] if INPUT in config.mixture else task.inputs(INPUT)
     if not pieces:
         return config
@@ -69,7 +69,7 @@ def planned(
     *,
     has_gpus: bool = False,
 ) -> tuple[TrainerConfig, tuple[str, ...]] | None:
-    """A training as ``sized`` will complete it, and the assumptions made; None if that cannot be known yet.
+    """Return a training as ``sized`` will complete it, and the assumptions; None if that is not known yet.
 
     Without ``num_ranks`` the microbatch is not fitted to the ranks. If the training ``has_gpus``, minutes
     are taken to be measured on one.
@@ -98,32 +98,43 @@ def planned(
 def _with_size(
     config: TrainerConfig, stored: Mapping[str, Any], num_ranks: int | None, where: str
 ) -> TrainerConfig:
-    given, defaults = plain(config), plain(TrainerConfig())
+    """Return a training with the values of a file ``size.json`` for all options that the user left open."""
+    given = plain(config)
     chosen = stored["config"]
-    if config.preset != defaults["preset"] or config.model is not None:
+    has_rules = "rules" in stored  # the first releases wrote no such key, and their files keep their meaning
+    if not _is_open(config, "preset") or config.model is not None:
         chosen = {key: value for key, value in chosen.items() if key not in _OF_THE_MODEL}
         if "optimizer" in chosen:  # the rates of embedding and output layer suit that model's initial weights
             chosen["optimizer"] = {key: value for key, value in chosen["optimizer"].items() if key != "rules"}
-    overrides = _left_open(chosen, given, defaults)
-    if "dtype" in chosen and config.dtype == "float32" and "rules" not in stored:
+    overrides = {key: value for key, value in chosen.items() if _is_open(config, key)}
+    if "dtype" in chosen and config.dtype == "float32" and not has_rules:
         overrides["dtype"] = chosen["dtype"]  # both are of a release in which that was the default
-    if "rules" in stored:  # earlier releases took a mapping whole or not at all
-        for key in chosen.keys() & set(_NESTED):
-            overrides[key] = given[key] | _left_open(chosen[key], given[key], defaults[key])
-    num_steps = overrides.get("num_steps", config.num_steps)
-    # the config may set another num_steps than the schedule was chosen for
-    if "schedule" in overrides and config.schedule.warmup_steps == defaults["schedule"]["warmup_steps"]:
+    for section in chosen.keys() & set(SIZED_SECTIONS) if has_rules else ():
+        options = chosen[section].items()
+        left_open = {key: value for key, value in options if _is_open(config, f"{section}.{key}")}
+        overrides[section] = given[section] | left_open
+    # The user may have set fewer steps than the warm-up was chosen for.
+    if "schedule" in overrides and _is_open(config, "schedule.warmup_steps"):
+        num_steps = overrides.get("num_steps", config.num_steps)
         warmup_steps = min(overrides["schedule"]["warmup_steps"], num_steps // 2)
         overrides["schedule"] = {**overrides["schedule"], "warmup_steps": warmup_steps}
-    whole = build(TrainerConfig, given | overrides, Place(where))
-    if num_ranks is None or "rules" not in stored or config.microbatch_size != defaults["microbatch_size"]:
+    # The pins have done their work, and a checkpoint should record only the values.
+    whole = build(TrainerConfig, given | overrides | {"pinned": ()}, Place(where))
+    if num_ranks is None or not has_rules or not _is_open(config, "microbatch_size"):
         return whole
+    # The user may have set another batch or layout, which the microbatch must still divide.
     dp = whole.parallel.mesh(num_ranks).dp
     sizes = (max(1, stage.batch_size // dp) for stage in whole.batches.stages)
     return replace(whole, microbatch_size=math.gcd(whole.microbatch_size, *sizes))
 
 
-def _left_open(
-    chosen: Mapping[str, Any], given: Mapping[str, Any], defaults: Mapping[str, Any]
-) -> dict[str, Any]:
-    return {key: value for key, value in chosen.items() if given.get(key) == defaults.get(key)}
+def _is_open(config: TrainerConfig, key: str) -> bool:
+    """Return whether an option, or a whole section, has its default without the user having asked for it."""
+    is_pinned = any(pin == key or pin.startswith(f"{key}.") for pin in config.pinned)
+    given: Any = config
+    default: Any = _DEFAULTS
+    for name in key.split("."):
+        # An unknown key counts as open here, so that building the config refuses it with the near names.
+        given = getattr(given, name, None)
+        default = getattr(default, name, None)
+    return given == default and not is_pinned

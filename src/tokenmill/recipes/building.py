@@ -1,0 +1,158 @@
+"""The last step of loading: a draft becomes a ``Recipe`` whose jobs have complete, typed configs.
+
+Every entry is imported and every config is built here, so that a typo in the last job stops the run before
+the first job starts.
+"""
+
+import dataclasses
+import importlib.util
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from tokenmill import config, values
+from tokenmill.config import Place
+from tokenmill.executors.inputs.finder import InputFinder, check_files
+from tokenmill.executors.job import Job, Recipe
+from tokenmill.executors.planning.sizes import leave_open
+from tokenmill.executors.planning.workload import workload_of
+from tokenmill.executors.ports import Ports, check_port, ports_of
+from tokenmill.recipes import given_tokenizer
+from tokenmill.recipes.draft import JobValues, RecipeDraft
+
+__all__ = ["build_job", "build_recipe", "check_packages", "recipe_of_run"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class _CheckedJob:
+    """A job whose entry was imported and whose config was built."""
+
+    job: Job
+    config: Any
+    ports: Ports | None
+    place: Place
+
+
+def build_recipe(draft: RecipeDraft) -> Recipe:
+    """Return the recipe of a draft that has been through all passes.
+
+    Raises:
+        ConfigError: the graph or the config of a job is wrong.
+        InputError: a recipe input, or a file that a config names, is missing.
+        MissingExtraError: an entry needs a package that is not installed.
+    """
+    checked = {name: _check_job(name, job, draft.place.at("jobs", name)) for name, job in draft.jobs.items()}
+    _check_names(checked, draft.inputs)
+    finder = InputFinder(draft.need_inputs, draft.place)
+    inputs = {
+        # Errors name the input as the user wrote it, without the prefix that a pass gave it.
+        name: finder.urls(name.removeprefix(given_tokenizer.PREFIX), value)
+        for name, value in draft.inputs.items()
+        if value or name not in draft.optional_inputs
+    }
+    inputs |= {name: () for name in draft.inputs if name not in inputs}
+    if draft.need_inputs:
+        for item in checked.values():
+            check_files(item.config, item.place.at("config"))
+    return Recipe(
+        name=draft.name,
+        inputs=inputs,
+        jobs=tuple(item.job for item in checked.values()),
+        secrets=draft.secrets,
+        results=finder.results,
+        budget=draft.budget_split,
+    )
+
+
+def build_job(name: str, mapping: JobValues, place: Place) -> Job:
+    """Return a job of a recipe file, without importing its entry; its name is the key above it."""
+    if "name" in mapping:
+        raise config.unknown(
+            "key", "name", {item.name for item in dataclasses.fields(Job)} - {"name"}, place.at("name")
+        )
+    return config.build(Job, {**mapping, "name": name}, place)
+
+
+def recipe_of_run(values: Mapping[str, Any], where: str) -> Recipe:
+    """Return the recipe that a run recorded in the file ``where``, checked against the installed code.
+
+    Raises:
+        ConfigError: an entry or a config does not fit the installed version.
+    """
+    place = Place(where, ("recipe",))
+    recipe = config.build(Recipe, values, place)
+    for job in recipe.jobs:
+        _, cls = config.load_entry(job.entry, str(place.at("jobs", job.name, "entry")))
+        config.build(cls, job.config, place.at("jobs", job.name, "config"))
+    return recipe
+
+
+def check_packages(recipe: Recipe) -> None:
+    """Refuse a recipe whose jobs need packages that are not installed here, before the first one begins.
+
+    Raises:
+        MissingExtraError: a package is missing.
+    """
+    for job in recipe.jobs:
+        function, cls = config.load_entry(job.entry)
+        ports = ports_of(function, config.build(cls, job.config, Place(job.name)))
+        for package in ports.packages if ports else ():
+            if importlib.util.find_spec(package) is None:
+                raise values.missing_package(package, f"jobs.{job.name}, {job.entry}")
+
+
+def _check_job(name: str, written: JobValues, place: Place) -> _CheckedJob:
+    """Import a job's entry, build its config, and fill in all that the recipe leaves open."""
+    job = build_job(name, written, place)
+    function, cls = config.load_entry(job.entry, str(place.at("entry")))
+    built = _with_pinned_defaults(config.build(cls, job.config, place.at("config")), job.config, job)
+    now = config.plain(built)
+    former = config.plain(built, former_defaults=True)
+    job = replace(job, config=now, former_config={} if former == now else former)
+    ports = ports_of(function, built)
+    named = {*(written.get("sharding") or ()), *(written.get("resources") or ())}
+    job = leave_open(job, job.workload or workload_of(function, built), named)
+    # Tensor and expert parallel groups talk at every layer, so each group should share a node.
+    groups = getattr(getattr(built, "parallel", None), "node_groups", ())
+    if groups and job.layout == "gang" and "node_groups" not in named:
+        job = replace(job, resources=replace(job.resources, node_groups=groups))
+    return _CheckedJob(job=job, config=built, ports=ports, place=place)
+
+
+def _with_pinned_defaults(built: Any, written: Mapping[str, Any], job: Job) -> Any:
+    """Let a config, and each config in it, record which of its defaults the user wrote.
+
+    From here on the config is complete, and a written default looks like one that was left out. That matters
+    to a config whose open values are chosen when its job runs, as a training's are by its input ``size``.
+    """
+    if hasattr(built, "pin_defaults"):
+        return built.pin_defaults(written, job.inputs)
+    inner = {
+        key: _with_pinned_defaults(getattr(built, key), value, job)
+        for key, value in written.items()
+        if dataclasses.is_dataclass(getattr(built, key, None))
+    }
+    changed = {key: value for key, value in inner.items() if value is not getattr(built, key)}
+    return replace(built, **changed) if changed else built
+
+
+def _check_names(jobs: Mapping[str, _CheckedJob], inputs: Mapping[str, object]) -> None:
+    """Reject references to inputs, ports and jobs that do not exist."""
+    for checked in jobs.values():
+        job = checked.job
+        place = checked.place
+        for key, reference in job.inputs.items():
+            parent, _, port = reference.partition(".")
+            at = place.at("inputs", key)
+            if parent not in jobs and reference not in inputs:
+                raise config.unknown("job or input of the recipe", parent, [*jobs, *inputs], at)
+            if parent in jobs and (parent_ports := jobs[parent].ports) is not None:
+                check_port(port, parent_ports.gives, at)
+        for index, other in enumerate(job.after):
+            if other not in jobs:
+                raise config.unknown("job", other, jobs, place.at("after", index))
+        for key, name in (("over", job.sharding.over), ("each", job.sharding.each)):
+            if name and name not in job.inputs:
+                raise config.unknown("input", name, job.inputs, place.at("sharding", key))
+        if checked.ports is not None:
+            checked.ports.check_inputs(list(job.inputs), place)

@@ -1,0 +1,89 @@
+"""A recipe between its file and its jobs: the value that every pass takes and returns."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from tokenmill.config import Place
+from tokenmill.executors.job import Recipe
+from tokenmill.executors.planning.budget import BudgetSplit
+from tokenmill.executors.ports import role_of_entry
+
+__all__ = ["Inputs", "JobValues", "Jobs", "RecipeDraft", "paths_of"]
+
+JobValues = Mapping[str, Any]
+"""The keys of a job as a recipe file has them: only those that were written, and none is checked yet."""
+Jobs = Mapping[str, JobValues]
+Inputs = Mapping[str, str | Sequence[str] | None]
+"""The paths of each recipe input, by its name; None for a required input that is not given."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RecipeDraft:
+    """Jobs and inputs of a recipe, with all that a pass needs to rewrite them."""
+
+    jobs: Jobs
+    inputs: Inputs
+    place: Place
+    """The recipe's file, with the line or the override from which each value comes."""
+    need_inputs: bool = True
+    """Whether the inputs must exist. If not, as for a simulation, no pass asks a server for anything."""
+    name: str = ""
+    secrets: Mapping[str, str] = field(default_factory=dict)
+    optional_inputs: frozenset[str] = frozenset()
+    """Inputs that are an empty list in the file, and so may stay without paths."""
+    overrides: tuple[str, ...] = ()
+    """Every ``--set``, as it was typed."""
+    pending_overrides: tuple[str, ...] = ()
+    """Those that are not applied yet, because they name a job that only a pass can add."""
+    benchmarks: Mapping[str, Any] | None = None
+    """The section ``benchmarks``, if the recipe has one."""
+    budget: Mapping[str, Any] | None = None
+    """The section ``budget``, if the recipe has one."""
+    budget_split: BudgetSplit | None = None
+    """The planned time of each stage, once the budget is applied."""
+    late_checks: tuple[Callable[[Recipe], None], ...] = ()
+    """Checks that a pass cannot make itself, because they need the finished recipe."""
+
+    def inputs_of(self, job: str) -> Mapping[str, str]:
+        """Return what each input of a job reads: a recipe input, or ``job.port``.
+
+        A value that is no mapping counts as empty here. It is refused later, when the job is built.
+        """
+        inputs = self.jobs[job].get("inputs")
+        return inputs if isinstance(inputs, Mapping) else {}
+
+    def sources_of(self, key: str) -> set[str]:
+        """Return all that the jobs read as their input ``key``."""
+        return {str(self.inputs_of(job)[key]) for job in self.jobs if key in self.inputs_of(job)}
+
+    def role_of(self, job: str) -> str:
+        """Return the role that a job's entry declares; empty if it declares none."""
+        return role_of_entry(str(self.jobs[job].get("entry"))).name
+
+    def with_job(self, name: str, values: JobValues) -> "RecipeDraft":
+        """Return the draft with a job replaced, or added as the last."""
+        return replace(self, jobs={**self.jobs, name: values})
+
+    def with_input(self, name: str, paths: str | Sequence[str] | None) -> "RecipeDraft":
+        """Return the draft with a recipe input replaced or added."""
+        return replace(self, inputs={**self.inputs, name: paths})
+
+    def without_input(self, name: str) -> "RecipeDraft":
+        """Return the draft without a recipe input."""
+        return replace(self, inputs={key: paths for key, paths in self.inputs.items() if key != name})
+
+    def rewired(self, job: str, sources: Mapping[str, str]) -> "RecipeDraft":
+        """Return the draft in which some inputs of a job read other sources, or are new."""
+        if not sources:
+            return self
+        return self.with_job(job, {**self.jobs[job], "inputs": {**self.inputs_of(job), **sources}})
+
+
+def paths_of(value: str | Sequence[str] | None) -> tuple[str, ...]:
+    """Return the paths of a recipe input, which may be written as one path or as a list.
+
+    >>> paths_of("a.jsonl"), paths_of(["a", "b"]), paths_of(None)
+    (('a.jsonl',), ('a', 'b'), ())
+    """
+    return (value,) if isinstance(value, str) else tuple(value or ())

@@ -1,0 +1,118 @@
+"""The overrides of a recipe, ``--set KEY=VALUE``: none may create a job by a typo, or be lost in silence."""
+
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from tokenmill import config
+from tokenmill.errors import ConfigError
+from tokenmill.recipes.draft import RecipeDraft
+from tokenmill.recipes.references import resolve_job_references
+
+__all__ = ["apply_overrides", "apply_pending_overrides", "describe_side_effects", "find_job_overrides"]
+
+_RECIPE_KEYS = ("name", "inputs", "jobs", "secrets", "benchmarks", "budget")
+_WITHOUT_SECTION = {
+    "benchmarks": "after the run: tokenmill evaluate RUN --suite NAME",
+    "budget": "the recipe chat-model has one; a job size takes --set jobs.size.config.minutes=N",
+}
+"""The advice for an override of a section that the recipe lacks, by the section's name."""
+
+
+def apply_overrides(values: config.Values, overrides: Sequence[str]) -> tuple[config.Values, tuple[str, ...]]:
+    """Return a recipe file with overrides applied, and those that must wait for jobs which a pass adds.
+
+    Raises:
+        ConfigError: an override is malformed, or names a section, a job or an input that the recipe lacks.
+    """
+    pending = tuple(text for text in overrides if _may_name_added_job(text, values.mapping))
+    now = [text for text in overrides if text not in pending]
+    _check_overrides(values.mapping, now)
+    return config.override(values, now), pending
+
+
+def apply_pending_overrides(draft: RecipeDraft) -> RecipeDraft:
+    """Apply the overrides of the jobs that the section ``benchmarks`` has added.
+
+    Raises:
+        ConfigError: an override names a job that does not exist now either.
+    """
+    if not draft.pending_overrides:
+        return draft
+    _check_overrides({"jobs": draft.jobs}, draft.pending_overrides)
+    # Added jobs share some of their mappings. Resolving copies them, so an override changes only one job.
+    place = draft.place.at("jobs")
+    jobs = resolve_job_references(draft.jobs, draft.jobs, place)
+    values = config.override(config.Values({"jobs": jobs}, draft.place), draft.pending_overrides)
+    jobs = values.mapping["jobs"]
+    for name, job in jobs.items():
+        if not isinstance(job, Mapping):
+            raise ConfigError("a job is no mapping", where=str(values.place.at("jobs", name)), got=repr(job))
+    jobs = resolve_job_references(jobs, jobs, values.place.at("jobs"))
+    return replace(draft, jobs=jobs, place=values.place, pending_overrides=())
+
+
+def find_job_overrides(draft: RecipeDraft, job: str) -> Iterator[tuple[config.Path, str]]:
+    """Yield the keys below a job that overrides set, each with the text of its override."""
+    for text in draft.overrides:
+        for path in _leaves(*config.parse_override(text)):
+            if path[:2] == ("jobs", job):
+                yield path[2:], text
+
+
+def describe_side_effects(values: config.Values, text: str) -> list[str]:
+    """Return notes on what an override changes in a recipe file beyond the key that it names."""
+    notes = []
+    if keys := config.dropped_keys(values, text):
+        notes.append(
+            f"--set {text.partition('=')[0]}={{…}} drops the recipe's {', '.join(keys)}; to keep them: "
+            f"--set {shlex.quote(text.replace('=', '+=', 1))}"
+        )
+    if aliases := _find_aliases(values.mapping, config.parse_override(text)[0][:-1]):
+        notes.append(f"--set {text} also changes {', '.join(aliases)}, through a YAML alias of the recipe")
+    return notes
+
+
+def _find_aliases(mapping: Mapping[str, Any], path: config.Path) -> list[str]:
+    """Return the other dotted keys under which a file has the very mapping that a path leads into."""
+    target: Any = mapping
+    for key in path:
+        if not isinstance(target, Mapping) or not isinstance(target.get(key), Mapping | list):
+            break
+        target = target[key]
+    found = [keys for keys, value in _containers(mapping, ()) if value is target]
+    return [".".join(keys) for keys in found if keys != path[: len(keys)]]
+
+
+def _containers(value: Any, path: config.Path) -> Iterator[tuple[config.Path, Any]]:
+    """Yield a value and all below it, with their paths; lists are not entered."""
+    yield path, value
+    for key, inner in value.items() if isinstance(value, Mapping) else ():
+        yield from _containers(inner, (*path, str(key)))
+
+
+def _leaves(path: config.Path, value: Any) -> list[config.Path]:
+    return [keys for keys, inner in _containers(value, path) if not isinstance(inner, Mapping)]
+
+
+def _may_name_added_job(text: str, mapping: Mapping[str, Any]) -> bool:
+    path, _ = config.parse_override(text)
+    is_unknown_job = path[0] == "jobs" and len(path) > 1 and path[1] not in (mapping.get("jobs") or ())
+    return is_unknown_job and "benchmarks" in mapping
+
+
+def _check_overrides(mapping: Mapping[str, Any], overrides: Sequence[str]) -> None:
+    """Refuse an override that would create a job or an input which the recipe does not have."""
+    for text in overrides:
+        path, value = config.parse_override(text)
+        if path[0] not in _RECIPE_KEYS:
+            raise config.unknown("key", path[0], _RECIPE_KEYS, f"--set {text}")
+        if path[0] in _WITHOUT_SECTION and path[0] not in mapping:
+            fix = _WITHOUT_SECTION[path[0]]
+            raise ConfigError(f"the recipe has no section {path[0]}", where=f"--set {text}", fix=fix)
+        known = mapping.get(path[0])
+        merged = value if config.is_merge(text) and isinstance(value, Mapping) else ()
+        for name in path[1:2] or merged:
+            if path[0] in ("inputs", "jobs") and isinstance(known, Mapping) and name not in known:
+                raise config.unknown(path[0].removesuffix("s"), str(name), known, f"--set {text}")

@@ -1,0 +1,81 @@
+"""References in a recipe: ``${jobs.JOB.KEY}`` copies a value, and ``${inputs.NAME}`` is an input's path."""
+
+import re
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from tokenmill import config
+from tokenmill.config import Place
+from tokenmill.errors import ConfigError
+from tokenmill.executors.inputs.finder import input_url
+from tokenmill.recipes.draft import Inputs, Jobs, RecipeDraft
+
+__all__ = ["resolve_input_references", "resolve_job_references"]
+
+
+def resolve_job_references(value: Any, jobs: Jobs, place: Place, trail: tuple[str, ...] = ()) -> Any:
+    """Return a copy of a value in which every ``${jobs.JOB.KEY…}`` is replaced by its target.
+
+    Args:
+        value: any part of a recipe.
+        jobs: the jobs in which the targets are searched.
+        place: the place of the value, for errors.
+        trail: the references that led here; one that recurs is a cycle.
+
+    Raises:
+        ConfigError: a target does not exist, or references form a cycle.
+    """
+    if isinstance(value, Mapping):
+        return {key: resolve_job_references(item, jobs, place.at(key), trail) for key, item in value.items()}
+    if isinstance(value, list):
+        return [
+            resolve_job_references(item, jobs, place.at(index), trail) for index, item in enumerate(value)
+        ]
+    if not (isinstance(value, str) and (match := re.fullmatch(r"\$\{jobs\.(.*)\}", value))):
+        return value
+    if value in trail:
+        raise ConfigError("values refer to each other", where=str(place), got=" -> ".join([*trail, value]))
+    target: Any = jobs
+    path, has_fallback, fallback = match[1].partition(":-")
+    for depth, key in enumerate(path.split(".")):
+        known = target if isinstance(target, Mapping) else {}
+        if key not in known and has_fallback and depth:
+            return config.parse_override(f"value={fallback}")[1]
+        if key not in known:
+            raise config.unknown("key", key, known, f"{place}, {value}")
+        target = known[key]
+    return resolve_job_references(target, jobs, place, (*trail, value))
+
+
+def resolve_input_references(draft: RecipeDraft) -> RecipeDraft:
+    """Replace every ``${inputs.NAME}`` in the jobs by the path of that recipe input.
+
+    Raises:
+        ConfigError: there is no such input, it has several paths, or the reference is only a part of a text.
+    """
+    return replace(draft, jobs=_with_paths(draft.jobs, draft.inputs, draft.place.at("jobs")))
+
+
+def _with_paths(value: Any, inputs: Inputs, place: Place) -> Any:
+    if isinstance(value, Mapping):
+        return {key: _with_paths(item, inputs, place.at(key)) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_with_paths(item, inputs, place.at(index)) for index, item in enumerate(value)]
+    if not (isinstance(value, str) and re.search(r"\$\{inputs?\b", value)):
+        return value
+    if not (match := re.fullmatch(r"\$\{inputs\.(.*)\}", value)):
+        raise ConfigError(
+            "not the path of an input",
+            where=str(place),
+            expected="${inputs.NAME} and nothing else",
+            got=value,
+        )
+    if match[1] not in inputs:
+        raise config.unknown("input", match[1], inputs, place)
+    path = inputs[match[1]]
+    if path in ((), ""):  # an optional input that is not given
+        return ""
+    if isinstance(path, tuple):
+        raise ConfigError("a list where one path is needed", where=str(place), got=value)
+    return input_url(str(path)) if path is not None else value

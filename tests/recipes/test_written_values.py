@@ -1,0 +1,212 @@
+"""A value that the user wrote is the one that the job gets, or it is refused; also if it is the default."""
+
+import dataclasses
+import json
+import logging
+import random
+from operator import attrgetter
+from pathlib import Path
+
+import pytest
+
+from tokenmill import config, recipes, values
+from tokenmill.errors import ConfigError
+from tokenmill.executors.job import Resources
+from tokenmill.recipes import benchmark_names
+from tokenmill.training.planning import size_choice, sizing
+from tokenmill.training.planning.sizing_config import SizingConfig
+from tokenmill.training.trainer_config import SIZED_FIELDS, TrainerConfig
+
+NAMES = sorted(path.stem for path in (Path(__file__).parents[2] / "configs" / "recipes").glob("*.yaml"))
+SIZED_RECIPES = ["own-model", "quickstart", "chat-model", "mixture-training"]
+NUM_SAMPLES = 3
+
+
+def load(name, *overrides):
+    return {job.name: job for job in recipes.load_recipe(name, overrides, need_inputs=False).jobs}
+
+
+def load_text(text, *overrides, need_inputs=False):
+    recipe = recipes.recipe_of_values(
+        config.parse_yaml(text, "mine.yaml"), overrides, need_inputs=need_inputs
+    )
+    return {job.name: job for job in recipe.jobs}
+
+
+def built(job):
+    """Return the job as its task sees it: with a typed config, from the values that the job's folder holds."""
+    return dataclasses.replace(
+        job, config=values.build(values.load_entry(job.entry)[1], job.config, job.name)
+    )
+
+
+def options(value, prefix=""):
+    """Yield the dotted key and the default of every number, flag and text of a config that has a default."""
+    for field in dataclasses.fields(value):
+        inner = getattr(value, field.name)
+        if dataclasses.is_dataclass(inner):
+            yield from options(inner, f"{prefix}{field.name}.")
+        elif isinstance(field.default, int | float | str):
+            yield prefix + field.name, field.default
+
+
+def another(value):
+    return not value if isinstance(value, bool) else value if isinstance(value, str) else value * 2 or 1
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_job_gets_the_value_of_an_override(name):
+    choices = [
+        (job.name, key, value)
+        for job in load(name).values()
+        for key, default in options(built(job))
+        if key.startswith(("config.", "resources.", "sharding.", "tolerance."))
+        for value in (default, another(default))
+    ]
+    random.Random(name).shuffle(choices)
+    num_accepted = 0
+    for job, key, value in choices:
+        try:
+            jobs = load(name, f"jobs.{job}.{key}={json.dumps(value)}")
+        except ConfigError:
+            continue
+        assert attrgetter(key)(built(jobs[job])) == value, f"jobs.{job}.{key}"
+        assert key.removeprefix("resources.") not in jobs[job].sized
+        if (num_accepted := num_accepted + 1) == NUM_SAMPLES:
+            break
+    assert num_accepted == NUM_SAMPLES
+
+
+@pytest.fixture(scope="module")
+def size_file():
+    """Return the content of a size.json that departs from the defaults in all that sizing can choose."""
+    training = size_choice.expected_training(SizingConfig(flops=1e12), 4096).config
+    parallel = dataclasses.replace(training.parallel, sharding="none", recompute="full")
+    machine = {"dtype": "bfloat16", "device": "cuda", "num_threads": 4, "num_workers": 2}
+    return size_choice.stored_size(dataclasses.replace(training, parallel=parallel, **machine), {})
+
+
+def trained_with(training, size_file):
+    return sizing._with_size(training, size_file, 1, "size.json")
+
+
+def test_all_that_sizing_chooses_can_be_pinned(size_file):
+    assert set(size_file["config"]) - {"model"} <= set(SIZED_FIELDS)
+
+
+@pytest.mark.parametrize("name", SIZED_RECIPES)
+def test_a_sized_training_can_use_adamw_and_200_steps(name, size_file):
+    left_open = trained_with(built(load(name)["train"]).config, size_file)
+    assert left_open.optimizer.kind == "muon"
+    assert left_open.num_steps != 200
+    job = load(name, "jobs.train.config.optimizer.kind=adamw", "jobs.train.config.num_steps=200")["train"]
+    training = trained_with(built(job).config, size_file)
+    assert (training.optimizer.kind, training.num_steps) == ("adamw", 200)
+    assert training.optimizer.beta1 == left_open.optimizer.beta1
+
+
+def test_no_written_default_of_a_sized_training_is_replaced(size_file):
+    left_open = trained_with(TrainerConfig(), size_file)
+    contested = [
+        (key, value) for key, value in options(TrainerConfig()) if attrgetter(key)(left_open) != value
+    ]
+    assert len(contested) > 20
+    for key, default in contested:
+        job = load("mixture-training", f"jobs.train.config.{key}={json.dumps(default)}")["train"]
+        assert attrgetter(key)(trained_with(built(job).config, size_file)) == default, key
+
+
+def test_the_default_preset_keeps_its_model(size_file):
+    job = load("own-model", "jobs.train.config.preset=micro")["train"]
+    assert trained_with(built(job).config, size_file).model is None
+
+
+def test_only_a_contested_default_changes_the_job():
+    assert load("own-model", "jobs.train.config.seed=0")["train"] == load("own-model")["train"]
+    assert load("own-model", "jobs.train.config.num_steps=200")["train"] != load("own-model")["train"]
+    assert "pinned" not in load("llama-10m", "jobs.train.config.optimizer.kind=adamw")["train"].config
+
+
+class ReachedTrainingError(Exception):
+    pass
+
+
+def test_a_training_inside_another_config_is_sized_and_keeps_its_defaults(size_file, tmp_path, monkeypatch):
+    from support.training import task_for
+
+    from tokenmill.training import on_the_fly
+
+    text = (
+        Path(recipes.find_recipe("on-the-fly"))
+        .read_text()
+        .replace("\ninputs:\n", "\ninputs:\n  size: null\n")
+    )
+    written = ("jobs.train.inputs.size=size", "jobs.train.config.trainer={optimizer: {kind: adamw}}")
+    job = built(load_text(text, *written)["train"])
+    (tmp_path / "size.json").write_text(json.dumps(size_file))
+
+    def train(training, *_, **__):
+        raise ReachedTrainingError(training)
+
+    monkeypatch.setattr(on_the_fly, "train", train)
+    monkeypatch.setattr(on_the_fly, "load_tokenizer", lambda *_: None)
+    with pytest.raises(ReachedTrainingError) as reached:
+        on_the_fly.run(job.config, task_for(str(tmp_path / "job"), {"size": [str(tmp_path / "size.json")]}))
+    [training] = reached.value.args
+    assert (training.optimizer.kind, training.num_steps) == ("adamw", size_file["config"]["num_steps"])
+
+
+def test_ranks_need_not_share_a_node():
+    assert load("llama-70b")["train"].resources.node_groups
+    assert load("llama-70b", "jobs.train.resources.node_groups=[]")["train"].resources.node_groups == ()
+
+
+def test_an_import_keeps_a_written_memory_that_is_the_default(tmp_path, monkeypatch):
+    (tmp_path / "model.safetensors").write_bytes(b"weights")
+    monkeypatch.setattr("tokenmill.models.import_memory.estimate_import_bytes", lambda *_: 10**10)
+    text = f"""
+name: mine
+inputs: {{model: {tmp_path}}}
+jobs:
+  convert: {{entry: tokenmill.training.checkpointing.pretrained.run_import, inputs: {{model: model}}}}
+"""
+    assert load_text(text, need_inputs=True)["convert"].resources.memory_bytes == 10**10
+    written = f"jobs.convert.resources.memory_bytes={Resources.memory_bytes}"
+    assert (
+        load_text(text, written, need_inputs=True)["convert"].resources.memory_bytes == Resources.memory_bytes
+    )
+
+
+@pytest.mark.parametrize(
+    "text", ["jobs.tokenizer+={config: {vocab_size: 300}}", "jobs.tokenizer.tolerance.lost_files=true"]
+)
+def test_an_option_of_a_replaced_job_is_refused(text):
+    with pytest.raises(ConfigError, match="though one is given"):
+        load("own-model", "inputs.tokenizer=mine.json", text)
+
+
+def test_named_items_replace_the_default_suite_of_a_file_openly_and_that_of_an_override_never(
+    tmp_path, monkeypatch, caplog
+):
+    rows = tmp_path / "rows.jsonl"
+    rows.write_text("{}\n")
+    monkeypatch.setattr(benchmark_names, "fetch", lambda *_: str(rows))
+    text = Path(recipes.find_recipe("evaluate")).read_text()
+    inputs = (f"inputs.checkpoints={rows}", f"inputs.tokenizer={rows}", "inputs.items=letters")
+    with caplog.at_level(logging.WARNING, "tokenmill.driver"):
+        assert load_text(text, *inputs, need_inputs=True)["evaluate"].config["suite"] == "letters"
+    fix = "jobs.evaluate.config.suite=high-signal"
+    assert f"--set {fix}" in caplog.text
+    assert load_text(text, *inputs, fix, need_inputs=True)["evaluate"].config["suite"] == "high-signal"
+
+
+def test_an_override_through_a_yaml_alias_names_the_other_jobs():
+    text = "jobs.first-0.config.num_steps=7"
+    assert [name for name, job in load("ablation", text).items() if job.config.get("num_steps") == 7] == [
+        "first-0",
+        "second-0",
+    ]
+    assert recipes.replaced_mappings("ablation", [text]) == [
+        f"--set {text} also changes jobs.second-0.config, through a YAML alias of the recipe"
+    ]
+    assert recipes.replaced_mappings("ablation", ["jobs.first-1.config.num_steps=7"]) == []
