@@ -8,11 +8,13 @@ from operator import attrgetter
 from pathlib import Path
 
 import pytest
+from training_programs import task_for
 
 from tokenmill import config, recipes, values
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Resources
 from tokenmill.recipes import benchmark_names
+from tokenmill.training import on_the_fly
 from tokenmill.training.planning import size_choice, sizing
 from tokenmill.training.planning.sizing_config import SizingConfig
 from tokenmill.training.trainer_config import SIZED_FIELDS, TrainerConfig
@@ -34,7 +36,7 @@ def load_text(text, *overrides, need_inputs=False):
 
 
 def built(job):
-    """Return the job as its task sees it: with a typed config, from the values that the job's folder holds."""
+    """Return the job as its task sees it: with a typed config, built from the values in its folder."""
     return dataclasses.replace(
         job, config=values.build(values.load_entry(job.entry)[1], job.config, job.name)
     )
@@ -132,10 +134,6 @@ class ReachedTrainingError(Exception):
 
 
 def test_a_training_inside_another_config_is_sized_and_keeps_its_defaults(size_file, tmp_path, monkeypatch):
-    from support.training import task_for
-
-    from tokenmill.training import on_the_fly
-
     text = (
         Path(recipes.find_recipe("on-the-fly"))
         .read_text()
@@ -201,12 +199,12 @@ def test_named_items_replace_the_default_suite_of_a_file_openly_and_that_of_an_o
 
 
 def test_an_override_through_a_yaml_alias_names_the_other_jobs():
-    text = "jobs.first-0.config.num_steps=7"
-    assert [name for name, job in load("ablation", text).items() if job.config.get("num_steps") == 7] == [
+    text = "jobs.first-0.config.num_steps=700"
+    assert [name for name, job in load("ablation", text).items() if job.config.get("num_steps") == 700] == [
         "first-0",
         "second-0",
     ]
     assert recipes.replaced_mappings("ablation", [text]) == [
         f"--set {text} also changes jobs.second-0.config, through a YAML alias of the recipe"
     ]
-    assert recipes.replaced_mappings("ablation", ["jobs.first-1.config.num_steps=7"]) == []
+    assert recipes.replaced_mappings("ablation", ["jobs.first-1.config.num_steps=700"]) == []
