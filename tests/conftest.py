@@ -138,6 +138,11 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+def pytest_make_parametrize_id(val: object, argname: str) -> str | None:
+    """Name binary data after its argument: gzip and zip hold the time, and workers must agree on all ids."""
+    return argname if isinstance(val, bytes) and val.startswith((b"\x1f\x8b", b"PK")) else None
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the option that selects a part of the slow tests."""
     parser.addoption("--slow-part", type=int, metavar="NUMBER", help="of the slow tests, only this part")
