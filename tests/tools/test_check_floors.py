@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from string import ascii_lowercase
 from typing import Any
 
 import pytest
@@ -39,6 +40,14 @@ def nested(levels: int) -> str:
 
 
 BREACHES = {
+    "folder": (
+        {
+            f"{folder}/{name}.py": ""
+            for folder in ("data", "cli")
+            for name in ("__init__", *ascii_lowercase[:24])
+        },
+        "data/__init__.py:1: folder",
+    ),
     "up": (
         {"tokens/shards.py": "import tokenmill.data.words\n", "data/words.py": ""},
         "tokens/shards.py:1: up",
