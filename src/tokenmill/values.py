@@ -19,6 +19,7 @@ import difflib
 import functools
 import importlib
 import inspect
+import math
 import pkgutil
 import re
 import sys
@@ -37,6 +38,8 @@ _ADDED = "tokenmill.added"
 _WAS = "tokenmill.was"
 """Key of the default that a field had in earlier releases."""
 _WAS_ADDED = "tokenmill.was_added"
+"""Key of the flag that says whether earlier releases left a ``changed`` field out at that default."""
+_OUT_OF_RANGE = "a number is out of range"
 
 
 @dataclass(frozen=True)
@@ -171,7 +174,11 @@ def _build_dataclass(cls: type[Any], value: Any, place: Place, check: Check) -> 
     try:
         return cls(**arguments)
     except ConfigError as error:
-        inner = ": ".join(part for part in (str(place), error.where) if part)
+        keys = error.where.split(".")
+        if error.what == _OUT_OF_RANGE and keys[0] in known:
+            inner = str(place.at(*keys))  # also names the line or the override that set the number
+        else:
+            inner = ": ".join(part for part in (str(place), error.where) if part)
         fix = error.fix
         if place.path[:1] == ("jobs",):
             fix = fix.replace("jobs.JOB.", f"jobs.{place.path[1]}.")
@@ -296,6 +303,87 @@ def _check_union(members: Sequence[Any], value: Any, place: Place) -> Any:
             if error.where != str(place):  # a value inside a list or a mapping that is otherwise right
                 raise
     raise wrong_value(value, " or ".join(map(_describe, members)), place)
+
+
+# Ranges
+
+
+def check_range(
+    config: object,
+    *names: str,
+    at_least: float | None = None,
+    above: float | None = None,
+    at_most: float | None = None,
+    below: float | None = None,
+    finite: bool = False,
+) -> None:
+    """Check that the named fields of a config are within bounds; a ``__post_init__`` calls this.
+
+    NaN is in no range. None and ``"auto"`` are skipped, since they stand for a number that is chosen later.
+    Of a field that holds a list or a mapping, every item is checked.
+
+    >>> check_range({"beta1": 0.9, "beta2": 1.0}, at_least=0, below=1)
+    Traceback (most recent call last):
+    tokenmill.errors.ConfigError: a number is out of range
+      where: beta2
+      expected: 0 or more, less than 1
+      got: 1.0
+
+    Args:
+        config: an object with fields, or a mapping from names to values.
+        names: the fields to check; of a mapping, all of them if none is named.
+        at_least: the smallest allowed value.
+        above: a lower bound that is not allowed itself.
+        at_most: the largest allowed value.
+        below: an upper bound that is not allowed itself.
+        finite: refuse infinity, which otherwise passes on a side that has no bound.
+
+    Raises:
+        ConfigError: a number is out of range. ``build`` adds the path of the config in its recipe.
+    """
+    if isinstance(config, Mapping):
+        values = {name: config[name] for name in names or config}
+    else:
+        assert names, "name the fields to check"
+        values = {name: getattr(config, name) for name in names}
+    for name, number in _named_numbers(values):
+        is_infinite = finite and number in (math.inf, -math.inf)
+        # each test is one that NaN fails; the first is for a call without bounds
+        is_within = (
+            number >= -math.inf
+            and (at_least is None or number >= at_least)
+            and (above is None or number > above)
+            and (at_most is None or number <= at_most)
+            and (below is None or number < below)
+        )
+        if is_infinite or not is_within:
+            bounds = _describe_range(at_least, above, at_most, below)
+            expected = f"{bounds}, and finite" if is_infinite else bounds
+            raise ConfigError(_OUT_OF_RANGE, where=name, expected=expected, got=str(number))
+
+
+def _named_numbers(values: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the numbers among the values and their items, each with its dotted name."""
+    for name, value in values.items():
+        if isinstance(value, Mapping | list | tuple):
+            items = value.items() if isinstance(value, Mapping) else enumerate(value)
+            yield from _named_numbers({f"{name}.{key}": item for key, item in items})
+        elif value is not None and value != "auto":
+            yield name, value
+
+
+def _describe_range(
+    at_least: float | None, above: float | None, at_most: float | None, below: float | None
+) -> str:
+    """Put the bounds into words, for ``expected`` of an error."""
+    if at_least is not None and at_most is not None:
+        return f"{at_least} to {at_most}"
+    phrases = {"{} or more": at_least, "more than {}": above, "at most {}": at_most, "less than {}": below}
+    bounds = [phrase.format(bound) for phrase, bound in phrases.items() if bound is not None]
+    return ", ".join(bounds) or "a number"
+
+
+# Defaults, and the way back to plain values
 
 
 def added(default: T) -> T:

@@ -37,5 +37,5 @@ def test_rates_follow_the_root_of_the_batch() -> None:
 @pytest.mark.parametrize("name", ["num_parameters", "flops_per_token", "num_tokens"])
 def test_nothing_is_suggested_for_nothing(name: str) -> None:
     sizes = {"num_parameters": 1, "flops_per_token": 1, "num_tokens": 1} | {name: 0}
-    with pytest.raises(ConfigError, match=f"is not positive(.|\n)*{name}"):
+    with pytest.raises(ConfigError, match=f"is out of range(.|\n)*{name}"):
         suggest(**sizes)

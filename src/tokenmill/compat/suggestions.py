@@ -3,7 +3,7 @@
 import math
 from dataclasses import dataclass
 
-from tokenmill.errors import ConfigError
+from tokenmill.values import check_range
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,9 +41,7 @@ def suggest(*, num_parameters: int, flops_per_token: float, num_tokens: int) -> 
         ConfigError: a number is not positive.
     """
     sizes = {"num_parameters": num_parameters, "flops_per_token": flops_per_token, "num_tokens": num_tokens}
-    for name, value in sizes.items():
-        if not (0 < value < math.inf):
-            raise ConfigError("a size is not positive", where=name, expected="above 0", got=str(value))
+    check_range(sizes, above=0, finite=True)
     compute = flops_per_token * num_tokens
     return (
         Suggestion(
