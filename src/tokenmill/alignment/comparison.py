@@ -19,7 +19,6 @@ import torch
 from torch import Tensor
 
 from tokenmill import storage
-from tokenmill.alignment.configs import check_ranges
 from tokenmill.alignment.examples import Example
 from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.planning.work import HeldModel, Sampled, Work
@@ -35,7 +34,7 @@ from tokenmill.evaluation.uncertainty import t_critical_value
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import estimator
 from tokenmill.executors.ports import ports
-from tokenmill.values import added
+from tokenmill.values import added, check_range
 
 _START = "checkpoint"
 Records = list[dict[str, Any]]
@@ -54,7 +53,7 @@ class ComparisonConfig(ScoredSampling):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_ranges(self, positive=("max_prompts",))
+        check_range(self, "max_prompts", above=0, finite=True)
 
     def _check_rewards(self) -> None:
         check_rewards(self.rewards, self.environment)

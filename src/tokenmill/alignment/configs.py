@@ -1,7 +1,7 @@
 """Options that all methods share."""
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from typing import ClassVar, Literal
 
@@ -12,7 +12,7 @@ from tokenmill.training.monitoring.trackers import TrackerKind
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.schedules.lr import Shape
-from tokenmill.values import added, changed
+from tokenmill.values import added, changed, check_range
 
 INPUTS = ("checkpoint", "tokenizer", "examples")
 MIN_STEPS = 20
@@ -21,22 +21,6 @@ _WANTED_STEPS, _MAX_EPOCHS = 100, 3
 _BATCH_SIZES = (4, 8, 16, 32)
 _BASE_HIDDEN_SIZE = 4096
 """That of the models of 7 to 8 B parameters, for which the usual learning rates were found."""
-
-
-def check_ranges(
-    config: object,
-    *,
-    positive: Sequence[str] = (),
-    not_negative: Sequence[str] = (),
-    shares: Sequence[str] = (),
-) -> None:
-    """Refuse fields, given by name, whose numbers are out of range; raises ConfigError."""
-    for name in (*positive, *not_negative, *shares):
-        if (value := getattr(config, name)) == "auto":
-            continue
-        if not 0 <= value < math.inf or (name in positive and not value) or (name in shares and value > 1):
-            expected = "more than 0" if name in positive else "0 to 1" if name in shares else "0 or more"
-            raise ConfigError("a number is out of range", where=name, expected=expected, got=str(value))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,7 +40,7 @@ class LoraConfig:
     If the two are tied, either name means both."""
 
     def __post_init__(self) -> None:
-        check_ranges(self, positive=("rank", "alpha"))
+        check_range(self, "rank", "alpha", above=0, finite=True)
 
     def saved_weights(self, *, is_tied: bool) -> tuple[str, ...]:
         """Names of the weights that learn in full."""
@@ -90,8 +74,8 @@ class ModelOptions:
     """Longest wait of ranks for each other, in seconds."""
 
     def __post_init__(self) -> None:
-        positive = ("num_threads", "gang_timeout_seconds")
-        check_ranges(self, positive=positive, not_negative=("microbatch_tokens", "seed"))
+        check_range(self, "num_threads", "gang_timeout_seconds", above=0, finite=True)
+        check_range(self, "microbatch_tokens", "seed", at_least=0, finite=True)
         if self.parallel.compile:
             raise ConfigError(
                 "packed examples have ever new shapes, which would be compiled anew",
@@ -117,7 +101,7 @@ class SamplingOptions(ModelOptions):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_ranges(self, positive=("num_samples", "max_new_tokens", "temperature"))
+        check_range(self, "num_samples", "max_new_tokens", "temperature", above=0, finite=True)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -156,13 +140,11 @@ class TuningConfig(ModelOptions):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        intervals = ("heldout_every_steps", "checkpoint_every_steps")
-        check_ranges(
-            self,
-            positive=("batch_size", "num_epochs", "learning_rate", *intervals),
-            not_negative=("num_steps", "heldout_examples", "checkpoint_every_seconds", "straggler_seconds"),
-            shares=("warmup_share",),
-        )
+        check_range(self, "batch_size", "num_epochs", "learning_rate", above=0, finite=True)
+        check_range(self, "heldout_every_steps", "checkpoint_every_steps", above=0, finite=True)
+        check_range(self, "num_steps", "heldout_examples", at_least=0, finite=True)
+        check_range(self, "checkpoint_every_seconds", "straggler_seconds", at_least=0, finite=True)
+        check_range(self, "warmup_share", at_least=0, at_most=1)
         if self.nf4 and self.lora is None:
             raise ConfigError(
                 "weights of four bits cannot learn",
@@ -228,7 +210,7 @@ class OfflineConfig(TuningConfig):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_ranges(self, not_negative=("max_total_tokens",))
+        check_range(self, "max_total_tokens", at_least=0, finite=True)
 
     def within_tokens(self, num_examples: int, mean_tokens: float) -> "OfflineConfig":
         """The config with fewer epochs if examples of this mean length would pass ``max_total_tokens``.

@@ -12,7 +12,6 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill import paths, storage
-from tokenmill.alignment.configs import check_ranges
 from tokenmill.alignment.examples import Answer, Example, Kind, marked_texts, open_output
 from tokenmill.alignment.row_formats import NAMES, Row, renamed, without_nulls
 from tokenmill.alignment.rows import COLUMNS, RowEncoder, RowError, first_question
@@ -25,7 +24,7 @@ from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.special import TEMPLATE_NAME, TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
-from tokenmill.values import added
+from tokenmill.values import added, check_range
 
 _TOOLS = (
     "You can call these functions:\n<tools>\n{% for tool in tools %}{{ tool | tojson }}\n{% endfor %}"
@@ -96,9 +95,9 @@ class PrepareConfig:
     """Format and encoding of the files."""
 
     def __post_init__(self) -> None:
-        check_ranges(
-            self, positive=("max_tokens",), not_negative=("max_total_tokens",), shares=("heldout_share",)
-        )
+        check_range(self, "max_tokens", above=0, finite=True)
+        check_range(self, "max_total_tokens", at_least=0, finite=True)
+        check_range(self, "heldout_share", at_least=0, at_most=1)
         if self.chat_template not in ("", *_TEMPLATES) and "messages" not in self.chat_template:
             raise ConfigError(
                 "not a chat template",

@@ -13,7 +13,7 @@ from typing import ClassVar, Literal
 
 from torch import Tensor
 
-from tokenmill.alignment.configs import OfflineConfig, check_ranges
+from tokenmill.alignment.configs import OfflineConfig
 from tokenmill.alignment.examples import Answer, Example, Kind
 from tokenmill.alignment.loop import Offline, train
 from tokenmill.alignment.model import ExampleModel, Loss, Terms
@@ -26,7 +26,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import estimator
 from tokenmill.executors.ports import ports, role
-from tokenmill.values import changed
+from tokenmill.values import changed, check_range
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,7 +55,8 @@ class DpoConfig(OfflineConfig):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_ranges(self, positive=("beta", "desirable_weight"), not_negative=("sft_weight", "simpo_gamma"))
+        check_range(self, "beta", "desirable_weight", above=0, finite=True)
+        check_range(self, "sft_weight", "simpo_gamma", at_least=0, finite=True)
         if self.label_smoothing and not (
             0 < self.label_smoothing < 0.5 and self.loss in ("sigmoid", "robust", "simpo")
         ):

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 
 from torch import Tensor
 
-from tokenmill.alignment.configs import TuningConfig, check_ranges
+from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.loop import Offline, train
 from tokenmill.alignment.model import ExampleModel, Loss, Terms
@@ -22,6 +22,7 @@ from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import estimator
 from tokenmill.executors.ports import ports
 from tokenmill.tokens.special import SpecialTokens
+from tokenmill.values import check_range
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,7 +36,7 @@ class RewardModelConfig(TuningConfig):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_ranges(self, not_negative=("margin", "center_weight"))
+        check_range(self, "margin", "center_weight", at_least=0, finite=True)
 
     def work(self, inputs: Collection[str]) -> Work:
         """Models and batches of a job with these inputs."""

@@ -19,9 +19,9 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any
 
-from tokenmill.alignment.configs import check_ranges
 from tokenmill.data.filters.custom_code import import_custom
 from tokenmill.errors import ConfigError
+from tokenmill.values import check_range
 
 __all__ = ["CallTimeoutError", "EnvironmentConfig", "call_within", "max_added_tokens", "schema_of"]
 
@@ -50,8 +50,8 @@ class EnvironmentConfig:
     """Episodes of a rank whose tools run at once. With 1 the module ``random`` is seeded for every call."""
 
     def __post_init__(self) -> None:
-        counts = ("max_tool_calling_iterations", "max_added_tokens", "num_threads")
-        check_ranges(self, positive=(*counts, "timeout_seconds"))
+        check_range(self, "max_tool_calling_iterations", "max_added_tokens", above=0, finite=True)
+        check_range(self, "num_threads", "timeout_seconds", above=0, finite=True)
         if not self.schemas():
             raise ConfigError(
                 "an environment without tools",

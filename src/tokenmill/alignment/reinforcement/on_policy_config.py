@@ -4,7 +4,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from tokenmill.alignment.configs import INPUTS, SamplingOptions, TuningConfig, check_ranges
+from tokenmill.alignment.configs import INPUTS, SamplingOptions, TuningConfig
 from tokenmill.alignment.planning.work import HeldModel, Sampled, Work
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig, max_added_tokens
 from tokenmill.alignment.reinforcement.rewards import (
@@ -19,7 +19,7 @@ from tokenmill.alignment.reinforcement.rewards import (
 from tokenmill.alignment.reinforcement.sampling import can_sample, check_sampling
 from tokenmill.errors import ConfigError
 from tokenmill.executors.ports import Ports
-from tokenmill.values import added, changed
+from tokenmill.values import added, changed, check_range
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,7 +34,8 @@ class RolloutOptions:
     """Longest wait of trainer and array for each other."""
 
     def __post_init__(self) -> None:
-        check_ranges(self, positive=("timeout_seconds",), not_negative=("num_parts", "max_staleness"))
+        check_range(self, "timeout_seconds", above=0, finite=True)
+        check_range(self, "num_parts", "max_staleness", at_least=0, finite=True)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -89,13 +90,11 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        counts = ("num_minibatches", "num_passes", "samples_every_steps", "max_sampling_rounds")
-        check_ranges(
-            self,
-            positive=(*counts, "max_kl", "clip", "value_clip", *["clip_high"] * (self.clip_high is not None)),
-            not_negative=("beta", "value_learning_rate"),
-            shares=("gamma", "gae_lambda"),
-        )
+        check_range(self, "num_minibatches", "num_passes", above=0, finite=True)
+        check_range(self, "samples_every_steps", "max_sampling_rounds", above=0, finite=True)
+        check_range(self, "max_kl", "clip", "clip_high", "value_clip", above=0, finite=True)
+        check_range(self, "beta", "value_learning_rate", at_least=0, finite=True)
+        check_range(self, "gamma", "gae_lambda", at_least=0, at_most=1)
         if self.compares_answers and self.num_samples < 2:
             raise ConfigError(
                 f"{self.method} compares the answers of a prompt",
