@@ -4,18 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from tokenmill.errors import ConfigError
-
-
-def at_least(name: str, value: float, least: float) -> None:
-    """Raise ``ConfigError`` if a value is too small."""
-    if not value >= least:
-        raise ConfigError(f"{name} is too small", expected=f"at least {least:g}", got=f"{value:g}")
-
-
-def share(name: str, value: float) -> None:
-    """Raise ``ConfigError`` if a share is not between 0 and 1."""
-    if not 0 <= value <= 1:
-        raise ConfigError(f"{name} is not a share", expected="0 to 1", got=f"{value:g}")
+from tokenmill.values import check_range
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,9 +23,7 @@ class Durations:
     """Stored bytes of these shards, in bytes; if given, a shard takes seconds in proportion to its bytes."""
 
     def __post_init__(self) -> None:
-        at_least("mean_seconds", self.mean_seconds, 0)
-        at_least("sigma", self.sigma, 0)
-        at_least("seconds_per_byte", self.seconds_per_byte, 0)
+        check_range(self, "mean_seconds", "sigma", "seconds_per_byte", at_least=0)
         if self.measured_bytes and len(self.measured_bytes) != len(self.measured_seconds):
             raise ConfigError(
                 "measured seconds and bytes do not belong together",
@@ -63,10 +50,8 @@ class JobWorkload:
     """Seconds between two checkpoints that the next attempt resumes from (gangs); 0: none."""
 
     def __post_init__(self) -> None:
-        at_least("num_shards", self.num_shards, 0)
-        at_least("tasks", self.tasks, 0)
-        at_least("overhead_seconds", self.overhead_seconds, 0)
-        share("error_share", self.error_share)
+        check_range(self, "num_shards", "tasks", "overhead_seconds", at_least=0)
+        check_range(self, "error_share", at_least=0, at_most=1)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,18 +84,10 @@ class Machines:
     """All nodes are one machine: tasks see at once that the process of another is gone."""
 
     def __post_init__(self) -> None:
-        for name in ("slots", "slots_per_node", "max_tasks", "max_array_size"):
-            at_least(name, getattr(self, name), 1)
-        for name in (
-            "queue_wait_seconds",
-            "queue_wait_sigma",
-            "start_seconds",
-            "call_seconds",
-            "settle_seconds",
-        ):
-            at_least(name, getattr(self, name), 0)
-        for name in ("starts_per_second", "poll_seconds"):
-            at_least(name, getattr(self, name), 0.001)
+        check_range(self, "slots", "slots_per_node", "max_tasks", "max_array_size", at_least=1)
+        check_range(self, "queue_wait_seconds", "queue_wait_sigma", at_least=0)
+        check_range(self, "start_seconds", "call_seconds", "settle_seconds", at_least=0)
+        check_range(self, "starts_per_second", "poll_seconds", at_least=0.001)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -135,12 +112,10 @@ class Faults:
     """Seconds from the start of the run at which a running task is killed; to replay known faults."""
 
     def __post_init__(self) -> None:
-        for name in ("kills", "preemptions"):
-            at_least(f"{name}_per_task_hour", getattr(self, f"{name}_per_task_hour"), 0)
-        at_least("node_losses_per_node_hour", self.node_losses_per_node_hour, 0)
-        at_least("repair_seconds", self.repair_seconds, 0)
-        at_least("slow_factor", self.slow_factor, 1)
-        share("slow_task_share", self.slow_task_share)
+        check_range(self, "kills_per_task_hour", "preemptions_per_task_hour", at_least=0)
+        check_range(self, "node_losses_per_node_hour", "repair_seconds", at_least=0)
+        check_range(self, "slow_factor", at_least=1)
+        check_range(self, "slow_task_share", at_least=0, at_most=1)
 
 
 @dataclass(frozen=True, kw_only=True)
