@@ -37,6 +37,7 @@ from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.connections import ConnectionPool
 from tokenmill.inference.generation.sampling import SamplingConfig, uniform
 from tokenmill.telemetry import Counters, Number
+from tokenmill.values import check_range
 
 InputT = TypeVar("InputT")
 ResultT = TypeVar("ResultT")
@@ -247,7 +248,7 @@ class Endpoint:
             EndpointError: the server does not answer.
         """
         sampling.check()
-        _check_positive(max_new_tokens=max_new_tokens, num_samples=num_samples)
+        check_range({"max_new_tokens": max_new_tokens, "num_samples": num_samples}, above=0)
         num_drawn = num_samples if sampling.temperature else 1
         body: dict[str, Any] = {"max_tokens": max_new_tokens, "temperature": sampling.temperature}
         if stops:
@@ -430,13 +431,7 @@ def _check(config: EndpointConfig) -> None:
         )
     if config.api not in _PATHS:
         raise ConfigError("unknown API", where="api", expected=" or ".join(_PATHS), got=config.api)
-    _check_positive(num_connections=config.num_connections, timeout_seconds=config.timeout_seconds)
-
-
-def _check_positive(**values: float) -> None:
-    for name, value in values.items():
-        if not value > 0:
-            raise ConfigError("a value is too small", where=name, got=str(value))
+    check_range(config, "num_connections", "timeout_seconds", above=0)
 
 
 def _key(name: str) -> str:
