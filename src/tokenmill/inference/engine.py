@@ -48,6 +48,7 @@ from tokenmill.parallel.collectives import World
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.values import check_range
 
 __all__ = [
     "DTYPES",
@@ -393,10 +394,8 @@ def check_engine(config: EngineConfig) -> None:
             expected="auto, bfloat16",
             got=config.cache_dtype,
         )
-    for name, minimum in {"batch_tokens": 0, "cache_tokens": 0, "seq_len": 0, "tp": 1, "pp": 1}.items():
-        if getattr(config, name) < minimum:
-            got = str(getattr(config, name))
-            raise ConfigError("a size is too small", where=name, expected=f"{minimum} or more", got=got)
+    check_range(config, "batch_tokens", "cache_tokens", "seq_len", at_least=0)
+    check_range(config, "tp", "pp", at_least=1)
     if not _is_available(config.device):
         raise ConfigError(
             "the device is not available", where="device", got=config.device, fix="use auto or cpu"
