@@ -15,7 +15,7 @@ from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.lr import LearningRateSchedule, ScheduleConfig
 from tokenmill.training.schedules.mixture import Share, mixture_stages
-from tokenmill.values import added, changed
+from tokenmill.values import added, changed, check_range
 
 MatmulPrecision = Literal["exact", "tf32", "bfloat16"]
 BIGRAM_ROWS = 512
@@ -166,30 +166,14 @@ class TrainerConfig:
     fills this in with the defaults that it or ``--set`` spells out."""
 
     def __post_init__(self) -> None:
-        for name in (
-            "seq_len",
-            "microbatch_size",
-            "num_steps",
-            "heldout_every_steps",
-            "heldout_sequences",
-            "checkpoint_every_steps",
-            "keep_checkpoints",
-            "log_every_steps",
-            "num_threads",
-        ):
-            if getattr(self, name) < 1:
-                raise ConfigError("a count is not positive", where=name, got=str(getattr(self, name)))
-        for name in (
-            "num_workers",
-            "bigram_init_steps",
-            "last_heldout_sequences",
-            "slow_step_factor",
-            "slow_step_seconds",
-            "checkpoint_every_seconds",
-            "straggler_seconds",
-        ):
-            if getattr(self, name) < 0:
-                raise ConfigError("a number is negative", where=name, got=str(getattr(self, name)))
+        check_range(self, "seq_len", "microbatch_size", "num_steps", "num_threads", at_least=1)
+        check_range(self, "heldout_every_steps", "checkpoint_every_steps", "log_every_steps", at_least=1)
+        check_range(self, "heldout_sequences", "keep_checkpoints", at_least=1)
+        check_range(self, "num_workers", "bigram_init_steps", "last_heldout_sequences", at_least=0)
+        check_range(self, "slow_step_factor", "slow_step_seconds", at_least=0)
+        check_range(self, "checkpoint_every_seconds", "straggler_seconds", at_least=0)
+        # the schedule checks it too, but under the name ``peak``, which no recipe has
+        check_range({"schedule.peak_learning_rate": self.schedule.peak_learning_rate}, above=0)
         if self.mask_documents and self.parallel.compile:
             raise ConfigError(
                 "blocks would be compiled again for the documents of every microbatch",
