@@ -1,11 +1,10 @@
 """Config of the job that sizes a model."""
 
-import math
 from dataclasses import dataclass
 from typing import Literal
 
 from tokenmill.errors import ConfigError
-from tokenmill.values import added, changed
+from tokenmill.values import added, changed, check_range
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,23 +39,9 @@ class SizingConfig:
     """Tokens of text that ``tokenmill plan`` assumes before they exist; 0: enough for one epoch."""
 
     def __post_init__(self) -> None:
-        for name in ("minutes", "num_ranks", "max_epochs", "min_tokens"):
-            if not 0 < getattr(self, name) < math.inf:
-                raise ConfigError(
-                    "a number is not positive", where=name, expected="above 0", got=str(getattr(self, name))
-                )
-        for name in (
-            "gpu_hours",
-            "flops",
-            "num_threads",
-            "tokens_per_parameter",
-            "seq_len",
-            "expected_tokens",
-        ):
-            if not 0 <= getattr(self, name) < math.inf:
-                raise ConfigError(
-                    "a number is out of range", where=name, expected="0 or more", got=str(getattr(self, name))
-                )
+        check_range(self, "minutes", "num_ranks", "max_epochs", "min_tokens", above=0, finite=True)
+        check_range(self, "gpu_hours", "flops", "tokens_per_parameter", at_least=0, finite=True)
+        check_range(self, "num_threads", "seq_len", "expected_tokens", at_least=0, finite=True)
         given = [
             name
             for name in ("minutes", "gpu_hours", "flops")
