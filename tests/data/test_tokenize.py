@@ -204,7 +204,7 @@ def test_no_tokenizer(tmp_path: Path, documents: Path) -> None:
 def test_bad_config(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="out of range"):
         TokenizeConfig(heldout_share=1.0)
-    with pytest.raises(ConfigError, match="not positive"):
+    with pytest.raises(ConfigError, match="out of range"):
         TokenizeConfig(batch_documents=0)
 
 
@@ -332,7 +332,7 @@ def test_a_share_of_the_documents_trains_the_tokenizer(tmp_path: Path, documents
     assert counts[0][0] == 500
     assert 100 < counts[1][0] < 200
     assert counts[1] == counts[2]
-    with pytest.raises(ConfigError, match="sample_share is out of range"):
+    with pytest.raises(ConfigError, match=r"out of range\n  where: sample_share"):
         TrainTokenizerConfig(sample_share=0.0)
 
 

@@ -121,9 +121,9 @@ def test_a_table_takes_little_memory_for_its_file() -> None:
 
 
 def test_settings_that_make_no_sense() -> None:
-    with pytest.raises(ConfigError, match=r"1 … 9 for jsonl.gz"):
+    with pytest.raises(ConfigError, match=r"level\n  expected: 1 to 9"):
         WriterConfig(format="jsonl.gz", level=12)
     with pytest.raises(ConfigError, match="level"):
         WriterConfig(level=0)
-    with pytest.raises(ConfigError, match="size"):
+    with pytest.raises(ConfigError, match="max_file_bytes"):
         WriterConfig(max_file_bytes=-1)

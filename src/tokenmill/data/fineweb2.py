@@ -25,7 +25,7 @@ from tokenmill.executors.job import Task
 from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.native import optional
-from tokenmill.values import Place, unknown
+from tokenmill.values import Place, check_range, unknown
 
 __all__ = ["FineWeb2FilterConfig", "FineWeb2LanguageConfig", "filters_of", "run_filter", "run_language"]
 
@@ -66,7 +66,7 @@ class FineWeb2LanguageConfig:
     """Output ports and format."""
 
     def __post_init__(self) -> None:
-        LanguageConfig(threshold=self.threshold or 0.0)  # checks its range
+        check_range(self, "threshold", at_least=0, at_most=1)
 
     def check_files(self, place: Place) -> None:
         """Check the language when a recipe is read, and download GlotLID unless a model is given.

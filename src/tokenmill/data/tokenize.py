@@ -36,7 +36,7 @@ from tokenmill.tokens.origins import tokenizer_at
 from tokenmill.tokens.shards import ShardOutput
 from tokenmill.tokens.special import GENERATION_NAME
 from tokenmill.tokens.tokenizer import END_TOKEN, Tokenizer, TrainOptions, train
-from tokenmill.values import added
+from tokenmill.values import added, check_range
 
 FILE_NAME = "tokenizer.json"
 _MIN_VOCAB_SIZE = 512
@@ -74,13 +74,7 @@ class TrainTokenizerConfig:
     """Reader options; its ``input`` is not used."""
 
     def __post_init__(self) -> None:
-        if not 0 < self.sample_share <= 1:
-            raise ConfigError(
-                "sample_share is out of range",
-                where="sample_share",
-                expected="above 0, at most 1",
-                got=str(self.sample_share),
-            )
+        check_range(self, "sample_share", above=0, at_most=1)
         if unknown := [token for token in self.stop_tokens if token not in self.special_tokens]:
             raise ConfigError(
                 "a stop token is no special token",
@@ -122,17 +116,8 @@ class TokenizeConfig:
     one; a file's is named without its extensions."""
 
     def __post_init__(self) -> None:
-        if not 0 <= self.heldout_share < 1:
-            raise ConfigError(
-                "heldout_share is out of range",
-                where="heldout_share",
-                expected="0 … 1",
-                got=str(self.heldout_share),
-            )
-        if self.batch_documents < 1:
-            raise ConfigError(
-                "a count is not positive", where="batch_documents", got=str(self.batch_documents)
-            )
+        check_range(self, "heldout_share", at_least=0, below=1)
+        check_range(self, "batch_documents", at_least=1)
 
 
 def _training_workload(config: TrainTokenizerConfig) -> Workload:

@@ -8,8 +8,8 @@ from typing import Literal
 
 from tokenmill.data.document import EXTENSION, ByteSink, Document, DocumentWriter, to_line
 from tokenmill.data.formats.tables import TableSink
-from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task, TaskOutput
+from tokenmill.values import check_range
 
 WriterFormat = Literal["documents", "jsonl", "jsonl.gz", "parquet", "arrow"]
 _MAX_LEVEL: Mapping[str, int] = {"jsonl.gz": 9}
@@ -35,19 +35,9 @@ class WriterConfig:
 
     def __post_init__(self) -> None:
         limit = _MAX_LEVEL.get(self.format, 22)
-        if not 1 <= self.level <= limit:
-            raise ConfigError(
-                "no such level of compression",
-                where="writer.level",
-                expected=f"1 … {limit} for {self.format}",
-                got=str(self.level),
-            )
-        if self.max_file_bytes < 0 or self.group_bytes < 1:
-            raise ConfigError(
-                "a size is not positive",
-                where="writer",
-                got=f"max_file_bytes {self.max_file_bytes}, group_bytes {self.group_bytes}",
-            )
+        check_range(self, "level", at_least=1, at_most=limit)
+        check_range(self, "max_file_bytes", at_least=0)
+        check_range(self, "group_bytes", at_least=1)
 
 
 class LineSink:

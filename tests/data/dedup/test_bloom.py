@@ -228,7 +228,7 @@ def test_what_does_not_fit_is_refused(
     chain: Chain, files: list[Path], whole: Whole, cut: Cut, tmp_path: Path
 ) -> None:
     pieces = whole(*files)
-    with pytest.raises(ConfigError, match="rate between 0 and 1"):
+    with pytest.raises(ConfigError, match=r"false_positive_rate\n  expected: more than 0, less than 1"):
         BloomConfig(false_positive_rate=1.0)
     with pytest.raises(ConfigError, match="several shards"):
         chain.filter([pieces[:1], pieces[1:]], EXACT)

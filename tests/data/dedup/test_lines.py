@@ -190,7 +190,7 @@ def test_pages_without_a_domain_are_not_one_site() -> None:
     ],
 )
 def test_rules_that_compare_nothing(kind: type, values: dict[str, object]) -> None:
-    with pytest.raises(ConfigError, match="too small"):
+    with pytest.raises(ConfigError, match="out of range"):
         build(kind, values, "recipe.yaml")
 
 

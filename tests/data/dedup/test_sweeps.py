@@ -119,5 +119,5 @@ def test_a_full_disk_is_named(prepare: Prepare, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(tempfile, "TemporaryFile", refuse)
     with pytest.raises(StorageError, match=r"scratch file[\s\S]*quota exceeded[\s\S]*free space"):
         cluster(800)
-    with pytest.raises(ConfigError, match="not positive"):
+    with pytest.raises(ConfigError, match=r"out of range\n  where: memory_bytes"):
         cluster(0)

@@ -92,8 +92,8 @@ def test_other_languages_of_a_text(model_path: str) -> None:
 
 def test_a_number_that_no_text_can_reach_is_reported_before_a_model_is_read() -> None:
     for values in ({"threshold": 65}, {"threshold": -0.1}, {"min_annotated_score": 1.5}):
-        with pytest.raises(ConfigError, match=r"not a score\n[\s\S]*0 to 1"):
+        with pytest.raises(ConfigError, match=r"out of range\n[\s\S]*0 to 1"):
             LanguageConfig(model_path="none", **values)
-    with pytest.raises(ConfigError, match="most_characters is negative"):
+    with pytest.raises(ConfigError, match=r"out of range\n  where: most_characters"):
         LanguageConfig(model_path="none", most_characters=-1)
     assert LanguageConfig(model_path="none", threshold=1.0, min_annotated_score=0.0).threshold == 1.0

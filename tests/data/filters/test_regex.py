@@ -30,7 +30,7 @@ def test_verdicts(config: RegexConfig, text: str, reason: str | None) -> None:
     [
         ({"pattern": "(b"}, "not a regular expression"),
         ({"pattern": "b", "reason": "two words"}, "a reason must be a word"),
-        ({"pattern": "b", "min_matches": 0}, "min_matches must be positive"),
+        ({"pattern": "b", "min_matches": 0}, "min_matches\n  expected: 1 or more"),
     ],
 )
 def test_mistakes_stop_the_plan(values: dict[str, object], message: str) -> None:

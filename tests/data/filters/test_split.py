@@ -38,5 +38,5 @@ def test_the_best_place_is_taken(text: str, first: str) -> None:
 
 
 def test_parts_without_characters_are_refused() -> None:
-    with pytest.raises(ConfigError, match="at least one character"):
+    with pytest.raises(ConfigError, match="out of range"):
         SplitConfig(max_characters=0)

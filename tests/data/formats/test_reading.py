@@ -99,7 +99,7 @@ def test_too_many_broken_records_stop_if_asked(pieces: tuple[Piece, ...]) -> Non
         list(read_documents(pieces, ReaderConfig(max_broken_share=0.19)))
     with pytest.raises(ConfigError, match="share"):
         ReaderConfig(max_broken_share=1.2)
-    with pytest.raises(ConfigError, match="positive"):
+    with pytest.raises(ConfigError, match=r"max_line_bytes\n  expected: 1 or more"):
         ReaderConfig(max_line_bytes=0)
 
 

@@ -56,6 +56,7 @@ from tokenmill.executors.job import Task
 from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.native import compiled
+from tokenmill.values import check_range
 
 Bits = npt.NDArray[np.uint64]
 VERSION = 1
@@ -86,11 +87,8 @@ class BloomConfig:
     """Treat all numbers as equal in n-grams and documents, as the first release does."""
 
     def __post_init__(self) -> None:
-        if not 0 < self.false_positive_rate < 1 or min(self.expected_items, self.ngram_words) < 1:
-            raise ConfigError(
-                "a Bloom filter needs a rate between 0 and 1, and items and n-grams of at least 1",
-                got=f"{self.false_positive_rate}, {self.expected_items}, {self.ngram_words}",
-            )
+        check_range(self, "false_positive_rate", above=0, below=1)
+        check_range(self, "expected_items", "ngram_words", at_least=1)
 
     @property
     def num_bits(self) -> int:

@@ -17,10 +17,11 @@ from tokenmill.data.dedup.survivors import SURVIVES, Clusters, SortKeyBlocks, ch
 from tokenmill.data.dedup.sweeps import Sweeps, range_documents
 from tokenmill.data.dedup.tables import TableFile, table_writer
 from tokenmill.data.pipeline import pieces_of
-from tokenmill.errors import ConfigError, FormatError
+from tokenmill.errors import FormatError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.values import check_range
 
 _BLOCK_PAIRS = 1 << 20
 _NUM_POWERS = 64
@@ -39,8 +40,7 @@ class ClustersConfig:
     The ranks of a gang hold their whole share."""
 
     def __post_init__(self) -> None:
-        if self.memory_bytes < 1:
-            raise ConfigError("a size is not positive", where="memory_bytes", got=str(self.memory_bytes))
+        check_range(self, "memory_bytes", at_least=1)
 
 
 @ports(lambda config: Ports(needs=(config.pairs, config.signatures), gives=("clusters", "leaving")))

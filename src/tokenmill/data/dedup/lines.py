@@ -42,6 +42,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.values import check_range
 
 _MAX_SHOWN = 20
 
@@ -62,13 +63,8 @@ class LineRules:
     """Treat all numbers as equal, as the papers do. The filter follows the setting of the hashes."""
 
     def __post_init__(self) -> None:
-        if self.group_files < 0 or self.edge_lines < 0 or self.min_characters < 1:
-            raise ConfigError(
-                "line rules with a number too small",
-                where="lines",
-                expected="group_files and edge_lines 0 or more, min_characters 1 or more",
-                got=str(self),
-            )
+        check_range(self, "group_files", "edge_lines", at_least=0)
+        check_range(self, "min_characters", at_least=1)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -32,11 +32,11 @@ from tokenmill.data.document import Document
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.words.hashes import Hashes
-from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.native import compiled, compiled_lean, optional
+from tokenmill.values import check_range
 
 __all__ = [
     "BucketsConfig",
@@ -86,15 +86,9 @@ class SignaturesConfig:
     distinguished in tables and the like, where one word in ten is a number."""
 
     def __post_init__(self) -> None:
-        if min(self.ngram_words, self.num_bands, self.rows_per_band) < 1:
-            raise ConfigError("MinHash settings must be positive", where="signatures", got=str(self))
-        if not (0 <= self.threshold < 1 and 0 <= self.false_positive_weight <= 1):
-            raise ConfigError(
-                "a threshold or a weight is out of range",
-                where="threshold, false_positive_weight",
-                expected="0 … 1",
-                got=f"{self.threshold}, {self.false_positive_weight}",
-            )
+        check_range(self, "ngram_words", "num_bands", "rows_per_band", at_least=1)
+        check_range(self, "threshold", at_least=0, below=1)
+        check_range(self, "false_positive_weight", at_least=0, at_most=1)
 
 
 def bands_and_rows(config: SignaturesConfig) -> tuple[int, int]:

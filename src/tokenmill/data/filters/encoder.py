@@ -19,6 +19,7 @@ from tokenmill.data.trained.model_languages import LanguageCheck, languages_of_c
 from tokenmill.data.words.languages import check_code
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Resources
+from tokenmill.values import check_range
 
 __all__ = ["EncoderClassifier", "EncoderConfig"]
 
@@ -57,9 +58,8 @@ class EncoderConfig:
     """Share of a shard's documents whose metadata ``language`` may be another; they are counted."""
 
     def __post_init__(self) -> None:
-        for name, least in (("max_tokens", _MIN_TOKENS), ("batch_tokens", 0)):
-            if (value := getattr(self, name)) < least:
-                raise ConfigError("too small", where=name, expected=f"{least} or more", got=str(value))
+        check_range(self, "max_tokens", at_least=_MIN_TOKENS)
+        check_range(self, "batch_tokens", at_least=0)
         for code in self.languages:
             check_code(code, "languages")
         if not self.model_path:

@@ -13,8 +13,7 @@ from tokenmill.data.filters.base import Filter
 from tokenmill.data.text.plain import plain_of
 from tokenmill.data.trained import language_id
 from tokenmill.data.trained.fasttext_model import check_labels, load_text_model, read_labels
-from tokenmill.errors import ConfigError
-from tokenmill.values import Place
+from tokenmill.values import Place, check_range
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,13 +35,8 @@ class LanguageConfig:
     """Languages with at least this score go into the metadata, as ``languages``; 0: only the likeliest."""
 
     def __post_init__(self) -> None:
-        for name, score in (("threshold", self.threshold), ("min_annotated_score", self.min_annotated_score)):
-            if not 0 <= score <= 1:
-                raise ConfigError(
-                    f"{name} is not a score", where="language", expected="0 to 1", got=str(score)
-                )
-        if self.most_characters < 0:
-            raise ConfigError("most_characters is negative", where="language", got=str(self.most_characters))
+        check_range(self, "threshold", "min_annotated_score", at_least=0, at_most=1)
+        check_range(self, "most_characters", at_least=0)
 
     def check_files(self, place: Place) -> None:
         """Download the model when a recipe is read, or check the languages if the model is a local file.

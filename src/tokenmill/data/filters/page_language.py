@@ -12,8 +12,7 @@ from tokenmill.data.extraction.fast.text import block_texts
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.language import Language, LanguageConfig
 from tokenmill.data.formats.html import is_html
-from tokenmill.errors import ConfigError
-from tokenmill.values import Place
+from tokenmill.values import Place, check_range
 
 __all__ = ["PageLanguage", "PageLanguageConfig"]
 
@@ -39,14 +38,8 @@ class PageLanguageConfig:
     """Smallest score of a wanted language for that, from 0 to 1."""
 
     def __post_init__(self) -> None:
-        if self.num_paragraphs < 1:
-            raise ConfigError(
-                "num_paragraphs must be positive", where=self.kind, got=str(self.num_paragraphs)
-            )
-        if not 0 <= self.threshold <= 1:
-            raise ConfigError(
-                "threshold is not a score", where=self.kind, expected="0 to 1", got=str(self.threshold)
-            )
+        check_range(self, "num_paragraphs", at_least=1)
+        check_range(self, "threshold", at_least=0, at_most=1)
 
     def check_files(self, place: Place) -> None:
         """Check the model and the languages, as the block ``language`` does."""

@@ -7,6 +7,7 @@ from typing import Literal
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.errors import ConfigError
+from tokenmill.values import check_range
 
 __all__ = ["Regex", "RegexConfig", "check_reason", "compile_pattern"]
 
@@ -32,8 +33,7 @@ class RegexConfig:
         """Compile the expression, so that a mistake raises ConfigError at planning time."""
         compile_pattern(self.pattern)
         check_reason(self.reason or self.drop, "regex.reason")
-        if self.min_matches < 1:
-            raise ConfigError("min_matches must be positive", where="regex", got=str(self.min_matches))
+        check_range(self, "min_matches", at_least=1)
 
 
 class Regex(Filter):

@@ -7,7 +7,7 @@ from typing import Literal
 
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block
-from tokenmill.errors import ConfigError
+from tokenmill.values import check_range
 
 _ENDS = tuple(map(re.compile, (r"\n\s*\n", r"\n", r"[.!?。！？]\s*", r"\s")))
 """Split points, in order of preference."""
@@ -23,13 +23,7 @@ class SplitConfig:
     """Longest part, in characters; shorter documents stay as they are."""
 
     def __post_init__(self) -> None:
-        if self.max_characters < 1:
-            raise ConfigError(
-                "parts need at least one character",
-                where="split.max_characters",
-                expected="1 or more",
-                got=str(self.max_characters),
-            )
+        check_range(self, "max_characters", at_least=1)
 
 
 class Split(Block):

@@ -14,8 +14,7 @@ from typing import Literal
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.text.plain import join_lines, lines_of, plain_of
-from tokenmill.errors import ConfigError
-from tokenmill.values import added
+from tokenmill.values import added, check_range
 
 _LETTERS = re.compile(r"[^\W\d_]")
 _SYMBOL_CLASSES = "PSC"
@@ -37,13 +36,7 @@ class SymbolLinesConfig:
     """The characters that count as symbols; empty: all punctuation, symbols and control characters."""
 
     def __post_init__(self) -> None:
-        if not 0 < self.min_symbol_share <= 1:
-            raise ConfigError(
-                "min_symbol_share is out of range",
-                where="symbol_lines",
-                expected="above 0, at most 1",
-                got=str(self.min_symbol_share),
-            )
+        check_range(self, "min_symbol_share", above=0, at_most=1)
 
 
 class SymbolLines(Filter):

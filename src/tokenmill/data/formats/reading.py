@@ -12,7 +12,7 @@ from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.characters import repair_strings
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Piece
-from tokenmill.values import added
+from tokenmill.values import added, check_range
 
 __all__ = ["Account", "Format", "ReadContext", "ReaderConfig", "find_text"]
 
@@ -73,25 +73,10 @@ class ReaderConfig:
     """A shard fails if more than this share of its records cannot be read."""
 
     def __post_init__(self) -> None:
-        if not 0 <= self.max_broken_share <= 1:
-            raise ConfigError(
-                "max_broken_share is out of range",
-                where="reader.max_broken_share",
-                expected="0 … 1",
-                got=str(self.max_broken_share),
-            )
-        if self.max_line_bytes < 1:
-            raise ConfigError(
-                "a length is not positive", where="reader.max_line_bytes", got=str(self.max_line_bytes)
-            )
-        for name in ("max_pdf_bytes", "max_pdf_pages", "max_pdf_cpu_seconds", "max_pdf_memory_bytes"):
-            if not 0 < getattr(self, name) < math.inf:
-                raise ConfigError(
-                    "a limit is out of range",
-                    where=f"reader.{name}",
-                    expected="a finite number above 0",
-                    got=str(getattr(self, name)),
-                )
+        check_range(self, "max_broken_share", at_least=0, at_most=1)
+        check_range(self, "max_line_bytes", at_least=1)
+        check_range(self, "max_pdf_bytes", "max_pdf_pages", above=0, finite=True)
+        check_range(self, "max_pdf_cpu_seconds", "max_pdf_memory_bytes", above=0, finite=True)
         if self.encoding:
             _check_encoding(self.encoding)
 

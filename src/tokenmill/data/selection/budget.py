@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from tokenmill.data.selection.upsample import MAX_COPIES, CopiesStep, check_steps
 from tokenmill.errors import ConfigError
-from tokenmill.values import added, unknown
+from tokenmill.values import added, check_range, unknown
 
 __all__ = ["BucketPlanConfig", "copies_by_bucket", "copies_by_group"]
 
@@ -47,16 +47,17 @@ class BucketPlanConfig:
     divide the rest by their size. Without a budget: as many tokens as need no further copies."""
 
     def __post_init__(self) -> None:
+        check_range(self, "num_buckets", at_least=1, at_most=_MAX_BUCKETS)
+        check_range(self, "drop_share", at_least=0, below=1)
+        check_range(self, "budget_tokens", at_least=0)
+        check_range(self, "max_copies", at_least=1, at_most=MAX_COPIES)
         dropped = self.drop_share * self.num_buckets
         limit = MAX_COPIES if self.budget_tokens else self.max_copies
         rules = {
-            "num_buckets": (1 <= self.num_buckets <= _MAX_BUCKETS, f"1 … {_MAX_BUCKETS}"),
             "drop_share": (
-                0 <= self.drop_share < 1 and abs(dropped - round(dropped)) < 1e-9,
+                abs(dropped - round(dropped)) < 1e-9,
                 f"a multiple of 1 / num_buckets (1/{self.num_buckets}), below 1",
             ),
-            "budget_tokens": (self.budget_tokens >= 0, "0 or more"),
-            "max_copies": (1 <= self.max_copies <= MAX_COPIES, f"1 … {MAX_COPIES}"),
             "copies": (
                 len(self.copies) in (0, self.num_buckets) and all(0 <= n <= limit for n in self.copies),
                 f"{self.num_buckets} numbers (num_buckets) from 0 to {limit} (max_copies), or none",

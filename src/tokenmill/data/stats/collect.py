@@ -24,7 +24,7 @@ from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.native import optional
 from tokenmill.tokens.files import load_tokenizer
-from tokenmill.values import changed
+from tokenmill.values import changed, check_range
 
 _GROUP_ROWS = 8192
 """Rows of a row group of Parquet."""
@@ -61,8 +61,7 @@ class StatisticsConfig:
     """Maximum number of groups of each kind that a shard passes on, those with the most documents; 0: all."""
 
     def __post_init__(self) -> None:
-        if self.max_groups < 0:
-            raise ConfigError("a count is negative", where="max_groups", got=str(self.max_groups))
+        check_range(self, "max_groups", at_least=0)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -19,6 +19,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.values import check_range
 
 __all__ = ["RatingSampleConfig", "parse_rating", "run_sample"]
 
@@ -64,9 +65,7 @@ class RatingSampleConfig:
     """Seed of the hash of ids by which documents are chosen."""
 
     def __post_init__(self) -> None:
-        for name in ("num_documents", "extract_characters"):
-            if (value := getattr(self, name)) < 1:
-                raise ConfigError("too small", where=name, expected="1 or more", got=str(value))
+        check_range(self, "num_documents", "extract_characters", at_least=1)
         if missing := [part for part in ("{extract}", "{rubric}") if part not in self.template]:
             raise ConfigError("the template lacks a part", where="template", expected=" ".join(missing))
 

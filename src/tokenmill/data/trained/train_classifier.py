@@ -23,6 +23,7 @@ from tokenmill.data.trained.fasttext_model import FastTextModel
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.values import check_range
 
 FILE_NAME = "model.bin"
 Doubles = npt.NDArray[np.float64]
@@ -54,12 +55,9 @@ class TrainClassifierConfig:
     def __post_init__(self) -> None:
         if len(set(self.labels)) < 2 or len(set(self.labels)) != len(self.labels):
             raise ConfigError("a classifier needs two different labels", got=" ".join(self.labels))
-        if self.epochs < 1 or self.learning_rate <= 0 or not 0 <= self.heldout_share < 1:
-            raise ConfigError(
-                "a training option is out of range",
-                expected="epochs >= 1, learning_rate > 0, 0 <= heldout_share < 1",
-                got=f"{self.epochs}, {self.learning_rate}, {self.heldout_share}",
-            )
+        check_range(self, "epochs", at_least=1)
+        check_range(self, "learning_rate", above=0)
+        check_range(self, "heldout_share", at_least=0, below=1)
 
 
 @ports(lambda config: Ports(needs=tuple(config.labels), gives=("model",)))

@@ -43,6 +43,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.values import check_range
 
 __all__ = ["ScorerConfig", "TrainScorerConfig", "fit_ridge", "run", "run_score"]
 
@@ -79,15 +80,18 @@ class TrainScorerConfig:
     """Seed of the held-out documents, and of fastText."""
 
     def __post_init__(self) -> None:
-        rules = {
-            "min_rating < max_rating": self.min_rating < self.max_rating,
-            "0 < heldout_share < 1": 0 < self.heldout_share < 1,
-            "0 <= max_unusable_share <= 1": 0 <= self.max_unusable_share <= 1,
-            "max_tokens >= 8": self.max_tokens >= 8,
-            "epochs >= 1, learning_rate > 0": self.epochs >= 1 and self.learning_rate > 0,
-        }
-        if broken := [rule for rule, holds in rules.items() if not holds]:
-            raise ConfigError("a training option is out of range", expected="; ".join(broken))
+        if not self.min_rating < self.max_rating:
+            raise ConfigError(
+                "the scale of the ratings is empty",
+                where="min_rating",
+                expected=f"less than max_rating={self.max_rating}",
+                got=str(self.min_rating),
+            )
+        check_range(self, "heldout_share", above=0, below=1)
+        check_range(self, "max_unusable_share", at_least=0, at_most=1)
+        check_range(self, "max_tokens", at_least=8)
+        check_range(self, "epochs", at_least=1)
+        check_range(self, "learning_rate", above=0)
 
 
 @dataclass(frozen=True, kw_only=True)
