@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from tokenmill.errors import ConfigError
+from tokenmill.values import check_range
 
 __all__ = ["DoctorConfig"]
 
@@ -20,5 +20,4 @@ class DoctorConfig:
     """Duration of the matmul benchmark; a GPU that throttles when it is hot may need a minute to show it."""
 
     def __post_init__(self) -> None:
-        if not self.matmul_seconds > 0:
-            raise ConfigError("a time is not positive", where="matmul_seconds", got=str(self.matmul_seconds))
+        check_range(self, "matmul_seconds", above=0)
