@@ -181,7 +181,7 @@ def test_a_checkpoint_that_is_removed_meanwhile(
 def test_wrong_configs(trained_model: TrainedModel, items: tuple[Piece, ...], tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="no condition for when to stop"):
         FollowConfig(folder="a/b")
-    with pytest.raises(ConfigError, match="too small"):
+    with pytest.raises(ConfigError, match="out of range"):
         config_for(tmp_path, every_steps=0)
     with pytest.raises(ConfigError, match="needs a single rank"):
         run(config_for(tmp_path), task_for(trained_model, tmp_path, items, num_shards=2))

@@ -178,7 +178,7 @@ def test_the_tracker_receives_results(trained_model: TrainedModel, inputs: Input
     ],
 )
 def test_what_cannot_be_evaluated_is_refused(values: dict[str, Any], where: str) -> None:
-    with pytest.raises(ConfigError, match="cannot be evaluated while it runs") as caught:
+    with pytest.raises(ConfigError, match=r"cannot be evaluated while it runs|out of range") as caught:
         replace(CONFIG, **values)
     assert caught.value.where == where
 
@@ -197,6 +197,6 @@ def test_wrong_inputs_are_reported_before_anything_is_learned(
     with pytest.raises(ConfigError, match="another tokenizer"):
         learn(0, trained_model, str(tmp_path), other, CONFIG)
     config = replace(CONFIG, evaluation=EvaluateConfig(engine=EngineConfig(seq_len=-1)))
-    with pytest.raises(ConfigError, match="too small"):
+    with pytest.raises(ConfigError, match="out of range"):
         learn(0, trained_model, str(tmp_path), inputs, config)
     assert not (tmp_path / "progress").exists()

@@ -30,6 +30,7 @@ from tokenmill.executors.job import Piece, Shard, Sharding, Task, TaskStopped
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.executors.run_state import folders_of
 from tokenmill.inference.engine import task_engine
+from tokenmill.values import check_range
 
 _MAX_SLEEP_SECONDS = 1.0
 
@@ -62,15 +63,9 @@ class FollowConfig:
                 where="last_step, patience_seconds",
                 expected="one of them, or both",
             )
-        minimums = {"last_step": 0, "patience_seconds": 0, "every_steps": 1, "poll_seconds": 0.01}
-        for name, minimum in minimums.items():
-            if getattr(self, name) < minimum:
-                raise ConfigError(
-                    "a value is too small",
-                    where=name,
-                    expected=f"{minimum} or more",
-                    got=str(getattr(self, name)),
-                )
+        check_range(self, "last_step", "patience_seconds", at_least=0)
+        check_range(self, "every_steps", at_least=1)
+        check_range(self, "poll_seconds", at_least=0.01)
         if self.evaluation.endpoint is not None:
             raise ConfigError("a served model has no checkpoints to follow", where="evaluation.endpoint")
 

@@ -42,6 +42,7 @@ from tokenmill.training.planning.sizing import sized
 from tokenmill.training.trainer import ports_of_training
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_loop import train
+from tokenmill.values import check_range
 
 _CHUNK = 256
 """Questions per model replica between two checks for a stop request."""
@@ -63,9 +64,10 @@ class InTrainingConfig:
     """Steps between two evaluations; the last step is always evaluated."""
 
     def __post_init__(self) -> None:
-        parallel, evaluation = self.trainer.parallel, self.evaluation
+        check_range(self, "every_steps", at_least=1)
+        parallel = self.trainer.parallel
+        evaluation = self.evaluation
         for is_wrong, where, expected in (
-            (self.every_steps < 1, "every_steps", "1 or more"),
             (parallel.ep > 1, "trainer.parallel.ep", "1: expert parallelism is not supported"),
             (parallel.chunks_per_rank > 1, "trainer.parallel.chunks_per_rank", "1"),
             (evaluation.endpoint is not None, "evaluation.endpoint", "none: the trained model is used"),

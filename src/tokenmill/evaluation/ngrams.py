@@ -22,6 +22,7 @@ from tokenmill.executors.job import Task
 from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.tokens.shards import TokenShard, check_tokenizer, open_shards
+from tokenmill.values import check_range
 
 __all__ = ["NgramConfig", "ngram_losses", "run"]
 
@@ -42,16 +43,12 @@ class NgramConfig:
     """Tokens to count, from the beginnings of all shards; each takes 130 bytes of memory."""
 
     def __post_init__(self) -> None:
-        if (
-            not self.orders
-            or not 1 <= min(self.orders) <= max(self.orders) <= _MAX_ORDER
-            or self.max_tokens < 2
-        ):
+        if not self.orders:
             raise ConfigError(
-                "an option of the n-gram models is out of range",
-                expected=f"orders from 1 to {_MAX_ORDER}, and max_tokens of 2 or more",
-                got=f"orders {list(self.orders)}, max_tokens {self.max_tokens}",
+                "no order of n-grams is given", where="orders", expected="a list such as [1, 2]"
             )
+        check_range(self, "orders", at_least=1, at_most=_MAX_ORDER)
+        check_range(self, "max_tokens", at_least=2)
 
 
 def _workload(config: NgramConfig) -> Workload:

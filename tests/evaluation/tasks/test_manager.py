@@ -137,7 +137,7 @@ def test_unknown_names_are_reported_with_near_ones(write: Write) -> None:
         asker(pica=PromptingConfig())
     with pytest.raises(ConfigError, match=r"belongs to no benchmark\n.*port/train.jsonl"):
         TaskManager("", {}, {}, (), [write("train.jsonl", [])])
-    with pytest.raises(ConfigError, match="negative"):
+    with pytest.raises(ConfigError, match="out of range"):
         PromptingConfig(num_shots=-1)
 
 

@@ -13,11 +13,12 @@ from dataclasses import dataclass
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import InputError
 from tokenmill.evaluation.uncertainty import t_critical_value
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.training.mixing.design import DEFAULT_UNIT
+from tokenmill.values import check_range
 
 __all__ = ["MixtureComparisonConfig", "run"]
 
@@ -32,9 +33,7 @@ class MixtureComparisonConfig:
     """Confidence level of the intervals."""
 
     def __post_init__(self) -> None:
-        if not 0 < self.confidence < 1:
-            got = str(self.confidence)
-            raise ConfigError("not a share", where="confidence", expected="above 0, below 1", got=got)
+        check_range(self, "confidence", above=0, below=1)
 
 
 @ports(lambda _: Ports(needs=("runs",), gives=("comparison",)))

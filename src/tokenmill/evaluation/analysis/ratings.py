@@ -18,12 +18,13 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill import storage
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import InputError
 from tokenmill.evaluation.metrics import Estimate
 from tokenmill.evaluation.tasks.items import read_lines
 from tokenmill.evaluation.uncertainty import interval
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
+from tokenmill.values import check_range
 
 CENTRE = 1000.0
 """Mean of all ratings."""
@@ -61,14 +62,7 @@ class RatingsConfig:
     """Seed of the shuffles."""
 
     def __post_init__(self) -> None:
-        for name in ("prior_ties", "elo_step", "elo_orders"):
-            if not getattr(self, name) > 0:
-                raise ConfigError(
-                    "a rating option is out of range",
-                    where=name,
-                    expected="more than 0",
-                    got=str(getattr(self, name)),
-                )
+        check_range(self, "prior_ties", "elo_step", "elo_orders", above=0)
 
 
 @ports(lambda _: Ports(needs=("votes",), gives=("ratings",)))

@@ -10,7 +10,7 @@ import heapq
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import InputError
 from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.evaluation.tasks.manager import OTHERS, AnyBenchmark, TaskManager
 from tokenmill.evaluation.tasks.questions import Question, Row
@@ -20,6 +20,7 @@ from tokenmill.executors.ports import Ports, ports
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.mixing.answers import RightAnswers, write_answers
+from tokenmill.values import check_range
 
 __all__ = ["RightAnswersConfig", "run"]
 
@@ -34,9 +35,7 @@ class RightAnswersConfig:
     """File name pattern -> benchmark whose rows it holds; not needed for files named after a benchmark."""
 
     def __post_init__(self) -> None:
-        if self.max_items < 0:
-            got = str(self.max_items)
-            raise ConfigError("a negative number", where="max_items", expected="0 or more", got=got)
+        check_range(self, "max_items", at_least=0)
 
 
 @ports(lambda _: Ports(needs=("tokenizer",), takes=("items", "tasks"), gives=("answers",)))

@@ -33,6 +33,7 @@ from pathlib import Path
 from typing import Literal
 
 from tokenmill.errors import ConfigError
+from tokenmill.values import check_range
 
 Outcome = Literal["passed", "failed", "timeout", "memory", "refused"]
 Isolation = Literal["namespaces", "limits"]
@@ -78,14 +79,9 @@ class SandboxConfig:
     """Environment of programs; nothing is taken from this process's own."""
 
     def __post_init__(self) -> None:
-        for name, value in dataclasses.asdict(self).items():
-            if isinstance(value, int | float) and not isinstance(value, bool) and not value > 0:
-                raise ConfigError(
-                    "a limit of the sandbox is out of range",
-                    where=name,
-                    expected="more than 0",
-                    got=str(value),
-                )
+        check_range(self, "cpu_seconds", "wall_seconds", above=0)
+        check_range(self, "memory_bytes", "file_bytes", "folder_bytes", "output_bytes", above=0)
+        check_range(self, "num_processes", "num_open_files", "num_workers", above=0)
 
 
 @dataclass(frozen=True, kw_only=True)

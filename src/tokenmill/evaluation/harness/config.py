@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.values import check_range
 
 __all__ = ["HarnessConfig"]
 
@@ -47,8 +48,4 @@ class HarnessConfig:
         SamplingConfig(
             temperature=self.temperature or 0.0, top_p=1.0 if self.top_p is None else self.top_p
         ).check()
-        numbers = {name: getattr(self, name) or 0 for name in ("limit", "max_new_tokens", "num_samples")}
-        numbers["lengths"] = min(self.lengths, default=0)
-        for name, value in (numbers | {f"shots.{key}": count for key, count in self.shots.items()}).items():
-            if value < 0:
-                raise ConfigError("a number is negative", where=name, expected="0 or more", got=str(value))
+        check_range(self, "limit", "max_new_tokens", "num_samples", "lengths", "shots", at_least=0)

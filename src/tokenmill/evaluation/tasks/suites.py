@@ -15,9 +15,9 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Literal
 
-from tokenmill.errors import ConfigError
 from tokenmill.evaluation.tasks.core import CORE_TASKS
 from tokenmill.evaluation.tasks.early_signal import EARLY_SIGNAL, GROUPS
+from tokenmill.values import check_range
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -25,7 +25,7 @@ class PromptingConfig:
     """Prompt options of a benchmark.
 
     Raises:
-        ConfigError: a negative number of examples.
+        ConfigError: the number of examples is negative.
     """
 
     formulation: str = ""
@@ -41,13 +41,7 @@ class PromptingConfig:
     empty context."""
 
     def __post_init__(self) -> None:
-        if self.num_shots is not None and self.num_shots < 0:
-            raise ConfigError(
-                "a negative number of examples",
-                where="num_shots",
-                expected="0 or more",
-                got=str(self.num_shots),
-            )
+        check_range(self, "num_shots", at_least=0)
 
 
 @dataclass(frozen=True, kw_only=True)
