@@ -40,7 +40,7 @@ def test_graphs_that_cannot_run_are_refused(jobs: tuple[Job, ...], message: str)
 
 @pytest.mark.parametrize("values", [{"target_bytes": -4}, {"mode": "count", "count": -1}])
 def test_a_sharding_that_makes_no_shards_or_endlessly_many_is_refused(values: dict[str, Any]) -> None:
-    with pytest.raises(ConfigError, match="must be positive"):
+    with pytest.raises(ConfigError, match="out of range"):
         Sharding(**values)
 
 

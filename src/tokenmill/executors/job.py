@@ -31,6 +31,7 @@ from tokenmill.executors.planning.budget import BudgetSplit
 from tokenmill.executors.planning.workload import Workload
 from tokenmill.executors.quota.layout import output_subfolder, reference_to
 from tokenmill.telemetry import Counters, Report
+from tokenmill.values import check_range
 
 __all__ = [
     "GangPart",
@@ -80,16 +81,8 @@ class Sharding:
     """Input -> share of its bytes that is read, in evenly spaced parts; ``plan --pilot`` sets it."""
 
     def __post_init__(self) -> None:
-        for name, number in (("target_bytes", self.target_bytes), ("count", self.count)):
-            if number < 0:
-                expected = "1 or more, or 0 to follow the input"
-                raise ConfigError(
-                    f"{name} must be positive", where="sharding", expected=expected, got=str(number)
-                )
-        for name, share in self.sample.items():
-            if not 0 < share <= 1:
-                where = f"sharding.sample.{name}"
-                raise ConfigError("not a share", where=where, expected="above 0, at most 1", got=str(share))
+        check_range(self, "target_bytes", "count", at_least=0)
+        check_range(self, "sample", above=0, at_most=1)
         if self.each and self.each == self.over:
             raise ConfigError(
                 "an input cannot be cut by bytes and taken folder by folder",
@@ -171,22 +164,18 @@ class Resources:
                 fix=f"--set jobs.JOB.resources.tasks={sum(ranks)}; the job then runs anew, since the number "
                 "of ranks is part of its identity",
             )
-        if self.segments < 1:
-            raise ConfigError("a gang needs a segment", where="resources.segments", got=str(self.segments))
+        check_range(self, "segments", at_least=1)
+        check_range(self, "tasks_per_node", "spare_nodes", at_least=0)
+        check_range(self, "node_groups", at_least=1)
         object.__setattr__(self, "node_groups", tuple(self.node_groups))
         self._check_nodes()
 
     def _check_nodes(self) -> None:
         for key in ("tasks_per_node", "spare_nodes"):
             number, where = getattr(self, key), f"resources.{key}"
-            if number < 0:
-                raise ConfigError("a negative number", where=where, expected="0 or more", got=str(number))
             if number and self.parts:
                 fix = f"--set jobs.JOB.{where}=0"
                 raise ConfigError("SLURM chooses the nodes of a gang with parts", where=where, fix=fix)
-        if min(self.node_groups, default=1) < 1:
-            got = str(list(self.node_groups))
-            raise ConfigError("an empty group", where="resources.node_groups", expected="1 or more", got=got)
         if self.tasks_per_node and max(1, self.tasks) % self.tasks_per_node:
             raise ConfigError(
                 "the ranks do not fill whole nodes",
@@ -230,10 +219,7 @@ class Tolerance:
     """Whether files may be entirely unreadable or truncated."""
 
     def __post_init__(self) -> None:
-        if not 0 <= self.broken_share <= 1:
-            raise ConfigError(
-                "not a share", where="tolerance.broken_share", expected="0 … 1", got=str(self.broken_share)
-            )
+        check_range(self, "broken_share", at_least=0, at_most=1)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -74,7 +74,7 @@ def test_no_more_is_asked_for_than_the_partition_has():
 
 
 def test_a_workload_with_a_negative_figure_is_refused():
-    with pytest.raises(ConfigError, match=r"workload\.seconds_per_gb"):
+    with pytest.raises(ConfigError, match=r"seconds_per_gb\n  expected: 0 or more"):
         Workload(seconds_per_gb=-1)
 
 

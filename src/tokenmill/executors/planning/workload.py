@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from tokenmill.errors import ConfigError
+from tokenmill.values import check_range
 
 __all__ = ["Workload", "workload", "workload_of"]
 
@@ -49,11 +49,8 @@ class Workload:
     """Whether the share that is kept falls as the input grows, so that a sample overstates it."""
 
     def __post_init__(self) -> None:
-        least = {"max_shard_bytes": 1, "max_shards": 1}
-        for name, value in vars(self).items():
-            if isinstance(value, int | float) and value < least.get(name, 0):
-                expected = f"{least.get(name, 0)} or more"
-                raise ConfigError("too small", where=f"workload.{name}", expected=expected, got=str(value))
+        check_range(self, "max_shard_bytes", "max_shards", at_least=1)
+        check_range(self, "seconds_per_gb", "max_read_bytes", "memory_bytes", "memory_per_byte", at_least=0)
 
     def read_bytes(self, num_bytes: float) -> float:
         """Bytes that a shard of this size reads."""

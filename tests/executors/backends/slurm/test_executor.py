@@ -130,7 +130,7 @@ def test_parts_must_add_up() -> None:
         ConfigError, match=r"do not add up(.|\n)*got: 1 \+ 3\n  fix: --set jobs\.JOB\..*tasks=4"
     ):
         Resources(tasks=5, parts=PARTS)
-    with pytest.raises(ConfigError, match="needs a segment"):
+    with pytest.raises(ConfigError, match=r"out of range\n  where: segments"):
         Resources(segments=0)
     plain = json.loads(json.dumps(dataclasses.asdict(UNEVEN.resources)))
     assert Resources(**plain) == UNEVEN.resources  # as records hold it
