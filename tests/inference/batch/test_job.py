@@ -187,7 +187,7 @@ def test_a_job_starts_its_server(task_of: MakeTask) -> None:
     ("values", "message"),
     [
         ({"system": "x"}, "needs a conversation"),
-        ({"max_rows": 0}, "nothing to generate"),
+        ({"max_rows": 0}, "out of range"),
         ({"server": ServerConfig(command="x")}, "address of the server"),
         ({"sampling": SamplingConfig(top_p=2.0)}, "out of its range|out of range"),
     ],

@@ -12,6 +12,7 @@ from tokenmill.inference.batch.server import ServerConfig
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.tokens.chat.messages import template_options
+from tokenmill.values import check_range
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,9 +61,7 @@ class BatchConfig:
         if self.endpoint and self.endpoint.api == "chat":
             object.__setattr__(self, "as_chat", True)
         self.sampling.check()
-        for name, value in (("max_new_tokens", self.max_new_tokens), ("max_rows", self.max_rows)):
-            if value < 1:
-                raise ConfigError("nothing to generate", where=name, expected="1 or more", got=str(value))
+        check_range(self, "max_new_tokens", "max_rows", at_least=1)
         if self.system and not self.as_chat:
             raise ConfigError("a system message needs a conversation", where="system", fix="as_chat: true")
         if template_options(self.chat_template_kwargs) and self.format == "documents" and not self.as_chat:

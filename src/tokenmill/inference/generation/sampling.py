@@ -10,14 +10,13 @@ penalties, temperature, then top-k, then top-p, as in transformers.
 """
 
 import hashlib
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.errors import ConfigError
+from tokenmill.values import check_range
 
 __all__ = ["Array", "Penalties", "SamplingConfig", "choose", "distribution", "draw", "uniform"]
 
@@ -39,16 +38,9 @@ class SamplingConfig:
 
     def check(self) -> None:
         """Raise ConfigError if a value is out of range."""
-        ranges = [
-            ("temperature", "0 or more", self.temperature, 0 <= self.temperature < math.inf),
-            ("top_k", "0 or more", self.top_k, self.top_k >= 0),
-            ("top_p", "more than 0, at most 1", self.top_p, 0 < self.top_p <= 1),
-        ]
-        for name, expected, got, good in ranges:
-            if not good:
-                raise ConfigError(
-                    "a sampling value is out of range", where=name, expected=expected, got=str(got)
-                )
+        check_range(self, "temperature", at_least=0, finite=True)
+        check_range(self, "top_k", at_least=0)
+        check_range(self, "top_p", above=0, at_most=1)
 
 
 @dataclass(frozen=True, kw_only=True)

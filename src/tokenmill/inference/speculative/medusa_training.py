@@ -24,6 +24,7 @@ from tokenmill.inference.speculative.medusa import PREFIX, MedusaHeads
 from tokenmill.kernels.adamw import AdamWConstants, Tensors, update_together
 from tokenmill.models.origins import check_model_inputs
 from tokenmill.tokens.shards import TokenShard, open_shards
+from tokenmill.values import check_range
 
 _LOSS_DECAY = 0.8
 """Weight of a head's loss relative to the previous head's."""
@@ -65,9 +66,7 @@ def run(config: MedusaConfig, task: Task) -> None:
         InputError: there are too few tokens.
         TaskStopped: a stop was requested; the heads are saved.
     """
-    for name in ("num_heads", "num_steps", "batch_size", "save_every_steps"):
-        if getattr(config, name) < 1:
-            raise ConfigError("a size is too small", where=name, expected="1 or more")
+    check_range(config, "num_heads", "num_steps", "batch_size", "save_every_steps", at_least=1)
     if config.engine.weights:
         raise ConfigError(
             "heads cannot learn through a quantised output layer",
