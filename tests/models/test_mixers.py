@@ -246,11 +246,11 @@ def test_operations_count_active_experts_alone() -> None:
     ("make", "message"),
     [
         (lambda: replace(EXPERTS, num_active=5), r"more experts than there are(.|\n)*num_experts=4"),
-        (lambda: replace(EXPERTS, num_experts=0), r"not positive(.|\n)*num_experts"),
-        (lambda: replace(EXPERTS, balance_loss=-1.0), r"negative(.|\n)*balance_loss"),
-        (lambda: replace(EXPERTS, capacity_factor=0.0), "capacity is not positive"),
+        (lambda: replace(EXPERTS, num_experts=0), r"out of range(.|\n)*num_experts"),
+        (lambda: replace(EXPERTS, balance_loss=-1.0), r"out of range(.|\n)*balance_loss"),
+        (lambda: replace(EXPERTS, capacity_factor=0.0), r"out of range(.|\n)*capacity_factor"),
         (lambda: replace(MAMBA, num_groups=3), r"do not divide into groups(.|\n)*num_heads=4"),
-        (lambda: replace(MAMBA, state_size=0), r"not positive(.|\n)*state_size"),
+        (lambda: replace(MAMBA, state_size=0), r"out of range(.|\n)*state_size"),
         (lambda: MambaConfig(num_heads=1, min_dt=1.0), r"wrong order(.|\n)*min_dt"),
         (
             lambda: replace(CONFIG, attention_layers=(0,)),
@@ -261,7 +261,7 @@ def test_operations_count_active_experts_alone() -> None:
             r"invalid attention layers(.|\n)*got: 2",
         ),
         (lambda: DeltaNetConfig(num_heads=4, num_key_heads=3), r"do not divide(.|\n)*num_heads=4"),
-        (lambda: DeltaNetConfig(num_heads=4, num_key_heads=0), r"not positive(.|\n)*num_key_heads"),
+        (lambda: DeltaNetConfig(num_heads=4, num_key_heads=0), r"out of range(.|\n)*num_key_heads"),
         (
             lambda: replace(CONFIG, mamba=MAMBA, delta_net=DeltaNetConfig(num_heads=1, num_key_heads=1)),
             "leave out delta_net or mamba",

@@ -3,6 +3,7 @@
 from typing import Any
 
 from tokenmill.errors import ConfigError
+from tokenmill.values import check_range
 
 __all__ = ["check_config"]
 
@@ -38,9 +39,10 @@ def check_config(config: Any) -> None:
     for name, value in vars(config).items():
         if isinstance(value, bool) or not isinstance(value, (int, float)):
             continue
-        if value > 0 or (value == 0 and name in _MAY_BE_ZERO):
-            continue
-        raise ConfigError("a model size is not positive", where=name, got=str(value))
+        if name in _MAY_BE_ZERO:
+            check_range(config, name, at_least=0)
+        else:
+            check_range(config, name, above=0)
     if config.num_heads % config.num_kv_heads:
         raise ConfigError(
             "query heads do not divide into groups",

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from tokenmill.errors import ConfigError
-from tokenmill.values import added
+from tokenmill.values import added, check_range
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,14 +50,10 @@ class ExpertsConfig:
     """The shared expert's output is multiplied by the sigmoid of a score of its own, as in Qwen3.5."""
 
     def __post_init__(self) -> None:
-        for name in ("num_experts", "num_active", "intermediate_size", "num_groups", "num_active_groups"):
-            if getattr(self, name) < 1:
-                raise ConfigError(
-                    "a size of the experts is not positive", where=name, got=str(vars(self)[name])
-                )
-        for name in ("shared_intermediate_size", "bias_rate", "balance_loss", "z_loss", "swiglu_limit"):
-            if getattr(self, name) < 0:
-                raise ConfigError("a value of the experts is negative", where=name, got=str(vars(self)[name]))
+        check_range(self, "num_experts", "num_active", "intermediate_size", at_least=1)
+        check_range(self, "num_groups", "num_active_groups", at_least=1)
+        check_range(self, "shared_intermediate_size", at_least=0)
+        check_range(self, "bias_rate", "balance_loss", "z_loss", "swiglu_limit", at_least=0)
         if self.activation not in ("silu", "gelu_tanh"):
             raise ConfigError(
                 "no such option", where="activation", expected="silu, gelu_tanh", got=self.activation
@@ -83,10 +79,7 @@ class ExpertsConfig:
                 expected="false, or a positive shared_intermediate_size",
                 got="true",
             )
-        if self.capacity_factor is not None and not self.capacity_factor > 0:
-            raise ConfigError(
-                "the expert capacity is not positive", where="capacity_factor", got=str(self.capacity_factor)
-            )
+        check_range(self, "capacity_factor", above=0)
 
     def num_parameters(self, hidden_size: int) -> int:
         """Parameters of a layer."""
@@ -113,9 +106,8 @@ class LatentConfig:
     """Width of the latent vector of queries; 0: they are projected from the residual stream."""
 
     def __post_init__(self) -> None:
-        for name, value in vars(self).items():
-            if value < (name != "query_rank"):
-                raise ConfigError("a latent size is not positive", where=f"latent.{name}", got=str(value))
+        check_range(self, "rank", "value_dim", at_least=1)
+        check_range(self, "query_rank", at_least=0)
 
     def num_matrix_parameters(self, hidden_size: int, num_heads: int, *, own: int, turning: int) -> int:
         """Matrix parameters of a layer whose heads have ``own`` dims without RoPE and ``turning`` with."""
@@ -145,9 +137,7 @@ class MambaConfig:
     """Largest initial time step."""
 
     def __post_init__(self) -> None:
-        for name, value in vars(self).items():
-            if not value > 0:
-                raise ConfigError("a size of Mamba is not positive", where=name, got=str(value))
+        check_range(vars(self), above=0)
         if self.num_heads % self.num_groups:
             raise ConfigError(
                 "heads of Mamba do not divide into groups",
@@ -210,11 +200,7 @@ class DeltaNetConfig:
     """Kernel size of the causal convolution."""
 
     def __post_init__(self) -> None:
-        for name, value in vars(self).items():
-            if not value > 0:
-                raise ConfigError(
-                    "a size of Gated DeltaNet is not positive", where=f"delta_net.{name}", got=str(value)
-                )
+        check_range(vars(self), above=0)
         if self.num_heads % self.num_key_heads:
             raise ConfigError(
                 "value heads of Gated DeltaNet do not divide among its key heads",
