@@ -65,7 +65,7 @@ def test_data_parallelism_takes_the_rest() -> None:
 
 
 def test_bad_sizes() -> None:
-    with pytest.raises(ConfigError, match=r"not positive\n  where: tp\n  got: 0"):
+    with pytest.raises(ConfigError, match=r"out of range\n  where: tp\n  expected: 1 or more\n  got: 0"):
         Mesh(tp=0)
     with pytest.raises(ConfigError, match=r"do not divide dp × cp"):
         Mesh(dp=2, ep=3)

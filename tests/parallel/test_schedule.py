@@ -162,7 +162,7 @@ def test_swapped_ranks_are_refused() -> None:
 
 
 def test_bad_sizes() -> None:
-    with pytest.raises(ConfigError, match=r"not positive\n  where: num_microbatches\n  got: 0"):
+    with pytest.raises(ConfigError, match=r"out of range\n  where: num_microbatches\n.*\n  got: 0"):
         make("1f1b", num_ranks=2, num_microbatches=0)
     with pytest.raises(ConfigError, match=r"no such pipeline schedule(.|\n)*got: zigzag"):
         make("zigzag", num_ranks=2, num_microbatches=2)
@@ -171,7 +171,7 @@ def test_bad_sizes() -> None:
     for name in ("afab", "1f1b"):
         with pytest.raises(ConfigError, match=f"the schedule {name} has one chunk per rank"):
             make(name, num_ranks=2, num_microbatches=2, num_chunks=2)
-    with pytest.raises(ConfigError, match="not positive"):
+    with pytest.raises(ConfigError, match="out of range"):
         validate(parse("x p=0 m=1 v=1"))
 
 

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from tokenmill.errors import ConfigError
+from tokenmill.values import check_range
 
 AXES = ("pp", "dp", "cp", "tp")
 """Axes of the grid, the slowest first: tensor parallel ranks are neighbours."""
@@ -32,9 +33,7 @@ class Mesh:
     """Expert parallel ranks; they are taken from dp × cp."""
 
     def __post_init__(self) -> None:
-        for axis, size in vars(self).items():
-            if size < 1:
-                raise ConfigError("a mesh axis is not positive", where=axis, got=str(size))
+        check_range(vars(self), at_least=1)
         if self.dp * self.cp % self.ep:
             raise ConfigError(
                 "expert parallel ranks do not divide dp × cp",

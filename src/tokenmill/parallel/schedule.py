@@ -24,6 +24,7 @@ from typing import NamedTuple
 
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.parallel.parts import Chunk
+from tokenmill.values import check_range
 
 FORWARD, BACKWARD = "F", "B"
 LANES = tuple((kind, lane) for kind in (FORWARD, BACKWARD) for lane in range(3))
@@ -227,7 +228,8 @@ def make(name: str, *, num_ranks: int, num_microbatches: int, num_chunks: int = 
         raise ConfigError(
             "no such pipeline schedule", where="schedule", expected=" or ".join(GENERATORS), got=name
         )
-    _require_positive(num_ranks=num_ranks, num_microbatches=num_microbatches, num_chunks=num_chunks)
+    sizes = {"num_ranks": num_ranks, "num_microbatches": num_microbatches, "num_chunks": num_chunks}
+    check_range(sizes, at_least=1)
     schedule = GENERATORS[name](num_ranks, num_microbatches, num_chunks)
     validate(schedule)
     return schedule
@@ -249,12 +251,6 @@ def _schedule(name: str, sizes: tuple[int, int, int], plans: Sequence[Sequence[S
         num_chunks=num_chunks,
         plans=tuple(tuple(plan) for plan in plans),
     )
-
-
-def _require_positive(**sizes: int) -> None:
-    for name, size in sizes.items():
-        if size < 1:
-            raise ConfigError("a size of a pipeline is not positive", where=name, got=str(size))
 
 
 def _require_one_chunk(name: str, num_chunks: int) -> None:
@@ -304,11 +300,7 @@ def validate(schedule: PipelineSchedule) -> "Timeline":
     Raises:
         ConfigError: names the rank and the step.
     """
-    _require_positive(
-        num_ranks=schedule.num_ranks,
-        num_microbatches=schedule.num_microbatches,
-        num_chunks=schedule.num_chunks,
-    )
+    check_range(schedule, "num_ranks", "num_microbatches", "num_chunks", at_least=1)
     if len(schedule.plans) != schedule.num_ranks:
         raise _invalid(schedule, "it needs one plan per rank", f"{len(schedule.plans)} plans")
     for rank, plan in enumerate(schedule.plans):
