@@ -102,7 +102,7 @@ def test_a_model_of_the_hub_needs_the_network_once(hub, monkeypatch) -> None:
         ("plain --suite long-context", "--lengths 64, or test it beyond its training: --context 32768"),
         ("plain --tasks piqa --shots 4", "too short for piqa"),
         ("plain --tasks gsm8k --samples 2 --temperature 0", "--samples 1, or --temperature 0.6"),
-        ("plain --limit -1", "a negative number"),
+        ("plain --limit -1", "out of range"),
         ("plain --lengths 4k", "not a number of tokens"),
         ("plain --device cuda", "no GPU is visible"),
         ("plain plain", "NAME=MODEL"),

@@ -99,11 +99,11 @@ def test_the_plan_for_gpus_is_that_of_the_budget():
 @pytest.mark.parametrize(
     ("overrides", "message"),
     [
-        ("budget.minutes=0", "a time is not positive"),
-        ("budget.hours=.inf", "a time is not positive"),
+        ("budget.minutes=0", "out of range"),
+        ("budget.hours=.inf", "out of range"),
         ("budget.minutes=5 budget.hours=1", "two times are given"),
         ("budget.minuts=5", "did you mean 'minutes'"),
-        ("budget.gpus=-1", "a negative number"),
+        ("budget.gpus=-1", "out of range"),
         ("budget.gpus=4", "fewer cores than GPUs"),
         ("budget.hardware=a100", "without their number"),
         ("budget.gpus=1 budget.hardware=h1000", "did you mean 'h100'"),

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from tokenmill.errors import ConfigError
+from tokenmill.values import check_range
 
 __all__ = ["COMMAND", "RANKING_JOB", "BenchmarkedModel", "BenchmarksConfig", "job_name"]
 
@@ -66,9 +66,7 @@ class BenchmarksConfig:
     """Resources of the jobs that run a model."""
 
     def __post_init__(self) -> None:
-        for name in ("limit", "shots", "max_new_tokens", "samples", "context", "shards"):
-            if (value := getattr(self, name) or 0) < 0:
-                raise ConfigError("a negative number", where=name, expected="0 or more", got=str(value))
+        check_range(self, "limit", "shots", "max_new_tokens", "samples", "context", "shards", at_least=0)
 
 
 def job_name(text: str) -> str:

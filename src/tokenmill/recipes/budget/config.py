@@ -1,10 +1,10 @@
 """Options of the section ``budget``."""
 
-import math
 import os
 from dataclasses import dataclass
 
 from tokenmill.errors import ConfigError
+from tokenmill.values import check_range
 
 __all__ = ["BudgetConfig"]
 
@@ -29,12 +29,8 @@ class BudgetConfig:
     """Cores of the whole run; 0: eight for each GPU, and without GPUs those of this machine."""
 
     def __post_init__(self) -> None:
-        for name in ("minutes", "hours"):
-            if (value := getattr(self, name)) is not None and not 0 < value < math.inf:
-                raise ConfigError("a time is not positive", where=name, expected="above 0", got=str(value))
-        for name in ("gpus", "cpus"):
-            if (count := getattr(self, name)) < 0:
-                raise ConfigError("a negative number", where=name, expected="0 or more", got=str(count))
+        check_range(self, "minutes", "hours", above=0, finite=True)
+        check_range(self, "gpus", "cpus", at_least=0)
         if self.minutes and self.hours:
             raise ConfigError(
                 "two times are given",
