@@ -164,7 +164,7 @@ def test_a_document_longer_than_a_shard(tmp_path: Path) -> None:
 
 
 def test_bad_sizes() -> None:
-    with pytest.raises(ConfigError, match="not positive"):
+    with pytest.raises(ConfigError, match="out of range"):
         ShardMergeConfig(target_tokens=0)
 
 

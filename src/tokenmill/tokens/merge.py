@@ -33,6 +33,7 @@ from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.tokens.mixture import key_of, permutation
 from tokenmill.tokens.shards import ShardOutput, TokenShard, open_shards
+from tokenmill.values import check_range
 
 Array = NDArray[np.int64]
 _FORMAT = 1
@@ -71,9 +72,7 @@ class ShardMergeConfig:
     """Name of the input with the port ``order`` of ``run_order``; empty: every task computes the order."""
 
     def __post_init__(self) -> None:
-        for name in ("target_tokens", "chunk_tokens"):
-            if getattr(self, name) < 1:
-                raise ConfigError("a count is not positive", where=name, got=str(getattr(self, name)))
+        check_range(self, "target_tokens", "chunk_tokens", at_least=1)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -20,6 +20,7 @@ from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraE
 from tokenmill.tokens.engine import Encoded, FastEngine, is_fast_safe
 from tokenmill.tokens.interruptible import interruptible
 from tokenmill.tokens.special import END_TOKEN, companions, read_special
+from tokenmill.values import check_range
 
 __all__ = ["END_TOKEN", "MAX_TRAINED_WORD", "Tokenizer", "TrainOptions", "tokenizers_package", "train"]
 
@@ -228,18 +229,19 @@ class TrainOptions:
 
     def __post_init__(self) -> None:
         minimum = 256 + len(self.special_tokens)
-        if self.vocab_size < minimum:
+        if not self.vocab_size >= minimum:
             raise ConfigError(
                 "the vocabulary is too small",
                 where="vocab_size",
                 expected=f"at least {minimum}: 256 bytes and {len(self.special_tokens)} special tokens",
                 got=str(self.vocab_size),
             )
-        if not self.special_tokens or self.digits not in _NUMBERS or not 0 < self.alphabet_share <= 1:
+        check_range(self, "alphabet_share", above=0, at_most=1)
+        if not self.special_tokens or self.digits not in _NUMBERS:
             raise ConfigError(
                 "invalid tokenizer options",
-                expected=f"a special token, digits of {', '.join(_NUMBERS)}, an alphabet_share of 0 … 1",
-                got=f"{self.special_tokens}, {self.digits}, {self.alphabet_share}",
+                expected=f"a special token, and digits of {', '.join(_NUMBERS)}",
+                got=f"{self.special_tokens}, {self.digits}",
             )
 
 
