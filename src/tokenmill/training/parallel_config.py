@@ -64,7 +64,7 @@ class ParallelConfig:
                 fix="remove shard_optimizer",
             )
         is_grouped = self.shard_optimizer and self.sharding in ("auto", "gradients", "parameters")
-        if self.shard_group_size < 0 or (self.shard_group_size and not is_grouped):
+        if not self.shard_group_size >= 0 or (self.shard_group_size and not is_grouped):
             raise ConfigError(
                 "invalid size of the sharding groups",
                 where="shard_group_size",

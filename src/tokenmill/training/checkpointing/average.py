@@ -4,7 +4,6 @@ inputs   the checkpoints: one or more in each input that the config names
 outputs  checkpoint/…  the weights, without an optimizer's state
 """
 
-import math
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -15,7 +14,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.values import build, plain
+from tokenmill.values import build, check_range, plain
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -39,12 +38,10 @@ class AverageConfig:
     """Bytes of weights per checkpoint file; this much is held in memory."""
 
     def __post_init__(self) -> None:
-        if self.last < 0 or not self.inputs or not all(0 < weight < math.inf for weight in self.weights):
-            raise ConfigError(
-                "an option of the average is out of range",
-                expected="some inputs, last of 0 or more, and positive weights",
-                got=f"inputs {list(self.inputs)}, last {self.last}, weights {list(self.weights)}",
-            )
+        if not self.inputs:
+            raise ConfigError("there is nothing to average", where="inputs", expected="one name or more")
+        check_range(self, "last", at_least=0)
+        check_range(self, "weights", above=0, finite=True)
 
 
 @ports(lambda config: Ports(needs=config.inputs, gives=("checkpoint",), packages=("torch",)))

@@ -23,6 +23,7 @@ from tokenmill.training.mixing.regression import Floats, sample_weights
 from tokenmill.training.mixing.sources import by_folder
 from tokenmill.training.scaling.rules import TrainingBudget, size_values, training_for, with_tokens
 from tokenmill.training.trainer_config import TrainerConfig
+from tokenmill.values import check_range
 
 __all__ = ["DEFAULT_UNIT", "SwarmDesignConfig", "min_runs", "named_weights", "run"]
 
@@ -52,11 +53,8 @@ class SwarmDesignConfig:
     """Seed of the mixtures and of their trainings."""
 
     def __post_init__(self) -> None:
-        for name in ("tokens", "max_epochs", "flops", "num_runs", "target_tokens", "seed"):
-            value, may_be_zero = getattr(self, name), name in ("tokens", "num_runs", "seed")
-            if not 0 <= value < math.inf or not (value or may_be_zero):
-                expected = "0 or more" if may_be_zero else "above 0"
-                raise ConfigError("a number is out of range", where=name, expected=expected, got=f"{value:g}")
+        check_range(self, "tokens", "num_runs", "seed", at_least=0, finite=True)
+        check_range(self, "max_epochs", "flops", "target_tokens", above=0, finite=True)
 
 
 def min_runs(num_sources: int) -> int:

@@ -6,7 +6,6 @@ outputs  weights/weights.json   as the input ``weights`` of a training takes the
          design/design.json     the runs that check the weights against natural and equal shares
 """
 
-import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -14,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from tokenmill import storage
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import InputError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.training.mixing.design import DEFAULT_UNIT, min_runs, named_weights
@@ -25,6 +24,7 @@ from tokenmill.training.mixing.regression import (
     fit_mixing_law,
     propose_weights,
 )
+from tokenmill.values import check_range
 
 __all__ = ["MixtureFitConfig", "run"]
 
@@ -42,12 +42,8 @@ class MixtureFitConfig:
     """Trainings of each mixture in the check."""
 
     def __post_init__(self) -> None:
-        if not 0 <= self.kl_weight < math.inf or self.num_seeds < 2:
-            raise ConfigError(
-                "a number is out of range",
-                expected="kl_weight of 0 or more, and num_seeds of 2 or more",
-                got=f"kl_weight {self.kl_weight:g}, num_seeds {self.num_seeds}",
-            )
+        check_range(self, "kl_weight", at_least=0, finite=True)
+        check_range(self, "num_seeds", at_least=2)
 
 
 @ports(lambda _: Ports(needs=("design", "runs"), gives=("weights", "fit", "design")))

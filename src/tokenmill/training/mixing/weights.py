@@ -11,7 +11,7 @@ from tokenmill.executors.job import Task
 from tokenmill.tokens.shards import open_shards
 from tokenmill.training.mixing.sources import by_folder, folders_as_inputs
 from tokenmill.training.trainer_config import TrainerConfig
-from tokenmill.values import Place, build
+from tokenmill.values import Place, build, check_range
 
 __all__ = ["INPUT", "weighted"]
 
@@ -28,12 +28,11 @@ class _Weights:
     max_epochs: float = math.inf
 
     def __post_init__(self) -> None:
-        values = self.weights.values()
-        if not all(0 <= value < math.inf for value in values) or not any(values) or self.max_epochs <= 0:
+        check_range(self, "weights", at_least=0, finite=True)
+        check_range(self, "max_epochs", above=0)
+        if not any(self.weights.values()):
             raise ConfigError(
-                "a number is out of range",
-                expected="weights of 0 or more, not all 0, and max_epochs above 0",
-                got=f"{dict(self.weights)}, max_epochs {self.max_epochs:g}",
+                "no source has a weight", where="weights", expected="not all 0", got=str(dict(self.weights))
             )
 
 

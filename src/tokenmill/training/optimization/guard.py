@@ -15,8 +15,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from tokenmill.errors import ConfigError, TrainingError
-from tokenmill.values import added
+from tokenmill.errors import TrainingError
+from tokenmill.values import added, check_range
 
 Verdict = Literal["take", "skip", "roll_back"]
 
@@ -42,16 +42,10 @@ class GuardConfig:
     """Spikes after which the run rolls back to its last checkpoint; one more fails the run."""
 
     def __post_init__(self) -> None:
-        checks = {
-            "max_skipped_steps": self.max_skipped_steps >= 0,
-            "outlier_deviations": self.outlier_deviations >= 0,
-            "spike_factor": self.spike_factor == 0 or self.spike_factor > 1,
-            "spike_window_steps": self.spike_window_steps > 0,
-            "max_roll_backs": self.max_roll_backs >= 0,
-        }
-        for name, is_valid in checks.items():
-            if not is_valid:
-                raise ConfigError("a guard option is out of range", where=name, got=str(getattr(self, name)))
+        check_range(self, "max_skipped_steps", "outlier_deviations", "max_roll_backs", at_least=0)
+        check_range(self, "spike_window_steps", above=0)
+        if self.spike_factor != 0:  # 0 turns the check for spikes off
+            check_range(self, "spike_factor", above=1)
 
 
 class Guard:

@@ -6,7 +6,7 @@ from typing import Literal
 
 from tokenmill.errors import ConfigError
 from tokenmill.training.schedules.lr import interpolate
-from tokenmill.values import added
+from tokenmill.values import added, check_range
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,14 +29,7 @@ class ParameterRule:
     """Multiplier of eps."""
 
     def __post_init__(self) -> None:
-        for name in ("learning_rate_factor", "weight_decay_factor", "eps_factor"):
-            if not getattr(self, name) >= 0:
-                raise ConfigError(
-                    "a factor of a parameter rule is out of range",
-                    where=name,
-                    expected="a number of at least 0",
-                    got=str(getattr(self, name)),
-                )
+        check_range(self, "learning_rate_factor", "weight_decay_factor", "eps_factor", at_least=0)
         try:
             re.compile(self.names)
         except re.error as error:
@@ -92,18 +85,6 @@ class OptimizerConfig:
         return interpolate(self.weight_decay, last, total_tokens, consumed_tokens)
 
     def __post_init__(self) -> None:
-        checks = {
-            "beta1": 0 <= self.beta1 < 1,
-            "beta2": 0 <= self.beta2 < 1,
-            "muon_momentum": 0 <= self.muon_momentum < 1,
-            "eps": self.eps > 0,
-            "weight_decay": self.weight_decay >= 0,
-            "last_weight_decay": self.last_weight_decay is None or self.last_weight_decay >= 0,
-            "z_loss": self.z_loss >= 0,
-            "max_gradient_norm": self.max_gradient_norm > 0,
-        }
-        for name, is_valid in checks.items():
-            if not is_valid:
-                raise ConfigError(
-                    "an optimizer constant is out of range", where=name, got=str(getattr(self, name))
-                )
+        check_range(self, "beta1", "beta2", "muon_momentum", at_least=0, below=1)
+        check_range(self, "eps", "max_gradient_norm", above=0)
+        check_range(self, "weight_decay", "last_weight_decay", "z_loss", at_least=0)

@@ -11,13 +11,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import InputError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.training.planning.size_choice import write_size
 from tokenmill.training.scaling.ladder import MIN_BUDGETS, sizes_of
 from tokenmill.training.scaling.laws import Law, fit_loss, fit_power, lowest_point
 from tokenmill.training.scaling.rules import Factors, TrainingBudget, training_for
+from tokenmill.values import check_range
 
 __all__ = ["LadderFitConfig", "run"]
 
@@ -45,12 +46,8 @@ class LadderFitConfig:
     """Ranks of that training."""
 
     def __post_init__(self) -> None:
-        if not 0 <= self.flops < math.inf or self.num_ranks < 1:
-            raise ConfigError(
-                "a number is out of range",
-                expected="flops of 0 or more, and num_ranks of 1 or more",
-                got=f"flops {self.flops:g}, num_ranks {self.num_ranks}",
-            )
+        check_range(self, "flops", at_least=0, finite=True)
+        check_range(self, "num_ranks", at_least=1)
 
 
 @ports(lambda _: Ports(needs=("rungs",), gives=("fit", "size")))

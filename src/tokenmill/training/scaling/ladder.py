@@ -43,7 +43,9 @@ class LadderConfig:
     """Device to train on."""
 
     def __post_init__(self) -> None:
-        if len(set(self.flops)) < max(MIN_BUDGETS, len(self.flops)) or min(self.flops) <= 0:
+        if len(set(self.flops)) < max(MIN_BUDGETS, len(self.flops)) or not all(
+            each > 0 for each in self.flops
+        ):
             raise ConfigError(
                 "too few rungs for a fit",
                 where="flops",

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from tokenmill.errors import ConfigError
+from tokenmill.values import check_range
 
 Shape = Literal["cosine", "linear", "wsd", "constant"]
 
@@ -39,20 +40,16 @@ class LearningRateSchedule:
     """Shape of the wsd decay: linear, or 1-√ (arXiv:2405.18392, section 3)."""
 
     def __post_init__(self) -> None:
-        checks = {
-            "peak": self.peak > 0,
-            "warmup_tokens": 0 <= self.warmup_tokens <= self.total_tokens,
-            "min_ratio": 0 <= self.min_ratio <= 1,
-            "decay_fraction": 0 < self.decay_fraction <= 1,
-        }
-        for name, is_valid in checks.items():
-            if not is_valid:
-                raise ConfigError(
-                    "a learning rate schedule does not fit its run",
-                    where=name,
-                    expected=f"a value that fits total_tokens={self.total_tokens}",
-                    got=str(getattr(self, name)),
-                )
+        check_range(self, "peak", above=0)
+        check_range(self, "min_ratio", at_least=0, at_most=1)
+        check_range(self, "decay_fraction", above=0, at_most=1)
+        if not 0 <= self.warmup_tokens <= self.total_tokens:
+            raise ConfigError(
+                "a learning rate schedule does not fit its run",
+                where="warmup_tokens",
+                expected=f"a value that fits total_tokens={self.total_tokens}",
+                got=str(self.warmup_tokens),
+            )
 
     @property
     def decay_start(self) -> int:
