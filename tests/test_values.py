@@ -1,6 +1,7 @@
 """Plain values become type-checked dataclasses."""
 
 import dataclasses
+import math
 import subprocess
 import sys
 from collections.abc import Mapping
@@ -124,3 +125,63 @@ def test_a_field_added_after_a_release_is_left_out_while_it_has_its_default():
     assert values.plain(Newer()) == {"rate": 1.0}
     assert values.plain(Newer(digits="alike")) == {"rate": 1.0, "digits": "alike"}
     assert values.build(Newer, {"rate": 1.0}, "here").digits == "distinct"
+
+
+NUMBERS = [-math.inf, -1, 0, 1e-9, 1, 2, math.inf, math.nan]
+
+
+@pytest.mark.parametrize(
+    ("bounds", "accepted", "expected"),
+    [
+        ({"at_least": 0}, [0, 1e-9, 1, 2, math.inf], "0 or more"),
+        ({"above": 0}, [1e-9, 1, 2, math.inf], "more than 0"),
+        ({"above": 0, "finite": True}, [1e-9, 1, 2], "more than 0"),
+        ({"at_most": 0}, [-math.inf, -1, 0], "at most 0"),
+        ({"below": 0, "finite": True}, [-1], "less than 0"),
+        ({"at_least": 0, "at_most": 1}, [0, 1e-9, 1], "0 to 1"),
+        ({"above": 0, "at_most": 1}, [1e-9, 1], "more than 0, at most 1"),
+        ({"at_least": 0, "below": 1}, [0, 1e-9], "0 or more, less than 1"),
+        ({"finite": True}, [-1, 0, 1e-9, 1, 2], "a number"),
+    ],
+)
+def test_a_range_takes_its_numbers_and_never_nan(
+    bounds: dict[str, Any], accepted: list[float], expected: str
+) -> None:
+    for number in NUMBERS:
+        if number in accepted:
+            values.check_range({"rate": number}, **bounds)
+            continue
+        with pytest.raises(ConfigError, match="out of range") as caught:
+            values.check_range({"rate": number}, **bounds)
+        also = ", and finite" if math.isinf(number) and "finite" in bounds else ""
+        error = caught.value
+        assert (error.where, error.expected, error.got) == ("rate", expected + also, str(number))
+
+
+def test_a_range_skips_open_values_and_names_the_item_at_fault() -> None:
+    options = {"none": None, "rate": "auto", "lengths": (1, 0), "shots": {"piqa": 0}}
+    values.check_range(options, "none", "rate", at_least=1)
+    for name, where in (("lengths", "lengths.1"), ("shots", "shots.piqa")):
+        with pytest.raises(ConfigError) as caught:
+            values.check_range(options, name, at_least=1)
+        assert caught.value.where == where
+
+
+@pytest.mark.parametrize(
+    ("path", "value", "expected"),
+    [
+        ("jobs.train.config.seq_len", "0", "1 or more"),
+        ("jobs.train.config.slow_step_factor", ".nan", "0 or more"),
+        ("jobs.train.config.optimizer.beta1", "1.0", "0 or more, less than 1"),
+        ("jobs.train.config.schedule.peak_learning_rate", "0.0", "more than 0"),
+        ("jobs.train.resources.segments", "0", "1 or more"),
+        ("jobs.tokens.tolerance.broken_share", "2.0", "0 to 1"),
+    ],
+)
+def test_a_number_out_of_range_is_named_by_its_path_and_override(
+    path: str, value: str, expected: str
+) -> None:
+    with pytest.raises(ConfigError, match="out of range") as caught:
+        recipes.load_recipe("llama-10m", [f"{path}={value}"], need_inputs=False)
+    assert caught.value.where.endswith(f"--set {path}={value}: {path}")
+    assert (caught.value.expected, caught.value.got) == (expected, value.removeprefix("."))
