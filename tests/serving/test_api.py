@@ -12,11 +12,11 @@ from fastapi.testclient import TestClient
 from scripted_model import ScriptedBatcher
 from small_service import make_service
 
+from tokenmill.compat.batch_body import response, text_request
 from tokenmill.inference.api.bodies import ChatRequest, CompletionRequest
 from tokenmill.inference.api.completions import ApiModel, Completions
 from tokenmill.inference.api.reading import read_body
 from tokenmill.inference.batch.backends import EngineBackend
-from tokenmill.inference.batch.body import response, text_request
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.inference.batch.rows import BatchRequest
 from tokenmill.inference.generation.batching import Batcher, SequenceState, TextRequest

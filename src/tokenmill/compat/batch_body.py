@@ -1,0 +1,41 @@
+"""Requests of the batch job as single sequences, from before a row could ask for several.
+
+Deprecated: use ``tokenmill.inference.batch.body.completions_of``.
+"""
+
+import sys
+from dataclasses import dataclass, field
+from typing import Any
+
+from tokenmill.errors import InputError
+from tokenmill.inference.api.bodies import CompletionRequest, OpenAIMessage
+from tokenmill.inference.batch.body import completions_of, finished_choice
+from tokenmill.inference.batch.config import BatchConfig
+from tokenmill.inference.batch.rows import BatchRequest
+from tokenmill.inference.generation.batching import SequenceState, TextRequest
+from tokenmill.tokens.tokenizer import Tokenizer
+
+__all__ = ["CompletionBody", "response", "text_request"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class CompletionBody(CompletionRequest):
+    """The fields of a completion request, and the messages of a chat request."""
+
+    messages: list[OpenAIMessage] = field(default_factory=list)
+
+
+def text_request(asked: BatchRequest, tokenizer: Tokenizer, config: BatchConfig) -> TextRequest:
+    """Return the one unconstrained sequence that a row asks for; raises what ``completions_of`` raises."""
+    completions = completions_of(asked, tokenizer, config, tokenizer.vocab_size, sys.maxsize)
+    if len(completions.requests) > 1 or completions.rule or completions.scored_prompts:
+        raise InputError("a request is more than one plain sequence", where="body", fix="use EngineBackend")
+    return completions.requests[0]
+
+
+def response(
+    asked: BatchRequest, text: SequenceState, tokenizer: Tokenizer, config: BatchConfig
+) -> dict[str, Any]:
+    """Return the body of the response to the finished sequence of ``text_request``."""
+    completions = completions_of(asked, tokenizer, config, tokenizer.vocab_size, sys.maxsize)
+    return completions.response([finished_choice(completions, 0, text)])
