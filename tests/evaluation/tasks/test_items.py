@@ -6,8 +6,9 @@ from typing import Any
 import pytest
 from trained import pieces_of
 
+from tokenmill.compat.zero_shot_items import read_items
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.evaluation.tasks.items import Item, Problem, parse_prepared, read_items, read_lines, read_rows
+from tokenmill.evaluation.tasks.items import Item, Problem, parse_prepared, read_lines, read_rows
 from tokenmill.executors.job import Piece
 
 GOOD = {"id": "1", "task": "t", "query": "q", "choices": [" a", " b"], "gold": 1}

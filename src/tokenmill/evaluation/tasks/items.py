@@ -20,10 +20,9 @@ from tokenmill.data.formats.jsonl import records_of
 from tokenmill.data.formats.lines import read_lines_of
 from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig
 from tokenmill.data.formats.rows import is_table, table_rows
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import InputError
 from tokenmill.evaluation.tasks.core import Span
-from tokenmill.evaluation.tasks.early_signal import EARLY_SIGNAL
-from tokenmill.evaluation.tasks.questions import NOT_A_ROW, Benchmark, GenerativeQuestion, Question, Row
+from tokenmill.evaluation.tasks.questions import NOT_A_ROW, GenerativeQuestion, Question, Row
 from tokenmill.executors.job import Piece
 
 PREPARED = "items"
@@ -127,42 +126,6 @@ def item_of(
         common_end=question.common_end,
         span="",
         **common,
-    )
-
-
-def read_items(piece: Piece, file_format: str) -> Iterator[Item]:
-    """Zero-shot items of a piece, in order; ``file_format`` is ``items`` or an early-signal benchmark.
-
-    Raises:
-        ConfigError: there is no such format.
-        InputError: the file is unreadable, or a line is not an item.
-    """
-    if file_format not in (PREPARED, *EARLY_SIGNAL):
-        raise ConfigError(
-            "unknown format of items",
-            where="formats",
-            expected=", ".join([PREPARED, *EARLY_SIGNAL]),
-            got=file_format,
-        )
-
-    def make(row: Row, default_id: str) -> Item:
-        if file_format == PREPARED:
-            return _prepared_item(row)
-        return _zero_shot_item(EARLY_SIGNAL[file_format], row, default_id)
-
-    yield from read_rows(piece, make, file_format)
-
-
-def _zero_shot_item(benchmark: Benchmark[Question], row: Row, default_id: str) -> Item:
-    question = benchmark.ask(row)
-    return Item(
-        id=str(row.get(benchmark.id_key, default_id)),
-        task=benchmark.task_of(row),
-        prompt_version=benchmark.prompt_version,
-        query=question.instruction + question.query,
-        choices=question.choices,
-        gold=question.gold,
-        common_end=question.common_end,
     )
 
 

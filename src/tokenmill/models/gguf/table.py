@@ -4,7 +4,6 @@ An entry holds what llama.cpp hard-codes rather than reads from the metadata. So
 and conversion of llama.cpp.
 """
 
-import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
@@ -13,7 +12,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tokenmill.errors import FormatError
 from tokenmill.models.huggingface.family import Family, Names
 from tokenmill.models.huggingface.tensor_names import TensorPart, row_order
 from tokenmill.models.layer_configs import DeltaNetConfig
@@ -307,30 +305,3 @@ def to_file(
         yield name.replace("_kv_b", "_v_b"), values
         return
     yield name, value
-
-
-def gguf_name(name: str) -> str:
-    """Name of a tokenmill parameter in GGUF files of Llama and Qwen.
-
-    >>> gguf_name("layers.3.attention.query.weight"), gguf_name("embed.weight")
-    ('blk.3.attn_q.weight', 'token_embd.weight')
-
-    Raises:
-        FormatError: there is none.
-    """
-    for stored, native in {**_ENDS, "output.weight": "head.weight"}.items():
-        if name == native:
-            return stored
-    match = re.fullmatch(r"layers\.(\d+)\.(.+)\.(weight|bias)", name)
-    modules = [stored for stored, native in _MODULES.items() if match and native == (match[2],)]
-    if not match or not modules:
-        raise FormatError("a parameter has no GGUF name", where=name)
-    return f"blk.{match[1]}.{modules[0]}.{match[3]}"
-
-
-def to_pairs(name: str, weight: Tensor, config: TransformerConfig) -> Tensor:
-    """Reorder the rows of the GGUF tensor ``name`` for interleaved RoPE, as files of Llama store them."""
-    num_heads = {"attn_q": config.num_heads, "attn_k": config.num_kv_heads}.get(name.split(".")[-2])
-    if num_heads is None:
-        return weight
-    return weight.reshape(num_heads, 2, -1, *weight.shape[1:]).transpose(1, 2).reshape(weight.shape)
