@@ -1,4 +1,7 @@
-"""Cascade attention over static KV caches; the paged KV cache shares prefixes today."""
+"""Cascade attention over static KV caches.
+
+Deprecated: use ``tokenmill.inference.engine.Engine``, whose paged KV cache shares prefixes.
+"""
 
 from torch import Tensor
 
@@ -25,18 +28,20 @@ class Branches:
     def __init__(
         self, prefix: StaticCache, own: StaticCache | None = None, mask: Tensor | None = None
     ) -> None:
-        self._prefix, self._own, self._mask = prefix, own, mask
+        self._prefix = prefix
+        self._own = own
+        self._mask = mask
         self._layer = 0
 
     def update(self, layer: int, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
-        """Keys and values of the rows' own tokens [B, KVH, K, D]."""
+        """Store the keys and values of the rows' own tokens, and return all of them, [B, KVH, K, D]."""
         self._layer = layer
         return (key, value) if self._own is None else self._own.update(layer, key, value)
 
     def attend(
         self, query: Tensor, key: Tensor, value: Tensor, options: ScoreOptions | None = None
     ) -> Tensor:
-        """Attention [B, N, S, D] over the prefix and the rows' own keys, in the layer updated last."""
+        """Attend to the prefix and the rows' own keys in the layer updated last; returns [B, N, S, D]."""
         soft_cap = options.soft_cap if options else 0.0
         rows, heads, length, head_dim = query.shape
         together = query.transpose(0, 1).reshape(1, heads, rows * length, head_dim)

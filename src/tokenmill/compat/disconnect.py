@@ -1,4 +1,7 @@
-"""Cancellation of a request's work when its client disconnects, which the server now does for all routes."""
+"""Cancellation of one request's work when its client disconnects.
+
+Deprecated: use ``tokenmill.serving.guard.RequestGuard``, which cancels the handlers of all routes.
+"""
 
 import asyncio
 from collections.abc import Coroutine
@@ -15,7 +18,8 @@ _CLIENT_CLOSED_REQUEST = 499
 
 async def cancel_on_disconnect(request: Request, answer: Coroutine[Any, Any, Response]) -> Response:
     """Await a response, and cancel it if the client disconnects. The body must have been read."""
-    work, watch = asyncio.create_task(answer), asyncio.create_task(_wait_for_disconnect(request))
+    work = asyncio.create_task(answer)
+    watch = asyncio.create_task(_wait_for_disconnect(request))
     try:
         await asyncio.wait({work, watch}, return_when=asyncio.FIRST_COMPLETED)
         return work.result() if work.done() else Response(status_code=_CLIENT_CLOSED_REQUEST)

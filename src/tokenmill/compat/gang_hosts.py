@@ -1,4 +1,7 @@
-"""The first rule for the bad nodes of a gang, which ``executors.nodes.blame`` has replaced."""
+"""A rule that finds the bad nodes of a gang in the records of its ranks.
+
+Deprecated: use ``tokenmill.executors.nodes.blame``.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,7 @@
-"""Parameter shapes of real modules, and process-free layouts to build them with on the meta device."""
+"""Parameter shapes of real modules, and layouts without processes to build them on the meta device.
+
+Deprecated: use ``tokenmill.models.parameter_shapes``, which computes the shapes from a config.
+"""
 
 from collections.abc import Iterable, Sequence
 
@@ -13,7 +16,7 @@ from tokenmill.parallel.mesh import Mesh
 
 
 def meta_layout(mesh: Mesh, rank: int = 0, *, sequence_parallel: bool = False) -> Layout:
-    """Layout of a rank without process groups; only group sizes and ranks are usable."""
+    """Build a rank's layout without process groups; only the sizes and ranks of its groups are usable."""
 
     def group(members: Sequence[int]) -> Group:
         return Group(rank=members.index(rank), ranks=tuple(members), device=torch.device("meta"))
@@ -40,8 +43,10 @@ def meta_layout(mesh: Mesh, rank: int = 0, *, sequence_parallel: bool = False) -
 
 
 def pieces(module: nn.Module) -> tuple[ParameterShard, ...]:
-    """Parameters of a module, as one rank holds them."""
-    exact, places, tied = exact_names(module), placements(module), getattr(module, "tied", {})
+    """Return the parameters of a module, with the shapes in which one rank holds them."""
+    exact = exact_names(module)
+    places = placements(module)
+    tied = getattr(module, "tied", {})
     return tuple(
         ParameterShard(
             name=name,

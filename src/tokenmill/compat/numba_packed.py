@@ -1,7 +1,9 @@
-"""Numba kernels for matrix products with packed weights.
+"""Numba kernels for matmuls with quantized weights.
 
-A row of the weight is unpacked into the CPU's cache and multiplied by all inputs. Only ``packed_products``
-imports this module: it needs Numba, which takes a while to load.
+Two rows of the weight at a time are unpacked into the CPU's cache and multiplied by all inputs. Importing
+this module loads Numba, which takes a while.
+
+Deprecated: use ``tokenmill.kernels.cpu.panel_products``.
 """
 
 from typing import NamedTuple
@@ -14,8 +16,12 @@ from tokenmill.native import compiled_numeric
 
 Floats = npt.NDArray[np.float32]
 INT8, INT4, NF4 = range(3)
-BLOCK, HALF = 64, 32
-_ZERO, _LOW, _FOUR = np.float32(0), np.uint8(15), np.uint8(4)
+BLOCK = 64
+"""Values that share a scale."""
+HALF = 32
+_ZERO = np.float32(0)
+_LOW = np.uint8(15)
+_FOUR = np.uint8(4)
 
 
 class PackedArrays(NamedTuple):
@@ -31,7 +37,7 @@ class PackedArrays(NamedTuple):
 
 @compiled_numeric
 def unpack_row(packed: PackedArrays, row: int, weight: Floats) -> None:
-    """One row of a weight, whose length is a multiple of a block."""
+    """Unpack one row of a weight into ``weight``, whose length is K padded to whole blocks."""
     values, scales, lows, pairs = packed.values, packed.scales, packed.lows, packed.pairs
     for block in range(scales.shape[1]):
         scale, start = scales[row, block], block * BLOCK
@@ -56,7 +62,7 @@ def unpack_row(packed: PackedArrays, row: int, weight: Floats) -> None:
 
 @compiled_numeric
 def unpack(packed: PackedArrays, first: int, weights: Floats) -> None:
-    """Rows of a weight from one on, [rows, K padded to blocks]."""
+    """Unpack the rows from ``first`` on into ``weights`` [rows, K padded to whole blocks]."""
     for row in range(weights.shape[0]):
         unpack_row(packed, first + row, weights[row])
 
@@ -65,9 +71,9 @@ def unpack(packed: PackedArrays, first: int, weights: Floats) -> None:
 def multiply(
     packed: PackedArrays, inputs: Floats, outputs: Floats, pair: Floats, first: int, end: int
 ) -> None:
-    """Inputs [T, K] by some rows of a weight, into those columns of the outputs [T, N].
+    """Multiply inputs [T, K] by the rows ``first`` to ``end``, into those columns of outputs [T, N].
 
-    ``pair`` is memory for two rows; the last of an odd number is made twice.
+    ``pair`` is scratch memory for two rows. Of an odd number of rows, the last is computed twice.
     """
     is_one = inputs.shape[0] == 1 and inputs.shape[1] % BLOCK == 0
     if is_one and packed.kind == INT8:
@@ -85,7 +91,7 @@ def multiply(
 
 @compiled_numeric
 def _one_by_int8(packed: PackedArrays, x: Floats, outputs: Floats, first: int, end: int) -> None:
-    """One input of whole blocks [K] by rows that need not be unpacked for it."""
+    """Multiply one input of whole blocks [K] by rows of int8, without unpacking them."""
     num_blocks = packed.scales.shape[1]
     for row in range(first, end):
         outputs[row] = dot_int8(packed.values[row], packed.scales[row], x, num_blocks)
@@ -95,7 +101,7 @@ def _one_by_int8(packed: PackedArrays, x: Floats, outputs: Floats, first: int, e
 def _one_by_int4(
     packed: PackedArrays, x: Floats, outputs: Floats, sums: Floats, first: int, end: int
 ) -> None:
-    """As ``_one_by_int8``; ``sums`` is memory for the sum of each block of the input."""
+    """Do the same for int4; ``sums`` is scratch memory for the sum of each block of the input."""
     num_blocks, lows = packed.scales.shape[1], packed.lows
     for block in range(num_blocks):
         sums[block] = _ZERO
@@ -110,7 +116,7 @@ def _one_by_int4(
 
 @compiled_numeric
 def _multiply_two(pair: Floats, inputs: Floats, outputs: Floats, row: int, other: int) -> None:
-    """Inputs by two rows that are unpacked, four at a time; the last four may overlap those before."""
+    """Multiply the inputs, four at a time, by two unpacked rows; the last four may overlap those before."""
     one, two = pair[0], pair[1]
     num_inputs, width = inputs.shape
     num_steps = width // LANES

@@ -1,4 +1,7 @@
-"""Matmuls with quantized weights by the Numba kernels that ``kernels.cpu.panel_products`` has replaced."""
+"""Matmuls with quantized weights by the kernels of ``numba_packed``.
+
+Deprecated: use ``tokenmill.kernels.packed_products.product``.
+"""
 
 import functools
 import importlib
@@ -15,12 +18,12 @@ __all__ = ["multiply", "multiply_rows"]
 
 
 def multiply(inputs: Tensor, packed: PackedWeight, outputs: Tensor) -> None:
-    """``product`` of a few inputs by a Numba kernel, into existing outputs.
+    """Multiply a few inputs by a quantized weight, into existing outputs.
 
     Args:
         inputs: [..., K] float32, contiguous.
         packed: a weight with ``arrays``.
-        outputs: [..., N], as the inputs.
+        outputs: [..., N] float32, contiguous.
     """
     num_rows = packed.values.shape[0]
     rows = inputs.numpy().reshape(-1, packed.num_columns)
@@ -28,7 +31,7 @@ def multiply(inputs: Tensor, packed: PackedWeight, outputs: Tensor) -> None:
 
 
 def multiply_rows(arrays: Any, inputs: Any, outputs: Any) -> None:
-    """As ``multiply``, for ``PackedWeight.arrays`` and arrays [T, K] and [T, N] of float32."""
+    """Multiply float32 inputs [T, K] by ``PackedWeight.arrays``, into outputs [T, N]."""
     num_helpers = torch.get_num_threads() - 1
     if num_helpers == 0 or not _helpers(num_helpers).multiply(arrays, inputs, outputs):
         num_rows, num_blocks = arrays.scales.shape
@@ -40,6 +43,6 @@ def multiply_rows(arrays: Any, inputs: Any, outputs: Any) -> None:
 
 @functools.cache
 def _helpers(number: int) -> Any:
-    """Threads that share products; a process that is forked has none of them, and starts its own."""
+    """Return the threads that share matmuls. A forked process has none of them, and starts its own."""
     os.register_at_fork(after_in_child=_helpers.cache_clear)
     return importlib.import_module("tokenmill.compat.shared_products").Helpers(number)

@@ -1,4 +1,7 @@
-"""The rewrites of a recipe as functions of its jobs and inputs; their successors take a ``RecipeDraft``."""
+"""The rewrites of a recipe as functions of its jobs and inputs.
+
+Deprecated: use the pass that each function names, on a ``tokenmill.recipes.draft.RecipeDraft``.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

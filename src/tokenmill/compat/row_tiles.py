@@ -1,4 +1,7 @@
-"""Tiles of ``PackedWeight``, row by row, for released programs; tokenmill itself uses ``product_code``."""
+"""Vector code that multiplies rows of a ``PackedWeight`` by inputs that are rounded to integers.
+
+Deprecated: use ``tokenmill.kernels.cpu.product_code``.
+"""
 
 import functools
 from collections.abc import Callable, Sequence
@@ -17,13 +20,16 @@ __all__ = [
 ]
 
 _LINE_BYTES = 64
-_FLOAT, _BYTE, _LONG = ir.FloatType(), ir.IntType(8), ir.IntType(64)
+_FLOAT = ir.FloatType()
+_BYTE = ir.IntType(8)
+_LONG = ir.IntType(64)
 _FLOATS = ir.VectorType(_FLOAT, LANES)
-_BYTES, _WORDS = ir.VectorType(_BYTE, 2 * LANES), ir.VectorType(ir.IntType(16), 2 * LANES)
+_BYTES = ir.VectorType(_BYTE, 2 * LANES)
+_WORDS = ir.VectorType(ir.IntType(16), 2 * LANES)
 
 
 def _gather_pairs(code: TileCode, pairs: Any, values: Any, count: int) -> Any:
-    """The pairs of floats that some bytes stand for, as one vector."""
+    """Look up the pair of floats of each of ``count`` bytes, and return them as one vector."""
     if count == 1:
         byte = code.builder.zext(code.load(values, _BYTE), _LONG)
         return code.load(code.at(pairs, byte, 8), ir.VectorType(_FLOAT, 2))
@@ -45,7 +51,7 @@ def unpack_nf4(code: TileCode, packed: Any, first: Any, num_blocks: Any, outputs
 
 
 def _integers(code: TileCode, kind: int, values: Any) -> list[Any]:
-    """A block of a weight as vectors: int8 in 16 bits, int4 in bytes."""
+    """Load a block of a weight as vectors: int8 widened to 16 bits, int4 to bytes."""
     if kind == INT8:
         starts = range(0, BLOCK, 2 * LANES)
         return [code.builder.sext(code.load(code.at(values, start), _BYTES), _WORDS) for start in starts]
@@ -79,7 +85,7 @@ def round_to_bytes(code: TileCode, block: Any, outputs: Any) -> None:
 
 
 def _block_dot(code: TileCode, kind: int, weights: Sequence[Any], inputs: Any) -> Any:
-    """Exact sums, lane by lane, of a block of a weight times a block of rounded inputs."""
+    """Multiply a block of a weight by a block of rounded inputs; the sums of the lanes are exact."""
     numbers = [code.load(code.at(inputs, step, 4 * LANES), each.type) for step, each in enumerate(weights)]
     sums = functools.reduce(code.builder.add, map(code.multiply_pairs, weights, numbers))
     return sums if kind == INT8 else code.multiply_pairs(sums, code.load(code.at(inputs, BLOCK), _WORDS))
@@ -88,7 +94,7 @@ def _block_dot(code: TileCode, kind: int, weights: Sequence[Any], inputs: Any) -
 def _integer_dots(
     code: TileCode, kind: int, packed: Any, rows: Sequence[Any], inputs: Sequence[Any]
 ) -> list[Any]:
-    """As ``dot_lanes``, for numbered rows of a weight and rounded inputs; the sum of each block is exact."""
+    """Do what ``dot_lanes`` does, for numbered rows and rounded inputs; the sum of each block is exact."""
     builder, (values, scales, lows, num_blocks, _) = code.builder, packed
     firsts, size = [builder.mul(row, num_blocks) for row in rows], BLOCK if kind == INT8 else HALF
     if kind == INT4:
@@ -112,7 +118,7 @@ def _integer_dots(
 
 
 def _integer_tile(num_rows: int, num_inputs: int) -> Callable[..., None]:
-    """A function that adds products of rows and inputs, rounded to integers, to sums.
+    """Build a function that adds the products of rows and rounded inputs to sums.
 
     Its arguments: a weight (values, scales, lows, blocks of a row, kind), the first row, the last one counted
     from there, the inputs (address, stride), and the sums.

@@ -1,13 +1,15 @@
-"""Products with packed weights that several threads share, a few rows at a time.
+"""Matmuls with quantized weights that several threads share, a few rows at a time.
 
-A product takes some ten microseconds, less than the interpreter needs to start a thread. So helping threads
-wait for work in a Numba kernel, where they poll a shared array, the board:
+A matmul takes some ten microseconds, less than the interpreter needs to wake a thread. So helper threads wait
+for work in a Numba kernel, where they poll a shared array, the board:
 
-    post a product ──► ticket: its number, unclaimed parts ──► take one, compute, count it as done
+    post a matmul ──► ticket: its number, unclaimed parts ──► take one, compute, count it as done
 
-The posting thread takes parts as well, all of them if no other helps: on a busy machine a thread that does
-not run delays nothing but the part that it has. Helpers that find no work for a while sleep until they are
-woken.
+The posting thread takes parts as well, all of them if no other thread helps. On a busy machine, a thread that
+does not run therefore delays only the part that it has taken. Helpers that find no work for a while sleep
+until they are woken.
+
+Deprecated: use ``tokenmill.kernels.cpu.panel_products``.
 """
 
 import threading
@@ -21,24 +23,29 @@ from tokenmill.kernels.cpu.atomics import add, load, matrix_at, nanoseconds, rep
 from tokenmill.native import compiled_numeric
 
 MAX_WIDTH = 1 << 17
-"""Longest row of a weight, for helpers have memory for two."""
+"""Longest row of a weight: each helper has scratch memory for two rows of this length."""
 _TICKET, _DONE, _AWAKE, _JOB, _CLOCK = 0, 8, 16, 24, 48
 """Indices into the board, on cache lines of their own."""
 _LEFT = (1 << 32) - 1
+"""Mask of the bits of the ticket that count the unclaimed parts."""
 _PART_PRODUCTS = 1 << 16
 """Multiplications in a part: a few microseconds."""
-_SPINS, _YIELDS = 2_000, 5_000
-"""Polls of a helper while it spins, and while it yields in between: about 2 ms."""
+_SPINS = 2_000
+"""Polls of a waiting thread before it begins to yield its processor."""
+_YIELDS = 5_000
+"""Further polls of a helper before it sleeps; together they take about 2 ms."""
 _MAX_WAIT = 300_000
 """Nanoseconds for another thread's last part: no part takes as long, unless its thread has no processor."""
-_MIN_PAUSE, _MAX_PAUSE = 100, 3_200
-"""Products that are then computed alone: half a token of a small model, and more if it happens again soon."""
+_MIN_PAUSE = 100
+"""Matmuls that are computed without helpers after such a wait: half a token of a small model."""
+_MAX_PAUSE = 3_200
+"""Limit of that pause, which doubles whenever the wait happens again soon."""
 Board = npt.NDArray[np.int64]
 
 
 @compiled_numeric
 def take_parts(board: Board, pair: Floats) -> int:
-    """Compute parts of the posted product until none is left; returns their number."""
+    """Compute parts of the posted matmul until none is left, and return how many this thread took."""
     num_taken, bytes_ = 0, pair.view(np.uint8)
     while True:
         ticket = load(board, _TICKET)
@@ -67,10 +74,10 @@ def take_parts(board: Board, pair: Floats) -> int:
 
 @compiled_numeric
 def share(board: Board, packed: PackedArrays, inputs: Floats, outputs: Floats, pair: Floats) -> int:
-    """Post a product, take parts of it, and wait for the others.
+    """Post a matmul, take parts of it, and wait for the parts that other threads took.
 
     Returns:
-        How many threads were awake to help; -1 if one had a part for long without a processor.
+        The number of helpers that were awake; -1 if the wait for one of them exceeded ``_MAX_WAIT``.
     """
     num_rows, row_bytes = packed.values.shape
     num_inputs, width = inputs.shape
@@ -101,7 +108,7 @@ def share(board: Board, packed: PackedArrays, inputs: Floats, outputs: Floats, p
 
 @compiled_numeric
 def help_out(board: Board, pair: Floats) -> None:
-    """Take parts of what is posted, until nothing has been for a while."""
+    """Take parts of the posted matmuls, and return once none has been posted for a while."""
     add(board, _AWAKE, 1)
     num_polls = 0
     while num_polls < _SPINS + _YIELDS:
@@ -115,26 +122,28 @@ def help_out(board: Board, pair: Floats) -> None:
 
 
 class Helpers:
-    """Threads that take parts of products.
+    """Threads that take parts of matmuls.
 
     Args:
-        number: how many, beside those that ask for products.
+        number: helper threads, beside the threads that call ``multiply``.
     """
 
     def __init__(self, number: int) -> None:
         self._board = np.zeros(64, np.int64)
         self._pair = _pair()
         self._is_taken = threading.Lock()
-        self._num_alone, self._pause = 0, _MIN_PAUSE
+        self._num_alone = 0
+        self._pause = _MIN_PAUSE
         self._calls = [threading.Event() for _ in range(number)]
         for call in self._calls:
             threading.Thread(target=self._serve, args=[call], name="products", daemon=True).start()
 
     def multiply(self, packed: PackedArrays, inputs: Floats, outputs: Floats) -> bool:
-        """Inputs [T, K] by a weight into outputs [T, N].
+        """Multiply inputs [T, K] by a weight, into outputs [T, N].
 
         Returns:
-            False if nothing was done: another product is under way, or other programs need the processors.
+            False if nothing was done: another matmul is under way, the rows are longer than ``MAX_WIDTH``, or
+            the helpers pause because other programs need the processors.
         """
         if self._num_alone:
             self._num_alone -= 1
@@ -145,7 +154,8 @@ class Helpers:
             num_awake = share(self._board, packed, inputs, outputs, self._pair)
             self._pause = max(self._pause - 1, _MIN_PAUSE)
             if num_awake < 0:
-                self._num_alone, self._pause = self._pause, min(2 * self._pause, _MAX_PAUSE)
+                self._num_alone = self._pause
+                self._pause = min(2 * self._pause, _MAX_PAUSE)
             elif num_awake < len(self._calls):
                 for call in self._calls:
                     call.set()

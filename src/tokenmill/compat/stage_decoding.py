@@ -1,4 +1,7 @@
-"""``Decoding``, the released name of generation with a bare stage; a front of ``offline``."""
+"""Generation with a bare stage, for which it builds an engine.
+
+Deprecated: use ``tokenmill.inference.engine.Engine.generate``.
+"""
 
 from collections.abc import Sequence
 
@@ -14,9 +17,9 @@ __all__ = ["Decoding"]
 
 
 class Decoding:
-    """``generate_texts`` for a stage without an engine.
+    """Generation for a stage that has no engine.
 
-    ``prefix`` is not needed: the prompts hold all their tokens, and the prefix cache finds the shared ones.
+    ``prefix`` is ignored: the prompts hold all their tokens, and the prefix cache finds the shared ones.
     """
 
     def __init__(
@@ -28,11 +31,16 @@ class Decoding:
         prefix: object = None,
     ) -> None:
         del prefix
-        self._stage, self._prompts, self._num_samples, self._limits = stage, prompts, num_samples, limits
+        self._stage = stage
+        self._prompts = prompts
+        self._num_samples = num_samples
+        self._limits = limits
 
     def run(self, sampling: SamplingConfig, batch_tokens: int) -> list[Generated]:
-        """All samples of the first prompt, then of the second, and so on."""
-        stage, prompts, limits = self._stage, self._prompts, self._limits
+        """Generate, and return all samples of the first prompt, then those of the second, and so on."""
+        stage = self._stage
+        prompts = self._prompts
+        limits = self._limits
         config = EngineConfig(
             device=str(stage.device),
             dtype=dtype_name(stage.dtype),

@@ -1,4 +1,7 @@
-"""Learning rate and batch size from published scaling laws."""
+"""Learning rate and batch size from published scaling laws.
+
+Deprecated: use the recipe ``mup-sweep``, which measures the learning rate.
+"""
 
 import math
 from dataclasses import dataclass
@@ -13,13 +16,13 @@ class Suggestion:
     source: str
     """The paper that published the fit."""
     learning_rate: float
-    """Peak rate of AdamW."""
+    """Peak learning rate of AdamW."""
     batch_tokens: int
     """Tokens per optimizer step."""
 
 
 def suggest(*, num_parameters: int, flops_per_token: float, num_tokens: int) -> tuple[Suggestion, ...]:
-    """Learning rate and batch of a dense decoder by two published fits.
+    """Estimate the learning rate and batch size of a dense decoder by two published fits.
 
     DeepSeek LLM (arXiv:2401.02954, section 3.1): η = 0.3118 C^-0.1250 and B = 0.2920 C^0.3271 tokens, where
     C is the compute without the embedding, in FLOPs. Step Law (arXiv:2503.04715, section 1):
@@ -58,7 +61,7 @@ def suggest(*, num_parameters: int, flops_per_token: float, num_tokens: int) -> 
 
 
 def rescale(learning_rate: float, *, batch_tokens: int, new_batch_tokens: int) -> float:
-    """Learning rate for another batch size, by square-root scaling (arXiv:2205.10287, section 4).
+    """Adapt a learning rate to another batch size by square-root scaling (arXiv:2205.10287, section 4).
 
     >>> rescale(1e-3, batch_tokens=1024, new_batch_tokens=4096)
     0.002

@@ -1,7 +1,9 @@
-"""Dot products written as vector instructions, for Numba kernels.
+"""Dot products written as vector instructions, for the kernels of ``numba_packed``.
 
-An auto-vectorised loop over quantised values takes several times as long: it adds up the lanes
-after every block. Here they are added up once a row. LLVM fits the vectors to the processor.
+An auto-vectorised loop over quantized values takes several times as long, because it adds up the lanes after
+every block. Here they are added up once a row. LLVM fits the vectors to the processor.
+
+Deprecated: use ``tokenmill.kernels.cpu.product_code``.
 """
 
 from collections.abc import Callable, Sequence
@@ -10,7 +12,8 @@ from typing import Any
 from tokenmill.native import optional
 
 _PURPOSE = "packed weights on a CPU"
-types, ir = optional("numba.core.types", _PURPOSE), optional("llvmlite.ir", _PURPOSE)
+types = optional("numba.core.types", _PURPOSE)
+ir = optional("llvmlite.ir", _PURPOSE)
 cgutils = optional("numba.core.cgutils", _PURPOSE)
 intrinsic: Callable[[Callable[..., Any]], Callable[..., Any]] = optional(
     "numba.extending", _PURPOSE
@@ -18,15 +21,16 @@ intrinsic: Callable[[Callable[..., Any]], Callable[..., Any]] = optional(
 
 LANES = 16
 _STEPS = 4
-"""Vectors of a block of weights."""
+"""Vectors that make up one block of weights."""
 _FLOAT = ir.FloatType()
-_FLOATS, _BYTES = ir.VectorType(_FLOAT, LANES), ir.VectorType(ir.IntType(8), LANES)
+_FLOATS = ir.VectorType(_FLOAT, LANES)
+_BYTES = ir.VectorType(ir.IntType(8), LANES)
 _FUSED = ("contract",)
 
 
 @intrinsic
 def dot_int8(context: Any, values: Any, scales: Any, inputs: Any, num_blocks: Any) -> Any:
-    """Sum of integers [K] · scale of their block · inputs [K]."""
+    """Return the sum of integers [K] · the scale of their block · inputs [K]."""
 
     def add(builder: Any, pointers: Sequence[Any], block: Any, sums: Sequence[Any]) -> list[Any]:
         integers, scale, numbers = pointers
@@ -42,7 +46,7 @@ def dot_int8(context: Any, values: Any, scales: Any, inputs: Any, num_blocks: An
 
 @intrinsic
 def dot_int4(context: Any, values: Any, scales: Any, inputs: Any, num_blocks: Any) -> Any:
-    """As ``dot_int8``, for two integers in each byte: of the first and of the second half of a block."""
+    """Do the same for int4: a byte holds one integer of each half of its block."""
 
     def add(builder: Any, pointers: Sequence[Any], block: Any, sums: Sequence[Any]) -> list[Any]:
         integers, scale, numbers = pointers
@@ -61,7 +65,7 @@ def dot_int4(context: Any, values: Any, scales: Any, inputs: Any, num_blocks: An
 
 @intrinsic
 def dots(context: Any, rows: Any, inputs: Any, num_steps: Any) -> Any:
-    """Products of each of two rows with each of four inputs, over so many steps of ``LANES``."""
+    """Return the dot products of two rows with four inputs, over ``num_steps`` vectors of ``LANES``."""
 
     def add(builder: Any, pointers: Sequence[Any], step: Any, sums: Sequence[Any]) -> list[Any]:
         place = _place(builder, step, 1, 0)
@@ -74,11 +78,11 @@ def dots(context: Any, rows: Any, inputs: Any, num_steps: Any) -> Any:
 
 
 def _generator(num_sums: int, add: Callable[..., list[Any]]) -> Callable[..., Any]:
-    """Code of a loop that adds to some vectors, and then adds up their lanes.
+    """Build the code of a loop that adds to some vectors, and then adds up their lanes.
 
     Args:
-        num_sums: the vectors.
-        add: their next values, from the builder, the arrays' first items, the step and the last values.
+        num_sums: the number of vectors.
+        add: returns their next values, from the builder, the arrays' pointers, the step and the last values.
     """
 
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
@@ -102,7 +106,7 @@ def _generator(num_sums: int, add: Callable[..., list[Any]]) -> Callable[..., An
 
 
 def _arrays_of(builder: Any, kind: Any, value: Any) -> list[tuple[Any, Any]]:
-    """Types and values of the arrays of an argument, which may be a tuple of them."""
+    """Return the type and value of each array of an argument, which may be a tuple of arrays."""
     if isinstance(kind, types.BaseTuple):
         return list(zip(kind.types, cgutils.unpack_tuple(builder, value), strict=True))
     return [(kind, value)]
@@ -117,18 +121,18 @@ def _all_bytes(value: int) -> Any:
 
 
 def _place(builder: Any, index: Any, num_vectors: int, step: int) -> Any:
-    """Item at which a vector begins, of those that belong to an index."""
+    """Return the offset of vector ``step`` among the ``num_vectors`` that belong to an index."""
     first = builder.mul(index, ir.Constant(index.type, num_vectors * LANES))
     return builder.add(first, ir.Constant(index.type, step * LANES))
 
 
 def _load(builder: Any, pointer: Any, place: Any, kind: Any) -> Any:
-    """Neighbouring items of an array."""
+    """Load consecutive items of an array as one vector."""
     return builder.load(builder.bitcast(builder.gep(pointer, [place]), kind.as_pointer()), align=1)
 
 
 def _spread(builder: Any, pointer: Any, place: Any) -> Any:
-    """One number of an array in all lanes."""
+    """Broadcast one number of an array to all lanes."""
     number = builder.load(builder.gep(pointer, [place]))
     first = builder.insert_element(_zeros(), number, ir.Constant(ir.IntType(32), 0))
     mask = ir.Constant(ir.VectorType(ir.IntType(32), LANES), [0] * LANES)
