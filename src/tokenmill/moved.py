@@ -6,9 +6,10 @@
     package.module:old_name     package.other_module:new_name
     package.module:Class.old    package.module:Class.new
 
-An old name gives the very object that the new one does, and its module is imported only on use. Type checkers
-do not see old names, which keeps them out of our own code. A module that has become a folder has a row for
-each of its names.
+An old name gives the very object that the new one does, and its module is imported only on use. Old names are
+deprecated, but raise no warning, which would stop a program that runs with ``-W error``. Type checkers do not
+see them, which keeps them out of our own code. A module that has become a folder has a row for each of its
+names.
 
 >>> from tokenmill.executors import units
 >>> units.__name__
@@ -28,10 +29,11 @@ with open(os.path.join(os.path.dirname(__file__), "moved.txt"), encoding="utf-8"
     _ROWS = [[f"tokenmill.{name}" for name in line.split()] for line in _table if line[0].isalpha()]
 
 MODULES: Mapping[str, str] = {old: new for old, new in _ROWS if ":" not in old}
-"""Old module -> new module."""
+"""The new name of each module that has moved, by its old name."""
 
 
 def _current(module: str) -> str:
+    """Follow a module through all its moves."""
     return _current(MODULES[module]) if module in MODULES else module
 
 
@@ -39,20 +41,24 @@ def _names_by_module() -> dict[str, dict[str, tuple[str, str]]]:
     names: dict[str, dict[str, tuple[str, str]]] = {}
     for old, new in _ROWS:
         if ":" in old:
-            (module, name), (new_module, new_name) = old.split(":"), new.split(":")
+            module, name = old.split(":")
+            new_module, new_name = new.split(":")
             names.setdefault(_current(module), {})[name] = _current(new_module), new_name
     return names
 
 
 NAMES: Mapping[str, Mapping[str, tuple[str, str]]] = _names_by_module()
-"""Module -> old name -> new module and new name."""
+"""For each module, the names that have left it or were renamed, with their new module and new name."""
 MOVED = {module: {name: new[0] for name, new in names.items()} for module, names in NAMES.items()}
-"""Module -> old name -> new module."""
+"""The same table without the new names.
+
+Deprecated: use ``tokenmill.moved.NAMES``.
+"""
 
 
 @functools.cache
 def first_name(entry: str) -> str:
-    """Dotted name under which an entry was first released; a move must not change a job's identity."""
+    """Return the dotted name under which an entry was first released, which its jobs' identities use."""
     module, _, function = entry.rpartition(".")
     for old, new in _ROWS:
         if new in (module, f"{module}:{function}"):
@@ -60,8 +66,23 @@ def first_name(entry: str) -> str:
     return entry
 
 
+def current_name(dotted: str) -> str:
+    """Return today's dotted name of a module, or of a name in a module; one that never moved is unchanged.
+
+    >>> current_name("tokenmill.executors.driver_lock.Reign")
+    'tokenmill.executors.control.driver_lock.DriverLock'
+    """
+    if dotted in MODULES:
+        return _current(dotted)
+    module, _, name = dotted.rpartition(".")
+    module = _current(module)
+    while name in NAMES.get(module, {}):
+        module, name = NAMES[module][name]
+    return f"{module}.{name}" if module else name
+
+
 def names_of(module: str) -> Callable[[str], Any]:
-    """The ``__getattr__`` of a module that names have left."""
+    """Make the ``__getattr__`` of a module that names have left, which finds them in their new modules."""
     module = _current(module)
 
     def find(name: str) -> Any:
@@ -77,7 +98,7 @@ def names_of(module: str) -> Callable[[str], Any]:
 
 
 class _Loader(SourceFileLoader):
-    """Loader of the modules in the table. One that has moved or was split up has no path."""
+    """Loader of the modules in the table. A module that has moved or was split up has no file to load."""
 
     def get_code(self, fullname: str) -> CodeType | None:
         if self.name not in MODULES:
@@ -106,7 +127,7 @@ class Finder:
 
     @staticmethod
     def find_spec(name: str, path: Sequence[str] | None, _: ModuleType | None = None) -> ModuleSpec | None:
-        """Spec of a module in the table."""
+        """Return the spec of a module in the table, and None for any other."""
         if name not in MODULES and name not in NAMES:
             return None
         spec = (None if name in MODULES else PathFinder.find_spec(name, path)) or ModuleSpec(name, None)

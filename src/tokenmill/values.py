@@ -3,8 +3,8 @@
     plain values ──build──> a frozen dataclass
                  <──plain──
 
-This is the only type check of configs. Workers start by the thousand, so it needs nothing but the standard
-library; ``config`` adds YAML and overrides.
+This is the only type check of configs, and ``check_range`` is their check of numbers. Workers start by the
+thousand, so this module needs nothing but the standard library; ``config`` adds YAML and overrides.
 
 >>> @dataclass(frozen=True, kw_only=True)
 ... class Sampling:
@@ -54,7 +54,7 @@ class Place:
     """``line 3`` or the text of an override, for the keys that are known."""
 
     def at(self, *keys: str | int) -> "Place":
-        """Place of a value below this one."""
+        """Return the place of a value below this one."""
         return dataclasses.replace(self, path=(*self.path, *map(str, keys)))
 
     def __str__(self) -> str:
@@ -66,13 +66,13 @@ class Place:
 
 
 def nearest(word: str, known: Iterable[str]) -> str:
-    """Hint with the closest known words; empty if none is close."""
+    """Return a hint that names the closest known words; it is empty if none is close."""
     close = difflib.get_close_matches(word, list(known), n=2)
     return f"did you mean {' or '.join(repr(name) for name in close)}?" if close else ""
 
 
 def unknown(what: str, word: str, known: Iterable[str], where: object) -> ConfigError:
-    """The error for a name that is not one of the known names."""
+    """Make the error for a name that is not one of the known names."""
     names = sorted(known)
     return ConfigError(
         f"unknown {what} {word!r}",
@@ -87,11 +87,11 @@ class ByName:
     """Marks a union member, as ``Annotated[..., ByName(find)]``, whose class is found by its ``kind``."""
 
     find: Callable[[str, Iterable[str], Place], type[Any]]
-    """Returns the dataclass; arguments: the name, the listed kinds, and the place of the name."""
+    """Returns the dataclass, given its name, the kinds that the union lists, and the place of the name."""
 
 
 Check = Callable[[Any, Any, Place], Any]
-"""(type, value, place) -> the checked value; raises ConfigError."""
+"""A function of a type, a value and its place that returns the checked value or raises ConfigError."""
 
 
 # Building
@@ -120,7 +120,8 @@ def _build_value(hint: Any, value: Any, place: Place, check: Check) -> Any:
         return _build_dataclass(cast("type[Any]", hint), value, place, check)
     if not _holds_dataclass(hint):
         return check(hint, value, place)
-    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
+    origin = typing.get_origin(hint)
+    arguments = typing.get_args(hint)
     if origin is typing.Annotated:
         return _build_value(arguments[0], value, place, check)
     if origin in (typing.Union, types.UnionType):
@@ -138,7 +139,7 @@ def _build_value(hint: Any, value: Any, place: Place, check: Check) -> Any:
 def _typed_items(
     arguments: Sequence[Any], value: Sequence[Any], place: Place
 ) -> list[tuple[Any, Any, Place]]:
-    """Type, value and place of each item of a list or tuple with these type arguments."""
+    """Return the type, value and place of each item of a list or tuple with these type arguments."""
     hints = [arguments[0]] * len(value) if len(arguments) == 1 or arguments[-1] is ... else arguments
     if len(hints) != len(value):
         raise wrong_value(value, f"{len(hints)} items", place)
@@ -152,7 +153,7 @@ def _holds_dataclass(hint: Any) -> bool:
 
 @functools.lru_cache(maxsize=1024)
 def _hints(cls: type[Any]) -> Mapping[str, Any]:
-    """Types of a dataclass's fields; a job builds the same config for every shard."""
+    """Return the types of a dataclass's fields; cached, since a job builds the same config for every shard."""
     return types.MappingProxyType(typing.get_type_hints(cls, include_extras=True))
 
 
@@ -204,7 +205,7 @@ def _build_union(members: Sequence[Any], value: Any, place: Place, check: Check)
 def _member(
     classes: Sequence[type[Any]], by_name: ByName | None, value: Mapping[str, Any], place: Place
 ) -> type[Any]:
-    """The class of a union that the value's ``kind`` names."""
+    """Find the class of a union that the value's ``kind`` names."""
     if len(classes) == 1:
         return classes[0]
     by_kind = {
@@ -231,8 +232,9 @@ _EXPECTED = {
 
 
 def _describe(hint: Any) -> str:
-    """A type in words, for ``expected`` of an error."""
-    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
+    """Put a type into words, for ``expected`` of an error."""
+    origin = typing.get_origin(hint)
+    arguments = typing.get_args(hint)
     if origin is typing.Literal:
         *others, last = map(repr, arguments)
         return f"{', '.join(others)} or {last}" if others else last
@@ -244,7 +246,7 @@ def _describe(hint: Any) -> str:
 
 
 def wrong_value(value: Any, expected: str, place: Place, fix: str = "") -> ConfigError:
-    """Error for a value of the wrong type."""
+    """Make the error for a value of the wrong type."""
     key = place.path[-1] if place.path else "value"
     text = repr(value)
     shown = text if len(text) <= 120 else f"{text[:117]}..."
@@ -258,7 +260,8 @@ def check_value(kind: Any, value: Any, place: Place) -> Any:
     Raises:
         ConfigError: the value has another type.
     """
-    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+    origin = typing.get_origin(kind)
+    arguments = typing.get_args(kind)
     fix = ""
     if origin in (typing.Union, types.UnionType):
         return _check_union(arguments, value, place)
@@ -285,7 +288,7 @@ def check_value(kind: Any, value: Any, place: Place) -> Any:
 
 
 def _check_key(hint: Any, key: Any, place: Place) -> Any:
-    """A key of a mapping: text, or a number, which JSON keeps as text."""
+    """Check a key of a mapping. JSON stores keys that are integers as text, so these are converted back."""
     if hint is str:
         return str(key)
     return check_value(
@@ -348,7 +351,7 @@ def check_range(
         values = {name: getattr(config, name) for name in names}
     for name, number in _named_numbers(values):
         is_infinite = finite and number in (math.inf, -math.inf)
-        # each test is one that NaN fails; the first is for a call without bounds
+        # NaN fails every comparison; the first one refuses it even if there is no bound
         is_within = (
             number >= -math.inf
             and (at_least is None or number >= at_least)
@@ -387,7 +390,7 @@ def _describe_range(
 
 
 def added(default: T) -> T:
-    """Default of a config's field that a released config did not have.
+    """Declare the default of a field that a released config did not have.
 
     ``plain`` leaves the field out while it has this value, so that the identity of a job, and with it the
     folder of its results, is the one that earlier releases gave it.
@@ -405,7 +408,7 @@ def changed(default: T, *, was: T, is_added: bool = False) -> T:
 
 
 def plain(value: Any, *, former_defaults: bool = False) -> Any:
-    """Plain mappings, lists, text and numbers of a dataclass; the inverse of ``build``.
+    """Convert a dataclass to plain mappings, lists, text and numbers; this is the inverse of ``build``.
 
     With ``former_defaults``, ``changed`` fields that have their default get the former one.
     """
@@ -420,9 +423,10 @@ def plain(value: Any, *, former_defaults: bool = False) -> Any:
 
 
 def _recorded_fields(value: Any, former_defaults: bool) -> Iterator[tuple[str, Any]]:
-    """Name and value of the fields of a dataclass that ``plain`` keeps."""
+    """Yield the name and value of each field of a dataclass that ``plain`` keeps."""
     for item in dataclasses.fields(value):
-        inner, marks = getattr(value, item.name), item.metadata
+        inner = getattr(value, item.name)
+        marks = item.metadata
         is_left_out = not item.init or (_ADDED in marks and inner == item.default)
         if former_defaults and _WAS in marks:
             inner = marks[_WAS] if inner == item.default else inner
@@ -435,8 +439,8 @@ def _recorded_fields(value: Any, former_defaults: bool) -> Iterator[tuple[str, A
 
 
 def missing_package(package: str, entry: str) -> MissingExtraError:
-    """Error for a package that is not installed, with the extra that has it."""
-    import importlib.metadata  # seldom needed
+    """Make the error for a package that is not installed, naming the extra that has it."""
+    import importlib.metadata  # slow to import, and only this error needs it
 
     for requirement in importlib.metadata.requires("tokenmill") or []:
         match = re.match(r"([\w.-]+).*extra == ['\"](\w+)['\"]", requirement)
@@ -448,7 +452,7 @@ def missing_package(package: str, entry: str) -> MissingExtraError:
 
 
 def near_module(name: str) -> str:
-    """Hint with the closest sibling of a missing module."""
+    """Return a hint that names the closest sibling of a missing module."""
     parent, _, last = name.rpartition(".")
     if not parent:
         return nearest(last, ["tokenmill"])
