@@ -59,7 +59,10 @@ COMMANDS = {
 }
 """Command -> its line in ``--help``, in this order."""
 VERBS = {name: (name, summary) for name, summary in COMMANDS.items()}
-"""The table in its released shape: command -> its module and its line."""
+"""The module and the line of each command.
+
+Deprecated: use ``tokenmill.cli.COMMANDS``.
+"""
 
 
 class _LazyCommands(dict[str, Any]):

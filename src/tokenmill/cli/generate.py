@@ -152,7 +152,10 @@ class ModelLoadOptions:
         return loaded
 
     def make_batcher(self, model: LoadedModel) -> Batcher:
-        """Batcher for a model and its draft."""
+        """Make a batcher for a model and its draft.
+
+        Deprecated: use ``tokenmill.inference.generation.batching.Batcher``.
+        """
         draft = self.load_draft(model)
         with compile_notice():
             return Batcher(model.engine, draft=draft)

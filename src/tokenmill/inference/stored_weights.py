@@ -123,7 +123,10 @@ def packed_gguf_model(stored: GgufModel, world: World) -> Transformer:
 def quantised_model(
     config: TransformerConfig, tensors: Iterable[tuple[str, Tensor]], kind: str
 ) -> Transformer:
-    """Model as after ``quantise_layers``, from tensors that keep their device and dtype."""
+    """Build a model as after ``quantise_layers``, from tensors that keep their device and dtype.
+
+    Deprecated: use ``tokenmill.inference.stored_weights.load_part``.
+    """
     with torch.device("meta"):
         model = Transformer(config)
     _fill(model, whole_tensors(tensors), None, None, kind)

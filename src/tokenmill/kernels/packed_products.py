@@ -59,7 +59,10 @@ class PackedWeight:
 
     @functools.cached_property
     def arrays(self) -> Any:
-        """Views of the weight for Numba kernels; None without Numba or off the CPU."""
+        """Views of the weight for Numba kernels; None without Numba or off the CPU.
+
+        Deprecated: use ``tokenmill.kernels.packed_products.product``.
+        """
         kernels = _numba_kernels() if self.values.is_cpu else None
         if kernels is None:
             return None

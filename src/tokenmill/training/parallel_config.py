@@ -41,7 +41,10 @@ class ParallelConfig:
     head_cost: float = 0.0
     """Cost of the output layer and the loss for the last stage, in layers."""
     shard_optimizer: bool = True
-    """False is the same as ``sharding: none``."""
+    """Whether the data parallel ranks shard any model states.
+
+    Deprecated: use ``sharding: none`` in place of ``shard_optimizer: false``.
+    """
     sharding: Literal["auto", "none", "optimizer", "gradients", "parameters"] = added("auto")
     """Model states that the data parallel ranks shard: none; the optimizer's (ZeRO-1); also the gradients
     (ZeRO-2); also the parameters (ZeRO-3, FSDP). auto: optimizer, or more if the GPUs are too small."""

@@ -283,6 +283,8 @@ def _intents(run_url: str) -> list[dict[str, Any]]:
 def cancel_controllers(run_url: str) -> None:
     """Cancel the controllers of a run, if it has any.
 
+    Deprecated: use ``tokenmill.operations.cancel.cancel``, which cancels the run with its controllers.
+
     Raises:
         SubmissionError: the scheduler does not answer.
     """
