@@ -75,3 +75,11 @@ def test_a_name_that_is_none_is_refused() -> None:
     assert "did you mean 'regex'?" in invoke("regexx").stderr
     assert "no function 'rum'" in invoke("tokenmill.data.pipeline.rum").stderr
     assert invoke("regexx").exit_code == 1
+
+
+def test_a_deprecated_entry_and_field_name_their_successors() -> None:
+    entry = "tokenmill.alignment.preferences.dpo.run"
+    assert f"\n  Deprecated: use {entry}.\n" in invoke("tokenmill.alignment.dpo.run").stdout
+    assert "Deprecated: use tokenmill" not in invoke(entry).stdout
+    meanings = {one["name"]: one["meaning"] for one in json.loads(invoke(entry, "--json").stdout)}
+    assert "Deprecated: use ``sharding: none``" in meanings["parallel.shard_optimizer"]

@@ -10,6 +10,7 @@ from typing import Annotated, Any
 
 import typer
 
+from tokenmill import moved
 from tokenmill.cli.command import Output, command
 from tokenmill.config import load_entry, unknown
 from tokenmill.data.filters.custom import find_class
@@ -53,9 +54,11 @@ def fields(
     else:
         raise unknown("kind of block", name, kinds, "tokenmill fields")
     options = list(_fields(cls))
+    successor = moved.current_name(name)
+    deprecation = f"\n  Deprecated: use {successor}." if successor != name else ""
     output.show(
         options,
-        lambda: _print(f"{name}: {_summary(BLOCKS.get(cls, cls))}{ports}", options),
+        lambda: _print(f"{name}: {_summary(BLOCKS.get(cls, cls))}{deprecation}{ports}", options),
         "\n".join(one["name"] for one in options),
     )
 
