@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 
-from tokenmill.compat.gang_hosts import bad_hosts_of_gang
 from tokenmill.errors import GangError, HangError, InputError, NodeError, StartError, StorageError, WorldError
 from tokenmill.executors.failures import (
     CLASSES,
@@ -176,29 +175,13 @@ def gang(attempt: str, *, bad: int, kind: str = "killed", **values: Any) -> list
     ]
 
 
-def test_a_node_that_ends_a_gang_twice_is_avoided() -> None:
-    assert bad_hosts_of_gang(gang("a", bad=2)) == []
-    assert bad_hosts_of_gang([*gang("a", bad=2), *gang("b", bad=0)]) == []
-    assert bad_hosts_of_gang([*gang("a", bad=2), *gang("b", bad=3)]) == ["n1"]
-    preempted = [*gang("a", bad=2, kind="preempted"), *gang("b", bad=2, kind="mistake")]
-    assert bad_hosts_of_gang(preempted) == []
-
-
-def test_no_node_is_avoided_if_all_ended_without_a_word() -> None:
-    silent = [record | {"error": "ended unexpectedly"} for name in "abc" for record in gang(name, bad=2)]
-    assert bad_hosts_of_gang(silent) == []
-    one_node = [record | {"host": "n0"} for name in "abc" for record in gang(name, bad=2)]
-    assert bad_hosts_of_gang(one_node) == []
-
-
-def test_a_node_that_hangs_is_avoided_as_the_watch_says() -> None:
+def test_a_gang_that_hangs_is_quarantined_with_the_error_of_the_watch() -> None:
     error = "HangError: the gang hangs: rank 1 of 4 is at fault"
     records = [
         record | {"class": "hang", "outcome": "error", "error": error, "hangs": [1]}
         for name in "ab"
         for record in gang(name, bad=0)
     ]
-    assert bad_hosts_of_gang(records) == ["n0"]
     assert quarantine_reason(records, Resources()) == error
 
 

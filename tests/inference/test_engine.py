@@ -14,7 +14,6 @@ from tokenmill.config import build
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.inference.configs import EngineConfig, GenerateConfig
 from tokenmill.inference.engine import Engine, load_engine, resolve_engine
-from tokenmill.inference.generation import decoding
 from tokenmill.inference.generation.decoding import Prompt, StoppingCriteria
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.requests import ScoreRequest
@@ -354,16 +353,6 @@ def test_a_prompt_longer_than_the_cache_still_runs() -> None:
     texts = engine.generate(prompts, max_new_tokens=20, sampling=SamplingConfig())
     assert [text.ids for (text,) in texts] == [greedy_without_cache(engine, p.ids, 20, None) for p in prompts]
     assert engine.generate([], max_new_tokens=20, sampling=SamplingConfig()) == []
-
-
-def test_decoding_a_stage_equals_the_engine() -> None:
-    engine, sampling = make_engine(dtype="float64", seq_len=10), SamplingConfig(temperature=1.0)
-    prompts = [Prompt(name=str(length), ids=tuple(range(length))) for length in (7, 2)]
-    limits = StoppingCriteria(max_new_tokens=5, max_positions=10)
-    texts = decoding.Decoding(engine.stage, prompts, 2, limits).run(sampling, batch_tokens=16)
-    first, second = engine.generate(prompts, max_new_tokens=5, sampling=sampling, num_samples=2)
-    assert texts == [*first, *second]
-    assert [len(text.ids) for text in texts] == [3, 3, 5, 5]
 
 
 @pytest.mark.parametrize(

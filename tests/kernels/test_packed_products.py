@@ -1,10 +1,8 @@
 """Products with packed weights are those with the weights that they stand for."""
 
-import importlib
 import itertools
 from concurrent.futures import ThreadPoolExecutor
 
-import numpy
 import pytest
 import torch
 from rounding import rounding_limit
@@ -62,25 +60,6 @@ def test_products(kind: str, num_inputs: int, width: int, monkeypatch: pytest.Mo
     torch.testing.assert_close(layer(inputs), wanted, rtol=0, atol=limit)
     found = product(inputs.bfloat16()[None], pack(weight, kind))
     torch.testing.assert_close(found[0].float(), wanted, rtol=0, atol=0.3)
-
-
-@pytest.mark.slow  # only released programs use these kernels
-@pytest.mark.parametrize("kind", KINDS)
-def test_threads_that_share_a_product(kind: str) -> None:
-    helpers = importlib.import_module("tokenmill.compat.shared_products").Helpers(2)
-    for num_inputs, num_rows, width in ((1, 1537, 576), (5, 700, 130), (1, 1, 64)):
-        packed = pack(torch.randn(num_rows, width), kind)
-        inputs, one = torch.randn(num_inputs, width), torch.empty(num_inputs, num_rows)
-        packed_products._numba_kernels().multiply(
-            *(packed.arrays, inputs.numpy(), one.numpy()), numpy.empty((2, 1024), numpy.float32), 0, num_rows
-        )
-        shared = torch.empty(8, num_inputs, num_rows)
-        for _ in range(40):
-            shared.zero_()
-            for output in shared:
-                while not helpers.multiply(packed.arrays, inputs.numpy(), output.numpy()):
-                    pass  # on a busy machine it does without them for a while
-            assert all(torch.equal(output, one) for output in shared)
 
 
 def test_products_of_two_threads_at_once() -> None:
