@@ -22,6 +22,14 @@ def test_old_names_give_the_new_objects():
         assert old is new, row
 
 
+def test_the_current_name_of_an_old_one_is_where_its_object_is():
+    for old in (f"tokenmill.{name}" for name, _ in ROWS if "." not in name.partition(":")[2]):
+        current = moved.current_name(old.replace(":", "."))
+        assert current != old.replace(":", ".")
+        assert moved.current_name(current) == current
+        assert pkgutil.resolve_name(current) is pkgutil.resolve_name(old), old
+
+
 def test_an_old_module_name_is_not_used_again():
     paths = [Path(moved.__file__).parents[1].joinpath(*name.split(".")) for name in moved.MODULES]
     assert [p for p in paths if p.with_suffix(".py").exists() or (p / "__init__.py").exists()] == []

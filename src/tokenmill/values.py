@@ -153,7 +153,7 @@ def _holds_dataclass(hint: Any) -> bool:
 
 @functools.lru_cache(maxsize=1024)
 def _hints(cls: type[Any]) -> Mapping[str, Any]:
-    """Return the types of a dataclass's fields; cached, since a job builds the same config for every shard."""
+    """Return the types of a dataclass's fields; cached, as a job builds its config for every shard."""
     return types.MappingProxyType(typing.get_type_hints(cls, include_extras=True))
 
 

@@ -1,4 +1,4 @@
-"""Requests of the batch job as single sequences, from before a row could ask for several.
+"""Requests of the batch job for rows that ask for a single sequence.
 
 Deprecated: use ``tokenmill.inference.batch.body.completions_of``.
 """
