@@ -369,8 +369,8 @@ def _named_numbers(values: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     """Yield the numbers among the values and their items, each with its dotted name."""
     for name, value in values.items():
         if isinstance(value, Mapping | list | tuple):
-            items = value.items() if isinstance(value, Mapping) else enumerate(value)
-            yield from _named_numbers({f"{name}.{key}": item for key, item in items})
+            items = value if isinstance(value, Mapping) else dict(enumerate(value))
+            yield from _named_numbers({f"{name}.{key}": item for key, item in items.items()})
         elif value is not None and value != "auto":
             yield name, value
 
