@@ -1,12 +1,15 @@
 """Scores and texts of a served model, and how faults of its server are met; served.py plays it."""
 
+import base64
 import datetime
+import json
 import math
 import random
 import ssl
 import subprocess
 import sys
 import traceback
+import urllib.request
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -522,6 +525,65 @@ def test_certificates_are_checked(server: Server, monkeypatch: pytest.MonkeyPatc
         score(connect(server, base_url="https://model.invalid/v1")), oracle("the a", " ab", start=False)
     )
     assert server.targets == ["CONNECT model.invalid:443"] * 2 + ["/v1/completions"]
+
+
+def proxy_logins(headers: list[dict[str, str]]) -> list[str | None]:
+    return [{name.lower(): text for name, text in one.items()}.get("proxy-authorization") for one in headers]
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+@pytest.mark.parametrize(
+    ("before_host", "login"),
+    [
+        ("http://me:sesame@", "me:sesame"),
+        ("me:sesame@", "me:sesame"),
+        ("http://m%40e:p%40ss%3A%2F%25%C3%A9@", "m@e:p@ss:/%é"),
+        ("http://me:a/b#c?d:e@f@", "me:a/b#c?d:e@f"),
+        ("http://me@", None),
+        ("http://", None),
+    ],
+)
+def test_a_proxy_gets_the_login_that_urllib_sends(
+    server: Server, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, scheme: str, before_host: str, login: Any
+) -> None:
+    path = certificate(tmp_path)
+    server.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server.tls.load_cert_chain(path)
+    monkeypatch.setenv("SSL_CERT_FILE", path)
+    monkeypatch.setenv(f"{scheme}_proxy", f"{before_host}127.0.0.1:{server.server_port}")
+    body = json.dumps({"prompt": "a", "max_tokens": 1, "temperature": 0}).encode()
+    urllib.request.build_opener().open(f"{scheme}://model.invalid/v1/completions", body).close()
+    score(connect(server, base_url=f"{scheme}://model.invalid/v1"))
+    of_urllib, own = proxy_logins(server.tunnel_headers if scheme == "https" else server.headers)
+    assert own == of_urllib == (login and f"Basic {base64.b64encode(login.encode()).decode()}")
+    if scheme == "https":  # these headers went through the tunnel, to the server
+        assert proxy_logins(server.headers) == [None, None]
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+@pytest.mark.parametrize(("status", "kind"), [(407, ConfigError), (503, EndpointError)])
+def test_the_password_of_a_proxy_is_never_shown(
+    server: Server, monkeypatch: pytest.MonkeyPatch, caplog: Any, scheme: str, status: int, kind: Any
+) -> None:
+    forms = ["open%40sesame", "open@sesame", base64.b64encode(b"me:open@sesame").decode()]
+    echo = f"wrong login {' '.join(forms)}"
+    server.tunnel_refusal = status, echo
+    server.faults = [lambda handler: handler.answer(status, echo.encode())] * 2
+    monkeypatch.setenv(f"{scheme}_proxy", f"http://me:{forms[0]}@127.0.0.1:{server.server_port}")
+    with pytest.raises(kind, match=f"{status} wrong login") as caught:
+        score(connect(server, base_url=f"{scheme}://model.invalid/v1", num_retries=1))
+    shown = "".join(traceback.format_exception(caught.value)) + caplog.text
+    assert [form for form in forms if form in shown] == []
+    assert ("https_proxy=" in caught.value.fix, len(server.targets)) == (
+        (True, 1) if status == 407 else (False, 2)
+    )
+
+
+def test_a_malformed_proxy_is_not_quoted(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("http_proxy", "http://me:sesame")
+    with pytest.raises(ConfigError, match=r"invalid address of a proxy\n.*http_proxy") as caught:
+        connect(server)
+    assert "sesame" not in "".join(traceback.format_exception(caught.value))
 
 
 # --- key and config

@@ -84,6 +84,8 @@ class Server(ThreadingHTTPServer):
         self.received: list[dict[str, Any]] = []
         self.headers: list[dict[str, str]] = []
         self.targets: list[str] = []
+        self.tunnel_headers: list[dict[str, str]] = []
+        self.tunnel_refusal: tuple[int, str] | None = None
         self.clients: set[Any] = set()
         self.turns: list[str] = []
         self.turn = threading.Condition()
@@ -123,6 +125,10 @@ class Handler(BaseHTTPRequestHandler):
     def do_CONNECT(self) -> None:
         """As a proxy that is the server as well."""
         self.server.targets.append(f"CONNECT {self.path}")
+        self.server.tunnel_headers.append(dict(self.headers))
+        if self.server.tunnel_refusal:
+            self.send_error(*self.server.tunnel_refusal)
+            return
         self.send_response(200)
         self.end_headers()
         assert self.server.tls

@@ -1,32 +1,96 @@
 """HTTP connections of an ``Endpoint``."""
 
+import base64
+from dataclasses import dataclass, field
 from email.message import Message
 from http.client import HTTPConnection, HTTPSConnection
-from urllib.parse import urlsplit
+from urllib.parse import SplitResult, unquote, urlsplit
 from urllib.request import getproxies, proxy_bypass
+
+from tokenmill.errors import ConfigError
+from tokenmill.executors.secrets import credentials_in
 
 __all__ = ["ConnectionPool"]
 
 _CONNECT_SECONDS = 30.0
 
 
+@dataclass(frozen=True, kw_only=True)
+class _Proxy:
+    """A proxy that the environment names."""
+
+    host: str
+    port: int
+    uses_tls: bool
+    headers: dict[str, str] = field(repr=False)
+    """Proxy-Authorization, if its URL has a user and a password."""
+    secrets: tuple[str, ...] = field(repr=False)
+
+
+def _find_proxy(target: SplitResult) -> _Proxy | None:
+    """Return the proxy for a URL, with the credentials that urllib would send; None if there is none.
+
+    Raises:
+        ConfigError: the proxy's address is invalid.
+    """
+    url = "" if proxy_bypass(target.netloc) else getproxies().get(target.scheme, "")
+    if not url:
+        return None
+    variable = f"{target.scheme}_proxy"
+    # The credentials are cut out first: urlsplit would end the host at a / or # in the password.
+    credentials = credentials_in(variable, url)
+    address = url.replace(f"{credentials}@", "", 1)
+    try:
+        parts = urlsplit(address if "//" in address else f"//{address}")
+        port = parts.port or (443 if parts.scheme == "https" else 80)
+    except ValueError:
+        # Neither the value nor urlsplit's message is shown: in a malformed URL any part may be the password.
+        raise ConfigError(
+            "invalid address of a proxy",
+            where=variable,
+            expected="http://HOST:PORT or http://USER:PASSWORD@HOST:PORT",
+            fix=f"export {variable}=http://HOST:PORT, or no_proxy={target.hostname}",
+        ) from None
+    user, _, password = credentials.partition(":")
+    token = base64.b64encode(f"{unquote(user)}:{unquote(password)}".encode()).decode()
+    has_login = bool(user and password)
+    return _Proxy(
+        host=parts.hostname or "",
+        port=port,
+        uses_tls=parts.scheme == "https",
+        headers={"Proxy-Authorization": f"Basic {token}"} if has_login else {},
+        secrets=(password, unquote(password), token) if has_login else (),
+    )
+
+
 class ConnectionPool:
-    """Keep-alive connection pool for one URL; honours the proxy settings of the environment."""
+    """Keep-alive connection pool for one URL; honours the proxy settings of the environment.
+
+    Attributes:
+        secrets: the proxy's password in the forms that messages must not show.
+
+    Raises:
+        ConfigError: the proxy's address is invalid.
+    """
 
     def __init__(self, url: str, key: str, timeout_seconds: float) -> None:
-        self._parts, self._timeout_seconds = urlsplit(url), timeout_seconds
+        self._parts = urlsplit(url)
+        self._timeout_seconds = timeout_seconds
         self._headers = {"Content-Type": "application/json", "User-Agent": "tokenmill"}
         if key:
             self._headers["Authorization"] = f"Bearer {key}"
-        is_direct = proxy_bypass(self._parts.netloc)
-        self._proxy = "" if is_direct else getproxies().get(self._parts.scheme, "")
-        self._is_tunnel = self._parts.scheme == "https"
-        # a proxy needs the absolute URL, unless it only tunnels
-        self._target = url if self._proxy and not self._is_tunnel else self._parts.path
+        self._proxy = _find_proxy(self._parts)
+        self.secrets = self._proxy.secrets if self._proxy else ()
+        self._target = self._parts.path
+        # For http the proxy reads each request. For https it only opens a tunnel, and the requests within
+        # go to the server, which must not get the proxy's credentials.
+        if self._proxy and self._parts.scheme == "http":
+            self._target = url
+            self._headers |= self._proxy.headers
         self._idle: list[HTTPConnection] = []
 
     def post(self, body: bytes) -> tuple[int, Message, bytes]:
-        """Status, headers and body of the answer; raises what ``http.client`` raises."""
+        """Post a body, and return status, headers and body of the response; raises as ``http.client``."""
         try:
             connection = self._idle.pop()
         except IndexError:
@@ -55,17 +119,18 @@ class ConnectionPool:
         return response.status, response.headers, response.read()
 
     def _new(self) -> HTTPConnection:
-        kind = HTTPSConnection if self._is_tunnel else HTTPConnection
-        host, port = self._parts.hostname or "", self._parts.port
-        if not self._proxy:
-            return kind(host, port, timeout=_CONNECT_SECONDS)
-        proxy = urlsplit(self._proxy if "//" in self._proxy else f"//{self._proxy}")
-        connection = kind(proxy.hostname or "", proxy.port or 80, timeout=_CONNECT_SECONDS)
-        if self._is_tunnel:
-            connection.set_tunnel(host, port)
+        host = self._parts.hostname or ""
+        is_https = self._parts.scheme == "https"
+        if self._proxy is None:
+            kind = HTTPSConnection if is_https else HTTPConnection
+            return kind(host, self._parts.port, timeout=_CONNECT_SECONDS)
+        kind = HTTPSConnection if is_https or self._proxy.uses_tls else HTTPConnection
+        connection = kind(self._proxy.host, self._proxy.port, timeout=_CONNECT_SECONDS)
+        if is_https:
+            connection.set_tunnel(host, self._parts.port, dict(self._proxy.headers))
         return connection
 
     def close(self) -> None:
-        """Close all that are idle."""
+        """Close the idle connections."""
         while self._idle:
             self._idle.pop().close()

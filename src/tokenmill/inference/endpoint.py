@@ -48,8 +48,12 @@ _CONFIG_FIXES = {
     401: "name the file of the key in the recipe (secrets: {NAME: FILE}) and set key_variable: NAME",
     403: "use a key that may ask this model",
     404: "check model, api, and base_url: it ends before /completions, as http://localhost:8000/v1 does",
+    407: "give the proxy's login, percent-encoded: export https_proxy=http://USER:PASSWORD@HOST:PORT, and "
+    "http_proxy alike",
 }
 """HTTP errors caused by the config, with their fixes."""
+_TUNNEL_NEEDS_LOGIN = "Tunnel connection failed: 407"
+"""``http.client`` gives the status of a refused CONNECT only in the text of an OSError."""
 _ADDRESS = re.compile(r"https?://([^][\s/@?#:]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?(/[^\s?#]*)?")
 """Without a password, which would appear in messages, and without a query."""
 _FIRST_PAUSE_SECONDS = 0.5
@@ -146,7 +150,7 @@ class Endpoint:
         key = _key(config.key_variable)
         self._url = config.base_url.rstrip("/") + _PATHS[config.api]
         self._connections = ConnectionPool(self._url, key, config.timeout_seconds)
-        self._redactor = Redactor([key])
+        self._redactor = Redactor([key, *self._connections.secrets])
         self._clock, self._lock, self._is_cancelled = clock, threading.Lock(), False
 
     def __enter__(self) -> Self:
@@ -366,7 +370,13 @@ class Endpoint:
                 fix="name the file of the authority's certificate in the variable SSL_CERT_FILE",
             ) from error
         except (OSError, HTTPException) as error:
-            raise _TransientError(f"{type(error).__name__}: {error}") from error
+            # The cause is left out, because its text may quote a proxy that repeats the password.
+            message = self._redactor.text(f"{type(error).__name__}: {error}")
+            if str(error).startswith(_TUNNEL_NEEDS_LOGIN):
+                raise ConfigError(
+                    "the proxy refuses a request", where=self._url, got=message, fix=_CONFIG_FIXES[407]
+                ) from None
+            raise _TransientError(message) from None
         if status != 200:
             message = f"{status} {self._redactor.text(_message(data))}".strip()[:_MAX_QUOTED_CHARS]
             if status in _RETRY_STATUSES:
