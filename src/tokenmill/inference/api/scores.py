@@ -1,19 +1,21 @@
 """Log-probabilities of prompt tokens, and their formats in the OpenAI API."""
 
 import itertools
+import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from tokenmill.errors import InputError
 from tokenmill.inference.engine_protocol import EngineLike
 from tokenmill.inference.generation.batching import Batcher, TokenScore
 from tokenmill.inference.generation.detokenise import TextStream, token_bytes
 from tokenmill.inference.prefix import PagedPrefix
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["CompletionScores", "chat_scores", "score_between_steps", "score_prompt"]
+__all__ = ["CompletionScores", "chat_scores", "check_scores", "score_between_steps", "score_prompt"]
 
 _LOGIT_VALUES = 1 << 22
 """Logits held at once."""
@@ -21,14 +23,36 @@ _LOGIT_VALUES = 1 << 22
 
 @torch.inference_mode()
 def score_prompt(engine: EngineLike, ids: Sequence[int], num_top: int) -> tuple[TokenScore, ...]:
-    """Log-probability and ``num_top`` alternatives of each prompt token except the first."""
-    return _score(engine, PagedPrefix(engine.stage, len(ids)), engine.batch_tokens, ids, num_top)
+    """Return the log-probability and ``num_top`` alternatives of each prompt token except the first.
+
+    Raises what ``check_scores`` raises.
+    """
+    return check_scores(
+        _score(engine, PagedPrefix(engine.stage, len(ids)), engine.batch_tokens, ids, num_top)
+    )
+
+
+def check_scores(scores: tuple[TokenScore, ...], where: str = "") -> tuple[TokenScore, ...]:
+    """Return the scores of a prompt; raise InputError if one is not finite."""
+    for position, score in enumerate(scores, start=1):
+        if not math.isfinite(score.logprob):
+            raise InputError(
+                "the model gives a log-probability that is not finite",
+                where=where,
+                got=f"{score.logprob} for token {position} of the prompt",
+                fix="use an earlier checkpoint if training has diverged, or try --dtype float32",
+            )
+    return scores
 
 
 def score_between_steps(
     batcher: Batcher, ids: Sequence[int], num_top: int, between: Callable[[], None] | None = None
 ) -> tuple[TokenScore, ...]:
-    """As ``score_prompt``, within the memory of a batcher; ``between`` is called between two chunks."""
+    """Score a prompt within the memory of a batcher; ``between`` is called between two chunks.
+
+    The caller passes the result to ``check_scores``. This function may run on all ranks of a model, where
+    an error would end them all and not just one request.
+    """
     with batcher.scratch(len(ids)) as cache:
         return _score(batcher.engine, cache, batcher.batch_tokens, ids, num_top, between)
 

@@ -17,7 +17,7 @@ from tokenmill.errors import ConfigError, FormatError, InputError, TokenmillErro
 from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.inference.api.completions import Completions
 from tokenmill.inference.api.grammars import ConstraintMatcher, Grammars
-from tokenmill.inference.api.scores import score_between_steps
+from tokenmill.inference.api.scores import check_scores, score_between_steps
 from tokenmill.inference.batch.body import completions_of, finished_choice
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.inference.batch.rows import Answer, BatchRequest, failure
@@ -217,9 +217,10 @@ class EngineBackend:
         for number, ids in enumerate(completions.scored_prompts):
             arguments = ids, completions.body.num_top or 0
             if isinstance(batcher, LeadingBatcher):
-                completions.add_prompt_scores(number, batcher.call(score_between_steps, *arguments))
+                scores = batcher.call(score_between_steps, *arguments)
             else:
-                completions.add_prompt_scores(number, score_between_steps(batcher, *arguments))
+                scores = score_between_steps(batcher, *arguments)
+            completions.add_prompt_scores(number, check_scores(scores, request.name))
         for index, each in enumerate(requests):
             if completions.generates:
                 running[batcher.add(replace(each, allowed=matchers[index] if rule else None))] = row, index

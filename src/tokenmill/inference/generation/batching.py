@@ -281,11 +281,11 @@ class Batcher:
         if not scheduled:
             return []
         with self._on_device():
-            guesses = [DraftTokens()] * len(scheduled)
+            drafts = [DraftTokens()] * len(scheduled)
             if self._draft is not None:
                 scheduled = [self._reserve_draft_slots(each, self._draft.num_tokens) for each in scheduled]
-                guesses = self._draft.guess(scheduled)
-            pairs = list(zip(scheduled, guesses, strict=True))
+                drafts = self._draft.guess(scheduled)
+            pairs = list(zip(scheduled, drafts, strict=True))
             output = self._model.forward([each.model_input(draft) for each, draft in pairs])
             complete = [(each.text, draft) for each, draft in pairs if each.is_complete]
             self._sample(SequenceStep.of(complete, self.max_tokens), *output)

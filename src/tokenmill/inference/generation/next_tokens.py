@@ -1,6 +1,7 @@
 """New tokens of the sequences of a step, from their logits: row by row on a CPU, all at once on a GPU."""
 
 import itertools
+import math
 from collections.abc import Mapping, Sequence
 from typing import Self
 
@@ -8,9 +9,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from tokenmill.errors import InputError
 from tokenmill.inference.generation.paged_cache import depths
-from tokenmill.inference.generation.sampling import Array, distribution
+from tokenmill.inference.generation.sampling import Array, distribution, logits_error
 from tokenmill.inference.generation.sequences import SequenceState, TokenScore
 from tokenmill.inference.gpu.sampling import LogitsRow, sample_rows
 from tokenmill.inference.speculative.speculation import DraftTokens, SeededSampler, greedy_tokens, new_tokens
@@ -32,20 +32,25 @@ class SequenceStep:
     def __init__(
         self, sequence: SequenceState, guesses: DraftTokens, first_row: int, max_tokens: int
     ) -> None:
-        self.sequence, self.guesses, self.first_row = sequence, guesses, first_row
-        self.end, self._max_tokens = sequence.num_tokens, max_tokens
+        self.sequence = sequence
+        self.guesses = guesses
+        self.first_row = first_row
+        self.end = sequence.num_tokens
+        self._max_tokens = max_tokens
         self.path: list[int] = []
         self.node: int | None = 0
 
     @classmethod
     def of(cls, pairs: Sequence[tuple[SequenceState, DraftTokens]], max_tokens: int) -> list[Self]:
-        """One for each sequence with its draft tokens, in the order of the logits."""
-        starts = itertools.accumulate((len(guesses.ids) + 1 for _, guesses in pairs), initial=0)
+        """Make a step for each sequence with its draft tokens, in the order of the logits."""
+        starts = itertools.accumulate((len(draft.ids) + 1 for _, draft in pairs), initial=0)
         return [cls(*pair, start, max_tokens) for pair, start in zip(pairs, starts, strict=False)]
 
     def append(self, token: int, score: TokenScore | None) -> None:
         """Append the token of the current node, and move to the draft token that matches it."""
         assert self.node is not None
+        if score is not None and math.isnan(score.logprob):  # a mask has hidden the NaN from the sampler
+            raise logits_error(self.sequence.request.name)
         self.path.append(self.node)
         self.sequence.append(token, score, self._max_tokens)
         is_over = self.sequence.finish_reason or not self.guesses.ids
@@ -53,13 +58,19 @@ class SequenceStep:
 
 
 def sample_on_host(steps: Sequence[SequenceStep], logits_rv: Tensor) -> None:
-    """Append each sequence's tokens, sampled with numpy."""
+    """Append each sequence's tokens, sampled with NumPy.
+
+    Raises:
+        InputError: the logits of a token are not finite.
+    """
     for each in steps:
         _sample_sequence(each, logits_rv)
 
 
 def _sample_sequence(each: SequenceStep, logits_rv: Tensor) -> None:
-    sequence, request, sampling = each.sequence, each.sequence.request, each.sequence.request.sampling
+    sequence = each.sequence
+    request = sequence.request
+    sampling = request.sampling
 
     def logits_of(node: int) -> Array:
         row = logits_rv[each.first_row + node].cpu()
@@ -73,10 +84,13 @@ def _sample_sequence(each: SequenceStep, logits_rv: Tensor) -> None:
     if sampling.temperature:
         draws = SeededSampler(seed=sampling.seed, name=request.name)
         tokens = new_tokens(
-            lambda at: distribution(logits_of(at), sampling), each.guesses, len(sequence.ids), draws
+            lambda at: distribution(logits_of(at), sampling, request.name),
+            each.guesses,
+            len(sequence.ids),
+            draws,
         )
     else:
-        tokens = greedy_tokens(logits_of, each.guesses)
+        tokens = greedy_tokens(logits_of, each.guesses, request.name)
     for node, token in tokens:
         score = None
         if request.num_top is not None:
@@ -108,12 +122,14 @@ def sample_on_device(steps: Sequence[SequenceStep], logits_rv: Tensor, group: Gr
 
 
 def _rows(each: SequenceStep) -> list[LogitsRow]:
-    """The nodes of a sequence that can be sampled now."""
+    """Return the rows of those nodes of a sequence that can be sampled now."""
     assert each.node is not None
-    sequence, request, guesses = each.sequence, each.sequence.request, each.guesses
+    sequence = each.sequence
+    request = sequence.request
+    draft = each.guesses
     ahead = {each.node: 0}
-    if guesses.ids and not (request.allowed or request.penalties):
-        ahead |= enumerate(depths(guesses.parents or range(len(guesses.ids))), start=1)
+    if draft.ids and not (request.allowed or request.penalties):
+        ahead |= enumerate(depths(draft.parents or range(len(draft.ids))), start=1)
     return [
         LogitsRow(
             index=each.first_row + node,
@@ -121,8 +137,8 @@ def _rows(each: SequenceStep) -> list[LogitsRow]:
             step=len(sequence.ids) + depth,
             mask=request.allowed(sequence.ids) if request.allowed else None,
             generated=sequence.ids,
-            drawn=guesses.drawn[node] if guesses.drawn else None,
-            typical=tuple(guesses.after(node)) if guesses.is_typical else (),
+            drawn=draft.drawn[node] if draft.drawn else None,
+            typical=tuple(draft.after(node)) if draft.is_typical else (),
         )
         for node, depth in ahead.items()
     ]
@@ -133,9 +149,5 @@ def _follow(each: SequenceStep, sampled: Mapping[int, tuple[int, TokenScore | No
     while each.node is not None and each.first_row + each.node in sampled:
         token, score = sampled[each.first_row + each.node]
         if token < 0:
-            raise InputError(
-                "the model gives logits that are not finite, or the mask allows no token",
-                where=each.sequence.request.name,
-                fix="use an earlier checkpoint if training has diverged, or try --dtype float32",
-            )
+            raise logits_error(each.sequence.request.name)
         each.append(token, score)

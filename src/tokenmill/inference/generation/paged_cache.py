@@ -154,7 +154,9 @@ class PagedPass:
         self._new_t = torch.tensor(new, device=device)
         single = slots[: self._num_single]
         longest = max(map(len, single), default=0)
-        self._slots_bk = torch.tensor([row + [0] * (longest - len(row)) for row in single], device=device)
+        # Rows are padded with a slot of their own: a NaN in another sequence's slot would pass the mask.
+        padded = [row + row[-1:] * (longest - len(row)) for row in single]
+        self._slots_bk = torch.tensor(padded, device=device)
         self._ends_b = torch.tensor([len(row) for row in single], device=device)
         self._is_even = all(len(row) == longest for row in single)
         self._long = [

@@ -17,9 +17,19 @@ from dataclasses import dataclass, field
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, InputError
 
-__all__ = ["Array", "Penalties", "SamplingConfig", "choose", "distribution", "draw", "uniform"]
+__all__ = [
+    "Array",
+    "Penalties",
+    "SamplingConfig",
+    "choose",
+    "distribution",
+    "draw",
+    "greedy_token",
+    "logits_error",
+    "uniform",
+]
 
 Array = npt.NDArray[np.float64]
 
@@ -104,20 +114,45 @@ def uniform(seed: int, request: str, step: int) -> float:
     return (int.from_bytes(digest[:8], "big") >> 11) / (1 << 53)
 
 
-def distribution(logits: Array, config: SamplingConfig) -> Array:
-    """Probabilities [V], float64, after temperature, top-k and top-p; ties go to the lower id.
+def logits_error(where: str = "") -> InputError:
+    """Return the error for logits from which no token can be chosen; it is the same on every device."""
+    return InputError(
+        "the model gives logits that are not finite, or the mask allows no token",
+        where=where,
+        fix="use an earlier checkpoint if training has diverged, or try --dtype float32",
+    )
+
+
+def greedy_token(logits: Array, where: str = "") -> int:
+    """Return the id of the largest of the logits [V]; ties go to the lower id.
+
+    Raises:
+        InputError: a logit is NaN, or the largest is infinite; ``where`` names the request.
+    """
+    token = int(logits.argmax())
+    # NumPy's argmax stops at the first NaN, so this one value shows whether the row has any.
+    if not math.isfinite(logits[token]):
+        raise logits_error(where)
+    return token
+
+
+def distribution(logits: Array, config: SamplingConfig, where: str = "") -> Array:
+    """Return probabilities [V] in float64, after temperature, top-k and top-p; ties go to the lower id.
+
+    Raises what ``greedy_token`` raises.
 
     >>> config = SamplingConfig(temperature=1.0, top_k=2)
     >>> distribution(np.log([0.1, 0.3, 0.6]), config).round(3).tolist()
     [0.0, 0.333, 0.667]
     """
     probabilities = np.zeros(len(logits))
+    best = greedy_token(logits, where)
     if config.temperature == 0:
-        probabilities[np.argmax(logits)] = 1.0
+        probabilities[best] = 1.0
         return probabilities
     logits = logits.astype(np.float64)
     with np.errstate(over="ignore"):  # a tiny temperature gives -inf, which is a weight of 0
-        weights: Array = np.exp((logits - logits.max()) / config.temperature)
+        weights: Array = np.exp((logits - logits[best]) / config.temperature)
     if not config.top_k and config.top_p == 1:
         weights /= weights.sum()
         return weights
@@ -127,7 +162,8 @@ def distribution(logits: Array, config: SamplingConfig) -> Array:
     if config.top_p < 1:
         # A token stays while the ones before it have not reached p; so the first always stays.
         stays = np.cumsum(kept) - kept < config.top_p
-        order, kept = order[stays], kept[stays] / kept[stays].sum()
+        order = order[stays]
+        kept = kept[stays] / kept[stays].sum()
     probabilities[order] = kept
     return probabilities
 

@@ -1,11 +1,13 @@
 """Drafts for speculative decoding: n-gram lookup, a smaller model, or Medusa heads."""
 
 import json
+import logging
 from array import array
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
 from torch import Tensor
 from torch.nn import functional
 
@@ -26,6 +28,7 @@ NGRAM = "ngram"
 """Name of the draft that needs no model."""
 _NGRAM_TOKENS = (4, 3, 2)
 """Suffix lengths to search for earlier in the sequence, longest first."""
+_log = logging.getLogger("tokenmill.inference")
 
 
 def load_draft(name: str, num_tokens: int, model: LoadedModel, *, is_typical: bool = False) -> Draft:
@@ -138,12 +141,16 @@ class ModelDraft:
 
     It processes the same tokens as the target model, in step and with the same page numbers, so both cache
     the same prefixes. Every token goes through rejection sampling against a draft sample, so the output does
-    not depend on ``num_tokens``.
+    not depend on ``num_tokens``. Rejection sampling is exact for any draft distribution, so one stands in
+    where the draft's logits are not finite: a diverged draft costs time, and fails no request.
     """
 
     def __init__(self, engine: Engine, num_tokens: int) -> None:
         check_speculation(engine)
-        self.num_tokens, self.engine, self._vocab_size = num_tokens, engine, 0
+        self.num_tokens = num_tokens
+        self.engine = engine
+        self._vocab_size = 0
+        self._has_warned = False
         self.switch_len = engine.model.config.switch_len
 
     def begin(self, num_pages: int, vocab_size: int) -> None:
@@ -184,13 +191,20 @@ class ModelDraft:
         if missing:
             logits_rv = functional.pad(logits_rv, (0, missing), value=float("-inf"))
         if uses_gpu(self.engine):
-            return sample_drafts(logits_rv, rows)
-        found = [
-            distribution(logits_rv[row.index].cpu().double().numpy(), row.request.sampling) for row in rows
-        ]
-        return [
-            DraftSample(draw(each, row.uniform("draft")), each) for row, each in zip(rows, found, strict=True)
-        ]
+            return sample_drafts(logits_rv.nan_to_num(), rows)  # a check would wait for the GPU
+        return [self._sample_on_host(row, logits_rv[row.index]) for row in rows]
+
+    def _sample_on_host(self, row: LogitsRow, logits_v: Tensor) -> DraftSample:
+        try:
+            probabilities = distribution(logits_v.cpu().double().numpy(), row.request.sampling)
+        except InputError:
+            if not self._has_warned:
+                _log.warning(
+                    "the draft gives logits that are not finite, so it saves no time; leave out --draft"
+                )
+            self._has_warned = True
+            probabilities = np.full(len(logits_v), 1 / len(logits_v))
+        return DraftSample(draw(probabilities, row.uniform("draft")), probabilities)
 
 
 def _next_input(planned: ScheduledSequence, drawn: Sequence[DraftSample]) -> SequenceInput:

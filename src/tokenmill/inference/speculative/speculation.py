@@ -20,9 +20,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from tokenmill.inference.generation.sampling import Array, draw, uniform
+from tokenmill.inference.generation.sampling import Array, draw, greedy_token, uniform
 
-TYPICAL_EPSILON, TYPICAL_DELTA = 0.09, 0.3
+TYPICAL_EPSILON = 0.09
+TYPICAL_DELTA = 0.3
 """Constants of typical acceptance, as in Medusa's reference code."""
 Choose = Callable[[int, str, Array], int]
 """Samples an index, given the step, the purpose of the sample and a distribution."""
@@ -85,26 +86,30 @@ def new_tokens(
     node: int | None = 0
     step = first
     while node is not None:
-        target, children = model_of(node), guesses.after(node)
+        target = model_of(node)
+        children = guesses.after(node)
         typical = _typical(target, children) if guesses.is_typical else None
         drawn = guesses.drawn[node] if guesses.drawn else None
         token = _next_token(target, drawn, step, choose) if typical is None else typical
         yield node, token
-        node, step = children.get(token), step + 1
+        node = children.get(token)
+        step += 1
 
 
-def greedy_tokens(logits_of: Callable[[int], Array], guesses: DraftTokens) -> Iterator[tuple[int, int]]:
-    """``new_tokens`` at temperature 0, directly from logits."""
+def greedy_tokens(
+    logits_of: Callable[[int], Array], guesses: DraftTokens, where: str = ""
+) -> Iterator[tuple[int, int]]:
+    """Yield what ``new_tokens`` yields at temperature 0, directly from logits; raises as ``greedy_token``."""
     node: int | None = 0
     while node is not None:
-        token = int(logits_of(node).argmax())
+        token = greedy_token(logits_of(node), where)
         yield node, token
         node = guesses.after(node).get(token)
 
 
-def _typical(target: Array, guesses: Iterable[int]) -> int | None:
-    """The likeliest draft token x, if p(x) > min(ε, δ e^-H(p)) (arXiv:2401.10774, section 2.3.1)."""
-    best = max(guesses, key=lambda token: target[token], default=None)
+def _typical(target: Array, draft_ids: Iterable[int]) -> int | None:
+    """Return the best draft token x if p(x) > min(ε, δ e^-H(p)) (arXiv:2401.10774, section 2.3.1)."""
+    best = max(draft_ids, key=lambda token: target[token], default=None)
     possible = target[target > 0]
     entropy = -float((possible * np.log(possible)).sum())
     limit = min(TYPICAL_EPSILON, TYPICAL_DELTA * math.exp(-entropy))
@@ -112,7 +117,7 @@ def _typical(target: Array, guesses: Iterable[int]) -> int | None:
 
 
 def _next_token(target: Array, drawn: DraftSample | None, step: int, choose: Choose) -> int:
-    """Rejection sampling: a token of the target distribution, the draft's as often as possible."""
+    """Sample from the target distribution, keeping the draft's token as often as that allows."""
     if drawn is None:
         return choose(step, "", target)
     token, draft = drawn
