@@ -25,7 +25,7 @@ import torch
 
 from tokenmill.errors import EndpointError, InputError, TokenmillError
 from tokenmill.inference.api.grammars import Grammars, OutputConstraint
-from tokenmill.inference.api.scores import score_between_steps
+from tokenmill.inference.api.scores import check_scores, score_between_steps
 from tokenmill.inference.generation.batching import Batcher, Draft, SequenceState, TextRequest, TokenScore
 from tokenmill.inference.generation.detokenise import TextStream
 from tokenmill.inference.generation.paged_model import uses_gpu
@@ -453,7 +453,7 @@ class Service:
             else:
                 between = functools.partial(self._between_chunks, scoring)
                 scores = score_between_steps(self._batcher, scoring.ids, scoring.num_top, between)
-            scoring.result.set_result(scores)
+            scoring.result.set_result(check_scores(scores))
         except Exception as error:  # as above; on one rank running generations are unaffected
             scoring.result.set_exception(EndpointError("the model failed", got=_reason(error)))
 
