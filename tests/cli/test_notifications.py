@@ -97,7 +97,7 @@ def test_a_failed_run_says_why(world, webhook):
 
 
 def test_a_notice_that_nobody_takes_is_no_error(world, monkeypatch):
-    monkeypatch.setattr("tokenmill.operations.notify._PAUSES_SECONDS", (0.0,))
+    monkeypatch.setattr("tokenmill.operations.notify._MAX_TRIES", 1)
     result = run("--notify", "http://127.0.0.1:1/hook")
     assert result.exit_code == 0
     assert "warning: no notification: webhook of 127.0.0.1" in result.stderr

@@ -12,6 +12,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.site import Mail
 from tokenmill.executors.events import Event
 from tokenmill.executors.secrets import Redactor
+from tokenmill.object_store.retries import Backoff
 from tokenmill.operations import notify
 from tokenmill.operations.notify import Alert, Notice, channels, send_all
 
@@ -31,7 +32,7 @@ NOTICE = Notice(
 
 @pytest.fixture(autouse=True)
 def hasty(monkeypatch):
-    monkeypatch.setattr(notify, "_PAUSES_SECONDS", (0.0, 0.01, 0.01, 0.01))
+    monkeypatch.setattr(notify, "_BACKOFF", Backoff(first_seconds=0.01, max_seconds=0.01))
 
 
 @pytest.fixture

@@ -25,8 +25,6 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from email.message import Message
-from email.utils import parsedate_to_datetime
 from http.client import HTTPException
 from typing import Any, Self, TypeVar
 
@@ -36,6 +34,7 @@ from tokenmill.executors.worker import variable
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.connections import ConnectionPool
 from tokenmill.inference.generation.sampling import SamplingConfig, uniform
+from tokenmill.object_store.retries import Backoff, read_retry_after
 from tokenmill.telemetry import Counters, Number
 
 InputT = TypeVar("InputT")
@@ -55,9 +54,8 @@ _CONFIG_FIXES = {
 _TUNNEL_NEEDS_LOGIN = "Tunnel connection failed: 407"
 """``http.client`` gives the status of a refused CONNECT only in the text of an OSError."""
 _ADDRESS = re.compile(r"https?://([^][\s/@?#:]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?(/[^\s?#]*)?")
-"""Without a password, which would appear in messages, and without a query."""
-_FIRST_PAUSE_SECONDS = 0.5
-_MAX_PAUSE_SECONDS = 60.0
+"""A valid base_url; it has no query, and no password, which would appear in messages."""
+_BACKOFF = Backoff(first_seconds=0.5, max_seconds=60.0)
 MAX_STOPS = 4
 """Some servers reject more stop strings; ``generate`` applies all of them to the response."""
 _MAX_QUOTED_CHARS = 400
@@ -146,12 +144,15 @@ class Endpoint:
 
     def __init__(self, config: EndpointConfig, clock: Clock = SYSTEM_CLOCK) -> None:
         _check(config)
-        self.config, self.counters = config, Counters()
+        self.config = config
+        self.counters = Counters()
         key = _key(config.key_variable)
         self._url = config.base_url.rstrip("/") + _PATHS[config.api]
         self._connections = ConnectionPool(self._url, key, config.timeout_seconds)
         self._redactor = Redactor([key, *self._connections.secrets])
-        self._clock, self._lock, self._is_cancelled = clock, threading.Lock(), False
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._is_cancelled = False
 
     def __enter__(self) -> Self:
         return self
@@ -164,7 +165,7 @@ class Endpoint:
         self._connections.close()
 
     def loglikelihood(self, requests: Sequence[TextScoreRequest]) -> list[tuple[TextScore, ...]]:
-        """Scores of each request's continuations, in the order given.
+        """Return the scores of each request's continuations, in the order given.
 
         The continuations of one context are sent in turn, to benefit from the server's prefix cache.
 
@@ -191,7 +192,8 @@ class Endpoint:
 
     def _scores(self, named: tuple[str, TextScoreRequest]) -> tuple[TextScore, ...]:
         name, request = named
-        context, scores = request.context, []
+        context = request.context
+        scores = []
         context_tokens: list[str] | None = None
         for index, continuation in enumerate(request.continuations):
             echo = self._echo(f"{name}, continuation {index}", context + continuation)
@@ -204,7 +206,7 @@ class Endpoint:
         return tuple(scores)
 
     def _echo(self, name: str, text: str) -> "_Echo":
-        """Tokens and log-probabilities of a text."""
+        """Ask the server for the tokens and log-probabilities of a text."""
         body = {"prompt": text, "max_tokens": 1, "temperature": 0, "echo": True, "logprobs": 1}
         where = f"{self._url}, {name}"
         try:
@@ -214,7 +216,8 @@ class Endpoint:
                 raise _unscorable(where, error.got) from error
             raise
         echoed = choice.get("logprobs") or {}
-        tokens, logprobs = echoed.get("tokens") or [], echoed.get("token_logprobs") or []
+        tokens = echoed.get("tokens") or []
+        logprobs = echoed.get("token_logprobs") or []
         num = len(tokens) - num_new
         if num < 1 or len(logprobs) != len(tokens) or not str(choice.get("text")).startswith(text):
             raise _unscorable(where, "an answer without the prompt")
@@ -231,7 +234,7 @@ class Endpoint:
         stops: Sequence[str] = (),
         chat_template_kwargs: Mapping[str, Any] | None = None,
     ) -> list[tuple[GeneratedText, ...]]:
-        """Continuations of each prompt, in the order given.
+        """Generate continuations of each prompt, in the order given.
 
         A server may have penalties and limits of its own: vLLM takes them from the model's
         ``generation_config.json`` unless it was started with ``--generation-config vllm``.
@@ -319,7 +322,7 @@ class Endpoint:
                 raise
 
     def _complete(self, name: str, body: Mapping[str, Any]) -> tuple[dict[str, Any], int]:
-        """The one choice of an answer, and how many tokens were generated for it."""
+        """Send a request; return its one choice, and how many tokens were generated for it."""
         answer = self.answer(name, body)
         choices = answer.get("choices")
         valid = [choice for choice in choices if choice] if isinstance(choices, list) else []
@@ -338,13 +341,15 @@ class Endpoint:
 
     def _post_with_retries(self, name: str, body: bytes) -> Any:
         """Post a request, retrying transient failures with backoff."""
-        config, began = self.config, self._clock.now()
+        config = self.config
+        began = self._clock.now()
         for tries in itertools.count(1):
             self._count("requests")
             try:
                 return self._post_once(name, body)
             except _TransientError as error:
-                pause = error.pause + _backoff(name, tries)
+                # The name seeds the jitter: requests differ in their pauses, and a repeated run does not.
+                pause = _BACKOFF.pause_seconds(tries, error.pause, uniform=uniform(0, name, tries))
                 seconds = self._clock.now() - began
                 if tries > config.num_retries or seconds + pause > config.total_seconds or self._is_cancelled:
                     raise EndpointError(
@@ -380,7 +385,7 @@ class Endpoint:
         if status != 200:
             message = f"{status} {self._redactor.text(_message(data))}".strip()[:_MAX_QUOTED_CHARS]
             if status in _RETRY_STATUSES:
-                raise _TransientError(message, _retry_after(headers))
+                raise _TransientError(message, read_retry_after(headers))
             error_type = ConfigError if status in _CONFIG_FIXES else InputError
             fix = _CONFIG_FIXES.get(status, "change what the server complains about")
             raise error_type(
@@ -407,7 +412,7 @@ class _Echo:
     """Top log-probabilities at each position."""
 
     def score(self, first: int, is_straddling: bool) -> TextScore:
-        """Score of the tokens from index ``first`` on."""
+        """Return the score of the tokens from index ``first`` on."""
         logprobs = [math.nan if value is None else value for value in self.logprobs[first:]]
         for index, logprob in enumerate(logprobs, start=first):
             # the first token of all has none, unless the server puts another before it
@@ -450,7 +455,7 @@ def _check_positive(**values: float) -> None:
 
 
 def _key(name: str) -> str:
-    """Value of the variable that holds the key; no message ever shows it."""
+    """Return the value of the variable that holds the key; no message ever shows it."""
     key = variable(name).strip() if name else ""
     if name and not (key and key.isascii() and key.isprintable()):
         raise ConfigError(
@@ -474,7 +479,7 @@ def _unscorable(where: str, got: str) -> InputError:
 
 
 def _boundary(tokens: Sequence[str], text: str, border: int) -> tuple[int, bool] | None:
-    """Index of the first token that extends past a character offset, and whether it straddles it.
+    """Find the first token that extends past a character offset, and whether it straddles it.
 
     Returns:
         None if the tokens, without a possible BOS token, do not reproduce the text.
@@ -494,7 +499,7 @@ def _boundary(tokens: Sequence[str], text: str, border: int) -> tuple[int, bool]
 
 
 def _boundary_after(tokens: Sequence[str], before: Sequence[str]) -> tuple[int, bool]:
-    """Index of the first token that differs from the context's own, and whether it replaces one of them.
+    """Find the first token that differs from the context's own, and whether it replaces one of them.
 
     >>> _boundary_after(["Is", "it", "true"], before=["Is", "i"])
     (1, True)
@@ -505,7 +510,7 @@ def _boundary_after(tokens: Sequence[str], before: Sequence[str]) -> tuple[int, 
 
 
 def sampling_fields(sampling: SamplingConfig, name: str) -> dict[str, Any]:
-    """Sampling fields of a request; top_k only if set, since some servers reject it."""
+    """Return the sampling fields of a request; top_k only if set, since some servers reject it."""
     if not sampling.temperature:
         return {}
     seed = int(uniform(sampling.seed, name, 0) * (1 << 31))
@@ -514,38 +519,13 @@ def sampling_fields(sampling: SamplingConfig, name: str) -> dict[str, Any]:
 
 
 def _apply_stops(generated: GeneratedText, stops: Sequence[str]) -> GeneratedText:
-    """The text before the first stop in it."""
+    """Cut a generated text at its first stop string."""
     ends = [generated.text.find(stop) for stop in stops if stop in generated.text]
     return replace(generated, text=generated.text[: min(ends)], finish_reason="stop") if ends else generated
 
 
-def _backoff(name: str, tries: int) -> float:
-    """Exponential backoff in seconds, with jitter seeded by the name."""
-    longest = min(_FIRST_PAUSE_SECONDS * 2.0 ** min(tries - 1, 10), _MAX_PAUSE_SECONDS)
-    return longest * (1 - uniform(0, name, tries) / 2)
-
-
-def _retry_after(headers: Message) -> float:
-    """Retry-After in seconds; a date is compared with the server's own clock.
-
-    >>> headers = Message()
-    >>> headers["Date"] = "Sun, 06 Nov 1994 08:49:37 GMT"
-    >>> headers["Retry-After"] = "Sun, 06 Nov 1994 08:50:07 GMT"
-    >>> _retry_after(headers)
-    30.0
-    """
-    value = headers.get("Retry-After", "")
-    try:
-        if value.replace(".", "", 1).isdecimal():
-            return float(value)
-        wait = parsedate_to_datetime(value) - parsedate_to_datetime(headers["Date"])
-    except (TypeError, ValueError):  # neither number nor date
-        return 0.0
-    return max(wait.total_seconds(), 0.0)
-
-
 def _message(data: bytes) -> str:
-    """Error message of a response, wherever its JSON holds it.
+    """Extract the error message of a response, wherever its JSON holds it.
 
     >>> _message(b'{"error": {"message": "too long", "code": 400}}')
     'too long'

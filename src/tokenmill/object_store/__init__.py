@@ -4,7 +4,7 @@
            └──> WebStore: web.py, HubStore: hub.py ──> WebClient: web_client.py ──> urllib ──> the server
 
 ``ranges`` makes a seekable file of any of them, and ``versions`` notices one that has changed. ``repeats``
-makes many small ranged GETs on S3 cheap.
+makes many small ranged GETs on S3 cheap. ``retries`` has the pauses between tries, for all of tokenmill.
 ``local`` has the same atomic writes for a file system.
 
 A response can be lost after the server has executed the request, so a retry may be refused because of its

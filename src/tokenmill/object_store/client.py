@@ -12,7 +12,6 @@ they would hide that a response was lost, which a conditional request has to kno
 
 import asyncio
 import functools
-import random
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -23,6 +22,7 @@ import fsspec
 
 from tokenmill.errors import MissingExtraError, NetworkError, StorageError
 from tokenmill.object_store.repeats import RepeatedGets
+from tokenmill.object_store.retries import Backoff, read_retry_after
 
 _BUSY_STATUS = {408, 429, 500, 502, 503, 504}
 _BUSY_CODES = {
@@ -77,7 +77,7 @@ class Policy:
     first_wait_seconds: float = 0.1
     """Maximum backoff after the first try, doubled with each further one; the wait is jittered below it."""
     most_wait_seconds: float = 10.0
-    """Longest wait between two tries."""
+    """Longest backoff between two tries, and the longest wait that Retry-After is granted."""
 
 
 class RefusedError(StorageError):
@@ -96,7 +96,11 @@ class RefusedError(StorageError):
 
 
 class _BusyError(Exception):
-    """Transient error."""
+    """Transient error; ``asked_seconds`` is the wait that the store asks for."""
+
+    def __init__(self, text: str, asked_seconds: float = 0.0) -> None:
+        super().__init__(text)
+        self.asked_seconds = asked_seconds
 
 
 class _LostError(Exception):
@@ -118,7 +122,7 @@ class Client:
         self._repeats = RepeatedGets()
 
     def counts(self) -> dict[str, int]:
-        """Tries so far by kind: get, put, head, list, delete; ``retries`` are those after a first."""
+        """Return the tries so far by kind (get, put, head, list, delete), and the ``retries`` among them."""
         with self._lock:
             return dict(self._counts)
 
@@ -165,7 +169,8 @@ class Client:
                 self._has_answered |= isinstance(error, _BusyError)
             is_late = self._is_late(started)
             if not is_late:
-                self.sleep(self._pause(tries))
+                self.sleep(self._pause_seconds(tries, error))
+            # A request whose response was lost may have succeeded, so it is checked even after the deadline.
             settled = settle() if settle and isinstance(error, _LostError) else None
             if settled is not None:
                 return settled
@@ -183,14 +188,17 @@ class Client:
         limit = policy.deadline_seconds if self._has_answered else policy.first_deadline_seconds
         return time.monotonic() - started >= limit
 
-    def _pause(self, tries: int) -> float:
-        """Backoff in seconds."""
+    def _pause_seconds(self, tries: int, error: Exception) -> float:
         policy = self.policy
-        longest = min(policy.most_wait_seconds, policy.first_wait_seconds * 2 ** min(tries - 1, 10))
-        return random.uniform(longest / 2, longest)
+        backoff = Backoff(
+            first_seconds=policy.first_wait_seconds,
+            max_seconds=policy.most_wait_seconds,
+            max_asked_seconds=policy.most_wait_seconds,  # one long wait would use up the deadline
+        )
+        return backoff.pause_seconds(tries, error.asked_seconds if isinstance(error, _BusyError) else 0.0)
 
     def _once(self, method: str, url: str, arguments: Mapping[str, Any]) -> Any:
-        """One try, with its errors classified."""
+        """Send a request once, and classify its errors."""
         filesystem = self._connect()
         try:
             return fsspec.asyn.sync(filesystem.loop, self._perform, filesystem, method, arguments)
@@ -235,7 +243,7 @@ def _deadline_error(url: str, tries: int, seconds: float, error: Exception) -> N
 
 
 def _filesystem(policy: Policy) -> Any:
-    """s3fs, configured so that one call is one request and bodies are checked here."""
+    """Return s3fs, configured so that one call is one request and bodies are checked here."""
     try:
         cls = fsspec.get_filesystem_class("s3")
     except ImportError as error:
@@ -258,7 +266,7 @@ def _filesystem(policy: Policy) -> Any:
 
 
 def _settings(filesystem: Any, method: str) -> dict[str, Any]:
-    """Arguments that s3fs would add to a request: requester pays, encryption keys, ACL, storage class."""
+    """Return the arguments that s3fs would add: requester pays, encryption keys, ACL, storage class."""
     settings = {**filesystem.req_kw, **filesystem.s3_additional_kwargs}
     return {name: value for name, value in settings.items() if name in _parameters(method)}
 
@@ -286,11 +294,12 @@ def _raise_classified(error: Exception, url: str) -> None:
     """Translate an error of botocore, aiohttp or the OS and raise it; return for any other error."""
     response = getattr(error, "response", None)
     if isinstance(response, dict):
-        status = int(response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
+        metadata = response.get("ResponseMetadata", {})
+        status = int(metadata.get("HTTPStatusCode", 0))
         code = str(response.get("Error", {}).get("Code", ""))
         text = f"{status} {code} {response.get('Error', {}).get('Message', '')}".strip()
         if status in _BUSY_STATUS or code in _BUSY_CODES:
-            raise _BusyError(text) from error
+            raise _BusyError(text, read_retry_after(metadata.get("HTTPHeaders", {}))) from error
         if status == 404:
             raise FileNotFoundError(code) from error
         if status == 403:

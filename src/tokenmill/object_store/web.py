@@ -8,8 +8,9 @@ from http.client import HTTPResponse
 from tokenmill.errors import InputError
 from tokenmill.object_store.names import FileInfo
 from tokenmill.object_store.ranges import BLOCK_BYTES, Blocks, Check
+from tokenmill.object_store.retries import parse_http_date
 from tokenmill.object_store.versions import FileState, tag_of
-from tokenmill.object_store.web_client import BROKEN, Access, Retries, WebClient, seconds_of
+from tokenmill.object_store.web_client import BROKEN, Access, Retries, WebClient
 
 __all__ = ["WebFile", "WebStore"]
 
@@ -122,7 +123,7 @@ class WebFile:
         state = FileState(num_bytes=int(size) if size.isdecimal() else self._measure())
         if response.status == 416:  # its headers describe the page of the error
             return state
-        modified = seconds_of(headers.get("Last-Modified", ""))
+        modified = parse_http_date(headers.get("Last-Modified", ""))
         tag = tag_of(headers.get("ETag", "")) or (f"{modified:.0f}" if modified else "")
         return replace(state, tag=tag, modified=modified, has_ranges=not is_whole)
 

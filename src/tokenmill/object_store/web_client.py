@@ -1,15 +1,12 @@
 """GET requests to web servers: counted, and repeated after the wait that a server asks for.
 
-Sources: RFC 9110, 10.2.3 (Retry-After) and 15.4 (redirects); huggingface.co/docs/hub/rate-limits (RateLimit);
-status.commoncrawl.org (at most one retry a second; its own rate limits answer with 4xx, S3's with 503).
+Sources: RFC 9110, 15.4 (redirects); status.commoncrawl.org (at most one retry a second; its own rate limits
+answer with 4xx, S3's with 503).
 """
 
-import email.utils
 import functools
 import http.client
 import logging
-import random
-import re
 import ssl
 import threading
 import time
@@ -24,26 +21,28 @@ import fsspec
 
 import tokenmill
 from tokenmill.errors import ConfigError, InputError, NetworkError
+from tokenmill.object_store.retries import Backoff, parse_http_date, read_retry_after
 
 __all__ = ["BROKEN", "Access", "Refusal", "Retries", "WebClient", "seconds_of"]
 
 BROKEN = (OSError, http.client.HTTPException)
 """Errors of a connection."""
 _DEADLINE_SECONDS = 360.0
-"""Longer than a window of the Hub's rate limits."""
+"""Time without progress until a request fails; it outlasts a window of the Hub's rate limits."""
 _FIRST_DEADLINE_SECONDS = 30.0
-"""Until a host has answered once, so that a wrong address fails early."""
+"""The deadline until a host has answered once, so that a wrong address fails early."""
 _TIMEOUT_SECONDS = 60.0
-_MIN_WAIT_SECONDS, _MAX_WAIT_SECONDS = 1.0, 30.0
+_BACKOFF = Backoff(first_seconds=1.0, max_seconds=30.0, factor=1.5, jitter=(1.0, 1.5))
+"""The jitter only lengthens a pause, because Common Crawl allows at most one retry a second."""
 _MAX_ASKED_SECONDS = 3600.0
+"""A request fails at once if the server asks for a longer wait."""
 _LOGGED_SECONDS = 8.0
-"""Shorter waits are routine."""
+"""Waits from this length on are logged; shorter ones are routine."""
 _MAX_REDIRECTS = 10
 _REDIRECTS = (301, 302, 303, 307, 308)
 _NEVER_SERVED = (501, 505)
 _BUSY = (408, 425, 429)
 _BUSY_BY_403 = ("data.commoncrawl.org",)
-_LIMIT_RESET = re.compile(r";\s*r\s*=\s*0\s*;\s*t\s*=\s*(\d+)")
 _URL_SIGNS = "%/:?@[]!$&'()*+,;=~"
 _log = logging.getLogger("tokenmill.storage")
 
@@ -86,7 +85,7 @@ class WebClient:
         self._lock = threading.Lock()
 
     def counts(self) -> dict[str, int]:
-        """Requests so far: get, and the retries among them."""
+        """Return the number of requests so far (``get``), and of the ``retries`` among them."""
         with self._lock:
             return dict(self._counts)
 
@@ -96,7 +95,7 @@ class WebClient:
             self._counts[kind] += 1
 
     def deadline_seconds(self, address: str) -> float:
-        """Time without progress after which requests to an address are given up.
+        """Return the time without progress after which requests to an address are given up.
 
         Raises:
             ConfigError: the setting is not a number.
@@ -110,7 +109,7 @@ class WebClient:
         return seconds if is_known else min(seconds, _FIRST_DEADLINE_SECONDS)
 
     def read(self, address: str, access: Access, url: str) -> tuple[bytes, Message]:
-        """Body and headers of a response; raises as ``open``."""
+        """Return the body and the headers of a response; raises as ``open``."""
         retries = Retries(self, address, url)
         while True:
             with self.open(address, access, retries, {}) as response:
@@ -123,7 +122,7 @@ class WebClient:
     def open(
         self, address: str, access: Access, retries: "Retries", headers: Mapping[str, str]
     ) -> http.client.HTTPResponse:
-        """A response with its body unread: a success, or 416 for a range beyond the end.
+        """Return a response with its body unread: a success, or 416 for a range beyond the end.
 
         Raises:
             FileNotFoundError: there is no such file.
@@ -145,12 +144,12 @@ class WebClient:
                 raise access.error(
                     Refusal(url=retries.url, status=status, reason=response.reason, headers=response.headers)
                 )
-            retries.wait(f"{status} {response.reason}", _asked_seconds(response.headers))
+            retries.wait(f"{status} {response.reason}", read_retry_after(response.headers))
 
     def _follow(
         self, address: str, access: Access, headers: Mapping[str, str], url: str
     ) -> http.client.HTTPResponse:
-        """The response after all redirects; urllib's own handler would send credentials to any host."""
+        """Follow redirects to the last response; urllib's own handler would send credentials to any host."""
         for _ in range(_MAX_REDIRECTS):
             response = self._send(address, {**headers, **access.headers(address)})
             if response.status not in _REDIRECTS or "Location" not in response.headers:
@@ -186,12 +185,16 @@ class Retries:
     """
 
     def __init__(self, client: WebClient, address: str, url: str) -> None:
-        self._client, self._address, self.url = client, address, url
+        self._client = client
+        self._address = address
+        self.url = url
         self.reset()
 
     def reset(self) -> None:
-        """Note progress."""
-        self._num_tries, self._waited_seconds, self._started = 0, 0.0, time.monotonic()
+        """Forget the failed tries, because the request has made progress."""
+        self._num_tries = 0
+        self._waited_seconds = 0.0
+        self._started = time.monotonic()
 
     def wait(self, problem: str, asked_seconds: float = 0.0) -> None:
         """Wait before the next try, at least as long as the server has asked.
@@ -212,8 +215,7 @@ class Retries:
                 fix="when the server is back, the same command or tokenmill resume RUN; for nodes without "
                 "internet, first tokenmill fetch SOURCE FOLDER",
             )
-        backoff = min(_MAX_WAIT_SECONDS, _MIN_WAIT_SECONDS * 1.5 ** min(self._num_tries - 1, 20))
-        pause = max(asked_seconds, backoff) + random.uniform(0, backoff / 2)  # tasks must not return together
+        pause = _BACKOFF.pause_seconds(self._num_tries, asked_seconds)
         if pause >= _LOGGED_SECONDS:
             _log.warning("%s: %s; the next try is in %.0f s", self.url, problem, pause)
         self._client.sleep(pause)
@@ -222,17 +224,8 @@ class Retries:
 
 
 def seconds_of(date: str) -> float:
-    """Seconds since 1970 of an HTTP date; 0 if it is none."""
-    parts = email.utils.parsedate_tz(date)
-    return float(email.utils.mktime_tz(parts)) if parts else 0.0
-
-
-def _asked_seconds(headers: Message) -> float:
-    """Wait that a response asks for; 0 if none."""
-    after = headers.get("Retry-After", "").strip()
-    now = seconds_of(headers.get("Date", "")) or time.time()
-    waits = [float(after) if after.isdecimal() else seconds_of(after) - now]
-    return max(0.0, *waits, *map(float, _LIMIT_RESET.findall(headers.get("RateLimit", ""))))
+    """Return ``retries.parse_http_date(date)``; this is its released name."""
+    return parse_http_date(date)
 
 
 def _is_busy(status: int, address: str) -> bool:

@@ -14,7 +14,6 @@ import html
 import json
 import os
 import pwd
-import random
 import re
 import shutil
 import smtplib
@@ -36,10 +35,12 @@ from tokenmill.executors.backends.slurm.site import Mail
 from tokenmill.executors.events import Event
 from tokenmill.executors.secrets import Redactor
 from tokenmill.html.units import duration, hours, moment, price, printable
+from tokenmill.object_store.retries import Backoff, read_retry_after
 from tokenmill.operations.alerts.log import event_line
 
-_PAUSES_SECONDS = (0.0, 1.0, 4.0, 15.0)
-"""Pause before each try, with a jitter of 50 %."""
+_MAX_TRIES = 4
+_BACKOFF = Backoff(first_seconds=1.0, max_seconds=15.0, factor=4.0, jitter=(0.5, 1.5), max_asked_seconds=15.0)
+"""The end of a run waits for these pauses, so a server is granted no more than the longest of them."""
 _TIMEOUT_SECONDS = 10.0
 _MAX_FAILURES = 20
 _PROGRAM_FOLDERS = ("/usr/sbin", "/usr/lib")
@@ -70,12 +71,12 @@ class Notice:
     """Values of ``cost.Usage``."""
 
     def title(self) -> str:
-        """One-line summary."""
+        """Return a summary in one line."""
         complete = sum(job["state"] == "complete" for job in self.jobs)
         return f"{self.recipe} {self.state}: {complete} of {len(self.jobs)} jobs complete"
 
     def text(self) -> str:
-        """Message body."""
+        """Return the message for a chat."""
         took = f"{hours(self.usage.get('core_hours', 0.0))} core-hours"
         if cost := self.usage.get("cost"):
             took += f", cost {price(cost)}"
@@ -89,14 +90,14 @@ class Notice:
         return "\n".join(lines)
 
     def letter(self) -> str:
-        """Body of a mail."""
+        """Return the body of a mail."""
         states = [
             f"{job['name']}: {job['state']} {job['done']}/{job['num_shards'] or '-'}" for job in self.jobs
         ]
         return "\n".join([self.text(), "", *states, ""])
 
     def plain(self) -> dict[str, Any]:
-        """JSON payload."""
+        """Return the payload for a webhook."""
         return {
             "event": "run_ended",
             "run": self.run,
@@ -114,31 +115,31 @@ class Notice:
 
 @dataclass(frozen=True, kw_only=True)
 class Alert:
-    """Notification of an event during a run, or in a flood of several of one kind and job."""
+    """Notification of an event during a run; in a flood it holds several events of one kind and job."""
 
     run: str
     """Folder of the run."""
     events: Sequence[Event]
 
     def title(self) -> str:
-        """One-line summary."""
+        """Return a summary in one line."""
         count = f"{len(self.events)} times " if len(self.events) > 1 else ""
         return f"{self.run.rpartition('/')[2]}: {count}{event_line(self.events[0])}"
 
     def text(self) -> str:
-        """Message for a chat."""
+        """Return the message for a chat."""
         lines = [event_line(event) for event in self.events[:_MAX_ALERT_LINES]]
         if (more := len(self.events) - _MAX_ALERT_LINES) > 0:
             lines.append(f"and {more} more, which `tokenmill alerts` lists")
         return "\n".join([*lines, f"{self.run}, {moment(self.events[0].time)}"])
 
     def letter(self) -> str:
-        """Body of a mail."""
+        """Return the body of a mail."""
         lines = [f"{moment(event.time)}  {event_line(event)}" for event in self.events]
         return "\n".join([*lines, "", f"Run: {self.run}", ""])
 
     def plain(self) -> dict[str, Any]:
-        """JSON payload; ``details`` and ``time`` are those of the first of ``events``."""
+        """Return the payload for a webhook; ``details`` and ``time`` are those of the first of ``events``."""
         first = self.events[0]
         return {
             "event": "alert",
@@ -164,6 +165,8 @@ class Failure:
     """Name of the channel and the error, without secrets."""
     is_refusal: bool
     """The target answered that it does not take this message."""
+    asked_seconds: float = 0.0
+    """Wait that the target asked for before the next try."""
 
 
 @dataclass(frozen=True)
@@ -191,7 +194,7 @@ _TRANSIENT = (OSError, HTTPException, smtplib.SMTPException, subprocess.Subproce
 
 
 def channels(targets: Sequence[str], mail: Mail, variable: Callable[[str], str]) -> list[Channel]:
-    """Channels for the targets, validated so that errors show before a run starts.
+    """Build the channels for the targets, and validate them so that errors show before a run starts.
 
     Args:
         targets: mailto:, file:, env:, http: or https: URLs.
@@ -222,11 +225,13 @@ def send_all(
 
 def send_one(channel: Channel, sent: Message, redactor: Redactor, *, retries: bool) -> Failure | None:
     """Send a message to a channel, with ``retries`` for some seconds; returns None if it has arrived."""
-    pauses = _PAUSES_SECONDS if retries else (0.0,)
+    max_tries = _MAX_TRIES if retries else 1
     error = ""
     is_refusal = False
-    for pause in pauses:
-        time.sleep(pause * random.uniform(0.5, 1.5))
+    asked_seconds = 0.0
+    for num_failures in range(max_tries):
+        if num_failures:
+            time.sleep(_BACKOFF.pause_seconds(num_failures, asked_seconds))
         try:
             channel.send(_redacted(sent, redactor), redactor)
         except _RefusedError as refusal:
@@ -234,14 +239,18 @@ def send_one(channel: Channel, sent: Message, redactor: Redactor, *, retries: bo
             is_refusal = True
             break
         except _TRANSIENT as caught:
-            error = f"{type(caught).__name__}: {caught}" + (f" ({len(pauses)} tries)" if retries else "")
+            error = f"{type(caught).__name__}: {caught}" + (f" ({max_tries} tries)" if retries else "")
+            asked_seconds = (
+                read_retry_after(caught.headers) if isinstance(caught, urllib.error.HTTPError) else 0.0
+            )
         else:
             return None
-    return Failure(f"{channel.name}: {Redactor(channel.secrets).text(redactor.text(error))}", is_refusal)
+    text = Redactor(channel.secrets).text(redactor.text(error))
+    return Failure(f"{channel.name}: {text}", is_refusal, asked_seconds)
 
 
 def _redacted(sent: Message, redactor: Redactor) -> Message:
-    """The message without secrets in its events, whose white space is about to change."""
+    """Redact the events of a message now: formatting changes white space, and a secret may then not match."""
     if isinstance(sent, Notice):
         return sent
     return Alert(
@@ -304,7 +313,7 @@ def _webhook(url: str, target: str) -> Channel:
 
 
 def _body(payload: Mapping[str, Any]) -> bytes:
-    """JSON for a webhook, in which the message is plain text to Slack, Mattermost and Discord."""
+    """Encode the JSON for a webhook, in which the message is plain text to Slack, Mattermost and Discord."""
     # Mattermost has no switch for mentions; a space of no width after the @ ends them everywhere
     text = _MENTION.sub("@\u200b", printable(payload["text"]))
     cut = text if len(text) <= _MAX_CONTENT_CHARS else f"{text[:_MAX_CONTENT_CHARS]}…"
@@ -341,7 +350,7 @@ def _mail_channel(address: str, mail: Mail) -> Channel:
 
 
 def message(notice: Message, address: str, mail: Mail, redactor: Redactor) -> EmailMessage:
-    """The mail to an address."""
+    """Build the mail to an address."""
     email = EmailMessage()
     email["To"] = address
     email["From"] = mail.sender or f"{pwd.getpwuid(os.getuid()).pw_name}@{socket.getfqdn()}"
@@ -354,7 +363,7 @@ def message(notice: Message, address: str, mail: Mail, redactor: Redactor) -> Em
 
 
 def _encodable(text: str) -> str:
-    """The text without the surrogates that represent a path which is not UTF-8."""
+    """Replace the surrogates that represent a path which is not UTF-8."""
     return text.encode(errors="replace").decode()
 
 

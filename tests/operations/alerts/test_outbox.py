@@ -9,6 +9,7 @@ import pytest
 from tokenmill import storage
 from tokenmill.executors.events import Event, read_events, record_event
 from tokenmill.executors.secrets import Redactor
+from tokenmill.object_store.retries import Backoff
 from tokenmill.operations import notify
 from tokenmill.operations.alerts import outbox as outboxes
 from tokenmill.operations.alerts.outbox import MAX_MESSAGES, Outbox
@@ -40,7 +41,8 @@ class Target:
 
 @pytest.fixture
 def target(tmp_path, monkeypatch):
-    monkeypatch.setattr(notify, "_PAUSES_SECONDS", (0.0, 0.0))
+    monkeypatch.setattr(notify, "_MAX_TRIES", 2)
+    monkeypatch.setattr(notify, "_BACKOFF", Backoff(first_seconds=0.0, max_seconds=0.0))
     return Target(tmp_path)
 
 
