@@ -14,7 +14,6 @@ parents' workloads suggest; if its plan turns out to need more, it is submitted 
 import functools
 import itertools
 import logging
-import random
 import shlex
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -57,6 +56,7 @@ from tokenmill.executors.planning.forecast import Forecast, JobSize
 from tokenmill.executors.planning.widths import LaunchSizer
 from tokenmill.executors.quota.restore import restore_released
 from tokenmill.executors.run_state import JobStatus, job_status
+from tokenmill.object_store.retries import Backoff
 
 __all__ = ["Driver", "run_recipe"]
 
@@ -518,4 +518,5 @@ def _backoff(idle: int, poll_seconds: float) -> float:
     """Seconds before a relaunch after ``idle`` launches without an attempt: exponential, with jitter."""
     if not idle:
         return 0.0
-    return float(min(_MAX_BACKOFF_SECONDS, poll_seconds * 2.0**idle) * random.uniform(0.5, 1.5))
+    backoff = Backoff(first_seconds=2 * poll_seconds, max_seconds=_MAX_BACKOFF_SECONDS, jitter=(0.5, 1.5))
+    return backoff.pause_seconds(idle)

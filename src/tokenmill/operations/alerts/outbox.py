@@ -18,6 +18,7 @@ from tokenmill import storage
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.events import Event
 from tokenmill.executors.secrets import Redactor
+from tokenmill.object_store.retries import Backoff
 from tokenmill.operations import notify
 from tokenmill.operations.alerts.clock import read_storage_time
 from tokenmill.operations.alerts.log import Identity, identity_of
@@ -29,10 +30,11 @@ MAX_MESSAGES = 12
 _RATE_SECONDS = 60.0
 MAX_BATCH = 100
 """Events in one message."""
-_FIRST_RETRY_SECONDS = 2.0
-_MAX_RETRY_SECONDS = 120.0
 _REFUSED_SECONDS = 600.0
 """Pause for events that the target refused; later events are not held up by them."""
+_BACKOFF = Backoff(
+    first_seconds=2.0, max_seconds=120.0, jitter=(1.0, 1.0), max_asked_seconds=_REFUSED_SECONDS
+)
 _STALE_LOCK_SECONDS = 120.0
 """Longer than any one try at a message."""
 _LOCK_WAIT_SECONDS = 12.0
@@ -65,7 +67,7 @@ class Outbox:
         self._refused_until: dict[Identity, float] = {}
         self._message_times: deque[float] = deque(maxlen=MAX_MESSAGES)
         self._not_before = float("-inf")
-        self._retry_seconds = _FIRST_RETRY_SECONDS
+        self._num_failures = 0
 
     def send(self, events: Sequence[Event], *, is_last: bool = False) -> None:
         """Send the events that are due without touching the run folder; ``is_last`` as for ``deliver``."""
@@ -159,10 +161,11 @@ class Outbox:
             if failure is not None:
                 self._warn(f"an alert is not sent yet: {failure.text}")
             if failure is not None and not failure.is_refusal:
-                self._not_before = self._clock() + self._retry_seconds
-                self._retry_seconds = min(2 * self._retry_seconds, _MAX_RETRY_SECONDS)
+                self._num_failures += 1
+                pause = _BACKOFF.pause_seconds(self._num_failures, failure.asked_seconds)
+                self._not_before = self._clock() + pause
                 return False
-            self._retry_seconds = _FIRST_RETRY_SECONDS
+            self._num_failures = 0
             self._message_times.append(self._clock())
             identities = [identity_of(event) for event in events]
             if failure is None:

@@ -45,6 +45,7 @@ from tokenmill.executors.nodes.blame import (
 )
 from tokenmill.executors.nodes.exclusions import excluded_nodes
 from tokenmill.executors.nodes.suspects import StepEnd
+from tokenmill.object_store.retries import Backoff
 
 __all__ = ["main"]
 
@@ -354,4 +355,5 @@ def _backoff(streak: Sequence[Verdict], poll_seconds: float) -> float:
     num_waits = sum(verdict.kind in ("storage", "disk", "network") for verdict in streak) - 1
     if num_waits < 1 or streak[-1].kind not in ("storage", "disk", "network"):
         return 0.0
-    return min(MAX_PAUSE_SECONDS, poll_seconds * 2.0**num_waits)
+    backoff = Backoff(first_seconds=2 * poll_seconds, max_seconds=MAX_PAUSE_SECONDS, jitter=(1.0, 1.0))
+    return backoff.pause_seconds(num_waits)
