@@ -7,8 +7,8 @@ from http.client import HTTPConnection, HTTPSConnection
 from urllib.parse import SplitResult, unquote, urlsplit
 from urllib.request import getproxies, proxy_bypass
 
-from tokenmill.errors import ConfigError
 from tokenmill.executors.secrets import credentials_in
+from tokenmill.object_store.proxies import proxy_error
 
 __all__ = ["ConnectionPool"]
 
@@ -36,21 +36,14 @@ def _find_proxy(target: SplitResult) -> _Proxy | None:
     url = "" if proxy_bypass(target.netloc) else getproxies().get(target.scheme, "")
     if not url:
         return None
-    variable = f"{target.scheme}_proxy"
     # The credentials are cut out first: urlsplit would end the host at a / or # in the password.
-    credentials = credentials_in(variable, url)
+    credentials = credentials_in(f"{target.scheme}_proxy", url)
     address = url.replace(f"{credentials}@", "", 1)
     try:
         parts = urlsplit(address if "//" in address else f"//{address}")
         port = parts.port or (443 if parts.scheme == "https" else 80)
     except ValueError:
-        # Neither the value nor urlsplit's message is shown: in a malformed URL any part may be the password.
-        raise ConfigError(
-            "invalid address of a proxy",
-            where=variable,
-            expected="http://HOST:PORT or http://USER:PASSWORD@HOST:PORT",
-            fix=f"export {variable}=http://HOST:PORT, or no_proxy={target.hostname}",
-        ) from None
+        raise proxy_error(target.scheme) from None
     user, _, password = credentials.partition(":")
     token = base64.b64encode(f"{unquote(user)}:{unquote(password)}".encode()).decode()
     has_login = bool(user and password)

@@ -21,6 +21,7 @@ import fsspec
 
 import tokenmill
 from tokenmill.errors import ConfigError, InputError, NetworkError
+from tokenmill.object_store.proxies import hiding_malformed_proxy
 from tokenmill.object_store.retries import Backoff, parse_http_date, read_retry_after
 
 __all__ = ["BROKEN", "Access", "Refusal", "Retries", "WebClient", "seconds_of"]
@@ -172,7 +173,8 @@ class WebClient:
             headers={"User-Agent": f"tokenmill/{tokenmill.__version__}", **headers},
         )
         self.count("get")
-        response: http.client.HTTPResponse = opener.open(request, timeout=_TIMEOUT_SECONDS)
+        with hiding_malformed_proxy(parts.scheme):
+            response: http.client.HTTPResponse = opener.open(request, timeout=_TIMEOUT_SECONDS)
         self._answering.add(parts.netloc)
         return response
 

@@ -35,6 +35,7 @@ from tokenmill.executors.backends.slurm.site import Mail
 from tokenmill.executors.events import Event
 from tokenmill.executors.secrets import Redactor
 from tokenmill.html.units import duration, hours, moment, price, printable
+from tokenmill.object_store.proxies import hiding_malformed_proxy
 from tokenmill.object_store.retries import Backoff, read_retry_after
 from tokenmill.operations.alerts.log import event_line
 
@@ -301,8 +302,13 @@ def _webhook(url: str, target: str) -> Channel:
         headers = {"Content-Type": "application/json; charset=utf-8", "User-Agent": "tokenmill"}
         request = urllib.request.Request(url, body, headers)  # noqa: S310 - the scheme is checked above
         try:
-            with urllib.request.urlopen(request, timeout=_TIMEOUT_SECONDS) as answer:  # noqa: S310 - as above
+            with (
+                hiding_malformed_proxy(parts.scheme),
+                urllib.request.urlopen(request, timeout=_TIMEOUT_SECONDS) as answer,  # noqa: S310 - as above
+            ):
                 answer.read(1)
+        except ConfigError as error:  # a notification never fails the run
+            raise _RefusedError(f"{error.what}; {error.fix}") from error
         except urllib.error.HTTPError as error:
             error.close()
             if error.code < 500 and error.code not in _RETRY_STATUS:

@@ -1,0 +1,36 @@
+"""A malformed proxy is reported without its password; urllib refuses it before it connects."""
+
+import traceback
+import urllib.request
+
+import pytest
+
+from tokenmill.errors import ConfigError
+from tokenmill.executors.backends.slurm.site import Mail
+from tokenmill.executors.events import Event
+from tokenmill.executors.secrets import Redactor
+from tokenmill.object_store.web_client import Access, WebClient
+from tokenmill.operations import notify
+
+
+@pytest.fixture
+def url(web, monkeypatch):
+    for name in ("no_proxy", "NO_PROXY"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("http_proxy", web.url.replace("http://", "http:/me:sesame@"))
+    monkeypatch.setattr(urllib.request, "_opener", None)  # urlopen keeps the proxies of its first call
+    return web.url
+
+
+def test_a_download_names_the_variable(url):
+    with pytest.raises(ConfigError, match="export http_proxy=") as caught:
+        WebClient().read(url, Access(), url)
+    assert "sesame" not in "".join(traceback.format_exception(caught.value))
+
+
+def test_a_notification_names_the_variable_and_raises_nothing(url):
+    [channel] = notify.channels([url], Mail(), str)
+    alert = notify.Alert(run="run", events=[Event(kind="restart", job="train", text="again", key="1")])
+    failure = notify.send_one(channel, alert, Redactor(), retries=False)
+    assert "export http_proxy=" in failure.text
+    assert "sesame" not in failure.text
