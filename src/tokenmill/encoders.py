@@ -26,7 +26,7 @@ from torch.nn.functional import scaled_dot_product_attention
 
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.kernels.cpu.memory import keep_freed_memory
-from tokenmill.parallel.devices import choose_device, choose_dtype
+from tokenmill.parallel.devices import choose_device, choose_dtype, threads
 from tokenmill.parallel.gpu_check import require_given_gpu
 
 __all__ = ["EncoderOptions", "SequenceClassifier", "require_given_gpu"]
@@ -146,7 +146,7 @@ class SequenceClassifier:
         config, probes = self._model.config, self._encode(_PROBES)
         if config.model_type not in _FAMILIES or config.pad_token_id is None:
             return None
-        with _threads(self._options.num_threads), torch.inference_mode():
+        with threads(self._options.num_threads), torch.inference_mode():
             wanted = torch.cat([self._forward([probe], None) for probe in probes])
             try:
                 packed = _PackedLayers(self._model, has_padding=self.device.type != "cpu")
@@ -162,7 +162,7 @@ class SequenceClassifier:
         self.num_truncated += lengths.count(self.max_tokens)
         budget = 1 if pad_id is None else self._options.batch_tokens or _BATCH_TOKENS[self.device.type]
         min_fill = _MIN_FILL if self._packed is None or self._packed.has_padding else _MIN_PACKED_FILL
-        with _threads(self._options.num_threads), torch.inference_mode():
+        with threads(self._options.num_threads), torch.inference_mode():
             for rows in _batches(lengths, budget, min_fill):
                 yield rows, self._forward([encoded[row] for row in rows], self._packed)
 
@@ -355,13 +355,3 @@ def _padded(items: Sequence[Encoded], pad_id: int) -> dict[str, Tensor]:
         key: torch.tensor([item[key] + [fill] * (width - len(item[key])) for item in items])
         for key, fill in fills.items()
     }
-
-
-@contextlib.contextmanager
-def _threads(count: int) -> Iterator[None]:
-    before = torch.get_num_threads()
-    torch.set_num_threads(count)
-    try:
-        yield
-    finally:
-        torch.set_num_threads(before)

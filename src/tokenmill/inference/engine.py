@@ -6,7 +6,6 @@ A prefix that requests share is prefilled once. In a gang, all ranks of a model 
 the same results. For generation see the package ``generation``.
 """
 
-import contextlib
 import functools
 import math
 from collections.abc import Iterator, Sequence
@@ -45,6 +44,7 @@ from tokenmill.models.parameters import set_dtype
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel import devices
 from tokenmill.parallel.collectives import World
+from tokenmill.parallel.devices import threads
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -474,17 +474,6 @@ def _sum_scores(
             )
         yield Score(logprob=logprob, is_greedy=all(is_greedy[start:end]))
         start = end
-
-
-@contextlib.contextmanager
-def threads(count: int) -> Iterator[None]:
-    """Limit torch's CPU threads in a block; two processes with a thread per core would stall each other."""
-    before = torch.get_num_threads()
-    torch.set_num_threads(max(count, 1))
-    try:
-        yield
-    finally:
-        torch.set_num_threads(before)
 
 
 @functools.lru_cache(maxsize=1)

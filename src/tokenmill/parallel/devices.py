@@ -1,5 +1,8 @@
 """Device and dtype of a job: by default the GPU that it has, in bfloat16."""
 
+import contextlib
+from collections.abc import Iterator
+
 import torch
 
 from tokenmill.errors import ConfigError
@@ -12,6 +15,7 @@ __all__ = [
     "describe",
     "dtype_name",
     "install_command",
+    "threads",
 ]
 
 DTYPES = {"float64": torch.float64, "float32": torch.float32, "bfloat16": torch.bfloat16}
@@ -79,6 +83,17 @@ def cpu_has_bfloat16() -> bool:
     """Whether this processor has instructions for matmuls in bfloat16."""
     features = torch.cpu.get_capabilities()
     return any(features.get(name) for name in ("avx512_bf16", "amx_bf16", "bf16"))
+
+
+@contextlib.contextmanager
+def threads(count: int) -> Iterator[None]:
+    """Limit torch's CPU threads in a block; two processes with a thread per core would stall each other."""
+    before = torch.get_num_threads()
+    torch.set_num_threads(max(count, 1))
+    try:
+        yield
+    finally:
+        torch.set_num_threads(before)
 
 
 def dtype_name(dtype: torch.dtype) -> str:

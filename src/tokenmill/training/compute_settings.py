@@ -9,6 +9,7 @@ import torch
 
 from tokenmill.errors import ConfigError
 from tokenmill.kernels.cpu.memory import keep_freed_memory
+from tokenmill.parallel.devices import threads
 from tokenmill.training.trainer_config import MatmulPrecision
 
 _PRECISIONS: Mapping[MatmulPrecision, str] = MappingProxyType(
@@ -27,15 +28,14 @@ def compute_settings(device: torch.device, *, num_threads: int, products: Matmul
         num_threads: CPU threads; their number determines the order of summation.
         products: precision of float32 matmuls.
     """
-    threads, precision = torch.get_num_threads(), torch.get_float32_matmul_precision()
+    precision = torch.get_float32_matmul_precision()
     if device.type == "cpu":
         keep_freed_memory()
-    torch.set_num_threads(num_threads)
     torch.set_float32_matmul_precision(_PRECISIONS[products])
     try:
-        yield
+        with threads(num_threads):
+            yield
     finally:
-        torch.set_num_threads(threads)
         torch.set_float32_matmul_precision(precision)
 
 
