@@ -10,11 +10,15 @@ Counters add up; a name that ends in ``_max`` or ``_min`` keeps the extreme inst
 """
 
 import json
-from collections.abc import Mapping, Sequence
+import math
+import time
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any, Literal, Protocol
 
 Number = int | float
+STATUS_SECONDS = 5.0
+"""Pause between two reports of a task's progress, each of which is a write to the run's storage."""
 
 
 class Counters:
@@ -75,6 +79,16 @@ class Report:
             {"kind": "table", "title": title, "columns": list(columns), "rows": [list(row) for row in rows]}
         )
 
+    def note(self, title: str, *texts: str, kind: Literal["note", "warning"] = "note") -> None:
+        """Add sentences for the reader, as a table with one column that is named ``kind``.
+
+        >>> report = Report()
+        >>> report.note("Data", "Few rows.", kind="warning")
+        >>> report.figures
+        [{'kind': 'table', 'title': 'Data', 'columns': ['warning'], 'rows': [['Few rows.']]}]
+        """
+        self.table(title, columns=[kind], rows=[[text] for text in texts])
+
     def bars(
         self, title: str, *, unit: str, rows: Sequence[tuple[str, Number]], by_value: bool = False
     ) -> None:
@@ -109,6 +123,31 @@ def _join(figure: dict[str, Any], other: Mapping[str, Any], max_rows: int) -> No
     else:
         key = "rows" if figure["kind"] == "table" else "items"
         figure[key] = (figure[key] + list(other[key]))[:max_rows]
+
+
+class Throttle:
+    """Limits how often progress is reported: the first report is due at once, the next after ``seconds``.
+
+    >>> throttle = Throttle(5.0, clock=iter([0.0, 1.0, 5.9, 6.0]).__next__)
+    >>> throttle.is_due()
+    True
+    >>> throttle.restart()
+    >>> throttle.is_due(), throttle.is_due()
+    (False, True)
+    """
+
+    def __init__(self, seconds: float = STATUS_SECONDS, clock: Callable[[], float] = time.monotonic) -> None:
+        self._seconds = seconds
+        self._clock = clock
+        self._due = -math.inf
+
+    def is_due(self) -> bool:
+        """Return whether the pause is over."""
+        return self._clock() >= self._due
+
+    def restart(self) -> None:
+        """Begin the pause. Call it after the report, or a slow storage would leave no time for work."""
+        self._due = self._clock() + self._seconds
 
 
 class Tracker(Protocol):
