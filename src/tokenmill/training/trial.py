@@ -12,6 +12,7 @@ from tokenmill.errors import TrainingError
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.gpu_check import choose_task_device
+from tokenmill.telemetry import Throttle
 from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.learner import Learner, build_learner
 from tokenmill.training.loader import Stream
@@ -22,7 +23,6 @@ from tokenmill.training.training_loop import open_pieces
 __all__ = ["Trial", "measure_speed", "run_trial"]
 
 _MIN_TIMED_STEPS = 3
-_STATUS_SECONDS = 5.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,14 +81,15 @@ def run_trial(
 
 def _train(learner: Learner, num_steps: int, task: Task, name: str) -> float:
     """Run all steps; returns the last one's loss."""
-    loss, next_status = math.nan, 0.0
+    loss = math.nan
+    throttle = Throttle()
     for step in range(1, num_steps + 1):
         if task.stop_requested():
             raise TaskStopped
         loss = learner.learn(step).loss
-        if time.monotonic() >= next_status:
+        if throttle.is_due():
             task.tell(f"{name}: step {step} of {num_steps}, loss {loss:.3f}")
-            next_status = time.monotonic() + _STATUS_SECONDS
+            throttle.restart()
     return loss
 
 

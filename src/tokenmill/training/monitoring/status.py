@@ -1,7 +1,6 @@
 """Rank 0's reports of a training's progress: ``Task.tell`` and the ``TrainingStatus``."""
 
 import contextlib
-import math
 import threading
 import time
 from collections import deque
@@ -13,11 +12,11 @@ from tokenmill.checkpoint_index import INDEX_NAME, step_folder
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.job import Task
 from tokenmill.executors.training_status import TrainingStatus, read_training_statuses, write_training_status
+from tokenmill.telemetry import STATUS_SECONDS, Throttle
 from tokenmill.training.monitoring.metrics import finite
 
 __all__ = ["StatusWriter"]
 
-STATUS_SECONDS = 5.0
 _SPEED_STEPS = 20
 
 
@@ -48,7 +47,7 @@ class StatusWriter:
         self._seconds = dict.fromkeys(("steps", "rolled_back", "checkpoints", "evaluation"), 0.0)
         self._seconds_at_save: dict[int, float] = {}
         self._recent: deque[tuple[int, float]] = deque(maxlen=_SPEED_STEPS)
-        self._next_write = -math.inf
+        self._throttle = Throttle(STATUS_SECONDS, clock)
         self._failing: set[str] = set()
         self._load_checkpoint(first_step)
 
@@ -73,11 +72,11 @@ class StatusWriter:
 
     def report(self, text: str, *, left_seconds: float | None) -> None:
         """Write a line of progress and the status: at the first call, then every few seconds."""
-        if self._task.rank == 0 and self._clock() >= self._next_write:
+        if self._task.rank == 0 and self._throttle.is_due():
             with self._advisory("the line of progress"):
                 self._task.tell(text, left_seconds=left_seconds)
             self.write()
-            self._next_write = self._clock() + STATUS_SECONDS
+            self._throttle.restart()
 
     def begin_save(self, step: int) -> None:
         """Note a step that the training may roll back to."""
