@@ -95,7 +95,7 @@ class Offline:
             f"{self.num_steps:,} steps, learning_rate {config.learning_rate:g}"
         )
         self._task.log.info("%s", text)
-        self._task.report.table(f"Options of {self._task.job.name}", columns=["note"], rows=[[text]])
+        self._task.report.note(f"Options of {self._task.job.name}", text)
 
     def step(self, step: int) -> dict[str, Any]:
         """As ``Method.step``."""
@@ -151,7 +151,7 @@ def _warn_of_few_steps(task: Task, num_steps: int) -> None:
         f"{2 * MIN_STEPS}"
     )
     task.log.warning("%s", text)
-    task.report.table(f"Warnings of {task.job.name}", columns=["note"], rows=[[text]])
+    task.report.note(f"Warnings of {task.job.name}", text)
 
 
 def _step(

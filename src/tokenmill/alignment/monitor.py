@@ -107,9 +107,9 @@ class Monitor:
         self._plot()
         counts = {what: sum(bool(each.get(name)) for each in records) for name, what in _WARNINGS.items()}
         if notes := [
-            [f"In {count} of {len(records)} steps {what}."] for what, count in counts.items() if count
+            f"In {count} of {len(records)} steps {what}." for what, count in counts.items() if count
         ]:
-            task.report.table(f"Warnings of {task.job.name}", columns=["note"], rows=notes)
+            task.report.note(f"Warnings of {task.job.name}", *notes)
         for record in [
             each for each in records if each["step"] in (1, self._num_steps) and "samples" in each
         ]:

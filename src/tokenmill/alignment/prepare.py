@@ -211,7 +211,7 @@ def _note_limit(config: PrepareConfig, task: Task) -> None:
     )
     task.log.info("%s", note)
     task.counters.add("shards_at_token_limit")
-    task.report.table(f"Options of {task.job.name}", columns=["note"], rows=[[note]])
+    task.report.note(f"Options of {task.job.name}", note)
 
 
 def _rows(config: PrepareConfig, task: Task) -> Iterator[tuple[str, Row]]:
@@ -248,7 +248,7 @@ def _training_pieces(task: Task) -> tuple[Piece, ...]:
             else f"Trained on, though named as test or validation splits, as no file is named train: {files}"
         )
         task.log.warning("%s", note)
-        task.report.table(f"Warnings of {task.job.name}", columns=["note"], rows=[[note]])
+        task.report.note(f"Warnings of {task.job.name}", note)
     return tuple(piece for piece in pieces if not has_train or splits.get(piece.name) != "test")
 
 

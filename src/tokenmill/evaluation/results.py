@@ -222,7 +222,7 @@ def report(results: Mapping[str, Any], task: Task, name: str = "") -> None:
     if groups:
         task.report.table("Groups" + title, columns=["group", "members", "score"], rows=groups)
     if warnings := diagnosis.warnings_of(results):
-        task.report.table("Warnings" + title, columns=["warning"], rows=[[text] for text in warnings])
+        task.report.note("Warnings" + title, *warnings, kind="warning")
     for text in warnings:
         task.log.warning("%s", f"{name}, {text}" if name else text)
 

@@ -434,7 +434,7 @@ class _TrainingLoop:
                 file.write(storage.dump_json(record))
         add_to_report(self._task.report, self._checkpointer.metrics)
         if note := self._heldout_note():
-            self._task.report.table("Held-out text", columns=["note"], rows=[[note]])
+            self._task.report.note("Held-out text", note)
         self._task.counters.add("train_steps", self._config.num_steps)
         self._task.counters.add("train_tokens", self._batches.consumed_tokens(self._config.num_steps))
 

@@ -323,7 +323,7 @@ def _warn(task: Task, corpus: _Corpus, config: BucketPlanConfig) -> None:
     for warning in warnings:
         task.log.warning("%s", warning)
     if warnings:
-        task.report.table("Warnings of the buckets", columns=["warning"], rows=[[each] for each in warnings])
+        task.report.note("Warnings of the buckets", *warnings, kind="warning")
 
 
 @ports(

@@ -45,7 +45,7 @@ def report_agreement(task: Task, scores: Doubles, ratings: Doubles, mean_rating:
     if low <= 0:
         warning = "the scorer may be no better than chance: rate more documents, or by a larger model"
         task.log.warning(warning)
-        task.report.table("Warnings of the scorer", columns=["warning"], rows=[[warning]])
+        task.report.note("Warnings of the scorer", warning, kind="warning")
     task.report.table(
         "Held-out documents by threshold",
         columns=["rating at least", "min_score", "documents", "kept", "precision", "recall", "F1"],

@@ -120,7 +120,7 @@ def run(config: LeaderboardConfig, task: Task) -> None:
         columns, cells = scorecard.table_of(results)
         task.report.table(scorecard.TITLE, columns=columns, rows=cells)
         if warnings := scorecard.warnings_of(results, config.fixes):
-            task.report.table("Warnings of benchmarks", columns=["warning"], rows=[[one] for one in warnings])
+            task.report.note("Warnings of benchmarks", *warnings, kind="warning")
 
 
 def _read(task: Task, source: str, name: str) -> Mapping[str, Any]:

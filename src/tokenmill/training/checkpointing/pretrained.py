@@ -237,7 +237,7 @@ def run_export(config: ModelExportConfig, task: Task) -> None:
     task.log.info("model in %s, %s. %s", folder, done.dtype, done.note)
     if done.note:
         title = f"{'Warnings' if done.loses_training else 'Dtype'} of {task.job.name}"
-        task.report.table(title, columns=["note"], rows=[[done.note]])
+        task.report.note(title, done.note)
 
 
 def export_model(

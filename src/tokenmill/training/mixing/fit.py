@@ -160,5 +160,4 @@ def _report_fit(
     }
     task.report.series("Loss of the swarm", x_label="run, best first", y_label=unit, lines=lines)
     if warnings:
-        rows = [[text] for text in warnings]
-        task.report.table(f"Warnings of {task.job.name}", columns=["warning"], rows=rows)
+        task.report.note(f"Warnings of {task.job.name}", *warnings, kind="warning")

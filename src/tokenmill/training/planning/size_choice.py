@@ -122,7 +122,7 @@ def choose(config: SizingConfig, task: Task) -> None:
     write_size(task, choice.config, facts)
     if warning := _warning(config, task, choice.config, epochs, share):
         task.log.warning("%s", warning)
-        task.report.table(f"Warnings of {task.job.name}", columns=["warning"], rows=[[warning]])
+        task.report.note(f"Warnings of {task.job.name}", warning, kind="warning")
 
 
 def write_size(task: Task, config: TrainerConfig, more: Mapping[str, Any]) -> None:

@@ -81,9 +81,7 @@ def run(config: LadderFitConfig, task: Task) -> None:
     _report(task, best, laws, budget.flops)
     write_size(task, training, {"times that the text is read": round(epochs, 1)})
     if warnings:
-        task.report.table(
-            f"Warnings of {task.job.name}", columns=["warning"], rows=[[text] for text in warnings]
-        )
+        task.report.note(f"Warnings of {task.job.name}", *warnings, kind="warning")
     results = {
         "flops": budget.flops,
         "predicted": {name: law.at(budget.flops) for name, law in laws.items()},
