@@ -10,6 +10,9 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+from packaging.version import Version
 
 ROOT = Path(__file__).parents[2]
 STUB = """#!/bin/sh
@@ -88,6 +91,23 @@ def test_every_extra_but_four_is_in_the_larger_one(checkout: Path) -> None:
     extras = installs(checkout)[0].partition("[")[2].rstrip("]").split(",")
     # what the tests need of harness and encoders is in dev
     assert {*extras, "remote", "spacy", "harness", "encoders"} == set(project["optional-dependencies"])
+
+
+def test_the_pins_satisfy_the_project_and_bound_the_patched_libraries() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    lines = (ROOT / "constraints.txt").read_text().splitlines()
+    pairs = [line.split("==") for line in lines if "==" in line and "#" not in line]
+    pins = {canonicalize_name(name): Version(version) for name, version in pairs}
+    patched = {"numba", "trafilatura", "aiobotocore"}
+    bounded = set()
+    for group in (project["dependencies"], *project["optional-dependencies"].values()):
+        for requirement in map(Requirement, group):
+            if pin := pins.get(canonicalize_name(requirement.name)):
+                assert pin in requirement.specifier, requirement
+            if requirement.name in patched:
+                assert f"{pin.major}.{pin.minor + 1}" not in requirement.specifier, requirement
+                bounded.add(requirement.name)
+    assert bounded == patched
 
 
 def test_an_unknown_option_is_refused(checkout: Path) -> None:
