@@ -60,7 +60,7 @@ def layouts(world_size: int) -> dict[str, ParallelConfig]:
 
 
 def parity_training(world_size: int, *, is_gpu: bool, has_experts: bool) -> TrainerConfig:
-    """Two steps that every layout must compute alike."""
+    """Return a training of two steps, which every layout must compute alike."""
     return TrainerConfig(
         model=small_model(is_gpu=is_gpu, has_experts=has_experts),
         seq_len=384 if is_gpu else 24,
@@ -72,7 +72,12 @@ def parity_training(world_size: int, *, is_gpu: bool, has_experts: bool) -> Trai
 
 
 def speed_training(world_size: int, gpu_bytes: float) -> TrainerConfig:
-    """A data parallel training that keeps a GPU with so much memory busy, or with 0 a CPU core."""
+    """Return a data-parallel training that keeps each rank's device busy.
+
+    Args:
+        world_size: number of ranks.
+        gpu_bytes: memory of one GPU, which determines the model's size; 0 if the ranks run on CPU cores.
+    """
     if not gpu_bytes:
         model, seq_len, microbatch_size = preset("pico", 512), 64, 2
     else:
