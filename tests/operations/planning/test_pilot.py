@@ -17,8 +17,8 @@ from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.graph import lay_out
 from tokenmill.executors.planning.workload import Workload
 from tokenmill.executors.run_state import folders_of
-from tokenmill.operations.planning.pilot import Measurement, _line, pilot_recipe
-from tokenmill.operations.planning.prediction import _duplicates, predict
+from tokenmill.operations.planning.pilot import Measurement, _fit_line, pilot_recipe
+from tokenmill.operations.planning.prediction import _dedup_factor, predict
 
 PIPELINE = "tokenmill.data.pipeline.run"
 JOBS = {
@@ -152,10 +152,10 @@ def test_time_follows_the_bytes_and_the_start_of_a_task_does_not(terabyte, tmp_p
 
 
 def test_the_time_of_a_shard_is_told_from_that_of_its_bytes():
-    assert _line([(1.5 + 0.01 * size, size) for size in (10, 70, 10, 70)]) == pytest.approx(
+    assert _fit_line([(1.5 + 0.01 * size, size) for size in (10, 70, 10, 70)]) == pytest.approx(
         (1.5, 0.01, 0), abs=1e-9
     )
-    assert _line([(2.0, 100)] * 4) == (0, 0.02, 0)
+    assert _fit_line([(2.0, 100)] * 4) == (0, 0.02, 0)
 
 
 @pytest.mark.parametrize(("share", "exponent"), [(0.05, 1.6), (0.01, 1.3)])
@@ -167,7 +167,7 @@ def test_duplicates_that_a_sample_lacks_are_extrapolated(share, exponent):
         input_bytes=counts.sum(), outputs={"documents": len(counts)}, documents=len(counts)
     )
     workload = Workload(outputs={"documents": 0.7}, drops_duplicates=True)
-    kept = _duplicates(workload, sample, 1 / share, (counts > 1).sum()).times(len(counts) / share)
+    kept = _dedup_factor(workload, sample, 1 / share, (counts > 1).sum()).times(len(counts) / share)
     distinct = len(np.unique(documents))
     assert kept.low < distinct < kept.high / 2
     assert kept.expected == pytest.approx(distinct, rel=0.2)

@@ -1,4 +1,4 @@
-"""The division of a run's time among its stages, as the run records it; ``recipes.budget`` makes it."""
+"""The record of how a run's time budget is split among its stages; ``recipes.budget`` makes the split."""
 
 from dataclasses import dataclass
 
@@ -7,19 +7,19 @@ __all__ = ["BudgetSplit", "BudgetStage"]
 
 @dataclass(frozen=True, kw_only=True)
 class BudgetStage:
-    """Jobs that share a part of the time."""
+    """A group of jobs that share one part of the time budget."""
 
     name: str
     jobs: tuple[str, ...]
     seconds: float
-    """Planned wall time, the start of its jobs included."""
+    """Planned wall time, including the time that the jobs take to start."""
     work: str
     """Work that fits into this time, in words."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class BudgetSplit:
-    """A budget and its stages. Not part of any identity."""
+    """A run's time budget and its stages. It is not part of any job's identity."""
 
     seconds: float
     """Wall time of the whole run, without waits in a queue."""

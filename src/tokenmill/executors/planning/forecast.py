@@ -16,27 +16,30 @@ __all__ = ["Forecast", "JobSize", "granted_resources", "num_tasks_of"]
 
 @dataclass(frozen=True, kw_only=True)
 class JobSize:
-    """Size of one job."""
+    """Input, shards, work and output of one job, as far as they are known."""
 
     input_bytes: float = 0.0
-    """Stored bytes of its measured input."""
+    """Stored bytes of the input that determines the job's work; see ``sizes.measured_input``."""
     num_shards: int = 1
     is_exact: bool = False
     """Whether the number of shards is certain; else it follows from the workloads of the parents."""
     seconds: float = 0.0
-    """CPU seconds of all shards, by its workload; 0: unknown."""
+    """CPU seconds of all shards, according to the job's workload; 0: unknown."""
     outputs: Mapping[str, float] = field(default_factory=dict)
-    """Port -> bytes, for the ports that its workload lists."""
+    """Port -> bytes, for the output ports that the workload lists."""
     is_final: bool = False
-    """Whether its measured input exists, so that these figures stay."""
+    """Whether that input exists already, so that ``input_bytes`` will not change."""
 
     def shards_to_queue(self, job: Job) -> int:
-        """Shards to ask tasks for; while they are uncertain, tasks that the recipe names come first."""
+        """Return the number of shards for which to request tasks.
+
+        While the number is only a forecast, the recipe's own number of tasks takes precedence.
+        """
         return self.num_shards if self.is_exact else job.resources.tasks or self.num_shards
 
 
 class Forecast:
-    """Sizes of the jobs of a run; each input is listed once.
+    """Forecasts the sizes of a run's jobs, and caches the certain ones so that inputs are listed once.
 
     Args:
         nodes: jobs in order of the graph.
@@ -48,7 +51,7 @@ class Forecast:
         self._final: dict[str, JobSize] = {}
 
     def size(self, name: str) -> JobSize:
-        """Size of a job, by what is known now.
+        """Return the size of a job: measured if its input exists, else predicted from its parents.
 
         Raises:
             InputError: an input of the recipe is missing.
@@ -61,8 +64,9 @@ class Forecast:
         return size
 
     def _size(self, node: Node) -> JobSize:
-        job, over = node.job, measured_input(node.job)
-        if (num_shards := node.folder.num_shards()) is not None:
+        job = node.job
+        over = measured_input(job)
+        if (num_shards := node.folder.num_shards()) is not None:  # the job has planned its shards
             listed = load_header(node.folder.at("plan.jsonl"))["files"].get(over, ())
             return _job_size(job, sum(row[2] for row in listed), num_shards, is_final=True)
         needed = {over, job.sharding.each if job.layout == "array" else ""} & node.sources.keys()
@@ -78,6 +82,7 @@ class Forecast:
         is_final = over not in needed - files.keys()
         is_counted = job.sharding.mode == "count" and job.sharding.count > 0
         is_fixed = is_counted or job.layout == "gang" or job.sharding.mode == "whole"
+        # A fixed number of shards is certain even while the measured input is missing.
         is_exact = needed - files.keys() <= ({over} if is_fixed else set())
         return _job_size(job, num_bytes, count_shards(job, files) if is_exact else None, is_final=is_final)
 
@@ -93,7 +98,8 @@ def _exists(source: Source) -> bool:
 
 
 def _job_size(job: Job, num_bytes: float, exact_shards: int | None, *, is_final: bool) -> JobSize:
-    num_shards, workload = exact_shards or expected_shards(job, num_bytes), job.workload
+    num_shards = exact_shards or expected_shards(job, num_bytes)
+    workload = job.workload
     return JobSize(
         input_bytes=num_bytes,
         num_shards=num_shards,
@@ -105,14 +111,14 @@ def _job_size(job: Job, num_bytes: float, exact_shards: int | None, *, is_final:
 
 
 def num_tasks_of(job: Job, num_shards: int, executor: Executor) -> int:
-    """Tasks of a launch for so many shards, or the ranks of a gang."""
+    """Return the number of tasks to launch for ``num_shards``; for a gang, its number of ranks."""
     if job.layout == "gang":
         return max(1, job.resources.tasks)
     return max(1, executor.num_tasks(job.resources.tasks_for(num_shards)))
 
 
 def granted_resources(job: Job, size: JobSize, executor: Executor) -> Resources:
-    """A job's resources, with the time and memory that its size asks for, as far as the cluster has them."""
+    """Return a job's resources with the time and memory that its size needs, within the cluster's limits."""
     own = job.resources
     wanted = sized_resources(
         job, size.input_bytes, size.num_shards, num_tasks_of(job, size.num_shards, executor)

@@ -1,4 +1,4 @@
-"""The sizes of a job that its recipe leaves open: shards, time and memory, from its workload and input."""
+"""Chooses a job's shards, time and memory from its workload and input, where the recipe names none."""
 
 import math
 from collections.abc import Set
@@ -18,7 +18,13 @@ _MAX_TASK_SECONDS = 8 * 3600
 
 
 def leave_open(job: Job, workload: Workload | None, named: Set[str]) -> Job:
-    """The job with a workload, from which all follows that is not among the ``named`` keys of its recipe."""
+    """Attach a workload to a job, and mark the sizes that are to be chosen from it.
+
+    Args:
+        job: the job as its recipe gives it.
+        workload: declared cost of its entry; if None, or if the job is a gang, nothing is chosen.
+        named: keys of sharding and resources that the recipe sets; their values are kept.
+    """
     if workload is None or job.layout != "array":
         return replace(job, sized=())
     sharding = job.sharding
@@ -31,20 +37,20 @@ def leave_open(job: Job, workload: Workload | None, named: Set[str]) -> Job:
 
 
 def measured_input(job: Job) -> str:
-    """Name of the input whose size determines a job's work; empty if it has none."""
+    """Return the name of the input whose size determines a job's work; empty if it has none."""
     declared = job.workload.over if job.workload and job.sharding.mode != "pieces" else ""
     others = (name for name in job.inputs if name != job.sharding.each)
     return declared or job.sharding.over or next(others, "")
 
 
 def target_bytes(job: Job, total_bytes: float) -> int:
-    """Size of a job's shards for a measured input of this size."""
+    """Return the bytes of one shard, if the job's measured input has ``total_bytes``."""
     named = job.sharding.target_bytes if job.sharding.mode == "pieces" else 0
     return named or (job.workload or _UNDECLARED).shard_bytes(total_bytes)
 
 
 def expected_shards(job: Job, total_bytes: float) -> int:
-    """Number of shards for a measured input of this size, if its files can be cut anywhere."""
+    """Return the number of shards for ``total_bytes`` of input, assuming that files can be cut anywhere."""
     if job.sharding.mode == "count" and job.sharding.count:
         return job.sharding.count
     if job.sharding.mode == "whole" or job.layout == "gang":
@@ -53,11 +59,13 @@ def expected_shards(job: Job, total_bytes: float) -> int:
 
 
 def sized_resources(job: Job, total_bytes: float, num_shards: int, num_tasks: int) -> Resources:
-    """A job's resources with the time and memory that it needs, where the recipe leaves them open.
+    """Return a job's resources with the time and memory that it needs, where the recipe names none.
 
-    Neither falls below its default, nor passes a cap that the recipe names.
+    Memory is rounded up to whole GB and time to whole hours. Neither falls below its default, nor exceeds
+    a cap that the recipe names.
     """
-    own, workload = job.resources, job.workload
+    own = job.resources
+    workload = job.workload
     if workload is None:
         return own
     shard_bytes = total_bytes / max(1, num_shards)
@@ -65,8 +73,10 @@ def sized_resources(job: Job, total_bytes: float, num_shards: int, num_tasks: in
         needed = math.ceil(workload.memory(shard_bytes) / 1e9) * 10**9
         own = replace(own, memory_bytes=max(own.memory_bytes, min(needed, own.max_memory_bytes or needed)))
     if "time_seconds" in job.sized:
-        one = _TIME_MARGIN * workload.seconds(shard_bytes)
-        turns = min(math.ceil(num_shards / max(1, num_tasks)), own.max_shards or num_shards)
-        needed = math.ceil(max(one, min(one * turns, _MAX_TASK_SECONDS)) / 3600) * 3600
+        shard_seconds = _TIME_MARGIN * workload.seconds(shard_bytes)
+        shards_per_task = min(math.ceil(num_shards / max(1, num_tasks)), own.max_shards or num_shards)
+        # A task must have time for one shard, even beyond _MAX_TASK_SECONDS.
+        task_seconds = max(shard_seconds, min(shard_seconds * shards_per_task, _MAX_TASK_SECONDS))
+        needed = math.ceil(task_seconds / 3600) * 3600
         own = replace(own, time_seconds=max(own.time_seconds, min(needed, own.max_time_seconds or needed)))
     return own

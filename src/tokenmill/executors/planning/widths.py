@@ -1,4 +1,4 @@
-"""Tasks, time and memory of a job's launches, and whether a launch that was queued on a guess falls short."""
+"""Chooses the tasks, time and memory of launches, and finds those that a forecast has made too small."""
 
 import math
 from collections.abc import Callable, Mapping
@@ -12,26 +12,28 @@ from tokenmill.executors.planning.forecast import JobSize, granted_resources, nu
 __all__ = ["LaunchSizer"]
 
 _MIN_GAIN_SECONDS = 120.0
-"""Time that a wider launch must save: it loses the shards at work, and its place in the queue."""
+"""Time that more tasks must save to justify a relaunch, which loses running shards and a queue position."""
 
 
 class LaunchSizer:
     """Sizes the launches of a run.
 
     Args:
-        nodes: its jobs.
+        nodes: the run's jobs, by name.
         executor: starts tasks.
-        size_of: job name -> its size, by what is known at the call.
+        size_of: returns the current forecast for a job's name.
     """
 
     def __init__(
         self, nodes: Mapping[str, Node], executor: Executor, size_of: Callable[[str], JobSize]
     ) -> None:
-        self._nodes, self._executor, self._size_of = nodes, executor, size_of
+        self._nodes = nodes
+        self._executor = executor
+        self._size_of = size_of
         self._wide_enough: set[str] = set()
 
     def place(self, name: str) -> Job:
-        """The job with the time and memory that its size asks for; its folder records them."""
+        """Return the job with the time and memory that its size needs, and record them in its folder."""
         node = self._nodes[name]
         if not node.job.sized:
             return node.job
@@ -41,18 +43,22 @@ class LaunchSizer:
         return job
 
     def num_tasks(self, name: str) -> int:
-        """Tasks for the shards that are left, or for the expected ones while there is no plan."""
-        job, folder = self._nodes[name].job, self._nodes[name].folder
+        """Return the number of tasks for the remaining shards, or for the expected ones before planning."""
+        job = self._nodes[name].job
+        folder = self._nodes[name].folder
         if job.layout == "gang":
             return num_tasks_of(job, 1, self._executor)
         if (num_shards := folder.num_shards()) is not None:
             left = num_shards - len(folder.done() | folder.quarantined().keys())
-        else:  # tasks without a shard end at once
+        else:  # too many tasks do little harm: those without a shard end at once
             left = self._size_of(name).shards_to_queue(job)
         return num_tasks_of(job, left, self._executor)
 
     def falls_short(self, name: str, launch: Launch) -> str:
-        """Tasks or memory that a launch lacks which was queued behind its parents; empty if it will do."""
+        """Describe the memory or the tasks that a launch lacks; return an empty text if it is large enough.
+
+        Only a launch that was queued behind its parents is checked, since it was sized from a forecast.
+        """
         node = self._nodes[name]
         intent = node.folder.intent(launch.token)
         if launch.token in self._wide_enough or node.job.layout == "gang" or not intent.get("after"):
@@ -67,8 +73,8 @@ class LaunchSizer:
             return ""
         done = node.folder.done()
         left = size.num_shards - len(done)
-        turns = math.ceil(left / launch.num_tasks) - math.ceil(left / wanted)
-        seconds = float(node.folder.committed(max(done))["seconds"]) if done else 0.0
-        if turns * max(seconds, size.seconds / size.num_shards) < _MIN_GAIN_SECONDS:
+        saved_rounds = math.ceil(left / launch.num_tasks) - math.ceil(left / wanted)
+        last_shard_seconds = float(node.folder.committed(max(done))["seconds"]) if done else 0.0
+        if saved_rounds * max(last_shard_seconds, size.seconds / size.num_shards) < _MIN_GAIN_SECONDS:
             return ""
         return f"{wanted:,} tasks, not {launch.num_tasks:,}"

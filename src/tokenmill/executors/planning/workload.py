@@ -18,9 +18,9 @@ from tokenmill.errors import ConfigError
 __all__ = ["Workload", "workload", "workload_of"]
 
 _MIN_SHARD_SECONDS = 4.0
-"""A shorter shard is mostly the start of its task."""
+"""With shorter shards, most of the time would go into starting tasks."""
 _MAX_SHARD_SECONDS = 900.0
-"""A preemption loses the shard at work."""
+"""A preemption loses the running shard, so this bounds the work that is repeated."""
 
 _Function = TypeVar("_Function", bound=Callable[..., None])
 
@@ -34,13 +34,13 @@ class Workload:
     seconds_per_gb: float = 0.0
     """CPU seconds per 10^9 bytes; 0: unknown, and shards have ``max_shard_bytes``."""
     max_shard_bytes: int = 2_000_000_000
-    """Most bytes that a shard should get; in mode count, its share of the input."""
+    """Maximum bytes of a shard; in mode count, its share of the input."""
     max_shards: int = 200_000
-    """Most shards of a job; it overrules ``max_shard_bytes``."""
+    """Maximum shards of a job; it overrules ``max_shard_bytes``."""
     max_read_bytes: int = 0
-    """Bytes after which a shard reads no more, as one that takes a sample; 0: it reads all."""
+    """Maximum bytes that a shard reads, for an entry that only takes a sample; 0: it reads all."""
     memory_bytes: int = 500_000_000
-    """Memory of a task, whatever its shard."""
+    """Memory that a task needs regardless of the size of its shard."""
     memory_per_byte: float = 0.0
     """Further memory per byte of its shard."""
     outputs: Mapping[str, float] = field(default_factory=dict)
@@ -56,22 +56,22 @@ class Workload:
                 raise ConfigError("too small", where=f"workload.{name}", expected=expected, got=str(value))
 
     def read_bytes(self, num_bytes: float) -> float:
-        """Bytes that a shard of this size reads."""
+        """Return the bytes that a shard of ``num_bytes`` reads."""
         return min(num_bytes, self.max_read_bytes or num_bytes)
 
     def seconds(self, num_bytes: float) -> float:
-        """CPU seconds for so many bytes."""
+        """Return the CPU seconds for a shard of ``num_bytes``."""
         return self.seconds_per_gb * self.read_bytes(num_bytes) / 1e9
 
     def memory(self, shard_bytes: float) -> int:
-        """Bytes of memory for a shard of this size."""
+        """Return the bytes of memory that a task needs for a shard of ``shard_bytes``."""
         return self.memory_bytes + int(self.memory_per_byte * self.read_bytes(shard_bytes))
 
     def shard_bytes(self, total_bytes: float) -> int:
-        """Size of a shard for an input of this size.
+        """Return the bytes of one shard for an input of ``total_bytes``.
 
-        Duration and number of shards both grow with the root of the work: a small job still fills some cores,
-        and a large one does not drown in files.
+        Duration and number of shards both grow with the square root of the work: a small job still fills
+        some cores, and a large one does not write too many files.
 
         >>> extraction = Workload(seconds_per_gb=1600)
         >>> [round(size / extraction.shard_bytes(size)) for size in (1e7, 1e9, 1e11, 1e14)]
@@ -86,7 +86,7 @@ class Workload:
 
 
 def workload(describe: Callable[[Any], Workload]) -> Callable[[_Function], _Function]:
-    """Decorator that declares an entry's workload as a function of its config."""
+    """Return a decorator that declares an entry's workload as a function of its config."""
 
     def mark(function: _Function) -> _Function:
         function.__dict__["workload"] = describe
@@ -96,6 +96,6 @@ def workload(describe: Callable[[Any], Workload]) -> Callable[[_Function], _Func
 
 
 def workload_of(function: Callable[..., None], config: Any) -> Workload | None:
-    """Workload of an entry under a config; None if it declares none."""
+    """Return the workload of an entry with a given config; None if it declares none."""
     describe: Callable[[Any], Workload] | None = getattr(function, "workload", None)
     return describe(config) if describe is not None else None

@@ -1,4 +1,4 @@
-"""A run's budget for display: the planned time of its stages, beside the time that they took.
+"""Shows a run's time budget: the planned time of each stage, beside the time that it took.
 
 Budgets are the plain values of ``executors.planning.budget.BudgetSplit``.
 """
@@ -13,7 +13,7 @@ __all__ = ["print_budget", "table_of", "title_of", "with_times"]
 
 
 def with_times(budget: Mapping[str, Any], timeline: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """A budget with ``took``, the seconds in which any job of a stage, or of the run, was at work."""
+    """Add ``took`` to a budget and to each of its stages: the seconds in which any of their jobs ran."""
 
     def took(names: Sequence[str]) -> float:
         return _covered(span for row in timeline if row["name"] in names for span in row["spans"])
@@ -23,12 +23,13 @@ def with_times(budget: Mapping[str, Any], timeline: Sequence[Mapping[str, Any]])
 
 
 def _covered(spans: Iterable[Sequence[float]]) -> float:
-    """Length of the union of intervals that begin at 0 or later.
+    """Return the length of the union of intervals that begin at 0 or later.
 
     >>> _covered([(0, 2), (1, 3), (5, 6)])
     4.0
     """
-    total = reached = 0.0
+    total = 0.0
+    reached = 0.0
     for start, end in sorted(map(tuple, spans)):
         total += max(0.0, end - max(start, reached))
         reached = max(reached, end)
@@ -36,12 +37,12 @@ def _covered(spans: Iterable[Sequence[float]]) -> float:
 
 
 def title_of(budget: Mapping[str, Any]) -> str:
-    """Time and hardware in one line."""
+    """Return a heading that names the budget's time and hardware."""
     return f"Budget: {units.duration(budget['seconds'])} on {budget['machine']}"
 
 
 def table_of(budget: Mapping[str, Any]) -> tuple[list[str], list[list[str]]]:
-    """Columns and cells, a row for each stage and one for all."""
+    """Return the columns and rows of a budget's table: a row for each stage, and one for the total."""
     planned = sum(stage["seconds"] for stage in budget["stages"])
     whole = {**budget, "name": "together", "seconds": planned, "work": ""}
     keys = ["seconds", "took"] if "took" in budget else ["seconds"]

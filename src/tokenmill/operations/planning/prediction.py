@@ -1,4 +1,4 @@
-"""The whole run as a pilot predicts it: time, bytes, files, documents and tokens of each job, with ranges."""
+"""Predicts from a pilot each job's time, bytes, files, documents and tokens in the whole run."""
 
 import math
 import os
@@ -21,22 +21,22 @@ from tokenmill.operations.planning.pilot import Measurement
 __all__ = ["JobPrediction", "Prediction", "Range", "disk_warnings", "predict"]
 
 _MIN_YIELD_ERROR = 0.1
-"""The spread of a sample does not show that small files compress worse."""
+"""Smallest relative error of bytes written: a sample's spread hides that small files compress worse."""
 _MIN_TIME_ERROR = 0.2
-"""Nor that nodes differ, and are slower when they are full."""
+"""Smallest relative error of a time: a sample's spread hides that nodes differ, and slow down when full."""
 _WORKLOAD_ERROR = 3.0
 """Factor by which a declared workload may be wrong."""
 
 
 class Range(NamedTuple):
-    """A predicted figure."""
+    """A predicted figure with its lower and upper bound."""
 
     low: float
     expected: float
     high: float
 
     def times(self, other: "Range | float") -> "Range":
-        """Product with a number, or end by end with a range."""
+        """Multiply by a number, or by another range: low with low, and high with high."""
         factors = other if isinstance(other, Range) else (other,) * 3
         return Range(*(own * factor for own, factor in zip(self, factors, strict=True)))
 
@@ -45,41 +45,43 @@ _ONE = Range(1.0, 1.0, 1.0)
 
 
 def _total(ranges: Sequence[Range]) -> Range:
-    """Sum, end by end: the errors of one sample go together."""
+    """Add ranges bound by bound; their errors come from the same sample, so they do not cancel."""
     return Range(*(sum(one[end] for one in ranges) for end in range(3)))
 
 
 def _within(error: float) -> Range:
+    """Return the range around 1 for a relative error."""
     return Range(1 / (1 + error), 1.0, 1 + error)
 
 
 @dataclass(frozen=True, kw_only=True)
 class JobPrediction:
-    """One job of the whole run."""
+    """Prediction for one job of the whole run."""
 
     size: JobSize
     tasks: int
     core_hours: Range
     wall_seconds: Range
-    """From its start to its end, if all its tasks run at once."""
+    """Time from the job's start to its end, if all its tasks run at once."""
     stored: Mapping[str, Range]
     """Port -> bytes."""
     files: Range
     documents: Range
     tokens: Range
     growth: Range
-    """Its output over that of the pilot, for ports that grow with the input."""
+    """Ratio of the job's output to its output in the pilot, for ports that grow with the input."""
 
     @property
     def stored_bytes(self) -> Range:
-        """Bytes of all ports."""
+        """Return the bytes that the job stores in all its ports together."""
         return _total(list(self.stored.values()))
 
     @property
     def figures(self) -> dict[str, Range]:
-        """Its ranges by name."""
-        time = {"core_hours": self.core_hours, "wall_seconds": self.wall_seconds}
-        return time | {
+        """Return the predicted range of each figure, by the figure's name."""
+        return {
+            "core_hours": self.core_hours,
+            "wall_seconds": self.wall_seconds,
             "bytes": self.stored_bytes,
             "files": self.files,
             "documents": self.documents,
@@ -89,17 +91,17 @@ class JobPrediction:
 
 @dataclass(frozen=True, kw_only=True)
 class Prediction:
-    """The whole run."""
+    """Prediction for the whole run."""
 
     jobs: Mapping[str, JobPrediction]
     left_out: Sequence[str]
     """Jobs that the pilot did not run."""
     core_hours: Range
     wall_seconds: Range
-    """Along the longest chain of jobs, without waits in the queue."""
+    """Time of the longest chain of jobs, without waits in the queue."""
     stored_bytes: Range
     peak_bytes: Range
-    """Most bytes at a time, if intermediate results are released."""
+    """Maximum bytes stored at one time, if ``--release`` deletes intermediate outputs."""
     files: Range
 
 
@@ -108,7 +110,7 @@ def predict(
 ) -> Prediction:
     """Predict the run of a recipe, laid out as ``nodes``, from the measurements of its pilot."""
     jobs = _predict_jobs(nodes, measured, executor)
-    # a job that passes its input on holds its parent's files
+    # A job that passes its input on refers to its parent's files, so these cannot be deleted.
     holders = {name for name, one in measured.items() if one.outputs.keys() - one.stored.keys()}
     released = releases(with_release(recipe).jobs)
     readers = {key: names for key, names in released.items() if not holders.intersection(names)}
@@ -131,7 +133,9 @@ def _predict_jobs(
     for name, node in nodes.items():
         if name not in measured:
             continue
-        job, sample, size = node.job, measured[name], forecast.size(name)
+        job = node.job
+        sample = measured[name]
+        size = forecast.size(name)
         parent, _, port = job.inputs.get(measured_input(job), "").partition(".")
         if parent in found:
             scale = found[parent].growth if _grows(nodes[parent].job, port) else _ONE
@@ -141,28 +145,29 @@ def _predict_jobs(
             is_all = math.isclose(scale.expected, 1.0)
             spread = _ONE if is_all else _within(max(sample.yield_error, _MIN_YIELD_ERROR))
         clusters = sum(measured[other].clusters for other in node.parents)
-        spread = spread.times(_duplicates(job.workload or Workload(), sample, scale.expected, clusters))
+        spread = spread.times(_dedup_factor(job.workload or Workload(), sample, scale.expected, clusters))
         num_bytes = scale.expected * sample.input_bytes
         num_shards = size.num_shards if size.is_exact else expected_shards(job, num_bytes)
         size = replace(size, input_bytes=num_bytes, num_shards=num_shards)
-        found[name] = _job(job, sample, size, scale, spread, num_tasks_of(job, num_shards, executor))
+        found[name] = _predict_job(job, sample, size, scale, spread, num_tasks_of(job, num_shards, executor))
     return found
 
 
 def _grows(job: Job, port: str) -> bool:
+    """Return whether the output of a port grows with the job's input."""
     return job.workload is None or job.workload.outputs.get(port, 1.0) > 0
 
 
-def _job(
+def _predict_job(
     job: Job, sample: Measurement, size: JobSize, scale: Range, spread: Range, tasks: int
 ) -> JobPrediction:
-    """Prediction for a job whose input is ``scale`` times the pilot's."""
+    """Predict a job whose input is ``scale`` times the pilot's; ``spread`` is a factor on its yield."""
     workload = job.workload or Workload()
     growth = scale.times(spread)
     read = Range(
         *(size.num_shards * workload.read_bytes(end * sample.input_bytes / size.num_shards) for end in scale)
     )
-    rate, start = _pace(workload, sample)
+    rate, start = _estimate_speed(workload, sample)
     waits = size.num_shards * sample.wait_seconds
     # waiting that the bandwidth causes grows with the bytes, not with the shards
     most_waits = max(waits, scale.high * sample.num_shards * sample.wait_seconds) if sample.is_warm else waits
@@ -182,7 +187,7 @@ def _job(
         tasks=tasks,
         core_hours=_total([work, _ONE.times(start * workers)]).times(cores / 3600),
         wall_seconds=_total([work.times(turns), _ONE.times(start)]),
-        stored={port: _stored(job, port, sample, growth, size.num_shards) for port in sample.stored},
+        stored={port: _predict_stored(job, port, sample, growth, size.num_shards) for port in sample.stored},
         files=(_ONE if size.is_exact else scale.times(1 / scale.expected)).times(files),
         documents=growth.times(sample.documents),
         tokens=growth.times(sample.tokens),
@@ -190,7 +195,7 @@ def _job(
     )
 
 
-def _stored(job: Job, port: str, sample: Measurement, growth: Range, num_shards: int) -> Range:
+def _predict_stored(job: Job, port: str, sample: Measurement, growth: Range, num_shards: int) -> Range:
     if not _grows(job, port):
         return _ONE.times(sample.stored[port])
     fixed = sample.file_bytes.get(port, 0.0)
@@ -199,19 +204,21 @@ def _stored(job: Job, port: str, sample: Measurement, growth: Range, num_shards:
     )
 
 
-def _pace(workload: Workload, sample: Measurement) -> tuple[Range, float]:
-    """Seconds per byte, and seconds of a task's start."""
+def _estimate_speed(workload: Workload, sample: Measurement) -> tuple[Range, float]:
+    """Estimate the CPU seconds per byte, and the seconds that a task takes to start."""
     measured = sample.seconds_per_byte
     if sample.is_warm:
         return _within(max(sample.time_error, _MIN_TIME_ERROR)).times(measured), sample.start_seconds
-    # one shard is mostly the start of its task, so it only caps the declared rate
+    # The time of a task's only shard is mostly its start, so the measurement just caps the declared rate.
     declared = workload.seconds_per_gb / 1e9 or measured
     rate = Range(*(min(measured, declared * factor) for factor in (1 / _WORKLOAD_ERROR, 1, _WORKLOAD_ERROR)))
     return rate, (measured - rate.expected) * sample.input_bytes / sample.num_shards
 
 
-def _duplicates(workload: Workload, sample: Measurement, scale: float, clusters: float) -> Range:
-    """Share that the whole input keeps over the share that its sample kept, which lacks most duplicates.
+def _dedup_factor(workload: Workload, sample: Measurement, scale: float, clusters: float) -> Range:
+    """Return the factor by which deduplication keeps less of the whole input than of its sample.
+
+    A sample lacks most duplicates, since it rarely holds both copies.
 
     Distinct documents grow as a power of all documents (Heaps' law). The exponent is the share of distinct
     ones that the sample has only once (Good 1953). The low end is no more than what is typically kept.
@@ -226,16 +233,21 @@ def _duplicates(workload: Workload, sample: Measurement, scale: float, clusters:
 def _wall_seconds(nodes: Mapping[str, Node], jobs: Mapping[str, JobPrediction]) -> Range:
     ends: dict[str, Range] = {}
     for name, job in jobs.items():
-        ends[name] = _total([_most([ends[parent] for parent in nodes[name].parents]), job.wall_seconds])
-    return _most(list(ends.values()))
+        ends[name] = _total([_maximum([ends[parent] for parent in nodes[name].parents]), job.wall_seconds])
+    return _maximum(list(ends.values()))
 
 
-def _most(ranges: Sequence[Range]) -> Range:
+def _maximum(ranges: Sequence[Range]) -> Range:
     return Range(*(max((one[end] for one in ranges), default=0.0) for end in range(3)))
 
 
 def _peak_bytes(jobs: Mapping[str, JobPrediction], readers: Mapping[tuple[str, str], Sequence[str]]) -> Range:
-    """Most bytes at the end of a job; ``readers`` has the ports that go, and the jobs that they wait for."""
+    """Return the maximum of the bytes that are stored at the end of each job.
+
+    Args:
+        jobs: predictions in the order of the graph.
+        readers: (job, port) of each output that is deleted -> the jobs that must read it first.
+    """
     held: dict[tuple[str, str], Range] = {}
     done: set[str] = set()
     peaks = []
@@ -246,16 +258,18 @@ def _peak_bytes(jobs: Mapping[str, JobPrediction], readers: Mapping[tuple[str, s
         held = {
             key: size for key, size in held.items() if key not in readers or not done >= set(readers[key])
         }
-    return _most(peaks)
+    return _maximum(peaks)
 
 
 def disk_warnings(run_url: str, found: Prediction) -> list[str]:
-    """A line each if a run's file system has too few bytes or inodes free; it does not show quotas."""
+    """Return warnings if the run's file system has too few free bytes or inodes; quotas are not checked."""
     if not storage.is_local(run_url):
         return []
     path = Path(storage.local_path(run_url))
     facts = os.statvfs(next(folder for folder in (path, *path.parents) if folder.exists()))
-    free, needed, peak = facts.f_bavail * facts.f_frsize, found.stored_bytes.high, found.peak_bytes.high
+    free = facts.f_bavail * facts.f_frsize
+    needed = found.stored_bytes.high
+    peak = found.peak_bytes.high
     lines = []
     if free < needed:
         fix = "run it with --release" if peak <= free else "choose another --run-dir, or less input"
