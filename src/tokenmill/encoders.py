@@ -36,7 +36,8 @@ Encoded = dict[str, list[int]]
 
 _BATCH_TOKENS = {"cpu": 1024, "cuda": 65_536}
 """On a CPU the activations of a batch should stay in the cache."""
-_MIN_FILL, _MIN_PACKED_FILL = 0.8, 0.25
+_MIN_FILL = 0.8
+_MIN_PACKED_FILL = 0.25
 """Shortest text of a batch over its longest; if it is packed, only the embeddings have padding."""
 _CHARACTERS_PER_TOKEN = 8
 _BERT = (
@@ -54,7 +55,8 @@ _FAMILIES = dict.fromkeys(("bert", "roberta", "xlm-roberta", "camembert", "elect
     "distilbert": _DISTILBERT
 }
 """Families whose head reads the first token alone -> the owner of the layers, and the parts of ``_Layer``."""
-_PROBES, _PROBE_TOLERANCE = ("A mill by the river.", "The town"), 1e-4
+_PROBES = ("A mill by the river.", "The town")
+_PROBE_TOLERANCE = 1e-4
 _HEAD = re.compile(r"(^|\.)(pooler|pre_classifier|classifier|head|score)\.")
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
@@ -107,15 +109,16 @@ class SequenceClassifier:
         return self._packed is not None
 
     def logits(self, texts: Sequence[str]) -> Floats:
-        """Outputs of the model, ``[texts, labels]``."""
+        """Return the outputs of the model, ``[texts, labels]``."""
         result = np.zeros((len(texts), len(self.labels)), np.float32)
         for rows, logits in self._run(texts):
             result[rows] = logits.float().cpu().numpy()
         return result
 
     def features(self, texts: Sequence[str]) -> Floats:
-        """Inputs of the head's last linear layer, ``[texts, features]``."""
-        layer, seen = self._last_layer(), list[Tensor]()
+        """Return the inputs of the head's last linear layer, ``[texts, features]``."""
+        layer = self._last_layer()
+        seen = list[Tensor]()
         result = np.zeros((len(texts), layer.in_features), np.float32)
         with layer.register_forward_pre_hook(lambda _, args: seen.append(args[0])):
             for rows, _ in self._run(texts):
@@ -125,7 +128,8 @@ class SequenceClassifier:
     def save(self, folder: Path, weight: npt.NDArray[np.float64], bias: float) -> None:
         """Set the head's last linear layer, and write a folder that transformers loads."""
         layer = self._last_layer()
-        layer.weight.data, layer.bias.data = torch.tensor(weight[None]), torch.tensor([bias])
+        layer.weight.data = torch.tensor(weight[None])
+        layer.bias.data = torch.tensor([bias])
         self._tokenizer.model_max_length = self.max_tokens
         self._model.to("cpu", torch.float32).save_pretrained(folder)
         self._tokenizer.save_pretrained(folder)
@@ -142,8 +146,9 @@ class SequenceClassifier:
         return layer
 
     def _checked_packing(self) -> "_PackedLayers | None":
-        """Layers that skip work, if the family has them and they give the logits of the plain model."""
-        config, probes = self._model.config, self._encode(_PROBES)
+        """Build layers that skip work, if the family has them and they give the logits of the plain model."""
+        config = self._model.config
+        probes = self._encode(_PROBES)
         if config.model_type not in _FAMILIES or config.pad_token_id is None:
             return None
         with threads(self._options.num_threads), torch.inference_mode():
@@ -156,8 +161,9 @@ class SequenceClassifier:
         return packed if torch.allclose(found, wanted, _PROBE_TOLERANCE, _PROBE_TOLERANCE) else None
 
     def _run(self, texts: Sequence[str]) -> Iterator[tuple[list[int], Tensor]]:
-        """Indices of the texts of each batch, and their logits."""
-        encoded, pad_id = self._encode(texts), self._model.config.pad_token_id
+        """Yield the indices of the texts of each batch, and their logits."""
+        encoded = self._encode(texts)
+        pad_id = self._model.config.pad_token_id
         lengths = [len(item["input_ids"]) for item in encoded]
         self.num_truncated += lengths.count(self.max_tokens)
         budget = 1 if pad_id is None else self._options.batch_tokens or _BATCH_TOKENS[self.device.type]
@@ -177,7 +183,7 @@ class SequenceClassifier:
         return logits
 
     def _encode(self, texts: Sequence[str]) -> list[Encoded]:
-        """Tokens of each text. Of a long one only the start is tokenized, if that fills ``max_tokens``."""
+        """Tokenize each text; of a long one only the start, if that fills ``max_tokens``."""
         whole = [_SURROGATE.sub("\ufffd", text) for text in texts]
         if self._tokenizer.truncation_side != "right":
             return self._tokenize(whole)
@@ -214,7 +220,7 @@ class _Layer:
     mlp_norm: Callable[[Tensor], Tensor]
 
     def after_attention(self, states_nh: Tensor, mixed_nh: Tensor) -> Tensor:
-        """The layer's output, from its input and the values that attention has mixed."""
+        """Compute the layer's output from its input and the values that attention has mixed."""
         states_nh = self.attention_norm(self.output(mixed_nh).add_(states_nh))
         return self.mlp_norm(self.down(self.activation(self.up(states_nh))).add_(states_nh))
 
@@ -238,7 +244,9 @@ class _PackedLayers(nn.Module):
     @contextlib.contextmanager
     def installed(self, lengths: Sequence[int]) -> Iterator[None]:
         """Take the place of the model's layers, for one batch."""
-        plain, self._owner.layer, self._lengths = self._owner.layer, nn.ModuleList([self]), lengths
+        plain = self._owner.layer
+        self._owner.layer = nn.ModuleList([self])
+        self._lengths = lengths
         try:
             yield
         finally:
@@ -246,13 +254,17 @@ class _PackedLayers(nn.Module):
 
     def forward(self, states_bth: Tensor, *_: object, **__: object) -> Tensor:
         """Run the layers on embeddings that are padded on the right."""
-        device, (count, width, _size) = states_bth.device, states_bth.shape
+        device = states_bth.device
+        count, width, _size = states_bth.shape
         is_token_bt = torch.arange(width, device=device) < torch.tensor(self._lengths, device=device)[:, None]
         groups = [(len(list(run)), length) for length, run in itertools.groupby(self._lengths)]
         if self.has_padding and len(groups) > 1:
-            states_nh, groups, mask = states_bth.flatten(0, 1), [(count, width)], is_token_bt[:, None, None]
+            states_nh = states_bth.flatten(0, 1)
+            groups = [(count, width)]
+            mask = is_token_bt[:, None, None]
         else:
-            states_nh, mask = states_bth[is_token_bt], None
+            states_nh = states_bth[is_token_bt]
+            mask = None
         for layer in self._layers[:-1]:
             parts = [_grouped(linear(states_nh), groups) for linear in (layer.query, layer.key, layer.value)]
             mixed = [self._attention(group, mask) for group in zip(*parts, strict=True)]
@@ -265,12 +277,13 @@ class _PackedLayers(nn.Module):
         return scaled_dot_product_attention(query, key, value, mask).transpose(1, 2).flatten(2).flatten(0, 1)
 
     def _last(self, groups_bth: Sequence[Tensor], mask: Tensor | None) -> Tensor:
-        """The last layer for the first tokens, without keys and values.
+        """Run the last layer for the first tokens, without keys and values.
 
         A score q · (Wₖ x) is (Wₖᵀ q) · x, and Σ p (Wᵥ x) is Wᵥ (Σ p x); the bias of the keys cancels in the
         softmax. DeepSeek-V2 absorbs its projections in the same way (arXiv 2405.04434, section 2.1.2).
         """
-        layer, heads = self._layers[-1], (self._num_heads, -1)
+        layer = self._layers[-1]
+        heads = (self._num_heads, -1)
         key_adh, value_adh = (torch.unflatten(each.weight, 0, heads) for each in (layer.key, layer.value))
         first_bh = torch.cat([group[:, 0] for group in groups_bth])
         query_bad = layer.query(first_bh).unflatten(1, heads)
@@ -286,13 +299,13 @@ class _PackedLayers(nn.Module):
 
 
 def _grouped(rows_nh: Tensor, groups: Sequence[tuple[int, int]]) -> list[Tensor]:
-    """Views ``[B, T, H]`` of the rows, one for each pair of B and T."""
+    """Return views ``[B, T, H]`` of the rows, one for each pair of B and T."""
     parts = torch.split(rows_nh, [count * length for count, length in groups])
     return [torch.unflatten(part, 0, group) for part, group in zip(parts, groups, strict=True)]
 
 
 def _load(folder: Path, where: str, new_head: bool) -> tuple[Any, Any]:
-    """Tokenizer and model. No code of the folder is run."""
+    """Load tokenizer and model. No code of the folder is run."""
     transformers.logging.disable_progress_bar()
     local = {"local_files_only": True, "trust_remote_code": False}
     head = {"num_labels": 1, "problem_type": "regression", "ignore_mismatched_sizes": True}
@@ -325,7 +338,7 @@ def _load(folder: Path, where: str, new_head: bool) -> tuple[Any, Any]:
 
 
 def _positions(model: Any) -> int:
-    """Longest sequence of a model; RoBERTa's positions begin after the padding index."""
+    """Return the longest sequence of a model; RoBERTa's positions begin after the padding index."""
     table = getattr(getattr(model.base_model, "embeddings", None), "position_embeddings", None)
     if isinstance(table, nn.Embedding):
         return table.num_embeddings - (0 if table.padding_idx is None else table.padding_idx + 1)
@@ -333,12 +346,13 @@ def _positions(model: Any) -> int:
 
 
 def _batches(lengths: Sequence[int], budget: int, min_fill: float) -> Iterator[list[int]]:
-    """Indices, the longest first, in batches of at most ``budget`` tokens with padding, or of one text.
+    """Yield batches of indices, longest first; each has one text, or at most ``budget`` padded tokens.
 
     >>> list(_batches([2, 19, 8, 9, 8], 18, 0.8))
     [[1], [3, 2], [4], [0]]
     """
-    order, start = sorted(range(len(lengths)), key=lambda index: -lengths[index]), 0
+    order = sorted(range(len(lengths)), key=lambda index: -lengths[index])
+    start = 0
     while start < len(order):
         longest = lengths[order[start]]
         rows = order[start : start + max(budget // longest, 1)]
@@ -348,7 +362,7 @@ def _batches(lengths: Sequence[int], budget: int, min_fill: float) -> Iterator[l
 
 
 def _padded(items: Sequence[Encoded], pad_id: int) -> dict[str, Tensor]:
-    """Inputs of a batch, padded on the right, which leaves every position as it is alone."""
+    """Return the inputs of a batch, padded on the right so that no token changes its position."""
     width = max(len(item["input_ids"]) for item in items)
     fills = dict.fromkeys(items[0], 0) | {"input_ids": pad_id}
     return {

@@ -64,7 +64,8 @@ __all__ = [
 DTYPES = devices.DTYPES
 _UNKNOWN_SEQ_LEN = 2048
 """Context length of a model whose training length is unknown."""
-_LOGIT_VALUES, _GPU_LOGIT_VALUES = 1 << 24, 1 << 27
+_LOGIT_VALUES = 1 << 24
+_GPU_LOGIT_VALUES = 1 << 27
 """Maximum logits in memory; larger batches pass the output layer in chunks."""
 _BATCH_TOKENS = {"cpu": 2048, "cuda": 1 << 15}
 _CACHE_TOKENS = {"cpu": 1 << 14, "cuda": 1 << 17}
@@ -102,7 +103,8 @@ class Engine:
             weight = next(model.parameters())
             config = replace(config, device=str(weight.device), dtype=dtype_name(weight.dtype))
         config = resolve_engine(config)
-        self.config, self.state = config, state
+        self.config = config
+        self.state = state
         self.seq_len = config.seq_len or model.config.learned_positions or _trained_seq_len(state)
         model.config.check_seq_len(self.seq_len, where="seq_len", fix="leave out the option seq_len")
         device = torch.device(config.device).type
@@ -117,14 +119,15 @@ class Engine:
         if config.weights:
             quantise_layers(self.model, config.weights)
         self.stage = Stage(self.model)
-        self._is_recurrent, self._switch_len = model.config.recurrent is not None, model.config.switch_len
+        self._is_recurrent = model.config.recurrent is not None
+        self._switch_len = model.config.switch_len
         self._caches_prefixes = not self._is_recurrent and not model.config.sliding_window
 
     @classmethod
     def from_checkpoint(
         cls, checkpoint: Checkpoint, config: EngineConfig, world: World | None = None
     ) -> Self:
-        """Engine with a checkpoint's weights, or a rank's part of them; raises what reading it raises."""
+        """Load a checkpoint's weights, or a rank's part of them; raises what reading it raises."""
         config = resolve_engine(config if world is None else replace(config, device=str(world.device)))
         world = world or World(
             rank=0, mesh=Mesh(), device=torch.device(config.device), store=None, timeout_seconds=0
@@ -144,9 +147,11 @@ class Engine:
             self.state.extra.get("tokenizer_sha256", tokenizer.sha256) if self.state else tokenizer.sha256
         )
         if tokenizer.vocab_size > self.vocab_size:
-            expected, got = f"at most {self.vocab_size} ids", f"{tokenizer.vocab_size} ids"
+            expected = f"at most {self.vocab_size} ids"
+            got = f"{tokenizer.vocab_size} ids"
         elif trained != tokenizer.sha256:
-            expected, got = f"sha256 {trained}", f"sha256 {tokenizer.sha256}"
+            expected = f"sha256 {trained}"
+            got = f"sha256 {tokenizer.sha256}"
         else:
             return
         raise IdentityError(
@@ -157,7 +162,7 @@ class Engine:
         )
 
     def loglikelihood(self, requests: Sequence[ScoreRequest]) -> list[tuple[Score, ...]]:
-        """Scores of each request's continuations, in the order given; requests need not be sorted by length.
+        """Score each request's continuations, in the order given; requests need not be sorted by length.
 
         Raises:
             InputError: a request is empty, too long, or holds an id outside the vocabulary.
@@ -182,7 +187,7 @@ class Engine:
             yield index, tuple(score_of[continuation] for continuation in requests[index].continuations)
 
     def _score_distinct(self, requests: Sequence[ScoreRequest]) -> Iterator[tuple[int, tuple[Score, ...]]]:
-        """As ``scores``; continuations share their context's row unless a state or LongRoPE forbids it."""
+        """Yield scores; continuations share their context's row unless a state or LongRoPE forbids it."""
         is_long = [request.is_long(self._switch_len) for request in requests]
         # a shared prefix is prefilled with LongRoPE's short factors
         requests = [
@@ -196,7 +201,7 @@ class Engine:
                 yield indices[offset], scores
 
     def _score_packed(self, requests: Sequence[ScoreRequest]) -> Iterator[tuple[int, tuple[Score, ...]]]:
-        """As ``scores``, with one row for all continuations of a request."""
+        """Yield scores, using one row for all continuations of a request."""
         waiting: list[tuple[list[int], TargetScores | None]] = []
         for prefix, planned in plan(requests, self.batch_tokens):
             cache = self._prefill_prefix(prefix)
@@ -208,7 +213,7 @@ class Engine:
             yield from self._collect(one, requests)
 
     def _score_separately(self, requests: Sequence[ScoreRequest]) -> Iterator[tuple[int, tuple[Score, ...]]]:
-        """As ``scores``, with a row of its own for every continuation."""
+        """Yield scores, using a separate row for every continuation."""
         singles = [replace(alone, num_shared=0) for request in requests for alone in request.apart()]
         lengths = {index: row_length(request) for index, request in enumerate(singles)}
         scores: dict[int, Score] = {}
@@ -222,7 +227,7 @@ class Engine:
             start = end
 
     def _prefill_prefix(self, prefix: Ids) -> PagedPrefix | None:
-        """KV cache of a shared prefix."""
+        """Compute the KV cache of a shared prefix."""
         if not prefix:
             return None
         cache = PagedPrefix(self.stage, len(prefix))
@@ -255,7 +260,7 @@ class Engine:
     def _score_batch(
         self, requests: Sequence[ScoreRequest], prefix: PagedPrefix | None
     ) -> TargetScores | None:
-        """Scores of all target tokens of a batch; None except on the last stage."""
+        """Score all target tokens of a batch; the result is None except on the last stage."""
         rows = [ScoreRow(request) for request in requests]
         hidden_rh, rows_t = (
             self._forward_padded(rows) if self._is_recurrent else self._forward_packed(rows, prefix)
@@ -266,7 +271,7 @@ class Engine:
     def _forward_packed(
         self, rows: Sequence[ScoreRow], prefix: PagedPrefix | None
     ) -> tuple[Tensor | None, list[int]]:
-        """Hidden states [R, H] that predict targets, and each target's index in them, from packed rows."""
+        """Run packed rows; return the states [R, H] that predict targets, and each target's index."""
         has_options = self.model.config.has_score_options
         packed = PackedScoreRows(rows, self.stage.device, prefix, has_options=has_options)
         positions_r, rows_t = self._scored_positions(rows, packed.starts)
@@ -282,7 +287,7 @@ class Engine:
         return None if hidden_bsh is None else hidden_bsh[0], rows_t
 
     def _forward_padded(self, rows: Sequence[ScoreRow]) -> tuple[Tensor | None, list[int]]:
-        """As ``_forward_packed``, from right-padded rows."""
+        """Return what ``_forward_packed`` returns, from right-padded rows."""
         longest = -(-max(len(row.ids) for row in rows) // ROW_MULTIPLE) * ROW_MULTIPLE
         ids = self._tensor([id for row in rows for id in (*row.ids, *[0] * (longest - len(row.ids)))])
         positions = torch.arange(longest, device=self.stage.device)[None]
@@ -291,7 +296,7 @@ class Engine:
         return None if hidden_bsh is None else hidden_bsh.flatten(0, 1)[positions_r], rows_t
 
     def _scored_positions(self, rows: Sequence[ScoreRow], starts: Sequence[int]) -> tuple[Tensor, list[int]]:
-        """Distinct positions [R] that predict targets, padded to ``ROW_MULTIPLE``; each target's index."""
+        """Return the distinct positions [R] that predict targets, padded, and each target's index."""
         wanted = [start + at for start, row in zip(starts, rows, strict=True) for at in row.scored_at]
         positions = sorted(set(wanted))
         row_of = {position: row for row, position in enumerate(positions)}
@@ -303,7 +308,8 @@ class Engine:
         max_logits = _LOGIT_VALUES if hidden_rh.is_cpu else _GPU_LOGIT_VALUES
         step = max(max_logits // self.vocab_size // ROW_MULTIPLE, 1) * ROW_MULTIPLE
         chunk_t, row_t = np.divmod(rows, step)  # sorted into chunks on the host: on a GPU that would sync
-        order, sizes = np.argsort(chunk_t, kind="stable"), np.bincount(chunk_t).tolist()
+        order = np.argsort(chunk_t, kind="stable")
+        sizes = np.bincount(chunk_t).tolist()
         rows_t, targets_t, places_t = upload(
             [row_t[order], np.asarray(targets)[order], np.argsort(order)], self.stage.device
         )
@@ -317,7 +323,7 @@ class Engine:
     def _collect(
         self, batch: tuple[list[int], TargetScores | None], requests: Sequence[ScoreRequest]
     ) -> Iterator[tuple[int, tuple[Score, ...]]]:
-        """Scores of a batch's requests, on every rank."""
+        """Yield the scores of a batch's requests, on every rank."""
         indices, scored = batch
         num_targets = sum(len(ids) for index in indices for ids in requests[index].continuations)
         both = None if scored is None else torch.stack([scored.logprob, scored.is_first.double()])
@@ -341,7 +347,7 @@ class Engine:
         num_samples: int = 1,
         stop_id: int | None = None,
     ) -> list[tuple[Generated, ...]]:
-        """Continuations of every prompt, in the order given; arguments and errors as in ``texts``."""
+        """Continue every prompt, in the order given; arguments and errors as in ``texts``."""
         limits = StoppingCriteria(max_new_tokens=max_new_tokens, stop_id=stop_id)
         outputs = dict(self.texts(prompts, limits=limits, sampling=sampling, num_samples=num_samples))
         return [outputs[index] for index in range(len(prompts))]
@@ -354,7 +360,7 @@ class Engine:
         sampling: SamplingConfig,
         num_samples: int = 1,
     ) -> Iterator[tuple[int, tuple[Generated, ...]]]:
-        """``generation.generate_texts`` with this engine."""
+        """Call ``generation.generate_texts`` with this engine."""
         from tokenmill.inference.generation.offline import (
             generate_texts,  # the scheduler is built on this module
         )
@@ -417,7 +423,7 @@ def _is_available(name: str) -> bool:
 
 
 def resolve_engine(config: EngineConfig, local_rank: int | None = None) -> EngineConfig:
-    """The options with one device and one dtype in the place of ``auto``; a GPU becomes the current one.
+    """Replace ``auto`` in the options by a device and a dtype; a GPU becomes the current one.
 
     ``triton: false`` takes effect here, before any weight is loaded.
 
@@ -450,7 +456,7 @@ def resolve_engine(config: EngineConfig, local_rank: int | None = None) -> Engin
 
 
 def task_engine(config: EngineConfig, task: Task) -> EngineConfig:
-    """``resolve_engine`` for a task's local rank; logs device and dtype."""
+    """Call ``resolve_engine`` for a task's local rank, and log device and dtype."""
     set_triton(is_on=config.triton)  # an earlier job of this process may have turned it off
     if config.device == "auto" or config.device.startswith("cuda"):
         choose_task_device(config.device, task)
@@ -478,6 +484,6 @@ def _sum_scores(
 
 @functools.lru_cache(maxsize=1)
 def load_engine(pieces: tuple[Piece, ...], config: EngineConfig) -> Engine:
-    """Engine of the checkpoint among an input's files; kept for the next shard of this process."""
+    """Load the checkpoint among an input's files; the engine is kept for this process's next shard."""
     load_engine.cache_clear()  # the previous model goes first: a GPU may not hold both
     return Engine.from_checkpoint(open_pieces(pieces), config)

@@ -65,7 +65,8 @@ def _score(
     num_top: int,
     between: Callable[[], None] | None = None,
 ) -> tuple[TokenScore, ...]:
-    ids_s, scores = torch.tensor(ids, device=engine.stage.device), list[TokenScore]()
+    ids_s = torch.tensor(ids, device=engine.stage.device)
+    scores = list[TokenScore]()
     for start in range(0, len(ids) - 1, batch_tokens):
         if start and between:
             between()
@@ -90,7 +91,7 @@ def _scores(logits_tv: Tensor, targets_t: Tensor, num_top: int) -> Iterable[Toke
 
 
 def chat_scores(tokenizer: Tokenizer, ids: Sequence[int], scores: Sequence[TokenScore]) -> dict[str, Any]:
-    """``logprobs`` of a chat completion."""
+    """Format the ``logprobs`` of a chat completion."""
 
     def entry(each: int, value: float) -> dict[str, Any]:
         data = token_bytes(tokenizer, each)
@@ -109,7 +110,8 @@ class CompletionScores:
     """``logprobs`` of a completion, which may come in pieces."""
 
     def __init__(self, tokenizer: Tokenizer) -> None:
-        self._tokenizer, self._text = tokenizer, TextStream(tokenizer)
+        self._tokenizer = tokenizer
+        self._text = TextStream(tokenizer)
 
     def add(
         self, ids: Sequence[int], scores: Sequence[TokenScore | None], *, num_hidden: int = 0
@@ -136,14 +138,14 @@ class CompletionScores:
         }
 
     def _top(self, token: int, score: TokenScore) -> dict[str, float]:
-        """Top tokens plus the actual one; of two with the same text, the more probable."""
+        """Return the top tokens plus the actual one; of two with the same text, the more probable."""
         top: dict[str, float] = {}
         for each, value in itertools.chain(score.top, [(token, score.logprob)]):
             top.setdefault(self._name(each), value)
         return top
 
     def _name(self, token: int) -> str:
-        """Text of a token; one with a partial character is spelled in bytes, as OpenAI does."""
+        """Return the text of a token; one with a partial character is spelled in bytes, as OpenAI does."""
         data = token_bytes(self._tokenizer, token)
         try:
             return data.decode()

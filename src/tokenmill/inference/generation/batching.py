@@ -60,7 +60,7 @@ class ScheduledSequence:
         return self.end == self.text.num_tokens
 
     def model_input(self, guesses: DraftTokens) -> SequenceInput:
-        """Scheduled tokens, followed by the draft tokens."""
+        """Return the scheduled tokens, followed by the draft tokens."""
         sequence = self.text
         return SequenceInput(
             pages=sequence.pages,
@@ -88,7 +88,7 @@ class Draft(Protocol):
         """Prepare for the target model's number of pages and vocabulary."""
 
     def guess(self, planned: Sequence[ScheduledSequence]) -> list[DraftTokens]:
-        """Draft tokens for each sequence; none for those that get no new token."""
+        """Propose draft tokens for each sequence; none for those that get no new token."""
 
 
 def check_speculation(engine: EngineLike) -> None:
@@ -110,7 +110,8 @@ def _isolating(sequence: SequenceState, kind: type[Exception]) -> Iterator[None]
     except kind as error:
         if not sequence.request.is_isolated or isinstance(error, GangError):
             raise
-        sequence.finish_reason, sequence.error = "error", f"{type(error).__name__}: {error}"
+        sequence.finish_reason = "error"
+        sequence.error = f"{type(error).__name__}: {error}"
 
 
 class Batcher:
@@ -147,14 +148,18 @@ class Batcher:
         if draft is not None:
             check_speculation(engine)
         self._caches_prefixes = engine.model.config.recurrent is None  # pages hold no states
-        self.engine, self._max_rows, self._draft = engine, max_rows, draft
+        self.engine = engine
+        self._max_rows = max_rows
+        self._draft = draft
         self.num_preempted = self.num_steps = self.num_guessed = 0
-        self.batch_tokens, self._is_closed = engine.batch_tokens, False
+        self.batch_tokens = engine.batch_tokens
+        self._is_closed = False
         if engine.stage.device.type == "cuda" and not engine.config.batch_tokens:
             self.batch_tokens = pass_tokens(engine.model.config, engine.stage.dtype.itemsize)
         with self._on_device():
             num_pages = -(-self._cache_size(*(cache_range or (0, 0))) // PAGE_SIZE)
-            self._pages, self._model = Pages(num_pages), PagedModel(engine, num_pages)
+            self._pages = Pages(num_pages)
+            self._model = PagedModel(engine, num_pages)
             if draft is not None:
                 draft.begin(num_pages, engine.vocab_size)
         self.cache_tokens = num_pages * PAGE_SIZE
@@ -164,8 +169,9 @@ class Batcher:
         self._running: list[SequenceState] = []
 
     def _cache_size(self, minimum: int, maximum: int) -> int:
-        """Tokens of the KV cache."""
-        engine, draft = self.engine, self._draft
+        """Choose the capacity of the KV cache, in tokens."""
+        engine = self.engine
+        draft = self._draft
         size = engine.cache_tokens
         if engine.stage.device.type == "cuda" and not engine.config.cache_tokens:
             size = fitting_tokens(
@@ -185,8 +191,12 @@ class Batcher:
     def close(self) -> None:
         """Cancel all sequences, and free KV caches and CUDA graphs; on ranks, before they disconnect."""
         for sequence in (*self._running, *self._waiting):
-            sequence.finish_reason, sequence.pages, sequence.state = "cancelled", [], None
-        self._running, self._waiting, self._is_closed = [], deque(), True
+            sequence.finish_reason = "cancelled"
+            sequence.pages = []
+            sequence.state = None
+        self._running = []
+        self._waiting = deque()
+        self._is_closed = True
         self._model.close()
         if close_draft := getattr(self._draft, "close", None):
             close_draft()
@@ -255,11 +265,12 @@ class Batcher:
 
     @contextlib.contextmanager
     def scratch(self, num_tokens: int) -> Iterator[PagedPrefix]:
-        """Room to prefill one sequence between two steps, for example to score it.
+        """Provide a cache to prefill one sequence between two steps, for example to score it.
 
         A GPU has no memory for a second KV cache, so there it borrows pages, and may preempt sequences.
         """
-        num_pages, pages = -(-num_tokens // PAGE_SIZE), list[int]()
+        num_pages = -(-num_tokens // PAGE_SIZE)
+        pages = list[int]()
         borrows = uses_gpu(self.engine) and num_tokens <= self.cache_tokens
         while borrows and len(pages) < num_pages:
             if (page := self._pages.take()) is None:
@@ -352,7 +363,8 @@ class Batcher:
 
         The first sequence of a prompt pauses before its last token, and the others then copy its cache.
         """
-        firsts, pauses = dict[tuple[int, ...], SequenceState](), dict[SequenceState, int]()
+        firsts = dict[tuple[int, ...], SequenceState]()
+        pauses = dict[SequenceState, int]()
         for sequence in [row for row in self._running if not row.ids and row.num_tokens > 1]:
             first = firsts.setdefault(sequence.request.ids, sequence)
             if first is sequence or sequence.num_read:
@@ -361,7 +373,8 @@ class Batcher:
                 self._model.fork(first.pages, sequence.pages, first.num_read)
                 sequence.num_read = first.num_read
             else:
-                pauses[first], pauses[sequence] = first.num_tokens - 1, 0
+                pauses[first] = first.num_tokens - 1
+                pauses[sequence] = 0
         return pauses
 
     def _reserve_draft_slots(self, scheduled: ScheduledSequence, limit: int) -> ScheduledSequence:
@@ -406,7 +419,7 @@ class Batcher:
         self.num_preempted += 1
 
     def _num_switches(self, sequence: SequenceState) -> int:
-        """Number of LongRoPE switch lengths that a sequence exceeds."""
+        """Count the LongRoPE switch lengths that a sequence exceeds."""
         return sum(sequence.num_tokens > switch for switch in self._switches)
 
     def _admit(self) -> None:

@@ -56,7 +56,7 @@ class PagedSpan:
         return slots
 
     def slots_between(self, start: int, end: int) -> npt.NDArray[np.int64]:
-        """Cache slots of the positions from ``start`` up to ``end``."""
+        """Return the cache slots of the positions from ``start`` up to ``end``."""
         pages = np.array(self.pages[start // PAGE_SIZE : -(-end // PAGE_SIZE)], np.int64)
         slots = (pages[:, None] * PAGE_SIZE + np.arange(PAGE_SIZE)).ravel()
         return slots[start % PAGE_SIZE :][: end - start]
@@ -85,13 +85,14 @@ class PageMemory:
     """
 
     def __init__(self, num_pages: int, dtype: torch.dtype | None = None) -> None:
-        self._dtype, self._read_dtype = dtype, dtype
+        self._dtype = dtype
+        self._read_dtype = dtype
         self.num_slots = num_pages * PAGE_SIZE
         self.states: dict[int, dict[int, RecurrentState]] = {}
         self._layers: dict[int, tuple[Tensor, Tensor]] = {}
 
     def of(self, layer: int, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
-        """Memory of a layer, [slots, KVH, D] each, for keys and values [T, KVH, D]."""
+        """Return the memory of a layer, [slots, KVH, D] each, for keys and values [T, KVH, D]."""
         if layer not in self._layers:
             made = [new.new_empty(self.num_slots, *new.shape[1:], dtype=self._dtype) for new in (key, value)]
             self._read_dtype = key.dtype
@@ -100,7 +101,8 @@ class PageMemory:
 
     def write(self, layer: int, slots_t: Tensor, key: Tensor, value: Tensor) -> None:
         """Store keys and values [1, KVH, T, D] of a layer."""
-        new_key, new_value = key[0].transpose(0, 1), value[0].transpose(0, 1)
+        new_key = key[0].transpose(0, 1)
+        new_value = value[0].transpose(0, 1)
         for memory, new in zip(self.of(layer, new_key, new_value), (new_key, new_value), strict=True):
             memory.index_copy_(0, slots_t, new.to(memory.dtype))
 
@@ -113,7 +115,7 @@ class PageMemory:
                 memory.index_copy_(0, targets_t, memory.index_select(0, sources_t))
 
     def states_of(self, parts: Sequence[PagedSpan], layer: int) -> list[tuple[int, RecurrentState]]:
-        """New positions of each sequence, and its state in a recurrent layer."""
+        """Return the new positions of each sequence, and its state in a recurrent layer."""
         return [
             (part.length, self.states.setdefault(part.pages[0], {}).setdefault(layer, {})) for part in parts
         ]
@@ -124,7 +126,7 @@ class PageMemory:
         self.states.clear()
 
     def read(self, layer: int, slots_bk: Tensor) -> tuple[Tensor, Tensor]:
-        """Keys and values [B, KVH, K, D] of a layer."""
+        """Gather the keys and values [B, KVH, K, D] of a layer."""
         key, value = (
             memory.index_select(0, slots_bk.flatten()).view(*slots_bk.shape, *memory.shape[1:])
             for memory in self._layers[layer]
@@ -145,7 +147,9 @@ class PagedPass:
     def __init__(
         self, memory: PageMemory, parts: Sequence[PagedSpan], device: torch.device, window: int
     ) -> None:
-        self._memory, self._layer, self._window = memory, 0, window
+        self._memory = memory
+        self._layer = 0
+        self._window = window
         self._parts = parts
         self._masks: dict[tuple[int, int], Tensor | None] = {}
         self._num_single = next((index for index, part in enumerate(parts) if part.length > 1), len(parts))
@@ -171,7 +175,7 @@ class PagedPass:
         return key, value
 
     def states(self, layer: int, num_positions: int) -> list[tuple[int, RecurrentState]]:
-        """New positions of each sequence, and its state in a recurrent layer."""
+        """Return the new positions of each sequence, and its state in a recurrent layer."""
         return self._memory.states_of(self._parts, layer)
 
     def attend(
@@ -183,11 +187,12 @@ class PagedPass:
     def attend_window(
         self, query: Tensor, key: Tensor, value: Tensor, options: ScoreOptions | None = None
     ) -> Tensor:
-        """As ``attend``, within the sliding window."""
+        """Attend as ``attend`` does, within the sliding window."""
         return self._attend(query, options, window=self._window)
 
     def _attend(self, query: Tensor, options: ScoreOptions | None, window: int) -> Tensor:
-        results, start = [], self._num_single
+        results = []
+        start = self._num_single
         if start:
             results.append(self._attend_single(query[:, :, :start], options, window))
         for part, slots_1k in self._long:
@@ -200,7 +205,7 @@ class PagedPass:
         return results[0] if len(results) == 1 else torch.cat(results, dim=2)
 
     def _attend_single(self, query: Tensor, options: ScoreOptions | None, window: int) -> Tensor:
-        """Attention of sequences with one new position each, [1, N, B, D]."""
+        """Compute the attention of sequences with one new position each, [1, N, B, D]."""
         keys, values = self._memory.read(self._layer, self._slots_bk)
         query_bnsd = query[0].transpose(0, 1)[:, :, None]
         mask = None
@@ -222,7 +227,7 @@ class PagedPass:
 
 
 def depths(parents: Sequence[int]) -> list[int]:
-    """Depth of each node of a tree, from 1.
+    """Return the depth of each node of a tree, from 1.
 
     >>> depths([0, 0, 1, 3])
     [1, 1, 2, 3]
@@ -234,11 +239,12 @@ def depths(parents: Sequence[int]) -> list[int]:
 
 
 def _mask(part: PagedSpan, window: int, device: torch.device) -> Tensor | None:
-    """Mask [S, K] of a sequence's new positions; None: causal."""
+    """Build the mask [S, K] of a sequence's new positions; None: causal."""
     if not part.parents:
         return _window_mask(part.length, part.end, window, device)
     mask = causal_mask(part.length, part.end, torch.device("cpu"))
-    count, first = len(part.parents), part.end - len(part.parents)
+    count = len(part.parents)
+    first = part.end - len(part.parents)
     for number, parent in enumerate(part.parents):  # a token of a tree attends to its own path
         mask[number - count, first:] = mask[parent - 1 - count, first:] if parent else False
         mask[number - count, first + number] = True
@@ -249,7 +255,7 @@ def _mask(part: PagedSpan, window: int, device: torch.device) -> Tensor | None:
 
 
 def _window_mask(num_queries: int, num_keys: int, window: int, device: torch.device) -> Tensor | None:
-    """Sliding-window mask of a sequence's last positions; None: causal."""
+    """Build the sliding-window mask of a sequence's last positions; None: causal."""
     if not window or num_keys <= window:
         return None
     positions = torch.arange(num_keys, device=device)

@@ -84,7 +84,7 @@ class Penalties:
         return bool(self.presence or self.frequency or self.repetition != 1 or self.bias)
 
     def terms(self, prompt: Sequence[int], generated: Sequence[int]) -> tuple[npt.NDArray[np.int64], Array]:
-        """Distinct ids [T] whose logits change, and the repetition factor and the offset of each, [2, T]."""
+        """Return the ids [T] whose logits change, and the repetition factor and offset of each, [2, T]."""
         new, counts = np.unique(np.array(generated, np.int64), return_counts=True)
         seen = np.union1d(np.array(prompt, np.int64), new) if self.repetition != 1 else new
         biased = np.array(list(self.bias), np.int64)
@@ -96,7 +96,7 @@ class Penalties:
         return ids, terms
 
     def apply(self, logits: Array, prompt: Sequence[int], generated: Sequence[int]) -> Array:
-        """A changed copy of logits [V], in float64."""
+        """Return a changed copy of logits [V], in float64."""
         ids, (factors, offsets) = self.terms(prompt, generated)
         changed = logits.astype(np.float64)
         own = changed[ids]
@@ -105,7 +105,7 @@ class Penalties:
 
 
 def uniform(seed: int, request: str, step: int) -> float:
-    """Uniform number in [0, 1), a pure function of seed, request name and index of the generated token.
+    """Return a uniform number in [0, 1) that depends only on seed, request name and token index.
 
     >>> uniform(0, "a", 0) == uniform(0, "a", 0) != uniform(0, "a", 1)
     True
@@ -169,7 +169,7 @@ def distribution(logits: Array, config: SamplingConfig, where: str = "") -> Arra
 
 
 def _top_k(logits: Array, count: int) -> npt.NDArray[np.int64]:
-    """Ids of the most probable tokens; ties go to the lower id."""
+    """Return the ids of the most probable tokens; ties go to the lower id."""
     if count < len(logits):
         threshold = np.partition(logits, len(logits) - count)[len(logits) - count]
         ids = np.flatnonzero(logits >= threshold)
@@ -184,7 +184,7 @@ def choose(logits: Array, config: SamplingConfig, uniform_number: float) -> int:
 
 
 def draw(probabilities: Array, uniform_number: float) -> int:
-    """Inverse CDF of unnormalised probabilities [V] at a number in [0, 1)."""
+    """Evaluate the inverse CDF of unnormalised probabilities [V] at a number in [0, 1)."""
     possible = np.flatnonzero(probabilities > 0)  # ten times as fast as without the comparison
     cumulative = np.cumsum(probabilities[possible])
     index = int(np.searchsorted(cumulative, uniform_number * cumulative[-1], side="right"))

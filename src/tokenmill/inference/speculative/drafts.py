@@ -32,7 +32,7 @@ _log = logging.getLogger("tokenmill.inference")
 
 
 def load_draft(name: str, num_tokens: int, model: LoadedModel, *, is_typical: bool = False) -> Draft:
-    """Draft for a model.
+    """Load the draft for a model.
 
     Args:
         name: ngram, Medusa heads, or a smaller model as ``load_model`` takes it.
@@ -63,7 +63,7 @@ def load_draft(name: str, num_tokens: int, model: LoadedModel, *, is_typical: bo
 
 
 def _heads_at(name: str) -> Checkpoint | None:
-    """Medusa heads of a run or a folder; None: there are none."""
+    """Open the Medusa heads of a run or a folder; None: there are none."""
     try:
         url = folder_of(name, "heads")
     except InputError:  # a run that made something else
@@ -78,7 +78,8 @@ def check_vocabulary(tokenizer: Tokenizer, draft: Tokenizer, *, where: str) -> N
     """Raise ConfigError if the draft lacks a token of the target model, or gives it another id."""
     if tokenizer.sha256 == draft.sha256:
         return
-    own, other = _vocabulary(tokenizer), _vocabulary(draft)
+    own = _vocabulary(tokenizer)
+    other = _vocabulary(draft)
     if different := sum(other.get(token) != index for token, index in own.items()):
         raise ConfigError(
             "a draft with another vocabulary than the model",
@@ -90,7 +91,7 @@ def check_vocabulary(tokenizer: Tokenizer, draft: Tokenizer, *, where: str) -> N
 
 
 def _vocabulary(tokenizer: Tokenizer) -> Mapping[str, int]:
-    """Token -> id."""
+    """Return the id of each token."""
     content: Any = json.loads(tokenizer.data)
     vocabulary = content["model"]["vocab"]
     if isinstance(vocabulary, list):  # of a unigram tokenizer: tokens and their scores
@@ -108,7 +109,7 @@ class NgramDraft:
         """Nothing needs to be prepared."""
 
     def guess(self, planned: Sequence[ScheduledSequence]) -> list[DraftTokens]:
-        """Draft tokens for each sequence."""
+        """Propose draft tokens for each sequence."""
         return [
             DraftTokens(ids=ngram_lookup(each.text.all_ids(), each.num_guesses) if each.num_guesses else ())
             for each in planned
@@ -116,13 +117,14 @@ class NgramDraft:
 
 
 def ngram_lookup(ids: Sequence[int], count: int) -> tuple[int, ...]:
-    """Tokens that followed the latest earlier occurrence of a sequence's suffix; empty if there is none.
+    """Return the tokens that followed the latest earlier occurrence of a sequence's suffix, if any.
 
     >>> ngram_lookup([5, 6, 7, 8, 9, 5, 6], 3), ngram_lookup([1, 2, 1, 2], 5), ngram_lookup([1, 2, 3], 3)
     ((7, 8, 9), (1, 2, 1, 2, 1), ())
     """
     values = array("q", ids)
-    content, width = values.tobytes(), values.itemsize
+    content = values.tobytes()
+    width = values.itemsize
     for length in _NGRAM_TOKENS:
         if length >= len(ids):
             continue
@@ -155,10 +157,11 @@ class ModelDraft:
 
     def begin(self, num_pages: int, vocab_size: int) -> None:
         """Allocate the KV cache."""
-        self._model, self._vocab_size = PagedModel(self.engine, num_pages), vocab_size
+        self._model = PagedModel(self.engine, num_pages)
+        self._vocab_size = vocab_size
 
     def guess(self, planned: Sequence[ScheduledSequence]) -> list[DraftTokens]:
-        """Draft tokens for each sequence; those that need fewer leave the batch early."""
+        """Propose draft tokens for each sequence; those that need fewer leave the batch early."""
         drawn: list[list[DraftSample]] = [[] for _ in planned]
         inputs = {index: each.model_input(DraftTokens()) for index, each in enumerate(planned)}
         while inputs:
@@ -172,7 +175,8 @@ class ModelDraft:
             for index, sample in zip(complete, self._sample(rows, logits_rv), strict=True):
                 drawn[index].append(sample)
             for index in [*inputs]:
-                each, samples = planned[index], drawn[index]
+                each = planned[index]
+                samples = drawn[index]
                 if len(samples) > each.num_guesses or not each.is_complete:
                     del inputs[index]
                 else:
@@ -208,8 +212,9 @@ class ModelDraft:
 
 
 def _next_input(planned: ScheduledSequence, drawn: Sequence[DraftSample]) -> SequenceInput:
-    """Input that feeds the last draft token back."""
-    start, sequence = planned.end + len(drawn) - 1, planned.text
+    """Build the input that feeds the last draft token back."""
+    start = planned.end + len(drawn) - 1
+    sequence = planned.text
     return SequenceInput(
         pages=sequence.pages, start=start, ids=[drawn[-1].token], num_scored=1, text_len=sequence.num_tokens
     )

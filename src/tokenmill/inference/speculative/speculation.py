@@ -50,7 +50,7 @@ class DraftTokens:
     """Typical acceptance: accept any likely enough token, which changes the output distribution."""
 
     def after(self, place: int) -> dict[int, int]:
-        """Children of a node: token -> node."""
+        """Return the children of a node, by their tokens."""
         parents = self.parents or range(len(self.ids))
         pairs = enumerate(zip(self.ids, parents, strict=True), start=1)
         return {token: number for number, (token, parent) in pairs if parent == place}
@@ -68,7 +68,7 @@ class SeededSampler:
         return draw(probabilities, self.uniform(step, purpose))
 
     def uniform(self, step: int, purpose: str) -> float:
-        """The uniform number of a sample."""
+        """Return the uniform number of a sample."""
         return uniform(self.seed, f"{self.name}\0{purpose}" if purpose else self.name, step)
 
 
