@@ -1,19 +1,21 @@
 """Log-probabilities of prompt tokens, and their formats in the OpenAI API."""
 
 import itertools
+import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from tokenmill.errors import InputError
 from tokenmill.inference.engine_protocol import EngineLike
 from tokenmill.inference.generation.batching import Batcher, TokenScore
 from tokenmill.inference.generation.detokenise import TextStream, token_bytes
 from tokenmill.inference.prefix import PagedPrefix
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["CompletionScores", "chat_scores", "score_between_steps", "score_prompt"]
+__all__ = ["CompletionScores", "chat_scores", "check_scores", "score_between_steps", "score_prompt"]
 
 _LOGIT_VALUES = 1 << 22
 """Logits held at once."""
@@ -21,14 +23,36 @@ _LOGIT_VALUES = 1 << 22
 
 @torch.inference_mode()
 def score_prompt(engine: EngineLike, ids: Sequence[int], num_top: int) -> tuple[TokenScore, ...]:
-    """Log-probability and ``num_top`` alternatives of each prompt token except the first."""
-    return _score(engine, PagedPrefix(engine.stage, len(ids)), engine.batch_tokens, ids, num_top)
+    """Return the log-probability and ``num_top`` alternatives of each prompt token except the first.
+
+    Raises what ``check_scores`` raises.
+    """
+    return check_scores(
+        _score(engine, PagedPrefix(engine.stage, len(ids)), engine.batch_tokens, ids, num_top)
+    )
+
+
+def check_scores(scores: tuple[TokenScore, ...], where: str = "") -> tuple[TokenScore, ...]:
+    """Return the scores of a prompt; raise InputError if one is not finite."""
+    for position, score in enumerate(scores, start=1):
+        if not math.isfinite(score.logprob):
+            raise InputError(
+                "the model gives a log-probability that is not finite",
+                where=where,
+                got=f"{score.logprob} for token {position} of the prompt",
+                fix="use an earlier checkpoint if training has diverged, or try --dtype float32",
+            )
+    return scores
 
 
 def score_between_steps(
     batcher: Batcher, ids: Sequence[int], num_top: int, between: Callable[[], None] | None = None
 ) -> tuple[TokenScore, ...]:
-    """As ``score_prompt``, within the memory of a batcher; ``between`` is called between two chunks."""
+    """Score a prompt within the memory of a batcher; ``between`` is called between two chunks.
+
+    The caller passes the result to ``check_scores``. This function may run on all ranks of a model, where
+    an error would end them all and not just one request.
+    """
     with batcher.scratch(len(ids)) as cache:
         return _score(batcher.engine, cache, batcher.batch_tokens, ids, num_top, between)
 
@@ -41,7 +65,8 @@ def _score(
     num_top: int,
     between: Callable[[], None] | None = None,
 ) -> tuple[TokenScore, ...]:
-    ids_s, scores = torch.tensor(ids, device=engine.stage.device), list[TokenScore]()
+    ids_s = torch.tensor(ids, device=engine.stage.device)
+    scores = list[TokenScore]()
     for start in range(0, len(ids) - 1, batch_tokens):
         if start and between:
             between()
@@ -66,7 +91,7 @@ def _scores(logits_tv: Tensor, targets_t: Tensor, num_top: int) -> Iterable[Toke
 
 
 def chat_scores(tokenizer: Tokenizer, ids: Sequence[int], scores: Sequence[TokenScore]) -> dict[str, Any]:
-    """``logprobs`` of a chat completion."""
+    """Format the ``logprobs`` of a chat completion."""
 
     def entry(each: int, value: float) -> dict[str, Any]:
         data = token_bytes(tokenizer, each)
@@ -85,7 +110,8 @@ class CompletionScores:
     """``logprobs`` of a completion, which may come in pieces."""
 
     def __init__(self, tokenizer: Tokenizer) -> None:
-        self._tokenizer, self._text = tokenizer, TextStream(tokenizer)
+        self._tokenizer = tokenizer
+        self._text = TextStream(tokenizer)
 
     def add(
         self, ids: Sequence[int], scores: Sequence[TokenScore | None], *, num_hidden: int = 0
@@ -112,14 +138,14 @@ class CompletionScores:
         }
 
     def _top(self, token: int, score: TokenScore) -> dict[str, float]:
-        """Top tokens plus the actual one; of two with the same text, the more probable."""
+        """Return the top tokens plus the actual one; of two with the same text, the more probable."""
         top: dict[str, float] = {}
         for each, value in itertools.chain(score.top, [(token, score.logprob)]):
             top.setdefault(self._name(each), value)
         return top
 
     def _name(self, token: int) -> str:
-        """Text of a token; one with a partial character is spelled in bytes, as OpenAI does."""
+        """Return the text of a token; one with a partial character is spelled in bytes, as OpenAI does."""
         data = token_bytes(self._tokenizer, token)
         try:
             return data.decode()

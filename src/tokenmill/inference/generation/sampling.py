@@ -16,9 +16,20 @@ from dataclasses import dataclass, field
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.errors import InputError
 from tokenmill.values import check_range
 
-__all__ = ["Array", "Penalties", "SamplingConfig", "choose", "distribution", "draw", "uniform"]
+__all__ = [
+    "Array",
+    "Penalties",
+    "SamplingConfig",
+    "choose",
+    "distribution",
+    "draw",
+    "greedy_token",
+    "logits_error",
+    "uniform",
+]
 
 Array = npt.NDArray[np.float64]
 
@@ -66,7 +77,7 @@ class Penalties:
         return bool(self.presence or self.frequency or self.repetition != 1 or self.bias)
 
     def terms(self, prompt: Sequence[int], generated: Sequence[int]) -> tuple[npt.NDArray[np.int64], Array]:
-        """Distinct ids [T] whose logits change, and the repetition factor and the offset of each, [2, T]."""
+        """Return the ids [T] whose logits change, and the repetition factor and offset of each, [2, T]."""
         new, counts = np.unique(np.array(generated, np.int64), return_counts=True)
         seen = np.union1d(np.array(prompt, np.int64), new) if self.repetition != 1 else new
         biased = np.array(list(self.bias), np.int64)
@@ -78,7 +89,7 @@ class Penalties:
         return ids, terms
 
     def apply(self, logits: Array, prompt: Sequence[int], generated: Sequence[int]) -> Array:
-        """A changed copy of logits [V], in float64."""
+        """Return a changed copy of logits [V], in float64."""
         ids, (factors, offsets) = self.terms(prompt, generated)
         changed = logits.astype(np.float64)
         own = changed[ids]
@@ -87,7 +98,7 @@ class Penalties:
 
 
 def uniform(seed: int, request: str, step: int) -> float:
-    """Uniform number in [0, 1), a pure function of seed, request name and index of the generated token.
+    """Return a uniform number in [0, 1) that depends only on seed, request name and token index.
 
     >>> uniform(0, "a", 0) == uniform(0, "a", 0) != uniform(0, "a", 1)
     True
@@ -96,20 +107,45 @@ def uniform(seed: int, request: str, step: int) -> float:
     return (int.from_bytes(digest[:8], "big") >> 11) / (1 << 53)
 
 
-def distribution(logits: Array, config: SamplingConfig) -> Array:
-    """Probabilities [V], float64, after temperature, top-k and top-p; ties go to the lower id.
+def logits_error(where: str = "") -> InputError:
+    """Return the error for logits from which no token can be chosen; it is the same on every device."""
+    return InputError(
+        "the model gives logits that are not finite, or the mask allows no token",
+        where=where,
+        fix="use an earlier checkpoint if training has diverged, or try --dtype float32",
+    )
+
+
+def greedy_token(logits: Array, where: str = "") -> int:
+    """Return the id of the largest of the logits [V]; ties go to the lower id.
+
+    Raises:
+        InputError: a logit is NaN, or the largest is infinite; ``where`` names the request.
+    """
+    token = int(logits.argmax())
+    # NumPy's argmax stops at the first NaN, so this one value shows whether the row has any.
+    if not math.isfinite(logits[token]):
+        raise logits_error(where)
+    return token
+
+
+def distribution(logits: Array, config: SamplingConfig, where: str = "") -> Array:
+    """Return probabilities [V] in float64, after temperature, top-k and top-p; ties go to the lower id.
+
+    Raises what ``greedy_token`` raises.
 
     >>> config = SamplingConfig(temperature=1.0, top_k=2)
     >>> distribution(np.log([0.1, 0.3, 0.6]), config).round(3).tolist()
     [0.0, 0.333, 0.667]
     """
     probabilities = np.zeros(len(logits))
+    best = greedy_token(logits, where)
     if config.temperature == 0:
-        probabilities[np.argmax(logits)] = 1.0
+        probabilities[best] = 1.0
         return probabilities
     logits = logits.astype(np.float64)
     with np.errstate(over="ignore"):  # a tiny temperature gives -inf, which is a weight of 0
-        weights: Array = np.exp((logits - logits.max()) / config.temperature)
+        weights: Array = np.exp((logits - logits[best]) / config.temperature)
     if not config.top_k and config.top_p == 1:
         weights /= weights.sum()
         return weights
@@ -119,13 +155,14 @@ def distribution(logits: Array, config: SamplingConfig) -> Array:
     if config.top_p < 1:
         # A token stays while the ones before it have not reached p; so the first always stays.
         stays = np.cumsum(kept) - kept < config.top_p
-        order, kept = order[stays], kept[stays] / kept[stays].sum()
+        order = order[stays]
+        kept = kept[stays] / kept[stays].sum()
     probabilities[order] = kept
     return probabilities
 
 
 def _top_k(logits: Array, count: int) -> npt.NDArray[np.int64]:
-    """Ids of the most probable tokens; ties go to the lower id."""
+    """Return the ids of the most probable tokens; ties go to the lower id."""
     if count < len(logits):
         threshold = np.partition(logits, len(logits) - count)[len(logits) - count]
         ids = np.flatnonzero(logits >= threshold)
@@ -140,7 +177,7 @@ def choose(logits: Array, config: SamplingConfig, uniform_number: float) -> int:
 
 
 def draw(probabilities: Array, uniform_number: float) -> int:
-    """Inverse CDF of unnormalised probabilities [V] at a number in [0, 1)."""
+    """Evaluate the inverse CDF of unnormalised probabilities [V] at a number in [0, 1)."""
     possible = np.flatnonzero(probabilities > 0)  # ten times as fast as without the comparison
     cumulative = np.cumsum(probabilities[possible])
     index = int(np.searchsorted(cumulative, uniform_number * cumulative[-1], side="right"))

@@ -1,11 +1,13 @@
 """Drafts for speculative decoding: n-gram lookup, a smaller model, or Medusa heads."""
 
 import json
+import logging
 from array import array
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
 from torch import Tensor
 from torch.nn import functional
 
@@ -26,10 +28,11 @@ NGRAM = "ngram"
 """Name of the draft that needs no model."""
 _NGRAM_TOKENS = (4, 3, 2)
 """Suffix lengths to search for earlier in the sequence, longest first."""
+_log = logging.getLogger("tokenmill.inference")
 
 
 def load_draft(name: str, num_tokens: int, model: LoadedModel, *, is_typical: bool = False) -> Draft:
-    """Draft for a model.
+    """Load the draft for a model.
 
     Args:
         name: ngram, Medusa heads, or a smaller model as ``load_model`` takes it.
@@ -60,7 +63,7 @@ def load_draft(name: str, num_tokens: int, model: LoadedModel, *, is_typical: bo
 
 
 def _heads_at(name: str) -> Checkpoint | None:
-    """Medusa heads of a run or a folder; None: there are none."""
+    """Open the Medusa heads of a run or a folder; None: there are none."""
     try:
         url = folder_of(name, "heads")
     except InputError:  # a run that made something else
@@ -75,7 +78,8 @@ def check_vocabulary(tokenizer: Tokenizer, draft: Tokenizer, *, where: str) -> N
     """Raise ConfigError if the draft lacks a token of the target model, or gives it another id."""
     if tokenizer.sha256 == draft.sha256:
         return
-    own, other = _vocabulary(tokenizer), _vocabulary(draft)
+    own = _vocabulary(tokenizer)
+    other = _vocabulary(draft)
     if different := sum(other.get(token) != index for token, index in own.items()):
         raise ConfigError(
             "a draft with another vocabulary than the model",
@@ -87,7 +91,7 @@ def check_vocabulary(tokenizer: Tokenizer, draft: Tokenizer, *, where: str) -> N
 
 
 def _vocabulary(tokenizer: Tokenizer) -> Mapping[str, int]:
-    """Token -> id."""
+    """Return the id of each token."""
     content: Any = json.loads(tokenizer.data)
     vocabulary = content["model"]["vocab"]
     if isinstance(vocabulary, list):  # of a unigram tokenizer: tokens and their scores
@@ -105,7 +109,7 @@ class NgramDraft:
         """Nothing needs to be prepared."""
 
     def guess(self, planned: Sequence[ScheduledSequence]) -> list[DraftTokens]:
-        """Draft tokens for each sequence."""
+        """Propose draft tokens for each sequence."""
         return [
             DraftTokens(ids=ngram_lookup(each.text.all_ids(), each.num_guesses) if each.num_guesses else ())
             for each in planned
@@ -113,13 +117,14 @@ class NgramDraft:
 
 
 def ngram_lookup(ids: Sequence[int], count: int) -> tuple[int, ...]:
-    """Tokens that followed the latest earlier occurrence of a sequence's suffix; empty if there is none.
+    """Return the tokens that followed the latest earlier occurrence of a sequence's suffix, if any.
 
     >>> ngram_lookup([5, 6, 7, 8, 9, 5, 6], 3), ngram_lookup([1, 2, 1, 2], 5), ngram_lookup([1, 2, 3], 3)
     ((7, 8, 9), (1, 2, 1, 2, 1), ())
     """
     values = array("q", ids)
-    content, width = values.tobytes(), values.itemsize
+    content = values.tobytes()
+    width = values.itemsize
     for length in _NGRAM_TOKENS:
         if length >= len(ids):
             continue
@@ -138,20 +143,25 @@ class ModelDraft:
 
     It processes the same tokens as the target model, in step and with the same page numbers, so both cache
     the same prefixes. Every token goes through rejection sampling against a draft sample, so the output does
-    not depend on ``num_tokens``.
+    not depend on ``num_tokens``. Rejection sampling is exact for any draft distribution, so one stands in
+    where the draft's logits are not finite: a diverged draft costs time, and fails no request.
     """
 
     def __init__(self, engine: Engine, num_tokens: int) -> None:
         check_speculation(engine)
-        self.num_tokens, self.engine, self._vocab_size = num_tokens, engine, 0
+        self.num_tokens = num_tokens
+        self.engine = engine
+        self._vocab_size = 0
+        self._has_warned = False
         self.switch_len = engine.model.config.switch_len
 
     def begin(self, num_pages: int, vocab_size: int) -> None:
         """Allocate the KV cache."""
-        self._model, self._vocab_size = PagedModel(self.engine, num_pages), vocab_size
+        self._model = PagedModel(self.engine, num_pages)
+        self._vocab_size = vocab_size
 
     def guess(self, planned: Sequence[ScheduledSequence]) -> list[DraftTokens]:
-        """Draft tokens for each sequence; those that need fewer leave the batch early."""
+        """Propose draft tokens for each sequence; those that need fewer leave the batch early."""
         drawn: list[list[DraftSample]] = [[] for _ in planned]
         inputs = {index: each.model_input(DraftTokens()) for index, each in enumerate(planned)}
         while inputs:
@@ -165,7 +175,8 @@ class ModelDraft:
             for index, sample in zip(complete, self._sample(rows, logits_rv), strict=True):
                 drawn[index].append(sample)
             for index in [*inputs]:
-                each, samples = planned[index], drawn[index]
+                each = planned[index]
+                samples = drawn[index]
                 if len(samples) > each.num_guesses or not each.is_complete:
                     del inputs[index]
                 else:
@@ -184,18 +195,26 @@ class ModelDraft:
         if missing:
             logits_rv = functional.pad(logits_rv, (0, missing), value=float("-inf"))
         if uses_gpu(self.engine):
-            return sample_drafts(logits_rv, rows)
-        found = [
-            distribution(logits_rv[row.index].cpu().double().numpy(), row.request.sampling) for row in rows
-        ]
-        return [
-            DraftSample(draw(each, row.uniform("draft")), each) for row, each in zip(rows, found, strict=True)
-        ]
+            return sample_drafts(logits_rv.nan_to_num(), rows)  # a check would wait for the GPU
+        return [self._sample_on_host(row, logits_rv[row.index]) for row in rows]
+
+    def _sample_on_host(self, row: LogitsRow, logits_v: Tensor) -> DraftSample:
+        try:
+            probabilities = distribution(logits_v.cpu().double().numpy(), row.request.sampling)
+        except InputError:
+            if not self._has_warned:
+                _log.warning(
+                    "the draft gives logits that are not finite, so it saves no time; leave out --draft"
+                )
+            self._has_warned = True
+            probabilities = np.full(len(logits_v), 1 / len(logits_v))
+        return DraftSample(draw(probabilities, row.uniform("draft")), probabilities)
 
 
 def _next_input(planned: ScheduledSequence, drawn: Sequence[DraftSample]) -> SequenceInput:
-    """Input that feeds the last draft token back."""
-    start, sequence = planned.end + len(drawn) - 1, planned.text
+    """Build the input that feeds the last draft token back."""
+    start = planned.end + len(drawn) - 1
+    sequence = planned.text
     return SequenceInput(
         pages=sequence.pages, start=start, ids=[drawn[-1].token], num_scored=1, text_len=sequence.num_tokens
     )
