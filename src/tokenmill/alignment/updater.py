@@ -8,9 +8,8 @@ from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.errors import TrainingError
 from tokenmill.training.checkpointing.saving import LocalTensor, local_tensors
-from tokenmill.training.optimization.clipping import all_names, clip_scale, gradient_norm
-from tokenmill.training.optimization.guard import Guard, GuardConfig
-from tokenmill.training.optimization.muon import build_optimizer
+from tokenmill.training.optimization.guard import GuardConfig
+from tokenmill.training.optimization.update import GuardedOptimizer
 from tokenmill.training.schedules.lr import LearningRateSchedule, learning_rate
 
 
@@ -27,10 +26,12 @@ class Updater:
     """
 
     def __init__(self, model: ExampleModel, config: TuningConfig, num_steps: int) -> None:
-        self.model, self._config, self._num_steps = model, config.optimizer, num_steps
-        self._optimizer = build_optimizer(model.buckets, config.optimizer, model.layout.everyone)
-        self._names = all_names((name for each in model.buckets for name in each.rows), model.layout.everyone)
-        self._guard = Guard(GuardConfig(max_skipped_steps=min(num_steps - 1, GuardConfig.max_skipped_steps)))
+        self.model = model
+        self._config = config.optimizer
+        self._num_steps = num_steps
+        # a short training whose every step is skipped must fail, and not hand over the model unchanged
+        guard = GuardConfig(max_skipped_steps=min(num_steps - 1, GuardConfig.max_skipped_steps))
+        self._guarded = GuardedOptimizer(model.buckets, config.optimizer, guard, model.layout.everyone)
         self._schedule = LearningRateSchedule(  # in steps: examples differ in length
             shape=config.schedule,
             peak=config.learning_rate,
@@ -44,36 +45,30 @@ class Updater:
         Raises:
             TrainingError: several updates in a row were skipped.
         """
-        chunks, rate = self.model.buckets, learning_rate(self._schedule, step)
-        counted = {name: value for buckets in chunks for name, value in buckets.counted().items()}
-        norm = gradient_norm(counted, self.model.layout.everyone, self._names)
+        rate = learning_rate(self._schedule, step)
+        decay = self._config.weight_decay_after(step, self._num_steps)
         try:
-            verdict = self._guard.judge(step=step, loss=metrics["loss"], norm=norm)
+            verdict, norm = self._guarded.step(
+                step, loss=metrics["loss"], learning_rate=rate, weight_decay=decay
+            )
         except TrainingError as error:
             error.fill("schedule.peak_learning_rate", "learning_rate")
             raise
         if verdict == "take":
-            self._optimizer.step(
-                {name: value for buckets in chunks for name, value in buckets.gradients.items()},
-                learning_rate=rate,
-                weight_decay=self._config.weight_decay_after(step, self._num_steps),
-                scale=clip_scale(norm, self._config.max_gradient_norm),
-            )
             self.model.share_update()
         skipped = {} if verdict == "take" else {"skipped": 1.0}
         return {**metrics, "gradient_norm": norm, "learning_rate": rate, **skipped}
 
     def held(self) -> list[LocalTensor]:
-        """Tensors of a checkpoint: what learns, with its moments; of a value model under ``value.``."""
+        """Return the learning weights and their moments, for a checkpoint; a value model's have a prefix."""
         prefix = "value." if self.model.role.head == "value" else ""
-        held = local_tensors(self.model.buckets, self._optimizer)
+        held = local_tensors(self.model.buckets, self._guarded.optimizer)
         return [replace(item, name=prefix + item.name) for item in held]
 
     def counters(self) -> dict[str, Any]:
-        """Plain values of a checkpoint."""
-        return {"num_updates": self._optimizer.num_updates, "guard": self._guard.counters()}
+        """Return the state that is no tensor, for a checkpoint."""
+        return self._guarded.counters()
 
     def restore(self, counters: Mapping[str, Any]) -> None:
         """Resume from ``counters``."""
-        self._optimizer.num_updates = counters["num_updates"]
-        self._guard.restore(counters["guard"])
+        self._guarded.restore(counters)

@@ -21,11 +21,10 @@ from tokenmill.parallel.devices import choose_dtype
 from tokenmill.training.checkpointing.saving import LocalTensor, local_buffers, local_tensors
 from tokenmill.training.loader import Batch, Loader, Stream
 from tokenmill.training.monitoring.metrics import StepClock
-from tokenmill.training.optimization.clipping import all_names, clip_scale, gradient_norm
-from tokenmill.training.optimization.guard import Guard, GuardConfig, Verdict
-from tokenmill.training.optimization.muon import build_optimizer
+from tokenmill.training.optimization.guard import GuardConfig, Verdict
 from tokenmill.training.optimization.mup import optimizer_for
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
+from tokenmill.training.optimization.update import GuardedOptimizer
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.lr import LearningRateSchedule, learning_rate
@@ -104,12 +103,17 @@ class Learner:
         guard: GuardConfig | None = None,
     ) -> None:
         batches.check_division(microbatch_size=microbatch_size, dp=model.layout.dp.size)
-        self.model, self._loader = model, loader
-        self._batch_schedule, self._microbatch_size = batches, microbatch_size
-        self._config, self._schedule = optimizer, schedule
-        self.optimizer = build_optimizer(model.buckets, optimizer, model.layout.everyone)
-        self._names = all_names((name for each in model.buckets for name in each.rows), model.layout.everyone)
-        self._guard, self._skipped_samples = Guard(guard or GuardConfig()), 0
+        self.model = model
+        self._loader = loader
+        self._batch_schedule = batches
+        self._microbatch_size = microbatch_size
+        self._config = optimizer
+        self._schedule = schedule
+        self._guarded = GuardedOptimizer(
+            model.buckets, optimizer, guard or GuardConfig(), model.layout.everyone
+        )
+        self.optimizer = self._guarded.optimizer
+        self._skipped_samples = 0
 
     def learn(
         self,
@@ -143,16 +147,13 @@ class Learner:
         finish_step(self.model.buckets)
         agreed = self._reduce_loss(losses, num_valid, stop=stop, save=save, own_seconds=own_seconds)
         clock.mark("wait")
-        gradients = {
-            name: value for buckets in self.model.buckets for name, value in buckets.counted().items()
-        }
-        norm = gradient_norm(gradients, self.model.layout.everyone, self._names)
-        verdict = self._guard.judge(step=step, loss=agreed.loss, norm=norm, ranks=agreed.bad_ranks)
         consumed_tokens = self._batch_schedule.step(step).consumed_tokens
         rate = learning_rate(self._schedule, consumed_tokens)
+        decay = self._config.weight_decay_after(consumed_tokens, self._schedule.total_tokens)
+        verdict, norm = self._guarded.step(
+            step, loss=agreed.loss, learning_rate=rate, weight_decay=decay, bad_ranks=agreed.bad_ranks
+        )
         if verdict == "take":
-            decay = self._config.weight_decay_after(consumed_tokens, self._schedule.total_tokens)
-            self._update(rate, decay, clip_scale(norm, self._config.max_gradient_norm))
             self.model.share_update(overlap=overlap)
         clock.mark("optimizer")
         loads = [experts.finish_step(moves=verdict == "take") for experts in self.model.experts()]
@@ -209,12 +210,6 @@ class Learner:
             own_seconds=tuple(by_rank[everyone.size :]),
         )
 
-    def _update(self, rate: float, decay: float, scale: float) -> None:
-        gradients = {
-            name: value for buckets in self.model.buckets for name, value in buckets.gradients.items()
-        }
-        self.optimizer.step(gradients, learning_rate=rate, weight_decay=decay, scale=scale)
-
     def held(self) -> list[LocalTensor]:
         """This rank's tensors for a checkpoint. All ranks call it alike."""
         self.model.finish_update()
@@ -223,11 +218,7 @@ class Learner:
 
     def counters(self) -> dict[str, Any]:
         """Non-tensor state for a checkpoint."""
-        return {
-            "num_updates": self.optimizer.num_updates,
-            "skipped_samples": self._skipped_samples,
-            "guard": self._guard.counters(),
-        }
+        return self._guarded.counters() | {"skipped_samples": self._skipped_samples}
 
     def next_sample(self, step: int) -> int:
         """Index of the first sample after those of a step, counting all that were skipped."""
@@ -244,9 +235,8 @@ class Learner:
             counters: as returned by ``counters``.
             skip_samples: samples to skip after the checkpoint, such as those that led to a spike.
         """
-        self.optimizer.num_updates = int(counters["num_updates"])
+        self._guarded.restore(counters)
         self._skipped_samples = int(counters["skipped_samples"]) + skip_samples
-        self._guard.restore(counters["guard"])
 
     @torch.no_grad()
     def evaluate(self, stream: Stream, num_windows: int) -> float | None:

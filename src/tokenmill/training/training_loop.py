@@ -190,6 +190,7 @@ class _TrainingLoop:
         self._checkpointer.check()
         if result.verdict == "roll_back" and (done := self._roll_back(step, result, seconds)):
             return done
+        # A spike without a checkpoint to return to is a skipped step, which may be due for a save.
         if result.verdict == "skip" and self._task.rank == 0:
             self._task.log.warning("step %d skipped: %s", step, result.skip_reason)
         num_tokens = self._batches.step(step).batch_size * config.seq_len

@@ -90,7 +90,7 @@ def spoil(monkeypatch: pytest.MonkeyPatch, spoilt: dict[int, float]) -> None:
         found = gradient_norm(*arguments)
         return spoilt.get(next(calls), found)
 
-    monkeypatch.setattr("tokenmill.training.learner.gradient_norm", norm)
+    monkeypatch.setattr("tokenmill.training.optimization.update.gradient_norm", norm)
 
 
 def test_a_run_passes_over_a_bad_step(
@@ -168,3 +168,14 @@ def test_outliers_are_skipped_and_a_lasting_change_is_accepted() -> None:
     for each in (subject, resumed):
         assert [judge(each, step, 5.0) for step in range(72, 76)] == ["skip", "skip", "take", "take"]
         assert each.num_skipped == 3
+
+
+def test_a_spike_at_the_last_step_before_any_checkpoint_is_skipped(
+    tmp_path: Path, inputs: Inputs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Guard, "judge", lambda _, **values: "roll_back" if values["step"] == 2 else "take")
+    outcome = one(tmp_path, inputs, changed(num_steps=2, guard=GuardConfig(spike_factor=2)))
+    assert any(item["name"].startswith("checkpoint/") for item in outcome.outputs)
+    assert [record["step"] for record in metrics(outcome, tmp_path)] == [1, 2]
+    counters = checkpoint.open_folder(str(tmp_path / "progress/step-000002")).state.extra["counters"]
+    assert counters["num_updates"] == 1
