@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from bench.data_frame import Stopwatch
 
-from tokenmill.executors.planning.estimate import Hardware
+from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.batching import Batcher, TextRequest
 from tokenmill.inference.loading import load_model

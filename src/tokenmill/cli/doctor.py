@@ -32,7 +32,7 @@ from tokenmill.executors.graph import lay_out
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.launch import Executor, launches_of
 from tokenmill.executors.named_files import load_hardware
-from tokenmill.executors.planning.estimate import Hardware
+from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.html import units
 from tokenmill.operations.progress import progress

@@ -17,7 +17,6 @@ from tokenmill.executors.ledger import input_files
 from tokenmill.executors.named_files import load_hardware
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
-    Hardware,
     InputOrigin,
     JobEstimate,
     checker_of,
@@ -25,6 +24,7 @@ from tokenmill.executors.planning.estimate import (
     is_before_queue,
     problem_text,
 )
+from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.executors.sources import Source
 from tokenmill.operations.tables import print_table
 
@@ -85,7 +85,7 @@ def fit_recipe(
     """The recipe with the host memory that its jobs with GPUs need, and the quick estimates of these.
 
     First the jobs are checked against their inputs: warnings are printed, and a job that does not fit its
-    ranks gets an estimate with that error.
+    ranks gets an estimate with that error. A recipe with GPUs also gets their description, for its tasks.
 
     A request is raised only if it was left open: it is the default, or the recipe's file has it for a job
     without GPUs and no override changes it. Any other one is kept, with a warning if it is too small.
@@ -103,6 +103,8 @@ def fit_recipe(
     complete = _complete(nodes)
     begun = replace(recipe, jobs=tuple(node.job for node in nodes.values()))
     refused = _check_jobs(begun, nodes, complete)
+    if any(job.resources.mean_gpus for job in recipe.jobs):
+        recipe = replace(recipe, hardware=_load_hardware(recipe, hardware, has_gpus=True))
     wanted = {
         job.name
         for job in recipe.jobs
@@ -176,13 +178,18 @@ def _with_memory(job: Job, num_bytes: int, written: Resources | None) -> Job:
     return job
 
 
+def _load_hardware(recipe: Recipe, name: str, *, has_gpus: bool) -> Hardware:
+    """Load the description that ``--hardware`` names, or else the default one."""
+    of_budget = recipe.budget.hardware if recipe.budget else ""
+    default = (of_budget or "h100") if has_gpus else "cpu"
+    return load_hardware(name if name not in ("", _MEASURED) else default)
+
+
 def _request(
     recipe: Recipe, job: Job, hardware: str, origins: Mapping[str, Mapping[str, InputOrigin]]
 ) -> EstimateRequest:
     resources = job.resources
-    of_budget = recipe.budget.hardware if recipe.budget else ""
-    default = (of_budget or "h100") if resources.mean_gpus else "cpu"
-    spec = load_hardware(hardware if hardware not in ("", _MEASURED) else default)
+    spec = _load_hardware(recipe, hardware, has_gpus=resources.mean_gpus > 0)
     if hardware == _MEASURED:
         spec = replace(spec, name=_MEASURED)
     files = {

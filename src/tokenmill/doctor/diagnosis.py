@@ -9,7 +9,7 @@ from tokenmill.doctor.evidence import Evidence
 from tokenmill.doctor.findings import Finding, find
 from tokenmill.doctor.hardware import TrainingSpeed, measured_hardware, training_speed
 from tokenmill.executors.backends.slurm.site import Site
-from tokenmill.executors.planning.estimate import Hardware
+from tokenmill.executors.planning.hardware import Hardware
 
 __all__ = ["Diagnosis", "diagnose"]
 

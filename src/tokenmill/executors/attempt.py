@@ -31,6 +31,7 @@ from tokenmill.executors.gangs.world import FileWorld, TaskWorld
 from tokenmill.executors.job import Job, Shard, Task, TaskStopped, cpu_seconds
 from tokenmill.executors.leases import Heartbeat, Overtaken, peak_rss_bytes
 from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.planning.hardware import read_hardware
 from tokenmill.executors.quota.full import full_disk_error
 from tokenmill.executors.quota.release import mark_unread, release_unread
 from tokenmill.telemetry import Counters, Report
@@ -110,6 +111,7 @@ def run_attempt(
             redact=folder.redactor.text,
             referable=folder.referable,
             unread=mark_unread(folder.url) if job.release else frozenset(),
+            hardware=read_hardware(folder.url) if job.resources.mean_gpus else None,
         )
         task.host = place.host
         task.world = place.world or _file_world(task)

@@ -194,7 +194,7 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
     """
     refuse_foreign(recipe, run_url)
     url = storage.join(run_url, "run.json")
-    created = read_run(run_url)["created"] if storage.exists(url) else time.time()
+    before = read_run(run_url) if storage.exists(url) else {"created": time.time()}
     for node in nodes.values():
         node.folder.write_job(node.job, node.identity, node.sources)
     rows = [
@@ -209,12 +209,15 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
     recorded = asdict(replace(recipe, jobs=tuple(nodes[job.name].job for job in recipe.jobs)))
     if recipe.budget is None:  # earlier releases refuse the key
         del recorded["budget"]
+    # It is stored beside the recipe, where queued tasks and controllers of earlier releases ignore it.
+    hardware = recorded.pop("hardware") or before.get("hardware")
     value = {
         "format": _FORMAT,
         "name": recipe.name,
         "tokenmill": tokenmill.__version__,
-        "created": created,
+        "created": before["created"],
         "recipe": recorded,
         "jobs": rows,
+        **({"hardware": hardware} if hardware else {}),
     }
     storage.write_atomic(url, storage.dump_json(value, indent=1))

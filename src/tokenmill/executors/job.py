@@ -28,6 +28,7 @@ from tokenmill.executors.events import Event, EventKind, record_event
 from tokenmill.executors.gangs.pace import Pace
 from tokenmill.executors.gangs.world import TaskWorld
 from tokenmill.executors.planning.budget import BudgetSplit
+from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.executors.planning.workload import Workload
 from tokenmill.executors.quota.layout import output_subfolder, reference_to
 from tokenmill.telemetry import Counters, Report
@@ -303,6 +304,8 @@ class Recipe:
     """``RUN:job.port`` among the inputs -> the result that it named when the recipe was loaded."""
     budget: BudgetSplit | None = None
     """Planned time of its stages, if it has a section ``budget``."""
+    hardware: Hardware | None = None
+    """The GPUs that it was planned for; None: a run keeps those it has recorded. Not part of any identity."""
 
     def __post_init__(self) -> None:
         names = [job.name for job in self.jobs]
@@ -448,6 +451,8 @@ class Task:
     """Inputs whose files ``refer`` accepts -> the extensions of all their files."""
     unread: frozenset[str] = frozenset()
     """Ports that are released and that no job reads."""
+    hardware: Hardware | None = None
+    """The GPUs that the run was planned for; None if they are unknown, or the job has none."""
     _num_opened: Counter[str] = field(default_factory=Counter, init=False, repr=False)
 
     @property

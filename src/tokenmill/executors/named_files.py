@@ -5,7 +5,7 @@ from pathlib import Path
 from tokenmill import config, storage
 from tokenmill.errors import ConfigError
 from tokenmill.executors.inputs.finder import HOME
-from tokenmill.executors.planning.estimate import Hardware
+from tokenmill.executors.planning.hardware import Hardware
 
 __all__ = ["find", "is_path", "load_hardware", "named_files"]
 

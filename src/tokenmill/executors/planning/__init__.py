@@ -5,6 +5,7 @@ sizes      chooses shards, time and memory from the workload, where the recipe n
 widths     chooses the number of tasks
 forecast   predicts the inputs of jobs whose parents have not run yet
 estimate   the protocol by which an entry predicts its time and memory, and checks its inputs
+hardware   the description of devices and links, for estimates and for tasks
 budget     the record of how a run's time is split among its stages
 """
 

@@ -11,39 +11,8 @@ from typing import Any, TypeVar
 
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.job import Job
+from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.executors.sources import Source
-
-
-@dataclass(frozen=True, kw_only=True)
-class Hardware:
-    """Description of devices and their links; zero means unknown."""
-
-    name: str
-    """Name of the description."""
-    device_name: str = ""
-    """Name that the device's driver reports."""
-    peak_flops: Mapping[str, float] = field(default_factory=dict)
-    """Dtype -> operations per second of a device, from the vendor's specification."""
-    efficiency: float = 1.0
-    """Share of the peak that large matrix products reach."""
-    attention_efficiency: float = 1.0
-    """Share of the peak that attention's products reach."""
-    memory_bytes: float = 0.0
-    """Memory of a device; zero: the job's memory request."""
-    reserved_bytes: float = 0.0
-    """Part of it that the driver, libraries and fragmentation take."""
-    memory_bandwidth: float = 0.0
-    """Bytes per second between a device and its memory."""
-    devices_per_node: int = 1
-    """Devices connected by the fast intra-node links."""
-    node_bandwidth: float = 0.0
-    """Bytes per second that a device sends to others of its node."""
-    network_bandwidth: float = 0.0
-    """Bytes per second that a device sends to other nodes."""
-    latency_seconds: float = 0.0
-    """Fixed cost of a message."""
-    launch_seconds: float = 0.0
-    """Cost of a kernel launch: no layer is faster than its launches."""
 
 
 @dataclass(frozen=True, kw_only=True)

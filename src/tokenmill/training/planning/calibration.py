@@ -7,7 +7,7 @@ from dataclasses import replace
 import torch
 
 from tokenmill.errors import ConfigError
-from tokenmill.executors.planning.estimate import Hardware
+from tokenmill.executors.planning.hardware import Hardware
 
 
 def measure_hardware(hardware: Hardware, dtype: str, num_threads: int, *, is_gpu: bool) -> Hardware:

@@ -9,11 +9,11 @@ from tokenmill.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
     EstimateTable,
-    Hardware,
     InputOrigin,
     JobEstimate,
     problem_text,
 )
+from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.planning import sizing
 from tokenmill.training.planning.checkpoint_disk import CheckpointPlan, checkpoint_bytes, with_checkpoints

@@ -9,7 +9,7 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.backends.gpus import visible_gpus
 from tokenmill.executors.job import Task
-from tokenmill.executors.planning.estimate import Hardware
+from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.models.presets import preset
 from tokenmill.tokens.shards import open_shards
 from tokenmill.training.planning.fitting import MAX_SHARE
