@@ -8,7 +8,7 @@ peak_flops: {bfloat16: 989.0e+12, float16: 989.0e+12, float32: 67.0e+12, float64
 efficiency: 0.53
 attention_efficiency: 0.32
 memory_bytes: 85_520_000_000    # 81,559 MiB, as the driver reports it
-reserved_bytes: 4_000_000_000   # context, NCCL's buffers, allocator fragmentation
+reserved_bytes: 4_000_000_000   # CUDA's context and NCCL's buffers
 memory_bandwidth: 3.35e+12
 devices_per_node: 8
 node_bandwidth: 360.0e+9     # NVLink 4: 450 GB/s per direction, of which NCCL's rings reach about four fifths

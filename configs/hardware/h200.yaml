@@ -6,8 +6,8 @@ peak_flops: {bfloat16: 989.0e+12, float16: 989.0e+12, float32: 67.0e+12, float64
 # include all overhead that is not modelled. Large matmuls alone reach 0.6 to 0.7.
 efficiency: 0.53
 attention_efficiency: 0.32
-memory_bytes: 150_750_000_000  # 143,771 MiB, as the driver reports it
-reserved_bytes: 4_000_000_000   # context, NCCL's buffers, allocator fragmentation
+memory_bytes: 150_110_000_000  # 143,156 MiB, as torch reports it; nvidia-smi shows 143,771
+reserved_bytes: 4_000_000_000   # CUDA's context and NCCL's buffers
 memory_bandwidth: 4.8e+12
 devices_per_node: 8
 node_bandwidth: 360.0e+9     # NVLink 4: 450 GB/s per direction, of which NCCL's rings reach about four fifths

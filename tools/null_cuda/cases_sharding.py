@@ -2,6 +2,7 @@
 
 import functools
 import logging
+import tempfile
 import types
 from collections.abc import Mapping
 from dataclasses import replace
@@ -16,6 +17,7 @@ from null_cuda.replay import replay_rows
 
 from tokenmill import recipes, values
 from tokenmill.cli.estimates import estimate_jobs
+from tokenmill.kernels.jit import triton_kernels
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
@@ -23,6 +25,7 @@ from tokenmill.parallel.mesh import Mesh
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
 from tokenmill.training.learner import build_learner
 from tokenmill.training.loader import Batch
+from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.planning.auto_options import resolve_auto
@@ -43,9 +46,10 @@ def chosen() -> Rows:
     assert (config.dtype, config.parallel) == ("auto", ParallelConfig())
     model, world = preset(config.preset, config.vocab_size), one_rank.world_of(0, config.parallel.mesh(64))
     log = logging.getLogger("sharding")
-    task: Any = types.SimpleNamespace(rank=0, log=log, progress_url="progress", job_url="job")
     identity = RunIdentity(model=values.plain(model), config=config.learned(), tokenizer_sha256="")
-    config = resolve_auto(config, task, world, identity)
+    with tempfile.TemporaryDirectory() as folder:
+        task: Any = types.SimpleNamespace(rank=0, log=log, progress_url=folder, job_url="job", hardware=None)
+        config = resolve_auto(config, task, world, identity)
     assert config.parallel == ParallelConfig(**asked["config"]["parallel"]), "the plan chooses otherwise"
     with counting() as start:
         learner = build_learner(config, model, world, one_rank.loader(config.seq_len))
@@ -79,11 +83,20 @@ _SIZES: Mapping[str, tuple[str, int, int, int, dict[str, Any]]] = {
     ),
 }
 """Name -> preset, ranks, the rank that is measured, tokens of a sequence, options."""
+_VARIANTS: Mapping[str, tuple[str, dict[str, Any]]] = {
+    "without Triton, 8B on 8, parameters": ("8B on 8, parameters", {"is_fused": False}),
+    "without Triton, 8B on 8, selective": ("8B on 8, gradients, selective", {"is_fused": False}),
+    "without Triton, 70B on 64, tp 2": ("70B on 64, tp 2", {"is_fused": False}),
+    "Muon, 8B on 8, parameters": ("8B on 8, parameters", {"optimizer": "muon"}),
+    "Muon, 8B on 8, selective": ("8B on 8, gradients, selective", {"optimizer": "muon"}),
+}
+"""Name -> one of ``_SIZES``, and changes to its layout."""
 
 
 def _two_steps(layout: TrainingLayout, rank: int) -> None:
     config = TrainerConfig(
         dtype="bfloat16",
+        optimizer=OptimizerConfig(kind="muon" if layout.optimizer == "muon" else "adamw"),
         parallel=layout.parallel,
         seq_len=layout.seq_len,
         batch_size=layout.batch_size,
@@ -111,9 +124,10 @@ def _layout(
 
 
 def _memory(name: str) -> Rows:
-    model, world_size, rank, seq_len, options = _SIZES[name]
-    layout = _layout(preset(model, _VOCAB_SIZE), world_size, seq_len, options)
-    with counting() as counts:
+    size, changes = _VARIANTS.get(name, (name, {}))
+    model, world_size, rank, seq_len, options = _SIZES[size]
+    layout = replace(_layout(preset(model, _VOCAB_SIZE), world_size, seq_len, options), **changes)
+    with triton_kernels(is_on=layout.is_fused), counting() as counts:
         _two_steps(layout, rank)
     planned = memory_of(layout)[layout.mesh.coordinate(rank)["pp"]].memory.total
     yield within_plan(f"{counts.reserved_bytes / 1e9:.1f} GB reserved", counts.peak_bytes, planned)
@@ -171,7 +185,7 @@ def _masked_memory(cp: int) -> Rows:
 
 for _cp in (1, 2):
     case(f"document masks, cp {_cp}", mode="count")(functools.partial(_masked_memory, _cp))
-for _name in _SIZES:
+for _name in (*_SIZES, *_VARIANTS):
     case(_name, mode="count", is_quick=_name == "8B on 8, parameters")(functools.partial(_memory, _name))
 for _name in _LAYOUTS:
     case(_name, mode="count", is_quick=_name == "parameters, pp 2")(functools.partial(_no_hang, _name))

@@ -5,17 +5,15 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
-import torch
-
 from tokenmill import checkpoint, storage
 from tokenmill.alignment.configs import ModelOptions
 from tokenmill.alignment.examples import Examples, Kind, max_tokens_of
 from tokenmill.alignment.model import ExampleModel
-from tokenmill.alignment.planning.fit import Fit, choose, refusal, setup_of, usable_bytes
+from tokenmill.alignment.planning.fit import Fit, choose, refusal, setup_of
 from tokenmill.alignment.weights import SCORE, Role
 from tokenmill.errors import IdentityError, InputError
 from tokenmill.executors.job import Piece, Task, TaskStopped
-from tokenmill.kernels.jit import triton_kernels, triton_obstacle
+from tokenmill.kernels.jit import triton_kernels
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.devices import choose_dtype, describe, dtype_name
@@ -24,6 +22,8 @@ from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.gang import connect
+from tokenmill.training.planning.fitting import usable_bytes
+from tokenmill.training.planning.job_start import GpuLimits, gather_gpu_limits, record_options
 
 T = TypeVar("T")
 
@@ -123,15 +123,16 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
         triton_kernels(is_on=options.triton),
         connect(task, mesh, device, timeout_seconds=options.gang_timeout_seconds) as world,
     ):
-        fit = _fit(replace(options, **chosen), task, world) if device.type == "cuda" else None
+        gpus = gather_gpu_limits(task, world, wants_triton=options.triton)
+        fit = None if gpus is None else _fit(replace(options, **chosen), task, world, gpus)
         if fit is not None:
             task.log.info("%s", fit)
             chosen |= {"microbatch_tokens": fit.setup.microbatch_tokens, "parallel": fit.setup.parallel}
         yield Session(replace(options, **chosen), task, world, tokenizer, fit)
 
 
-def _fit(options: ModelOptions, task: Task, world: World) -> Fit:
-    """The choice for the smallest GPU of the gang; raises ConfigError if the job does not fit it."""
+def _fit(options: ModelOptions, task: Task, world: World, gpus: GpuLimits) -> Fit:
+    """Return the choice for the smallest GPU of the gang; raises ConfigError if the job does not fit it."""
     given = [name for name, pieces in task.shard.inputs.items() if pieces]
     sizes = {
         held.input: TransformerConfig(**checkpoint.open_pieces(task.inputs(held.input)).state.model)
@@ -139,17 +140,19 @@ def _fit(options: ModelOptions, task: Task, world: World) -> Fit:
     }
     # the ranks share the files, of which there may be thousands
     urls = [piece.url for piece in task.inputs("examples")][task.rank :: task.world_size]
-    has_triton = options.triton and not triton_obstacle()
-    own = (torch.cuda.get_device_properties(world.device).total_memory, has_triton, max_tokens_of(urls))
-    memories, tritons, lengths = zip(*gather_objects(own, world.everyone), strict=True)
+    lengths = gather_objects(max_tokens_of(urls), world.everyone)
     asked = setup_of(
-        replace(options, triton=all(tritons)),
+        replace(options, triton=gpus.has_triton),
         sizes,
         max_tokens=max(1, *lengths),
         world_size=task.world_size,
         is_gpu=True,
     )
-    fit = choose(asked, usable_bytes(min(memories)))
+    fit = choose(asked, gpus.usable_bytes)
     if not fit.fits:
         raise refusal(asked, fit, is_gang=task.job.layout == "gang")
+    if asked.work.num_learnt:  # only a training resumes from checkpoints
+        # The releases that kept no record assumed AdamW, and read no hardware file.
+        former = replace(asked, optimizer="adamw")
+        record_options(task, fit.options(), lambda: choose(former, usable_bytes(gpus.memory_bytes)).options())
     return fit

@@ -20,7 +20,7 @@ __all__ = ["TrainingSpeed", "hardware_text", "measured_hardware", "training_spee
 _MATMUL_SHARE, _ATTENTION_SHARE = 0.8, 0.5
 """Share of a large matmul's speed that the matmuls and the attention of a training reach on a GPU: about the
 ratios of configs/hardware/h100.yaml, which are fitted to published trainings."""
-_GPU = Hardware(name="", reserved_bytes=4e9, latency_seconds=2e-5, launch_seconds=6e-6)
+_GPU = Hardware(name="", latency_seconds=2e-5, launch_seconds=6e-6)
 """Values of an unknown GPU that are not measured."""
 
 

@@ -4,6 +4,7 @@ Computed without torch, which takes seconds to import, for planning. A test comp
 """
 
 import math
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -26,6 +27,14 @@ EXACT_IN_MAMBA = ("a_log", "d", "dt_bias")
 """Parameters of Mamba-2 that stay in at least float32."""
 EXACT_IN_DELTA_NET = ("a_log", "dt_bias")
 """The same of Gated DeltaNet."""
+OUTSIDE_WIDTH = r"(^|\.)(embed|positions|head|router|conv_[xbcqkv])\.weight$|\.shared\.score$"
+"""Matrices with at most one dim that grows with the width of a model; to muP all others are hidden ones."""
+
+
+def is_hidden_matrix(name: str, shape: Shape) -> bool:
+    """Return whether a parameter is a hidden matrix or a stack of them, which are those that Muon updates."""
+    is_matrix = len(shape) > 1 and min(shape[-2:]) > 1 and not name.endswith("bias")  # experts stack theirs
+    return is_matrix and not re.search(OUTSIDE_WIDTH, name)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from tokenmill.kernels.random_normal import fill_normal
+from tokenmill.models.parameter_shapes import OUTSIDE_WIDTH
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import Shape
 
@@ -29,9 +30,6 @@ _WRITE_TO_RESIDUAL = (
 )
 
 _FAN_IN_GAIN = 0.6
-
-OUTSIDE_WIDTH = r"(^|\.)(embed|positions|head|router|conv_[xbcqkv])\.weight$|\.shared\.score$"
-"""Matrices with at most one dim that grows with the width of a model; to muP all others are hidden ones."""
 
 Initialiser = Callable[[Shape, torch.Generator], Tensor]
 """Initialiser: returns a whole parameter, float32 on the CPU."""

@@ -6,6 +6,8 @@ from typing import Protocol
 from tokenmill.errors import ConfigError
 
 Shape = tuple[int, ...]
+MAX_ROUND_VALUES = 1 << 26
+"""Values of whole matrices that Muon gathers on a rank in a round; a larger matrix has a round to itself."""
 _VOCABULARY_UNIT = 64
 """A large vocabulary is sharded in multiples of this many rows, which keeps matmuls fast."""
 

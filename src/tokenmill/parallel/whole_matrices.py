@@ -18,12 +18,10 @@ from torch import Tensor
 
 from tokenmill.parallel.collectives import Group, all_to_all, gather_objects
 from tokenmill.parallel.data_parallel import ParameterRows
-from tokenmill.parallel.parts import Shape
+from tokenmill.parallel.parts import MAX_ROUND_VALUES, Shape
 
 __all__ = ["WholeMatrices"]
 
-MAX_ROUND_VALUES = 1 << 26
-"""Values of whole matrices that a rank works on in a round; a larger matrix has a round to itself."""
 Slices = tuple[slice, ...]
 
 

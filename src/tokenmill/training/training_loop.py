@@ -128,7 +128,9 @@ class _TrainingLoop:
         self._config, self._task, self._world, self._data = config, task, world, data
         self._batches = config.batches
         self._tracker, self._hook = tracker, HookRunner(hook, task, tracker, config.num_steps)
-        self._peak = peak_flops(world.device, DTYPES[config.dtype])
+        # matmuls in reduced precision run on tensor cores, to which the peak of float32 does not apply
+        is_reduced = config.dtype == "float32" and config.products != "exact"
+        self._peak = None if is_reduced else peak_flops(world.device, DTYPES[config.dtype], task.hardware)
         self._learner = build_learner(config, data.model, world, data.loader, initialise=False)
         policy = SavePolicy(
             keep=config.keep_checkpoints,

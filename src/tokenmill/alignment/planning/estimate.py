@@ -3,10 +3,8 @@
 from dataclasses import replace
 from typing import Any
 
-import torch
-
 from tokenmill.alignment.configs import ModelOptions, TuningConfig
-from tokenmill.alignment.planning.fit import Fit, choose, gib, refusal, setup_of, usable_bytes
+from tokenmill.alignment.planning.fit import Fit, choose, gib, refusal, setup_of
 from tokenmill.alignment.planning.memory import Setup, host_bytes, import_bytes, layout_of, num_learning
 from tokenmill.alignment.planning.origins import importer_of, max_tokens_at, sizes_at
 from tokenmill.errors import ConfigError, TokenmillError
@@ -14,6 +12,7 @@ from tokenmill.executors.planning.estimate import EstimateRequest, EstimateTable
 from tokenmill.training.checkpointing.checkpointer import SavePolicy
 from tokenmill.training.planning.calibration import measure_hardware
 from tokenmill.training.planning.checkpoint_disk import CheckpointPlan, checkpoint_bytes, with_checkpoints
+from tokenmill.training.planning.fitting import usable_bytes
 from tokenmill.training.planning.spec import MEASURED
 from tokenmill.training.planning.speed import speed_of
 
@@ -36,8 +35,6 @@ def estimate_alignment(config: ModelOptions, request: EstimateRequest) -> JobEst
     asked = setup_of(config, sizes, max_tokens=max_tokens, world_size=world_size, is_gpu=is_gpu)
     if hardware.name == MEASURED:
         hardware = measure_hardware(hardware, asked.dtype, config.num_threads, is_gpu=is_gpu)
-        if is_gpu:
-            hardware = replace(hardware, memory_bytes=torch.cuda.get_device_properties().total_memory)
     estimate = _estimate_setup(asked, replace(request, hardware=hardware), key)
     if not (isinstance(config, TuningConfig) and estimate.tables):
         return estimate
@@ -58,7 +55,7 @@ def _estimate_setup(asked: Setup, request: EstimateRequest, max_tokens_key: str)
         )
     limit = request.memory_bytes - hardware.reserved_bytes
     if asked.is_gpu:
-        limit = usable_bytes(hardware.memory_bytes)
+        limit = usable_bytes(hardware.memory_bytes, hardware.reserved_bytes)
     try:
         fit = choose(asked, limit)
     except ConfigError as error:

@@ -9,12 +9,13 @@ import itertools
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
-from tokenmill.alignment.configs import ModelOptions
+from tokenmill.alignment.configs import ModelOptions, TuningConfig
 from tokenmill.alignment.planning.memory import Peak, Setup, layout_of, needed_cache_tokens, peaks_of
 from tokenmill.errors import ConfigError
 from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.training.parallel_config import Recompute, ShardingKind
+from tokenmill.training.planning.fitting import MAX_SHARE, usable_bytes
 
 __all__ = [
     "CPU_MICROBATCH_TOKENS",
@@ -29,10 +30,6 @@ __all__ = [
 
 CPU_MICROBATCH_TOKENS = 256
 GPU_MICROBATCH_TOKENS = (8192, 4096, 2048, 1024)
-_RESERVED_BYTES = 4_000_000_000
-"""Memory of a GPU that torch's allocator does not get: CUDA's context and NCCL's buffers."""
-_FILL = 0.92
-"""Share of the usable memory that is filled if there is a choice: shapes vary, which fragments the rest."""
 _MIN_SEQUENCES = 16
 """Sequences for which the KV cache must have room."""
 _MAX_RANKS = 4096
@@ -88,18 +85,6 @@ def gib(num_bytes: float) -> str:
     return f"{num_bytes / 2**30:,.1f}" if num_bytes >= 2**30 else f"{num_bytes / 2**30:.3f}"
 
 
-def usable_bytes(device_bytes: float) -> int:
-    """Memory of a GPU that tensors may take.
-
-    It counts whole GiB: drivers and data sheets differ by less, and must lead to the same choice.
-
-    >>> usable_bytes(85_520_000_000) == usable_bytes(84_929_347_584)
-    True
-    """
-    whole = int(device_bytes) >> 30 << 30
-    return whole - min(_RESERVED_BYTES, whole // 8)
-
-
 def setup_of(
     config: ModelOptions,
     sizes: Mapping[str, TransformerConfig],
@@ -121,6 +106,7 @@ def setup_of(
         nf4=config.nf4,
         parallel=config.parallel,
         microbatch_tokens=config.microbatch_tokens,
+        optimizer=config.optimizer.kind if isinstance(config, TuningConfig) else "adamw",
     )
 
 
@@ -133,7 +119,7 @@ def choose(asked: Setup, limit_bytes: float) -> Fit:
     tried = []
     for setup in sorted(_candidates(asked), key=_cost):
         tried.append(Fit(setup=setup, peaks=peaks_of(setup), limit_bytes=limit_bytes))
-        if tried[-1].peak.total <= _FILL * limit_bytes:
+        if tried[-1].peak.total <= MAX_SHARE * limit_bytes:
             return _with_cache(tried[-1])
     return _with_cache(min(tried, key=lambda fit: fit.peak.total))
 
@@ -178,7 +164,7 @@ def _with_cache(fit: Fit) -> Fit:
     setup, before = fit.setup, fit.peaks["sampling"].total
     more = needed_cache_tokens(setup) - setup.cache_tokens
     growth = peaks_of(replace(setup, cache_tokens=setup.cache_tokens + more))["sampling"].total - before
-    room = max(0.0, _FILL * fit.limit_bytes - before)
+    room = max(0.0, MAX_SHARE * fit.limit_bytes - before)
     setup = replace(
         setup, cache_tokens=setup.cache_tokens + (more if growth <= room else int(more * room / growth))
     )

@@ -8,7 +8,7 @@
 Models take turns, so the highest of these phases over all models and pipeline ranks is the peak.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from tokenmill.alignment.microbatches import packing_of
@@ -22,10 +22,10 @@ from tokenmill.models.parameter_shapes import block_pieces
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import FORWARD
-from tokenmill.training.parallel_config import ParallelConfig, ShardingKind, check
+from tokenmill.training.parallel_config import ParallelConfig, check
 from tokenmill.training.planning.activations import HeadBytes, block_bytes, table_bytes, working_bytes
 from tokenmill.training.planning.memory import TrainingLayout, message_bytes, schedule_states
-from tokenmill.training.planning.model_states import ModelStates, UnitBytes, sharded_states
+from tokenmill.training.planning.model_states import ModelStates, UnitBytes
 
 __all__ = [
     "Peak",
@@ -66,6 +66,8 @@ class Setup:
     offload: bool = False
     cache_tokens: int = 0
     """Limit of the KV cache."""
+    optimizer: str = "adamw"
+    """As ``OptimizerConfig.kind``."""
 
     @property
     def text_tokens(self) -> int:
@@ -147,7 +149,9 @@ def layout_of(setup: Setup, sizes: TransformerConfig, num_examples: int) -> Trai
         batch_size=count * dp,
         microbatch_size=1,
         dtype=setup.dtype,
-        is_gpu=setup.is_fused,
+        is_gpu=setup.is_gpu,
+        is_fused=setup.is_fused,
+        optimizer=setup.optimizer,
     )
 
 
@@ -227,7 +231,7 @@ class _Stage:
         self._shapes = [item for kind in self._kinds.values() for item in matrices[kind].items()]
         self._matrix_bytes = self._short * sum(rows * columns for _, (rows, columns) in self._shapes)
         self._largest = self._short * max((rows * columns for _, (rows, columns) in self._shapes), default=0)
-        self._whole_bytes = self._states_of(map(self._weights_of, self._chunks), "none").parameters
+        self._whole_bytes = self.layout.count_states(map(self._weights_of, self._chunks), "none").parameters
         self.states = self._states()
 
     def _matrices(self, layer: int) -> Iterator[tuple[str, tuple[int, int]]]:
@@ -239,22 +243,17 @@ class _Stage:
     def _weights_of(self, chunk: Chunk) -> Chunk:
         return replace(chunk, has_head=False) if self.held.has_score else chunk
 
-    def _states_of(self, chunks: Iterable[Chunk], sharding: ShardingKind) -> ModelStates:
-        dtype, size = self._setup.dtype, self._setup.parallel.shard_group_size
-        parts = (
-            sharded_states(self._sizes, chunk, self._mesh, dtype, sharding=sharding, group_size=size)
-            for chunk in chunks
-        )
-        return sum(parts, ModelStates(parameters=0, gradients=0, optimizer=0))
-
     def _states(self) -> ModelStates:
         """Model states; those of adapters and NF4 matrices are a share of the blocks'."""
-        full = self._states_of(map(self._weights_of, self._chunks), self._sharding)
+        full = self.layout.count_states(map(self._weights_of, self._chunks), self._sharding)
         if self._learns_all:
             return full
         middles = [replace(chunk, has_embedding=False, has_head=False) for chunk in self._chunks]
-        blocks, whole = self._states_of(middles, self._sharding), self._states_of(middles, "none").parameters
-        with_saved = self._states_of(map(self._with_saved, self._chunks), self._sharding)
+        blocks, whole = (
+            self.layout.count_states(middles, self._sharding),
+            self.layout.count_states(middles, "none").parameters,
+        )
+        with_saved = self.layout.count_states(map(self._with_saved, self._chunks), self._sharding)
         layers = self._setup.work.lora_layers
         adapted = [shape for name, shape in self._shapes if not layers or name.rpartition(".")[2] in layers]
         adapters = self._lora_rank * sum(map(sum, adapted)) * self._short / max(1, whole)
@@ -356,6 +355,8 @@ class _Stage:
                 gradient = -(-self._sizes.vocab_size // self._mesh.tp) * self._sizes.hidden_size * self._short
                 parts["activations"] -= kept * (not chunk.has_head or self.held.has_score)
                 yield parts | {"communication": messages + (units.ends or gradient)}
+        if self._learns_all:
+            yield {"Muon's temporaries": self.layout.muon_bytes(self._rank)}
         if self._sharding in ("optimizer", "gradients") and self._learns_all:
             yield {"communication": self._whole_bytes // self._setup.parallel.shard_size(self._mesh)}
 

@@ -11,7 +11,10 @@ from typing import Any
 
 import torch
 
+from tokenmill.executors.planning.hardware import Hardware
+from tokenmill.models.dtypes import dtype_name
 from tokenmill.telemetry import Report
+from tokenmill.training.planning.calibration import describe_gpu
 
 PEAK_FLOPS: Mapping[tuple[str, torch.dtype], float] = MappingProxyType(
     {
@@ -23,17 +26,21 @@ PEAK_FLOPS: Mapping[tuple[str, torch.dtype], float] = MappingProxyType(
         ("NVIDIA A100-SXM4-40GB", torch.bfloat16): 312e12,
     }
 )
-"""(device name, dtype) -> floating point operations per second."""
+"""(device name, dtype) -> floating point operations per second, for a run with no description of its GPUs."""
 _WINDOW_SECONDS = 60.0
 _MIN_POINTS = 4
 """Steps needed before the remaining time is estimated."""
 
 
-def peak_flops(device: torch.device, dtype: torch.dtype) -> float | None:
-    """Peak FLOP/s of a device; None for CPUs and for GPUs that are not in the table."""
+def peak_flops(device: torch.device, dtype: torch.dtype, hardware: Hardware | None = None) -> float | None:
+    """Return the peak FLOP/s of a GPU; None if it is unknown, and for CPUs.
+
+    It is that of ``hardware``, as in a plan, if that describes this kind of GPU; else that of ``PEAK_FLOPS``.
+    """
     if device.type != "cuda":
         return None
-    return PEAK_FLOPS.get((torch.cuda.get_device_name(device), dtype))
+    gpu = describe_gpu(hardware, device)
+    return gpu.peak_flops.get(dtype_name(dtype)) or PEAK_FLOPS.get((gpu.device_name, dtype))
 
 
 def model_flops_utilization(flops_per_second: float, peak: float | None) -> float | str:

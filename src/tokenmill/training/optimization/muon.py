@@ -7,13 +7,12 @@ rows like AdamW's; only the orthogonalisation sees whole matrices, so the result
 """
 
 import math
-import re
 from collections.abc import Mapping, Sequence
 
 import torch
 from torch import Tensor
 
-from tokenmill.models.parameters import OUTSIDE_WIDTH
+from tokenmill.models.parameter_shapes import is_hidden_matrix
 from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.parallel.data_parallel import GradientBuckets, ParameterRows
 from tokenmill.parallel.whole_matrices import WholeMatrices
@@ -49,7 +48,11 @@ class Muon(AdamW):
     """
 
     def __init__(self, rows: Mapping[str, ParameterRows], config: OptimizerConfig, everyone: Group) -> None:
-        self._rows = {name: each for name, each in rows.items() if _is_hidden_matrix(each)}
+        self._rows = {
+            name: each
+            for name, each in rows.items()
+            if is_hidden_matrix(each.stored_name, each.placement.shape)
+        }
         others = {name: each for name, each in rows.items() if name not in self._rows}
         super().__init__(_values(others), config, rule_names=_stored_names(others))
         self._rules = {
@@ -99,12 +102,6 @@ def build_optimizer(chunks: Sequence[GradientBuckets], config: OptimizerConfig, 
     if config.kind == "muon":
         return Muon(rows, config, everyone)
     return AdamW(_values(rows), config, rule_names=_stored_names(rows))
-
-
-def _is_hidden_matrix(rows: ParameterRows) -> bool:
-    shape, name = rows.placement.shape, rows.stored_name
-    is_matrix = len(shape) > 1 and min(shape[-2:]) > 1 and not name.endswith("bias")  # experts stack theirs
-    return is_matrix and not re.search(OUTSIDE_WIDTH, name)
 
 
 def _values(rows: Mapping[str, ParameterRows]) -> dict[str, Tensor]:

@@ -13,7 +13,7 @@ depend on a matrix's rate. Gradients of hidden matrices shrink like 1 / k, so th
 
 from dataclasses import replace
 
-from tokenmill.models.parameters import OUTSIDE_WIDTH
+from tokenmill.models.parameter_shapes import OUTSIDE_WIDTH
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.training.optimization.optimizer_config import (
     VECTORS_DO_NOT_DECAY,

@@ -36,6 +36,13 @@ class LocalMicrobatch:
     """Split of sequences over context parallel ranks."""
     is_fused: bool = True
     """Whether the fused GPU kernels run."""
+    is_gpu: bool = False
+    """Whether the rank has a GPU; this matters only if they do not."""
+
+    @property
+    def is_cpu(self) -> bool:
+        """Whether the kernels for CPUs run."""
+        return not (self.is_fused or self.is_gpu)
 
     @property
     def short(self) -> int:
@@ -50,7 +57,7 @@ class LocalMicrobatch:
     @property
     def is_by_hand(self) -> bool:
         """Whether the CPU kernels with hand-written backward passes run."""
-        return not self.is_fused and self.short == self.exact
+        return self.is_cpu and self.short == self.exact
 
     @property
     def length(self) -> int:
@@ -151,7 +158,8 @@ class HeadBytes:
 
 
 _MAX_SHORT_KEYS = 128  # up to this many keys, the CPU kernel saves all attention weights
-_GPU_CHUNK_BYTES = 1 << 30
+# The sizes of the chunks in kernels/cross_entropy.py, which imports torch.
+_MAX_GPU_LOGITS = 1 << 29
 _MAX_CPU_LOGITS = 1 << 22
 
 
@@ -165,14 +173,14 @@ def head_bytes(config: TransformerConfig, load: LocalMicrobatch) -> HeadBytes:
     logits = load.tokens * config.vocab_size
     norm = _norm(config.hidden_size, load.stream, load).whole
     norm += hidden * short * (config.output_factor != 1) * load.is_fused
-    if load.mesh.tp == 1 and not load.is_fused and logits <= _MAX_CPU_LOGITS:
+    if load.mesh.tp == 1 and load.is_cpu and logits <= _MAX_CPU_LOGITS:
         return HeadBytes(
             kept=norm + hidden * short + logits * exact,
             forward=logits * (short + exact),
             backward=2 * logits * exact,
         )
     local_weights = -(-config.vocab_size // load.mesh.tp) * config.hidden_size
-    max_logits = _GPU_CHUNK_BYTES // 2 if load.is_fused else _MAX_CPU_LOGITS
+    max_logits = _MAX_CPU_LOGITS if load.is_cpu else _MAX_GPU_LOGITS
     chunk = min(load.tokens, max(1, max_logits // config.vocab_size)) * -(-config.vocab_size // load.mesh.tp)
     chunk_bytes = chunk * (short if load.is_fused else short + 3 * exact)
     return HeadBytes(

@@ -1,4 +1,4 @@
-"""Measures this machine's speed, for ``--hardware this``."""
+"""Measures this machine: its GPU for a job, and its speed for ``--hardware this``."""
 
 import time
 from collections.abc import Callable
@@ -10,8 +10,19 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.hardware import Hardware
 
 
+def describe_gpu(planned: Hardware | None, device: torch.device) -> Hardware:
+    """Return the description of a GPU, with the memory that it has.
+
+    The other values are those of ``planned`` if that describes this kind of GPU, and unknown if not.
+    """
+    gpu = torch.cuda.get_device_properties(device)
+    if planned is None or planned.device_name not in ("", gpu.name):
+        planned = Hardware(name="")
+    return replace(planned, device_name=gpu.name, memory_bytes=gpu.total_memory)
+
+
 def measure_hardware(hardware: Hardware, dtype: str, num_threads: int, *, is_gpu: bool) -> Hardware:
-    """``hardware`` with this machine's best matmul and copy speeds. Takes a second or two.
+    """Return ``hardware`` with this machine's best speeds and its GPU's memory. Takes a second or two.
 
     Raises:
         ConfigError: the job needs a GPU and this machine has none.
@@ -21,6 +32,9 @@ def measure_hardware(hardware: Hardware, dtype: str, num_threads: int, *, is_gpu
             "there is no GPU to measure here", where="--hardware this", fix="name a description of the GPU"
         )
     device = torch.device("cuda" if is_gpu else "cpu")
+    if is_gpu:
+        gpu = describe_gpu(hardware, device)
+        hardware = replace(hardware, memory_bytes=gpu.memory_bytes, reserved_bytes=gpu.reserved_bytes)
     previous_threads = torch.get_num_threads()
     torch.set_num_threads(num_threads)
     try:

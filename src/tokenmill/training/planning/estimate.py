@@ -17,7 +17,7 @@ from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.planning import sizing
 from tokenmill.training.planning.checkpoint_disk import CheckpointPlan, checkpoint_bytes, with_checkpoints
-from tokenmill.training.planning.fitting import fitted
+from tokenmill.training.planning.fitting import fitted, usable_bytes
 from tokenmill.training.planning.layout_search import (
     LayoutChange,
     LayoutEstimate,
@@ -50,13 +50,17 @@ def estimate_training(
     config: TrainingConfig, request: EstimateRequest, *, key: str = "config"
 ) -> JobEstimate:
     """Estimate a training from its config, which is at ``key`` in its job."""
-    notes, first_step, chosen = tuple[str, ...](), 0, dict[str, Any]()
+    notes: tuple[str, ...] = ()
+    chosen: dict[str, Any] = {}
+    first_step = 0
     if isinstance(config, TrainerConfig):
         found = sizing.planned(config, request.origins, request.num_tasks, has_gpus=request.gpus > 0)
         if found is None:
             return JobEstimate(tables=(), values={}, problem="no estimate: another job chooses the model")
         first_step = _first_step(config, request.origins.get("checkpoint"))
         chosen = {"chosen": size_values(found[0])} if found[0] != config else {}
+        if found[0].device == "cpu":  # the trainer then leaves the job's GPUs idle
+            request = replace(request, gpus=0)
         config, notes = found
     spec = resolve_spec(config, request)
     spec = replace(spec, notes=(*spec.notes, *notes), first_step=min(first_step, spec.num_steps))
@@ -99,7 +103,10 @@ def estimate_spec(planned: TrainingSpec, request: EstimateRequest) -> JobEstimat
         from tokenmill.training.planning.calibration import measure_hardware  # imports torch
 
         hardware = measure_hardware(hardware, planned.dtype, planned.num_threads, is_gpu=request.gpus > 0)
-    limit = (hardware.memory_bytes or request.memory_bytes) - hardware.reserved_bytes
+    if request.gpus > 0 and hardware.memory_bytes:
+        limit: float = usable_bytes(hardware.memory_bytes, hardware.reserved_bytes)
+    else:
+        limit = (hardware.memory_bytes or request.memory_bytes) - hardware.reserved_bytes
     return _Estimator(planned, hardware, request.num_tasks, limit, is_gpu=request.gpus > 0).build()
 
 
@@ -109,17 +116,10 @@ class _Estimator:
     def __init__(
         self, spec: TrainingSpec, hardware: Hardware, world_size: int, limit: float, *, is_gpu: bool
     ) -> None:
-        self._spec, self._hardware, self._limit = spec, hardware, limit
-        self._requested = TrainingLayout(
-            model=spec.model,
-            parallel=spec.parallel,
-            world_size=world_size,
-            seq_len=spec.batches.seq_len,
-            batch_size=spec.batches.stages[-1].batch_size,
-            microbatch_size=spec.microbatch_size,
-            dtype=spec.dtype,
-            is_gpu=is_gpu,
-        )
+        self._spec = spec
+        self._hardware = hardware
+        self._limit = limit
+        self._requested = spec.layout(world_size, is_gpu=is_gpu)
         if layout_error(self._requested) is None:
             self._requested = fitted(self._requested, limit)
         self._peak = hardware.peak_flops.get(spec.dtype, 0.0)

@@ -1,6 +1,9 @@
-"""Choice of the sharding and recomputation that a training leaves open, so that it fits its GPUs.
+"""The rule for how full a GPU may be, and the choice of sharding and recomputation that follows from it.
 
-``tokenmill plan`` and the trainer make the same choice: one from the hardware file, one from the GPU itself.
+    memory of the GPU ──► whole GiB ──► less the reserve: usable ──► times MAX_SHARE: what a choice fills
+
+Plans, the sizing job, the trainer and alignment all use this rule. A plan takes the memory from the hardware
+file, and a job from its GPU; both take the reserved bytes from the file.
 """
 
 from dataclasses import replace
@@ -8,10 +11,12 @@ from dataclasses import replace
 from tokenmill.training.parallel_config import ParallelConfig, Recompute, ShardingKind
 from tokenmill.training.planning.memory import TrainingLayout, memory_of, worst
 
-__all__ = ["fitted"]
+__all__ = ["MAX_SHARE", "fitted", "usable_bytes"]
 
-MAX_SHARE = 0.93
-"""Share of the available memory that a choice may fill; the allocator's fragments need the rest."""
+MAX_SHARE = 0.92
+"""Share of the usable memory that a choice may fill; the allocator's fragments need the rest."""
+_RESERVED_BYTES = 4_000_000_000
+"""Allowance for CUDA's context and NCCL's buffers, which torch's allocator does not get."""
 _CHOICES: tuple[tuple[ShardingKind, Recompute], ...] = (
     ("optimizer", "none"),
     ("optimizer", "selective"),
@@ -27,10 +32,23 @@ _CHOICES: tuple[tuple[ShardingKind, Recompute], ...] = (
 recomputation adds a third."""
 
 
-def fitted(layout: TrainingLayout, limit_bytes: float) -> TrainingLayout:
-    """A valid layout with the cheapest choice for ``auto`` that fits a GPU, or else with the smallest.
+def usable_bytes(device_bytes: float, reserved_bytes: float = 0.0) -> int:
+    """Return the bytes of a GPU that tensors may take.
 
-    On CPUs, and if it fits as it is, the layout stays unchanged.
+    The memory counts in whole GiB: drivers and data sheets differ by less, and must lead to the same choice.
+    ``reserved_bytes`` is that of a hardware file; 0 stands for 4 GB, but at most an eighth of the memory.
+
+    >>> usable_bytes(85_520_000_000) == usable_bytes(84_929_347_584) == 79 * 2**30 - 4e9
+    True
+    """
+    whole = int(device_bytes) // 2**30 * 2**30
+    return whole - (int(reserved_bytes) or min(_RESERVED_BYTES, whole // 8))
+
+
+def fitted(layout: TrainingLayout, limit_bytes: float) -> TrainingLayout:
+    """Return a valid layout with the cheapest choice for ``auto`` that fits, or else with the smallest.
+
+    ``limit_bytes`` is the result of ``usable_bytes``. On CPUs, and if it fits as it is, the layout stays.
     """
     if not layout.is_gpu or limit_bytes <= 0:
         return layout
@@ -43,6 +61,7 @@ def fitted(layout: TrainingLayout, limit_bytes: float) -> TrainingLayout:
 
 
 def _choices(asked: ParallelConfig) -> list[ParallelConfig]:
+    """Return the options with each choice in place of ``auto``, cheapest first; what is set stays."""
     choices = [asked]
     for sharding, recompute in _CHOICES:
         parallel = asked

@@ -9,10 +9,10 @@ The pipeline rank with the highest peak decides whether a layout fits.
 """
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, fields
 
-from tokenmill.models.dtypes import Dtype, bytes_of
+from tokenmill.models.dtypes import Dtype, bytes_of, dtype_name
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import Chunk
@@ -26,7 +26,14 @@ from tokenmill.training.planning.activations import (
     table_bytes,
     working_bytes,
 )
-from tokenmill.training.planning.model_states import ModelStates, UnitBytes, sharded_states, unit_bytes
+from tokenmill.training.planning.model_states import (
+    ModelStates,
+    StateOptions,
+    UnitBytes,
+    count_states,
+    muon_update_bytes,
+    unit_bytes,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,6 +52,10 @@ class TrainingLayout:
     """Of parameters and activations."""
     is_gpu: bool = True
     """Whether each rank has a GPU."""
+    is_fused: bool = True
+    """Whether Triton's kernels may run, which save fewer activations. They need a GPU, and no float64."""
+    optimizer: str = "adamw"
+    """As ``OptimizerConfig.kind``."""
 
     @functools.cached_property
     def mesh(self) -> Mesh:
@@ -66,7 +77,8 @@ class TrainingLayout:
             dtype=self.dtype,
             sequence_parallel=self.parallel.sequence_parallel,
             context_order=self.parallel.context_order,
-            is_fused=self.is_gpu,
+            is_fused=self.is_fused and self.is_gpu and dtype_name(self.dtype) != "float64",
+            is_gpu=self.is_gpu,
         )
 
     @property
@@ -92,13 +104,25 @@ class TrainingLayout:
         return unit_bytes(self.model, chunk, self.mesh, self.dtype, sharding=self.sharding, learns=learns)
 
     def states(self, rank: int) -> ModelStates:
-        """Model state bytes of a pipeline rank."""
-        size = self.parallel.shard_group_size
-        parts = (
-            sharded_states(self.model, chunk, self.mesh, self.dtype, sharding=self.sharding, group_size=size)
-            for chunk in self.chunks(rank)
+        """Return the bytes of the model states of a pipeline rank."""
+        return self.count_states(self.chunks(rank), self.sharding)
+
+    def count_states(self, chunks: Iterable[Chunk], sharding: ShardingKind) -> ModelStates:
+        """Return the bytes of the model states of some chunks, if they are sharded in this way."""
+        options = StateOptions(
+            dtype=self.dtype,
+            sharding=sharding,
+            group_size=self.parallel.shard_group_size,
+            optimizer=self.optimizer,
         )
+        parts = (count_states(self.model, chunk, self.mesh, options) for chunk in chunks)
         return sum(parts, ModelStates(parameters=0, gradients=0, optimizer=0))
+
+    def muon_bytes(self, rank: int) -> int:
+        """Return the bytes of Muon's temporaries on a pipeline rank; 0 with another optimizer."""
+        if self.optimizer != "muon":
+            return 0
+        return max(muon_update_bytes(self.model, chunk, self.mesh, self.dtype) for chunk in self.chunks(rank))
 
     @functools.cached_property
     def _all_chunks(self) -> tuple[Chunk, ...]:
@@ -121,7 +145,7 @@ class Memory:
     gradients: int
     """Accumulated over microbatches, in at least float32."""
     optimizer: int
-    """Adam's moments and the master weights."""
+    """The optimizer's moments and the master weights."""
     activations: int
     """Saved for backward passes."""
     loss: int
@@ -194,7 +218,9 @@ def _stage(division: TrainingLayout, rank: int) -> StageMemory:
         for phase in _transient_bytes(division, sizes, held, kind, chunk)
     ]
     gathered = states["parameters"] // (division.mesh.dp * division.mesh.cp)
-    update = 0 if division.is_gpu else states["optimizer"] // (2 + (bytes_of(division.dtype) < 4))
+    update = division.muon_bytes(rank)
+    if not division.is_gpu:  # AdamW's temporary is as large as one of its two or three states
+        update = max(update, states["optimizer"] // (3 if bytes_of(division.dtype) < 4 else 2))
     candidates.append(dict.fromkeys(_TRANSIENT, 0) | {"messages": gathered, "working": update})
     peak = max(candidates, key=lambda values: sum(values.values()))
     in_flight = max(sum(held) for held, _, _ in schedule_states(division.schedule, rank)) / len(chunks)

@@ -2,8 +2,8 @@
 
 parameters   elements · bytes of the dtype; a few are kept in float32 (``exact``)
 gradients    at least float32, in buckets [part][row]; with ZeRO-1 also the rank's reduced shard
-optimizer    two moments in at least float32, and master weights for narrower dtypes; with ZeRO-1 only for
-             the rank's rows
+optimizer    two moments in at least float32 (one for Muon's matrices), and master weights for narrower
+             dtypes; with ZeRO-1 only for the rank's rows
 
 With sharded gradients (ZeRO-2) a rank has only its rows of them, and with sharded parameters (ZeRO-3) of
 those too. The passes then hold a few units whole: see ``unit_bytes``.
@@ -15,11 +15,15 @@ from collections import Counter
 from dataclasses import dataclass
 
 from tokenmill.models.dtypes import Dtype, bytes_of, exact_bytes
-from tokenmill.models.parameter_shapes import ParameterShard, block_pieces, end_pieces
+from tokenmill.models.parameter_shapes import ParameterShard, block_pieces, end_pieces, is_hidden_matrix
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.mesh import Mesh
-from tokenmill.parallel.parts import Chunk, RankOf, Shape, divide
+from tokenmill.parallel.parts import MAX_ROUND_VALUES, Chunk, RankOf, Shape, divide
 from tokenmill.training.parallel_config import ShardingKind
+
+_MUON_COPIES = 5
+"""Tensors of a round's size that Muon may hold at once: the gathered matrices, and of one of them the old and
+the new iterate, its Gram matrix and the polynomial of that."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,7 +34,7 @@ class ModelStates:
     gradients: int
     """Buckets and their reduced shards."""
     optimizer: int
-    """Adam's moments and the master weights."""
+    """The optimizer's moments and the master weights."""
 
     @property
     def total(self) -> int:
@@ -44,10 +48,24 @@ class ModelStates:
         return ModelStates(**{name: count * size for name, size in vars(self).items()})
 
 
+@dataclass(frozen=True, kw_only=True)
+class StateOptions:
+    """The options of a training that decide the size of its model states."""
+
+    dtype: Dtype
+    sharding: ShardingKind
+    group_size: int = 0
+    """Ranks that shard a state; 0: all data parallel ones."""
+    data_rank: int = 0
+    """The rank whose shard is counted; the first has the largest."""
+    optimizer: str = "adamw"
+    """As ``OptimizerConfig.kind``."""
+
+
 def chunk_states(
     config: TransformerConfig, chunk: Chunk, mesh: Mesh, dtype: Dtype, *, shard: bool, data_rank: int = 0
 ) -> ModelStates:
-    """Model states of a chunk on the first tensor parallel rank, which has the largest vocabulary shard.
+    """Return a chunk's model states with AdamW, as ``count_states`` does.
 
     With ``shard`` (ZeRO-1), ``data_rank`` selects the optimizer shard; the first is the largest.
 
@@ -68,15 +86,40 @@ def sharded_states(
     group_size: int = 0,
     data_rank: int = 0,
 ) -> ModelStates:
-    """``chunk_states`` for any sharding, in groups of ``group_size`` ranks; 0: all data parallel ones."""
-    size = 1 if sharding == "none" else group_size or mesh.dp * mesh.cp
+    """Return ``chunk_states`` for any sharding; the arguments are as in ``StateOptions``."""
+    options = StateOptions(dtype=dtype, sharding=sharding, group_size=group_size, data_rank=data_rank)
+    return count_states(config, chunk, mesh, options)
+
+
+def count_states(config: TransformerConfig, chunk: Chunk, mesh: Mesh, options: StateOptions) -> ModelStates:
+    """Return a chunk's model states on the first tensor parallel rank, whose vocabulary shard is largest.
+
+    Raises:
+        ConfigError: heads, channels, groups, experts or vocabulary cannot be sharded this way.
+    """
+    size = 1 if options.sharding == "none" else options.group_size or mesh.dp * mesh.cp
     expert_size = size // math.gcd(size, mesh.ep)
-    ranks = (RankOf(size, data_rank % size), RankOf(expert_size, data_rank // mesh.ep % expert_size))
+    rank = options.data_rank
+    ranks = (RankOf(size, rank % size), RankOf(expert_size, rank // mesh.ep % expert_size))
     ends = tuple(end_pieces(config, tp=mesh.tp, has_embedding=chunk.has_embedding, has_head=chunk.has_head))
-    total = _states(ends, dtype, sharding, ranks)
+    total = _count_pieces(ends, options, ranks)
     for pieces, count in _blocks(config, chunk, mesh):
-        total += count * _states(pieces, dtype, sharding, ranks)
+        total += count * _count_pieces(pieces, options, ranks)
     return total
+
+
+def muon_update_bytes(config: TransformerConfig, chunk: Chunk, mesh: Mesh, dtype: Dtype) -> int:
+    """Return an upper bound of the temporaries with which Muon orthogonalises the matrices of a chunk."""
+    matrices = [
+        (piece, count)
+        for pieces, count in _blocks(config, chunk, mesh)
+        for piece in pieces
+        if is_hidden_matrix(piece.name, piece.shape)
+    ]
+    # Muon gathers each matrix over the tensor parallel ranks, and cuts a stack of experts to a round's size.
+    largest = mesh.tp * max((math.prod(piece.shape[-2:]) for piece, _ in matrices), default=0)
+    total = mesh.tp * sum(count * piece.size for piece, count in matrices)
+    return _MUON_COPIES * bytes_of(dtype) * min(total, max(largest, MAX_ROUND_VALUES))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -139,14 +182,16 @@ def _block_pieces(
 
 
 @functools.lru_cache(maxsize=4096)
-def _states(
-    pieces: tuple[ParameterShard, ...], dtype: Dtype, sharding: ShardingKind, ranks: tuple[RankOf, RankOf]
+def _count_pieces(
+    pieces: tuple[ParameterShard, ...], options: StateOptions, ranks: tuple[RankOf, RankOf]
 ) -> ModelStates:
     """Model states of these parameters; ``ranks`` has the group size for non-experts, then for experts.
 
     An output layer that is tied to a local embedding shares its memory, unless parameters are sharded.
     """
-    short, exact = bytes_of(dtype), exact_bytes(dtype)
+    short = bytes_of(options.dtype)
+    exact = exact_bytes(options.dtype)
+    sharding = options.sharding
     has_embedding = any(piece.name == "embed.weight" for piece in pieces)
     parameters = gradients = optimizer = 0
     for piece in pieces:
@@ -157,7 +202,9 @@ def _states(
         if has_embedding and piece.is_tied and sharding != "parameters":
             continue
         parameters += (largest if sharding == "parameters" else piece.size) * size
-        optimizer += local * exact * (2 + (size < exact))
+        num_moments = 1 if options.optimizer == "muon" and is_hidden_matrix(piece.name, piece.shape) else 2
+        num_masters = 1 if size < exact else 0
+        optimizer += local * exact * (num_moments + num_masters)
     return ModelStates(parameters=parameters, gradients=gradients, optimizer=optimizer)
 
 

@@ -12,10 +12,10 @@ from tokenmill.executors.job import Task
 from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.models.presets import preset
 from tokenmill.tokens.shards import open_shards
-from tokenmill.training.planning.fitting import MAX_SHARE
+from tokenmill.training.planning.fitting import MAX_SHARE, usable_bytes
 from tokenmill.training.planning.layout_search import propose
-from tokenmill.training.planning.memory import TrainingLayout
 from tokenmill.training.planning.sizing_config import SizingConfig
+from tokenmill.training.planning.spec import build_spec
 from tokenmill.training.scaling.rules import (
     MIN_STEPS,
     TrainingBudget,
@@ -261,17 +261,10 @@ def _predicted(config: SizingConfig, training: TrainerConfig) -> _Choice:
     """The training in the fastest layout that fits the GPUs."""
     assert training.model is not None
     hardware = _hardware(config)
-    asked = TrainingLayout(
-        model=training.model,
-        parallel=training.parallel,
-        world_size=config.num_ranks,
-        seq_len=training.seq_len,
-        batch_size=training.batches.stages[-1].batch_size,
-        microbatch_size=1,
-        dtype="bfloat16",
-        is_gpu=True,
-    )
-    for best in propose(asked, hardware, MAX_SHARE * (hardware.memory_bytes - hardware.reserved_bytes)):
+    spec = build_spec(replace(training, microbatch_size=1), training.model, is_gpu=True)
+    asked = spec.layout(config.num_ranks, is_gpu=True)
+    limit = usable_bytes(hardware.memory_bytes, hardware.reserved_bytes)
+    for best in propose(asked, hardware, MAX_SHARE * limit):
         layout = best.division
         training = replace(
             training, parallel=layout.parallel, microbatch_size=layout.microbatch_size, num_workers=2

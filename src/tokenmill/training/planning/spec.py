@@ -1,7 +1,7 @@
 """The input of an estimate: a training config with its model resolved."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Protocol
 
 from tokenmill.executors.planning.estimate import EstimateRequest
@@ -10,8 +10,10 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.origins import Vocabulary, shards_at
 from tokenmill.tokens.shards import open_shards
 from tokenmill.training.parallel_config import ParallelConfig
+from tokenmill.training.planning.memory import TrainingLayout
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.mixture import Share
+from tokenmill.training.trainer_config import TrainerConfig
 
 MEASURED = "this"
 """Hardware name that means: measure the machine on which the plan is made."""
@@ -32,6 +34,25 @@ class TrainingSpec:
     """Assumptions made."""
     first_step: int = 0
     """Steps that are done in the checkpoint whose state the training continues."""
+    triton: bool = True
+    """As ``TrainerConfig.triton``."""
+    optimizer: str = "adamw"
+    """As ``OptimizerConfig.kind``."""
+
+    def layout(self, world_size: int, *, is_gpu: bool) -> TrainingLayout:
+        """Return the training on so many ranks, at the last batch size of its schedule."""
+        return TrainingLayout(
+            model=self.model,
+            parallel=self.parallel,
+            world_size=world_size,
+            seq_len=self.batches.seq_len,
+            batch_size=self.batches.stages[-1].batch_size,
+            microbatch_size=self.microbatch_size,
+            dtype=self.dtype,
+            is_gpu=is_gpu,
+            is_fused=self.triton,
+            optimizer=self.optimizer,
+        )
 
 
 class TrainingConfig(Protocol):
@@ -89,10 +110,8 @@ def resolve_spec(
         ConfigError: no such preset.
         FormatError: an input file is not a token shard.
     """
-    model, vocab_size = (
-        config.model,
-        config.vocab_size or (tokenizer.size if tokenizer else request.vocab_size),
-    )
+    model = config.model
+    vocab_size = config.vocab_size or (tokenizer.size if tokenizer else request.vocab_size)
     if model is None:
         made = (request.origins.get(name) for name in config.mixture if name not in request.inputs)
         sizes = (each.size for origin in made for each in shards_at(origin, max_read=1))
@@ -103,14 +122,24 @@ def resolve_spec(
         model = preset(config.preset, vocab_size or 1)
         if not vocab_size:
             model = PRESETS[config.preset]
-    is_known = vocab_size or config.model is not None
-    return TrainingSpec(
+    spec = build_spec(config, model, is_gpu=request.gpus > 0)
+    if vocab_size or config.model is not None:
+        return spec
+    return replace(spec, notes=(f"{model.vocab_size:,} token ids",))
+
+
+def build_spec(config: TrainingConfig, model: TransformerConfig, *, is_gpu: bool) -> TrainingSpec:
+    """Return the spec of a training whose model is known. Plans, sizing and the trainer all begin here."""
+    default_dtype = "bfloat16" if is_gpu else "float32"
+    spec = TrainingSpec(
         model=model,
         parallel=config.parallel,
         batches=config.batches,
         num_steps=config.num_steps,
         microbatch_size=config.microbatch_size,
-        dtype={"auto": "bfloat16" if request.gpus else "float32"}.get(config.dtype, config.dtype),
+        dtype=default_dtype if config.dtype == "auto" else config.dtype,
         num_threads=config.num_threads,
-        notes=() if is_known else (f"{model.vocab_size:,} token ids",),
     )
+    if isinstance(config, TrainerConfig):  # a custom trainer's config need not have these fields
+        return replace(spec, triton=config.triton, optimizer=config.optimizer.kind)
+    return spec

@@ -1,0 +1,92 @@
+"""The steps with which trainings and alignment jobs on GPUs begin to choose their automatic options.
+
+    every rank ──► gather_gpu_limits ──► the job chooses ──► record_options ──► progress/options.json
+
+Every attempt chooses anew, since its GPUs may be others than those of the last one.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from tokenmill import checkpoint, storage
+from tokenmill.executors.job import Task
+from tokenmill.kernels.jit import triton_obstacle
+from tokenmill.parallel.collectives import World, gather_objects
+from tokenmill.training.planning.calibration import describe_gpu
+from tokenmill.training.planning.fitting import usable_bytes
+
+__all__ = ["GpuLimits", "gather_gpu_limits", "record_options"]
+
+Options = Mapping[str, int | str]
+"""Dotted key of a config -> the value in effect."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class GpuLimits:
+    """Limits of the weakest GPUs of a gang, for which all its ranks choose."""
+
+    memory_bytes: float
+    """Memory of the smallest GPU."""
+    usable_bytes: int
+    """Least memory that tensors may take on any GPU."""
+    has_triton: bool
+    """Whether Triton's kernels run on all GPUs."""
+
+
+def gather_gpu_limits(task: Task, world: World, *, wants_triton: bool) -> GpuLimits | None:
+    """Return the same limits on all ranks; None if a rank has no GPU. A collective.
+
+    Raises:
+        GangError: a rank is lost.
+    """
+    own = _own_limits(task, world, wants_triton=wants_triton) if world.device.type == "cuda" else None
+    found = gather_objects(own, world.everyone)
+    if None in found:
+        return None
+    memories, usable, tritons = zip(*found, strict=True)
+    return GpuLimits(memory_bytes=min(memories), usable_bytes=min(usable), has_triton=all(tritons))
+
+
+def _own_limits(task: Task, world: World, *, wants_triton: bool) -> tuple[float, int, bool]:
+    planned = task.hardware
+    gpu = describe_gpu(planned, world.device)
+    if planned is not None and planned.device_name not in ("", gpu.device_name):
+        task.log.warning(
+            "the run was planned for %s, whose device_name is %r, but this GPU is %r: reserved_bytes and "
+            "peak_flops of that description are not used. To describe this GPU, run with --hardware FILE",
+            planned.name,
+            planned.device_name,
+            gpu.device_name,
+        )
+    has_triton = wants_triton and not triton_obstacle()
+    return gpu.memory_bytes, usable_bytes(gpu.memory_bytes, gpu.reserved_bytes), has_triton
+
+
+def record_options(task: Task, options: Options, unrecorded: Callable[[], Options]) -> None:
+    """Record the options of this attempt, and warn of those that differ from the last attempt's.
+
+    Args:
+        task: any rank; only the first one acts.
+        options: the values that this attempt runs with.
+        unrecorded: returns the choice of the releases that kept no record, for a job that one of them began.
+    """
+    if task.rank != 0:
+        return
+    url = storage.join(task.progress_url, "options.json")
+    recorded = storage.read_json(url) if storage.exists(url) else None
+    if recorded == options:
+        return
+    if checkpoint.list_steps(task.progress_url):
+        before = unrecorded() if recorded is None else recorded
+        changes = [
+            f"{key} was {before[key]} and is {value}"
+            for key, value in options.items()
+            if before.get(key, value) != value
+        ]
+        if changes:
+            task.log.warning(
+                "the job resumes with other automatic options: %s. They change memory and speed, and results "
+                "only by rounding",
+                ", ".join(changes),
+            )
+    storage.write_atomic(url, storage.dump_json(dict(options)))
