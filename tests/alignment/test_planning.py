@@ -1,13 +1,16 @@
 """Options that a job leaves open are chosen to fit, and what cannot fit is refused with fixes that work."""
 
+import contextlib
 import json
 import random
 import re
 import shlex
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from lib.alignment_jobs import task_of, write_sizes
+from reported_gpu import REPORTED, world_on
 from typer.testing import CliRunner
 
 from tokenmill import storage, values
@@ -23,9 +26,13 @@ from tokenmill.cli import app
 from tokenmill.cli.estimates import check_estimates, estimate_jobs, fit_recipe
 from tokenmill.errors import ConfigError
 from tokenmill.executors.graph import lay_out
+from tokenmill.executors.named_files import load_hardware
+from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.models.presets import preset
 from tokenmill.recipes import load_recipe
 from tokenmill.training.planning.checkpoint_disk import checkpoint_bytes
+from tokenmill.training.planning.estimate import estimate_training
+from tokenmill.training.trainer_config import TrainerConfig
 
 ROWS = {"sft": ["conversations"], "dpo": ["preferences"], "verifiable-rewards": ["problems"]}
 ROWS |= dict.fromkeys(("rlhf", "back-to-basics"), ("conversations", "preferences"))
@@ -214,6 +221,46 @@ def test_model_states_are_those_of_the_job(small, tmp_path, options):
     state = sum(each.values.nbytes for each in held if each.values.itemsize == 4)
     assert (parts["gradients"], parts["optimizer"]) == (gradients, state)
     assert checkpoint_bytes(num_learning(asked), "bfloat16") == sum(each.values.nbytes for each in held)
+
+
+def test_muon_holds_the_states_that_are_planned(small, tmp_path):
+    config = values.build(TuningConfig, {"dtype": "bfloat16", "optimizer": {"kind": "muon"}}, "config")
+    with open_session(config, task_of(tmp_path, small["conversations"])) as session:
+        model = session.model(Role(learns=True))
+        held = Updater(model, config, 2).held()
+    asked = setup_of(config, {"checkpoint": model.config}, max_tokens=64, world_size=1, is_gpu=True)
+    state = sum(each.values.nbytes for each in held if each.values.itemsize == 4)
+    assert choose(asked, 1e9).peaks["learning"].parts["optimizer"] == state
+
+
+@pytest.mark.parametrize(
+    ("gpu", "reserved_bytes", "usable"),
+    [
+        ("h100", 4e9, 79 * 2**30 - 4e9),
+        ("h100", 20e9, 79 * 2**30 - 20e9),
+        ("a100", 0, 79 * 2**30 - 4e9),
+        ("h200", 4e9, 139 * 2**30 - 4e9),
+    ],
+)
+def test_job_plan_and_pretraining_get_the_same_memory(
+    plan, small, tmp_path, monkeypatch, gpu, reserved_bytes, usable
+):
+    hardware = replace(load_hardware(gpu), reserved_bytes=reserved_bytes)
+    (tmp_path / "own.yaml").write_bytes(storage.dump_json(values.plain(hardware)))
+    planned = plan("sft", "8b", *gpus("sft", 8), hardware=str(tmp_path / "own.yaml"))[1]["sft"]
+    pretraining = estimate_training(TrainerConfig(), EstimateRequest(num_tasks=1, gpus=1, hardware=hardware))
+    world = world_on(monkeypatch, *REPORTED[gpu], None)
+    monkeypatch.setattr("tokenmill.alignment.session.choose_task_device", lambda *_: world.device)
+    monkeypatch.setattr("tokenmill.alignment.session.connect", lambda *_, **__: contextlib.nullcontext(world))
+    task = task_of(tmp_path, small["conversations"])
+    task.hardware = hardware
+    with open_session(TuningConfig(), task) as session:
+        found = (
+            session.fit.limit_bytes,
+            planned.values["limit_bytes"],
+            pretraining.values["asked"]["limit_bytes"],
+        )
+    assert found == (usable, usable, usable)
 
 
 def test_examples_of_earlier_releases_are_measured(small, tmp_path):

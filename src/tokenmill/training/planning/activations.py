@@ -182,7 +182,12 @@ def head_bytes(config: TransformerConfig, load: LocalMicrobatch) -> HeadBytes:
     local_weights = -(-config.vocab_size // load.mesh.tp) * config.hidden_size
     max_logits = _MAX_CPU_LOGITS if load.is_cpu else _MAX_GPU_LOGITS
     chunk = min(load.tokens, max(1, max_logits // config.vocab_size)) * -(-config.vocab_size // load.mesh.tp)
-    chunk_bytes = chunk * (short if load.is_fused else short + 3 * exact)
+    if load.is_fused:  # the kernel overwrites the logits with their gradient
+        chunk_bytes = chunk * short
+    elif load.is_gpu:  # the logits, two copies in float32, and the gradient of the chunk before
+        chunk_bytes = chunk * (short + 2 * exact + (short if logits > max_logits else 0))
+    else:
+        chunk_bytes = chunk * (short + 3 * exact)
     return HeadBytes(
         kept=norm + hidden * short + local_weights * exact,
         forward=chunk_bytes + local_weights * short,
