@@ -171,7 +171,7 @@ class Learner:
         )
 
     def _batches(self, step: int) -> list[Batch]:
-        """This rank's microbatches of a step; starts prefetching those of the next."""
+        """Return this rank's microbatches of a step, and start to prefetch those of the next."""
         wanted = self._sample_indices(step)
         self._loader.expect(wanted)  # those of a first step are read side by side too
         batches = [self.model.local(self._loader.batch(indices)) for indices in wanted]
@@ -179,8 +179,10 @@ class Learner:
         return batches
 
     def _sample_indices(self, step: int) -> list[range]:
-        """Global sample indices of each of this rank's microbatches."""
-        samples, dp, size = self._batch_schedule.step(step), self.model.layout.dp, self._microbatch_size
+        """Return the global sample indices of each of this rank's microbatches."""
+        samples = self._batch_schedule.step(step)
+        dp = self.model.layout.dp
+        size = self._microbatch_size
         per_rank = samples.batch_size // dp.size
         first = self._skipped_samples + samples.first_sample + dp.rank * per_rank
         return [range(first + start, first + start + size) for start in range(0, per_rank, size)]
@@ -211,22 +213,23 @@ class Learner:
         )
 
     def held(self) -> list[LocalTensor]:
-        """This rank's tensors for a checkpoint. All ranks call it alike."""
+        """Return this rank's tensors for a checkpoint. All ranks call it alike."""
         self.model.finish_update()
         buffers = local_buffers(self.model.chunks, self.model.layout)
         return local_tensors(self.model.buckets, self.optimizer) + buffers
 
     def counters(self) -> dict[str, Any]:
-        """Non-tensor state for a checkpoint."""
+        """Return the state that is no tensor, for a checkpoint."""
         return self._guarded.counters() | {"skipped_samples": self._skipped_samples}
 
     def next_sample(self, step: int) -> int:
-        """Index of the first sample after those of a step, counting all that were skipped."""
+        """Return the index of the first sample after those of a step, counting all that were skipped."""
         return self._skipped_samples + self._batch_schedule.step(step + 1).first_sample
 
     def follow(self, batches: BatchSchedule, schedule: LearningRateSchedule) -> None:
         """Switch to the schedules of a resumed or branched run."""
-        self._batch_schedule, self._schedule = batches, schedule
+        self._batch_schedule = batches
+        self._schedule = schedule
 
     def restore(self, counters: Mapping[str, Any], *, skip_samples: int = 0) -> None:
         """Load the non-tensor state of a checkpoint.
@@ -240,12 +243,14 @@ class Learner:
 
     @torch.no_grad()
     def evaluate(self, stream: Stream, num_windows: int) -> float | None:
-        """Mean loss over evenly spaced windows of a stream, in nats per label; None if there are none.
+        """Return the mean loss in nats per label over evenly spaced windows of a stream; None if it has none.
 
         Raises:
             GangError: a rank is lost.
         """
-        num_used, dp, size = min(num_windows, len(stream)), self.model.layout.dp, self._microbatch_size
+        num_used = min(num_windows, len(stream))
+        dp = self.model.layout.dp
+        size = self._microbatch_size
         if not num_used:
             return None
         local_indices = [index * len(stream) // num_used for index in range(dp.rank, num_used, dp.size)]
@@ -275,7 +280,7 @@ def _pad(batch: Batch, size: int, *, num_counted: int) -> Batch:
 def build_learner(
     config: TrainerConfig, model: TransformerConfig, world: World, loader: Loader, *, initialise: bool = True
 ) -> Learner:
-    """This rank's learner for a training config; without ``initialise`` its weights have no values yet."""
+    """Build this rank's learner; without ``initialise`` its weights have no values yet."""
     return Learner(
         ParallelModel(
             model,

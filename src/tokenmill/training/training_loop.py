@@ -99,8 +99,9 @@ def train(
 
 
 def _open_data(config: TrainerConfig, task: Task, opener: Opener) -> TrainingData:
-    """The data, and with it the model, which is checked against the layout."""
-    data, dp = TrainingData(config, task, opener), config.parallel.mesh(task.world_size).dp
+    """Open the data, which determines the model, and check that model against the layout."""
+    data = TrainingData(config, task, opener)
+    dp = config.parallel.mesh(task.world_size).dp
     counts = {stage.batch_size // (config.microbatch_size * dp) for stage in config.batches.stages}
     check(config.parallel, data.model, seq_len=config.seq_len, num_microbatches=sorted(counts))
     return data
@@ -109,7 +110,7 @@ def _open_data(config: TrainerConfig, task: Task, opener: Opener) -> TrainingDat
 def open_pieces(
     name: str, pieces: Sequence[Piece], *, footers: Mapping[str, FileRange] | None = None
 ) -> list[TokenShard]:
-    """The token shards of an input; ``footers`` as for ``open_shards``."""
+    """Open the token shards of an input; ``footers`` is as for ``open_shards``."""
     return open_shards([piece.url for piece in pieces], footers=footers)
 
 
@@ -125,9 +126,13 @@ class _TrainingLoop:
         tracker: Tracker,
         hook: Hook | None,
     ) -> None:
-        self._config, self._task, self._world, self._data = config, task, world, data
+        self._config = config
+        self._task = task
+        self._world = world
+        self._data = data
         self._batches = config.batches
-        self._tracker, self._hook = tracker, HookRunner(hook, task, tracker, config.num_steps)
+        self._tracker = tracker
+        self._hook = HookRunner(hook, task, tracker, config.num_steps)
         # matmuls in reduced precision run on tensor cores, to which the peak of float32 does not apply
         is_reduced = config.dtype == "float32" and config.products != "exact"
         self._peak = None if is_reduced else peak_flops(world.device, DTYPES[config.dtype], task.hardware)
@@ -145,7 +150,8 @@ class _TrainingLoop:
             task.progress_url, self._identity, world.everyone, task.log, policy, task
         )
         self._profiler = StepProfiler(config.profile_steps, task.progress_url, rank=task.rank)
-        self._tokens_since, self._seconds_since = 0, 0.0
+        self._tokens_since = 0
+        self._seconds_since = 0.0
         self._time_left = TimeLeft()
         self._ancestors: Sequence[str] = ()
         task.pace.expect(factor=config.slow_step_factor, least_seconds=config.slow_step_seconds)
@@ -185,7 +191,8 @@ class _TrainingLoop:
 
     def _step(self, step: int) -> int:
         """Run a step; return the last completed step, which is an earlier one after a rollback."""
-        config, is_last = self._config, step == self._config.num_steps
+        config = self._config
+        is_last = step == self._config.num_steps
         started = time.monotonic()
         result = self._learn(step)
         seconds = time.monotonic() - started
@@ -222,7 +229,8 @@ class _TrainingLoop:
         return step
 
     def _record(self, step: int, result: StepResult, heldout: float | None) -> None:
-        config, model = self._config, self._data.model
+        config = self._config
+        model = self._data.model
         speed = self._tokens_since / max(self._seconds_since, 1e-9)
         per_rank = speed / self._world.mesh.world_size
         full = per_rank * model.flops_per_token(config.seq_len)
@@ -247,7 +255,8 @@ class _TrainingLoop:
         if loads := result.expert_loads:
             record["expert_load_least"] = min(load["least"] for load in loads)
             record["expert_load_most"] = max(load["most"] for load in loads)
-        self._tokens_since, self._seconds_since = 0, 0.0
+        self._tokens_since = 0
+        self._seconds_since = 0.0
         if self._task.rank == 0:
             self._checkpointer.metrics.append(record)
             self._task.log.info(format_log_line(record, self._config.num_steps))
@@ -270,7 +279,8 @@ class _TrainingLoop:
 
     def _report_status(self, step: int, loss: float) -> None:
         """Report progress and remaining time every few seconds."""
-        num_steps, consumed = self._config.num_steps, self._batches.consumed_tokens
+        num_steps = self._config.num_steps
+        consumed = self._batches.consumed_tokens
         left_seconds = self._time_left.after_step(consumed(step), consumed(num_steps))
         self._watch.status.report(f"step {step} of {num_steps}, loss {loss:.3f}", left_seconds=left_seconds)
 
@@ -310,7 +320,7 @@ class _TrainingLoop:
         return self._continue(successor) if successor else self._restore()
 
     def _find(self, find: Callable[[Task, RunIdentity], PreviousRun | None]) -> PreviousRun | None:
-        """Another training of this run folder, as rank 0 finds it."""
+        """Let rank 0 search for another training of this run folder, and return its result on all ranks."""
         everyone = self._world.everyone
         local = find(self._task, self._identity) if everyone.rank == 0 else None
         found: PreviousRun | None = gather_objects(local, everyone)[0]
@@ -344,7 +354,8 @@ class _TrainingLoop:
                 self._task.log.warning("starting from scratch: %s", previous.advice(self._task.job))
             self._data.initialise(self._learner)
             return 0
-        opened, held = checkpoint.open_pieces(pieces), self._learner.held()
+        opened = checkpoint.open_pieces(pieces)
+        held = self._learner.held()
         if self._config.start == "state":
             return self._branch(opened, held)
         load_weights(opened, held)
@@ -383,7 +394,8 @@ class _TrainingLoop:
 
     def _continue(self, previous: PreviousRun) -> int:
         """Continue another training of this run folder; return its last step."""
-        log, self._ancestors = self._task.log, previous.lineage
+        log = self._task.log
+        self._ancestors = previous.lineage
         state = self._checkpointer.branch(checkpoint.open_folder(previous.url), self._learner.held())
         if self._world.everyone.rank == 0:
             self._checkpointer.metrics = read_metrics(previous.url.rpartition("/")[0], last_step=state.step)
@@ -404,7 +416,8 @@ class _TrainingLoop:
         return step
 
     def _log_start(self) -> None:
-        mesh, num_steps = self._world.mesh, self._config.num_steps
+        mesh = self._world.mesh
+        num_steps = self._config.num_steps
         axes = f"pp {mesh.pp}, dp {mesh.dp}, cp {mesh.cp}, tp {mesh.tp}"
         rank = f"rank {self._task.rank} of {mesh.world_size} ({axes}) on {self._world.device}"
         size = f"{self._data.model.num_parameters / 1e6:.2f} million parameters, {num_steps} steps"
@@ -413,8 +426,9 @@ class _TrainingLoop:
             self._task.log.info("%s", note)
 
     def _heldout_note(self) -> str:
-        """A warning if the held-out text is missing or too short, else empty."""
-        num_tokens, seq_len = self._data.heldout.num_tokens, self._config.seq_len
+        """Return a warning if the held-out text is missing or too short, else empty."""
+        num_tokens = self._data.heldout.num_tokens
+        seq_len = self._config.seq_len
         if not self._task.inputs(self._config.heldout_input):
             return "no held-out tokens: the held-out loss stays unknown"
         fix = "to hold out more, raise heldout_share in the config of the job that makes the token shards"

@@ -5,5 +5,6 @@
     inputs ──► origins┘                    └──► session, when the job starts
 
 ``fit.choose`` is a pure function, so the plan, all ranks and every attempt on the same GPUs agree. The
-formulas of blocks and model states are those of ``training.planning``.
+formulas of blocks and model states, and the rule for a GPU's usable memory, are those of
+``training.planning``.
 """

@@ -30,7 +30,8 @@ def estimate_alignment(config: ModelOptions, request: EstimateRequest) -> JobEst
     sizes = {name: each for name, each in found.items() if each is not None}
     if len(sizes) < len(found) or not max_tokens:
         return JobEstimate(tables=(), values={}, problem="no estimate: model or examples are not known yet")
-    hardware, is_gpu = request.hardware, request.gpus > 0 and config.device != "cpu"
+    hardware = request.hardware
+    is_gpu = request.gpus > 0 and config.device != "cpu"
     world_size = request.num_tasks if request.is_gang else 1
     asked = setup_of(config, sizes, max_tokens=max_tokens, world_size=world_size, is_gpu=is_gpu)
     if hardware.name == MEASURED:
@@ -74,7 +75,8 @@ def _estimate_setup(asked: Setup, request: EstimateRequest, max_tokens_key: str)
 
 
 def _estimate(fit: Fit, request: EstimateRequest) -> JobEstimate:
-    setup, seconds = fit.setup, _update_seconds(fit, request)
+    setup = fit.setup
+    seconds = _update_seconds(fit, request)
     hosts = _host_bytes(setup, request) if setup.is_gpu else {}
     rows = [
         *((f"parameters of the {held.label}", _parameters(setup, held.input)) for held in setup.work.models),
@@ -123,7 +125,7 @@ def _memory_table(fit: Fit) -> EstimateTable:
 
 
 def _update_seconds(fit: Fit, request: EstimateRequest) -> float | None:
-    """Time of the policy's passes and update as if all its weights learnt; without sampling and scoring."""
+    """Return the seconds of the policy's passes and update, as if all its weights learnt."""
     setup = fit.setup
     if not setup.work.num_learnt:
         return None

@@ -33,10 +33,13 @@ GPU_MICROBATCH_TOKENS = (8192, 4096, 2048, 1024)
 _MIN_SEQUENCES = 16
 """Sequences for which the KV cache must have room."""
 _MAX_RANKS = 4096
+"""Most ranks that a refusal proposes."""
 _RECOMPUTE_COST = {"none": 0.0, "selective": 0.1, "full": 0.33}
+"""Time that recomputation adds, as a share: a second forward pass is a third of both passes."""
 _FIXED_TOKENS = {"none": 256, "optimizer": 256, "gradients": 512, "parameters": 1024}
 """Cost of a microbatch beside its tokens, in tokens: launches, and the messages of sharding."""
 _OFFLOAD_COST = 0.5
+"""Rough time that offloading adds, as a share; more than recomputation, which is thus preferred."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,7 +62,7 @@ class Fit:
         return self.peak.total <= self.limit_bytes
 
     def options(self) -> dict[str, int | str]:
-        """Dotted key of the config -> value, of the options that can be left open."""
+        """Return the values of the options that can be left open, by their dotted keys in the config."""
         setup = self.setup
         if not (setup.work.num_learnt or setup.work.num_scored):
             return {}
@@ -77,7 +80,7 @@ class Fit:
 
 
 def gib(num_bytes: float) -> str:
-    """Bytes in GiB, for messages.
+    """Format bytes as GiB, for messages.
 
     >>> gib(80e9), gib(5e6)
     ('74.5', '0.005')
@@ -93,7 +96,7 @@ def setup_of(
     world_size: int,
     is_gpu: bool,
 ) -> Setup:
-    """The input of ``choose``; ``sizes`` has the models that the job holds, by input."""
+    """Return the input of ``choose``; ``sizes`` maps inputs to the models that the job holds."""
     dtype = config.dtype if config.dtype != "auto" else "bfloat16" if is_gpu else "float32"
     return Setup(
         work=config.work(sizes.keys()),
@@ -125,7 +128,8 @@ def choose(asked: Setup, limit_bytes: float) -> Fit:
 
 
 def _candidates(asked: Setup) -> Iterator[Setup]:
-    parallel, work = asked.parallel, asked.work
+    parallel = asked.parallel
+    work = asked.work
     tokens = GPU_MICROBATCH_TOKENS if asked.is_gpu else (CPU_MICROBATCH_TOKENS,)
     recomputes: list[Recompute] = [parallel.recompute_kind]
     shardings: list[ShardingKind] = [parallel.sharding_kind]
@@ -148,20 +152,22 @@ def _candidates(asked: Setup) -> Iterator[Setup]:
 
 
 def _cost(setup: Setup) -> float:
-    """Time of an update, over that of its matmuls."""
-    parallel, work = setup.parallel, setup.work
+    """Return the rough time of an update, as a multiple of the time of its matmuls."""
+    parallel = setup.parallel
+    work = setup.work
     layout = layout_of(setup, setup.sizes[work.models[0].input], work.num_learnt or work.num_scored)
     fixed = _FIXED_TOKENS[parallel.sharding_kind] / layout.seq_len
     bubble = (parallel.pp - 1) / (layout.num_microbatches * parallel.chunks_per_rank)
     passes = (1 + _RECOMPUTE_COST[parallel.recompute_kind] + fixed) * (1 + bubble)
-    return passes + _OFFLOAD_COST * setup.offload
+    return passes + _OFFLOAD_COST if setup.offload else passes
 
 
 def _with_cache(fit: Fit) -> Fit:
     """Let the KV cache grow into the memory that is free while answers are sampled."""
     if "sampling" not in fit.peaks:
         return fit
-    setup, before = fit.setup, fit.peaks["sampling"].total
+    setup = fit.setup
+    before = fit.peaks["sampling"].total
     more = needed_cache_tokens(setup) - setup.cache_tokens
     growth = peaks_of(replace(setup, cache_tokens=setup.cache_tokens + more))["sampling"].total - before
     room = max(0.0, MAX_SHARE * fit.limit_bytes - before)
@@ -172,7 +178,7 @@ def _with_cache(fit: Fit) -> Fit:
 
 
 def refusal(asked: Setup, fit: Fit, *, is_gang: bool, max_tokens_key: str = "") -> ConfigError:
-    """The error for a job that does not fit, with changes that make it fit.
+    """Return the error for a job that does not fit, with changes that make it fit.
 
     Args:
         asked: the job with its options still open.
@@ -206,8 +212,10 @@ _Change = tuple[list[str], Setup]
 
 
 def _changes(asked: Setup, *, is_gang: bool, max_tokens_key: str) -> Iterator[list[_Change]]:
-    """Kinds of changes, each with its variants from the smallest to the largest."""
-    own, parallel, work = "jobs.JOB.config.", asked.parallel, asked.work
+    """Yield each kind of change as a list of its variants, from the smallest to the largest."""
+    own = "jobs.JOB.config."
+    parallel = asked.parallel
+    work = asked.work
     yield [([f"{own}microbatch_tokens=0"], replace(asked, microbatch_tokens=0))]
     yield [([f"{own}parallel.recompute=auto"], replace(asked, parallel=replace(parallel, recompute="auto")))]
     if parallel.shard_optimizer:
@@ -222,13 +230,12 @@ def _changes(asked: Setup, *, is_gang: bool, max_tokens_key: str) -> Iterator[li
         ([*overrides, f"{own}parallel.tp=8"], replace(setup, parallel=replace(parallel, tp=8)))
         for overrides, setup in [([], asked), *larger]
     ]
-    adapted, lora = asked, []
+    adapted = asked
+    lora = []
     if work.num_learnt and not work.lora_rank:
         models = tuple(held for held in work.models if not held.can_offload or held.input != "checkpoint")
-        adapted, lora = (
-            replace(asked, work=replace(work, lora_rank=16, models=models)),
-            [f"{own}lora.rank=16"],
-        )
+        adapted = replace(asked, work=replace(work, lora_rank=16, models=models))
+        lora = [f"{own}lora.rank=16"]
     yield [(lora, adapted), ([*lora, f"{own}nf4=true"], replace(adapted, nf4=True))]
     shorter = [1 << n for n in range(20, 8, -1) if 1 << n < asked.max_tokens and max_tokens_key]
     yield [([f"{max_tokens_key}={n}"], replace(asked, max_tokens=n)) for n in shorter]

@@ -1,8 +1,8 @@
 """Peak memory of a rank of an alignment job, if all rows are as long as they may be.
 
     always      model states of all models: weights, and of those that learn gradients and optimizer
-    learning    plus activations of the microbatches in flight, and the output layer or a block's backward
-    pass scoring     plus one block or the output layer, without gradients
+    learning    plus activations of the microbatches in flight, and the output layer or one block
+    scoring     plus one block or the output layer, without gradients
     sampling    plus the KV cache, and a whole copy of weights that are sharded, in NF4 or have adapters
 
 Models take turns, so the highest of these phases over all models and pipeline ranks is the peak.
@@ -39,7 +39,7 @@ __all__ = [
 ]
 
 Parts = dict[str, int]
-_NF4_BYTES = 0.5 + 4 / BLOCK
+_NF4_BYTES = 0.5 + 4 / BLOCK  # of a weight: four bits, and its share of a block's float32 scale
 _PROCESS_BYTES = 6_000_000_000
 """Host memory of Python, CUDA's libraries and NCCL; an allowance, not a measurement."""
 _FILE_BYTES = 2_000_000_000
@@ -91,7 +91,7 @@ class Peak:
 
 
 def peaks_of(setup: Setup) -> dict[str, Peak]:
-    """Phase -> its peak; raises ConfigError if a model cannot be divided so."""
+    """Return the peak of each phase; raises ConfigError if a model cannot be divided so."""
     found: dict[str, Peak] = {}
     for rank in range(setup.parallel.pp):
         for phase, parts in _phases(setup, [_Stage(setup, held, rank) for held in setup.work.models]):
@@ -123,18 +123,22 @@ def _phases(setup: Setup, stages: list["_Stage"]) -> Iterator[tuple[str, Parts]]
 
 
 def layout_of(setup: Setup, sizes: TransformerConfig, num_examples: int) -> TrainingLayout:
-    """A batch as pretraining would see it: every microbatch is one sequence, as long as the fullest.
+    """Return a batch as a pretraining layout: each microbatch is one sequence, as long as the fullest.
 
     Raises:
         ConfigError: the model cannot be divided so.
     """
-    parallel, work, capacity = setup.parallel, setup.work, setup.microbatch_tokens
+    parallel = setup.parallel
+    work = setup.work
+    capacity = setup.microbatch_tokens
     packing, unit = packing_of(sizes, parallel)
     check(parallel, sizes, seq_len=unit, num_microbatches=())
-    dp, longest = parallel.mesh(setup.world_size).dp, work.num_answers * setup.text_tokens
+    dp = parallel.mesh(setup.world_size).dp
+    longest = work.num_answers * setup.text_tokens
     if work.max_new_tokens:  # answers are learnt from one by one, so ``split_large`` divides examples
         shared = setup.max_tokens if packing == "shared" else 0
-        answer, limit = setup.text_tokens - shared, max(capacity, 2 * setup.max_tokens)
+        answer = setup.text_tokens - shared
+        limit = max(capacity, 2 * setup.max_tokens)
         num_examples *= -(-work.num_answers // max(1, (limit - shared) // answer))
         longest = max(setup.text_tokens, min(shared + work.num_answers * answer, limit))
     own = max(1, -(-num_examples // dp))
@@ -156,7 +160,7 @@ def layout_of(setup: Setup, sizes: TransformerConfig, num_examples: int) -> Trai
 
 
 def needed_cache_tokens(setup: Setup) -> int:
-    """Tokens of a KV cache in which a rank samples all its answers at once."""
+    """Return the tokens of a KV cache in which a rank can sample all its answers at once."""
     return _num_sequences(setup) * (setup.text_tokens + PAGE_SIZE)
 
 
@@ -167,7 +171,7 @@ def _num_sequences(setup: Setup) -> int:
 
 
 def num_learning(setup: Setup) -> int:
-    """Parameters that learn, of all models: these are what a checkpoint holds."""
+    """Count the parameters that learn, over all models; a checkpoint holds only these."""
     work = setup.work
     total = 0
     for sizes in (setup.sizes[held.input] for held in work.models if held.learns):
@@ -187,19 +191,19 @@ def num_learning(setup: Setup) -> int:
 
 
 def host_bytes(setup: Setup) -> int:
-    """Host memory of a rank that has a GPU: the process, and tensors on their way from or to files."""
+    """Return the host memory of a rank with a GPU: its process, and tensors that it reads or writes."""
     largest = max(map(_largest_bytes, setup.sizes.values())) // setup.parallel.tp
     return _PROCESS_BYTES + _FILE_BYTES + 2 * largest
 
 
 def import_bytes(sizes: TransformerConfig, file_bytes: int) -> int:
-    """Host memory of the import of a model: a file's tensors, and the next one as stored and converted."""
+    """Return the host memory of a model's import: one file's tensors, and two copies of the next tensor."""
     largest = _largest_bytes(sizes)
     return 1_000_000_000 + min(4 * sizes.num_parameters, max(file_bytes, largest)) + 2 * largest
 
 
 def _largest_bytes(sizes: TransformerConfig) -> int:
-    """Largest tensor in float32."""
+    """Return the bytes of the model's largest tensor in float32."""
     pieces = block_pieces(sizes, sizes.num_layers - 1, tp=1, ep=1)
     return 4 * max(
         sizes.vocab_size * max(sizes.hidden_size, sizes.num_layers * sizes.per_layer_size),
@@ -211,11 +215,16 @@ class _Stage:
     """The layers of one model on one pipeline rank."""
 
     def __init__(self, setup: Setup, held: HeldModel, rank: int) -> None:
-        self._setup, self.held, self._rank = setup, held, rank
+        self._setup = setup
+        self.held = held
+        self._rank = rank
         work = setup.work
         self.layout = layout_of(setup, setup.sizes[held.input], work.num_learnt or work.num_scored)
-        self._sizes, self._mesh, self._short = self.layout.model, self.layout.mesh, self.layout.load.short
-        self._chunks, self._sharding = self.layout.chunks(rank), setup.parallel.sharding_on(self._mesh)
+        self._sizes = self.layout.model
+        self._mesh = self.layout.mesh
+        self._short = self.layout.load.short
+        self._chunks = self.layout.chunks(rank)
+        self._sharding = setup.parallel.sharding_on(self._mesh)
         self._is_nf4 = setup.nf4 and (held.learns or not held.has_score)
         self._lora_rank = work.lora_rank if held.learns else 0
         self._learns_all = held.learns and not self._lora_rank
@@ -235,7 +244,7 @@ class _Stage:
         self.states = self._states()
 
     def _matrices(self, layer: int) -> Iterator[tuple[str, tuple[int, int]]]:
-        """Short name and shape of a block's matrices that can have adapters, or be in NF4."""
+        """Yield name and shape of each matrix of a block that can have an adapter, or be in NF4."""
         for piece in block_pieces(self._sizes, layer, tp=self._mesh.tp, ep=self._mesh.ep):
             if len(piece.shape) == 2 and piece.name.endswith(".weight") and "router" not in piece.name:
                 yield piece.name.removesuffix(".weight"), (piece.shape[0], piece.shape[1])
@@ -244,20 +253,18 @@ class _Stage:
         return replace(chunk, has_head=False) if self.held.has_score else chunk
 
     def _states(self) -> ModelStates:
-        """Model states; those of adapters and NF4 matrices are a share of the blocks'."""
+        """Return the model states; adapters and NF4 matrices count as a share of the blocks' states."""
         full = self.layout.count_states(map(self._weights_of, self._chunks), self._sharding)
         if self._learns_all:
             return full
         middles = [replace(chunk, has_embedding=False, has_head=False) for chunk in self._chunks]
-        blocks, whole = (
-            self.layout.count_states(middles, self._sharding),
-            self.layout.count_states(middles, "none").parameters,
-        )
+        blocks = self.layout.count_states(middles, self._sharding)
+        whole = self.layout.count_states(middles, "none").parameters
         with_saved = self.layout.count_states(map(self._with_saved, self._chunks), self._sharding)
         layers = self._setup.work.lora_layers
         adapted = [shape for name, shape in self._shapes if not layers or name.rpartition(".")[2] in layers]
         adapters = self._lora_rank * sum(map(sum, adapted)) * self._short / max(1, whole)
-        saved = self._is_nf4 * self._matrix_bytes * (1 - _NF4_BYTES / self._short) / max(1, whole)
+        saved = self._matrix_bytes * (1 - _NF4_BYTES / self._short) / max(1, whole) if self._is_nf4 else 0
         return ModelStates(
             parameters=full.parameters + round(blocks.parameters * (adapters - saved)),
             gradients=round(blocks.gradients * adapters) + with_saved.gradients - blocks.gradients,
@@ -265,7 +272,7 @@ class _Stage:
         )
 
     def _with_saved(self, chunk: Chunk) -> Chunk:
-        """The blocks of a chunk, with its embedding and output layer if they learn beside adapters."""
+        """Return the blocks of a chunk, with its embedding and output layer if they learn beside adapters."""
         return replace(
             chunk,
             has_embedding=chunk.has_embedding and "embed" in self._saved,
@@ -273,16 +280,17 @@ class _Stage:
         )
 
     def released_bytes(self) -> int:
-        """Gradients that ``offload`` frees between updates: all but the reduced shard of ZeRO-1."""
+        """Return the gradient bytes that ``offload`` frees between updates: all but ZeRO-1's shard."""
         size = self._setup.parallel.shard_size(self._mesh)
-        return self.states.gradients * size // (size + (self._sharding == "optimizer"))
+        return self.states.gradients * size // (size + 1 if self._sharding == "optimizer" else size)
 
     def _units(self, chunk: Chunk, *, learns: bool) -> UnitBytes:
         return self.layout.units(self._weights_of(chunk), learns=learns)
 
     def _head(self, layout: TrainingLayout) -> HeadBytes:
-        """Last norm and ``log_probabilities``, which keeps one chunk of scores, if all tokens are scored."""
-        load, sizes = layout.load, self._sizes
+        """Return the bytes of the last norm and of ``log_probabilities``, if all tokens are scored."""
+        load = layout.load
+        sizes = self._sizes
         hidden = load.tokens * sizes.hidden_size * load.short
         if self.held.has_score:
             return HeadBytes(
@@ -292,34 +300,43 @@ class _Stage:
             load.tokens, max(1, CHUNK_VALUES["cuda" if self._setup.is_gpu else "cpu"] // sizes.vocab_size)
         )
         local_vocab = -(-sizes.vocab_size // self._mesh.tp)
-        short = rows * local_vocab * load.short * (load.short < load.exact)
+        short = rows * local_vocab * load.short if load.short < load.exact else 0
         exact = rows * local_vocab * load.exact * (2 if sizes.logit_soft_cap else 1)
         learns = self._learns_all or "head" in self._saved
         return HeadBytes(
             kept=2 * hidden + exact,
-            forward=hidden + short + exact * (load.tokens > rows),
-            backward=hidden + short + learns * local_vocab * sizes.hidden_size * load.short,
+            forward=hidden + short + (exact if load.tokens > rows else 0),
+            backward=hidden + short + (local_vocab * sizes.hidden_size * load.short if learns else 0),
         )
 
     def _blocks(self, chunk: Chunk) -> tuple[int, int, int]:
-        """Bytes of a microbatch in a chunk: saved, recomputed in a block, and temporary in a block."""
-        load, sizes, recompute = self.layout.load, self._sizes, self._setup.parallel.recompute_kind
+        """Return a microbatch's bytes that a chunk saves, that a block recomputes, and its temporaries."""
+        load = self.layout.load
+        sizes = self._sizes
+        recompute = self._setup.parallel.recompute_kind
         found = {kind: block_bytes(sizes, layer, load, recompute) for kind, layer in self._layer_of.items()}
         kinds = [self._kinds[layer] for layer in range(chunk.first_layer, chunk.end_layer)]
         kept = table_bytes(sizes, load) + sum(found[kind].kept for kind in kinds)
         again = max((found[kind].again for kind in kinds), default=0)
-        repeated = [attends * self._repeated_key_bytes() for attends, *_ in kinds]
+        repeated = [self._repeated_key_bytes() if attends else 0 for attends, *_ in kinds]
         if recompute == "none":
             kept += sum(repeated)
         else:
             again += max(repeated, default=0)
         working = max((working_bytes(sizes, self._layer_of[kind], load) for kind in set(kinds)), default=0)
         # in place of a matrix's gradient NF4 has the unpacked matrix, and plain adapters nothing
-        return kept, again, max(0, working - self._largest * (not self._learns_all and not self._is_nf4))
+        if not (self._learns_all or self._is_nf4):
+            working = max(0, working - self._largest)
+        return kept, again, working
 
     def _repeated_key_bytes(self) -> int:
-        """Copies of keys and values in a block: of a prompt for every answer, in float32 for every head."""
-        setup, load, sizes = self._setup, self.layout.load, self._sizes
+        """Return the bytes of a block's further copies of keys and values.
+
+        A prompt's are copied for every answer, and in float32 also for every query head.
+        """
+        setup = self._setup
+        load = self.layout.load
+        sizes = self._sizes
         if self._mesh.cp > 1:
             return 0
         own = -(-setup.work.num_learnt // self._mesh.dp)
@@ -334,13 +351,15 @@ class _Stage:
         return 2 * heads * self._sizes.head_dim * self._short
 
     def learning(self) -> Iterator[Parts]:
-        """Bytes beyond the model states at every moment that may be the peak of an update."""
-        blocks, head = [self._blocks(chunk) for chunk in self._chunks], self._head(self.layout)
+        """Yield the bytes beyond the model states at each moment that may be the peak of an update."""
+        blocks = [self._blocks(chunk) for chunk in self._chunks]
+        head = self._head(self.layout)
         for held, kind, number in schedule_states(self.layout.schedule, self._rank):
-            chunk, (kept, again, working) = self._chunks[number], blocks[number]
+            chunk = self._chunks[number]
+            kept, again, working = blocks[number]
             units = self._units(chunk, learns=self._learns_all or bool(self._saved))
             activations = sum(count * each[0] for count, each in zip(held, blocks, strict=True))
-            heads = held[-1] * head.kept * self._chunks[-1].has_head
+            heads = held[-1] * head.kept if self._chunks[-1].has_head else 0
             messages = message_bytes(self.layout)
             parts = {"activations": activations, "output layer": heads, "communication": messages}
             if chunk.has_head:
@@ -349,11 +368,11 @@ class _Stage:
             if kind == FORWARD:
                 yield parts | {"one block": again, "communication": messages + units.forward}
                 continue
-            parts["output layer"] -= head.kept * chunk.has_head
+            parts["output layer"] -= head.kept if chunk.has_head else 0
             yield parts | {"one block": again + working, "communication": messages + units.blocks}
             if (self._learns_all or self._saved) and (chunk.has_head or chunk.has_embedding):
                 gradient = -(-self._sizes.vocab_size // self._mesh.tp) * self._sizes.hidden_size * self._short
-                parts["activations"] -= kept * (not chunk.has_head or self.held.has_score)
+                parts["activations"] -= kept if not chunk.has_head or self.held.has_score else 0
                 yield parts | {"communication": messages + (units.ends or gradient)}
         if self._learns_all:
             yield {"Muon's temporaries": self.layout.muon_bytes(self._rank)}
@@ -361,23 +380,25 @@ class _Stage:
             yield {"communication": self._whole_bytes // self._setup.parallel.shard_size(self._mesh)}
 
     def scoring(self) -> Parts:
-        """Bytes beyond the model states in a pass without gradients."""
+        """Return the bytes beyond the model states in a pass without gradients."""
         layout = layout_of(self._setup, self._sizes, self._setup.work.num_scored)
         gathered = max(self._units(chunk, learns=False).forward for chunk in self._chunks)
-        head, block = self._head(layout), self._forward_bytes(layout)
-        last = (head.kept + head.forward) * self._chunks[-1].has_head
+        head = self._head(layout)
+        block = self._forward_bytes(layout)
+        last = head.kept + head.forward if self._chunks[-1].has_head else 0
         own = {"output layer": last} if last > block else {"one block": block}
         return own | {"communication": message_bytes(layout) + gathered}
 
     def _forward_bytes(self, layout: TrainingLayout) -> int:
-        """Activations of the largest block, which bound what it holds without gradients."""
+        """Return the activation bytes of the largest block, a bound for a pass without gradients."""
         sizes = (block_bytes(self._sizes, layer, layout.load, "none") for layer in self._layer_of.values())
-        return max((each.kept for each in sizes), default=0) + self._largest * self._is_nf4
+        return max((each.kept for each in sizes), default=0) + (self._largest if self._is_nf4 else 0)
 
     def sampling(self) -> Parts:
-        """Bytes beyond the model states while answers are sampled."""
-        setup, rows = self._setup, _num_sequences(self._setup)
-        copied = self._matrix_bytes * (self._is_nf4 or self._lora_rank > 0)
+        """Return the bytes beyond the model states while answers are sampled."""
+        setup = self._setup
+        rows = _num_sequences(self._setup)
+        copied = self._matrix_bytes if self._is_nf4 or self._lora_rank else 0
         num_layers = sum(attends for attends, *_ in self._kinds.values())
         tokens = min(pass_tokens(self._sizes, self._short), rows * setup.max_tokens)
         step = step_bytes(

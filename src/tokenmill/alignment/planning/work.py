@@ -33,7 +33,7 @@ class Sampled:
 
 @dataclass(frozen=True, kw_only=True)
 class Work:
-    """Everything of a method that decides its memory."""
+    """The models and batches of a method, which decide its memory."""
 
     models: tuple[HeldModel, ...]
     """The first one samples, if any does."""

@@ -44,7 +44,7 @@ def peak_flops(device: torch.device, dtype: torch.dtype, hardware: Hardware | No
 
 
 def model_flops_utilization(flops_per_second: float, peak: float | None) -> float | str:
-    """Model FLOP/s as a fraction of the peak (arXiv:2204.02311, appendix B).
+    """Return the model FLOP/s as a fraction of the peak (arXiv:2204.02311, appendix B).
 
     >>> model_flops_utilization(1.0, None)
     'unknown'
@@ -53,7 +53,7 @@ def model_flops_utilization(flops_per_second: float, peak: float | None) -> floa
 
 
 def peak_memory_bytes(device: torch.device) -> int:
-    """Peak memory so far: allocated on the GPU, or resident in this process."""
+    """Return the peak memory so far: allocated on the GPU, or resident in this process."""
     if device.type == "cuda":
         return int(torch.cuda.max_memory_allocated(device))
     unit = 1 if sys.platform == "darwin" else 1024  # ru_maxrss is bytes there, KiB elsewhere
@@ -85,7 +85,7 @@ class TimeLeft:
         self._points: deque[tuple[float, int]] = deque()
 
     def after_step(self, consumed_tokens: int, all_tokens: int) -> float | None:
-        """Seconds until ``all_tokens`` are consumed; None while there are too few steps to estimate it."""
+        """Return the seconds until ``all_tokens`` are consumed; None while there are too few steps."""
         now = self._clock()
         if self._points and consumed_tokens <= self._points[-1][1]:  # rolled back
             self._points.clear()
@@ -119,7 +119,7 @@ def _format(value: float | str | None, form: str) -> str:
 
 
 def finite(value: float) -> float | None:
-    """A number that JSON can hold; None if it is not finite.
+    """Return the number if it is finite, else None, since JSON has neither NaN nor infinity.
 
     >>> finite(1.5), finite(float("nan"))
     (1.5, None)

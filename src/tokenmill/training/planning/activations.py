@@ -106,7 +106,7 @@ class BlockBytes:
 def block_bytes(
     config: TransformerConfig, layer: int, load: LocalMicrobatch, recompute: Recompute
 ) -> BlockBytes:
-    """Saved and recomputed bytes of a block."""
+    """Return the saved and recomputed bytes of a block."""
     config = config.of_layer(layer)
     recurrent = _delta_net if config.mamba is None else _mamba
     mixer = _attention(config, load) if config.attends(layer) else recurrent(config, load)
@@ -125,9 +125,10 @@ def block_bytes(
 
 
 def _extras(config: TransformerConfig, layer: int, load: LocalMicrobatch) -> SavedBytes:
-    """Bytes of a dense MLP beside experts, of the per-layer input and of the block's scale."""
-    hidden, norm = load.tokens * config.hidden_size * load.short, _norm(config.hidden_size, load.stream, load)
-    parts = SavedBytes(whole=load.stream * config.hidden_size * load.short * config.block_scale)
+    """Return the bytes of a dense MLP beside experts, of the per-layer input and of the block's scale."""
+    hidden = load.tokens * config.hidden_size * load.short
+    norm = _norm(config.hidden_size, load.stream, load)
+    parts = SavedBytes(whole=load.stream * config.hidden_size * load.short if config.block_scale else 0)
     if config.experts_beside_mlp and config.has_experts(layer):
         parts += _mlp(config, load) + SavedBytes(whole=4 * norm.whole)
     if config.per_layer_size:
@@ -140,8 +141,10 @@ def _extras(config: TransformerConfig, layer: int, load: LocalMicrobatch) -> Sav
 
 
 def table_bytes(config: TransformerConfig, load: LocalMicrobatch) -> int:
-    """Bytes of the RoPE tables that the blocks of a chunk share."""
-    width = (config.full_head_dim or config.head_dim) + config.head_dim * (config.window_rope_theta > 0)
+    """Return the bytes of the RoPE tables that the blocks of a chunk share."""
+    width = (config.full_head_dim or config.head_dim) + (
+        config.head_dim if config.window_rope_theta > 0 else 0
+    )
     return 2 * load.length * width * load.short
 
 
@@ -164,15 +167,18 @@ _MAX_CPU_LOGITS = 1 << 22
 
 
 def head_bytes(config: TransformerConfig, load: LocalMicrobatch) -> HeadBytes:
-    """Memory of the loss, which computes the hidden-state and output-layer gradients in its forward pass.
+    """Return the bytes of the loss, whose forward pass also computes the gradients of its inputs.
 
     On a CPU, small logits are saved instead. The fused loss computes logits in chunks of 1 GiB on a GPU, or
     16 MiB of float32 on a CPU.
     """
-    hidden, short, exact = load.tokens * config.hidden_size, load.short, load.exact
+    hidden = load.tokens * config.hidden_size
+    short = load.short
+    exact = load.exact
     logits = load.tokens * config.vocab_size
     norm = _norm(config.hidden_size, load.stream, load).whole
-    norm += hidden * short * (config.output_factor != 1) * load.is_fused
+    if load.is_fused and config.output_factor != 1:
+        norm += hidden * short
     if load.mesh.tp == 1 and load.is_cpu and logits <= _MAX_CPU_LOGITS:
         return HeadBytes(
             kept=norm + hidden * short + logits * exact,
@@ -196,8 +202,10 @@ def head_bytes(config: TransformerConfig, load: LocalMicrobatch) -> HeadBytes:
 
 
 def working_bytes(config: TransformerConfig, layer: int, load: LocalMicrobatch) -> int:
-    """Temporary gradients in a block's backward pass: of its widest activations and its largest matrix."""
-    config, tp, hidden = config.of_layer(layer), load.mesh.tp, config.hidden_size
+    """Return the bytes of the temporary gradients of a block's widest activations and largest matrix."""
+    hidden = config.hidden_size
+    config = config.of_layer(layer)
+    tp = load.mesh.tp
     widths = [config.num_heads * config.head_dim // tp]
     if config.recurrent is not None:
         widths.append(config.recurrent.inner_size // tp)
@@ -216,14 +224,14 @@ def working_bytes(config: TransformerConfig, layer: int, load: LocalMicrobatch) 
 
 
 def rule_values(net: DeltaNetConfig, mesh: Mesh) -> int:
-    """Intermediate values per token of the chunked delta rule, which its backward pass computes again."""
+    """Count the values per token that the backward pass of the chunked delta rule computes again."""
     width = _rule_width(net, mesh)
     of_head = 8 * net.key_dim + 5 * width + 6 * DELTA_CHUNK + 2 * net.key_dim * width // DELTA_CHUNK
     return net.num_heads // mesh.tp * of_head
 
 
 def _rule_width(net: DeltaNetConfig, mesh: Mesh) -> int:
-    """Columns of a head's state; context parallelism adds those that carry the initial state."""
+    """Count the columns of a head's state; context parallelism adds some for the initial state."""
     return net.value_dim + (net.key_dim if mesh.cp > 1 else 0)
 
 
@@ -236,16 +244,21 @@ def _norm(width: int, rows: int, load: LocalMicrobatch) -> SavedBytes:
 
 
 def _attention(config: TransformerConfig, load: LocalMicrobatch) -> SavedBytes:
-    """Projection input, queries, keys, values, attention output and log-sum-exp."""
-    tp, short, exact = load.mesh.tp, load.short, load.exact
-    heads, key_heads = config.num_heads // tp, max(1, config.num_kv_heads // tp)
-    query, key = heads * config.head_dim, key_heads * config.head_dim
+    """Count what attention saves: its input, queries, keys, values, output and log-sum-exp."""
+    tp = load.mesh.tp
+    short = load.short
+    exact = load.exact
+    heads = config.num_heads // tp
+    key_heads = max(1, config.num_kv_heads // tp)
+    query = heads * config.head_dim
+    key = key_heads * config.head_dim
     is_ring = load.mesh.cp > 1
     # on a CPU each key head is repeated for its query heads, except in ring attention
     saved_key = key if load.is_fused or is_ring else query
     inputs = load.tokens * (config.hidden_size + query + 2 * saved_key) * short
     products = load.tokens * (query + 2 * key + config.hidden_size) * short
-    result, weights = load.tokens * query * short, load.tokens * heads * exact
+    result = load.tokens * query * short
+    weights = load.tokens * heads * exact
     if load.is_by_hand and not is_ring and load.length <= _MAX_SHORT_KEYS:
         weights *= load.length
     whole = inputs + result + weights
@@ -267,18 +280,18 @@ def _attention(config: TransformerConfig, load: LocalMicrobatch) -> SavedBytes:
 
 
 def _expanded_tables(load: LocalMicrobatch, query: int, key: int) -> int:
-    """A block's copies of the RoPE tables, one per head."""
+    """Return the bytes of a block's copies of the RoPE tables, one per head."""
     return 2 * load.length * load.short * (query if query == key else query + key)
 
 
 def _ring_steps(load: LocalMicrobatch) -> float:
-    """Ring steps in which the busiest rank attends, counted in full sets of its queries."""
+    """Count the ring steps in which the busiest rank attends, in full sets of its queries."""
     cp = load.mesh.cp
     return cp if load.context_order == "contiguous" else 1 + (cp - 1) * 0.5
 
 
 def _gated(width: int, rows: int, load: LocalMicrobatch) -> SavedBytes:
-    """Gate, up projection and their product; if unfused, also the gate's SiLU."""
+    """Count what a gated unit saves: gate, up projection and product; if unfused, also the SiLU."""
     whole = rows * width * load.short * (3 if load.is_fused else 4)
     return SavedBytes(whole=whole, products=rows * width * load.short * 2)
 
@@ -295,15 +308,18 @@ def _mlp(config: TransformerConfig, load: LocalMicrobatch) -> SavedBytes:
 
 
 def _experts(config: TransformerConfig, load: LocalMicrobatch) -> SavedBytes:
-    """Inputs sorted by expert, intermediate activations, outputs in expert and token order, and gates."""
-    experts, tp, short, exact = config.experts, load.mesh.tp, load.short, load.exact
+    """Count what experts save: sorted inputs, inner activations, outputs in both orders, and gates."""
+    experts = config.experts
+    tp = load.mesh.tp
+    short = load.short
+    exact = load.exact
     assert experts is not None
     assigned = load.tokens * experts.num_active
     hidden = load.tokens * config.hidden_size
     rows = assigned * config.hidden_size * short
     copies = 4 if load.mesh.ep > 1 else 3
     scores = load.tokens * experts.num_experts * exact
-    small = scores * (1 + bool(experts.balance_loss)) + assigned * (16 + 2 * exact + short)
+    small = scores * (2 if experts.balance_loss else 1) + assigned * (16 + 2 * exact + short)
     whole = copies * rows + small + hidden * exact
     products = rows + scores
     result = _gated(experts.intermediate_size // tp, assigned, load) + SavedBytes(
@@ -313,18 +329,23 @@ def _experts(config: TransformerConfig, load: LocalMicrobatch) -> SavedBytes:
         extra = hidden * short if short < exact else 0
         shared = _gated(experts.shared_intermediate_size // tp, load.tokens, load)
         result += shared + SavedBytes(whole=extra, products=hidden * short)
-        result += SavedBytes(whole=hidden * short * experts.has_shared_gate)
+        result += SavedBytes(whole=hidden * short if experts.has_shared_gate else 0)
     return result
 
 
 def _mamba(config: TransformerConfig, load: LocalMicrobatch) -> SavedBytes:
-    """Input, projections, convolutions, gate, norms and scan inputs; if unfused, the scan's intermediates."""
-    mamba, tp, short, exact = config.mamba, load.mesh.tp, load.short, load.exact
+    """Count what Mamba-2 saves; if unfused, that includes the intermediate values of its scan."""
+    mamba = config.mamba
+    tp = load.mesh.tp
+    short = load.short
+    exact = load.exact
     assert mamba is not None
-    inner, heads = mamba.inner_size // tp, mamba.num_heads // tp
+    inner = mamba.inner_size // tp
+    heads = mamba.num_heads // tp
     groups = group_part(mamba.num_groups, 1, RankOf(tp)).length
     shared = groups * mamba.state_size
-    tokens, hidden = load.tokens, config.hidden_size
+    tokens = load.tokens
+    hidden = config.hidden_size
     products = tokens * (2 * inner + 2 * shared + heads + hidden) * short
     outer = tokens * (hidden + 8 * inner + 4 * shared) * short + tokens * heads * exact
     state = load.batch * heads * mamba.head_dim * mamba.state_size * exact
@@ -341,11 +362,15 @@ def _mamba(config: TransformerConfig, load: LocalMicrobatch) -> SavedBytes:
 
 
 def _delta_net(config: TransformerConfig, load: LocalMicrobatch) -> SavedBytes:
-    """Input, convolutions, inputs of the rule, norm and gate."""
-    net, tokens, short, exact = config.delta_net, load.tokens, load.short, load.exact
+    """Count what Gated DeltaNet saves: its input, convolutions, the rule's inputs, norm and gate."""
+    net = config.delta_net
+    tokens = load.tokens
+    short = load.short
+    exact = load.exact
     assert net is not None
     keys, inner, heads = (part.length for part in delta_net_parts(net, RankOf(load.mesh.tp)))
-    channels, width = 2 * keys + inner, _rule_width(net, load.mesh)
+    channels = 2 * keys + inner
+    width = _rule_width(net, load.mesh)
     states = load.batch * heads * net.key_dim * width * exact
     whole = tokens * (config.hidden_size + 3 * channels) * short + 4 * tokens * heads * exact + states
     if load.mesh.cp > 1:  # the wider values, the reads of the initial state, and the maps of all chunks

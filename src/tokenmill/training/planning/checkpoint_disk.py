@@ -40,7 +40,7 @@ class CheckpointPlan:
 
 
 def checkpoint_bytes(num_parameters: int, dtype: str) -> int:
-    """Bytes of parameters that learn, with AdamW's two moments and, for bfloat16, master weights.
+    """Return the bytes of parameters with AdamW's two moments and, for bfloat16, master weights.
 
     Muon has one moment for most of them, so this is an upper bound for it.
 

@@ -87,7 +87,7 @@ def _checkpoint_plan(config: TrainerConfig, spec: TrainingSpec, step_seconds: fl
 
 
 def _first_step(config: TrainerConfig, start: InputOrigin | None) -> int:
-    """Step of the checkpoint whose state a training continues; 0 if there is none, or it is not known yet."""
+    """Return the step of the checkpoint that a training continues; 0 if none is known."""
     if config.start != "state" or start is None:
         return 0
     if url := next((url for name, url in start.files().items() if name.endswith(INDEX_NAME)), ""):
@@ -157,7 +157,7 @@ class _Estimator:
         changes: Sequence[LayoutChange],
         proposals: Sequence[LayoutEstimate],
     ) -> str:
-        """Message for a layout that exceeds the memory limit; empty if it fits."""
+        """Return the message for a layout that exceeds the memory limit; empty if it fits."""
         if asked is None or asked.total_bytes <= self._limit:
             return ""
         text = f"takes {_gib(asked.total_bytes)} GiB on a rank, of {_gib(self._limit)} available"
@@ -169,7 +169,8 @@ class _Estimator:
         return f"{text}; no layout fits on this many ranks: use more, or a smaller model"
 
     def _model_values(self) -> dict[str, Any]:
-        model, seq_len = self._spec.model, self._requested.seq_len
+        model = self._spec.model
+        seq_len = self._requested.seq_len
         return {
             "num_parameters": model.num_parameters,
             "num_active_parameters": model.num_active_parameters,
@@ -179,7 +180,9 @@ class _Estimator:
         }
 
     def _model_table(self) -> EstimateTable:
-        values, model, layout = self._model_values(), self._spec.model, self._requested
+        values = self._model_values()
+        model = self._spec.model
+        layout = self._requested
         rows = [
             ("parameters", _count(values["num_parameters"])),
             ("active per token", _count(values["num_active_parameters"])),
@@ -192,7 +195,7 @@ class _Estimator:
         return EstimateTable(title="model", columns=("what", "number"), rows=tuple(rows))
 
     def _memory_table(self, stages: Sequence[StageMemory]) -> EstimateTable:
-        """One column per pipeline rank; of a long pipeline only the first, the fullest and the last."""
+        """Build a column for each pipeline rank; of a long pipeline the first, fullest and last."""
         shown = list(stages)
         if len(stages) > 6:
             shown = sorted({stages[0], worst(stages), stages[-1]}, key=lambda stage: stage.rank)
@@ -209,14 +212,15 @@ class _Estimator:
         return EstimateTable(title="memory of a rank, GiB", columns=("part", *names), rows=tuple(rows))
 
     def _run_values(self, asked: LayoutEstimate) -> dict[str, Any]:
-        """Totals over the steps of this job, whose batch size may grow."""
-        spec, batches = self._spec, self._spec.batches
+        """Return the totals over the steps of this job, whose batch size may grow."""
+        spec = self._spec
+        batches = self._spec.batches
         tokens = batches.consumed_tokens(spec.num_steps) - batches.consumed_tokens(spec.first_step)
         seconds: float | None = 0.0
         starts = [batches.num_steps(stage.first_token) for stage in batches.stages] + [spec.num_steps]
-        for index, division in enumerate(self._batch_stages()):
+        for index, layout in enumerate(self._batch_stages()):
             count = max(0, min(starts[index + 1], spec.num_steps) - max(starts[index], spec.first_step))
-            speed = speed_of(division, self._hardware)
+            speed = speed_of(layout, self._hardware)
             if speed.step_seconds is None or seconds is None:
                 seconds = None
             else:
@@ -229,16 +233,17 @@ class _Estimator:
             "rank_hours": hours,
         }
 
-    def _mfu(self, layout: LayoutEstimate, *, is_causal: bool) -> float | None:
-        speed = layout.speed.tokens_per_second
+    def _mfu(self, estimate: LayoutEstimate, *, is_causal: bool) -> float | None:
+        speed = estimate.speed.tokens_per_second
         if speed is None or not self._peak:
             return None
-        division = layout.division
-        flops = division.model.flops_per_token(division.seq_len, is_causal=is_causal)
-        return speed / division.world_size * flops / self._peak
+        layout = estimate.division
+        flops = layout.model.flops_per_token(layout.seq_len, is_causal=is_causal)
+        return speed / layout.world_size * flops / self._peak
 
     def _speed_table(self, asked: LayoutEstimate, run: Mapping[str, Any]) -> EstimateTable:
-        speed, world = asked.speed, asked.division.world_size
+        speed = asked.speed
+        world = asked.division.world_size
         per_second = speed.tokens_per_second
         rows = [
             ("bubble, simulated", _percent(speed.bubble)),
@@ -297,38 +302,42 @@ class _Estimator:
             title = f"no layout of {self._requested.world_size} ranks fits"
         return EstimateTable(title=title, columns=(*columns, "tokens/s of a rank", "MFU"), rows=tuple(rows))
 
-    def _layout_row(self, label: str, layout: LayoutEstimate) -> tuple[str, ...]:
-        division, parallel, mesh = layout.division, layout.division.parallel, layout.division.mesh
+    def _layout_row(self, label: str, estimate: LayoutEstimate) -> tuple[str, ...]:
+        layout = estimate.division
+        parallel = estimate.division.parallel
+        mesh = estimate.division.mesh
         schedule = "-" if parallel.pp == 1 else str(parallel.pipeline)
         if parallel.chunks_per_rank > 1:
             schedule += f" x{parallel.chunks_per_rank}"
-        speed = layout.speed.tokens_per_second
-        fits = "" if layout.total_bytes <= self._limit else " too much"
+        speed = estimate.speed.tokens_per_second
+        fits = "" if estimate.total_bytes <= self._limit else " too much"
         return (
             label,
             str(mesh.dp),
             f"{mesh.tp} sp" if mesh.tp > 1 and parallel.sequence_parallel else str(mesh.tp),
             *map(str, (mesh.pp, mesh.cp, mesh.ep)),
             schedule,
-            str(division.microbatch_size),
-            division.sharding + (f" in {parallel.shard_group_size}" if parallel.shard_group_size else ""),
+            str(layout.microbatch_size),
+            layout.sharding + (f" in {parallel.shard_group_size}" if parallel.shard_group_size else ""),
             parallel.recompute_kind,
-            _gib(layout.total_bytes) + fits,
-            _percent(layout.speed.bubble),
-            _number(None if speed is None else speed / division.world_size),
-            _percent(self._mfu(layout, is_causal=False)),
+            _gib(estimate.total_bytes) + fits,
+            _percent(estimate.speed.bubble),
+            _number(None if speed is None else speed / layout.world_size),
+            _percent(self._mfu(estimate, is_causal=False)),
         )
 
-    def _values(self, layout: LayoutEstimate) -> dict[str, Any]:
-        """JSON values of a layout; ``config`` holds the options that select it."""
-        division, speed = layout.division, layout.speed
-        default, parallel = asdict(ParallelConfig()), asdict(division.parallel)
+    def _values(self, estimate: LayoutEstimate) -> dict[str, Any]:
+        """Return the JSON values of a layout; ``config`` holds the options that select it."""
+        layout = estimate.division
+        speed = estimate.speed
+        default = asdict(ParallelConfig())
+        parallel = asdict(layout.parallel)
         changed = {name: value for name, value in parallel.items() if value != default[name]}
         return {
-            "config": {"microbatch_size": division.microbatch_size, "parallel": changed},
-            "dp": division.mesh.dp,
-            "fits": layout.total_bytes <= self._limit,
-            "total_bytes": layout.total_bytes,
+            "config": {"microbatch_size": layout.microbatch_size, "parallel": changed},
+            "dp": layout.mesh.dp,
+            "fits": estimate.total_bytes <= self._limit,
+            "total_bytes": estimate.total_bytes,
             "limit_bytes": self._limit,
             "memory": [
                 {
@@ -337,11 +346,11 @@ class _Estimator:
                     "peak_microbatches": stage.peak_microbatches,
                     **asdict(stage.memory),
                 }
-                for stage in layout.stages
+                for stage in estimate.stages
             ],
             **asdict(speed),
-            "mfu": self._mfu(layout, is_causal=False),
-            "mfu_causal": self._mfu(layout, is_causal=True),
+            "mfu": self._mfu(estimate, is_causal=False),
+            "mfu_causal": self._mfu(estimate, is_causal=True),
         }
 
 
@@ -351,7 +360,7 @@ def _gib(num_bytes: float) -> str:
 
 
 def _count(number: float) -> str:
-    """A number with a decimal prefix.
+    """Format a number with a decimal prefix.
 
     >>> _count(8_030_261_248), _count(512)
     ('8.03 G', '512')

@@ -18,8 +18,8 @@ from tokenmill.training.planning.speed import Speed, speed_of
 
 Pipeline = Literal["1f1b", "afab", "interleaved", "breadth-first"]
 
-_MAX_MICROBATCHES = 512
-_MIN_LOCAL_POSITIONS = 8192
+_MAX_MICROBATCHES = 512  # of a rank in a step; the time to simulate a schedule grows with them
+_MIN_LOCAL_POSITIONS = 8192  # context parallelism is proposed only if a rank keeps so many of a sequence
 _MICROBATCH_SIZES = (1, 2, 4, 8, 16, 32)
 _RECOMPUTES: tuple[Recompute, ...] = ("none", "selective", "full")
 _SHARDINGS: tuple[ShardingKind, ...] = ("none", "optimizer", "gradients", "parameters")
@@ -29,7 +29,7 @@ _PIPELINES: tuple[tuple[Pipeline, int], ...] = (
     ("interleaved", 4),
     ("breadth-first", 2),
 )
-_MAX_SIMULATED = 24
+_MAX_SIMULATED = 24  # layouts whose pipeline is simulated; the others are ranked by a formula alone
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,7 +48,7 @@ class LayoutEstimate:
 
 
 def layout_error(division: TrainingLayout) -> ConfigError | None:
-    """The divisibility rule that a layout violates; None if it is valid."""
+    """Return the divisibility rule that a layout violates; None if it is valid."""
     try:
         _check_mesh(division)
         unit = division.microbatch_size * division.mesh.dp
@@ -67,10 +67,10 @@ def layout_error(division: TrainingLayout) -> ConfigError | None:
     return None
 
 
-def _check_mesh(division: TrainingLayout) -> int:
+def _check_mesh(layout: TrainingLayout) -> int:
     """Check the rules that do not depend on microbatches; return the first rank's model state bytes."""
-    check(division.parallel, division.model, seq_len=division.seq_len, num_microbatches=[])
-    return division.states(0).total
+    check(layout.parallel, layout.model, seq_len=layout.seq_len, num_microbatches=[])
+    return layout.states(0).total
 
 
 def estimate_layout(division: TrainingLayout, hardware: Hardware) -> LayoutEstimate:
@@ -81,7 +81,7 @@ def estimate_layout(division: TrainingLayout, hardware: Hardware) -> LayoutEstim
 def propose(
     asked: TrainingLayout, hardware: Hardware, most_bytes: float, *, number: int = 5
 ) -> list[LayoutEstimate]:
-    """The fastest layouts of the same world size that fit into memory.
+    """Return the fastest layouts of the same world size that fit into memory.
 
     Tensor parallelism stays within a node and implies sequence parallelism. Context parallelism is tried for
     long sequences, or as requested. Sharded gradients and parameters are tried without a pipeline, over
@@ -94,15 +94,15 @@ def propose(
         most_bytes: memory limit per rank.
         number: maximum number of proposals.
     """
-    guesses = []
-    for division in candidates(asked, hardware, most_bytes):
-        speed = speed_of(division, hardware, simulated=False)
-        guesses.append((_slowness(speed), _complexity(division), division))
-    guesses.sort(key=lambda guess: guess[:2])
+    ranked = []
+    for layout in candidates(asked, hardware, most_bytes):
+        speed = speed_of(layout, hardware, simulated=False)
+        ranked.append((_slowness(speed), _complexity(layout), layout))
+    ranked.sort(key=lambda entry: entry[:2])
     fitting: list[LayoutEstimate] = []
-    for *_, division in guesses:
-        if worst(memory_of(division)).memory.total <= most_bytes:
-            fitting.append(estimate_layout(division, hardware))
+    for *_, layout in ranked:
+        if worst(memory_of(layout)).memory.total <= most_bytes:
+            fitting.append(estimate_layout(layout, hardware))
         if len(fitting) >= _MAX_SIMULATED:
             break
     fitting.sort(key=lambda each: (_slowness(each.speed), _complexity(each.division)))
@@ -113,21 +113,21 @@ def _slowness(speed: Speed) -> float:
     return speed.bubble if speed.tokens_per_second is None else -speed.tokens_per_second
 
 
-def _complexity(division: TrainingLayout) -> tuple[float, ...]:
-    """Tie-breaker between equally fast layouts."""
-    parallel = division.parallel
+def _complexity(layout: TrainingLayout) -> tuple[float, ...]:
+    """Return the key that puts the simpler one of two equally fast layouts first."""
+    parallel = layout.parallel
     axes = math.log2(parallel.pp) + math.log2(parallel.tp) + math.log2(parallel.cp) + math.log2(parallel.ep)
     return (
         axes,
         parallel.chunks_per_rank,
-        _SHARDINGS.index(division.sharding),
+        _SHARDINGS.index(layout.sharding),
         _RECOMPUTES.index(parallel.recompute_kind),
-        -division.microbatch_size,
+        -layout.microbatch_size,
     )
 
 
 def _best_per_mesh(estimates: Sequence[LayoutEstimate]) -> list[LayoutEstimate]:
-    """The first layout of each mesh, of its schedules, microbatch sizes, shardings and recomputations."""
+    """Keep the first layout of each mesh, so that the proposals differ in more than details."""
     best: dict[tuple[int, ...], LayoutEstimate] = {}
     for each in estimates:
         parallel = each.division.parallel
@@ -136,7 +136,7 @@ def _best_per_mesh(estimates: Sequence[LayoutEstimate]) -> list[LayoutEstimate]:
 
 
 def candidates(asked: TrainingLayout, hardware: Hardware, most_bytes: float) -> Iterator[TrainingLayout]:
-    """Valid layouts whose model states alone fit into memory; arguments as in ``propose``."""
+    """Yield the valid layouts whose model states alone fit into memory; arguments as in ``propose``."""
     sizes = sorted({*(size for size in _MICROBATCH_SIZES if size <= asked.batch_size), asked.microbatch_size})
     for parallel in _meshes(asked, hardware):
         for pipeline, chunks in _PIPELINES if parallel.pp > 1 else _PIPELINES[:1]:
@@ -150,21 +150,22 @@ def candidates(asked: TrainingLayout, hardware: Hardware, most_bytes: float) -> 
                 yield from _variants(first, sizes)
 
 
-def _variants(division: TrainingLayout, sizes: Iterable[int]) -> Iterator[TrainingLayout]:
-    """The layout with every valid microbatch size and recomputation mode."""
-    parallel = division.parallel
+def _variants(layout: TrainingLayout, sizes: Iterable[int]) -> Iterator[TrainingLayout]:
+    """Yield the layout with every valid microbatch size and recomputation mode."""
+    parallel = layout.parallel
     recomputes = ("none", "full") if parallel.compile else _RECOMPUTES
     for size in sizes:
-        count, rest = divmod(division.batch_size, size * division.mesh.dp)
+        count, rest = divmod(layout.batch_size, size * layout.mesh.dp)
         is_uneven = parallel.pipeline == "interleaved" and count % parallel.pp
         if rest or not count or count > _MAX_MICROBATCHES or is_uneven:
             continue
         for recompute in recomputes:
-            yield replace(division, microbatch_size=size, parallel=replace(parallel, recompute=recompute))
+            yield replace(layout, microbatch_size=size, parallel=replace(parallel, recompute=recompute))
 
 
 def _meshes(asked: TrainingLayout, hardware: Hardware) -> Iterator[ParallelConfig]:
-    world, model = asked.world_size, asked.model
+    world = asked.world_size
+    model = asked.model
     in_node = min(world, max(hardware.devices_per_node, asked.parallel.tp))
     contexts = [1, *(size for size in _divisors(world) if asked.seq_len // size >= _MIN_LOCAL_POSITIONS)]
     experts = _divisors(model.experts.num_experts) if model.experts else [1]
@@ -182,7 +183,7 @@ def _meshes(asked: TrainingLayout, hardware: Hardware) -> Iterator[ParallelConfi
 
 
 def _shardings(parallel: ParallelConfig, data: int, in_node: int) -> Iterator[ParallelConfig]:
-    """Other shardings over ``data`` ranks, of which ``in_node`` share a node."""
+    """Yield other shardings over ``data`` ranks, of which ``in_node`` share a node."""
     if parallel.sharding_kind in ("gradients", "parameters"):
         yield replace(parallel, sharding="optimizer", shard_group_size=0)
     if parallel.sharding_kind == "none" or parallel.pp > 1 or data == 1:
@@ -207,8 +208,9 @@ class LayoutChange:
 
 
 def remedies(asked: TrainingLayout, hardware: Hardware, most_bytes: float) -> list[LayoutChange]:
-    """Single changes that make a layout fit into memory, fastest first."""
-    parallel, size = asked.parallel, asked.microbatch_size
+    """Return the single changes that make a layout fit into memory, fastest first."""
+    parallel = asked.parallel
+    size = asked.microbatch_size
     tried: dict[str, TrainingLayout] = {}
 
     def change(text: str, *, microbatch_size: int = size, **values: object) -> None:
@@ -235,10 +237,10 @@ def remedies(asked: TrainingLayout, hardware: Hardware, most_bytes: float) -> li
     change(f"parallel.pp={2 * parallel.pp}", pp=2 * parallel.pp)
     change(f"parallel.cp={2 * parallel.cp}", cp=2 * parallel.cp)
     changes = []
-    for text, division in tried.items():
-        if division == asked or layout_error(division) is not None:
+    for text, layout in tried.items():
+        if layout == asked or layout_error(layout) is not None:
             continue
-        estimate = estimate_layout(division, hardware)
+        estimate = estimate_layout(layout, hardware)
         if estimate.total_bytes <= most_bytes:
             changes.append(LayoutChange(text=text, judged=estimate))
     return sorted(changes, key=lambda each: _slowness(each.judged.speed))

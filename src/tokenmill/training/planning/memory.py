@@ -90,7 +90,7 @@ class TrainingLayout:
         )
 
     def chunks(self, rank: int) -> tuple[Chunk, ...]:
-        """Layers of a pipeline rank."""
+        """Return the layers of a pipeline rank."""
         stages = stages_of(rank, self.parallel.pp, self.parallel.chunks_per_rank)
         return tuple(self._all_chunks[stage] for stage in stages)
 
@@ -100,7 +100,7 @@ class TrainingLayout:
         return self.parallel.sharding_on(self.mesh)
 
     def units(self, chunk: Chunk, *, learns: bool = True) -> UnitBytes:
-        """Bytes that sharding adds to the passes through a chunk, which ``learns`` or is frozen."""
+        """Return the bytes that sharding adds to a chunk's passes; without ``learns`` it is frozen."""
         return unit_bytes(self.model, chunk, self.mesh, self.dtype, sharding=self.sharding, learns=learns)
 
     def states(self, rank: int) -> ModelStates:
@@ -133,7 +133,7 @@ class TrainingLayout:
 
 @functools.lru_cache(maxsize=1024)
 def cached_schedule(name: str, num_ranks: int, num_microbatches: int, num_chunks: int) -> PipelineSchedule:
-    """``schedule.make``, cached because many layouts share a schedule."""
+    """Return ``schedule.make``, cached because many layouts share a schedule."""
     return make(name, num_ranks=num_ranks, num_microbatches=num_microbatches, num_chunks=num_chunks)
 
 
@@ -178,7 +178,7 @@ class StageMemory:
 
 
 def memory_of(division: TrainingLayout) -> tuple[StageMemory, ...]:
-    """Peak memory of each pipeline rank, for the fullest rank of its stage.
+    """Return the peak memory of each pipeline rank, for the fullest rank of its stage.
 
     Raises:
         ConfigError: the model cannot be sharded this way.
@@ -187,13 +187,13 @@ def memory_of(division: TrainingLayout) -> tuple[StageMemory, ...]:
 
 
 def chunk_activations(division: TrainingLayout, chunk: Chunk) -> int:
-    """Bytes that one microbatch saves in a chunk for its backward pass."""
+    """Return the bytes that one microbatch saves in a chunk for its backward pass."""
     sizes = _chunk_bytes(division, chunk)
     return sizes.kept + sizes.head.kept
 
 
 def worst(stages: Sequence[StageMemory]) -> StageMemory:
-    """The rank with the highest peak."""
+    """Return the rank with the highest peak."""
     return max(stages, key=lambda stage: stage.memory.total)
 
 
@@ -208,22 +208,22 @@ class _ChunkBytes:
     units: UnitBytes
 
 
-def _stage(division: TrainingLayout, rank: int) -> StageMemory:
-    chunks = division.chunks(rank)
-    sizes = [_chunk_bytes(division, chunk) for chunk in chunks]
-    states = vars(division.states(rank))
+def _stage(layout: TrainingLayout, rank: int) -> StageMemory:
+    chunks = layout.chunks(rank)
+    sizes = [_chunk_bytes(layout, chunk) for chunk in chunks]
+    states = vars(layout.states(rank))
     candidates = [
         phase
-        for held, kind, chunk in schedule_states(division.schedule, rank)
-        for phase in _transient_bytes(division, sizes, held, kind, chunk)
+        for held, kind, chunk in schedule_states(layout.schedule, rank)
+        for phase in _transient_bytes(layout, sizes, held, kind, chunk)
     ]
-    gathered = states["parameters"] // (division.mesh.dp * division.mesh.cp)
-    update = division.muon_bytes(rank)
-    if not division.is_gpu:  # AdamW's temporary is as large as one of its two or three states
-        update = max(update, states["optimizer"] // (3 if bytes_of(division.dtype) < 4 else 2))
+    gathered = states["parameters"] // (layout.mesh.dp * layout.mesh.cp)
+    update = layout.muon_bytes(rank)
+    if not layout.is_gpu:  # AdamW's temporary is as large as one of its two or three states
+        update = max(update, states["optimizer"] // (3 if bytes_of(layout.dtype) < 4 else 2))
     candidates.append(dict.fromkeys(_TRANSIENT, 0) | {"messages": gathered, "working": update})
     peak = max(candidates, key=lambda values: sum(values.values()))
-    in_flight = max(sum(held) for held, _, _ in schedule_states(division.schedule, rank)) / len(chunks)
+    in_flight = max(sum(held) for held, _, _ in schedule_states(layout.schedule, rank)) / len(chunks)
     return StageMemory(
         rank=rank,
         layers=", ".join(f"{chunk.first_layer}-{chunk.end_layer - 1}" for chunk in chunks),
@@ -233,12 +233,13 @@ def _stage(division: TrainingLayout, rank: int) -> StageMemory:
 
 
 _TRANSIENT = tuple(field.name for field in fields(Memory))[3:]
+"""Categories of ``Memory`` that are no model states."""
 
 
 def _transient_bytes(
-    division: TrainingLayout, sizes: Sequence[_ChunkBytes], held: Sequence[int], kind: str, chunk: int
+    layout: TrainingLayout, sizes: Sequence[_ChunkBytes], held: Sequence[int], kind: str, chunk: int
 ) -> list[dict[str, int]]:
-    """Bytes on top of the model states during one step of the schedule, for each phase that may peak."""
+    """Return the bytes beyond the model states in a step of the schedule, for each possible peak."""
     now = sizes[chunk]
     is_forward = kind == FORWARD
     loss = sum(count * each.head.kept for count, each in zip(held, sizes, strict=True))
@@ -247,17 +248,20 @@ def _transient_bytes(
         "loss": loss + (now.head.forward if is_forward else now.head.backward),
         "recomputed": 0 if is_forward else now.recomputed,
         "working": now.working,
-        "messages": message_bytes(division),
+        "messages": message_bytes(layout),
     }
     if now.units == UnitBytes():
         return [step]
     # the last units stay gathered while a microbatch waits for its backward pass through them
-    waiting = sizes[-1].units.loss * bool(sizes[-1].head.kept and held[-1] > (chunk == len(sizes) - 1))
+    is_last_chunk = chunk == len(sizes) - 1
+    num_waiting = held[-1] - 1 if is_last_chunk else held[-1]
+    waiting = sizes[-1].units.loss if sizes[-1].head.kept and num_waiting > 0 else 0
     in_loss = step | {"recomputed": 0, "working": 0, "units": max(now.units.loss, waiting)}
     in_blocks = step | {"loss": loss - now.head.kept}
     if is_forward:
         return [in_loss, in_blocks | {"units": now.units.forward + waiting}]
-    waiting *= chunk != len(sizes) - 1
+    if is_last_chunk:
+        waiting = 0
     in_ends = in_blocks | {"recomputed": 0, "working": 0, "units": now.units.ends + waiting}
     if not now.head.kept:  # the embedding's turn comes when the activations are gone
         in_ends["activations"] -= now.kept
@@ -266,7 +270,7 @@ def _transient_bytes(
 
 @functools.lru_cache(maxsize=4096)
 def schedule_states(schedule: PipelineSchedule, rank: int) -> tuple[tuple[tuple[int, ...], str, int], ...]:
-    """Distinct triples of (in-flight microbatches per chunk, step kind, the step's chunk)."""
+    """Return the distinct triples of in-flight microbatches per chunk, kind of step, and its chunk."""
     held = [0] * schedule.num_chunks
     states: dict[tuple[tuple[int, ...], str, int], None] = {}
     for step in schedule.plans[rank]:
@@ -276,13 +280,13 @@ def schedule_states(schedule: PipelineSchedule, rank: int) -> tuple[tuple[tuple[
     return tuple(states)
 
 
-def _chunk_bytes(division: TrainingLayout, chunk: Chunk) -> _ChunkBytes:
-    model, load = division.model, division.load
+def _chunk_bytes(layout: TrainingLayout, chunk: Chunk) -> _ChunkBytes:
+    model = layout.model
+    load = layout.load
     layers = range(chunk.first_layer, chunk.end_layer)
     kinds = {model.block_kind(layer): layer for layer in layers}
     blocks = {
-        kind: block_bytes(model, layer, load, division.parallel.recompute_kind)
-        for kind, layer in kinds.items()
+        kind: block_bytes(model, layer, load, layout.parallel.recompute_kind) for kind, layer in kinds.items()
     }
     kept = sum(blocks[model.block_kind(layer)].kept for layer in layers)
     return _ChunkBytes(
@@ -290,16 +294,21 @@ def _chunk_bytes(division: TrainingLayout, chunk: Chunk) -> _ChunkBytes:
         recomputed=max((block.again for block in blocks.values()), default=0),
         working=max((working_bytes(model, layer, load) for layer in kinds.values()), default=0),
         head=head_bytes(model, load) if chunk.has_head else HeadBytes(kept=0, forward=0, backward=0),
-        units=division.units(chunk),
+        units=layout.units(chunk),
     )
 
 
 def message_bytes(division: TrainingLayout) -> int:
-    """Communication buffers of pipeline, tensor, context and expert parallelism."""
-    load, model, mesh = division.load, division.model, division.mesh
+    """Return the bytes of the buffers of pipeline, tensor, context and expert parallelism."""
+    load = division.load
+    model = division.model
+    mesh = division.mesh
     stream = load.stream * model.boundary_size * load.short
-    total = 4 * stream * (mesh.pp > 1) * (1 if division.parallel.chunks_per_rank == 1 else 2)
-    total += 2 * load.tokens * model.hidden_size * load.short * (mesh.tp > 1)
+    total = 0
+    if mesh.pp > 1:
+        total += 4 * stream * (1 if division.parallel.chunks_per_rank == 1 else 2)
+    if mesh.tp > 1:
+        total += 2 * load.tokens * model.hidden_size * load.short
     if mesh.cp > 1:
         keys = 2 * load.tokens * max(1, model.num_kv_heads // mesh.tp) * model.head_dim
         total += 2 * keys * (load.short + load.exact)

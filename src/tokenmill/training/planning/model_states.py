@@ -145,28 +145,31 @@ def unit_bytes(
     sharding: ShardingKind,
     learns: bool = True,
 ) -> UnitBytes:
-    """Bytes that sharding adds to the passes through a chunk; without ``learns`` its weights are frozen."""
+    """Return the bytes that sharding adds to a chunk's passes; without ``learns`` it is frozen."""
     if sharding in ("none", "optimizer"):
         return UnitBytes()
     block = max(sum(piece.size for piece in pieces) for pieces, _ in _blocks(config, chunk, mesh))
     table = -(-config.vocab_size // mesh.tp) * config.hidden_size
-    embedding, head = table * chunk.has_embedding, table * chunk.has_head
-    gathered = bytes_of(dtype) * (sharding == "parameters")
-    found, sent = bytes_of(dtype) * learns, exact_bytes(dtype) * learns
+    embedding = table if chunk.has_embedding else 0
+    head = table if chunk.has_head else 0
+    gathered = bytes_of(dtype) if sharding == "parameters" else 0
+    found = bytes_of(dtype) if learns else 0
+    sent = exact_bytes(dtype) if learns else 0
+    last_block = gathered * block if chunk.has_head else 0
     return UnitBytes(
         # a unit is copied out of the buffer that it arrives in
-        forward=2 * gathered * max(block, embedding, head) + gathered * block * chunk.has_head,
+        forward=2 * gathered * max(block, embedding, head) + last_block,
         loss=gathered * (block + head),
         # the gradients of the unit before are in flight, of the output layer for the last block
         blocks=(2 * gathered + found) * block + sent * max(block, head),
-        ends=(found + sent) * max(embedding, head) + gathered * block * chunk.has_head,
+        ends=(found + sent) * max(embedding, head) + last_block,
     )
 
 
 def _blocks(
     config: TransformerConfig, chunk: Chunk, mesh: Mesh
 ) -> list[tuple[tuple[ParameterShard, ...], int]]:
-    """Parameters of each kind of block in a chunk, and the number of such blocks."""
+    """Return the parameters of each kind of block in a chunk, and the number of such blocks."""
     grid = Mesh(dp=mesh.ep, tp=mesh.tp, ep=mesh.ep)  # the axes that decide what a rank holds of a layer
     kinds = Counter(config.block_kind(layer) for layer in range(chunk.first_layer, chunk.end_layer))
     return [(_block_pieces(config, grid, kind), count) for kind, count in kinds.items()]
@@ -176,7 +179,7 @@ def _blocks(
 def _block_pieces(
     config: TransformerConfig, mesh: Mesh, kind: tuple[bool, ...]
 ) -> tuple[ParameterShard, ...]:
-    """Parameters of a block of one ``block_kind``; all such blocks are identical."""
+    """Return the parameters of a block of one ``block_kind``; all such blocks are identical."""
     first = next(layer for layer in range(config.num_layers) if config.block_kind(layer) == kind)
     return tuple(block_pieces(config, first, tp=mesh.tp, ep=mesh.ep))
 
@@ -185,7 +188,7 @@ def _block_pieces(
 def _count_pieces(
     pieces: tuple[ParameterShard, ...], options: StateOptions, ranks: tuple[RankOf, RankOf]
 ) -> ModelStates:
-    """Model states of these parameters; ``ranks`` has the group size for non-experts, then for experts.
+    """Return the model states of parameters; ``ranks`` is for non-experts, then for experts.
 
     An output layer that is tied to a local embedding shares its memory, unless parameters are sharded.
     """
@@ -198,7 +201,9 @@ def _count_pieces(
         size = exact if piece.is_exact else short
         parts = ranks[piece.is_expert].size
         local, largest = _rows(piece.shape, parts, ranks[piece.is_expert].rank)
-        gradients += largest * exact * (parts + (parts > 1) if sharding == "optimizer" else 1)
+        # ZeRO-1 keeps the gradients of all shards, and beside them the reduced one of its own
+        num_shards = parts + 1 if sharding == "optimizer" and parts > 1 else 1
+        gradients += largest * exact * num_shards
         if has_embedding and piece.is_tied and sharding != "parameters":
             continue
         parameters += (largest if sharding == "parameters" else piece.size) * size
@@ -209,7 +214,7 @@ def _count_pieces(
 
 
 def _rows(shape: Shape, parts: int, rank: int) -> tuple[int, int]:
-    """Element counts of a rank's shard and of the largest shard."""
+    """Return the element counts of a rank's shard and of the largest shard."""
     dim = next((index for index, size in enumerate(shape) if size >= parts), 0)
     per_row = math.prod(shape) // shape[dim]
     start, end = divide(shape[dim], parts, min(rank, parts - 1))

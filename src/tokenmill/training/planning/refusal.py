@@ -12,7 +12,7 @@ __all__ = ["layout_refusal"]
 
 
 def layout_refusal(spec: TrainingSpec, num_ranks: int, *, key: str = "config") -> ConfigError | None:
-    """The error with which a training would end at its start; None if there is none.
+    """Return the error with which a training would end at its start; None if there is none.
 
     ``key`` is the place of the trainer's options in its job, for the fix.
     """
@@ -42,15 +42,20 @@ def _error(parallel: ParallelConfig, batches: BatchSchedule, size: int, num_rank
 
 
 def _options(spec: TrainingSpec, num_ranks: int, key: str) -> list[str]:
-    """Overrides that keep the most: the ranks, then the batch, then the microbatch; empty if none fit."""
-    parallel, batches, size = spec.parallel, spec.batches, spec.microbatch_size
+    """Return overrides that make the training divide; empty if none are found.
+
+    A smaller microbatch is tried before another batch size, since it does not change what is learnt.
+    """
+    parallel = spec.parallel
+    batches = spec.batches
+    size = spec.microbatch_size
     ranks = next((count for count in range(num_ranks, 0, -1) if _fills(parallel, count)), 0)
     if not ranks:
         return []
     options = [f"resources.tasks={ranks}"] if ranks != num_ranks else []
     for smaller in range(min(size, math.gcd(*(stage.batch_size for stage in batches.stages))), 0, -1):
         if _error(parallel, batches, smaller, ranks) is None:
-            return options + [f"{key}.microbatch_size={smaller}"] * (smaller != size)
+            return options if smaller == size else [*options, f"{key}.microbatch_size={smaller}"]
     for multiple in (1, parallel.pp):  # some schedules take microbatches in groups of pp
         rounded = batches.rounded(size * parallel.mesh(ranks).dp * multiple)
         if _error(parallel, rounded, size, ranks) is None:

@@ -29,17 +29,25 @@ from tokenmill.training.trainer_config import TrainerConfig
 __all__ = ["ExpectedTraining", "choose", "expected_training", "guess_flops", "stored_size", "write_size"]
 
 _RULES_VERSION = 2
-_CORE_FLOPS, _GPU_FLOPS, _GPU_SHARE = 4e10, 5e13, 0.4
-"""First guesses of the speed: of a core, of an unknown GPU, and as a share of a known one's peak."""
+_CORE_FLOPS = 4e10
+"""First guess of the FLOP/s of a CPU core."""
+_GPU_FLOPS = 5e13
+"""First guess of the FLOP/s of an unknown GPU."""
+_GPU_SHARE = 0.4
+"""First guess of the share of a known GPU's peak that a training reaches."""
 _TRAINING_SHARE = 0.95
 """Fraction of the time that is spent on steps; the rest is for evaluation and checkpoints."""
 _BIGRAM_COST = 1.2
-"""Time of a FLOP of the bigram initialisation, in those of a step."""
-_MEASURED_SHARE, _MAX_MEASURED_SECONDS = 0.03, 10.0
+"""Time of a FLOP of the bigram initialisation, relative to a FLOP of a step."""
+_MEASURED_SHARE = 0.03
+"""Share of the budget's time that the second measurement of the speed may take."""
+_MAX_MEASURED_SECONDS = 10.0
 _GPU_MICROBATCH_VALUES = 16_384 * 512 * 8
 """Tokens × width × layers of a microbatch that fits a GPU of 16 GB."""
 _MANY_EPOCHS = 4
+"""Passes over the text above which an unused budget is put down to too little text."""
 _ENOUGH_TOKENS = 10**15
+"""Size assumed for a text that does not exist yet, so large that it never limits the training."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,7 +73,7 @@ class ExpectedTraining:
 
 
 def expected_training(config: SizingConfig, vocab_size: int) -> ExpectedTraining:
-    """The training that ``choose`` will find, if the text is as expected and this machine is typical.
+    """Return the training that ``choose`` will find, if the text is as expected and this machine is typical.
 
     Raises:
         ConfigError: no such preset or hardware, or no layout fits the GPUs.
@@ -147,12 +155,12 @@ def write_size(task: Task, config: TrainerConfig, more: Mapping[str, Any]) -> No
 
 
 def stored_size(config: TrainerConfig, facts: Mapping[str, Any]) -> dict[str, Any]:
-    """Content of the file ``size.json``."""
+    """Return the content of the file ``size.json``."""
     return {"config": size_values(config), "chosen": facts, "rules": _RULES_VERSION}
 
 
 def guess_flops(config: SizingConfig) -> float:
-    """Compute of a budget, to a factor of two or three; raises ConfigError if there is no such hardware."""
+    """Guess a budget's FLOPs, to a factor of two or three; raises ConfigError for unknown hardware."""
     if config.flops:
         return config.flops
     if config.gpu_hours:
@@ -208,8 +216,9 @@ def _check(config: SizingConfig, task: Task, num_tokens: int, num_heldout: int) 
 
 
 def _warning(config: SizingConfig, task: Task, chosen: TrainerConfig, epochs: float, share: float) -> str:
-    """A budget that is too small, or too large for the text; ``share`` of it will be used."""
-    option, value = f"--set jobs.{task.job.name}.config.{config.dial}", getattr(config, config.dial)
+    """Return a warning if the budget is too small, or too large for the text; ``share`` of it is used."""
+    option = f"--set jobs.{task.job.name}.config.{config.dial}"
+    value = getattr(config, config.dial)
     if chosen.num_steps == MIN_STEPS and share > 1:
         return (
             f"the budget is too small for any model: {MIN_STEPS} steps take {share:.2g} times as much, and "
@@ -258,7 +267,7 @@ def _revised(
 
 
 def _predicted(config: SizingConfig, training: TrainerConfig) -> _Choice:
-    """The training in the fastest layout that fits the GPUs."""
+    """Return the training in the fastest layout that fits the GPUs."""
     assert training.model is not None
     hardware = _hardware(config)
     spec = build_spec(replace(training, microbatch_size=1), training.model, is_gpu=True)
@@ -280,7 +289,7 @@ def _predicted(config: SizingConfig, training: TrainerConfig) -> _Choice:
 
 
 def _fastest(config: SizingConfig, task: Task, training: TrainerConfig) -> _Choice:
-    """The training with the thread count and the dtype that are fastest here."""
+    """Return the training with the thread count and the dtype that are fastest here."""
     from tokenmill.parallel.devices import choose_dtype, cpu_has_bfloat16, describe  # torch takes seconds
     from tokenmill.parallel.gpu_check import choose_task_device
 
@@ -298,8 +307,9 @@ def _fastest(config: SizingConfig, task: Task, training: TrainerConfig) -> _Choi
 
 
 def _measured(config: SizingConfig, task: Task, training: TrainerConfig, seconds: float = 0.5) -> _Choice:
-    """The speed of one rank's share of a step, with microbatches that suit the device."""
-    model, per_rank = training.model, training.batches.stages[-1].batch_size // config.num_ranks
+    """Measure the speed of one rank's share of a step, with microbatches that suit the device."""
+    model = training.model
+    per_rank = training.batches.stages[-1].batch_size // config.num_ranks
     assert model is not None
     most = training.microbatch_size * training.num_threads
     if training.device == "cuda":

@@ -25,7 +25,7 @@ from tokenmill.training.planning.memory import TrainingLayout
 from tokenmill.training.planning.model_states import chunk_states, sharded_states
 
 _LAUNCHES = 24  # kernels of a block's forward pass, fused; twice as many in the backward pass
-_BACKWARD_RATIO = 2.0
+_BACKWARD_RATIO = 2.0  # a matmul's backward pass is two matmuls, for the gradients of input and weight
 _BUCKET_BYTES = 200_000_000
 _RING_SLOWDOWN = 1.5  # ring attention runs Triton kernels on tiles instead of the vendor's
 
@@ -48,12 +48,12 @@ class Speed:
 
 
 def can_estimate(hardware: Hardware, dtype: str) -> bool:
-    """Whether the hardware description suffices to estimate times."""
+    """Return whether the hardware description suffices to estimate times."""
     return bool(hardware.peak_flops.get(dtype) and hardware.memory_bandwidth)
 
 
 def link_bandwidth(hardware: Hardware, size: int, stride: int) -> float:
-    """Bytes per second that one rank can send in a group whose ranks are ``stride`` apart.
+    """Return the bytes per second that one rank can send in a group whose ranks are ``stride`` apart.
 
     Within a node this is the fast interconnect; across nodes, a node's group members pool their links.
     """
@@ -64,7 +64,7 @@ def link_bandwidth(hardware: Hardware, size: int, stride: int) -> float:
 
 
 def strides(division: TrainingLayout) -> dict[str, tuple[int, int]]:
-    """Axis -> group size and stride between its ranks; with sharding groups, ``dp`` is one of those."""
+    """Return each axis's group size and the stride of its ranks; ``dp`` is one sharding group."""
     mesh = division.mesh
     data = mesh.dp * mesh.cp
     size = division.parallel.shard_group_size or data
@@ -78,9 +78,11 @@ def strides(division: TrainingLayout) -> dict[str, tuple[int, int]]:
     }
 
 
-def _traffic(division: TrainingLayout, layer: int) -> dict[str, float]:
-    """Axis -> bytes that a rank sends for one microbatch through one block, forward and backward."""
-    model, load, mesh = division.model.of_layer(layer), division.load, division.mesh
+def _traffic(layout: TrainingLayout, layer: int) -> dict[str, float]:
+    """Return the bytes that a rank sends on each axis for both passes of a microbatch through a block."""
+    model = layout.model.of_layer(layer)
+    load = layout.load
+    mesh = layout.mesh
     hidden = load.tokens * model.hidden_size * load.short
     regions = 1 + model.has_mlp(layer) + bool(model.per_layer_size) + model.experts_beside_mlp
     tp = 4.0 * regions * hidden * (mesh.tp - 1) / mesh.tp
@@ -96,28 +98,32 @@ def _traffic(division: TrainingLayout, layer: int) -> dict[str, float]:
     return {"tp": tp, "cp": cp, "ep": ep}
 
 
-def _unit_traffic(division: TrainingLayout, chunk: Chunk) -> tuple[float, float]:
-    """Bytes that a rank sends to gather a chunk's sharded parameters once, and to reduce its gradients."""
-    if division.sharding in ("none", "optimizer"):
+def _unit_traffic(layout: TrainingLayout, chunk: Chunk) -> tuple[float, float]:
+    """Return the bytes that a rank sends to gather a chunk's parameters, and to reduce its gradients."""
+    if layout.sharding in ("none", "optimizer"):
         return 0.0, 0.0
-    size = division.parallel.shard_group_size
+    size = layout.parallel.shard_group_size
     whole, own = (
-        sharded_states(division.model, chunk, division.mesh, division.dtype, sharding=kind, group_size=size)
-        for kind in ("none", division.sharding)
+        sharded_states(layout.model, chunk, layout.mesh, layout.dtype, sharding=kind, group_size=size)
+        for kind in ("none", layout.sharding)
     )
     return max(0.0, whole.parameters - own.parameters), max(0.0, whole.gradients - own.gradients)
 
 
-def _work(division: TrainingLayout, layer: int) -> tuple[float, float, float]:
-    """Matmul FLOPs, causal attention FLOPs and other memory traffic in bytes of a block's forward pass."""
-    model, load, tp = division.model.of_layer(layer), division.load, division.mesh.tp
-    tokens, short = load.tokens, load.short
-    attention, moved = 0.0, 9.0 * load.stream * model.hidden_size
+def _work(layout: TrainingLayout, layer: int) -> tuple[float, float, float]:
+    """Return the matmul FLOPs, attention FLOPs and other moved bytes of a block's forward pass."""
+    model = layout.model.of_layer(layer)
+    load = layout.load
+    tp = layout.mesh.tp
+    tokens = load.tokens
+    short = load.short
+    attention = 0.0
+    moved = 9.0 * load.stream * model.hidden_size
     if model.attends(layer):
-        keys = min(division.seq_len, model.window(layer) or division.seq_len)
-        uneven = _RING_SLOWDOWN if division.mesh.cp > 1 else 1.0
-        if division.parallel.context_order == "contiguous":
-            uneven *= 2 - 1 / division.mesh.cp
+        keys = min(layout.seq_len, model.window(layer) or layout.seq_len)
+        uneven = _RING_SLOWDOWN if layout.mesh.cp > 1 else 1.0
+        if layout.parallel.context_order == "contiguous":
+            uneven *= 2 - 1 / layout.mesh.cp
         attention = 2.0 * tokens * keys * model.num_heads * model.head_dim / tp * uneven
         moved += 2.0 * tokens * (model.num_heads + model.num_kv_heads) * model.head_dim / tp
     elif model.mamba is not None:
@@ -125,7 +131,7 @@ def _work(division: TrainingLayout, layer: int) -> tuple[float, float, float]:
         moved += tokens * (20.0 * model.mamba.inner_size + 4 * 64 * model.mamba.num_heads) / tp
     elif (net := model.delta_net) is not None:
         # unfused, in float32, and again in the backward pass; not measured on a GPU
-        moved += tokens * 6.0 * rule_values(net, division.mesh) * load.exact / short
+        moved += tokens * 6.0 * rule_values(net, layout.mesh) * load.exact / short
     width = model.intermediate_size
     if model.experts is not None and model.has_experts(layer):
         width = model.experts.num_active * model.experts.intermediate_size
@@ -137,7 +143,7 @@ def _work(division: TrainingLayout, layer: int) -> tuple[float, float, float]:
 
 @functools.lru_cache(maxsize=4096)
 def _equal_layers(model: TransformerConfig, first: int, end: int) -> tuple[tuple[int, int], ...]:
-    """One layer of each kind in a range, and the number of layers that cost the same."""
+    """Return one layer of each kind in a range, with the number of layers that cost the same."""
     kinds = defaultdict(list)
     for layer in range(first, end):
         kinds[model.block_kind(layer), model.window(layer), model.has_mlp(layer)].append(layer)
@@ -147,10 +153,11 @@ def _equal_layers(model: TransformerConfig, first: int, end: int) -> tuple[tuple
 class _CostModel:
     """Converts the FLOPs and bytes of one layout to seconds."""
 
-    def __init__(self, division: TrainingLayout, hardware: Hardware) -> None:
-        self.division, self.hardware = division, hardware
-        self._dtype = dtype_name(division.dtype)
-        self._strides = strides(division)
+    def __init__(self, layout: TrainingLayout, hardware: Hardware) -> None:
+        self.layout = layout
+        self.hardware = hardware
+        self._dtype = dtype_name(layout.dtype)
+        self._strides = strides(layout)
 
     def compute(self, operations: float, *, attention: bool = False) -> float:
         hardware = self.hardware
@@ -165,19 +172,20 @@ class _CostModel:
         return num_bytes / bandwidth + messages * self.hardware.latency_seconds if bandwidth else 0.0
 
     def block(self, layer: int) -> dict[str, float]:
-        """Forward and backward seconds of one microbatch through a block, by category."""
-        matmul_flops, attention_flops, moved_bytes = _work(self.division, layer)
-        traffic = _traffic(self.division, layer)
-        matmuls, attention = self.compute(matmul_flops), self.compute(attention_flops, attention=True)
+        """Return the forward and backward seconds of one microbatch through a block, by category."""
+        matmul_flops, attention_flops, moved_bytes = _work(self.layout, layer)
+        traffic = _traffic(self.layout, layer)
+        matmuls = self.compute(matmul_flops)
+        attention = self.compute(attention_flops, attention=True)
         moved = moved_bytes / self.hardware.memory_bandwidth
         recomputed = {"none": 0.0, "selective": moved, "full": matmuls + attention + moved}
         # attention's backward pass recomputes the scores: five matmuls instead of two
-        passes = 3 * (matmuls + moved) + 3.5 * attention + recomputed[self.division.parallel.recompute_kind]
+        passes = 3 * (matmuls + moved) + 3.5 * attention + recomputed[self.layout.parallel.recompute_kind]
         launched = 3 * _LAUNCHES * self.hardware.launch_seconds
-        is_full = self.division.parallel.recompute_kind == "full"
-        regions = 1 + self.division.model.has_mlp(layer)
+        is_full = self.layout.parallel.recompute_kind == "full"
+        regions = 1 + self.layout.model.has_mlp(layer)
         tp = self.send("tp", traffic["tp"] * (1.25 if is_full else 1), 4 * regions)
-        ring = self.send("cp", traffic["cp"], 2 * self.division.mesh.cp)
+        ring = self.send("cp", traffic["cp"], 2 * self.layout.mesh.cp)
         return {
             "products, attention": max(passes, launched),
             "tp": tp,
@@ -186,34 +194,35 @@ class _CostModel:
         }
 
     def chunk(self, chunk: Chunk) -> dict[str, float]:
-        """Forward and backward seconds of one microbatch through a chunk, by category."""
-        model, load = self.division.model, self.division.load
+        """Return the forward and backward seconds of one microbatch through a chunk, by category."""
+        model = self.layout.model
+        load = self.layout.load
         total = {"products, attention": 0.0, "tp": 0.0, "ep": 0.0, "cp": 0.0}
         for layer, count in _equal_layers(model, chunk.first_layer, chunk.end_layer):
             for name, seconds in self.block(layer).items():
                 total[name] += count * seconds
         if chunk.has_head:
-            scores = load.tokens * model.vocab_size / self.division.mesh.tp
+            scores = load.tokens * model.vocab_size / self.layout.mesh.tp
             head = self.compute(6.0 * scores * model.hidden_size)
             total["output layer"] = head + 4 * scores * load.short / self.hardware.memory_bandwidth
-        if self.division.sharding in ("gradients", "parameters"):
+        if self.layout.sharding in ("gradients", "parameters"):
             total["gathering and reducing units"] = self._exposed(chunk, total["products, attention"])
         return total
 
     def _exposed(self, chunk: Chunk, computing: float) -> float:
-        """Seconds that a microbatch waits for sharded units; nothing hides those of the embedding."""
+        """Return the seconds that a microbatch waits for sharded units; nothing hides the embedding's."""
         num_blocks = chunk.end_layer - chunk.first_layer
-        gathered, reduced = _unit_traffic(self.division, replace(chunk, has_embedding=False))
+        gathered, reduced = _unit_traffic(self.layout, replace(chunk, has_embedding=False))
         forward = self.send("dp", gathered, num_blocks)
         backward = forward + self.send("dp", reduced, num_blocks)
         first = replace(chunk, end_layer=chunk.first_layer, has_head=False)
         share = 1 / (1 + _BACKWARD_RATIO)
         hidden = min(forward, share * computing) + min(backward, (1 - share) * computing)
-        return forward + backward - hidden + self.send("dp", sum(_unit_traffic(self.division, first)), 2)
+        return forward + backward - hidden + self.send("dp", sum(_unit_traffic(self.layout, first)), 2)
 
     def stages(self) -> list[dict[str, float]]:
-        """``chunk`` for every pipeline stage, in model order."""
-        by_rank = [self.division.chunks(rank) for rank in range(self.division.parallel.pp)]
+        """Return the result of ``chunk`` for every pipeline stage, in model order."""
+        by_rank = [self.layout.chunks(rank) for rank in range(self.layout.parallel.pp)]
         return [self.chunk(chunk) for chunks in zip(*by_rank, strict=True) for chunk in chunks]
 
 
@@ -224,7 +233,8 @@ def speed_of(division: TrainingLayout, hardware: Hardware, *, simulated: bool = 
     formula for equal stages, each as slow as the slowest.
     """
     dtype = dtype_name(division.dtype)
-    parallel, count = division.parallel, division.num_microbatches
+    parallel = division.parallel
+    count = division.num_microbatches
     formula = ideal_bubble(parallel.pp, count, parallel.chunks_per_rank)
     sent = sent_bytes(division) if simulated else {}
     if not can_estimate(hardware, dtype):
@@ -246,10 +256,12 @@ def speed_of(division: TrainingLayout, hardware: Hardware, *, simulated: bool = 
         timeline = simulate(
             division.schedule, forward=forward, backward_ratio=_BACKWARD_RATIO, transfer=transfer
         )
-        passes, bubble = timeline.duration, timeline.bubble
+        passes = timeline.duration
+        bubble = timeline.bubble
     else:
         slowest = max(sum(seconds[rank :: parallel.pp]) for rank in range(parallel.pp))
-        passes, bubble = count * slowest / (1 - formula), formula
+        passes = count * slowest / (1 - formula)
+        bubble = formula
     after = _after_passes(cost, min(seconds))
     step = passes + sum(after.values())
     slow = max(range(parallel.pp), key=lambda rank: sum(seconds[rank :: parallel.pp]))
@@ -269,28 +281,29 @@ def speed_of(division: TrainingLayout, hardware: Hardware, *, simulated: bool = 
     )
 
 
-def _bubble(division: TrainingLayout) -> float:
-    """Idle fraction if each stage's time is proportional to its FLOPs."""
-    unit = Hardware(name="", peak_flops={dtype_name(division.dtype): 1.0}, memory_bandwidth=1e30)
-    forward = [sum(stage.values()) / 3 for stage in _CostModel(division, unit).stages()]
-    return simulate(division.schedule, forward=forward).bubble
+def _bubble(layout: TrainingLayout) -> float:
+    """Return the idle fraction if each stage's time is proportional to its FLOPs."""
+    unit = Hardware(name="", peak_flops={dtype_name(layout.dtype): 1.0}, memory_bandwidth=1e30)
+    forward = [sum(stage.values()) / 3 for stage in _CostModel(layout, unit).stages()]
+    return simulate(layout.schedule, forward=forward).bubble
 
 
 def _after_passes(cost: _CostModel, shortest: float) -> dict[str, float]:
-    """Seconds of exposed gradient reduction, parameter all-gather and optimizer update."""
-    division, hardware = cost.division, cost.hardware
-    gradients, updated, numel = max(_state_sizes(division, rank) for rank in range(division.parallel.pp))
-    exact = division.load.exact
-    axis, sum_bytes, gather_bytes = _step_traffic(division, gradients, numel)
+    """Return the seconds of exposed gradient reduction, parameter all-gather and optimizer update."""
+    layout = cost.layout
+    hardware = cost.hardware
+    gradients, updated, numel = max(_state_sizes(layout, rank) for rank in range(layout.parallel.pp))
+    exact = layout.load.exact
+    axis, sum_bytes, gather_bytes = _step_traffic(layout, gradients, numel)
     summed = cost.send(axis, sum_bytes, max(1, gradients / _BUCKET_BYTES))
     last = cost.send(axis, min(sum_bytes, _BUCKET_BYTES))
     gathered = cost.send("dp", gather_bytes)
-    if division.is_gpu:  # the next forward pass hides all but the first unit
+    if layout.is_gpu:  # the next forward pass hides all but the first unit
         gathered = max(gathered - shortest / 3, min(gathered, cost.send("dp", _BUCKET_BYTES)))
-    if division.sharding in ("gradients", "parameters"):
+    if layout.sharding in ("gradients", "parameters"):
         gradients = updated * exact
     # reads the gradient, both moments and the master weight; writes the last three and the parameter
-    moved = updated * (7 * exact + division.load.short) + 2 * gradients
+    moved = updated * (7 * exact + layout.load.short) + 2 * gradients
     return {
         "sum of gradients": max(summed - 2 / 3 * shortest, min(last, summed)),
         "gathering of parameters": gathered,
@@ -298,32 +311,35 @@ def _after_passes(cost: _CostModel, shortest: float) -> dict[str, float]:
     }
 
 
-def _step_traffic(division: TrainingLayout, gradients: float, numel: float) -> tuple[str, float, float]:
-    """The axis over which gradients are summed once a step, the bytes sent for it, and those for updates."""
-    groups = strides(division)
-    (size, _), (replicas, _) = groups["dp"], groups.get("replicas", (1, 1))
+def _step_traffic(layout: TrainingLayout, gradients: float, numel: float) -> tuple[str, float, float]:
+    """Return the axis of a step's gradient sum, the bytes sent for it, and those sent to share updates."""
+    groups = strides(layout)
+    size, _ = groups["dp"]
+    replicas, _ = groups.get("replicas", (1, 1))
     others = (size - 1) / size
-    gathered = numel * division.load.short * others * (division.sharding in ("optimizer", "gradients"))
+    gathered = numel * layout.load.short * others if layout.sharding in ("optimizer", "gradients") else 0.0
     if replicas > 1:
         return "replicas", 2 * gradients / size * (replicas - 1) / replicas, gathered
-    return "dp", {"none": 2, "optimizer": 1}.get(division.sharding, 0) * gradients * others, gathered
+    return "dp", {"none": 2, "optimizer": 1}.get(layout.sharding, 0) * gradients * others, gathered
 
 
-def _state_sizes(division: TrainingLayout, rank: int) -> tuple[float, float, float]:
-    """A rank's gradient bytes, number of parameters it updates, and number it holds."""
-    exact = division.load.exact
+def _state_sizes(layout: TrainingLayout, rank: int) -> tuple[float, float, float]:
+    """Return a rank's gradient bytes, the number of parameters it updates, and the number it holds."""
+    exact = layout.load.exact
     whole = [
-        chunk_states(division.model, chunk, division.mesh, division.dtype, shard=False)
-        for chunk in division.chunks(rank)
+        chunk_states(layout.model, chunk, layout.mesh, layout.dtype, shard=False)
+        for chunk in layout.chunks(rank)
     ]
     gradients = float(sum(part.gradients for part in whole))
     numel = gradients / exact
-    return gradients, numel / division.parallel.shard_size(division.mesh), numel
+    return gradients, numel / layout.parallel.shard_size(layout.mesh), numel
 
 
 def sent_bytes(division: TrainingLayout) -> dict[str, float]:
-    """Axis -> bytes sent per step by the rank that sends the most."""
-    model, mesh, load = division.model, division.mesh, division.load
+    """Return the most bytes that any rank sends in a step, for each axis."""
+    model = division.model
+    mesh = division.mesh
+    load = division.load
     count = division.num_microbatches
     result = dict.fromkeys(("tp", "cp", "ep"), 0.0)
     for rank in range(mesh.pp):
@@ -335,7 +351,7 @@ def sent_bytes(division: TrainingLayout) -> dict[str, float]:
             axis: max(sent, count * sum(each[axis] for each in traffic)) for axis, sent in result.items()
         }
     boundary = load.stream * model.boundary_size * load.short
-    result["pp"] = 2.0 * count * boundary * division.parallel.chunks_per_rank * (mesh.pp > 1)
+    result["pp"] = 2.0 * count * boundary * division.parallel.chunks_per_rank if mesh.pp > 1 else 0.0
     gradients, _, numel = max(_state_sizes(division, rank) for rank in range(mesh.pp))
     axis, summed, result["dp"] = _step_traffic(division, gradients, numel)
     result[axis] = result.get(axis, 0.0) + summed
