@@ -36,7 +36,7 @@ def usable_bytes(device_bytes: float, reserved_bytes: float = 0.0) -> int:
     """Return the bytes of a GPU that tensors may take.
 
     The memory counts in whole GiB: drivers and data sheets differ by less, and must lead to the same choice.
-    ``reserved_bytes`` is that of a hardware file; 0 stands for 4 GB, but at most an eighth of the memory.
+    ``reserved_bytes`` is that of a hardware file; 0 means 4 GB, but at most an eighth of the memory.
 
     >>> usable_bytes(85_520_000_000) == usable_bytes(84_929_347_584) == 79 * 2**30 - 4e9
     True
