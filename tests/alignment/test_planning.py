@@ -59,7 +59,7 @@ def inputs(tmp_path_factory):
 def plan(inputs, tmp_path):
     def planned(name, model, *overrides, hardware=""):
         loaded = load_recipe(name, [*inputs(name, model), *overrides])
-        recipe, estimates = fit_recipe(loaded, name, str(tmp_path / "run"), hardware)
+        recipe, estimates = fit_recipe(loaded, name, str(tmp_path / "run"), hardware, overrides)
         assert [each.identity for each in lay_out(recipe, "/run").values()] == [
             each.identity for each in lay_out(loaded, "/run").values()
         ]
@@ -190,6 +190,19 @@ def test_memory_of_the_host_is_raised_unless_it_is_set(plan, capsys):
     kept, _ = plan("sft", "8b", *gpus("sft", 8), "jobs.sft.resources.memory_bytes=7_000_000_000")
     assert kept["sft"].memory_bytes == 7_000_000_000
     assert f"memory_bytes={resources['sft'].memory_bytes:_}" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("override", "kept"),
+    [
+        ("jobs.sft.resources.memory_bytes=2_000_000_000", 2_000_000_000),
+        ("jobs.sft.resources+={memory_bytes: 6_000_000_000}", 6_000_000_000),
+    ],
+)
+def test_memory_that_is_set_to_the_default_or_to_the_recipes_value_is_kept(plan, capsys, override, kept):
+    resources, _ = plan("sft", "8b", *gpus("sft", 8), override)
+    assert resources["sft"].memory_bytes == kept
+    assert "sft: a task may need more memory" in capsys.readouterr().err
 
 
 def test_jobs_on_cpus_are_predicted_but_neither_changed_nor_refused(plan, inputs):

@@ -3,7 +3,7 @@
 import contextlib
 import functools
 import sys
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Annotated, Any
 
@@ -80,7 +80,7 @@ def estimate_jobs(
 
 
 def fit_recipe(
-    recipe: Recipe, name: str, run_dir: str, hardware: str = ""
+    recipe: Recipe, name: str, run_dir: str, hardware: str = "", overrides: Sequence[str] = ()
 ) -> tuple[Recipe, dict[str, JobEstimate]]:
     """The recipe with the host memory that its jobs with GPUs need, and the quick estimates of these.
 
@@ -95,6 +95,7 @@ def fit_recipe(
         name: its file or name.
         run_dir: jobs that are complete there are left out.
         hardware: as in ``estimate_jobs``.
+        overrides: those of the recipe; a request that one of them sets is kept, even if it is the default.
 
     Raises:
         ConfigError: vocabulary, tokenizer or model of a job do not fit its inputs.
@@ -119,7 +120,9 @@ def fit_recipe(
     needs = {
         key: size for each in found.values() for key, size in each.host_bytes.items() if key not in complete
     }
-    jobs = (_with_memory(job, needs.get(job.name, 0), written.get(job.name)) for job in recipe.jobs)
+    jobs = (
+        _with_memory(job, needs.get(job.name, 0), written.get(job.name), overrides) for job in recipe.jobs
+    )
     return replace(recipe, jobs=tuple(jobs)), found | refused
 
 
@@ -165,13 +168,25 @@ def _check_jobs(
     return refused
 
 
-def _with_memory(job: Job, num_bytes: int, written: Resources | None) -> Job:
+def _sets_memory(override: str, job: str) -> bool:
+    """Return whether an override sets a job's ``memory_bytes``, by its key or within a mapping."""
+    path, value = config.parse_override(override)
+    wanted = ("jobs", job, "resources", "memory_bytes")
+    if path != wanted[: len(path)]:
+        return False
+    for key in wanted[len(path) :]:
+        value = value.get(key) if isinstance(value, Mapping) else None
+    return value is not None
+
+
+def _with_memory(job: Job, num_bytes: int, written: Resources | None, overrides: Sequence[str]) -> Job:
     own, needed = job.resources, -(-num_bytes // 10**9) * 10**9
     if num_bytes <= min((part.memory_bytes for part in own.parts), default=own.memory_bytes):
         return job
     for_cpus = written.memory_bytes if written and not written.mean_gpus else None
     is_open = own.memory_bytes in (Resources.memory_bytes, for_cpus) and not own.parts
-    if is_open and needed <= (own.max_memory_bytes or needed):
+    is_set = any(_sets_memory(each, job.name) for each in overrides)
+    if is_open and not is_set and needed <= (own.max_memory_bytes or needed):
         return replace(job, resources=replace(own, memory_bytes=needed))
     key = f"jobs.{job.name}.resources.{'parts.0.' * bool(own.parts)}memory_bytes"
     print(f"{job.name}: a task may need more memory of the host: --set {key}={needed:_}", file=sys.stderr)

@@ -49,7 +49,7 @@ def plan(
         return
     for sentence in changed_jobs(loaded, run_dir):
         print(sentence, file=sys.stderr)
-    loaded, _ = fit_recipe(loaded, recipe, run_dir, foresight.hardware)
+    loaded, _ = fit_recipe(loaded, recipe, run_dir, foresight.hardware, overrides or ())
     if not has_pilot:
         show_plan(output, loaded, run_dir, make_executor(placement, only_look=True), foresight.hardware)
         return

@@ -96,7 +96,8 @@ def run(
     is_silent = output.quiet or output.json
     for line in () if is_silent else recipes.replaced_mappings(recipe, overrides or ()):
         print(line, file=sys.stderr)
-    start_run(RecipeRun(recipe=loaded, file=recipe, run_dir=run_dir), manner, placement, telling, output)
+    work = RecipeRun(recipe=loaded, file=recipe, run_dir=run_dir, overrides=tuple(overrides or ()))
+    start_run(work, manner, placement, telling, output)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -107,6 +108,8 @@ class RecipeRun:
     run_dir: str
     file: str = ""
     """File or name of the recipe, if it has one."""
+    overrides: tuple[str, ...] = ()
+    """The ``--set`` arguments that it was loaded with."""
     retry_failed: bool = False
     shows_results: bool = True
     """Print jobs and results at the end; they are printed after an error in any case."""
@@ -121,7 +124,7 @@ def start_run(
         print(line, file=sys.stderr)
     executor = make_executor(placement, run_dir, only_look=manner.dry_run)
     check_kind(manner.controller, executor)
-    loaded, estimates = fit_recipe(run.recipe, run.file, run_dir, manner.hardware)
+    loaded, estimates = fit_recipe(run.recipe, run.file, run_dir, manner.hardware, run.overrides)
     if manner.dry_run:
         show_plan(output, loaded, run_dir, executor, manner.hardware)
         return
