@@ -3,7 +3,7 @@
 import contextlib
 import functools
 import sys
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Annotated, Any
 
@@ -17,7 +17,6 @@ from tokenmill.executors.ledger import input_files
 from tokenmill.executors.named_files import load_hardware
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
-    Hardware,
     InputOrigin,
     JobEstimate,
     checker_of,
@@ -25,6 +24,7 @@ from tokenmill.executors.planning.estimate import (
     is_before_queue,
     problem_text,
 )
+from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.executors.sources import Source
 from tokenmill.operations.tables import print_table
 
@@ -80,12 +80,12 @@ def estimate_jobs(
 
 
 def fit_recipe(
-    recipe: Recipe, name: str, run_dir: str, hardware: str = ""
+    recipe: Recipe, name: str, run_dir: str, hardware: str = "", overrides: Sequence[str] = ()
 ) -> tuple[Recipe, dict[str, JobEstimate]]:
     """The recipe with the host memory that its jobs with GPUs need, and the quick estimates of these.
 
     First the jobs are checked against their inputs: warnings are printed, and a job that does not fit its
-    ranks gets an estimate with that error.
+    ranks gets an estimate with that error. A recipe with GPUs also gets their description, for its tasks.
 
     A request is raised only if it was left open: it is the default, or the recipe's file has it for a job
     without GPUs and no override changes it. Any other one is kept, with a warning if it is too small.
@@ -95,6 +95,7 @@ def fit_recipe(
         name: its file or name.
         run_dir: jobs that are complete there are left out.
         hardware: as in ``estimate_jobs``.
+        overrides: those of the recipe; a request that one of them sets is kept, even if it is the default.
 
     Raises:
         ConfigError: vocabulary, tokenizer or model of a job do not fit its inputs.
@@ -103,6 +104,8 @@ def fit_recipe(
     complete = _complete(nodes)
     begun = replace(recipe, jobs=tuple(node.job for node in nodes.values()))
     refused = _check_jobs(begun, nodes, complete)
+    if any(job.resources.mean_gpus for job in recipe.jobs):
+        recipe = replace(recipe, hardware=_load_hardware(recipe, hardware, has_gpus=True))
     wanted = {
         job.name
         for job in recipe.jobs
@@ -117,7 +120,9 @@ def fit_recipe(
     needs = {
         key: size for each in found.values() for key, size in each.host_bytes.items() if key not in complete
     }
-    jobs = (_with_memory(job, needs.get(job.name, 0), written.get(job.name)) for job in recipe.jobs)
+    jobs = (
+        _with_memory(job, needs.get(job.name, 0), written.get(job.name), overrides) for job in recipe.jobs
+    )
     return replace(recipe, jobs=tuple(jobs)), found | refused
 
 
@@ -163,26 +168,43 @@ def _check_jobs(
     return refused
 
 
-def _with_memory(job: Job, num_bytes: int, written: Resources | None) -> Job:
+def _sets_memory(override: str, job: str) -> bool:
+    """Return whether an override sets a job's ``memory_bytes``, by its key or within a mapping."""
+    path, value = config.parse_override(override)
+    wanted = ("jobs", job, "resources", "memory_bytes")
+    if path != wanted[: len(path)]:
+        return False
+    for key in wanted[len(path) :]:
+        value = value.get(key) if isinstance(value, Mapping) else None
+    return value is not None
+
+
+def _with_memory(job: Job, num_bytes: int, written: Resources | None, overrides: Sequence[str]) -> Job:
     own, needed = job.resources, -(-num_bytes // 10**9) * 10**9
     if num_bytes <= min((part.memory_bytes for part in own.parts), default=own.memory_bytes):
         return job
     for_cpus = written.memory_bytes if written and not written.mean_gpus else None
     is_open = own.memory_bytes in (Resources.memory_bytes, for_cpus) and not own.parts
-    if is_open and needed <= (own.max_memory_bytes or needed):
+    is_set = any(_sets_memory(each, job.name) for each in overrides)
+    if is_open and not is_set and needed <= (own.max_memory_bytes or needed):
         return replace(job, resources=replace(own, memory_bytes=needed))
     key = f"jobs.{job.name}.resources.{'parts.0.' * bool(own.parts)}memory_bytes"
     print(f"{job.name}: a task may need more memory of the host: --set {key}={needed:_}", file=sys.stderr)
     return job
 
 
+def _load_hardware(recipe: Recipe, name: str, *, has_gpus: bool) -> Hardware:
+    """Load the description that ``--hardware`` names, or else the default one."""
+    of_budget = recipe.budget.hardware if recipe.budget else ""
+    default = (of_budget or "h100") if has_gpus else "cpu"
+    return load_hardware(name if name not in ("", _MEASURED) else default)
+
+
 def _request(
     recipe: Recipe, job: Job, hardware: str, origins: Mapping[str, Mapping[str, InputOrigin]]
 ) -> EstimateRequest:
     resources = job.resources
-    of_budget = recipe.budget.hardware if recipe.budget else ""
-    default = (of_budget or "h100") if resources.mean_gpus else "cpu"
-    spec = load_hardware(hardware if hardware not in ("", _MEASURED) else default)
+    spec = _load_hardware(recipe, hardware, has_gpus=resources.mean_gpus > 0)
     if hardware == _MEASURED:
         spec = replace(spec, name=_MEASURED)
     files = {

@@ -21,11 +21,10 @@ from tokenmill.parallel.devices import choose_dtype
 from tokenmill.training.checkpointing.saving import LocalTensor, local_buffers, local_tensors
 from tokenmill.training.loader import Batch, Loader, Stream
 from tokenmill.training.monitoring.metrics import StepClock
-from tokenmill.training.optimization.clipping import all_names, clip_scale, gradient_norm
-from tokenmill.training.optimization.guard import Guard, GuardConfig, Verdict
-from tokenmill.training.optimization.muon import build_optimizer
+from tokenmill.training.optimization.guard import GuardConfig, Verdict
 from tokenmill.training.optimization.mup import optimizer_for
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
+from tokenmill.training.optimization.update import GuardedOptimizer
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.lr import LearningRateSchedule, learning_rate
@@ -104,12 +103,17 @@ class Learner:
         guard: GuardConfig | None = None,
     ) -> None:
         batches.check_division(microbatch_size=microbatch_size, dp=model.layout.dp.size)
-        self.model, self._loader = model, loader
-        self._batch_schedule, self._microbatch_size = batches, microbatch_size
-        self._config, self._schedule = optimizer, schedule
-        self.optimizer = build_optimizer(model.buckets, optimizer, model.layout.everyone)
-        self._names = all_names((name for each in model.buckets for name in each.rows), model.layout.everyone)
-        self._guard, self._skipped_samples = Guard(guard or GuardConfig()), 0
+        self.model = model
+        self._loader = loader
+        self._batch_schedule = batches
+        self._microbatch_size = microbatch_size
+        self._config = optimizer
+        self._schedule = schedule
+        self._guarded = GuardedOptimizer(
+            model.buckets, optimizer, guard or GuardConfig(), model.layout.everyone
+        )
+        self.optimizer = self._guarded.optimizer
+        self._skipped_samples = 0
 
     def learn(
         self,
@@ -143,16 +147,13 @@ class Learner:
         finish_step(self.model.buckets)
         agreed = self._reduce_loss(losses, num_valid, stop=stop, save=save, own_seconds=own_seconds)
         clock.mark("wait")
-        gradients = {
-            name: value for buckets in self.model.buckets for name, value in buckets.counted().items()
-        }
-        norm = gradient_norm(gradients, self.model.layout.everyone, self._names)
-        verdict = self._guard.judge(step=step, loss=agreed.loss, norm=norm, ranks=agreed.bad_ranks)
         consumed_tokens = self._batch_schedule.step(step).consumed_tokens
         rate = learning_rate(self._schedule, consumed_tokens)
+        decay = self._config.weight_decay_after(consumed_tokens, self._schedule.total_tokens)
+        verdict, norm = self._guarded.step(
+            step, loss=agreed.loss, learning_rate=rate, weight_decay=decay, bad_ranks=agreed.bad_ranks
+        )
         if verdict == "take":
-            decay = self._config.weight_decay_after(consumed_tokens, self._schedule.total_tokens)
-            self._update(rate, decay, clip_scale(norm, self._config.max_gradient_norm))
             self.model.share_update(overlap=overlap)
         clock.mark("optimizer")
         loads = [experts.finish_step(moves=verdict == "take") for experts in self.model.experts()]
@@ -170,7 +171,7 @@ class Learner:
         )
 
     def _batches(self, step: int) -> list[Batch]:
-        """This rank's microbatches of a step; starts prefetching those of the next."""
+        """Return this rank's microbatches of a step, and start to prefetch those of the next."""
         wanted = self._sample_indices(step)
         self._loader.expect(wanted)  # those of a first step are read side by side too
         batches = [self.model.local(self._loader.batch(indices)) for indices in wanted]
@@ -178,8 +179,10 @@ class Learner:
         return batches
 
     def _sample_indices(self, step: int) -> list[range]:
-        """Global sample indices of each of this rank's microbatches."""
-        samples, dp, size = self._batch_schedule.step(step), self.model.layout.dp, self._microbatch_size
+        """Return the global sample indices of each of this rank's microbatches."""
+        samples = self._batch_schedule.step(step)
+        dp = self.model.layout.dp
+        size = self._microbatch_size
         per_rank = samples.batch_size // dp.size
         first = self._skipped_samples + samples.first_sample + dp.rank * per_rank
         return [range(first + start, first + start + size) for start in range(0, per_rank, size)]
@@ -209,33 +212,24 @@ class Learner:
             own_seconds=tuple(by_rank[everyone.size :]),
         )
 
-    def _update(self, rate: float, decay: float, scale: float) -> None:
-        gradients = {
-            name: value for buckets in self.model.buckets for name, value in buckets.gradients.items()
-        }
-        self.optimizer.step(gradients, learning_rate=rate, weight_decay=decay, scale=scale)
-
     def held(self) -> list[LocalTensor]:
-        """This rank's tensors for a checkpoint. All ranks call it alike."""
+        """Return this rank's tensors for a checkpoint. All ranks call it alike."""
         self.model.finish_update()
         buffers = local_buffers(self.model.chunks, self.model.layout)
         return local_tensors(self.model.buckets, self.optimizer) + buffers
 
     def counters(self) -> dict[str, Any]:
-        """Non-tensor state for a checkpoint."""
-        return {
-            "num_updates": self.optimizer.num_updates,
-            "skipped_samples": self._skipped_samples,
-            "guard": self._guard.counters(),
-        }
+        """Return the state that is no tensor, for a checkpoint."""
+        return self._guarded.counters() | {"skipped_samples": self._skipped_samples}
 
     def next_sample(self, step: int) -> int:
-        """Index of the first sample after those of a step, counting all that were skipped."""
+        """Return the index of the first sample after those of a step, counting all that were skipped."""
         return self._skipped_samples + self._batch_schedule.step(step + 1).first_sample
 
     def follow(self, batches: BatchSchedule, schedule: LearningRateSchedule) -> None:
         """Switch to the schedules of a resumed or branched run."""
-        self._batch_schedule, self._schedule = batches, schedule
+        self._batch_schedule = batches
+        self._schedule = schedule
 
     def restore(self, counters: Mapping[str, Any], *, skip_samples: int = 0) -> None:
         """Load the non-tensor state of a checkpoint.
@@ -244,18 +238,19 @@ class Learner:
             counters: as returned by ``counters``.
             skip_samples: samples to skip after the checkpoint, such as those that led to a spike.
         """
-        self.optimizer.num_updates = int(counters["num_updates"])
+        self._guarded.restore(counters)
         self._skipped_samples = int(counters["skipped_samples"]) + skip_samples
-        self._guard.restore(counters["guard"])
 
     @torch.no_grad()
     def evaluate(self, stream: Stream, num_windows: int) -> float | None:
-        """Mean loss over evenly spaced windows of a stream, in nats per label; None if there are none.
+        """Return the mean loss in nats per label over evenly spaced windows of a stream; None if it has none.
 
         Raises:
             GangError: a rank is lost.
         """
-        num_used, dp, size = min(num_windows, len(stream)), self.model.layout.dp, self._microbatch_size
+        num_used = min(num_windows, len(stream))
+        dp = self.model.layout.dp
+        size = self._microbatch_size
         if not num_used:
             return None
         local_indices = [index * len(stream) // num_used for index in range(dp.rank, num_used, dp.size)]
@@ -285,7 +280,7 @@ def _pad(batch: Batch, size: int, *, num_counted: int) -> Batch:
 def build_learner(
     config: TrainerConfig, model: TransformerConfig, world: World, loader: Loader, *, initialise: bool = True
 ) -> Learner:
-    """This rank's learner for a training config; without ``initialise`` its weights have no values yet."""
+    """Build this rank's learner; without ``initialise`` its weights have no values yet."""
     return Learner(
         ParallelModel(
             model,

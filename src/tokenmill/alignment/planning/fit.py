@@ -9,12 +9,13 @@ import itertools
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
-from tokenmill.alignment.configs import ModelOptions
+from tokenmill.alignment.configs import ModelOptions, TuningConfig
 from tokenmill.alignment.planning.memory import Peak, Setup, layout_of, needed_cache_tokens, peaks_of
 from tokenmill.errors import ConfigError
 from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.training.parallel_config import Recompute, ShardingKind
+from tokenmill.training.planning.fitting import MAX_SHARE, usable_bytes
 
 __all__ = [
     "CPU_MICROBATCH_TOKENS",
@@ -29,17 +30,16 @@ __all__ = [
 
 CPU_MICROBATCH_TOKENS = 256
 GPU_MICROBATCH_TOKENS = (8192, 4096, 2048, 1024)
-_RESERVED_BYTES = 4_000_000_000
-"""Memory of a GPU that torch's allocator does not get: CUDA's context and NCCL's buffers."""
-_FILL = 0.92
-"""Share of the usable memory that is filled if there is a choice: shapes vary, which fragments the rest."""
 _MIN_SEQUENCES = 16
 """Sequences for which the KV cache must have room."""
 _MAX_RANKS = 4096
+"""Most ranks that a refusal proposes."""
 _RECOMPUTE_COST = {"none": 0.0, "selective": 0.1, "full": 0.33}
+"""Time that recomputation adds, as a share: a second forward pass is a third of both passes."""
 _FIXED_TOKENS = {"none": 256, "optimizer": 256, "gradients": 512, "parameters": 1024}
 """Cost of a microbatch beside its tokens, in tokens: launches, and the messages of sharding."""
 _OFFLOAD_COST = 0.5
+"""Rough time that offloading adds, as a share; more than recomputation, which is thus preferred."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,7 +62,7 @@ class Fit:
         return self.peak.total <= self.limit_bytes
 
     def options(self) -> dict[str, int | str]:
-        """Dotted key of the config -> value, of the options that can be left open."""
+        """Return the values of the options that can be left open, by their dotted keys in the config."""
         setup = self.setup
         if not (setup.work.num_learnt or setup.work.num_scored):
             return {}
@@ -80,24 +80,12 @@ class Fit:
 
 
 def gib(num_bytes: float) -> str:
-    """Bytes in GiB, for messages.
+    """Format bytes as GiB, for messages.
 
     >>> gib(80e9), gib(5e6)
     ('74.5', '0.005')
     """
     return f"{num_bytes / 2**30:,.1f}" if num_bytes >= 2**30 else f"{num_bytes / 2**30:.3f}"
-
-
-def usable_bytes(device_bytes: float) -> int:
-    """Memory of a GPU that tensors may take.
-
-    It counts whole GiB: drivers and data sheets differ by less, and must lead to the same choice.
-
-    >>> usable_bytes(85_520_000_000) == usable_bytes(84_929_347_584)
-    True
-    """
-    whole = int(device_bytes) >> 30 << 30
-    return whole - min(_RESERVED_BYTES, whole // 8)
 
 
 def setup_of(
@@ -108,7 +96,7 @@ def setup_of(
     world_size: int,
     is_gpu: bool,
 ) -> Setup:
-    """The input of ``choose``; ``sizes`` has the models that the job holds, by input."""
+    """Return the input of ``choose``; ``sizes`` maps inputs to the models that the job holds."""
     dtype = config.dtype if config.dtype != "auto" else "bfloat16" if is_gpu else "float32"
     return Setup(
         work=config.work(sizes.keys()),
@@ -121,6 +109,7 @@ def setup_of(
         nf4=config.nf4,
         parallel=config.parallel,
         microbatch_tokens=config.microbatch_tokens,
+        optimizer=config.optimizer.kind if isinstance(config, TuningConfig) else "adamw",
     )
 
 
@@ -133,13 +122,14 @@ def choose(asked: Setup, limit_bytes: float) -> Fit:
     tried = []
     for setup in sorted(_candidates(asked), key=_cost):
         tried.append(Fit(setup=setup, peaks=peaks_of(setup), limit_bytes=limit_bytes))
-        if tried[-1].peak.total <= _FILL * limit_bytes:
+        if tried[-1].peak.total <= MAX_SHARE * limit_bytes:
             return _with_cache(tried[-1])
     return _with_cache(min(tried, key=lambda fit: fit.peak.total))
 
 
 def _candidates(asked: Setup) -> Iterator[Setup]:
-    parallel, work = asked.parallel, asked.work
+    parallel = asked.parallel
+    work = asked.work
     tokens = GPU_MICROBATCH_TOKENS if asked.is_gpu else (CPU_MICROBATCH_TOKENS,)
     recomputes: list[Recompute] = [parallel.recompute_kind]
     shardings: list[ShardingKind] = [parallel.sharding_kind]
@@ -162,23 +152,25 @@ def _candidates(asked: Setup) -> Iterator[Setup]:
 
 
 def _cost(setup: Setup) -> float:
-    """Time of an update, over that of its matmuls."""
-    parallel, work = setup.parallel, setup.work
+    """Return the rough time of an update, as a multiple of the time of its matmuls."""
+    parallel = setup.parallel
+    work = setup.work
     layout = layout_of(setup, setup.sizes[work.models[0].input], work.num_learnt or work.num_scored)
     fixed = _FIXED_TOKENS[parallel.sharding_kind] / layout.seq_len
     bubble = (parallel.pp - 1) / (layout.num_microbatches * parallel.chunks_per_rank)
     passes = (1 + _RECOMPUTE_COST[parallel.recompute_kind] + fixed) * (1 + bubble)
-    return passes + _OFFLOAD_COST * setup.offload
+    return passes + _OFFLOAD_COST if setup.offload else passes
 
 
 def _with_cache(fit: Fit) -> Fit:
     """Let the KV cache grow into the memory that is free while answers are sampled."""
     if "sampling" not in fit.peaks:
         return fit
-    setup, before = fit.setup, fit.peaks["sampling"].total
+    setup = fit.setup
+    before = fit.peaks["sampling"].total
     more = needed_cache_tokens(setup) - setup.cache_tokens
     growth = peaks_of(replace(setup, cache_tokens=setup.cache_tokens + more))["sampling"].total - before
-    room = max(0.0, _FILL * fit.limit_bytes - before)
+    room = max(0.0, MAX_SHARE * fit.limit_bytes - before)
     setup = replace(
         setup, cache_tokens=setup.cache_tokens + (more if growth <= room else int(more * room / growth))
     )
@@ -186,7 +178,7 @@ def _with_cache(fit: Fit) -> Fit:
 
 
 def refusal(asked: Setup, fit: Fit, *, is_gang: bool, max_tokens_key: str = "") -> ConfigError:
-    """The error for a job that does not fit, with changes that make it fit.
+    """Return the error for a job that does not fit, with changes that make it fit.
 
     Args:
         asked: the job with its options still open.
@@ -220,8 +212,10 @@ _Change = tuple[list[str], Setup]
 
 
 def _changes(asked: Setup, *, is_gang: bool, max_tokens_key: str) -> Iterator[list[_Change]]:
-    """Kinds of changes, each with its variants from the smallest to the largest."""
-    own, parallel, work = "jobs.JOB.config.", asked.parallel, asked.work
+    """Yield each kind of change as a list of its variants, from the smallest to the largest."""
+    own = "jobs.JOB.config."
+    parallel = asked.parallel
+    work = asked.work
     yield [([f"{own}microbatch_tokens=0"], replace(asked, microbatch_tokens=0))]
     yield [([f"{own}parallel.recompute=auto"], replace(asked, parallel=replace(parallel, recompute="auto")))]
     if parallel.shard_optimizer:
@@ -236,13 +230,12 @@ def _changes(asked: Setup, *, is_gang: bool, max_tokens_key: str) -> Iterator[li
         ([*overrides, f"{own}parallel.tp=8"], replace(setup, parallel=replace(parallel, tp=8)))
         for overrides, setup in [([], asked), *larger]
     ]
-    adapted, lora = asked, []
+    adapted = asked
+    lora = []
     if work.num_learnt and not work.lora_rank:
         models = tuple(held for held in work.models if not held.can_offload or held.input != "checkpoint")
-        adapted, lora = (
-            replace(asked, work=replace(work, lora_rank=16, models=models)),
-            [f"{own}lora.rank=16"],
-        )
+        adapted = replace(asked, work=replace(work, lora_rank=16, models=models))
+        lora = [f"{own}lora.rank=16"]
     yield [(lora, adapted), ([*lora, f"{own}nf4=true"], replace(adapted, nf4=True))]
     shorter = [1 << n for n in range(20, 8, -1) if 1 << n < asked.max_tokens and max_tokens_key]
     yield [([f"{max_tokens_key}={n}"], replace(asked, max_tokens=n)) for n in shorter]

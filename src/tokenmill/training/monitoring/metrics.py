@@ -11,7 +11,10 @@ from typing import Any
 
 import torch
 
+from tokenmill.executors.planning.hardware import Hardware
+from tokenmill.models.dtypes import dtype_name
 from tokenmill.telemetry import Report
+from tokenmill.training.planning.calibration import describe_gpu
 
 PEAK_FLOPS: Mapping[tuple[str, torch.dtype], float] = MappingProxyType(
     {
@@ -23,21 +26,25 @@ PEAK_FLOPS: Mapping[tuple[str, torch.dtype], float] = MappingProxyType(
         ("NVIDIA A100-SXM4-40GB", torch.bfloat16): 312e12,
     }
 )
-"""(device name, dtype) -> floating point operations per second."""
+"""(device name, dtype) -> floating point operations per second, for a run with no description of its GPUs."""
 _WINDOW_SECONDS = 60.0
 _MIN_POINTS = 4
 """Steps needed before the remaining time is estimated."""
 
 
-def peak_flops(device: torch.device, dtype: torch.dtype) -> float | None:
-    """Peak FLOP/s of a device; None for CPUs and for GPUs that are not in the table."""
+def peak_flops(device: torch.device, dtype: torch.dtype, hardware: Hardware | None = None) -> float | None:
+    """Return the peak FLOP/s of a GPU; None if it is unknown, and for CPUs.
+
+    It is that of ``hardware``, as in a plan, if that describes this kind of GPU; else that of ``PEAK_FLOPS``.
+    """
     if device.type != "cuda":
         return None
-    return PEAK_FLOPS.get((torch.cuda.get_device_name(device), dtype))
+    gpu = describe_gpu(hardware, device)
+    return gpu.peak_flops.get(dtype_name(dtype)) or PEAK_FLOPS.get((gpu.device_name, dtype))
 
 
 def model_flops_utilization(flops_per_second: float, peak: float | None) -> float | str:
-    """Model FLOP/s as a fraction of the peak (arXiv:2204.02311, appendix B).
+    """Return the model FLOP/s as a fraction of the peak (arXiv:2204.02311, appendix B).
 
     >>> model_flops_utilization(1.0, None)
     'unknown'
@@ -46,7 +53,7 @@ def model_flops_utilization(flops_per_second: float, peak: float | None) -> floa
 
 
 def peak_memory_bytes(device: torch.device) -> int:
-    """Peak memory so far: allocated on the GPU, or resident in this process."""
+    """Return the peak memory so far: allocated on the GPU, or resident in this process."""
     if device.type == "cuda":
         return int(torch.cuda.max_memory_allocated(device))
     unit = 1 if sys.platform == "darwin" else 1024  # ru_maxrss is bytes there, KiB elsewhere
@@ -78,7 +85,7 @@ class TimeLeft:
         self._points: deque[tuple[float, int]] = deque()
 
     def after_step(self, consumed_tokens: int, all_tokens: int) -> float | None:
-        """Seconds until ``all_tokens`` are consumed; None while there are too few steps to estimate it."""
+        """Return the seconds until ``all_tokens`` are consumed; None while there are too few steps."""
         now = self._clock()
         if self._points and consumed_tokens <= self._points[-1][1]:  # rolled back
             self._points.clear()
@@ -112,7 +119,7 @@ def _format(value: float | str | None, form: str) -> str:
 
 
 def finite(value: float) -> float | None:
-    """A number that JSON can hold; None if it is not finite.
+    """Return the number if it is finite, else None, since JSON has neither NaN nor infinity.
 
     >>> finite(1.5), finite(float("nan"))
     (1.5, None)

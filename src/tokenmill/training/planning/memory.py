@@ -9,10 +9,10 @@ The pipeline rank with the highest peak decides whether a layout fits.
 """
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, fields
 
-from tokenmill.models.dtypes import Dtype, bytes_of
+from tokenmill.models.dtypes import Dtype, bytes_of, dtype_name
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import Chunk
@@ -26,7 +26,14 @@ from tokenmill.training.planning.activations import (
     table_bytes,
     working_bytes,
 )
-from tokenmill.training.planning.model_states import ModelStates, UnitBytes, sharded_states, unit_bytes
+from tokenmill.training.planning.model_states import (
+    ModelStates,
+    StateOptions,
+    UnitBytes,
+    count_states,
+    muon_update_bytes,
+    unit_bytes,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,6 +52,10 @@ class TrainingLayout:
     """Of parameters and activations."""
     is_gpu: bool = True
     """Whether each rank has a GPU."""
+    is_fused: bool = True
+    """Whether Triton's kernels may run, which save fewer activations. They need a GPU, and no float64."""
+    optimizer: str = "adamw"
+    """As ``OptimizerConfig.kind``."""
 
     @functools.cached_property
     def mesh(self) -> Mesh:
@@ -66,7 +77,8 @@ class TrainingLayout:
             dtype=self.dtype,
             sequence_parallel=self.parallel.sequence_parallel,
             context_order=self.parallel.context_order,
-            is_fused=self.is_gpu,
+            is_fused=self.is_fused and self.is_gpu and dtype_name(self.dtype) != "float64",
+            is_gpu=self.is_gpu,
         )
 
     @property
@@ -78,7 +90,7 @@ class TrainingLayout:
         )
 
     def chunks(self, rank: int) -> tuple[Chunk, ...]:
-        """Layers of a pipeline rank."""
+        """Return the layers of a pipeline rank."""
         stages = stages_of(rank, self.parallel.pp, self.parallel.chunks_per_rank)
         return tuple(self._all_chunks[stage] for stage in stages)
 
@@ -88,17 +100,29 @@ class TrainingLayout:
         return self.parallel.sharding_on(self.mesh)
 
     def units(self, chunk: Chunk, *, learns: bool = True) -> UnitBytes:
-        """Bytes that sharding adds to the passes through a chunk, which ``learns`` or is frozen."""
+        """Return the bytes that sharding adds to a chunk's passes; without ``learns`` it is frozen."""
         return unit_bytes(self.model, chunk, self.mesh, self.dtype, sharding=self.sharding, learns=learns)
 
     def states(self, rank: int) -> ModelStates:
-        """Model state bytes of a pipeline rank."""
-        size = self.parallel.shard_group_size
-        parts = (
-            sharded_states(self.model, chunk, self.mesh, self.dtype, sharding=self.sharding, group_size=size)
-            for chunk in self.chunks(rank)
+        """Return the bytes of the model states of a pipeline rank."""
+        return self.count_states(self.chunks(rank), self.sharding)
+
+    def count_states(self, chunks: Iterable[Chunk], sharding: ShardingKind) -> ModelStates:
+        """Return the bytes of the model states of some chunks, if they are sharded in this way."""
+        options = StateOptions(
+            dtype=self.dtype,
+            sharding=sharding,
+            group_size=self.parallel.shard_group_size,
+            optimizer=self.optimizer,
         )
+        parts = (count_states(self.model, chunk, self.mesh, options) for chunk in chunks)
         return sum(parts, ModelStates(parameters=0, gradients=0, optimizer=0))
+
+    def muon_bytes(self, rank: int) -> int:
+        """Return the bytes of Muon's temporaries on a pipeline rank; 0 with another optimizer."""
+        if self.optimizer != "muon":
+            return 0
+        return max(muon_update_bytes(self.model, chunk, self.mesh, self.dtype) for chunk in self.chunks(rank))
 
     @functools.cached_property
     def _all_chunks(self) -> tuple[Chunk, ...]:
@@ -109,7 +133,7 @@ class TrainingLayout:
 
 @functools.lru_cache(maxsize=1024)
 def cached_schedule(name: str, num_ranks: int, num_microbatches: int, num_chunks: int) -> PipelineSchedule:
-    """``schedule.make``, cached because many layouts share a schedule."""
+    """Return ``schedule.make``, cached because many layouts share a schedule."""
     return make(name, num_ranks=num_ranks, num_microbatches=num_microbatches, num_chunks=num_chunks)
 
 
@@ -121,7 +145,7 @@ class Memory:
     gradients: int
     """Accumulated over microbatches, in at least float32."""
     optimizer: int
-    """Adam's moments and the master weights."""
+    """The optimizer's moments and the master weights."""
     activations: int
     """Saved for backward passes."""
     loss: int
@@ -154,7 +178,7 @@ class StageMemory:
 
 
 def memory_of(division: TrainingLayout) -> tuple[StageMemory, ...]:
-    """Peak memory of each pipeline rank, for the fullest rank of its stage.
+    """Return the peak memory of each pipeline rank, for the fullest rank of its stage.
 
     Raises:
         ConfigError: the model cannot be sharded this way.
@@ -163,13 +187,13 @@ def memory_of(division: TrainingLayout) -> tuple[StageMemory, ...]:
 
 
 def chunk_activations(division: TrainingLayout, chunk: Chunk) -> int:
-    """Bytes that one microbatch saves in a chunk for its backward pass."""
+    """Return the bytes that one microbatch saves in a chunk for its backward pass."""
     sizes = _chunk_bytes(division, chunk)
     return sizes.kept + sizes.head.kept
 
 
 def worst(stages: Sequence[StageMemory]) -> StageMemory:
-    """The rank with the highest peak."""
+    """Return the rank with the highest peak."""
     return max(stages, key=lambda stage: stage.memory.total)
 
 
@@ -184,20 +208,22 @@ class _ChunkBytes:
     units: UnitBytes
 
 
-def _stage(division: TrainingLayout, rank: int) -> StageMemory:
-    chunks = division.chunks(rank)
-    sizes = [_chunk_bytes(division, chunk) for chunk in chunks]
-    states = vars(division.states(rank))
+def _stage(layout: TrainingLayout, rank: int) -> StageMemory:
+    chunks = layout.chunks(rank)
+    sizes = [_chunk_bytes(layout, chunk) for chunk in chunks]
+    states = vars(layout.states(rank))
     candidates = [
         phase
-        for held, kind, chunk in schedule_states(division.schedule, rank)
-        for phase in _transient_bytes(division, sizes, held, kind, chunk)
+        for held, kind, chunk in schedule_states(layout.schedule, rank)
+        for phase in _transient_bytes(layout, sizes, held, kind, chunk)
     ]
-    gathered = states["parameters"] // (division.mesh.dp * division.mesh.cp)
-    update = 0 if division.is_gpu else states["optimizer"] // (2 + (bytes_of(division.dtype) < 4))
+    gathered = states["parameters"] // (layout.mesh.dp * layout.mesh.cp)
+    update = layout.muon_bytes(rank)
+    if not layout.is_gpu:  # AdamW's temporary is as large as one of its two or three states
+        update = max(update, states["optimizer"] // (3 if bytes_of(layout.dtype) < 4 else 2))
     candidates.append(dict.fromkeys(_TRANSIENT, 0) | {"messages": gathered, "working": update})
     peak = max(candidates, key=lambda values: sum(values.values()))
-    in_flight = max(sum(held) for held, _, _ in schedule_states(division.schedule, rank)) / len(chunks)
+    in_flight = max(sum(held) for held, _, _ in schedule_states(layout.schedule, rank)) / len(chunks)
     return StageMemory(
         rank=rank,
         layers=", ".join(f"{chunk.first_layer}-{chunk.end_layer - 1}" for chunk in chunks),
@@ -207,12 +233,13 @@ def _stage(division: TrainingLayout, rank: int) -> StageMemory:
 
 
 _TRANSIENT = tuple(field.name for field in fields(Memory))[3:]
+"""Categories of ``Memory`` that are no model states."""
 
 
 def _transient_bytes(
-    division: TrainingLayout, sizes: Sequence[_ChunkBytes], held: Sequence[int], kind: str, chunk: int
+    layout: TrainingLayout, sizes: Sequence[_ChunkBytes], held: Sequence[int], kind: str, chunk: int
 ) -> list[dict[str, int]]:
-    """Bytes on top of the model states during one step of the schedule, for each phase that may peak."""
+    """Return the bytes beyond the model states in a step of the schedule, for each possible peak."""
     now = sizes[chunk]
     is_forward = kind == FORWARD
     loss = sum(count * each.head.kept for count, each in zip(held, sizes, strict=True))
@@ -221,17 +248,20 @@ def _transient_bytes(
         "loss": loss + (now.head.forward if is_forward else now.head.backward),
         "recomputed": 0 if is_forward else now.recomputed,
         "working": now.working,
-        "messages": message_bytes(division),
+        "messages": message_bytes(layout),
     }
     if now.units == UnitBytes():
         return [step]
     # the last units stay gathered while a microbatch waits for its backward pass through them
-    waiting = sizes[-1].units.loss * bool(sizes[-1].head.kept and held[-1] > (chunk == len(sizes) - 1))
+    is_last_chunk = chunk == len(sizes) - 1
+    num_waiting = held[-1] - 1 if is_last_chunk else held[-1]
+    waiting = sizes[-1].units.loss if sizes[-1].head.kept and num_waiting > 0 else 0
     in_loss = step | {"recomputed": 0, "working": 0, "units": max(now.units.loss, waiting)}
     in_blocks = step | {"loss": loss - now.head.kept}
     if is_forward:
         return [in_loss, in_blocks | {"units": now.units.forward + waiting}]
-    waiting *= chunk != len(sizes) - 1
+    if is_last_chunk:
+        waiting = 0
     in_ends = in_blocks | {"recomputed": 0, "working": 0, "units": now.units.ends + waiting}
     if not now.head.kept:  # the embedding's turn comes when the activations are gone
         in_ends["activations"] -= now.kept
@@ -240,7 +270,7 @@ def _transient_bytes(
 
 @functools.lru_cache(maxsize=4096)
 def schedule_states(schedule: PipelineSchedule, rank: int) -> tuple[tuple[tuple[int, ...], str, int], ...]:
-    """Distinct triples of (in-flight microbatches per chunk, step kind, the step's chunk)."""
+    """Return the distinct triples of in-flight microbatches per chunk, kind of step, and its chunk."""
     held = [0] * schedule.num_chunks
     states: dict[tuple[tuple[int, ...], str, int], None] = {}
     for step in schedule.plans[rank]:
@@ -250,13 +280,13 @@ def schedule_states(schedule: PipelineSchedule, rank: int) -> tuple[tuple[tuple[
     return tuple(states)
 
 
-def _chunk_bytes(division: TrainingLayout, chunk: Chunk) -> _ChunkBytes:
-    model, load = division.model, division.load
+def _chunk_bytes(layout: TrainingLayout, chunk: Chunk) -> _ChunkBytes:
+    model = layout.model
+    load = layout.load
     layers = range(chunk.first_layer, chunk.end_layer)
     kinds = {model.block_kind(layer): layer for layer in layers}
     blocks = {
-        kind: block_bytes(model, layer, load, division.parallel.recompute_kind)
-        for kind, layer in kinds.items()
+        kind: block_bytes(model, layer, load, layout.parallel.recompute_kind) for kind, layer in kinds.items()
     }
     kept = sum(blocks[model.block_kind(layer)].kept for layer in layers)
     return _ChunkBytes(
@@ -264,16 +294,21 @@ def _chunk_bytes(division: TrainingLayout, chunk: Chunk) -> _ChunkBytes:
         recomputed=max((block.again for block in blocks.values()), default=0),
         working=max((working_bytes(model, layer, load) for layer in kinds.values()), default=0),
         head=head_bytes(model, load) if chunk.has_head else HeadBytes(kept=0, forward=0, backward=0),
-        units=division.units(chunk),
+        units=layout.units(chunk),
     )
 
 
 def message_bytes(division: TrainingLayout) -> int:
-    """Communication buffers of pipeline, tensor, context and expert parallelism."""
-    load, model, mesh = division.load, division.model, division.mesh
+    """Return the bytes of the buffers of pipeline, tensor, context and expert parallelism."""
+    load = division.load
+    model = division.model
+    mesh = division.mesh
     stream = load.stream * model.boundary_size * load.short
-    total = 4 * stream * (mesh.pp > 1) * (1 if division.parallel.chunks_per_rank == 1 else 2)
-    total += 2 * load.tokens * model.hidden_size * load.short * (mesh.tp > 1)
+    total = 0
+    if mesh.pp > 1:
+        total += 4 * stream * (1 if division.parallel.chunks_per_rank == 1 else 2)
+    if mesh.tp > 1:
+        total += 2 * load.tokens * model.hidden_size * load.short
     if mesh.cp > 1:
         keys = 2 * load.tokens * max(1, model.num_kv_heads // mesh.tp) * model.head_dim
         total += 2 * keys * (load.short + load.exact)
