@@ -15,7 +15,7 @@ from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.executors.job import Piece
 from tokenmill.executors.run_state import folders_of
 from tokenmill.inference.loading import folder_of, tokenizer_of
-from tokenmill.models.gguf.reader import parts_of
+from tokenmill.models.gguf.file import parts_of
 from tokenmill.tokens.special import TOKENIZER_NAME
 from tokenmill.training.checkpointing.pretrained import (
     GGUF_NAME,

@@ -8,6 +8,7 @@ from tokenmill import storage
 from tokenmill.errors import FormatError, StorageError
 from tokenmill.models.gguf.file import GgufFile
 from tokenmill.models.huggingface.families import read_config
+from tokenmill.models.stored import find_model, read_hf_config
 from tokenmill.storage import FileInfo
 
 __all__ = ["count_quantized_parameters", "estimate_import_bytes"]
@@ -30,10 +31,10 @@ def estimate_import_bytes(files: Sequence[FileInfo], shard_bytes: int) -> int:
     one that was written is freed only when the next is full.
     """
     max_values = _VALUES_PER_BYTE * sum(file.num_bytes for file in files)
-    configs = sorted((file.url for file in files if file.url.endswith("/config.json")), key=len)
+    stored = find_model({file.url: file.url for file in files})
     try:
-        if configs:
-            largest = _largest_of_config(storage.read_json(configs[0]))
+        if stored is not None and stored.kind == "huggingface":
+            largest = _largest_of_config(read_hf_config(stored.url))
         else:
             largest = max((_largest_of_gguf(file) for file in files if file.url.endswith(".gguf")), default=0)
     except (FormatError, StorageError):  # the import itself explains what is wrong with the file
@@ -45,16 +46,16 @@ def estimate_import_bytes(files: Sequence[FileInfo], shard_bytes: int) -> int:
 
 def count_quantized_parameters(urls: Sequence[str]) -> int:
     """Parameters of a quantized model, whose files understate its imported size; 0 if none or unknown."""
-    configs = sorted((url for url in urls if url.endswith("/config.json")), key=len)
-    if not configs:
+    stored = find_model({url: url for url in urls})
+    if stored is None or stored.kind != "huggingface":
         ggufs = [url for url in urls if url.endswith(".gguf") and storage.is_local(url)]
         files = (GgufFile(storage.local_path(url), where=url) for url in ggufs)
         return sum(math.prod(tensor.shape) for file in files for tensor in file.tensors.values())
-    content = storage.read_json(configs[0])
+    content = read_hf_config(stored.url)
     if not content.get("quantization_config"):
         return 0
     try:
-        return read_config(content, where=configs[0])[0].num_parameters
+        return read_config(content, where=stored.url)[0].num_parameters
     except FormatError:  # the import reads more kinds of configs, and reports those that it cannot
         return 0
 

@@ -230,7 +230,10 @@ def test_inputs_that_are_no_model(tmp_path: Path, names: list[str]) -> None:
     for name in names:
         (tmp_path / name).write_text("x")
     task = task_for(str(tmp_path / "import"), {"model": [str(tmp_path / name) for name in names]})
-    with pytest.raises(InputError, match=r"no model in the input(.|\n)*config\.json, or one model \*\.gguf"):
+    message = r"no model in the input(.|\n)*config\.json, or one model \*\.gguf"
+    if "a.gguf" in names:
+        message = r"several GGUF models(.|\n)*got: a\.gguf, b\.gguf\n.*one of them, such as .*a\.gguf"
+    with pytest.raises(InputError, match=message):
         run_import(ModelImportConfig(), task)
 
 

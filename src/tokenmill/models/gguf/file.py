@@ -6,6 +6,7 @@ block arithmetic is used.
 
 import math
 import mmap
+import re
 import struct
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -26,6 +27,20 @@ _PLAIN = {0: np.float32, 1: np.float16}
 _CHUNK_BYTES = 1 << 22
 """Bytes dequantised at once."""
 _MAX_DIMS = 4
+
+
+def parts_of(url: str) -> list[str]:
+    """Return all files of a model: the one that is named, or those into which llama.cpp has split it.
+
+    >>> parts_of("big-00002-of-00002.gguf")
+    ['big-00001-of-00002.gguf', 'big-00002-of-00002.gguf']
+    >>> parts_of("small.gguf")
+    ['small.gguf']
+    """
+    match = re.fullmatch(r"(.*)-\d{5}-of-(\d{5})\.gguf", url)
+    if not match:
+        return [url]
+    return [f"{match[1]}-{number:05d}-of-{match[2]}.gguf" for number in range(1, int(match[2]) + 1)]
 
 
 def library() -> Any:

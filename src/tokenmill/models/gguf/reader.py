@@ -6,7 +6,6 @@ maps the tensors, ``config`` the metadata.
 
 import logging
 import math
-import re
 from collections.abc import Collection, Iterator
 from typing import Any
 
@@ -25,7 +24,7 @@ from tokenmill.models.gguf.config import (
     with_factors,
     with_longrope,
 )
-from tokenmill.models.gguf.file import GgufFile, PackedTensor
+from tokenmill.models.gguf.file import GgufFile, PackedTensor, parts_of
 from tokenmill.models.gguf.table import ARCHITECTURES, from_file, in_head_order, splits_blocks, tensor_table
 from tokenmill.models.huggingface.convert import assemble_parameters, check_names, shapes_of
 from tokenmill.models.huggingface.weight_files import LocalCopies
@@ -34,20 +33,6 @@ _log = logging.getLogger("tokenmill.models")
 
 _HALVES = ("attn_k_b", "attn_v_b")
 """Two tensors that newer files have in the place of ``attn_kv_b``."""
-
-
-def parts_of(url: str) -> list[str]:
-    """All files of a model: the one that is named, or those into which llama.cpp has split it.
-
-    >>> parts_of("big-00002-of-00002.gguf")
-    ['big-00001-of-00002.gguf', 'big-00002-of-00002.gguf']
-    >>> parts_of("small.gguf")
-    ['small.gguf']
-    """
-    match = re.fullmatch(r"(.*)-\d{5}-of-(\d{5})\.gguf", url)
-    if not match:
-        return [url]
-    return [f"{match[1]}-{number:05d}-of-{match[2]}.gguf" for number in range(1, int(match[2]) + 1)]
 
 
 class GgufModel:

@@ -33,6 +33,7 @@ from tokenmill.models.huggingface.variants import (
 )
 from tokenmill.models.huggingface.weight_files import INDEX_NAME, ONE_FILE, WeightFiles, WeightSource
 from tokenmill.models.parameters import exact_names
+from tokenmill.models.stored import read_hf_config
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 
@@ -62,7 +63,7 @@ class HfModel:
     def __init__(self, folder_url: str) -> None:
         self._url = folder_url
         where = storage.join(folder_url, CONFIG_NAME)
-        content = _read_json(where)
+        content = read_hf_config(where)
         weights: WeightSource
         self._left_out: list[str] = []
         if is_state_spaces(content):
@@ -361,16 +362,6 @@ def _permute_heads(value: Tensor, order: Sequence[int] | None) -> Tensor:
         return value
     heads = value.view(-1, len(order), *value.shape[1:])
     return heads[:, list(order)].view(value.shape)
-
-
-def _read_json(url: str) -> dict[str, Any]:
-    try:
-        content = json.loads(storage.read_bytes(url))
-    except ValueError as error:
-        raise FormatError("invalid JSON", where=url, got=str(error)) from error
-    if not isinstance(content, dict):
-        raise FormatError("not a JSON object", where=url, got=type(content).__name__)
-    return content
 
 
 def _dump(content: Mapping[str, Any]) -> bytes:

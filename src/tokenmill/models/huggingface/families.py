@@ -78,6 +78,13 @@ def read_config(theirs: Mapping[str, Any], *, where: str) -> tuple[TransformerCo
         return _read_attention(theirs, family, where), int(theirs["max_position_embeddings"])
     except KeyError as error:
         raise FormatError("a config lacks a value", where=where, expected=str(error.args[0])) from error
+    except (ValueError, TypeError, ZeroDivisionError) as error:
+        raise FormatError(
+            "a config has an invalid value",
+            where=where,
+            got=str(error),
+            fix="use the file as the model's authors publish it",
+        ) from error
 
 
 def _with_llama_keys(theirs: Mapping[str, Any], family: Family) -> dict[str, Any]:

@@ -11,12 +11,14 @@ openai-community/gpt2: the tensors are those of the base model, without its pref
 
 import re
 from collections.abc import Mapping
-from typing import Any
-
-from torch import Tensor
+from typing import TYPE_CHECKING, Any
 
 from tokenmill.errors import FormatError
-from tokenmill.models.huggingface.weight_files import WeightSource
+
+if TYPE_CHECKING:  # plans read configs through this module, and do not import torch
+    from torch import Tensor
+
+    from tokenmill.models.huggingface.weight_files import WeightSource
 
 _KEYS = {
     # key of ssm_cfg: key of transformers, and its default
@@ -93,11 +95,11 @@ def as_transformers(content: Mapping[str, Any], *, where: str) -> dict[str, Any]
 class StateSpacesWeights:
     """Weights of a state-spaces model under the ``names`` of transformers."""
 
-    def __init__(self, weights: WeightSource) -> None:
+    def __init__(self, weights: "WeightSource") -> None:
         self._weights = weights
         self.names = [_HF_EMBEDDING if name == _STORED_EMBEDDING else name for name in weights.names]
 
-    def read(self, name: str) -> Tensor:
+    def read(self, name: str) -> "Tensor":
         """A tensor."""
         return self._weights.read(_STORED_EMBEDDING if name == _HF_EMBEDDING else name)
 
@@ -105,12 +107,12 @@ class StateSpacesWeights:
 class BaseModelWeights:
     """Weights whose ``names`` all have the base model's prefix, given the full name of the embedding."""
 
-    def __init__(self, weights: WeightSource, *, embedding: str) -> None:
+    def __init__(self, weights: "WeightSource", *, embedding: str) -> None:
         trunk, _, bare = embedding.partition(".")
         self._weights, self._prefix = weights, f"{trunk}." if bare in weights.names else ""
         self.names = [name if name in _HEADS else self._prefix + name for name in weights.names]
 
-    def read(self, name: str) -> Tensor:
+    def read(self, name: str) -> "Tensor":
         """A tensor."""
         return self._weights.read(name.removeprefix(self._prefix))
 
@@ -123,6 +125,17 @@ def has_text_part(content: Mapping[str, Any]) -> bool:
     return name in _TEXT_TYPES.values() and str(name).endswith("_text")
 
 
+def _text_part(content: Mapping[str, Any]) -> dict[str, Any]:
+    return {"model_type": _TEXT_TYPES.get(content["model_type"]), **content.get("text_config", content)}
+
+
+def decoder_config(content: Mapping[str, Any], *, where: str) -> Mapping[str, Any]:
+    """Return a ``config.json`` as that of an ordinary text model; raises what ``as_transformers`` raises."""
+    if is_state_spaces(content):
+        return as_transformers(content, where=where)
+    return _text_part(content) if has_text_part(content) else content
+
+
 class TextModelWeights:
     """Decoder of a multimodal model, with the tensor ``names`` and config ``content`` of a text-only one.
 
@@ -130,22 +143,19 @@ class TextModelWeights:
         left_out: the other parts that the files hold, in words.
     """
 
-    def __init__(self, weights: WeightSource, content: Mapping[str, Any]) -> None:
+    def __init__(self, weights: "WeightSource", content: Mapping[str, Any]) -> None:
         self._weights = weights
         self.left_out = [part for part, prefix in _LEFT_OUT.items() if any(map(prefix.match, weights.names))]
         kept = [name for name in weights.names if not any(each.match(name) for each in _LEFT_OUT.values())]
         self._stored = {_DECODER.sub(r"\1", name): name for name in kept}
         self.names = list(self._stored)
-        self.content = {
-            "model_type": _TEXT_TYPES.get(content["model_type"]),
-            **content.get("text_config", content),
-        }
+        self.content = _text_part(content)
         if "quantization_config" in content:
             self.content["quantization_config"] = content["quantization_config"]
         if content.get("tie_word_embeddings") and "lm_head.weight" not in self.names:
             self.content["tie_word_embeddings"] = True
 
-    def read(self, name: str) -> Tensor:
+    def read(self, name: str) -> "Tensor":
         """A tensor."""
         return self._weights.read(self._stored[name])
 
@@ -156,7 +166,7 @@ class UnstackedExperts:
     The stacks are ``gate_up_proj`` [E, 2 F, H], the gates first, and ``down_proj`` [E, H, F].
     """
 
-    def __init__(self, weights: WeightSource, *, num_experts: int, where: str) -> None:
+    def __init__(self, weights: "WeightSource", *, num_experts: int, where: str) -> None:
         self._weights, self._num_experts, self._where = weights, num_experts, where
         self._open: dict[str, tuple[str, Tensor]] = {}  # the last stack of each kind
         stacks = [match for match in map(_STACK.fullmatch, weights.names) if match]
@@ -168,7 +178,7 @@ class UnstackedExperts:
         }
         self.names = [*(name for name in weights.names if not _STACK.fullmatch(name)), *self._places]
 
-    def read(self, name: str) -> Tensor:
+    def read(self, name: str) -> "Tensor":
         """A tensor; raises FormatError if its stack has another number of experts."""
         if name not in self._places:
             return self._weights.read(name)

@@ -26,7 +26,7 @@ from tokenmill.checkpoint import Box, Checkpoint, State
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports, role
-from tokenmill.models.gguf.reader import GgufModel, parts_of
+from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.gguf.writer import PACKED, write_gguf
 from tokenmill.models.huggingface.convert import (
     CONFIG_NAME,
@@ -39,10 +39,11 @@ from tokenmill.models.huggingface.convert import (
 )
 from tokenmill.models.huggingface.families import tensor_table
 from tokenmill.models.huggingface.quantise import Gptq, Nf4, QuantisedFormat
+from tokenmill.models.stored import find_model, load_own_tokenizer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer
 from tokenmill.tokens.gguf_vocabulary import vocabulary
-from tokenmill.tokens.special import PIECES_NAME, TOKENIZER_NAME, token_ids
+from tokenmill.tokens.special import TOKENIZER_NAME, token_ids
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.values import added, changed
 
@@ -165,24 +166,20 @@ def _open(task: Task) -> tuple[_Model, Tokenizer | None]:
 
 
 def _open_pieces(pieces: Sequence[Piece], given: Tokenizer | None = None) -> tuple[_Model, Tokenizer | None]:
-    pieces = sorted(pieces, key=lambda piece: -piece.url.count("/"))  # config.json wins over onnx/config.json
-    urls = {piece.url.rpartition("/")[2]: piece.url for piece in pieces}
-    gguf_urls = [url for name, url in urls.items() if name.endswith(".gguf")]
-    has_weights = any(name.endswith((".safetensors", ".bin")) for name in urls)
-    is_folder = CONFIG_NAME in urls and (has_weights or not gguf_urls)
-    if is_folder:
-        has_tokenizer = TOKENIZER_NAME in urls or PIECES_NAME in urls
-        tokenizer = given or (load_tokenizer(pieces) if has_tokenizer else None)
-        return HfModel(urls[CONFIG_NAME].rpartition("/")[0]), tokenizer
-    if len({parts_of(url)[0] for url in gguf_urls}) != 1:
+    stored = find_model({piece.url: piece.url for piece in pieces})
+    if stored is None or stored.kind == "checkpoint":
         raise InputError(
             "no model in the input",
             where="model",
             expected=f"a folder with {CONFIG_NAME}, or one model *.gguf",
-            got=", ".join(sorted(urls)) or "no files",
+            got=", ".join(sorted({piece.url.rpartition("/")[2] for piece in pieces})) or "no files",
         )
-    model = GgufModel(gguf_urls[0])
-    return model, given or load_gguf_tokenizer(model.metadata, urls, where=gguf_urls[0])
+    if stored.kind == "huggingface":
+        tokenizer = given or load_own_tokenizer(stored)
+        return HfModel(stored.folder_url), tokenizer
+    stored.check_single()
+    model = GgufModel(stored.url)
+    return model, given or load_gguf_tokenizer(model.metadata, stored.files, where=stored.url)
 
 
 def publish_weights(
@@ -217,7 +214,7 @@ def _split_into_shards(weights: Iterable[tuple[str, Tensor]], limit: int) -> Ite
     yield boxes
 
 
-@role("export", model_from="checkpoint")
+@role("export")
 @ports(lambda _: Ports(needs=("checkpoint",), takes=("tokenizer",), gives=("model",)))
 def run_export(config: ModelExportConfig, task: Task) -> None:
     """Entry: export a Hugging Face folder or a GGUF file. Inputs ``checkpoint`` and usually ``tokenizer``.

@@ -1,0 +1,197 @@
+"""Find the model in a set of files, and read what is known of it without its weights and without torch.
+
+    files ──find_model──► StoredModel ──read_model──► ModelSummary: sizes, context length
+                          kind, URL   ──load_own_tokenizer──► the tokenizer that an import writes
+
+Plans and the import job both call ``find_model``, so a plan describes the model that the run will read.
+"""
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from tokenmill import storage
+from tokenmill.checkpoint_index import INDEX_NAME, read_index, state_of
+from tokenmill.errors import ConfigError, FormatError, InputError
+from tokenmill.executors.plan import InputFile
+from tokenmill.models.gguf.file import GgufFile, parts_of
+from tokenmill.models.huggingface.families import read_config
+from tokenmill.models.huggingface.variants import decoder_config
+from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer
+from tokenmill.tokens.special import PIECES_NAME, TOKENIZER_NAME
+from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.values import plain
+
+__all__ = [
+    "ModelSummary",
+    "StoredModel",
+    "find_model",
+    "load_own_tokenizer",
+    "read_hf_config",
+    "read_model",
+]
+
+_CONFIG_NAME = "config.json"
+_WEIGHT_SUFFIXES = (".safetensors", ".bin")
+_COMMON_SIZES = {"vocab_size": "vocab_size", "hidden_size": "hidden_size", "num_layers": "num_hidden_layers"}
+
+
+@dataclass(frozen=True, kw_only=True)
+class StoredModel:
+    """The format and the place of a model, as the names of its files show them."""
+
+    kind: Literal["checkpoint", "huggingface", "gguf"]
+    url: str
+    """The file that describes the model: ``index.json``, ``config.json``, or a GGUF file's first part."""
+    files: Mapping[str, str]
+    """The URL of each file of the set, by its base name."""
+    is_external: bool
+    """Whether the files hold weights that must be imported. A ``config.json`` alone does not."""
+
+    @property
+    def folder_url(self) -> str:
+        """The folder that holds the model."""
+        return self.url.rpartition("/")[0]
+
+    def check_single(self) -> None:
+        """Raise ``InputError`` if there are GGUF files of several models, so that the choice is open."""
+        firsts = {parts_of(name)[0] for name in self.files if name.endswith(".gguf")}
+        if self.kind == "gguf" and len(firsts) > 1:
+            raise InputError(
+                "several GGUF models in one place",
+                where=self.folder_url,
+                expected="one model *.gguf",
+                got=", ".join(sorted(firsts)),
+                fix=f"give the path of one of them, such as {self.url}",
+            )
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModelSummary:
+    """The facts about a model that its files state beside the weights."""
+
+    sizes: Mapping[str, Any] = field(default_factory=dict)
+    """Fields of its ``TransformerConfig``. A GGUF file or an unsupported model gives only a few."""
+    seq_len: int = 0
+    """The context length that it was trained with; 0: unknown."""
+    tokenizer_sha256: str = ""
+    """The digest of the tokenizer that a checkpoint names. For other kinds, see ``load_own_tokenizer``."""
+
+
+def find_model(files: Mapping[str, str]) -> StoredModel | None:
+    """Return the model among some files, given as name -> URL; None if there is none. No file is read.
+
+    A Hugging Face folder with weights comes first, then a GGUF file, then a checkpoint. A ``config.json``
+    without weights comes last, because repositories of GGUF files often keep a copy of the original's.
+
+    >>> find_model({"config.json": "m/config.json", "q4.gguf": "m/q4.gguf"}).url
+    'm/q4.gguf'
+    """
+    # Later files replace earlier ones of the same base name, so config.json wins over onnx/config.json.
+    deepest_first = sorted(files.items(), key=lambda file: -file[1].count("/"))
+    urls = {name.rpartition("/")[2]: url for name, url in deepest_first}
+    if _CONFIG_NAME in urls and any(name.endswith(_WEIGHT_SUFFIXES) for name in urls):
+        return StoredModel(kind="huggingface", url=urls[_CONFIG_NAME], files=urls, is_external=True)
+    if gguf_urls := [url for name, url in urls.items() if name.endswith(".gguf")]:
+        return StoredModel(kind="gguf", url=parts_of(min(gguf_urls))[0], files=urls, is_external=True)
+    if INDEX_NAME in urls:
+        first = next(url for name, url in files.items() if name.rpartition("/")[2] == INDEX_NAME)
+        return StoredModel(kind="checkpoint", url=first, files=urls, is_external=False)
+    if _CONFIG_NAME in urls:
+        return StoredModel(kind="huggingface", url=urls[_CONFIG_NAME], files=urls, is_external=False)
+    return None
+
+
+def read_model(model: StoredModel) -> ModelSummary:
+    """Read the sizes and the context length of a model. Nothing is known of a GGUF file in a store.
+
+    Raises:
+        InputError: a file is missing, or there are several GGUF models.
+        FormatError: a file is damaged.
+        VersionError: another version of tokenmill wrote the checkpoint.
+    """
+    if model.kind == "huggingface":
+        return _read_huggingface(model.url)
+    if model.kind == "gguf":
+        file = _open_gguf(model)
+        return _read_gguf(file) if file else ModelSummary()
+    state = state_of(read_index(model.url))
+    return ModelSummary(
+        sizes=state.model,
+        seq_len=state.extra.get("config", {}).get("seq_len", 0),
+        tokenizer_sha256=state.extra.get("tokenizer_sha256", ""),
+    )
+
+
+def load_own_tokenizer(model: StoredModel) -> Tokenizer | None:
+    """Load the tokenizer that comes with an external model; None if there is none, or it is in a store.
+
+    Raises:
+        FormatError: the tokenizer is damaged.
+        ConfigError: its end token is unknown.
+    """
+    if model.kind == "gguf":
+        file = _open_gguf(model)
+        return load_gguf_tokenizer(file.metadata, model.files, where=model.url) if file else None
+    if model.kind == "checkpoint" or not model.files.keys() & {TOKENIZER_NAME, PIECES_NAME}:
+        return None
+    files = [InputFile(name=name, url=url, num_bytes=0) for name, url in model.files.items()]
+    return load_tokenizer(files, where=model.folder_url)
+
+
+def read_hf_config(url: str) -> dict[str, Any]:
+    """Return the content of a ``config.json``, in UTF-8 or UTF-16, with or without a byte order mark.
+
+    Raises:
+        InputError: the file is missing.
+        FormatError: it is no JSON object.
+    """
+    try:
+        content = json.loads(storage.read_bytes(url))
+    except ValueError as error:
+        raise FormatError("invalid JSON", where=url, got=str(error)) from error
+    if not isinstance(content, dict):
+        raise FormatError("not a JSON object", where=url, got=type(content).__name__)
+    return content
+
+
+def _read_huggingface(url: str) -> ModelSummary:
+    content = read_hf_config(url)
+    try:
+        sizes, seq_len = read_config(decoder_config(content, where=url), where=url)
+    except (FormatError, ConfigError):  # the import explains what it does not support
+        return _read_common_keys(content)
+    return ModelSummary(sizes=plain(sizes), seq_len=seq_len)
+
+
+def _read_common_keys(content: Mapping[str, Any]) -> ModelSummary:
+    """Read the numbers that most families of transformers name alike."""
+    text = content.get("text_config")
+    decoder = text if isinstance(text, Mapping) else content
+    numbers = {key: value for key, value in decoder.items() if isinstance(value, int)}
+    sizes = {ours: numbers[theirs] for ours, theirs in _COMMON_SIZES.items() if theirs in numbers}
+    return ModelSummary(sizes=sizes, seq_len=numbers.get("max_position_embeddings", 0))
+
+
+def _open_gguf(model: StoredModel) -> GgufFile | None:
+    model.check_single()
+    if not storage.is_local(model.url):  # the parser maps the file, so all of it would be downloaded
+        return None
+    return GgufFile(storage.local_path(model.url), where=model.url)
+
+
+def _read_gguf(file: GgufFile) -> ModelSummary:
+    """Read the sizes that all architectures state alike; ``gguf.config`` knows the rest, but needs torch."""
+    prefix = f"{file.metadata.get('general.architecture')}."
+    numbers = {
+        key.removeprefix(prefix): value for key, value in file.metadata.items() if isinstance(value, int)
+    }
+    sizes = {}
+    if "embedding_length" in numbers:
+        sizes["hidden_size"] = numbers["embedding_length"]
+    if "block_count" in numbers:  # the import leaves out the blocks for multi-token prediction
+        sizes["num_layers"] = numbers["block_count"] - numbers.get("nextn_predict_layers", 0)
+    if embedding := file.tensors.get("token_embd.weight"):
+        sizes["vocab_size"] = embedding.shape[0]
+    return ModelSummary(sizes=sizes, seq_len=numbers.get("context_length", 0))
