@@ -30,7 +30,6 @@ __all__ = [
 
 _ENTRY = "tokenmill.training.checkpointing.pretrained.run_import"
 _ENCODER_ENTRY = "tokenmill.data.trained.encoder_files.run_import"
-_WEIGHTS = (".safetensors", ".bin")
 _MODELS = tuple(key for key in MODEL_INPUTS if key != "model")
 """Inputs of a job that hold a checkpoint. The input ``model`` is that of an import itself."""
 _NAMED = (*MODEL_INPUTS, *TOKENIZER_INPUTS)
@@ -40,9 +39,10 @@ _TOKENIZERS = ("/tokenizer.json", "/tokenizer.model")
 
 def is_external(url: str) -> bool:
     """Whether a path is a GGUF file or a Hugging Face folder with weights."""
-    names = [file.url.rpartition("/")[2] for file in storage.list_files(url)]
-    has_weights = any(name.endswith(_WEIGHTS) for name in names)
-    return ("config.json" in names and has_weights) or any(name.endswith(".gguf") for name in names)
+    from tokenmill.models.stored import find_model  # deferred: it imports numpy
+
+    stored = find_model({file.url: file.url for file in storage.list_files(url)})
+    return stored is not None and stored.is_external
 
 
 def resolve_hub_names(draft: RecipeDraft) -> RecipeDraft:
