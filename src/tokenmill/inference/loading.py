@@ -22,8 +22,9 @@ from tokenmill.inference.engine import DTYPES, Engine, resolve_engine
 from tokenmill.inference.memory_check import check_memory
 from tokenmill.inference.stored_weights import checkpoint_tensors, load_part, packed_gguf_model, whole_tensors
 from tokenmill.kernels.cpu.panel_products import has_panel_kernels
-from tokenmill.models.gguf.reader import GgufModel, parts_of
+from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import CONFIG_NAME, HfModel
+from tokenmill.models.stored import StoredModel, find_model
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
@@ -82,24 +83,29 @@ def load_model(
             explicit = explicit or known
         loaded = explicit or _tokenizer_of_training(url, place)
         engine.check_tokenizer(loaded)
-    elif CONFIG_NAME in names:
+    elif (stored := _find_external(url, names, place)).kind == "huggingface":
         engine = _external_engine(HfModel(url), config, world, place)
         loaded = explicit or _tokenizer_at(url)
     else:
-        files = (
-            [url] if url.endswith(".gguf") else [f"{url}/{name}" for name in names if name.endswith(".gguf")]
-        )
-        if len({parts_of(file)[0] for file in files}) != 1:
-            raise InputError(
-                "no model here",
-                where=place,
-                expected=f"a checkpoint, a run, a folder with {CONFIG_NAME}, or one GGUF file",
-                got=", ".join(sorted(names)[:8]) or "nothing",
-            )
-        model = GgufModel(files[0])
+        model = GgufModel(stored.url)
         engine = _external_engine(model, config, world, place)
-        loaded = explicit or _gguf_tokenizer(model, files[0])
+        loaded = explicit or _gguf_tokenizer(model, stored.url)
     return LoadedModel(engine=engine, tokenizer=loaded, name=_name_of(place))
+
+
+def _find_external(url: str, names: set[str], place: str) -> StoredModel:
+    """Return the external model at a URL, which is a GGUF file or a folder with files of these names."""
+    is_file = url.endswith(".gguf") and CONFIG_NAME not in names
+    stored = find_model({url: url} if is_file else {name: f"{url}/{name}" for name in names})
+    if stored is None:
+        raise InputError(
+            "no model here",
+            where=place,
+            expected=f"a checkpoint, a run, a folder with {CONFIG_NAME}, or one GGUF file",
+            got=", ".join(sorted(names)[:8]) or "nothing",
+        )
+    stored.check_single()
+    return stored
 
 
 def checkpoint_engine(
