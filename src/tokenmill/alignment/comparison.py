@@ -20,6 +20,7 @@ from torch import Tensor
 
 from tokenmill import storage
 from tokenmill.alignment.examples import Example
+from tokenmill.alignment.planning.checks import check_alignment
 from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.planning.work import HeldModel, Sampled, Work
 from tokenmill.alignment.preferences.losses import agreement
@@ -32,7 +33,7 @@ from tokenmill.alignment.weights import Role
 from tokenmill.errors import InputError
 from tokenmill.evaluation.uncertainty import t_critical_value
 from tokenmill.executors.job import Task
-from tokenmill.executors.planning.estimate import estimator
+from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.executors.ports import ports
 from tokenmill.values import added, check_range
 
@@ -75,6 +76,7 @@ class ComparisonConfig(ScoredSampling):
         return [name for names in self.models.values() for name in names]
 
 
+@checker(check_alignment)
 @estimator(estimate_alignment, before_queue=True)
 @ports(lambda config: config.ports("comparison", *config.inputs))
 def run(config: ComparisonConfig, task: Task) -> None:

@@ -135,6 +135,12 @@ def max_tokens_of(urls: Iterable[str]) -> int:
     return found
 
 
+def tokenizer_sha256_of(url: str) -> str:
+    """Return the digest of the tokenizer that made a file of examples; raises FormatError for others."""
+    with storage.open_input(url) as file:
+        return str(_header(file.readline(), url)["tokenizer_sha256"])
+
+
 class Examples:
     """The examples of one split, read by number; only their offsets are held in memory.
 

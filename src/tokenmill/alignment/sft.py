@@ -9,11 +9,12 @@ from tokenmill.alignment.configs import OfflineConfig
 from tokenmill.alignment.examples import Example
 from tokenmill.alignment.loop import Offline, train
 from tokenmill.alignment.model import ExampleModel, Loss
+from tokenmill.alignment.planning.checks import check_alignment
 from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
 from tokenmill.executors.job import Task
-from tokenmill.executors.planning.estimate import estimator
+from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.executors.ports import ports, role
 
 
@@ -24,6 +25,7 @@ def objective(_: ExampleModel, batch: Sequence[Example]) -> tuple[Sequence[Examp
 
 
 @role("sft", model_from="checkpoint")
+@checker(check_alignment)
 @estimator(estimate_alignment, before_queue=True)
 @ports(OfflineConfig.ports)
 def run(config: OfflineConfig, task: Task) -> None:

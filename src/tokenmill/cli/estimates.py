@@ -27,6 +27,7 @@ from tokenmill.executors.planning.estimate import (
 )
 from tokenmill.executors.sources import Source
 from tokenmill.operations.tables import print_table
+from tokenmill.recipes.role_checks import check_job, estimate_job, is_planned
 
 _MEASURED = "this"
 HardwareOption = Annotated[
@@ -57,7 +58,7 @@ class EstimateOptions:
 def estimate_jobs(
     recipe: Recipe, hardware: str = "", skipped: Collection[str] = (), run_dir: str = ""
 ) -> dict[str, JobEstimate]:
-    """Job name -> estimate, for jobs whose entries provide one.
+    """Return the estimate of each job whose entry or role provides one, by the job's name.
 
     Args:
         recipe: the recipe; inputs that exist are read.
@@ -69,20 +70,22 @@ def estimate_jobs(
         ConfigError: no such hardware file.
     """
     nodes = lay_out(recipe, storage.absolute(run_dir)) if run_dir else {}
-    by_job, origins = {}, _origins(recipe, _written(nodes, _complete(nodes)))
+    origins = _origins(recipe, _written(nodes, _complete(nodes)))
+    by_job = {}
     for job in recipe.jobs:
         function, cls = config.load_entry(job.entry)
-        if job.name not in skipped and (estimator := estimator_of(function)) is not None:
-            by_job[job.name] = estimator(
-                config.build(cls, job.config, job.name), _request(recipe, job, hardware, origins)
-            )
+        if job.name in skipped or not is_planned(function):
+            continue
+        request = functools.partial(_request, recipe, job, hardware, origins)
+        if estimate := estimate_job(function, config.build(cls, job.config, job.name), request):
+            by_job[job.name] = estimate
     return by_job
 
 
 def fit_recipe(
     recipe: Recipe, name: str, run_dir: str, hardware: str = ""
 ) -> tuple[Recipe, dict[str, JobEstimate]]:
-    """The recipe with the host memory that its jobs with GPUs need, and the quick estimates of these.
+    """Return the recipe with the host memory that its jobs with GPUs need, and their quick estimates.
 
     First the jobs are checked against their inputs: warnings are printed, and a job that does not fit its
     ranks gets an estimate with that error.
@@ -126,7 +129,7 @@ def _complete(nodes: Mapping[str, Node]) -> set[str]:
 
 
 def _written(nodes: Mapping[str, Node], complete: Collection[str]) -> dict[str, Node]:
-    """Complete jobs whose results will stay."""
+    """Return the complete jobs whose results will stay."""
     written: dict[str, Node] = {}
     for name, node in nodes.items():  # after a repair a parent may be due again, and its results unknown
         if name in complete and written.keys() >= set(node.parents):
@@ -137,12 +140,12 @@ def _written(nodes: Mapping[str, Node], complete: Collection[str]) -> dict[str, 
 def _check_jobs(
     recipe: Recipe, nodes: Mapping[str, Node], complete: Collection[str]
 ) -> dict[str, JobEstimate]:
-    """Call the checks of the jobs that are not complete; returns estimates for those that are refused."""
+    """Check the jobs that are not complete, and return an estimate for each that does not fit its ranks."""
     origins = _origins(recipe, _written(nodes, complete))
     refused: dict[str, JobEstimate] = {}
     for job in recipe.jobs:
         function, cls = config.load_entry(job.entry)
-        if job.name in complete or (check := checker_of(function)) is None:
+        if job.name in complete or not is_planned(function):
             continue
         request = EstimateRequest(
             num_tasks=max(1, job.resources.tasks),
@@ -152,7 +155,7 @@ def _check_jobs(
             is_gang=job.layout == "gang",
             origins=origins[job.name],
         )
-        findings = check(config.build(cls, job.config, job.name), request)
+        findings = check_job(function, config.build(cls, job.config, job.name), request)
         for warning in findings.warnings:
             print(f"{job.name}: {warning}", file=sys.stderr)
         if error := findings.refusal:
@@ -160,18 +163,24 @@ def _check_jobs(
             refused[job.name] = JobEstimate(
                 tables=(), values={}, problem=problem, is_certain=True, error=error
             )
+            # ``plan`` shows a refusal through the job's estimate, so without one it is raised here.
+            if checker_of(function) and not estimator_of(function):
+                check_estimates({job.name: refused[job.name]})
     return refused
 
 
 def _with_memory(job: Job, num_bytes: int, written: Resources | None) -> Job:
-    own, needed = job.resources, -(-num_bytes // 10**9) * 10**9
+    """Raise a job's memory request to ``num_bytes`` if it was left open; see ``fit_recipe``."""
+    own = job.resources
+    needed = -(-num_bytes // 10**9) * 10**9  # rounded up to whole gigabytes
     if num_bytes <= min((part.memory_bytes for part in own.parts), default=own.memory_bytes):
         return job
     for_cpus = written.memory_bytes if written and not written.mean_gpus else None
     is_open = own.memory_bytes in (Resources.memory_bytes, for_cpus) and not own.parts
     if is_open and needed <= (own.max_memory_bytes or needed):
         return replace(job, resources=replace(own, memory_bytes=needed))
-    key = f"jobs.{job.name}.resources.{'parts.0.' * bool(own.parts)}memory_bytes"
+    field = "parts.0.memory_bytes" if own.parts else "memory_bytes"
+    key = f"jobs.{job.name}.resources.{field}"
     print(f"{job.name}: a task may need more memory of the host: --set {key}={needed:_}", file=sys.stderr)
     return job
 
@@ -194,7 +203,7 @@ def _request(
         memory_bytes=float(resources.memory_bytes),
         hardware=spec,
         inputs={name: urls for name, urls in files.items() if urls},
-        vocab_size=_vocab_size(recipe, job),
+        vocab_size=_find_vocab_size(origins[job.name]),
         job=job.name,
         is_gang=job.layout == "gang",
         origins=origins[job.name],
@@ -202,7 +211,7 @@ def _request(
 
 
 def _origins(recipe: Recipe, complete: Mapping[str, Node]) -> dict[str, dict[str, InputOrigin]]:
-    """Job -> input -> its origin; an input that is not given has none."""
+    """Return the origin of each input of each job; an input that is not given has none."""
     known = {
         name: InputOrigin(files=_lister(source, name), name=f"inputs.{name}")
         for name in recipe.inputs
@@ -229,7 +238,7 @@ def _origins(recipe: Recipe, complete: Mapping[str, Node]) -> dict[str, dict[str
 
 
 def _lister(source: Source, name: str) -> Callable[[], dict[str, str]]:
-    """Lists a source at the first call: logical name -> URL; nothing if it does not exist."""
+    """Return a function that lists a source once, as logical name -> URL; a missing source is empty."""
 
     @functools.cache
     def files() -> dict[str, str]:
@@ -240,22 +249,19 @@ def _lister(source: Source, name: str) -> Callable[[], dict[str, str]]:
     return files
 
 
-def _vocab_size(recipe: Recipe, job: Job) -> int:
-    """Vocabulary size in the config of an earlier job; 0 if there is none."""
-    jobs: Mapping[str, Job] = {each.name: each for each in recipe.jobs}
-    todo = [reference.partition(".")[0] for reference in job.inputs.values()]
+def _find_vocab_size(inputs: Mapping[str, InputOrigin]) -> int:
+    """Return the vocabulary size that an earlier job trains a tokenizer for; 0 if there is none."""
+    todo = list(inputs.values())
     while todo:
-        parent = jobs.get(todo.pop())
-        if parent is None:
-            continue
-        if "tokeniz" in parent.entry and parent.config.get("vocab_size"):
-            return int(parent.config["vocab_size"])
-        todo += [reference.partition(".")[0] for reference in parent.inputs.values()]
+        origin = todo.pop()
+        if origin.role.name == "tokenizer" and (vocab_size := origin.option("vocab_size", 0)):
+            return vocab_size
+        todo += origin.inputs.values()
     return 0
 
 
 def plain_estimates(found: Mapping[str, JobEstimate]) -> dict[str, Any]:
-    """Plain values, for JSON."""
+    """Return the estimates as plain values, for JSON."""
     return {name: {**each.values, "problem": _problem(name, each)} for name, each in found.items()}
 
 
@@ -264,7 +270,7 @@ def _problem(name: str, predicted: JobEstimate) -> str:
 
 
 def print_estimates(found: Mapping[str, JobEstimate]) -> None:
-    """Print all tables; those of jobs with equal tables once."""
+    """Print the tables of all estimates; jobs with equal tables share them."""
     groups: dict[tuple[Any, ...], list[str]] = {}
     for name, predicted in found.items():
         groups.setdefault((predicted.tables, predicted.problem), []).append(name)
@@ -294,5 +300,5 @@ def check_estimates(found: Mapping[str, JobEstimate]) -> None:
 
 
 def quiet_estimates(found: Mapping[str, JobEstimate]) -> str:
-    """One line per job: its name, and its problem or ``fits``."""
+    """Return one line per job: its name, and its problem or ``fits``."""
     return "\n".join(f"{name} {_problem(name, predicted) or 'fits'}" for name, predicted in found.items())

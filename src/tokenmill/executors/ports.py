@@ -33,7 +33,7 @@ __all__ = [
 ]
 
 ONLY = ""
-"""Placeholder for the one input that has no other use, whatever its name."""
+"""In ``Ports.needs``, this placeholder takes one input of any name that is not declared otherwise."""
 Describe = Callable[[Any], "Ports"]
 Function = TypeVar("Function", bound=Callable[..., None])
 ROLES: Mapping[str, str] = {
@@ -63,7 +63,7 @@ ROLES: Mapping[str, str] = {
 
 @dataclass(frozen=True, kw_only=True)
 class Ports:
-    """Names of inputs and outputs."""
+    """The names of an entry's inputs and outputs, and the packages that it needs."""
 
     needs: tuple[str, ...] = ()
     """Required inputs; one may be ``ONLY``."""
@@ -72,7 +72,7 @@ class Ports:
     gives: tuple[str, ...] = ()
     """Output ports."""
     reasons: Mapping[str, str] = field(default_factory=dict)
-    """Input -> why it is needed, where only the config's values make it so."""
+    """The reason why an input is needed, by its name, for inputs that only some configs need."""
     packages: tuple[str, ...] = ()
     """Optional packages that the entry requires."""
 
@@ -86,9 +86,10 @@ class Ports:
         undeclared = [name for name in given if name not in known]
         missing = [name for name in known if name in self.needs and name not in given]
         if len(undeclared) > (ONLY in self.needs):
-            # a name that is nearly a known one is a typo; else the first of several is the one to read
+            # A name close to a known one is probably a typo. Otherwise the last is reported, because
+            # ``ONLY`` takes the first.
             near = [name for name in undeclared if difflib.get_close_matches(name, missing or known, n=1)]
-            raise self._unread((near or undeclared)[-1], known, missing, place)
+            raise self._unread_error((near or undeclared)[-1], known, missing, place)
         if missing or (ONLY in self.needs and not undeclared):
             raise ConfigError(
                 f"the job lacks the input {missing[0]!r}" if missing else "the job has no input to read",
@@ -101,7 +102,9 @@ class Ports:
                 ),
             )
 
-    def _unread(self, name: str, known: Sequence[str], missing: Sequence[str], place: Place) -> ConfigError:
+    def _unread_error(
+        self, name: str, known: Sequence[str], missing: Sequence[str], place: Place
+    ) -> ConfigError:
         others = " and one more of any name" if ONLY in self.needs else ""
         hint = nearest(name, missing or known)
         if not hint and len(missing) == 1:
@@ -122,7 +125,7 @@ def check_port(port: str, known: Iterable[str], place: Place) -> None:
 
 
 def ports(describe: Describe) -> Callable[[Function], Function]:
-    """Decorator that declares an entry's ports as a function of its config."""
+    """Return a decorator that declares an entry's ports as a function of its config."""
 
     def mark(function: Function) -> Function:
         function.__dict__["ports"] = describe
@@ -132,7 +135,7 @@ def ports(describe: Describe) -> Callable[[Function], Function]:
 
 
 def ports_of(function: Callable[..., None], config: Any) -> Ports | None:
-    """Ports of an entry under a config; None if it declares none."""
+    """Return the ports of an entry under a config; None if it declares none."""
     describe: Describe | None = getattr(function, "ports", None)
     return describe(config) if describe is not None else None
 
@@ -149,6 +152,11 @@ class EntryRole:
     """The input whose tokenizer the job passes on in its port ``tokenizer``."""
     config_at: str = ""
     """The field of the entry's config that holds the options of the role; empty: the config itself."""
+
+    @property
+    def options_key(self) -> str:
+        """The dotted key of the role's options in a job, for fixes that can be typed."""
+        return f"config.{self.config_at}" if self.config_at else "config"
 
 
 def role(

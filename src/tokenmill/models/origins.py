@@ -1,30 +1,28 @@
-"""The model behind an input before any job runs, and the check that it fits a job's other inputs."""
+"""Find the model behind an input before any job runs, and check that it fits a job's other inputs."""
 
 import contextlib
-import json
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+import functools
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Any
 
-from tokenmill import storage
-from tokenmill.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
-from tokenmill.models.presets import preset
+from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.tokens.origins import Vocabulary, check_same, has_entry, shards_at, tokenizer_at
+from tokenmill.tokens.origins import Vocabulary, check_same, shards_at, tokenizer_at
 from tokenmill.values import build, plain
 
-__all__ = ["KnownModel", "check_model_inputs", "model_at", "positions_warning"]
+__all__ = [
+    "KnownModel",
+    "check_ids",
+    "check_model_inputs",
+    "model_at",
+    "positions_warning",
+    "token_inputs",
+]
 
-_TRAININGS = (
-    "tokenmill.training.trainer.run",
-    "tokenmill.training.on_the_fly.run",
-    "tokenmill.evaluation.in_training.run",
-)
-_IMPORT = "tokenmill.training.checkpointing.pretrained.run_import"
-_QUANTIZE = "tokenmill.inference.quantization.gptq.run"
-_HF_SIZES = {"vocab_size": "vocab_size", "hidden_size": "hidden_size", "num_layers": "num_hidden_layers"}
+_TUNING_ROLES = ("sft", "dpo", "reinforcement")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,98 +30,153 @@ class KnownModel:
     """A model, as far as it is known without its weights."""
 
     where: str
-    """A file or a job that has it, for messages."""
+    """A file or a job that has the model, for messages."""
     sizes: Mapping[str, Any] = field(default_factory=dict)
     """Some fields of its ``TransformerConfig``."""
     tokenizer: Vocabulary | None = None
     """The tokenizer that it was trained with."""
     seq_len: int = 0
-    """Positions that it was trained on; 0: unknown."""
+    """The number of positions that it was trained on; 0: unknown."""
 
 
 def model_at(origin: InputOrigin | None) -> KnownModel | None:
-    """The model that an input has or will have, of several the first; None if it cannot be known yet."""
+    """Return the model that an input has or will have; None if it cannot be known yet.
+
+    Of several checkpoints in one input, the first is described.
+    """
     with contextlib.suppress(TokenmillError):  # the job that reads a damaged model reports it in full
-        return _model_at(origin) if origin else None
+        return _find_model(origin) if origin else None
     return None
 
 
-def _model_at(origin: InputOrigin) -> KnownModel | None:
-    files = origin.files()
-    if url := next((url for name, url in files.items() if name.rpartition("/")[2] == INDEX_NAME), ""):
-        state = state_of(read_index(url))
-        sha256, seq_len = state.extra.get("tokenizer_sha256"), state.extra.get("config", {}).get("seq_len", 0)
-        tokenizer = Vocabulary(where=url, sha256=sha256) if sha256 else None
-        return KnownModel(where=url, sizes=state.model, tokenizer=tokenizer, seq_len=seq_len)
-    if has_entry(origin, _IMPORT):
-        return _external(origin.inputs["model"]) if "model" in origin.inputs else None
-    if has_entry(origin, *_TRAININGS):
-        return _trained(origin)
-    return model_at(origin.inputs.get("checkpoint")) if has_entry(origin, _QUANTIZE) else None
+def _find_model(origin: InputOrigin) -> KnownModel | None:
+    files = tuple(origin.files().items())
+    if files and (stored := _read_files(files, origin.files)):
+        return stored
+    if origin.role.name == "pretraining":
+        return _predict_trained(origin)
+    model = model_at(origin.inputs.get(origin.role.model_from))
+    if model is not None and origin.role.name in _TUNING_ROLES:
+        # A tuned checkpoint names the tokenizer of its job, even if the model before it named none.
+        return replace(model, tokenizer=tokenizer_at(origin.inputs.get("tokenizer")) or model.tokenizer)
+    return model
 
 
-def _external(origin: InputOrigin) -> KnownModel | None:
-    """A Hugging Face folder, by its config.json."""
-    if not (url := origin.files().get("config.json")):
+@functools.lru_cache(maxsize=8)
+def _read_files(files: tuple[tuple[str, str], ...], listing: Callable[[], object]) -> KnownModel | None:
+    """Describe the model in some files.
+
+    Many jobs share a model whose tokenizer takes seconds to load, so the result is cached. ``listing`` is
+    new in each plan, so a later plan reads the files again.
+    """
+    # Deferred: the tables of all model families would slow down plans that read no model.
+    from tokenmill.models.stored import find_model, load_own_tokenizer, read_model
+
+    stored = find_model(dict(files))
+    if stored is None:
         return None
-    config: dict[str, Any] = {}
-    with contextlib.suppress(ValueError, TypeError):
-        config = dict(json.loads(storage.read_bytes(url)))
-    if "hidden_size" not in config:  # another form, whose sizes only the import understands
-        return None
-    sizes = {ours: config[theirs] for ours, theirs in _HF_SIZES.items() if theirs in config}
-    if theta := (config.get("rope_parameters") or config).get("rope_theta"):
-        sizes["rope_theta"] = theta
-    seq_len = config.get("max_position_embeddings", 0)
-    return KnownModel(where=url, sizes=sizes, tokenizer=tokenizer_at(origin), seq_len=seq_len)
+    summary = read_model(stored)
+    tokenizer = None
+    if summary.tokenizer_sha256:
+        tokenizer = Vocabulary(where=stored.url, sha256=summary.tokenizer_sha256)
+    with contextlib.suppress(TokenmillError):  # the sizes are of use without the tokenizer
+        if own := load_own_tokenizer(stored):
+            tokenizer = Vocabulary(where=stored.url, size=own.vocab_size, sha256=own.sha256)
+    return KnownModel(where=stored.url, sizes=summary.sizes, tokenizer=tokenizer, seq_len=summary.seq_len)
 
 
-def _trained(origin: InputOrigin) -> KnownModel:
-    config, where = origin.config.get("trainer", origin.config), f"job {origin.job}"
-    found = [each for name in config["mixture"] for each in shards_at(origin.inputs.get(name), max_read=1)]
-    tokenizer = found[0] if found else None
-    if "size" in origin.inputs:
+def token_inputs(options: Mapping[str, Any]) -> list[str]:
+    """Return the inputs that a pretraining learns from: the keys of its ``mixture``, or else ``tokens``."""
+    mixture = options.get("mixture")
+    return list(mixture) if isinstance(mixture, Mapping) else ["tokens"]
+
+
+def _predict_trained(origin: InputOrigin) -> KnownModel:
+    """Describe the model that a pretraining will write, from those of the usual options that it has."""
+    where = f"job {origin.job}"
+    sources = [origin.inputs.get(name) for name in token_inputs(origin.options)]
+    tokenizer = next((each for source in sources for each in shards_at(source, max_read=1)), None)
+    if "size" in origin.inputs:  # that job chooses the model and its context
         return KnownModel(where=where, tokenizer=tokenizer)
-    if config["model"]:
-        sizes = plain(build(TransformerConfig, config["model"], where))
-    else:
-        sizes = plain(preset(config["preset"], 1))
+    sizes = _predict_sizes(origin, tokenizer)
+    return KnownModel(where=where, sizes=sizes, tokenizer=tokenizer, seq_len=origin.option("seq_len", 0))
+
+
+def _predict_sizes(origin: InputOrigin, tokenizer: Vocabulary | None) -> dict[str, Any]:
+    sizes: dict[str, Any] = {}
+    if model := origin.options.get("model"):
+        with contextlib.suppress(ConfigError):  # a custom trainer may describe its model in another way
+            return dict(plain(build(TransformerConfig, model, origin.job)))
+    elif (name := origin.option("preset", "")) in PRESETS:
+        sizes = plain(preset(name, 1))
         del sizes["vocab_size"]
-        if size := config["vocab_size"] or (tokenizer.size if tokenizer and not tokenizer.may_shrink else 0):
-            sizes["vocab_size"] = size
-    return KnownModel(where=where, sizes=sizes, tokenizer=tokenizer, seq_len=config["seq_len"])
+        if tokenizer is not None and tokenizer.size and not tokenizer.may_shrink:
+            sizes["vocab_size"] = tokenizer.size
+    if vocab_size := origin.option("vocab_size", 0):
+        sizes["vocab_size"] = vocab_size
+    return sizes
 
 
 def positions_warning(model: KnownModel, seq_len: int) -> tuple[str, ...]:
-    """A warning if sequences are longer than those that a model knows."""
+    """Return a warning if sequences are longer than those that a model was trained on."""
     if not 0 < model.seq_len < seq_len:
         return ()
     return (f"seq_len is {seq_len}, but the model was trained on {model.seq_len} positions ({model.where})",)
 
 
+def check_ids(model: KnownModel, tokenizer: Vocabulary, *, where: str) -> None:
+    """Raise ``ConfigError`` if a tokenizer has more ids than a model. Fewer pass, as models pad theirs."""
+    num_ids = model.sizes.get("vocab_size", 0)
+    if 0 < num_ids < tokenizer.size and not tokenizer.may_shrink:
+        raise ConfigError(
+            "the tokenizer has ids that the model lacks",
+            where=where,
+            expected=f"at most vocab_size {num_ids} ({model.where})",
+            got=str(tokenizer),
+            fix="use the tokenizer that the model was trained with",
+        )
+
+
 def check_model_inputs(config: Any, request: EstimateRequest) -> Findings:
     """Compare the inputs ``checkpoint`` and ``tokenizer`` and the shards ``tokens`` and ``heldout`` of a job.
 
+    The context length is the config's ``seq_len``, or that of its ``engine``.
+
     Raises:
-        ConfigError: they belong to several tokenizers, or the tokenizer has ids that the model lacks.
+        ConfigError: the inputs belong to several tokenizers, the tokenizer has ids that the model lacks, or
+            the model has no position embeddings for the engine's context.
         FormatError: a tokenizer or a token shard is damaged.
     """
     origins = request.origins
-    if getattr(config, "endpoint", None) is not None:
+    if getattr(config, "endpoint", None) is not None:  # a server has the model
         return Findings()
     model = model_at(origins.get("checkpoint")) or KnownModel(where="")
     named = [("checkpoint", model.tokenizer), ("tokenizer", tokenizer_at(origins.get("tokenizer")))]
     named += [(name, each) for name in ("tokens", "heldout") for each in shards_at(origins.get(name))]
     found = [(name, each) for name, each in named if each is not None]
     check_same(found, job=request.job)
-    num_ids = model.sizes.get("vocab_size", 0)
     for name, each in found:
-        if 0 < num_ids < each.size and not each.may_shrink:
-            raise ConfigError(
-                "the tokenizer has ids that the model lacks",
-                where=f"job {request.job}, input {name}",
-                expected=f"at most vocab_size {num_ids} ({model.where})",
-                got=str(each),
-                fix="use the tokenizer that the model was trained with",
-            )
-    return Findings(warnings=positions_warning(model, getattr(config, "seq_len", 0)))
+        check_ids(model, each, where=f"job {request.job}, input {name}")
+    seq_len = _seq_len_of(config)
+    if not seq_len:
+        seq_len = _seq_len_of(getattr(config, "engine", None))
+        _check_learned_positions(model, seq_len, f"jobs.{request.job}.config.engine.seq_len")
+    return Findings(warnings=positions_warning(model, seq_len))
+
+
+def _seq_len_of(config: object) -> int:
+    seq_len = getattr(config, "seq_len", 0)
+    return seq_len if isinstance(seq_len, int) else 0
+
+
+def _check_learned_positions(model: KnownModel, seq_len: int, option: str) -> None:
+    """Refuse a context that an engine would refuse at its start."""
+    num_positions = model.sizes.get("learned_positions", 0)
+    if 0 < num_positions < seq_len:
+        raise ConfigError(
+            "the model has no position embeddings for sequences of this length",
+            where=option,
+            expected=f"at most {num_positions} tokens ({model.where})",
+            got=str(seq_len),
+            fix=f"--set {option}={num_positions}",
+        )

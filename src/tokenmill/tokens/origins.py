@@ -1,4 +1,4 @@
-"""The tokenizer behind an input before any job runs: read from files, or followed back through the recipe."""
+"""Find the tokenizer behind an input before any job runs, in its files or in the jobs that lead to it."""
 
 import contextlib
 import functools
@@ -16,14 +16,9 @@ from tokenmill.tokens.special import END_TOKEN
 
 __all__ = ["Vocabulary", "check_same", "has_entry", "shards_at", "tokenizer_at"]
 
-TRAINER, IMPORTER = "tokenmill.data.tokenize.run_train", "tokenmill.data.tokenize.run_import"
-_MAX_LOCAL_SHARDS, _MAX_REMOTE_SHARDS = 20_000, 256
-"""Of more shards a sample is checked; the job checks all."""
-_PASSED_ON = {
-    IMPORTER: "tokenizer",
-    "tokenmill.training.checkpointing.pretrained.run_import": "model",
-}
-"""Entry with the port ``tokenizer`` -> the input that it takes the tokenizer from."""
+# Of more shards than this a sample is checked, so that a plan stays quick; the job checks all.
+_MAX_LOCAL_SHARDS = 20_000
+_MAX_REMOTE_SHARDS = 256  # each costs a request
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,14 +30,14 @@ class Vocabulary:
     size: int = 0
     """Number of ids, or the most that its training will give; 0: unknown."""
     sha256: str = ""
-    """Its identity; empty until it is trained."""
+    """The digest that identifies it; empty until it is trained."""
     trainer: str = ""
     """Name of the job that will train it."""
     may_shrink: bool = False
     """Whether that job chooses the size by the amount of text."""
 
     def differs(self, other: "Vocabulary") -> bool:
-        """Whether these are two tokenizers; one that is yet to be trained equals no other."""
+        """Return whether these are two tokenizers; one that is yet to be trained equals no other."""
         return (self.sha256, self.trainer) != (other.sha256, other.trainer)
 
     def __str__(self) -> str:
@@ -53,12 +48,15 @@ class Vocabulary:
 
 
 def has_entry(origin: InputOrigin, *entries: str) -> bool:
-    """Whether a job with one of these entries writes an input."""
+    """Return whether a job with one of these entries writes an input.
+
+    Deprecated: read ``origin.role``, which also knows custom entries.
+    """
     return moved.first_name(origin.entry) in map(moved.first_name, entries)
 
 
 def tokenizer_at(origin: InputOrigin | None, end_token: str = END_TOKEN) -> Vocabulary | None:
-    """The tokenizer that an input has or will have; None if it cannot be known yet.
+    """Return the tokenizer that an input has or will have; None if it cannot be known yet.
 
     Raises:
         InputError: a recipe input has files, but no tokenizer.
@@ -68,56 +66,75 @@ def tokenizer_at(origin: InputOrigin | None, end_token: str = END_TOKEN) -> Voca
     if origin is None:
         return None
     if files := origin.files():
-        with contextlib.suppress(MissingExtraError):  # the nodes may have what this machine lacks
-            return _read(tuple(files.items()), origin.name, end_token, origin.files)
-        return None
-    if has_entry(origin, TRAINER):
-        size, may_shrink = origin.config["vocab_size"], bool(origin.config.get("min_bytes_per_id"))
-        return Vocabulary(where=f"job {origin.job}", size=size, trainer=origin.job, may_shrink=may_shrink)
-    name = next((name for entry, name in _PASSED_ON.items() if has_entry(origin, entry)), "")
-    source = origin.inputs.get(name)
-    # a GGUF file has its tokenizer inside, and one beside it may be of another model
-    if source is not None and not (
-        name == "model" and any(file.endswith(".gguf") for file in source.files())
-    ):
-        with contextlib.suppress(InputError):
-            return tokenizer_at(source, origin.config.get("end_token") or end_token)
+        return _read_tokenizer(tuple(files.items()), origin.name, end_token, origin.files)
+    if origin.role.name == "tokenizer":
+        return Vocabulary(
+            where=f"job {origin.job}",
+            size=origin.option("vocab_size", 0),
+            trainer=origin.job,
+            may_shrink=bool(origin.options.get("min_bytes_per_id")),
+        )
+    with contextlib.suppress(InputError):  # a model need not come with a tokenizer
+        return _find_passed_on(origin, origin.option("end_token", "") or end_token)
     return None
 
 
+def _find_passed_on(origin: InputOrigin, end_token: str) -> Vocabulary | None:
+    """Return the tokenizer that a job copies from one of its inputs."""
+    source = origin.inputs.get(origin.role.tokenizer_from)
+    if source is None or origin.role.name != "import" or not source.files():
+        return tokenizer_at(source, end_token)
+    if any(name.endswith(".gguf") for name in source.files()):
+        return None  # the tokenizer is inside the file, and one beside it may be of another model
+    # The last file of a name is read, and the import prefers tokenizer.json to onnx/tokenizer.json.
+    deepest_first = sorted(source.files().items(), key=lambda file: -file[1].count("/"))
+    return _read_tokenizer(tuple(deepest_first), source.name, end_token, source.files)
+
+
 @functools.lru_cache(maxsize=8)
-def _read(files: tuple[tuple[str, str], ...], where: str, end_token: str, listing: object) -> Vocabulary:
-    """Many jobs share a tokenizer that takes seconds to load; ``listing`` limits that to one plan."""
+def _read_tokenizer(
+    files: tuple[tuple[str, str], ...], where: str, end_token: str, listing: object
+) -> Vocabulary | None:
+    """Describe the tokenizer in some files.
+
+    Many jobs share a tokenizer that takes seconds to load, so the result is cached. ``listing`` is new in
+    each plan, so a later plan reads the files again.
+    """
     pieces = [InputFile(name=name, url=url, num_bytes=0) for name, url in files]
-    loaded = load_tokenizer(pieces, where=where, end_token="" if end_token == END_TOKEN else end_token)
+    try:
+        loaded = load_tokenizer(pieces, where=where, end_token="" if end_token == END_TOKEN else end_token)
+    except MissingExtraError:  # the nodes may have a package that this machine lacks
+        return None
     return Vocabulary(where=where, size=loaded.vocab_size, sha256=loaded.sha256)
 
 
 def shards_at(origin: InputOrigin | None, *, max_read: int = _MAX_LOCAL_SHARDS) -> list[Vocabulary]:
-    """The distinct tokenizers of the token shards that an input has or will have, as far as they are known.
+    """Return the distinct tokenizers of the token shards that an input has or will have, if they are known.
 
     Raises:
-        FormatError: a file is no token shard, or is cut.
+        FormatError: a file is no token shard, or is truncated.
         VersionError: it is of a newer version.
     """
     if origin is None:
         return []
-    config = origin.config
-    is_index = has_entry(origin, "tokenmill.data.text_index.run_index")
-    if not is_index and (urls := list(origin.files().values())):
-        return _of_files(urls, max_read)
-    if is_index or has_entry(origin, "tokenmill.data.tokenize.run"):
-        found = tokenizer_at(origin.inputs.get(config["tokenizer_input"]), config["end_token"])
+    role = origin.role.name
+    # The files of a text index are no token shards, so its tokenizer is always taken from its job.
+    if role != "text_index" and (urls := list(origin.files().values())):
+        return _read_shard_headers(urls, max_read)
+    if role in ("tokens", "text_index"):
+        source = origin.inputs.get(origin.option("tokenizer_input", "tokenizer"))
+        found = tokenizer_at(source, origin.option("end_token", END_TOKEN))
         return [found] if found else []
-    if has_entry(origin, "tokenmill.tokens.merge.run"):
-        return shards_at(origin.inputs.get(config["input"]), max_read=max_read)
-    if has_entry(origin, "tokenmill.tokens.megatron.run_import"):
-        size, sha256 = config["vocab_size"], config["tokenizer_sha256"].lower()
-        return [Vocabulary(where=f"job {origin.job}", size=size, sha256=sha256)]
+    if role == "tokens_merge":
+        return shards_at(origin.inputs.get(origin.option("input", "tokens")), max_read=max_read)
+    if role == "tokens_import" and (sha256 := origin.option("tokenizer_sha256", "")):
+        size = origin.option("vocab_size", 0)
+        return [Vocabulary(where=f"job {origin.job}", size=size, sha256=sha256.lower())]
     return []
 
 
-def _of_files(urls: Sequence[str], max_read: int) -> list[Vocabulary]:
+def _read_shard_headers(urls: Sequence[str], max_read: int) -> list[Vocabulary]:
+    """Return the distinct tokenizers of an evenly spaced sample of shards, from the first to the last."""
     is_remote = not all(map(storage.is_local, urls))
     count = min(len(urls), max_read, _MAX_REMOTE_SHARDS if is_remote else max_read)
     chosen = [urls[number * (len(urls) - 1) // max(1, count - 1)] for number in range(count)]
@@ -138,11 +155,16 @@ def check_same(found: Sequence[tuple[str, Vocabulary]], *, job: str) -> None:
         if vocabulary.differs(first):
             trainer = first.trainer or vocabulary.trainer
             given = f", or use the one that exists: --set inputs.{trainer}=TOKENIZER" if trainer else ""
+            fix = f"give all of them the same tokenizer{given}"
+            if not {name, first_name} <= {"checkpoint", "tokenizer", "examples", "reference", "teacher"}:
+                fix += (
+                    "; token shards are made by "
+                    "tokenmill run tokens --set inputs.documents=DOCUMENTS --set inputs.tokenizer=TOKENIZER"
+                )
             raise ConfigError(
                 "an input is of another tokenizer than the rest",
                 where=f"job {job}, input {name}",
                 expected=f"as in the input {first_name}: {first}",
                 got=str(vocabulary),
-                fix=f"give all of them the same tokenizer{given}; token shards are made by "
-                "tokenmill run tokens --set inputs.documents=DOCUMENTS --set inputs.tokenizer=TOKENIZER",
+                fix=fix,
             )

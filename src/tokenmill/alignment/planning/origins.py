@@ -1,28 +1,21 @@
-"""Sizes of a model and length of examples, for inputs that earlier jobs of the recipe have yet to write."""
+"""Find the sizes of a model and the length of examples, also for inputs that jobs have yet to write."""
 
-from tokenmill import checkpoint, moved, storage, values
+from tokenmill import storage
 from tokenmill.alignment.examples import max_tokens_of
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.models.gguf.reader import GgufModel
-from tokenmill.models.huggingface.convert import CONFIG_NAME, HfModel
+from tokenmill.models.huggingface.convert import HfModel
 from tokenmill.models.presets import PRESETS, preset
+from tokenmill.models.stored import StoredModel, find_model, read_model
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.training.planning.checks import as_trainer_config
 from tokenmill.training.planning.sizing import planned
-from tokenmill.training.trainer_config import TrainerConfig
 
 __all__ = ["importer_of", "max_tokens_at", "sizes_at"]
 
-_IMPORT = "tokenmill.training.checkpointing.pretrained.run_import"
-_PREPARE = "tokenmill.alignment.prepare.run"
-_TRAINER = "tokenmill.training.trainer.run"
-
-
-def _is(origin: InputOrigin, entry: str) -> bool:
-    return moved.first_name(origin.entry) == moved.first_name(entry)
-
 
 def sizes_at(origin: InputOrigin | None) -> TransformerConfig | None:
-    """Sizes of the model that an input has or will have; None if they cannot be known yet.
+    """Return the sizes of the model that an input has or will have; None if they cannot be known yet.
 
     Raises:
         InputError: a file of the model is missing.
@@ -30,44 +23,60 @@ def sizes_at(origin: InputOrigin | None) -> TransformerConfig | None:
     """
     if origin is None:
         return None
-    if _is(origin, _TRAINER):
-        return _trained_sizes(origin)
-    if origin.entry:
-        return sizes_at(origin.inputs.get("model" if _is(origin, _IMPORT) else "checkpoint"))
-    files = sorted(origin.files().items(), key=lambda file: -file[0].count("/"))  # not onnx/config.json
-    urls = {name.rpartition("/")[2]: url for name, url in files}
-    if checkpoint.INDEX_NAME in urls:
-        return TransformerConfig(**checkpoint.Checkpoint(urls[checkpoint.INDEX_NAME]).state.model)
-    packed = sorted(url for name, url in urls.items() if name.endswith(".gguf"))
-    if CONFIG_NAME in urls and (not packed or any(name.endswith((".safetensors", ".bin")) for name in urls)):
-        return HfModel(urls[CONFIG_NAME].rpartition("/")[0]).config
-    # a GGUF file in a store would be downloaded whole
-    return GgufModel(packed[0]).config if packed and storage.is_local(packed[0]) else None
+    if stored := find_model(origin.files()):
+        return _read_sizes(stored)
+    if origin.role.name == "pretraining":
+        return _predict_sizes(origin)
+    return sizes_at(_model_source(origin))
 
 
-def _trained_sizes(origin: InputOrigin) -> TransformerConfig | None:
-    written = values.build(TrainerConfig, origin.config, origin.job)
-    if (found := planned(written, origin.inputs, None)) is None:
+def _model_source(origin: InputOrigin) -> InputOrigin | None:
+    """Return the input whose model a job passes on.
+
+    A job that declares none is assumed to keep the sizes of its ``checkpoint``. That is enough for an
+    estimate, since the job chooses its options again when it starts.
+    """
+    return origin.inputs.get(origin.role.model_from or "checkpoint")
+
+
+def _read_sizes(stored: StoredModel) -> TransformerConfig | None:
+    if stored.kind == "checkpoint":
+        return TransformerConfig(**read_model(stored).sizes)
+    if stored.kind == "huggingface":  # the names of the weights can decide whether the embeddings are tied
+        return HfModel(stored.folder_url).config
+    stored.check_single()
+    # A GGUF file in a store would be downloaded whole.
+    return GgufModel(stored.url).config if storage.is_local(stored.url) else None
+
+
+def _predict_sizes(origin: InputOrigin) -> TransformerConfig | None:
+    written = as_trainer_config(origin.build_options())
+    found = planned(written, origin.inputs, None) if written else None
+    if found is None:
         return None
     config, _ = found
     return config.model or preset(config.preset, config.vocab_size or PRESETS[config.preset].vocab_size)
 
 
 def importer_of(origin: InputOrigin | None) -> InputOrigin | None:
-    """The job that imports the model of an input, if one does."""
-    if origin is None or _is(origin, _IMPORT):
+    """Return the job that imports the model of an input, if one does."""
+    if origin is None or origin.role.name == "import":
         return origin
-    return importer_of(origin.inputs.get("checkpoint"))
+    return importer_of(_model_source(origin))
 
 
 def max_tokens_at(origin: InputOrigin | None) -> tuple[int, str]:
-    """Limit of a prompt with an answer in some examples, and the dotted key that sets it; 0, "": unknown."""
+    """Return the most tokens of a prompt with an answer in some examples, and the option that sets them.
+
+    The number is 0 if it is unknown. The option is a dotted key, or empty if no single option sets it.
+    """
     if origin is None:
         return 0, ""
     if not origin.entry:
         return max_tokens_of([url for name, url in origin.files().items() if name.endswith(".jsonl")]), ""
-    if _is(origin, _PREPARE):
-        return origin.config["max_tokens"], f"jobs.{origin.job}.config.max_tokens"
-    found, key = max_tokens_at(origin.inputs.get("examples"))
-    added = origin.config.get("max_new_tokens", 0)
-    return (found + added, "") if found and added else (found, key)
+    if origin.role.name == "examples":
+        max_tokens = origin.option("max_tokens", 0)
+        return max_tokens, origin.option_key("max_tokens") if max_tokens else ""
+    max_tokens, key = max_tokens_at(origin.inputs.get("examples"))
+    num_sampled = origin.option("max_new_tokens", 0)
+    return (max_tokens + num_sampled, "") if max_tokens and num_sampled else (max_tokens, key)

@@ -17,6 +17,7 @@ from tokenmill.alignment.configs import OfflineConfig
 from tokenmill.alignment.examples import Answer, Example, Kind
 from tokenmill.alignment.loop import Offline, train
 from tokenmill.alignment.model import ExampleModel, Loss, Terms
+from tokenmill.alignment.planning.checks import check_alignment
 from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.planning.work import Work
 from tokenmill.alignment.preferences.losses import LOSSES, LossOptions, Side, agreement, kto
@@ -24,7 +25,7 @@ from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
-from tokenmill.executors.planning.estimate import estimator
+from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.executors.ports import ports, role
 from tokenmill.values import changed, check_range
 
@@ -142,6 +143,7 @@ def _side(logprobs: Tensor, answer: Answer) -> Side:
 
 
 @role("dpo", model_from="checkpoint")
+@checker(check_alignment)
 @estimator(estimate_alignment, before_queue=True)
 @ports(DpoConfig.ports)
 def run(config: DpoConfig, task: Task) -> None:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from tokenmill.alignment.configs import INPUTS, SamplingOptions
 from tokenmill.alignment.examples import SPLITS, Answer, Example
+from tokenmill.alignment.planning.checks import check_alignment
 from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.planning.work import PART_EXAMPLES, HeldModel, Sampled, Work
 from tokenmill.alignment.preferences.reference import rewrite, with_reference
@@ -25,7 +26,7 @@ from tokenmill.alignment.reinforcement.sampling import SampleRequest, check_samp
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
 from tokenmill.executors.job import Task
-from tokenmill.executors.planning.estimate import estimator
+from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.executors.ports import Ports, ports
 
 
@@ -60,6 +61,7 @@ class ScoredSampling(SamplingOptions):
         return Ports(needs=inputs, takes=(MODEL_INPUT, TOKENIZER_INPUT), gives=(gives,), packages=("torch",))
 
 
+@checker(check_alignment)
 @estimator(estimate_alignment, before_queue=True)
 @ports(lambda config: config.ports("examples"))
 def run(config: ScoredSampling, task: Task) -> None:

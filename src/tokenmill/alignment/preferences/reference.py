@@ -13,18 +13,20 @@ from dataclasses import replace
 from tokenmill.alignment.configs import INPUTS, ModelOptions
 from tokenmill.alignment.examples import SPLITS, Example, Examples, Kind, open_output
 from tokenmill.alignment.model import ExampleModel
+from tokenmill.alignment.planning.checks import check_alignment
 from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.planning.work import PART_EXAMPLES
 from tokenmill.alignment.session import Session, open_session
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import ConfigError, TrainingError
 from tokenmill.executors.job import Task
-from tokenmill.executors.planning.estimate import estimator
+from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.parallel.parts import divide
 
 
 @role("reference")
+@checker(check_alignment)
 @estimator(estimate_alignment, before_queue=True)
 @ports(lambda _: Ports(needs=INPUTS, gives=("examples",), packages=("torch",)))
 def run(config: ModelOptions, task: Task) -> None:

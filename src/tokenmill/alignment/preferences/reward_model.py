@@ -13,13 +13,14 @@ from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.loop import Offline, train
 from tokenmill.alignment.model import ExampleModel, Loss, Terms
+from tokenmill.alignment.planning.checks import check_alignment
 from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.planning.work import HeldModel, Work
 from tokenmill.alignment.preferences.losses import agreement, bradley_terry
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
 from tokenmill.executors.job import Task
-from tokenmill.executors.planning.estimate import estimator
+from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.executors.ports import ports
 from tokenmill.tokens.special import SpecialTokens
 from tokenmill.values import check_range
@@ -68,6 +69,7 @@ def objective(
     return [scored_at_end(example, special) for example in batch], loss
 
 
+@checker(check_alignment)
 @estimator(estimate_alignment, before_queue=True)
 @ports(lambda config: replace(config.ports(), gives=("reward_model", "metrics")))
 def run(config: RewardModelConfig, task: Task) -> None:

@@ -19,6 +19,7 @@ from torch import Tensor
 
 from tokenmill.alignment.examples import Example
 from tokenmill.alignment.loop import train
+from tokenmill.alignment.planning.checks import check_alignment
 from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.reinforcement.experience import Experience, advantages_of, policy_loss, value_loss
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
@@ -30,7 +31,7 @@ from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import Role
 from tokenmill.errors import TrainingError
 from tokenmill.executors.job import Task
-from tokenmill.executors.planning.estimate import estimator
+from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.executors.ports import ports, role
 from tokenmill.kernels.cpu.memory import release_freed_memory
 
@@ -40,6 +41,7 @@ _NUM_SHOWN = 8
 
 
 @role("reinforcement", model_from="checkpoint")
+@checker(check_alignment)
 @estimator(estimate_alignment, before_queue=True)
 @ports(OnPolicyConfig.ports)
 def run(config: OnPolicyConfig, task: Task) -> None:

@@ -24,7 +24,7 @@ from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import read_details, report
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.planning.estimate import checker
-from tokenmill.executors.ports import Ports, ports
+from tokenmill.executors.ports import Ports, entry_name, ports
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.models.origins import check_model_inputs
 from tokenmill.native import optional
@@ -83,14 +83,14 @@ def harness_jobs(
     sandbox = json.loads(json.dumps(dataclasses.asdict(config.sandbox)))
     return {
         f"{name}-answers": {
-            "entry": f"{__name__}.run_answers",
+            "entry": entry_name(run_answers),
             "inputs": {"requests": requests, "checkpoint": checkpoint, "tokenizer": tokenizer},
             "config": {},
             "sharding": {"mode": "count", "count": max(count, 1)},
             "resources": {"memory_bytes": 4_000_000_000},
         },
         name: {
-            "entry": f"{__name__}.run_scores",
+            "entry": entry_name(run_scores),
             "inputs": {"requests": requests, "answers": f"{name}-answers.answers"},
             "config": {"sandbox": sandbox} if config.sandbox.allow else {},
             "sharding": {"mode": "whole"},

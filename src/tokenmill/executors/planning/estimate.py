@@ -5,13 +5,18 @@
 def run(config: TrainerConfig, task: Task) -> None: ...
 """
 
+import functools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.job import Job
+from tokenmill.executors.ports import EntryRole, role_of_entry
 from tokenmill.executors.sources import Source
+from tokenmill.values import build, load_entry
+
+_Value = TypeVar("_Value", int, str)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,17 +53,53 @@ class Hardware:
 
 @dataclass(frozen=True, kw_only=True)
 class InputOrigin:
-    """Origin of an input: a job of the recipe with its own inputs, or files that exist."""
+    """The source of an input: a job of the recipe with its own inputs, or files that exist."""
 
     job: str = ""
     """Name of the job; empty for a recipe input."""
     entry: str = ""
+    """Dotted name of the job's entry. Code that asks what the job does reads ``role``."""
     config: Mapping[str, Any] = field(default_factory=dict)
+    """The job's config as plain values."""
     inputs: Mapping[str, "InputOrigin"] = field(default_factory=dict)
+    """The origin of each of the job's inputs."""
     files: Callable[[], Mapping[str, str]] = dict
     """Lists a recipe input, or the output of a complete job: logical name -> URL."""
     name: str = ""
     """The input as the recipe names it, for messages."""
+
+    @functools.cached_property
+    def role(self) -> EntryRole:
+        """The role that the job's entry declares; its name is empty if there is none, or no job."""
+        return role_of_entry(self.entry) if self.entry else EntryRole()
+
+    @property
+    def options(self) -> Mapping[str, Any]:
+        """The part of ``config`` that holds the options of the role."""
+        options = self.config.get(self.role.config_at) if self.role.config_at else self.config
+        return options if isinstance(options, Mapping) else {}
+
+    def option(self, name: str, default: _Value) -> _Value:
+        """Return an option of the role, or ``default`` if the config has none of that name and type.
+
+        A custom entry need not have every option of its role; what it lacks is unknown to the plan.
+        """
+        value = self.options.get(name)
+        return value if isinstance(value, type(default)) else default
+
+    def option_key(self, name: str) -> str:
+        """Return the dotted key by which ``--set`` changes an option of the role."""
+        return f"jobs.{self.job}.{self.role.options_key}.{name}"
+
+    def build_options(self) -> object:
+        """Return ``options`` as the dataclass that the entry gets.
+
+        Raises:
+            ConfigError: there is no such entry, or the config does not fit it.
+        """
+        _, config_type = load_entry(self.entry, f"job {self.job}")
+        config = build(config_type, self.config, self.job)
+        return getattr(config, self.role.config_at, None) if self.role.config_at else config
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -98,9 +139,9 @@ class JobEstimate:
     """Estimated needs of a job."""
 
     tables: tuple[EstimateTable, ...]
-    """For display."""
+    """The tables that ``plan`` prints."""
     values: Mapping[str, Any]
-    """The same as plain values."""
+    """The content of the tables as plain values, for JSON."""
     problem: str = ""
     """Reason why it would not run, with a fix; empty if none is known."""
     is_certain: bool = False
@@ -115,7 +156,7 @@ class JobEstimate:
 
 @dataclass(frozen=True, kw_only=True)
 class Findings:
-    """Result of a check of a job whose inputs fit each other."""
+    """The result of a check that has raised no error."""
 
     warnings: tuple[str, ...] = ()
     """Mismatches with which the job would run."""
@@ -124,7 +165,7 @@ class Findings:
 
 
 def problem_text(error: TokenmillError) -> str:
-    """An error in one line."""
+    """Return all parts of an error in one line."""
     parts = [error.what, error.where and f"at {error.where}", error.expected and f"expected {error.expected}"]
     parts += [error.got and f"got {error.got}", error.fix]
     return "; ".join(filter(None, parts))
@@ -135,9 +176,9 @@ Function = TypeVar("Function", bound=Callable[..., None])
 
 
 def estimator(tell: Estimator, *, before_queue: bool = False) -> Callable[[Function], Function]:
-    """Decorator that attaches an estimator, a function of config and request, to an entry.
+    """Return a decorator that attaches an estimator, a function of config and request, to an entry.
 
-    With ``before_queue`` it is quick, and ``tokenmill run`` calls it too, for jobs with GPUs.
+    ``before_queue`` promises that it is quick; ``tokenmill run`` then calls it too, for jobs with GPUs.
     """
 
     def mark(function: Function) -> Function:
@@ -149,23 +190,24 @@ def estimator(tell: Estimator, *, before_queue: bool = False) -> Callable[[Funct
 
 
 def is_before_queue(function: Callable[..., None]) -> bool:
-    """Whether ``tokenmill run`` calls the estimator of an entry."""
+    """Return whether ``tokenmill run`` calls the estimator of an entry."""
     return bool(getattr(function, "before_queue", False))
 
 
 def estimator_of(function: Callable[..., None]) -> Estimator | None:
-    """Estimator of an entry; None if it has none."""
+    """Return the estimator of an entry; None if it has none."""
     estimate: Estimator | None = getattr(function, "outlook", None)
     return estimate
 
 
 Checker = Callable[[Any, EstimateRequest], Findings]
 Continuation = Callable[[Job, str, Mapping[str, Source]], int]
-"""A job, its folder and its sources -> the step of another folder that it would continue after; 0: none."""
+"""Given a job, its folder and its sources, it returns the step of another folder that the job would continue
+after, or 0."""
 
 
 def checker(check: Checker) -> Callable[[Function], Function]:
-    """Decorator that attaches a quick check, which raises if the entry's config and inputs do not fit.
+    """Return a decorator that attaches a quick check, which raises if config and inputs do not fit.
 
     ``tokenmill plan`` and ``tokenmill run`` call it before anything is written.
     """
@@ -178,13 +220,16 @@ def checker(check: Checker) -> Callable[[Function], Function]:
 
 
 def checker_of(function: Callable[..., None]) -> Checker | None:
-    """Check of an entry; None if it has none."""
+    """Return the checker of an entry; None if it has none."""
     check: Checker | None = getattr(function, "checker", None)
     return check
 
 
 def continues(find: Continuation) -> Callable[[Function], Function]:
-    """Decorator of an entry that takes over checkpoints of the job's earlier configs, for the messages."""
+    """Return a decorator for an entry that takes over the checkpoints of the job's earlier configs.
+
+    ``find`` serves only the messages that say where a changed job will continue.
+    """
 
     def mark(function: Function) -> Function:
         function.__dict__["continuation"] = find
@@ -194,6 +239,6 @@ def continues(find: Continuation) -> Callable[[Function], Function]:
 
 
 def continuation_of(function: Callable[..., None]) -> Continuation | None:
-    """The argument of an entry's ``continues``; None if it has none."""
+    """Return the function that an entry gave to ``continues``; None if it has none."""
     find: Continuation | None = getattr(function, "continuation", None)
     return find

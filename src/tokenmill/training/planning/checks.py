@@ -1,13 +1,14 @@
-"""Checks of a training before the queue: its shards, the model that it starts from, and its layout.
+"""Check a training before the queue: its shards, the model that it starts from, and its layout.
 
-They refuse what the job would refuse, and warn of what it would accept but is seldom meant.
+The checks refuse what the job would refuse, and warn of what it would accept but is seldom meant.
 """
 
+import dataclasses
 from collections.abc import Sequence
 
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings
-from tokenmill.models.origins import KnownModel, model_at, positions_warning
+from tokenmill.models.origins import KnownModel, model_at, positions_warning, token_inputs
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.origins import Vocabulary, check_same, shards_at, tokenizer_at
 from tokenmill.tokens.special import END_TOKEN
@@ -16,7 +17,52 @@ from tokenmill.training.planning.sizing import INPUT as SIZE
 from tokenmill.training.planning.spec import resolve_spec
 from tokenmill.training.trainer_config import TrainerConfig
 
-__all__ = ["check_training"]
+__all__ = ["as_trainer_config", "check_pretraining", "check_training"]
+
+
+def as_trainer_config(options: object) -> TrainerConfig | None:
+    """Return the options of a pretraining without the fields that a subclass adds; None for another class."""
+    if not isinstance(options, TrainerConfig):
+        return None
+    names = [each.name for each in dataclasses.fields(TrainerConfig)]
+    return TrainerConfig(**{name: getattr(options, name) for name in names})
+
+
+def check_pretraining(options: object, request: EstimateRequest, *, key: str = "config") -> Findings:
+    """Check a custom entry with the role ``pretraining``, whose options are at ``key`` in its job.
+
+    A ``TrainerConfig`` gets all checks. Of another class, only the fields ``mixture``, ``vocab_size`` and
+    ``seq_len`` are read, if it has them.
+
+    Raises:
+        ConfigError: the inputs are of several tokenizers, or do not fit the model.
+        FormatError: an input is no token shard.
+    """
+    if trainer := as_trainer_config(options):
+        return check_training(trainer, request, key=key)
+    names = dict.fromkeys([*token_inputs({"mixture": getattr(options, "mixture", None)}), "heldout"])
+    found = [(name, each) for name in names for each in shards_at(request.origins.get(name))]
+    if own := tokenizer_at(request.origins.get("tokenizer")):
+        found.append(("tokenizer", own))
+    check_same(found, job=request.job)
+    vocab_size = getattr(options, "vocab_size", 0)
+    if found and isinstance(vocab_size, int):
+        _check_custom_vocabulary(vocab_size, found[0][1], f"jobs.{request.job}.{key}.vocab_size")
+    start = model_at(request.origins.get("checkpoint"))
+    seq_len = getattr(options, "seq_len", 0)
+    return Findings(warnings=positions_warning(start, seq_len) if start and isinstance(seq_len, int) else ())
+
+
+def _check_custom_vocabulary(vocab_size: int, tokenizer: Vocabulary, option: str) -> None:
+    """Refuse only a vocabulary that is too small, since a custom trainer may pad its own."""
+    if 0 < vocab_size < tokenizer.size and not tokenizer.may_shrink:
+        raise ConfigError(
+            "the tokenizer has ids that the model lacks",
+            where=option,
+            expected=f"at most vocab_size {vocab_size}",
+            got=str(tokenizer),
+            fix=f"--set {option}={tokenizer.size}",
+        )
 
 
 def check_training(
@@ -40,8 +86,10 @@ def check_training(
         ConfigError: vocabulary, tokenizer or sizes of the model do not fit the inputs.
         FormatError: an input is no token shard.
     """
-    origins, prefix = request.origins, f"jobs.{request.job}.{key}"
+    origins = request.origins
+    prefix = f"jobs.{request.job}.{key}"
     names = dict.fromkeys((*config.mixture, config.heldout_input))
+    # A job that reads documents gets indices, not shards. Their tokenizer is known only from their job.
     made = [name for name in names if name in origins and (origins[name].job or not tokenizer_input)]
     found = [(name, each) for name in made for each in shards_at(origins[name])]
     name = tokenizer_input or "tokenizer"
@@ -66,7 +114,10 @@ def check_training(
 def _check_tokenizer(
     config: TrainerConfig, found: Sequence[tuple[str, Vocabulary]], start: KnownModel, job: str
 ) -> tuple[str, ...]:
-    """Weights alone may be given a new tokenizer on purpose; a whole state may not."""
+    """Compare the tokenizer of the shards with that of the model that the training starts from.
+
+    Weights alone may be given another tokenizer of the same size on purpose, so that gives a warning.
+    """
     if not found or start.tokenizer is None or not start.tokenizer.differs(found[0][1]):
         return ()
     name, ours = found[0]
@@ -81,10 +132,11 @@ def _check_tokenizer(
 
 def _check_vocabulary(config: TrainerConfig, ours: Vocabulary, start: KnownModel | None, prefix: str) -> None:
     wanted = config.model.vocab_size if config.model else config.vocab_size
+    # A model may have more rows than its own tokenizer has ids, and a training that continues it keeps them.
     is_padded = start is not None and start.tokenizer is not None and not start.tokenizer.differs(ours)
     if wanted in (0, ours.size) or (is_padded if wanted > ours.size else ours.may_shrink):
         return
-    option = f"{prefix}.{'model.' * bool(config.model)}vocab_size"
+    option = f"{prefix}.model.vocab_size" if config.model else f"{prefix}.vocab_size"
     other = f"make shards of {wanted} ids: tokenmill run tokens --set inputs.tokenizer=TOKENIZER"
     if ours.trainer:
         other = f"train a tokenizer of that size: --set jobs.{ours.trainer}.config.vocab_size={wanted}"
@@ -98,7 +150,10 @@ def _check_vocabulary(config: TrainerConfig, ours: Vocabulary, start: KnownModel
 
 
 def _check_sizes(model: TransformerConfig, start: KnownModel, prefix: str, *, has_vocabulary: bool) -> None:
-    for name in ("hidden_size", "num_layers", *["vocab_size"] * has_vocabulary):
+    names = ["hidden_size", "num_layers"]
+    if has_vocabulary:
+        names.append("vocab_size")
+    for name in names:
         ours = getattr(model, name)
         theirs = start.sizes.get(name, ours)
         if ours > theirs or (ours < theirs and name != "num_layers"):  # the first layers alone can be loaded
@@ -112,7 +167,7 @@ def _check_sizes(model: TransformerConfig, start: KnownModel, prefix: str, *, ha
 
 
 def _extends_positions(model: TransformerConfig, start: KnownModel) -> bool:
-    """Whether the config adapts RoPE to longer sequences, or the model needs no such thing."""
+    """Return whether the config adapts RoPE to longer sequences, or the model needs no such thing."""
     theirs = start.sizes
     is_scaled = model.rope_factor > theirs.get("rope_factor", 1.0)
     return (

@@ -1,0 +1,59 @@
+"""Check before the queue that the models, the examples and the tokenizer of an alignment job fit together."""
+
+from tokenmill.alignment.configs import ModelOptions
+from tokenmill.alignment.examples import tokenizer_sha256_of
+from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
+from tokenmill.models.origins import check_ids, model_at
+from tokenmill.tokens.origins import Vocabulary, check_same, tokenizer_at
+
+__all__ = ["check_alignment"]
+
+
+def check_alignment(config: object, request: EstimateRequest) -> Findings:
+    """Compare the input ``tokenizer`` of a job with its language models and its ``examples``.
+
+    A tokenizer that is yet to be trained may come out equal to one that exists, so it gives only a warning.
+
+    Raises:
+        ConfigError: the inputs belong to several tokenizers, or the tokenizer has ids that a model lacks.
+        FormatError: the tokenizer or a file of examples is damaged.
+    """
+    tokenizer = tokenizer_at(request.origins.get("tokenizer"))
+    if tokenizer is None:
+        return Findings()
+    models = {name: model_at(request.origins.get(name)) for name in _model_inputs(config, request)}
+    others = {name: model.tokenizer for name, model in models.items() if model}
+    others["examples"] = _find_tokenizer_of_examples(request.origins.get("examples"))
+    warnings = []
+    for name, other in others.items():
+        if other is None or not other.differs(tokenizer):
+            continue
+        if other.sha256 and tokenizer.sha256:
+            check_same([(name, other), ("tokenizer", tokenizer)], job=request.job)
+        warnings.append(
+            f"the input {name} needs {other}, but the input tokenizer is {tokenizer}; "
+            "the job will stop unless the two are equal"
+        )
+    for model in models.values():
+        if model is not None and tokenizer.sha256:
+            check_ids(model, tokenizer, where=f"job {request.job}, input tokenizer")
+    return Findings(warnings=tuple(warnings))
+
+
+def _model_inputs(config: object, request: EstimateRequest) -> list[str]:
+    """Return the inputs with models that read the job's ids. A reward model may have its own tokenizer."""
+    if not isinstance(config, ModelOptions):
+        return ["checkpoint"]
+    models = config.work(request.origins.keys()).models
+    return list(dict.fromkeys(held.input for held in models if held.learns or not held.has_score))
+
+
+def _find_tokenizer_of_examples(origin: InputOrigin | None) -> Vocabulary | None:
+    if origin is None:
+        return None
+    for name, url in origin.files().items():
+        if name.rpartition("/")[2].startswith("train"):  # as the job chooses its files
+            return Vocabulary(where=url, sha256=tokenizer_sha256_of(url))
+    if origin.role.name in ("examples", "reference"):
+        return tokenizer_at(origin.inputs.get("tokenizer"))
+    return None

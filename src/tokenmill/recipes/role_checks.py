@@ -1,0 +1,109 @@
+"""The check and the estimate that an entry gets from its role, unless it declares its own.
+
+The checks are imported only for a job that needs them, since those of alignment import torch.
+"""
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any
+
+from tokenmill.errors import ConfigError
+from tokenmill.executors.planning.estimate import (
+    Checker,
+    EstimateRequest,
+    Findings,
+    JobEstimate,
+    checker_of,
+    estimator_of,
+)
+from tokenmill.executors.ports import ONLY, entry_name, ports_of, role_of
+from tokenmill.values import unknown
+
+__all__ = ["check_job", "estimate_job", "is_planned"]
+
+_Entry = Callable[..., None]
+
+
+def is_planned(function: _Entry) -> bool:
+    """Return whether an entry has a role, a checker or an estimator."""
+    return bool(role_of(function).name or checker_of(function) or estimator_of(function))
+
+
+def check_job(function: _Entry, config: Any, request: EstimateRequest) -> Findings:
+    """Check a job against its inputs, with the checker of its entry or else that of its role.
+
+    Raises:
+        ConfigError: the job does not fit its inputs, or the role names a field or an input that is not there.
+    """
+    options = _options_of(function, config)
+    _check_passed_inputs(function, config)
+    if check := checker_of(function):
+        return check(config, request)
+    check = _role_checker(function)
+    return check(options, request) if check else Findings()
+
+
+def estimate_job(function: _Entry, config: Any, request: Callable[[], EstimateRequest]) -> JobEstimate | None:
+    """Estimate a job with the estimator of its entry or else that of its role; None if there is neither.
+
+    ``request`` lists the job's inputs, so it is called only for a job that has an estimate.
+    """
+    if estimate := estimator_of(function):
+        return estimate(config, request())
+    if role_of(function).name != "pretraining":
+        return None
+    from tokenmill.training.planning.checks import as_trainer_config
+    from tokenmill.training.planning.estimate import estimate_training
+
+    trainer = as_trainer_config(_options_of(function, config))
+    return estimate_training(trainer, request(), key=role_of(function).options_key) if trainer else None
+
+
+def _role_checker(function: _Entry) -> Checker | None:
+    role = role_of(function)
+    if role.name == "pretraining":
+        from tokenmill.training.planning.checks import check_pretraining
+
+        return lambda options, request: check_pretraining(options, request, key=role.options_key)
+    if role.name in ("sft", "reference", "dpo", "reinforcement"):
+        from tokenmill.alignment.planning.checks import check_alignment
+
+        return check_alignment
+    if role.name in ("evaluation", "generation"):
+        from tokenmill.models.origins import check_model_inputs
+
+        return check_model_inputs
+    return None
+
+
+def _options_of(function: _Entry, config: Any) -> Any:
+    """Return the part of a config that holds the options of the entry's role."""
+    name = role_of(function).config_at
+    if not name:
+        return config
+    where = f"config_at in @role of {entry_name(function)}"
+    fields = [each.name for each in dataclasses.fields(config)]
+    if name not in fields:
+        raise unknown("field", name, fields, where)
+    options = getattr(config, name)
+    if not dataclasses.is_dataclass(options):
+        raise ConfigError(
+            f"the field {name!r} holds no options",
+            where=where,
+            expected="a dataclass",
+            got=type(options).__name__,
+            fix="name the field with the options of the role, or leave config_at out",
+        )
+    return options
+
+
+def _check_passed_inputs(function: _Entry, config: Any) -> None:
+    """Refuse a role that passes on an input which the entry's ports do not have."""
+    role = role_of(function)
+    declared = ports_of(function, config) if role.model_from or role.tokenizer_from else None
+    if declared is None or ONLY in declared.needs:
+        return
+    inputs = (*declared.needs, *declared.takes)
+    for argument, name in (("model_from", role.model_from), ("tokenizer_from", role.tokenizer_from)):
+        if name and name not in inputs:
+            raise unknown("input", name, inputs, f"{argument} in @role of {entry_name(function)}")
