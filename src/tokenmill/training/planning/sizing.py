@@ -16,7 +16,7 @@ from tokenmill import storage
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.executors.ports import Ports, ports, role
-from tokenmill.tokens.origins import has_entry, shards_at
+from tokenmill.tokens.origins import shards_at
 from tokenmill.training.planning.size_choice import choose, expected_training, guess_flops, stored_size
 from tokenmill.training.planning.sizing_config import SizingConfig
 from tokenmill.training.scaling.rules import vocab_size_for
@@ -82,9 +82,9 @@ def planned(
         return config, ()
     if url := next(iter(origin.files().values()), ""):
         return _with_size(config, storage.read_json(url), num_ranks, url), ()
-    if not has_entry(origin, f"{__name__}.run"):
+    sizing = origin.build_options() if origin.role.name == "size" else None
+    if not isinstance(sizing, SizingConfig):
         return None
-    sizing = build(SizingConfig, origin.config, origin.job)
     if has_gpus and sizing.device == "auto":
         sizing = replace(sizing, device="cuda")
     known = next((each.size for each in shards_at(origin.inputs.get("tokens"), max_read=1)), 0)
