@@ -141,6 +141,7 @@ def _update_seconds(fit: Fit, request: EstimateRequest) -> float | None:
 def _host_bytes(setup: Setup, request: EstimateRequest) -> dict[str, int]:
     found = {request.job: host_bytes(setup)}
     for name, sizes in setup.sizes.items():
-        if importer := importer_of(request.origins[name]):
-            found[importer.job] = import_bytes(sizes, importer.config["shard_bytes"])
+        importer = importer_of(request.origins[name])
+        if importer and (shard_bytes := importer.option("shard_bytes", 0)):
+            found[importer.job] = import_bytes(sizes, shard_bytes)
     return found

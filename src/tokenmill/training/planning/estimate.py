@@ -88,8 +88,7 @@ def _first_step(config: TrainerConfig, start: InputOrigin | None) -> int:
         return 0
     if url := next((url for name, url in start.files().items() if name.endswith(INDEX_NAME)), ""):
         return state_of(read_index(url)).step
-    steps = start.config.get("trainer", start.config).get("num_steps", 0)
-    return 0 if sizing.INPUT in start.inputs else int(steps)
+    return 0 if sizing.INPUT in start.inputs else start.option("num_steps", 0)
 
 
 def estimate_spec(planned: TrainingSpec, request: EstimateRequest) -> JobEstimate:
