@@ -1,0 +1,188 @@
+"""Entries are known by their roles, so those of a user get the checks of a plan."""
+
+import ast
+import json
+import re
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+import tokenmill
+from tokenmill import moved
+from tokenmill.alignment.planning.origins import max_tokens_at, sizes_at
+from tokenmill.cli import app
+from tokenmill.errors import ConfigError
+from tokenmill.executors.planning.estimate import InputOrigin
+from tokenmill.executors.ports import ROLES, role
+from tokenmill.models.origins import model_at
+from tokenmill.tokens.origins import has_entry, shards_at, tokenizer_at
+from tokenmill.tokens.tokenizer import train
+from tokenmill.training.planning.sizing import planned
+from tokenmill.training.trainer_config import TrainerConfig
+
+SOURCE = Path(tokenmill.__file__).parent
+SMALL = {"preset": "test", "seq_len": 32, "batch_size": 4, "microbatch_size": 2}
+TRAINERS = {"extended": lambda options: options, "nested": lambda options: {"training": options}}
+
+
+@pytest.fixture
+def plan(trained_model, tmp_path):
+    """Plan a recipe with these jobs; ``own`` is the tokenizer of ``tokens`` and ``model``."""
+    other = tmp_path / "tokenizer.json"
+    other.write_bytes(train(["other words"], vocab_size=262).data)
+    paths = {"tokens": trained_model.heldout[0].url, "own": trained_model.tokenizer[0].url}
+    paths |= {"other": str(other), "model": str(Path(trained_model.checkpoint[0].url).parent)}
+
+    def invoke(*options, **jobs):
+        used = {name for job in jobs.values() for name in job["inputs"].values()}
+        recipe = {"name": "mine", "inputs": {name: paths[name] for name in used & paths.keys()}, "jobs": jobs}
+        (tmp_path / "mine.yaml").write_text(json.dumps(recipe))
+        place = ["--run-dir", str(tmp_path / "run"), "--executor", "local"]
+        return CliRunner().invoke(app, ["plan", str(tmp_path / "mine.yaml"), *place, *options])
+
+    return invoke
+
+
+def job(entry, config=None, *, tasks=1, **inputs):
+    placed = {"layout": "gang", "resources": {"tasks": tasks}, "inputs": inputs or {"tokens": "tokens"}}
+    return {"entry": f"role_entries.{entry}", "config": config or {}, **placed}
+
+
+def generate(tokenizer, seq_len=0):
+    return {
+        "entry": "tokenmill.inference.writing.run",
+        "inputs": {"checkpoint": "train.checkpoint", "tokenizer": tokenizer},
+        "config": {"prompts": ["a"], "engine": {"seq_len": seq_len}},
+        "sharding": {"mode": "whole"},
+    }
+
+
+@pytest.mark.parametrize(("entry", "key"), [("extended", "config"), ("nested", "config.training")])
+def test_a_trainer_config_gets_all_checks_and_the_estimate(entry, key, plan):
+    fitting = plan(train=job(entry, TRAINERS[entry](SMALL)))
+    assert fitting.exit_code == 0, fitting.output
+    assert "activations at the peak" in fitting.stdout
+
+    for wrong, tasks in (({"vocab_size": 100}, 1), ({}, 4)):
+        training = job(entry, TRAINERS[entry](SMALL | wrong), tasks=tasks)
+        refused = plan(train=training)
+        assert refused.exit_code == 1
+        fix = re.search(rf"--set (jobs\.train\.{key}\.\w+=\d+)", refused.stderr)[1]
+        assert plan("--set", fix, train=training).exit_code == 0
+
+
+def test_a_config_of_another_class_is_checked_by_the_fields_it_has(plan):
+    assert plan(train=job("custom", {"vocab_size": 1024})).exit_code == 0  # it may pad
+    assert "has ids that the model lacks" in plan(train=job("custom", {"vocab_size": 100})).stderr
+    assert "another tokenizer" in plan(train=job("custom", tokens="tokens", tokenizer="other")).stderr
+    longer = plan(train=job("custom", {"seq_len": 65}, tokens="tokens", checkpoint="model"))
+    assert longer.exit_code == 0
+    assert "seq_len is 65, but the model was trained on 64 positions" in longer.stderr
+
+
+@pytest.mark.parametrize(
+    ("training", "seq_len"),
+    [
+        (job("extended", SMALL), 32),
+        (job("nested", {"training": SMALL}), 32),
+        (job("custom"), 32),
+        (job("tune", checkpoint="model", tokenizer="own"), 64),
+    ],
+    ids=["extended", "nested", "custom", "tune"],
+)
+def test_later_jobs_are_compared_with_the_model(training, seq_len, plan):
+    refused = plan(train=training, generate=generate("other"))
+    assert refused.exit_code == 1
+    assert re.search(r"another tokenizer.*\n.*job generate, input tokenizer", refused.stderr)
+    warned = plan(train=training, generate=generate("own", seq_len=100))
+    assert warned.exit_code == 0, warned.output
+    assert f"generate: seq_len is 100, but the model was trained on {seq_len} positions" in warned.stderr
+
+
+def test_an_entry_without_a_role_is_not_checked(plan):
+    assert plan(train=job("undeclared", {"vocab_size": 100}), generate=generate("other")).exit_code == 0
+
+
+def test_a_custom_tuning_is_compared_with_its_model(plan):
+    assert "another tokenizer" in plan(train=job("tune", checkpoint="model", tokenizer="other")).stderr
+
+
+def test_a_tokenizer_that_may_come_out_equal_to_the_models_gives_a_warning(plan):
+    again = {"entry": "role_entries.bare_tokenizer", "inputs": {"any": "own"}, "sharding": {"mode": "whole"}}
+    warned = plan(again=again, train=job("tune", checkpoint="model", tokenizer="again.tokenizer"))
+    assert warned.exit_code == 0, warned.output
+    assert "the tokenizer that job again trains; the job will stop unless the two are equal" in warned.stderr
+
+
+@pytest.mark.parametrize(
+    ("entry", "message"),
+    [
+        ("mistyped_field", r"unknown field 'trainig'[^$]*role_entries\.mistyped_field[^$]*'training'"),
+        ("mistyped_input", r"unknown input 'token'[^$]*model_from in @role[^$]*'tokens'"),
+        ("refusing", r"it needs two ranks\n.*job train"),
+    ],
+)
+def test_a_plan_stops_at_a_wrong_declaration_and_at_a_refusal(entry, message, plan):
+    refused = plan(train=job(entry))
+    assert refused.exit_code == 1
+    assert re.search(message, refused.stderr), refused.stderr
+
+
+def test_a_mistyped_role_names_the_nearest():
+    with pytest.raises(ConfigError, match=r"unknown role 'pretrain'[^$]*\.generate[^$]*fix: .*'pretraining'"):
+        role("pretrain")(generate)
+
+
+@pytest.mark.parametrize("name", ROLES)
+def test_options_that_a_config_lacks_are_unknown(name, plan):
+    bare = job(f"bare_{name}")
+    assert plan(train=bare).exit_code == 0
+    config = {"vocab_size": "auto", "mixture": 0.5, "seq_len": None}
+    origin = InputOrigin(job="train", entry=bare["entry"], config=config)
+    model, tokenizer = model_at(origin), tokenizer_at(origin)
+    assert model is None or (model.sizes, model.tokenizer, model.seq_len) == ({}, None, 0)
+    assert tokenizer is None or tokenizer.size == 0
+    assert (shards_at(origin), sizes_at(origin), max_tokens_at(origin)) == ([], None, (0, ""))
+    assert planned(TrainerConfig(), {"size": origin}, 1) is None
+
+
+def test_an_entry_keeps_its_role_under_the_name_of_an_earlier_release():
+    entry = "tokenmill.training.checkpointing.pretrained.run_import"
+    origin = InputOrigin(entry=moved.first_name(entry))
+    assert origin.entry != entry
+    assert (origin.role.name, origin.role.model_from, has_entry(origin, entry)) == ("import", "model", True)
+    assert InputOrigin(entry="uninstalled.trainer.run").role.name == ""
+
+
+def test_the_manual_lists_every_role():
+    table = (
+        (SOURCE.parents[1] / "docs/extending.md").read_text().partition("| role |")[2].partition("\n\n")[0]
+    )
+    first_cells = "".join(re.findall(r"^\| ([^|]+)", table, re.MULTILINE))
+    assert set(re.findall(r"`(\w+)`", first_cells)) == set(ROLES)
+
+
+def test_only_recipes_and_the_command_line_name_entries():
+    """A message may name an entry to the user, if there is one of that name today."""
+    texts = {path.relative_to(SOURCE): path.read_text() for path in SOURCE.rglob("*.py")}
+    entries = {
+        ".".join(["tokenmill", *path.with_suffix("").parts, name])
+        for path, text in texts.items()
+        for name in re.findall(r"^def (run\w*)\(\s*config: \w+, task: Task\s*\)", text, re.MULTILINE)
+    }
+    assert {"tokenmill.training.trainer.run", "tokenmill.tokens.merge.run_order"} <= entries
+    names = entries | set(map(moved.first_name, entries))
+    found = []
+    for path, text in texts.items():
+        if path.parts[0] in ("recipes", "cli") or not re.search(r"\.run\w*(?![\w(])", text):
+            continue
+        for node in ast.walk(ast.parse(text)):
+            if not (isinstance(node, ast.Constant) and isinstance(node.value, str)):
+                continue
+            # the end of a name counts too: it is what an f-string or a comparison with endswith holds
+            is_name = ".run" in node.value and any(name.endswith(node.value) for name in names)
+            stale = set(re.findall(r"\btokenmill(?:\.\w+)+\.run(?:_\w+)?\b", node.value)) - entries
+            if is_name or stale:
+                found.append(f"{path}:{node.lineno}: {stale or node.value}")
+    assert found == []
