@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
+from role_entries import Extended
 from typer.testing import CliRunner
 
 import tokenmill
@@ -98,6 +99,13 @@ def test_later_jobs_are_compared_with_the_model(training, seq_len, plan):
     warned = plan(train=training, generate=generate("own", seq_len=100))
     assert warned.exit_code == 0, warned.output
     assert f"generate: seq_len is 100, but the model was trained on {seq_len} positions" in warned.stderr
+
+
+def test_a_subclass_keeps_its_fields_when_another_job_chooses_the_sizes(tmp_path):
+    (tmp_path / "size.json").write_text('{"config": {"num_steps": 70}}')
+    size = InputOrigin(files={"size.json": str(tmp_path / "size.json")}.copy)
+    config, _ = planned(Extended(noise=0.5), {"size": size}, 1)
+    assert (config.num_steps, config.noise) == (70, 0.5)
 
 
 def test_an_entry_without_a_role_is_not_checked(plan):

@@ -119,7 +119,7 @@ def _with_size(
         warmup_steps = min(overrides["schedule"]["warmup_steps"], num_steps // 2)
         overrides["schedule"] = {**overrides["schedule"], "warmup_steps": warmup_steps}
     # The pins have done their work, and a checkpoint should record only the values.
-    whole = build(TrainerConfig, given | overrides | {"pinned": ()}, Place(where))
+    whole = build(type(config), given | overrides | {"pinned": ()}, Place(where))
     if num_ranks is None or not has_rules or not _is_open(config, "microbatch_size"):
         return whole
     # The user may have set another batch or layout, which the microbatch must still divide.
