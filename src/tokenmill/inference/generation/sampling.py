@@ -10,6 +10,7 @@ penalties, temperature, then top-k, then top-p, as in transformers.
 """
 
 import hashlib
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
