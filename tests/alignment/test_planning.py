@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import yaml
 from lib.alignment_jobs import task_of, write_sizes
 from reported_gpu import REPORTED, world_on
 from typer.testing import CliRunner
@@ -29,7 +30,7 @@ from tokenmill.executors.graph import lay_out
 from tokenmill.executors.named_files import load_hardware
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.models.presets import preset
-from tokenmill.recipes import load_recipe
+from tokenmill.recipes import find_recipe, load_recipe
 from tokenmill.training.planning.checkpoint_disk import checkpoint_bytes
 from tokenmill.training.planning.estimate import estimate_training
 from tokenmill.training.trainer_config import TrainerConfig
@@ -190,6 +191,16 @@ def test_memory_of_the_host_is_raised_unless_it_is_set(plan, capsys):
     kept, _ = plan("sft", "8b", *gpus("sft", 8), "jobs.sft.resources.memory_bytes=7_000_000_000")
     assert kept["sft"].memory_bytes == 7_000_000_000
     assert f"memory_bytes={resources['sft'].memory_bytes:_}" in capsys.readouterr().err
+
+
+def test_the_default_memory_that_a_file_gives_a_job_with_gpus_is_kept(inputs, tmp_path, capsys):
+    values = yaml.safe_load(Path(find_recipe("sft")).read_text())
+    values["jobs"]["sft"]["resources"] = {"tasks": 8, "gpus": 1, "memory_bytes": 2_000_000_000}
+    path = tmp_path / "mine.yaml"
+    path.write_text(yaml.safe_dump(values))
+    recipe, _ = fit_recipe(load_recipe(str(path), inputs("sft", "8b")), str(path), str(tmp_path / "run"))
+    assert {job.name: job.resources.memory_bytes for job in recipe.jobs}["sft"] == 2_000_000_000
+    assert "sft: a task may need more memory" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

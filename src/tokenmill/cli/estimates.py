@@ -27,6 +27,7 @@ from tokenmill.executors.planning.estimate import (
 from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.executors.sources import Source
 from tokenmill.operations.tables import print_table
+from tokenmill.recipes.loading import read_draft
 from tokenmill.recipes.role_checks import check_job, estimate_job, is_planned
 
 _MEASURED = "this"
@@ -90,8 +91,8 @@ def fit_recipe(
     First the jobs are checked against their inputs: warnings are printed, and a job that does not fit its
     ranks gets an estimate with that error. A recipe with GPUs also gets their description, for its tasks.
 
-    A request is raised only if it was left open: it is the default, or the recipe's file has it for a job
-    without GPUs and no override changes it. Any other one is kept, with a warning if it is too small.
+    A request is raised only if it was left open: no override sets it, and the recipe's file has none, or
+    has it for a job without GPUs. Any other one is kept, with a warning if it is too small.
 
     Args:
         recipe: with its overrides.
@@ -117,14 +118,13 @@ def fit_recipe(
     if not wanted:
         return recipe, refused
     found = estimate_jobs(begun, hardware, skipped=complete | (nodes.keys() - wanted), run_dir=run_dir)
-    written: dict[str, Resources] = {}
-    with contextlib.suppress(ConfigError):  # a recipe may be incomplete without its overrides
-        written = {job.name: job.resources for job in recipes.load_recipe(name, need_inputs=False).jobs}
+    written = _read_written_memory(name)
     needs = {
         key: size for each in found.values() for key, size in each.host_bytes.items() if key not in complete
     }
     jobs = (
-        _with_memory(job, needs.get(job.name, 0), written.get(job.name), overrides) for job in recipe.jobs
+        _with_memory(job, needs.get(job.name, 0), is_open=_is_memory_open(job, written, overrides))
+        for job in recipe.jobs
     )
     return replace(recipe, jobs=tuple(jobs)), found | refused
 
@@ -174,6 +174,28 @@ def _check_jobs(
     return refused
 
 
+def _read_written_memory(name: str) -> dict[str, Resources]:
+    """Return the resources of those jobs of a recipe's file that name their memory."""
+    with contextlib.suppress(ConfigError):  # a recipe may have no file, or be incomplete without overrides
+        draft = read_draft(config.load_yaml(recipes.find_recipe(name)), (), need_inputs=False)
+        written = {key: job.get("resources") or {} for key, job in draft.jobs.items()}
+        return {
+            key: config.build(Resources, resources, key)
+            for key, resources in written.items()
+            if "memory_bytes" in resources
+        }
+    return {}
+
+
+def _is_memory_open(job: Job, written: Mapping[str, Resources], overrides: Sequence[str]) -> bool:
+    if job.resources.parts or any(_sets_memory(each, job.name) for each in overrides):
+        return False
+    if job.name not in written:
+        return job.resources.memory_bytes == Resources.memory_bytes
+    # An amount that the file gives for CPUs says nothing about the same job on GPUs.
+    return not written[job.name].mean_gpus and job.resources.memory_bytes == written[job.name].memory_bytes
+
+
 def _sets_memory(override: str, job: str) -> bool:
     """Return whether an override sets a job's ``memory_bytes``, by its key or within a mapping."""
     path, value = config.parse_override(override)
@@ -185,16 +207,13 @@ def _sets_memory(override: str, job: str) -> bool:
     return value is not None
 
 
-def _with_memory(job: Job, num_bytes: int, written: Resources | None, overrides: Sequence[str]) -> Job:
+def _with_memory(job: Job, num_bytes: int, *, is_open: bool) -> Job:
     """Raise a job's memory request to ``num_bytes`` if it was left open; see ``fit_recipe``."""
     own = job.resources
     needed = -(-num_bytes // 10**9) * 10**9  # rounded up to whole gigabytes
     if num_bytes <= min((part.memory_bytes for part in own.parts), default=own.memory_bytes):
         return job
-    for_cpus = written.memory_bytes if written and not written.mean_gpus else None
-    is_open = own.memory_bytes in (Resources.memory_bytes, for_cpus) and not own.parts
-    is_set = any(_sets_memory(each, job.name) for each in overrides)
-    if is_open and not is_set and needed <= (own.max_memory_bytes or needed):
+    if is_open and needed <= (own.max_memory_bytes or needed):
         return replace(job, resources=replace(own, memory_bytes=needed))
     field = "parts.0.memory_bytes" if own.parts else "memory_bytes"
     key = f"jobs.{job.name}.resources.{field}"

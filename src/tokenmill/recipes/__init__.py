@@ -7,6 +7,7 @@
     overrides          applies ``--set``, and refuses what would have no effect
     references         resolves ``${jobs.…}`` and ``${inputs.…}``
     building           imports every entry, builds its config and checks the names in the graph
+    role_checks        gives a custom entry the checks and estimates of its role
 
 The passes that add or complete jobs::
 

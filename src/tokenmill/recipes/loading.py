@@ -32,6 +32,7 @@ __all__ = [
     "load_outline",
     "load_recipe",
     "load_site",
+    "read_draft",
     "recipe_of_values",
     "replaced_mappings",
 ]
@@ -133,7 +134,7 @@ def recipe_of_values(
     values: config.Values, overrides: Sequence[str] = (), *, need_inputs: bool = True
 ) -> Recipe:
     """Return the recipe of the values that a file would have; otherwise as ``load_recipe``."""
-    draft = _read_draft(values, overrides, need_inputs=need_inputs)
+    draft = read_draft(values, overrides, need_inputs=need_inputs)
     for rewrite in PASSES:
         draft = rewrite(draft)
     recipe = build_recipe(draft)
@@ -146,7 +147,7 @@ def recipe_of_values(
     return with_task_limits(with_import_memory(recipe, keep=with_memory))
 
 
-def _read_draft(values: config.Values, overrides: Sequence[str], *, need_inputs: bool) -> RecipeDraft:
+def read_draft(values: config.Values, overrides: Sequence[str], *, need_inputs: bool) -> RecipeDraft:
     """Return the draft of a recipe file, with its overrides and its references between jobs resolved."""
     written = values.mapping.get("inputs")
     optional = [name for name in written if written[name] == []] if isinstance(written, Mapping) else []
@@ -186,7 +187,7 @@ def load_outline(values: config.Values) -> Recipe:
     Raises:
         ConfigError: the file or the graph is wrong.
     """
-    draft = _read_draft(values, (), need_inputs=False)
+    draft = read_draft(values, (), need_inputs=False)
     jobs = tuple(build_job(name, job, draft.place.at("jobs", name)) for name, job in draft.jobs.items())
     # A job and an input cannot share a name, unless the input replaces the job.
     inputs = {name: paths_of(paths) for name, paths in draft.inputs.items() if name not in draft.jobs}
