@@ -2,12 +2,15 @@
 
 import random
 import runpy
+from pathlib import Path
 from typing import Any
 
 import pytest
-from faults.soak_faults import KINDS, plan_faults
+import yaml
+from faults.soak_faults import DEFAULT_KINDS, KINDS, plan_faults
 from faults.soak_observers import Reading, find_error, longest_error
 from lib.hosts import QueuedJob
+from lib.long_run import write_recipe
 from lib.program import TOOLS
 
 
@@ -27,6 +30,15 @@ def test_a_plan_has_every_kind_and_follows_its_seed() -> None:
     assert plan.count("loss_spike") == 2
     assert plan == plan_faults(list(KINDS), 25, seed=1) != plan_faults(list(KINDS), 25, seed=2)
     assert plan_faults(["time_limit"], 2, seed=0) == ["time_limit"] * 2
+
+
+def test_the_default_plan_has_25_faults_with_alerts_and_needs_no_guard(tmp_path: Path) -> None:
+    plan = plan_faults(DEFAULT_KINDS, runpy.run_path(str(TOOLS / "faults/soak"))["NUM_FAULTS"], seed=0)
+    assert sorted(name for name in plan if not KINDS[name].alerts) == ["login_reboot", "slurmctld_reboot"]
+    assert (len(plan), plan.count("loss_spike")) == (27, 0)
+    for spikes in ([], [5]):
+        recipe = yaml.safe_load(write_recipe(tmp_path, "entry", 10, spikes).read_text())
+        assert ("guard" in recipe["jobs"]["train"]["config"]) == bool(spikes)
 
 
 def test_a_kind_has_alerts_or_a_reason_for_none() -> None:

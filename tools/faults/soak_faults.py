@@ -13,7 +13,7 @@ from faults.soak_observers import Webhook
 from lib.hosts import QueuedJob
 from lib.long_run import HOME, LongRun, Step, StuckError
 
-__all__ = ["KINDS", "LOSS_SPIKE", "Kind", "World", "plan_faults"]
+__all__ = ["DEFAULT_KINDS", "KINDS", "LOSS_SPIKE", "Kind", "World", "plan_faults"]
 
 STORAGE_SECONDS = 60.0
 QUOTA_SECONDS = 15.0
@@ -225,14 +225,14 @@ class Kind:
     alerts: tuple[str, ...] = ()
     """Each must arrive; ``a|b``: one of the two."""
     why_silent: str = ""
-    """Reason for which there is no alert."""
+    """Reason for which there is no alert; the run must then keep its attempt and its controller."""
     is_repeated: bool = False
     """It is short enough to fill the plan."""
     num_steps: int = 30
     """Steps that the gang may make during it, which the training must have left."""
 
 
-_UNTOUCHED = "no job of the run is on a login host, and the gang does not pause"
+_NO_PROCESS = "no process of the run is on this host"
 KINDS = {
     "killed_rank": Kind(inject=killed_rank, alerts=("restart",), is_repeated=True),
     "frozen_rank": Kind(inject=frozen_rank, alerts=("stall", "restart"), is_repeated=True),
@@ -244,8 +244,10 @@ KINDS = {
     "storage_away": Kind(inject=storage_away, alerts=("storage_outage",), num_steps=170),
     "full_quota": Kind(inject=full_quota, alerts=("low_disk|storage_outage",)),
     "changed_source": Kind(inject=changed_source, alerts=("code_changed",)),
-    "login_reboot": Kind(inject=login_reboot, why_silent=_UNTOUCHED),
-    "slurmctld_reboot": Kind(inject=slurmctld_reboot, why_silent=_UNTOUCHED),
+    "login_reboot": Kind(inject=login_reboot, why_silent=f"{_NO_PROCESS}, only the webhook"),
+    "slurmctld_reboot": Kind(
+        inject=slurmctld_reboot, why_silent=f"{_NO_PROCESS}, and jobs outlive slurmctld"
+    ),
     "killed_controller": Kind(inject=killed_controller, alerts=("restart",), num_steps=80),
     "controller_crash": Kind(inject=controller_crash, alerts=("restart",), num_steps=80),
     "time_limit": Kind(inject=time_limit, alerts=("restart",), num_steps=100),
@@ -253,6 +255,8 @@ KINDS = {
     "requeue": Kind(inject=requeue, alerts=("restart",), is_repeated=True),
     LOSS_SPIKE: Kind(inject=None, alerts=("loss_spike",), num_steps=105),
 }
+DEFAULT_KINDS = tuple(name for name in KINDS if name != LOSS_SPIKE)
+"""The kinds that a training must survive with default settings."""
 
 
 def plan_faults(kinds: Sequence[str], num_faults: int, seed: int) -> list[str]:

@@ -1,6 +1,6 @@
-"""A small training that stands for a long one: two ranks and a spare node, on NFS, as an ordinary user.
+"""A small training in place of a long one: two ranks and a spare node, on NFS, as an ordinary user.
 
-All settings are the defaults but the time scales below, and the guard against loss spikes, which is on.
+All settings are the defaults but the time scales below; only data with loss spikes also sets their guard.
 The user's module (``long_run_entry``) logs the steps, so that no time is taken from tokenmill's records.
 """
 
@@ -76,7 +76,7 @@ def write_recipe(folder: Path, entry: str, num_steps: int, spikes: Sequence[int]
     """Write a training and its data, which it names relative to the folder.
 
     The text consists of two tokens, so its loss soon settles at ln 2. The batches numbered ``spikes`` consist
-    of all other tokens.
+    of all other tokens. If there are any, ``guard.spike_factor`` is set: by default no spike is detected.
     """
     _write_tokens(folder / "text.tokens", range(1, 3), 2 * num_steps)
     _write_tokens(folder / "noise.tokens", range(3, _VOCAB_SIZE), 10)
@@ -86,7 +86,9 @@ def write_recipe(folder: Path, entry: str, num_steps: int, spikes: Sequence[int]
         mixture["text"] += f" {(batch - 1) * size}:0 {batch * size}:1"
         mixture["noise"] += f" {(batch - 1) * size}:1 {batch * size}:0"
     config: dict[str, Any] = {"preset": "test", "seq_len": _SEQ_LEN, "batch_size": _BATCH_SIZE}
-    config |= {"microbatch_size": 1, "num_steps": num_steps, "mixture": mixture, "guard": {"spike_factor": 3}}
+    config |= {"microbatch_size": 1, "num_steps": num_steps, "mixture": mixture}
+    if spikes:
+        config["guard"] = {"spike_factor": 3}
     config |= {"schedule": {"peak_learning_rate": 0.01, "warmup_steps": 10}}
     train = {"entry": entry, "layout": "gang", "inputs": {name: name for name in mixture}, "config": config}
     value = {"name": "long", "inputs": {name: f"{name}.tokens" for name in mixture}}
