@@ -5,7 +5,6 @@
 
 log       reads the events as they appear, and describes them
 checks    finds what only an observer sees: little disk, a training that makes no steps
-clock     the time of the file server, by which files have an age
 outbox    sends every event once to one target, whichever process does it
 relay     does all that in the background of a driver, or once for ``tokenmill alerts --send``
 """

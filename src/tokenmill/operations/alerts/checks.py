@@ -20,7 +20,6 @@ from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import folders_of
 from tokenmill.executors.training_status import training_status_url
 from tokenmill.html.units import duration, size
-from tokenmill.operations.alerts.clock import read_storage_time
 from tokenmill.operations.goodput import Attempt, AttemptHistory
 
 __all__ = ["RunChecks"]
@@ -148,10 +147,10 @@ class RunChecks:
         seen = (state, times)
         if self._first_seen.get(job_url, (None, 0.0))[0] != seen:
             self._first_seen[job_url] = seen, self._clock()
-        with contextlib.suppress(TokenmillError, OSError):
-            if times and (now := read_storage_time(self._run_url)) is not None:
-                return now - max(times)
-        return self._clock() - self._first_seen[job_url][1]
+        observed_seconds = self._clock() - self._first_seen[job_url][1]
+        ages = [age for url in urls if (age := storage.age_seconds(url, self._run_url)) is not None]
+        # Both are lower bounds; ages fall short while the server's clock cannot be read, as on a full disk.
+        return max(observed_seconds, min(ages, default=0.0))
 
 
 def _stall_seconds(folder: JobFolder, attempts: Sequence[Attempt], *, is_running: bool) -> float:

@@ -19,7 +19,6 @@ from tokenmill.errors import TokenmillError
 from tokenmill.executors.events import Event
 from tokenmill.executors.secrets import Redactor
 from tokenmill.operations import notify
-from tokenmill.operations.alerts.clock import read_storage_time
 from tokenmill.operations.alerts.log import Identity, identity_of
 
 __all__ = ["Outbox"]
@@ -203,8 +202,6 @@ class Outbox:
 
     def _age_seconds(self, url: str) -> float:
         """Return the age of a lock; 0 if it was released a moment ago."""
-        now = read_storage_time(self._run_url)
-        if now is None:
-            return time.time() - float(storage.read_json(url)) if storage.exists(url) else 0.0
-        written = storage.written_at(url)
-        return 0.0 if written is None else now - written
+        if storage.is_local(url):
+            return storage.age_seconds(url, self._run_url) or 0.0
+        return time.time() - float(storage.read_json(url)) if storage.exists(url) else 0.0

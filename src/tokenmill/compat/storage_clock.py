@@ -1,4 +1,4 @@
-"""Ages of files by the clock of the file server, since those of hosts may be minutes apart."""
+"""A reading of the file server's clock, which ``storage.age_seconds`` has replaced."""
 
 import os
 
