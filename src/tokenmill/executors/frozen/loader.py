@@ -56,14 +56,16 @@ def active_snapshot() -> str:
 def local_folder(parent: str) -> str:
     """Return this user's private folder for unpacked code in a temporary folder.
 
+    The rule is that of ``native.folders.node_folder``, which cannot be imported before it is unpacked.
+
     Raises:
-        OSError: it cannot be made, or another user could put code into it.
+        OSError: it cannot be made, or it is not private, so that another user might put code into it.
     """
     folder = os.path.join(parent, f"tokenmill-code-{os.getuid()}")
     os.makedirs(folder, mode=0o700, exist_ok=True)
     status = os.lstat(folder)
-    if status.st_uid != os.getuid() or status.st_mode & 0o022:
-        raise PermissionError(f"other users can write to {folder}")
+    if status.st_uid != os.getuid() or status.st_mode & 0o077:
+        raise PermissionError(f"other users have access to {folder}")
     return folder
 
 
