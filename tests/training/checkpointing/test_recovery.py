@@ -123,14 +123,16 @@ def test_a_name_that_nfs_has_missed_is_found_by_listing(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     shard = (job / "progress/step-000005" / SHARD).rename(tmp_path / "hidden")
-    list_names = storage.list_names
+    scandir = os.scandir
+    missed: list[float] = []
 
-    def listing(url: str) -> list[str]:
-        if url.endswith("step-000005") and shard.exists():
-            shard.rename(Path(url, SHARD))
-        return list_names(url)
+    def listing(folder: Any) -> Any:
+        if missed and str(folder).endswith("step-000005") and shard.exists():
+            shard.rename(Path(folder, SHARD))
+        return scandir(folder)
 
-    monkeypatch.setattr(storage, "list_names", listing)
+    monkeypatch.setattr(os, "scandir", listing)
+    monkeypatch.setattr(recovery.time, "sleep", missed.append)  # the pause after the read that missed it
     with caplog.at_level("INFO"):
         one(job, inputs)
     assert "resuming after step 5" in caplog.text

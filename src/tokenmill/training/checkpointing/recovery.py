@@ -25,6 +25,7 @@ from tokenmill.checkpoint_index import INDEX_NAME, known_steps, record_newest, s
 from tokenmill.errors import FormatError, GangError, NodeError, StorageError
 from tokenmill.executors.checkpoint_requests import allowed_skips, remove_requests
 from tokenmill.executors.job import Task
+from tokenmill.object_store import lookup
 from tokenmill.parallel.collectives import Group, gather_objects
 
 __all__ = ["Recovery", "set_aside"]
@@ -69,7 +70,6 @@ class Recovery:
 
         def list_folder(rank: int) -> None:
             if rank == 0:
-                _refresh(self._url)
                 skips = allowed_skips(self._task.job_url) if self._task else {}
                 found.append((known_steps(self._url), skips))
 
@@ -195,8 +195,9 @@ class Recovery:
         except errors as error:
             if isinstance(error, StorageError) and pauses:
                 time.sleep(pauses[0])
-                with contextlib.suppress(StorageError, OSError):  # the read reports it
-                    _refresh(folder)
+                if storage.is_local(folder):  # NFS remembers a name that it has missed as missing
+                    with contextlib.suppress(OSError):  # the read reports it
+                        lookup.refresh(str(storage.local_path(folder) / INDEX_NAME))
                 return self._try(folder, read, pauses[1:], errors)
             return _Fault(
                 kind="damaged" if isinstance(error, FormatError) else "unreadable",
@@ -247,16 +248,6 @@ class Recovery:
                 self._task.alert("checkpoint_skipped", text, key=text, step=step)
             else:
                 self._log.warning("%s", text)
-
-
-def _refresh(folder: str) -> None:
-    """List a folder and two parents: until then NFS remembers a name that it has missed as missing."""
-    if storage.is_local(folder):
-        parent = folder.rpartition("/")[0]
-        for url in (parent.rpartition("/")[0], parent):
-            with contextlib.suppress(PermissionError):  # a folder may be searchable without being readable
-                storage.list_names(url)
-        storage.list_names(folder)
 
 
 def set_aside(root_url: str, step: int) -> str:
