@@ -30,9 +30,9 @@ from email.utils import parsedate_to_datetime
 from http.client import HTTPException
 from typing import Any, Self, TypeVar
 
+from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, EndpointError, InputError
 from tokenmill.executors.secrets import Redactor
-from tokenmill.executors.worker import variable
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.connections import ConnectionPool
 from tokenmill.inference.generation.sampling import SamplingConfig, uniform
