@@ -9,8 +9,8 @@ from tokenmill.cli.command import ControllerOption, Output, RunArgument, command
 from tokenmill.cli.notifications import NotifyOptions, load_notify_options
 from tokenmill.cli.placement import PlacementOptions, load_placement, make_executor, use_frozen_code
 from tokenmill.cli.run import DriverArguments, drive_run, with_secrets
+from tokenmill.environment import variable
 from tokenmill.errors import IdentityError
-from tokenmill.executors import worker
 from tokenmill.executors.control.controller import check_kind, hand_over, with_standby
 from tokenmill.executors.run_state import driver_of, read_run
 
@@ -41,7 +41,7 @@ def drive(
     work = DriverArguments(
         recipe=loaded, executor=executor, detach=controller == "gate", relay=lambda: is_ending
     )
-    with with_standby(run_dir, controller, executor, worker.variable("SLURM_JOB_ID")):
+    with with_standby(run_dir, controller, executor, variable("SLURM_JOB_ID")):
         try:
             drive_run(work, run_dir, placement, load_notify_options(run_dir, telling), output)
         except IdentityError:

@@ -13,13 +13,13 @@ import typer
 from tokenmill import config, recipes, storage
 from tokenmill.cli.placement import PlacementOptions, load_placement, site_of
 from tokenmill.cli.prometheus import PrometheusOption, write_metrics
+from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, JobError, TokenmillError
 from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.events import Event
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.run_state import JobStatus, read_run
 from tokenmill.executors.secrets import Redactor
-from tokenmill.executors.worker import variable
 from tokenmill.operations.alerts.log import event_line
 from tokenmill.operations.alerts.relay import Relay
 from tokenmill.operations.cost import total

@@ -11,9 +11,9 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.environment import variable
 from tokenmill.errors import GangError
 from tokenmill.executors.job import Task, TaskStopped
-from tokenmill.executors.worker import variable
 
 __all__ = ["CheckJournal", "CheckResult", "RankRecord", "error_of", "read_records"]
 

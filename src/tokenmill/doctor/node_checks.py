@@ -16,10 +16,10 @@ import torch
 from tokenmill import storage
 from tokenmill.doctor.journal import CheckJournal, CheckResult
 from tokenmill.doctor.timing import best_seconds, sustained_rate
+from tokenmill.environment import variable
 from tokenmill.errors import StorageError
 from tokenmill.executors.backends.gpus import visible_gpus
 from tokenmill.executors.job import Task
-from tokenmill.executors.worker import variable
 
 __all__ = ["check_folder", "device_facts", "matmul_speed", "memory_speed", "versions"]
 

@@ -9,9 +9,10 @@ from tokenmill.doctor.config import DoctorConfig
 from tokenmill.doctor.journal import CheckJournal
 from tokenmill.doctor.kernel_checks import check_kernels
 from tokenmill.doctor.pairs import network_partners
+from tokenmill.environment import variable
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task
-from tokenmill.executors.worker import VISIBLE_GPUS, variable
+from tokenmill.executors.worker import VISIBLE_GPUS
 from tokenmill.parallel.devices import choose_dtype, describe
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.mesh import Mesh

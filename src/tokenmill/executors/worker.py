@@ -21,6 +21,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import tokenmill
+from tokenmill.environment import variable
 from tokenmill.errors import GangError, TokenmillError, VersionError
 from tokenmill.executors import secrets
 from tokenmill.executors.array import work_array
@@ -273,11 +274,6 @@ def torchrun_rank() -> TorchrunRank:
 def redactor(values: Iterable[str] = ()) -> secrets.Redactor:
     """Hides these values and those of the environment that are secrets by their name."""
     return secrets.Redactor([*values, *secrets.secret_values(os.environ)])
-
-
-def variable(name: str) -> str:
-    """Value of an environment variable; empty if it is not set."""
-    return os.environ.get(name, "")
 
 
 def python_path(*first: str) -> str:

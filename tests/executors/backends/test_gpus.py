@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from tokenmill.environment import variable
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.backends import gpus
 from tokenmill.executors.backends.local import LocalExecutor
@@ -15,7 +16,6 @@ from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.job import Job, Recipe, Resources, Sharding
 from tokenmill.executors.launch import Executor, Launch
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.worker import variable
 
 
 def job(name: str, folder: Path, *, tasks: int, gpus: int, together: int = 1, is_gang: bool = False) -> Job:

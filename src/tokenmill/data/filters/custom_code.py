@@ -10,8 +10,9 @@ from typing import Any
 
 from tokenmill.data.document import Document
 from tokenmill.data.filters.regex import check_reason
+from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.executors.worker import allocated_tasks, variable
+from tokenmill.executors.worker import allocated_tasks
 from tokenmill.values import near_module, nearest
 
 _PATH = "PYTHONPATH"

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from tokenmill import storage
 from tokenmill.data.trained.package_index import Archive, obtain_archive
+from tokenmill.environment import variable
 from tokenmill.errors import InputError, StorageError
-from tokenmill.executors.worker import variable
 
 FILE_NAME = "lid.176.ftz"
 SHA256 = "8f3472cfe8738a7b6099e8e999c3cbfae0dcd15696aac7d7738a8039db603e83"

@@ -19,11 +19,11 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.data.formats.columns import object_of
+from tokenmill.environment import variable
 from tokenmill.errors import InputChangedError, InputError, NetworkError
 from tokenmill.evaluation.tasks.items import read_records, whole_file
 from tokenmill.evaluation.tasks.questions import Publication
 from tokenmill.executors.inputs.listing import list_input
-from tokenmill.executors.worker import variable
 
 __all__ = ["cache_folder", "fetch", "source_of"]
 

@@ -16,8 +16,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from tokenmill import storage
+from tokenmill.environment import variable
 from tokenmill.errors import StorageError, VersionError
-from tokenmill.executors import worker
 from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.frozen import loader
 from tokenmill.executors.frozen.archives import (
@@ -163,7 +163,7 @@ def _pack_once(name: str, files: Mapping[str, SourceFile]) -> bytes:
 
 def site_folders(site: Site) -> list[str]:
     """Return the folders of the ``PYTHONPATH`` that a site gives its jobs."""
-    passed = worker.variable("PYTHONPATH") if "PYTHONPATH" in site.environment else ""
+    passed = variable("PYTHONPATH") if "PYTHONPATH" in site.environment else ""
     return [folder for folder in site.variables.get("PYTHONPATH", passed).split(":") if folder]
 
 

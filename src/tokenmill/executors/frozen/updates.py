@@ -15,6 +15,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 
 from tokenmill import storage
+from tokenmill.environment import variable
 from tokenmill.errors import TokenmillError
 from tokenmill.executors import worker
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
@@ -59,7 +60,7 @@ def prepare_code(run_url: str, nodes: Mapping[str, Node], executor: Executor, *,
     elif frozen is None or not (is_successor or executor.code.keeps_snapshot):
         frozen = _freeze(run_url, Snapshot([node.job for node in nodes.values()], executor.site), frozen)
     elif os.path.exists(path := snapshot_path(run_url, frozen)):  # else the scripts report it
-        check_packages(path, "driver" if is_successor and worker.variable("SLURM_JOB_ID") else "submitter")
+        check_packages(path, "driver" if is_successor and variable("SLURM_JOB_ID") else "submitter")
     modules = UserModules(folders)
     for name, node in nodes.items():
         digests = frozen.jobs.get(name, {}) if frozen else modules.digests(node.job)

@@ -16,6 +16,7 @@ from pathlib import PurePath
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.environment import variable
 from tokenmill.errors import ConfigError
 from tokenmill.executors import secrets, worker
 from tokenmill.executors.backends.slurm.container import Container, HostView
@@ -140,7 +141,7 @@ def _texts(value: Any) -> Iterator[str]:
 
 def _of_variables(site: Site) -> list[str]:
     """Code, caches and credentials that the site's variables name; never programs and libraries."""
-    values = {name: worker.variable(name) for name in site.environment} | dict(site.variables)
+    values = {name: variable(name) for name in site.environment} | dict(site.variables)
     lists = [value for name, value in values.items() if _PATH_VARIABLE.fullmatch(name)]
     return [os.path.abspath(path) for value in lists for path in value.split(":") if os.path.exists(path)]
 

@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 
 from tokenmill import storage
+from tokenmill.environment import variable
 from tokenmill.errors import NodeError
-from tokenmill.executors import worker
 from tokenmill.executors.backends.slurm.queued import nodes_of_partitions
 from tokenmill.executors.backends.slurm.supervisor.allocation import NO_FOLDER, check_nodes
 from tokenmill.executors.ledger import JobFolder
@@ -46,7 +46,7 @@ class NodeChooser:
         self._path = str(storage.local_path(folder.at("submissions", launch)))
         self._num_spares = num_spares
         self._pause = pause
-        self._batch_host = worker.variable("SLURMD_NODENAME")
+        self._batch_host = variable("SLURMD_NODENAME")
         self._num_needed = 0
         self._inherited: list[Exclusion] | None = None
         """The exclusions that were in force when SLURM granted the allocation."""
@@ -62,7 +62,7 @@ class NodeChooser:
         While ``saw_outage`` returns True no node is blamed, since they get a file system back one by one.
         """
         self._alone_since = None
-        granted = int(worker.variable("SLURM_JOB_NUM_NODES") or 0) if self._num_spares else 0
+        granted = int(variable("SLURM_JOB_NUM_NODES") or 0) if self._num_spares else 0
         self._num_needed = self._num_needed or max(granted, len(list_nodes())) - self._num_spares
         faulty: set[str] = set()
         num_failed: Counter[str] = Counter()
@@ -105,7 +105,7 @@ class NodeChooser:
         # Nodes that have worked stay, with their caches. The batch host is the last to get ranks.
         usable.sort(key=lambda node: (node == self._batch_host, node not in self._last))
         if len(usable) < self._num_needed:
-            cluster = nodes_of_partitions(worker.variable("SLURM_JOB_PARTITION"))
+            cluster = nodes_of_partitions(variable("SLURM_JOB_PARTITION"))
             avoided = cluster.affordable(excluded, self._num_needed)
             # The job was allowed these for want of others, so another submission would only get them again.
             granted = {exclusion.node for exclusion in exclusions if exclusion in self._inherited}

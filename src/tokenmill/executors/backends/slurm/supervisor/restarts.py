@@ -17,6 +17,7 @@ from types import FrameType
 from typing import TypeVar
 
 from tokenmill import storage
+from tokenmill.environment import variable
 from tokenmill.errors import SubmissionError, TokenmillError
 from tokenmill.executors import worker
 from tokenmill.executors.attempt import TaskPosition, attempt_name
@@ -75,7 +76,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("srun", nargs="+", help="the command that starts the ranks, after --")
     options = parser.parse_args(arguments)
     worker.log_to_stdout()
-    is_job = bool(worker.variable("SLURM_JOB_ID"))
+    is_job = bool(variable("SLURM_JOB_ID"))
     if not is_job or shutil.which("squeue") is None:
         if is_job:
             _log.warning("squeue is not on PATH here, so the ranks are not restarted in the allocation")
@@ -98,13 +99,13 @@ class _Supervisor:
         self._deadline = float("inf")
         self._is_signalled = False
         self._process: subprocess.Popen[bytes] | None = None
-        self._allocation = Allocation(worker.variable("SLURM_JOB_ID"), lambda: self._is_signalled)
+        self._allocation = Allocation(variable("SLURM_JOB_ID"), lambda: self._is_signalled)
         self._output = Path(
             storage.local_path(self._url), f"chunk{options.segment}.{self._allocation.job_id}.out"
         )
         self._watch = StepWatch(self._folder, options.launch, options.poll_seconds)
         self._chooser = NodeChooser(self._folder, options.launch, options.spare_nodes, self._pause)
-        self._host_watch = HostWatch(worker.variable("SLURMD_NODENAME"), options.poll_seconds)
+        self._host_watch = HostWatch(variable("SLURMD_NODENAME"), options.poll_seconds)
         self._passed_on: set[str] = set()
         """Excluded nodes that the queued segments have been asked to avoid."""
         self._next_check = float("inf")
@@ -177,7 +178,7 @@ class _Supervisor:
         if (code := self._patiently(self._settled_code)) is not None:
             return code
         options = self._options
-        restart = int(worker.variable("SLURM_RESTART_COUNT") or 0)
+        restart = int(variable("SLURM_RESTART_COUNT") or 0)
         place = TaskPosition(launch=options.launch, segment=options.segment, restart=restart, step=step)
         attempt = attempt_name(place, "gang")
         nodes = self._patiently(
@@ -192,7 +193,7 @@ class _Supervisor:
         log_start = size_of_log(self._output)
         if options.spare_nodes:
             # Once the batch host has all the ranks, a node that is excluded can still watch it.
-            is_alone = nodes == [worker.variable("SLURMD_NODENAME")]
+            is_alone = nodes == [variable("SLURMD_NODENAME")]
             self._host_watch.move_to(self._allocation.nodes() if is_alone else nodes)
         code, dead = self._run_ranks(step, log_start)
         if code == 0:
@@ -306,7 +307,7 @@ class _Supervisor:
     def _update_segments(self) -> None:
         excluded = excluded_nodes(self._folder.run_url)
         if excluded or self._passed_on:
-            num_nodes = int(worker.variable("SLURM_JOB_NUM_NODES") or 1)
+            num_nodes = int(variable("SLURM_JOB_NUM_NODES") or 1)
             segments = dict.fromkeys(self._later_segments(), num_nodes)
             update_exclusions(segments, excluded, sorted(self._passed_on - set(excluded)))
             self._passed_on.update(excluded)
