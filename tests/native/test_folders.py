@@ -1,5 +1,6 @@
 """Kernels are found by their content, and their folders are private and may be read-only."""
 
+import contextlib
 import os
 import shutil
 import socket
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tokenmill.executors.frozen.loader import local_folder
 from tokenmill.native import folders
 
 KERNEL = """
@@ -74,15 +76,19 @@ def test_folders_that_cannot_be_written_are_still_searched(tmp_path: Path) -> No
 
 
 @pytest.mark.usefixtures("own_folders")
-@pytest.mark.parametrize("kind", ["open", "link", "private"])
-def test_only_a_private_folder_is_taken(tmp_path: Path, kind: str) -> None:
-    usual = tmp_path / f"tokenmill-{os.getuid()}-{socket.gethostname()}"
-    made = tmp_path / "elsewhere" if kind == "link" else usual
-    made.mkdir()
-    made.chmod(0o777 if kind == "open" else 0o700)
-    if kind == "link":
-        usual.symlink_to(made)
-    assert (folders.node_folder() == usual) == (kind == "private")
+@pytest.mark.parametrize("kind", ["open", "readable", "link", "private"])
+def test_kernels_and_frozen_code_take_only_a_private_folder(tmp_path: Path, kind: str) -> None:
+    for_kernels = tmp_path / f"tokenmill-{os.getuid()}-{socket.gethostname()}"
+    for_code = tmp_path / f"tokenmill-code-{os.getuid()}"
+    for usual in (for_kernels, for_code):
+        made = usual.with_name(f"target-{usual.name}") if kind == "link" else usual
+        made.mkdir()
+        made.chmod({"open": 0o777, "readable": 0o755}.get(kind, 0o700))
+        if kind == "link":
+            usual.symlink_to(made)
+    with contextlib.nullcontext() if kind == "private" else pytest.raises(PermissionError):
+        assert local_folder(str(tmp_path)) == str(for_code)
+    assert (folders.node_folder() == for_kernels) == (kind == "private")
     assert folders.node_folder().lstat().st_mode & 0o777 == 0o700
 
 
