@@ -21,7 +21,7 @@ _USER_SETTING = re.compile(
 
 
 def enter_empty_home() -> Path:
-    """Make a new folder the home of this process until it exits; call it before libraries read ``HOME``."""
+    """Set ``HOME`` to a new folder until this process exits; call it before libraries read the variable."""
     home = Path(tempfile.mkdtemp(prefix="tokenmill-home-"))
     atexit.register(_remove, home, os.getpid())
     _keep_installation()

@@ -83,7 +83,7 @@ def update_exclusions(
             others = before - {*excluded, *cleared}
             wanted = others | set(partitions[partition].affordable(excluded, jobs[name], others | taken))
             if wanted != before:
-                array_id = job_id.partition("_")[0]  # an array's id stands for all its pending tasks
+                array_id = job_id.partition("_")[0]  # an array's id covers all its pending tasks
                 run_client(
                     ["scontrol", "update", f"JobId={array_id}", f"ExcNodeList={','.join(sorted(wanted))}"]
                 )

@@ -107,7 +107,7 @@ class NodeChooser:
         if len(usable) < self._num_needed:
             cluster = nodes_of_partitions(variable("SLURM_JOB_PARTITION"))
             avoided = cluster.affordable(excluded, self._num_needed)
-            # The job was allowed these for want of others, so another submission would only get them again.
+            # The job got these because no other nodes were left; another submission would get them again.
             granted = {exclusion.node for exclusion in exclusions if exclusion in self._inherited}
             avoided = [node for node in avoided if node not in granted]
             if reused := [node for node in excluded if node in nodes and node not in avoided]:
