@@ -195,9 +195,9 @@ class Recovery:
         except errors as error:
             if isinstance(error, StorageError) and pauses:
                 time.sleep(pauses[0])
-                if storage.is_local(folder):  # NFS remembers a name that it has missed as missing
-                    with contextlib.suppress(OSError):  # the read reports it
-                        lookup.refresh(str(storage.local_path(folder) / INDEX_NAME))
+                with contextlib.suppress(StorageError, OSError):  # not local, or the read reports it
+                    # NFS remembers missing names; asking for one name renews all those of its folder.
+                    lookup.refresh(str(storage.local_path(folder) / INDEX_NAME))
                 return self._try(folder, read, pauses[1:], errors)
             return _Fault(
                 kind="damaged" if isinstance(error, FormatError) else "unreadable",
