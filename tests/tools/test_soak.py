@@ -37,7 +37,7 @@ def test_the_default_plan_has_25_faults_with_alerts_and_needs_no_guard(tmp_path:
     assert sorted(name for name in plan if not KINDS[name].alerts) == ["login_reboot", "slurmctld_reboot"]
     assert (len(plan), plan.count("loss_spike")) == (27, 0)
     for spikes in ([], [5]):
-        recipe = yaml.safe_load(write_recipe(tmp_path, "entry", 10, spikes).read_text())
+        recipe = yaml.safe_load(write_recipe(tmp_path / str(len(spikes)), "entry", 10, spikes).read_text())
         assert ("guard" in recipe["jobs"]["train"]["config"]) == bool(spikes)
 
 
