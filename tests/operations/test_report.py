@@ -12,6 +12,7 @@ from tokenmill import storage
 from tokenmill.errors import InputError, JobError
 from tokenmill.executors.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.control.driver_lock import lock_run
 from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Job, Recipe, Resources, Sharding
 from tokenmill.executors.secrets import Redactor
@@ -191,6 +192,22 @@ def test_attempts_that_died_are_failures(tmp_path):
     assert "oom, attempt aaaaaaaa-1" in text
     assert "it ended without a message" in text
     assert "failed and lost attempts: 1 oom, 2 lost" in text
+
+
+def test_a_page_that_outlives_its_driver_does_not_claim_that_it_runs(tmp_path):
+    def badges():
+        return re.findall(r'class="pill \w+">([^<]*)', Path(report.write_report(url)).read_text())
+
+    url = str(tmp_path / "run")
+    folder = ledgers.make_run(tmp_path / "run", {"upper": 1}, {})["upper"]
+    folder.ensure_plan()
+    ledgers.launch(folder, "aaaaaaaa")
+    folder.lease("aaaaaaaa", 0, {"task": 0, "pid": 1})
+    with lock_run(url):
+        shown = badges()
+    reported = storage.read_json(f"{url}/report.json")["run"]["reported"]
+    assert shown == [f"was running at {units.moment(reported)}"] * 2
+    assert badges() == ["unfinished", "stopped"]
 
 
 def test_rejects_are_not_passed_on(tmp_path):

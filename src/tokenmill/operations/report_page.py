@@ -21,6 +21,8 @@ _PART_COLOURS = {
     "evaluation": "c5",
     "other": "c6",
 }
+_PASSING_STATES = ("waiting", "planned", "running")
+"""States that may end without a new report, since a driver that is killed writes none."""
 
 
 def html_page(report: Mapping[str, Any]) -> str:
@@ -40,7 +42,7 @@ def html_page(report: Mapping[str, Any]) -> str:
         page_section("Jobs", svg.job_graph([_graph_job(job) for job in jobs], list(run["inputs"]))),
         page_section("Timeline", svg.timeline(report["timeline"])),
         page_section("Resource usage", _usage(jobs, totals["usage"])),
-        *(_job(job) for job in jobs),
+        *(_job(job, run["reported"]) for job in jobs),
         f"<footer>tokenmill {escape(run['tokenmill'])}, {units.moment(run['reported'])}</footer>",
     ]
     return whole_page(f"{run['recipe']} · tokenmill report", body)
@@ -68,9 +70,16 @@ def _header(report: Mapping[str, Any]) -> str:
     cells = "".join(
         f"<div><b>{escape(value)}</b><span>{escape(label)}</span></div>" for value, label in tiles
     )
+    pill = _pill(totals["state"], run["reported"])
+    note = (
+        '<p class="quiet">This page is not updated. <code>tokenmill status RUN</code> shows whether the run '
+        "is still alive, and <code>tokenmill report RUN</code> writes the page again.</p>"
+        if totals["state"] in _PASSING_STATES
+        else ""
+    )
     return (
-        f'<header><p class="kicker">tokenmill</p><h1>{escape(run["recipe"])} {_pill(totals["state"])}</h1>'
-        f'{_facts(facts)}<div class="tiles">{cells}</div></header>'
+        f'<header><p class="kicker">tokenmill</p><h1>{escape(run["recipe"])} {pill}</h1>'
+        f'{note}{_facts(facts)}<div class="tiles">{cells}</div></header>'
     )
 
 
@@ -120,8 +129,10 @@ def _facts(facts: Mapping[str, str]) -> str:
     return f'<dl class="facts">{"".join(rows)}</dl>'
 
 
-def _pill(state: str) -> str:
-    return f'<span class="pill {escape(state)}">{escape(state)}</span>'
+def _pill(state: str, reported: float) -> str:
+    """Return the badge of a state; one that may have ended since the report names its time."""
+    text = f"was {state} at {units.moment(reported)}" if state in _PASSING_STATES else state
+    return f'<span class="pill {escape(state)}">{escape(text)}</span>'
 
 
 def _graph_job(job: Mapping[str, Any]) -> dict[str, Any]:
@@ -271,7 +282,7 @@ def _percent(part: float, whole: float) -> str:
     return f"{100 * part / whole:.0f} %" if whole else "–"
 
 
-def _job(job: Mapping[str, Any]) -> str:
+def _job(job: Mapping[str, Any], reported: float) -> str:
     facts = [
         f"{job['done']} of {job['num_shards']} shards done" if job["num_shards"] else "",
         "attempts: " + ", ".join(f"{count} {outcome}" for outcome, count in job["outcomes"].items()),
@@ -283,8 +294,9 @@ def _job(job: Mapping[str, Any]) -> str:
     values = {"entry": job["entry"], "folder": job["folder"], "identity": job["identity"]}
     config = _pre(dump_json(job["config"], indent=2).decode()) if job["config"] else ""
     figures = "" if job["is_last"] else figure_grid(job["figures"])
+    pill = _pill(job["state"], reported)
     return (
-        f'<section id="job-{escape(job["name"])}"><h2>{escape(job["name"])} {_pill(job["state"])}</h2>'
+        f'<section id="job-{escape(job["name"])}"><h2>{escape(job["name"])} {pill}</h2>'
         f'<p class="facts-line">{known}</p>{_pre(job["message"]) if job["message"] else ""}{figures}'
         f'<div class="more">{details("Counters", _counters(job["counters"]))}'
         f"{details('Outputs', _outputs(job))}{details('Definition', _facts(values) + config)}</div></section>"
