@@ -18,9 +18,10 @@ from tokenmill.executors.checkpoint_requests import (
     request_save,
 )
 from tokenmill.executors.ledger import JobFolder
-from tokenmill.executors.run_state import folders_of
+from tokenmill.executors.run_state import folders_of, recipe_status
 from tokenmill.executors.training_status import TrainingStatus, read_training_statuses
 from tokenmill.html import units
+from tokenmill.operations.job_labels import state_label
 
 __all__ = ["checkpoint"]
 
@@ -65,7 +66,7 @@ def checkpoint(
     for name, folder in trainings.items() if wait else ():
         if not _wait(folder, requests[name], deadline):
             raise JobError(
-                "the training has not saved a checkpoint yet; the request stays",
+                "the requested checkpoint is not saved yet; the request stays",
                 where=f"job {name}",
                 expected=f"a checkpoint within {timeout:g} s",
                 got=_last_report(folder),
@@ -79,6 +80,13 @@ def _trainings(run_dir: str, folders: Mapping[str, JobFolder]) -> dict[str, JobF
     found = {
         name: folder for name, folder in folders.items() if not _is_complete(folder) and _statuses(folder)
     }
+    if not found and (starting := _describe_starting_gangs(run_dir, folders)):
+        raise JobError(
+            "no training has made its first step yet, so there is nothing to save",
+            where=run_dir,
+            got="; ".join(starting),
+            fix=f"try again when `tokenmill status {shlex.quote(run_dir)}` shows a step",
+        )
     if not found:
         raise JobError(
             "no training is under way",
@@ -88,6 +96,17 @@ def _trainings(run_dir: str, folders: Mapping[str, JobFolder]) -> dict[str, JobF
             fix=f"tokenmill status {shlex.quote(run_dir)}",
         )
     return found
+
+
+def _describe_starting_gangs(run_dir: str, folders: Mapping[str, JobFolder]) -> list[str]:
+    """Return the name and state of each gang that is queued or runs; only a step shows that it trains."""
+    launched = [name for name, folder in folders.items() if folder.launch_order()]
+    gangs = [name for name in launched if folders[name].job.layout == "gang"]
+    return [
+        f"job {status.name} is {state_label(status)}"
+        for status in (recipe_status(run_dir) if gangs else ())
+        if status.name in gangs and status.state in ("waiting", "planned", "running")
+    ]
 
 
 def _statuses(folder: JobFolder) -> list[TrainingStatus]:
@@ -111,8 +130,16 @@ def _wait(folder: JobFolder, request: str, deadline: float) -> bool:
 
 
 def _last_report(folder: JobFolder) -> str:
-    status = _statuses(folder)[-1]
-    return f"it last reported step {status.step}, {units.duration(max(0, time.time() - status.updated))} ago"
+    """Describe a training's last step, and a later attempt that has made none."""
+    statuses = _statuses(folder)
+    last = statuses[-1]
+    text = f"it last reported step {last.step}, {units.duration(max(0, time.time() - last.updated))} ago"
+    records = folder.attempt_files.read_new(set(), only_rank0=True)
+    newest = max(records, key=lambda record: float(record["started"]), default=None)
+    with_steps = {status.attempt for status in statuses}
+    if newest and newest["outcome"] == "running" and newest["attempt"] not in with_steps:
+        return f"{text}; attempt {newest['attempt']} has started since, and has reported none"
+    return text
 
 
 def _show(trainings: Mapping[str, JobFolder], output: Output, *, is_saved: bool) -> None:

@@ -1,0 +1,36 @@
+"""``tokenmill checkpoint`` distinguishes a training that is starting from one that has stopped."""
+
+from pathlib import Path
+
+import ledgers
+from trainings_by_hand import make_training, record, status
+from typer.testing import CliRunner
+
+from tokenmill.cli import app
+from tokenmill.executors.control.driver_lock import lock_run
+
+
+def wait_for_checkpoint(run: Path) -> str:
+    result = CliRunner().invoke(app, ["checkpoint", str(run), "--wait", "--timeout", "0"])
+    assert result.exit_code == 1
+    return " ".join(result.output.split())
+
+
+def test_a_training_before_its_first_step_has_nothing_to_save(tmp_path: Path) -> None:
+    folder = make_training(tmp_path)
+    ledgers.launch(folder, "aaaaaaaa")
+    folder.lease("aaaaaaaa", 0, {"task": 0, "pid": 1})
+    with lock_run(str(tmp_path)):
+        starting = wait_for_checkpoint(tmp_path)
+    assert "no training has made its first step yet" in starting
+    assert "job train is running" in starting
+    assert "no training is under way" in wait_for_checkpoint(tmp_path)
+
+
+def test_a_timeout_names_the_attempt_that_is_starting(tmp_path: Path) -> None:
+    folder = make_training(tmp_path)
+    record(folder, "aa-s0r0", "running", 0)
+    status(folder, "aa-s0r0", (30, 130), range(10))
+    assert "has started since" not in wait_for_checkpoint(tmp_path)
+    record(folder, "aa-s0r0n1", "running", 200)
+    assert "attempt aa-s0r0n1 has started since" in wait_for_checkpoint(tmp_path)
