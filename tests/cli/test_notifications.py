@@ -78,6 +78,23 @@ def test_a_webhook_hears_of_the_end_and_resume_remembers_its_file(world, webhook
     assert url not in (world / "run" / "telling.json").read_text()
 
 
+@pytest.mark.parametrize("target", ["pigeon:home", "file:missing"])
+def test_a_dry_run_refuses_the_targets_that_the_run_refuses(world, target):
+    dry = run("--notify", target, "--dry-run")
+    real = run("--notify", target)
+    assert (dry.exit_code, real.exit_code) == (1, 1)
+    assert dry.stderr == real.stderr
+
+
+def test_a_dry_run_sends_nothing_and_only_warns_for_a_run_that_continues(world, webhook):
+    url, received = webhook
+    assert run("--notify", url, "--dry-run").exit_code == 0
+    assert not received
+    run()
+    dry = run("--notify", "pigeon:home", "--dry-run")
+    assert (dry.exit_code, "warning: no notification" in dry.stderr) == (0, True)
+
+
 def test_a_plain_url_is_not_remembered(world, webhook):
     url, received = webhook
     assert run("--notify", url).exit_code == 0

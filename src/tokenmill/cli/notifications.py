@@ -133,6 +133,23 @@ def _open_channels(targets: Sequence[str], site: Site, warn: Callable[[str], Non
     return list(found.values())
 
 
+def _open_run_channels(
+    run_dir: str, telling: NotifyOptions, executor: Executor, warn: Callable[[str], None]
+) -> list["Channel"]:
+    """Return a driver's channels. An invalid target stops a new run, but not one that continues."""
+    is_new = not storage.exists(storage.join(run_dir, "run.json"))
+    return _open_channels(telling.notify or (), site_of(executor), None if is_new else warn)
+
+
+def check_targets(run_dir: str, telling: NotifyOptions, executor: Executor, redactor: Redactor) -> None:
+    """Check the targets of notifications as the driver would, and send nothing.
+
+    Raises:
+        ConfigError: a target of a new run is invalid; for a run that continues this is a warning.
+    """
+    _open_run_channels(run_dir, telling, executor, Warnings(redactor))
+
+
 def _open_outboxes(
     run_url: str, channels: Sequence["Channel"], redactor: Redactor, warn: Callable[[str], None]
 ) -> list["Outbox"]:
@@ -172,10 +189,7 @@ class Notifier:
         self.options = telling
         self.redactor = redactor
         self._warn = Warnings(redactor)
-        is_new = not storage.exists(storage.join(run_dir, "run.json"))
-        self._channels = _open_channels(
-            telling.notify or (), site_of(executor), None if is_new else self._warn
-        )
+        self._channels = _open_run_channels(run_dir, telling, executor, self._warn)
         outboxes = _open_outboxes(self._run_url, self._channels, redactor, self._warn)
         self._relay = Relay(self._run_url, outboxes, self._warn, self._print_event)
         self._run: dict[str, Any] = {}

@@ -29,6 +29,7 @@ from tokenmill.cli.estimates import HardwareOption, check_estimates, fit_recipe
 from tokenmill.cli.notifications import (
     Notifier,
     NotifyOptions,
+    check_targets,
     save_notify_options,
     warn_if_detached,
     warn_of_unsaved_targets,
@@ -123,6 +124,7 @@ def start_run(
     check_kind(manner.controller, executor)
     loaded, estimates = fit_recipe(run.recipe, run.file, run_dir, manner.hardware)
     if manner.dry_run:
+        check_targets(run_dir, telling, executor, worker.redactor(secrets.known_values(loaded.secrets)))
         show_plan(output, loaded, run_dir, executor, manner.hardware)
         return
     check_estimates(estimates)
