@@ -11,8 +11,9 @@ from pathlib import Path
 
 import ledgers
 import pytest
+from typer.testing import CliRunner
 
-from tokenmill import storage
+from tokenmill import cli, storage
 from tokenmill.errors import JobError, StorageError, SubmissionError
 from tokenmill.executors.array import work_array
 from tokenmill.executors.attempt import TaskPosition
@@ -185,6 +186,36 @@ def test_a_job_with_a_queued_controller_has_not_stopped(cluster):
     )
 
     assert cancel(cluster.run)  # it may stay: it submits nothing for cancelled jobs
+
+
+@pytest.mark.parametrize(
+    ("first", "standby", "line"),
+    [
+        ("RUNNING", "PENDING", "SLURM job 20 is running; standby 21 waits"),
+        ("RUNNING", "", "SLURM job 20 is running; it has no standby"),
+        ("PENDING", "PENDING", "SLURM job 20 is queued (Priority); standby 21 waits"),
+        ("COMPLETING", "PENDING", "SLURM job 21 is queued (Priority); it queues a standby when it starts"),
+        ("PENDING", "RUNNING", "SLURM job 21 is running; it has no standby"),
+        ("", "", "none runs or is queued"),
+    ],
+)
+def test_status_names_the_controller_and_its_standby(cluster, first, standby, line):
+    def status(*words):
+        return CliRunner().invoke(cli.app, ["status", cluster.run, *words]).stdout
+
+    assert "controller:" not in status()
+    lines = []
+    for token, job_id, state in (("bbbbbbbb", 20, first), ("aaaaaaaa", 21, standby)):
+        intent = {"kind": "job", "owner": COLLEAGUE, "cluster": "here", "is_standby": job_id == 21}
+        storage.write_atomic(f"{cluster.run}/controllers/{token}/intent.json", storage.dump_json(intent))
+        if state:
+            lines.append(f"tokenmill-job-{token}-c0|{job_id}|{COLLEAGUE}|{state}|cpu|Priority\n")
+    (cluster.root / "jobs").write_text("".join(lines))
+    assert f"controller: {line}" in status().splitlines()
+    assert cluster.calls("squeue") == 2  # one for each call
+    cluster.queue()
+    cluster.configure(private="jobs")
+    assert json.loads(status("--json"))["controller"]["state"] == "unknown"
 
 
 def test_explain_takes_the_duration_from_the_task_and_not_from_two_clocks(cluster):

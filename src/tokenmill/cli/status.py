@@ -10,6 +10,7 @@ import typer
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.prometheus import PrometheusOption, write_metrics
 from tokenmill.executors.run_state import driver_of
+from tokenmill.operations.controller_status import controller_label, find_controller
 from tokenmill.operations.cost import total
 from tokenmill.operations.job_labels import overall_state
 from tokenmill.operations.progress import progress
@@ -42,10 +43,12 @@ def status(
         write_metrics(prometheus, run_dir, views)
     driven = driver_of(run_dir) is not None
     state = overall_state([view.status.state for view in views], driven=driven)
+    controller = None if state == "complete" else find_controller(watcher.queue)
     usage = asdict(total([view.usage for view in views]))
     value: dict[str, Any] = {
         "run": run_dir,
         "state": state,
+        "controller": asdict(controller) if controller else None,
         "usage": usage,
         "jobs": [plain(view) for view in views],
     }
@@ -53,6 +56,8 @@ def status(
 
     def text() -> None:
         print_views(views)
+        if controller:
+            print(f"controller: {controller_label(controller)}")
         print_trainings(views)
         print_events(events)
 

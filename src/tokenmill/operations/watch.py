@@ -63,7 +63,11 @@ class JobView:
 
 
 class Watcher:
-    """Polls a run folder; ``clock`` must be monotonic."""
+    """Polls a run folder; ``clock`` must be monotonic.
+
+    Attributes:
+        queue: SLURM's queue as the last poll saw it, so that a caller needs no second ``squeue``.
+    """
 
     def __init__(self, run_url: str, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -71,6 +75,7 @@ class Watcher:
         self._prices = prices_of(self._run_url)
         self._jobs: dict[str, _JobWatch] = {}
         self._due = float("-inf")
+        self.queue = queue_of(self._run_url)
 
     def is_due(self) -> bool:
         """True if a driver may poll again; polling takes at most a tenth of its time."""
@@ -84,14 +89,14 @@ class Watcher:
         """
         began = self._clock()
         driven = driver_of(self._run_url) is not None
-        queue = queue_of(self._run_url)
+        self.queue = queue_of(self._run_url)
         known = {status.folder: status for status in statuses or ()}
         views = []
         for folder in folders_of(self._run_url).values():
             if folder.url not in self._jobs:
                 self._jobs[folder.url] = _JobWatch(folder, UsageTracker(folder, self._prices), self._clock)
             job = self._jobs[folder.url]
-            status = known.get(folder.url) or job.status(driven=driven, queue=queue)
+            status = known.get(folder.url) or job.status(driven=driven, queue=self.queue)
             views.append(job.view(status))
         now = self._clock()
         self._due = now + max(_MIN_SECONDS, 9 * (now - began))

@@ -45,6 +45,10 @@ class Submission:
     cluster: str
     """SLURM's ClusterName; empty if it was not recorded."""
     is_controller: bool = False
+    kind: str = ""
+    """Of a controller: job or gate."""
+    is_standby: bool = False
+    """Whether it is a controller that starts only if another one fails."""
 
     def __str__(self) -> str:
         return f"launch {self.token} of {self.owner}" + (
@@ -76,7 +80,12 @@ class QueuedJob(NamedTuple):
 def _recorded(token: str, intent: Mapping[str, Any], url: str, *, is_controller: bool) -> Submission:
     owner = intent.get("owner") or user_name(storage.local_path(url).stat().st_uid)  # of an earlier release
     return Submission(
-        token=token, owner=owner, cluster=intent.get("cluster", ""), is_controller=is_controller
+        token=token,
+        owner=owner,
+        cluster=intent.get("cluster", ""),
+        is_controller=is_controller,
+        kind=intent.get("kind", ""),
+        is_standby=intent.get("is_standby", False),
     )
 
 

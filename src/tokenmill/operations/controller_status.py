@@ -1,0 +1,65 @@
+"""The controller of a detached run as SLURM's queue shows it: its job, its state, and its standby."""
+
+from dataclasses import dataclass
+from typing import Literal
+
+from tokenmill.executors.backends.slurm.queue_view import QueueView
+
+__all__ = ["ControllerStatus", "controller_label", "find_controller"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ControllerStatus:
+    """The SLURM job that drives a run, or will drive it next."""
+
+    state: Literal["running", "queued", "none", "unknown"]
+    """none: all controllers have left the queue; unknown: SLURM does not answer, or does not show them."""
+    kind: str = ""
+    """job or gate."""
+    job_id: str = ""
+    reason: str = ""
+    """SLURM's reason for which a queued controller waits."""
+    standby_job_id: str = ""
+    """The job that takes over if this one is killed; empty if none waits."""
+
+
+def find_controller(queue: QueueView) -> ControllerStatus | None:
+    """Return the controller of a run from its ``queue_of``; None if the run has never had one."""
+    controllers = [each for each in queue.submissions.values() if each.is_controller]
+    if not controllers:
+        return None
+    if queue.listed is None:
+        return ControllerStatus(state="unknown")
+    found = [(each, job) for each in controllers for job in queue.listed.get(each.token, ())]
+    found = [(each, job) for each, job in found if not job.is_ending]
+    if not found:
+        return ControllerStatus(state="none" if all(map(queue.is_visible, controllers)) else "unknown")
+    # A standby is the controller once it runs, or when no other is left.
+    found.sort(key=lambda pair: (not pair[1].is_running, pair[0].is_standby))
+    controller, job = found[0]
+    standbys = [other.job_id for each, other in found[1:] if each.is_standby and not other.is_running]
+    reason = job.reason if job.state == "PENDING" else job.state
+    return ControllerStatus(
+        state="running" if job.is_running else "queued",
+        kind=controller.kind,
+        job_id=job.job_id,
+        reason="" if job.is_running else reason,
+        standby_job_id=standbys[0] if standbys else "",
+    )
+
+
+def controller_label(controller: ControllerStatus) -> str:
+    """Describe a controller in one line."""
+    if controller.state == "none":
+        return "none runs or is queued"
+    if controller.state == "unknown":
+        return "unknown, since SLURM does not answer or does not show it to you"
+    gate = " (a gate)" if controller.kind == "gate" else ""
+    if controller.state == "running":
+        state = "is running"
+        no_standby = "it has no standby"
+    else:
+        state = f"is queued ({controller.reason})"
+        no_standby = "it queues a standby when it starts"
+    standby = f"standby {controller.standby_job_id} waits" if controller.standby_job_id else no_standby
+    return f"SLURM job {controller.job_id}{gate} {state}; {standby}"
