@@ -350,7 +350,11 @@ def missing_package(package: str, entry: str) -> MissingExtraError:
     """Error for a package that is not installed, with the extra that has it."""
     import importlib.metadata  # seldom needed
 
-    for requirement in importlib.metadata.requires("tokenmill") or []:
+    try:
+        requirements = importlib.metadata.requires("tokenmill") or []
+    except importlib.metadata.PackageNotFoundError:  # tokenmill is on the path without being installed
+        requirements = []
+    for requirement in requirements:
         match = re.match(r"([\w.-]+).*extra == ['\"](\w+)['\"]", requirement)
         if match and match[1].replace("-", "_").lower() == package.split(".", maxsplit=1)[0].lower():
             return MissingExtraError.of(package, match[2], entry)
