@@ -9,6 +9,8 @@ import sys
 
 from tokenmill import moved
 
+__all__: list[str] = []
+
 __version__ = "0.1.0"
 
 sys.meta_path.insert(0, moved.Finder)

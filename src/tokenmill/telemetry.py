@@ -16,6 +16,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol
 
+__all__ = ["STATUS_SECONDS", "Counters", "NoTracker", "Number", "Report", "Throttle", "Tracker"]
+
 Number = int | float
 STATUS_SECONDS = 5.0
 """Pause between two reports of a task's progress, each of which is a write to the run's storage."""

@@ -31,6 +31,25 @@ from typing import Any, TypeVar, cast
 
 from tokenmill.errors import ConfigError, MissingExtraError
 
+__all__ = [
+    "ByName",
+    "Check",
+    "Path",
+    "Place",
+    "T",
+    "added",
+    "build",
+    "changed",
+    "check_range",
+    "check_value",
+    "load_entry",
+    "missing_package",
+    "near_module",
+    "nearest",
+    "plain",
+    "unknown",
+]
+
 T = TypeVar("T")
 Path = tuple[str, ...]
 _ADDED = "tokenmill.added"

@@ -14,3 +14,5 @@ model (``model``, ``microbatches``, ``lora``) in one loop (``loop``), on the ran
 >>> leave_one_out(torch.tensor([[1.0, 0.0, 2.0]])).tolist()
 [[0.0, -1.5, 1.5]]
 """
+
+__all__: list[str] = []

@@ -43,6 +43,8 @@ from tokenmill.tokens.special import parse_companion
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
 from tokenmill.values import unknown
 
+__all__ = ["CONFIG_NAME", "WEIGHTS_NAME", "AdapterMergeConfig", "run_merge"]
+
 CONFIG_NAME, WEIGHTS_NAME = "adapter_config.json", "adapter_model.safetensors"
 _PREFIX = "base_model.model."
 _EMBED, _HEAD = "embed.weight", "head.weight"

@@ -37,6 +37,8 @@ from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.executors.ports import ports
 from tokenmill.values import added, check_range
 
+__all__ = ["ComparisonConfig", "run"]
+
 _START = "checkpoint"
 Records = list[dict[str, Any]]
 

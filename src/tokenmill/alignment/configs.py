@@ -14,6 +14,8 @@ from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.schedules.lr import Shape
 from tokenmill.values import added, changed, check_range
 
+__all__ = ["INPUTS", "LoraConfig", "ModelOptions", "OfflineConfig", "SamplingOptions", "TuningConfig"]
+
 INPUTS = ("checkpoint", "tokenizer", "examples")
 MIN_STEPS = 20
 """A training of fewer steps gets a warning."""

@@ -20,6 +20,19 @@ from tokenmill.errors import FormatError, IdentityError, InputError, VersionErro
 from tokenmill.executors.job import Piece, Task, TaskOutput
 from tokenmill.tokens.tokenizer import Tokenizer
 
+__all__ = [
+    "SPLITS",
+    "Answer",
+    "Example",
+    "Examples",
+    "Kind",
+    "marked_texts",
+    "max_tokens_of",
+    "open_output",
+    "read_file",
+    "tokenizer_sha256_of",
+]
+
 FORMAT_VERSION = 1
 Kind = Literal["conversations", "preferences", "labelled", "prompts"]
 SPLITS = ("train", "heldout")

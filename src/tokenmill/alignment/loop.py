@@ -34,6 +34,8 @@ from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
 from tokenmill.training.monitoring.watch import WATCH_FIELDS, Watch
 from tokenmill.values import plain
 
+__all__ = ["Method", "Objective", "Offline", "train", "write_model"]
+
 Objective = Callable[[ExampleModel, Sequence[Example]], tuple[Sequence[Example], Loss]]
 """Model and batch -> the examples that the model reads, and their loss."""
 _MEASURED_EXAMPLES = 500

@@ -23,6 +23,8 @@ from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import Shape
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, leave
 
+__all__: list[str] = []
+
 
 class FrozenLinear(nn.Module):
     """A linear layer whose matrix does not learn.

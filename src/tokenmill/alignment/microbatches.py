@@ -26,6 +26,8 @@ from tokenmill.kernels.cross_entropy import IGNORED
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.training.parallel_config import ParallelConfig
 
+__all__ = ["Packing", "packing_of"]
+
 Packing = Literal["shared", "packed", "rows"]
 """Answers share their prompt; each has a copy of it, all in one row; each has a row of its own."""
 

@@ -51,6 +51,8 @@ from tokenmill.training.parallel_config import check
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.values import plain
 
+__all__ = ["ExampleModel", "Loss", "Terms"]
+
 Terms = Mapping[str, Tensor]
 """Name -> a scalar that is summed over a batch; ``loss`` is minimised, the others are metrics."""
 Loss = Callable[[int, Sequence[Tensor]], Terms]

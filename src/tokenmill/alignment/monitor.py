@@ -11,6 +11,8 @@ from tokenmill.training.monitoring.metrics import TimeLeft, finite, peak_memory_
 from tokenmill.training.monitoring.status import StatusWriter
 from tokenmill.training.monitoring.trackers import open_trackers
 
+__all__: list[str] = []
+
 PLOTS = {
     "reward": "Reward",
     "loss": "Loss of the method",

@@ -26,6 +26,8 @@ from tokenmill.tokens.special import TEMPLATE_NAME, TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.values import added, check_range
 
+__all__ = ["PrepareConfig", "run"]
+
 _TOOLS = (
     "You can call these functions:\n<tools>\n{% for tool in tools %}{{ tool | tojson }}\n{% endfor %}"
     "</tools>\n"

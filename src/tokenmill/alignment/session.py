@@ -25,6 +25,8 @@ from tokenmill.training.gang import connect
 from tokenmill.training.planning.fitting import usable_bytes
 from tokenmill.training.planning.job_start import GpuLimits, gather_gpu_limits, record_options
 
+__all__ = ["Session", "T", "open_session"]
+
 T = TypeVar("T")
 
 

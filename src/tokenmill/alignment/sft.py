@@ -17,6 +17,8 @@ from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.executors.ports import ports, role
 
+__all__ = ["run"]
+
 
 def objective(_: ExampleModel, batch: Sequence[Example]) -> tuple[Sequence[Example], Loss]:
     """Mean of -log π over all scored tokens of the batch."""

@@ -12,6 +12,8 @@ from tokenmill.training.optimization.guard import GuardConfig
 from tokenmill.training.optimization.update import GuardedOptimizer
 from tokenmill.training.schedules.lr import LearningRateSchedule, learning_rate
 
+__all__ = ["Updater"]
+
 
 class Updater:
     """Changes a model by the gradient in its buckets.

@@ -21,6 +21,8 @@ from tokenmill.parallel.parts import Shape, divide
 from tokenmill.parallel.sharded_weights import ShardGroups, gathered_in_turn, shard_parameters
 from tokenmill.training.checkpointing.saving import local_buffers
 
+__all__ = ["Role", "merged_weights"]
+
 SCORE = "model.score.weight"
 """Name of the output layer of a reward model in its checkpoint."""
 MAX_FILE_BYTES = 2_000_000_000

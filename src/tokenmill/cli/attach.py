@@ -23,6 +23,8 @@ from tokenmill.operations.attach import (
     slurm_task,
 )
 
+__all__: list[str] = []
+
 
 @command
 def attach(

@@ -14,6 +14,8 @@ from tokenmill.executors.run_state import read_run
 from tokenmill.operations.cancel import cancel as cancel_run
 from tokenmill.operations.cancel import cancel_shard
 
+__all__: list[str] = []
+
 
 @command
 def cancel(

@@ -11,6 +11,8 @@ from tokenmill.executors.job import Recipe
 from tokenmill.executors.planning.estimate import continuation_of
 from tokenmill.executors.run_state import read_run
 
+__all__: list[str] = []
+
 _MAX_SHOWN = 3
 _NUM_STEPS = "num_steps"
 

@@ -17,6 +17,8 @@ from tokenmill.inference.loading import LoadedModel
 from tokenmill.tokens.chat.messages import Chat, Message, template_options
 from tokenmill.tokens.chat.parsing import reply_parser
 
+__all__: list[str] = []
+
 _HELP = "/reset starts over, /exit or Ctrl-D ends, Ctrl-C stops an answer"
 
 

@@ -16,6 +16,8 @@ import tokenmill
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.inputs.cache import cached_listings
 
+__all__ = ["ControllerOption", "DetachOption", "Output", "RunArgument", "SetOption", "app", "show_errors"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class Output:

@@ -14,6 +14,8 @@ from tokenmill.errors import IdentityError
 from tokenmill.executors.control.controller import check_kind, hand_over, with_standby
 from tokenmill.executors.run_state import driver_of, read_run
 
+__all__: list[str] = []
+
 
 @command
 def drive(

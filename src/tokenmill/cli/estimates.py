@@ -30,6 +30,8 @@ from tokenmill.operations.tables import print_table
 from tokenmill.recipes.loading import read_draft
 from tokenmill.recipes.role_checks import check_job, estimate_job, is_planned
 
+__all__: list[str] = []
+
 _MEASURED = "this"
 HardwareOption = Annotated[
     str,

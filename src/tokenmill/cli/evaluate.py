@@ -50,6 +50,8 @@ from tokenmill.operations.tables import print_table, print_wrapped
 from tokenmill.telemetry import Report
 from tokenmill.values import Place, T, nearest
 
+__all__: list[str] = []
+
 _MODELS = "evaluate-models"
 
 

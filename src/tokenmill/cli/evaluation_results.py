@@ -23,6 +23,8 @@ from tokenmill.executors.run_state import folders_of
 from tokenmill.recipes.benchmarks_config import RANKING_JOB
 from tokenmill.values import unknown
 
+__all__: list[str] = []
+
 
 @dataclass(frozen=True, kw_only=True)
 class NamedResults:

@@ -11,6 +11,8 @@ from tokenmill.cli.queue import observing_executor
 from tokenmill.executors.run_state import read_run
 from tokenmill.operations.explain import explain as explain_target
 
+__all__: list[str] = []
+
 
 @command
 def explain(

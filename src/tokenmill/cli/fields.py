@@ -19,6 +19,8 @@ from tokenmill.executors.ports import ports_of
 from tokenmill.operations.tables import print_table
 from tokenmill.values import added, changed
 
+__all__: list[str] = []
+
 _KIND = "kind"
 
 

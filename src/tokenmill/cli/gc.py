@@ -16,6 +16,8 @@ from tokenmill.operations.gc import gc as collect
 from tokenmill.operations.gc import totals
 from tokenmill.operations.tables import print_table
 
+__all__: list[str] = []
+
 
 @command
 def gc(

@@ -31,6 +31,8 @@ from tokenmill.parallel.devices import describe
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.prompts import Conversation, prompt_ids
 
+__all__ = ["ModelArgument"]
+
 ModelArgument = Annotated[
     str,
     typer.Argument(

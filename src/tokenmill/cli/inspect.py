@@ -14,6 +14,8 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import folders_of
 
+__all__: list[str] = []
+
 
 @command
 def inspect(

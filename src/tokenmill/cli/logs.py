@@ -11,6 +11,8 @@ from tokenmill.executors.run_state import driver_of, find_shard, folders_of
 from tokenmill.operations import report as reports
 from tokenmill.operations.tables import print_table
 
+__all__: list[str] = []
+
 
 @command
 def logs(

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from tokenmill.operations.alerts.outbox import Outbox
     from tokenmill.operations.notify import Channel
 
+__all__ = ["NotifyOptions"]
+
 _URLS = ("http:", "https:")
 _FLUSH_SECONDS = 45.0
 """Time for the last alerts of a driver; a controller must still submit its successor within its notice."""

@@ -23,6 +23,8 @@ from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.worker import redactor
 from tokenmill.operations.cost import Prices, record_prices
 
+__all__ = ["PlacementOptions"]
+
 _EXECUTORS = ("local", "processes", "mpi", "torchrun", "slurm")
 
 

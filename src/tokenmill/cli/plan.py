@@ -20,6 +20,8 @@ from tokenmill.cli.plan_view import show_plan
 from tokenmill.cli.simulation import SimulationOptions, show_simulation
 from tokenmill.errors import ConfigError
 
+__all__: list[str] = []
+
 
 @command
 def plan(

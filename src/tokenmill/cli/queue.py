@@ -11,6 +11,8 @@ from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.launch import Executor, Launch, launches_of
 from tokenmill.executors.run_state import driver_of, folders_of
 
+__all__: list[str] = []
+
 _MIN_SECONDS = 1.0
 """Minimum time between two polls; a site's ``poll_seconds`` may raise it."""
 

@@ -6,6 +6,8 @@ from tokenmill.cli.placement import redactor_of
 from tokenmill.operations import report as reports
 from tokenmill.operations.results import print_results
 
+__all__: list[str] = []
+
 
 @command
 def report(run_dir: RunArgument, *, output: Output) -> None:

@@ -28,6 +28,8 @@ from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control.controller import check_kind
 from tokenmill.executors.run_state import read_run
 
+__all__: list[str] = []
+
 
 @dataclass(frozen=True, kw_only=True)
 class ResumeOptions(PlacementOptions):

@@ -58,6 +58,8 @@ from tokenmill.operations.results import print_next, print_results, results_of
 from tokenmill.operations.tables import print_views
 from tokenmill.operations.watch import JobView, Watcher, plain
 
+__all__: list[str] = []
+
 ReleaseOption = Annotated[
     bool,
     typer.Option(

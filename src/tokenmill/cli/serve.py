@@ -22,6 +22,8 @@ from tokenmill.serving.app import check_address, make_app
 from tokenmill.serving.service import Service
 from tokenmill.tokens.chat.messages import template_options
 
+__all__: list[str] = []
+
 _GRACE_SECONDS = 60
 """Time for open requests to finish after SIGTERM."""
 _FAILURE_SECONDS = 20

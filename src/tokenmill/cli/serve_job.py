@@ -22,6 +22,8 @@ from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.run_state import JobStatus, read_run, recipe_status
 from tokenmill.serving.job import ADDRESS_NAME, is_healthy
 
+__all__: list[str] = []
+
 _POLL_SECONDS = 2.0
 _RANK_BYTES = 8_000_000_000
 """Host memory of a rank: CUDA's libraries, and the largest tensor of a model while it is read."""

@@ -18,6 +18,8 @@ from tokenmill.simulation.scenario import Scenario
 from tokenmill.simulation.simulate import plan_bytes, select_jobs
 from tokenmill.simulation.tables import print_simulation
 
+__all__: list[str] = []
+
 
 @dataclass(frozen=True, kw_only=True)
 class SimulationOptions:

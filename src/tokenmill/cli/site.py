@@ -12,6 +12,8 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.operations.site_probe import site_text
 
+__all__: list[str] = []
+
 
 @command
 def site(

@@ -18,6 +18,8 @@ from tokenmill.operations.tables import print_events, print_trainings, print_vie
 from tokenmill.operations.training_labels import collect_events
 from tokenmill.operations.watch import JobView, Watcher, plain
 
+__all__: list[str] = []
+
 _WATCH_SECONDS = 2.0
 _NUM_EVENTS = 5
 

@@ -14,6 +14,8 @@ from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.tokens.tokenizer import END_TOKEN, Tokenizer
 
+__all__: list[str] = []
+
 _SHOWN_CHARACTERS, _SHOWN_IDS = 2000, 40
 
 

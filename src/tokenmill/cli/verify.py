@@ -13,6 +13,8 @@ from tokenmill.operations.progress import verify_progress
 from tokenmill.operations.verify import repair as withdraw
 from tokenmill.operations.verify import verify as verify_run
 
+__all__: list[str] = []
+
 
 @command
 def verify(

@@ -14,6 +14,8 @@ from tokenmill.parallel.collectives import Group
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.mesh import Mesh
 
+__all__ = ["meta_layout", "pieces"]
+
 
 def meta_layout(mesh: Mesh, rank: int = 0, *, sequence_parallel: bool = False) -> Layout:
     """Build a rank's layout without process groups; only the sizes and ranks of its groups are usable."""

@@ -14,6 +14,19 @@ import numpy.typing as npt
 from tokenmill.compat.vector_code import LANES, dot_int4, dot_int8, dots
 from tokenmill.native import compiled_numeric
 
+__all__ = [
+    "BLOCK",
+    "HALF",
+    "INT4",
+    "INT8",
+    "NF4",
+    "Floats",
+    "PackedArrays",
+    "multiply",
+    "unpack",
+    "unpack_row",
+]
+
 Floats = npt.NDArray[np.float32]
 INT8, INT4, NF4 = range(3)
 BLOCK = 64

@@ -22,6 +22,8 @@ from tokenmill.compat.numba_packed import BLOCK, Floats, PackedArrays, multiply
 from tokenmill.kernels.cpu.atomics import add, load, matrix_at, nanoseconds, replace, sched_yield, store
 from tokenmill.native import compiled_numeric
 
+__all__ = ["MAX_WIDTH", "Board", "Helpers", "help_out", "share", "take_parts"]
+
 MAX_WIDTH = 1 << 17
 """Longest row of a weight: each helper has scratch memory for two rows of this length."""
 _TICKET, _DONE, _AWAKE, _JOB, _CLOCK = 0, 8, 16, 24, 48

@@ -8,6 +8,8 @@ from dataclasses import dataclass
 
 from tokenmill.values import check_range
 
+__all__ = ["Suggestion", "rescale", "suggest"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class Suggestion:

@@ -23,3 +23,5 @@ Jobs exchange files in the documents format (``document``).
 >>> to_line(Document(id="a", text="A text.")).decode().strip()
 '{"id":"a","metadata":{},"text":"A text.","url":""}'
 """
+
+__all__: list[str] = []

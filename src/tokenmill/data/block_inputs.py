@@ -11,6 +11,8 @@ from typing import Any, TypeVar, cast
 from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task
 
+__all__: list[str] = []
+
 Settings = TypeVar("Settings")
 _PREFIX = "input:"
 

@@ -25,6 +25,8 @@ from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.native import optional
 
+__all__ = ["DatasetExportConfig", "FolderConfig", "copy_checked", "run", "run_folder"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class DatasetExportConfig:

@@ -40,6 +40,8 @@ from tokenmill.data.words.chunks import Offsets, chunk_layout, letters_of, ngram
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.native import compiled
 
+__all__ = ["DecontaminateConfig"]
+
 VERSION = 1
 _HEADER = struct.Struct("<8sIIQQQQ32s48x")
 _FORMAT = BinaryFormat(name="an n-gram index", magic=b"TMNGRAMS", version=VERSION, header=_HEADER)

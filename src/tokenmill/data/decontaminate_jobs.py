@@ -36,6 +36,8 @@ from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
 
+__all__ = ["DecontaminateJobConfig", "NgramIndexConfig", "TaskConfig", "run_filter", "run_index"]
+
 EXTENSION = ".ngrams"
 
 _FIELD = re.compile(r"\{([\w.]+)\}")

@@ -16,6 +16,8 @@ from tokenmill.data.formats.html import is_html
 from tokenmill.data.formats.pdf import PAGES_KEY
 from tokenmill.values import added
 
+__all__ = ["ExtractConfig"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class ExtractConfig:

@@ -53,6 +53,8 @@ from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
 
+__all__ = ["BLOCKS", "BlockConfig", "PipelineConfig", "Samples", "excerpt", "pieces_of", "run", "run_blocks"]
+
 BlockConfig = (
     UrlConfig
     | ExtractConfig

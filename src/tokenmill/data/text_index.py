@@ -44,6 +44,8 @@ from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.tokenizer import Tokenizer
 
+__all__ = ["TextShard", "run_index"]
+
 EXTENSION = ".textindex"
 VERSION = 1
 _MAGIC = b"TMTXTIDX"

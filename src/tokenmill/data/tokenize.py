@@ -38,6 +38,17 @@ from tokenmill.tokens.special import GENERATION_NAME
 from tokenmill.tokens.tokenizer import END_TOKEN, Tokenizer, TrainOptions, train
 from tokenmill.values import added, check_range
 
+__all__ = [
+    "TokenizeConfig",
+    "TokenizerImportConfig",
+    "TrainTokenizerConfig",
+    "encode_documents",
+    "load_tokenizer",
+    "run",
+    "run_import",
+    "run_train",
+]
+
 FILE_NAME = "tokenizer.json"
 _MIN_VOCAB_SIZE = 512
 _CHECKED_TEXTS, _CHECKED_CHARACTERS, _BATCH_CHARACTERS = 32, 4000, 1 << 22

@@ -13,6 +13,8 @@ from tokenmill.errors import ConfigError
 from tokenmill.telemetry import Report
 from tokenmill.tokens.tokenizer import Tokenizer
 
+__all__: list[str] = []
+
 _SHOWN, _BATCH = 20, 128
 
 

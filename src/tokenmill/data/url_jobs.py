@@ -11,6 +11,8 @@ from tokenmill.errors import InputError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 
+__all__ = ["CompileUrlsConfig", "run_compile"]
+
 FILE_NAME = "urls.list"
 
 

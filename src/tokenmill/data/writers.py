@@ -11,6 +11,8 @@ from tokenmill.data.formats.tables import TableSink
 from tokenmill.executors.job import Task, TaskOutput
 from tokenmill.values import check_range
 
+__all__ = ["PortWriter", "WriterConfig", "WriterFormat"]
+
 WriterFormat = Literal["documents", "jsonl", "jsonl.gz", "parquet", "arrow"]
 _MAX_LEVEL: Mapping[str, int] = {"jsonl.gz": 9}
 _BLOCK_BYTES = 1 << 20

@@ -16,3 +16,5 @@ analysis/    entries that compare, rank and publish results
 >>> f"{estimate.value:.2f} ± {estimate.stderr:.4f}"
 '0.51 ± 0.0354'
 """
+
+__all__: list[str] = []

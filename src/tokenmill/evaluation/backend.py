@@ -32,6 +32,8 @@ from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.gang import connect
 
+__all__ = ["EvaluationRanks", "ModelBackend", "Question", "T", "open_backend"]
+
 Question = Item | Problem | HeldoutText
 T = TypeVar("T")
 _GANG_TIMEOUT_SECONDS = 1800.0

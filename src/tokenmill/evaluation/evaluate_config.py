@@ -13,6 +13,8 @@ from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.tokens.chat.messages import template_options
 from tokenmill.values import added
 
+__all__ = ["DetailsMergeConfig", "EvaluateConfig", "GenerativeConfig"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class GenerativeConfig:

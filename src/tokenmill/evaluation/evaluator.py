@@ -27,6 +27,8 @@ from tokenmill.inference.engine import task_engine
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import open_shards
 
+__all__ = ["evaluate_resumably", "make_header", "make_task_manager", "update_counters"]
+
 _CHUNK = 512
 T = TypeVar("T")
 

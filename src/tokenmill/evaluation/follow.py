@@ -32,6 +32,8 @@ from tokenmill.executors.run_state import folders_of
 from tokenmill.inference.engine import task_engine
 from tokenmill.values import check_range
 
+__all__ = ["FollowConfig", "run"]
+
 _MAX_SLEEP_SECONDS = 1.0
 
 

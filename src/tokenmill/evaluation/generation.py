@@ -33,6 +33,8 @@ from tokenmill.tokens.chat.template import chat_encoder
 from tokenmill.tokens.prompts import prompt_ids
 from tokenmill.tokens.tokenizer import Tokenizer
 
+__all__ = ["GenerateFn", "local_generator"]
+
 _CLOSINGS = {marks.opening.strip(): marks.closing.strip() for marks in REASONING_MARKS.values()}
 """Mark that opens reasoning -> mark that closes it."""
 

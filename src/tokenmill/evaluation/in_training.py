@@ -44,6 +44,8 @@ from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_loop import train
 from tokenmill.values import check_range
 
+__all__ = ["InTrainingConfig", "run"]
+
 _CHUNK = 256
 """Questions per model replica between two checks for a stop request."""
 

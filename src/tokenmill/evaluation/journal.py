@@ -17,6 +17,8 @@ from tokenmill import storage
 from tokenmill.evaluation.metrics import Record
 from tokenmill.executors.job import Task
 
+__all__ = ["Journal"]
+
 FOLDER = "scored"
 """Name of the folder below a job's progress."""
 _MIN_FLUSH_SECONDS = 2.0

@@ -16,6 +16,20 @@ from typing import Any
 
 from tokenmill.errors import InputError
 
+__all__ = [
+    "NORMALISATIONS",
+    "ChoiceScores",
+    "Estimate",
+    "Record",
+    "bits_per_byte",
+    "choice_scores",
+    "correct",
+    "mean",
+    "mean_of",
+    "perplexity",
+    "soft_score",
+]
+
 Record = dict[str, Any]
 """Model output for one item, problem or text: a line of details."""
 

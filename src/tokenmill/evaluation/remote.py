@@ -24,6 +24,8 @@ from tokenmill.inference.endpoint import Endpoint, GeneratedText, TextPrompt, Te
 from tokenmill.inference.engine import Score
 from tokenmill.tokens.chat.formats import REASONING_MARKS
 
+__all__: list[str] = []
+
 T = TypeVar("T")
 _Replies = dict[TextPrompt, list[GeneratedText]]
 _BATCH_PER_CONNECTION = 8

@@ -32,6 +32,8 @@ from tokenmill.evaluation.tasks.core import CORE_METRIC, CORE_TASKS
 from tokenmill.executors.job import Piece, Task
 from tokenmill.html.units import with_error
 
+__all__ = ["RESULTS_VERSION", "read_details", "report", "summarise"]
+
 DETAILS_VERSION = 1
 RESULTS_VERSION = 1
 

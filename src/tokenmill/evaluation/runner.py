@@ -27,6 +27,8 @@ from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.models.origins import check_model_inputs
 from tokenmill.values import nearest
 
+__all__ = ["run", "run_merge"]
+
 
 def ports_of_evaluation(config: EvaluateConfig) -> Ports:
     """Inputs and outputs of ``run``; a suite or benchmark that is not built in requires ``tasks``."""

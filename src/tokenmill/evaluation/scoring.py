@@ -21,6 +21,8 @@ from tokenmill.inference.requests import ScoreRequest
 from tokenmill.tokens.prompts import prompt_ids, templated_ids, templated_message, text_ids
 from tokenmill.tokens.tokenizer import Tokenizer
 
+__all__ = ["Ids", "encode_choices", "encode_span", "score_items", "windows"]
+
 Ids = tuple[int, ...]
 
 

@@ -17,6 +17,8 @@ from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import report, summarise
 from tokenmill.executors.job import Task
 
+__all__ = ["Results", "scores_of"]
+
 Results = Mapping[str, Any]
 
 

@@ -14,6 +14,8 @@ import numpy.typing as npt
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.metrics import Estimate
 
+__all__ = ["Indices", "bootstrap", "difference", "interval", "t_critical_value"]
+
 Indices = npt.NDArray[np.int64]
 
 

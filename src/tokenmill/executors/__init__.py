@@ -25,3 +25,5 @@ The other modules, by subject::
 [('a.jsonl', 83, 167)]
 [('a.jsonl', 167, 250)]
 """
+
+__all__: list[str] = []

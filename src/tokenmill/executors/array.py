@@ -28,6 +28,16 @@ from tokenmill.executors.quota.folding import folds_early
 from tokenmill.executors.quota.layout import PER_GROUP
 from tokenmill.executors.stop import Stop
 
+__all__ = [
+    "MANY_TASKS",
+    "MAX_LEASE_CONFLICTS",
+    "MAX_PAUSE_SECONDS",
+    "MAX_STANDBY_TASKS",
+    "MIN_PAUSE_SECONDS",
+    "NUM_CHECKED",
+    "SAMPLE",
+]
+
 _MAX_FAILURES = 5
 """Failures without a success after which a task suspects its node and leaves the rest to others."""
 _NODE_CLASSES = ("error", "disk", "network", "storage")

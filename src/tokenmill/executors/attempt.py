@@ -36,6 +36,8 @@ from tokenmill.executors.quota.full import full_disk_error
 from tokenmill.executors.quota.release import mark_unread, release_unread
 from tokenmill.telemetry import Counters, Report
 
+__all__ = ["TaskPosition", "attempt_name", "run_attempt", "shard_of"]
+
 _PEER_SECONDS = 600.0
 _POLL_SECONDS = 0.05
 _PROGRESS_NAMES = 4

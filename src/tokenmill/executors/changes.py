@@ -20,6 +20,16 @@ from tokenmill.executors.plan import load_header
 from tokenmill.executors.sources import Source
 from tokenmill.object_store.versions import size_of
 
+__all__ = [
+    "describe_changes",
+    "is_fresh",
+    "is_outdated",
+    "record_modules",
+    "renew_plan",
+    "warn_of_changed_modules",
+    "warn_of_changes",
+]
+
 _PLAN = "plan.jsonl"
 _MODULES = "modules.json"
 _MAX_SHOWN = 3

@@ -18,6 +18,8 @@ from tokenmill.errors import InputError, StorageError
 from tokenmill.executors.quota.layout import PER_GROUP
 from tokenmill.telemetry import Counters, Report
 
+__all__ = ["PER_SEGMENT", "Commits", "merge_commits"]
+
 PER_SEGMENT = PER_GROUP
 """Shards whose records share a folder, and later a file."""
 _ENDING = ".jsonl"

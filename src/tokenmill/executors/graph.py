@@ -13,6 +13,8 @@ from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import read_run
 from tokenmill.executors.sources import Source
 
+__all__ = ["Node", "lay_out", "refuse_foreign", "source_of", "write_run"]
+
 _FORMAT = 1
 _RUN_STORES = ("s3", "s3a", "gs", "gcs", "memory")
 _OWN = ("driver.json", "drivers", "jobs", "torchrun")

@@ -19,6 +19,8 @@ from tokenmill import storage
 from tokenmill.executors.quota.layout import MAX_ENTRIES, subfolder_of
 from tokenmill.executors.quota.marks import released_ports
 
+__all__ = ["pinned", "refresh_latest", "show_latest"]
+
 _MARK = ".folder"
 """File with the name of the job folder to which the links of a job lead."""
 _BELOW_PORT = re.compile(r"(.+/latest/[\w-]+/[^/*?\[]+)(/.+)")

@@ -14,6 +14,18 @@ from tokenmill.executors.job import Recipe, Resources
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.object_store.sharing import user_name
 
+__all__ = [
+    "BlockingExecutor",
+    "ChoosesNodes",
+    "Executor",
+    "Launch",
+    "Obstacle",
+    "Scheduler",
+    "launches_of",
+    "new_token",
+    "record_intent",
+]
+
 
 @dataclass(frozen=True, kw_only=True)
 class Launch:

@@ -23,6 +23,20 @@ from typing import Any
 from tokenmill.errors import InputError, TokenmillError
 from tokenmill.executors.ledger import JobFolder
 
+__all__ = [
+    "HEARTBEATS_PER_LEASE",
+    "MAX_TAKEOVERS",
+    "Heartbeat",
+    "HeldShard",
+    "LaunchMonitor",
+    "Observer",
+    "choose_takeover",
+    "is_running",
+    "machine_id",
+    "start_time",
+    "straggler_seconds",
+]
+
 HEARTBEATS_PER_LEASE = 6
 _MAX_SAMPLED = 64
 """Heartbeats that a driver samples per poll; if all of them are silent, it reads the rest."""

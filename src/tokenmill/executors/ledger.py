@@ -51,6 +51,8 @@ from tokenmill.executors.quota.release import release_ready
 from tokenmill.executors.secrets import Redactor
 from tokenmill.executors.sources import Source, differences, digest_of, recorded_source
 
+__all__ = ["FORMAT", "JobFolder", "input_files"]
+
 FORMAT = 2
 """Version of the files in a job's folder. A job that was begun in format 1 keeps the paths of that."""
 

@@ -21,6 +21,8 @@ from tokenmill.errors import InputError, StorageError
 from tokenmill.executors.job import Job, Piece, Shard
 from tokenmill.executors.planning.sizes import expected_shards, measured_input, target_bytes
 
+__all__ = ["SPLITTABLE", "InputFile", "Plan", "count_shards", "load_header", "make_plan", "remaining"]
+
 SPLITTABLE = (
     ".warc",
     ".warc.gz",

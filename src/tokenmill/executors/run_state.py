@@ -27,6 +27,21 @@ from tokenmill.executors.ledger import JobFolder
 from tokenmill.telemetry import Number
 from tokenmill.values import unknown
 
+__all__ = [
+    "DRIVER_SILENCE_SECONDS",
+    "JobStatus",
+    "State",
+    "driver_of",
+    "find_shard",
+    "folders_of",
+    "is_on_this_machine",
+    "job_status",
+    "missing_log_hint",
+    "queue_of",
+    "read_run",
+    "recipe_status",
+]
+
 State = Literal["waiting", "planned", "running", "complete", "failed", "cancelled", "stopped"]
 DRIVER_SILENCE_SECONDS = 20.0
 """Time without a heartbeat after which a driver whose process cannot be seen is presumed dead."""

@@ -26,6 +26,19 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError
 from tokenmill.native.folders import user_cache
 
+__all__ = [
+    "Redactor",
+    "check",
+    "check_variables",
+    "credentials_in",
+    "files_of_run",
+    "is_from_shell",
+    "known_values",
+    "load",
+    "merged",
+    "store_from_shell",
+]
+
 HIDDEN = "***"
 """Replacement for a secret."""
 _MIN_VARIABLE_CHARS = 8

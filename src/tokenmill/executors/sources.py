@@ -8,6 +8,8 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.executors.plan import InputFile
 
+__all__ = ["Source", "digest_of", "short_names"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class Source:

@@ -5,6 +5,8 @@ import threading
 import time
 from types import FrameType
 
+__all__ = ["Stop"]
+
 
 class Stop:
     """Tracks whether a stop was requested or the time limit is near.

@@ -34,6 +34,28 @@ from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.stop import Stop
 from tokenmill.native.folders import use_node_caches
 
+__all__ = [
+    "EXIT_DONE",
+    "EXIT_FAILED",
+    "EXIT_STOPPED",
+    "VISIBLE_GPUS",
+    "TorchrunRank",
+    "allocated_tasks",
+    "code_digest",
+    "collect_less_often",
+    "environment",
+    "install_secrets",
+    "log_to_stdout",
+    "python_path",
+    "redactor",
+    "redirect_output",
+    "show_gpus",
+    "torchrun_rank",
+    "variables",
+    "watch_parent",
+    "work",
+]
+
 EXIT_DONE = 0
 EXIT_FAILED = 1
 EXIT_STOPPED = 85

@@ -10,6 +10,8 @@ from typing import Any
 from tokenmill.html import svg, units
 from tokenmill.html.stylesheet import STYLE
 
+__all__ = ["details", "figure_grid", "meter", "page_section", "table", "whole_page"]
+
 _MAX_ROWS = 60
 _MAX_CHARACTERS = 2000
 _NUM_OPEN_TEXTS = 4

@@ -1,5 +1,7 @@
 """The style sheet of the HTML report: light and dark, paper and phone."""
 
+__all__: list[str] = []
+
 STYLE = (
     """
 :root { color-scheme: light dark; --paper: #fbfaf7; --card: #ffffff; --ink: #1d2330; --soft: #667085;

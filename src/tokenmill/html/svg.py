@@ -14,6 +14,8 @@ from typing import Any
 
 from tokenmill.html import units
 
+__all__ = ["drawing", "job_graph", "legend", "text", "ticks", "timeline"]
+
 _MAX_POINTS = 600
 _NUM_COLOURS = 8
 _PLOT_WIDTH = 480.0

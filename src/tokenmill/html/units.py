@@ -10,6 +10,8 @@ import math
 import re
 import time
 
+__all__ = ["duration", "hours", "moment", "price", "printable", "rate", "si", "size", "with_error"]
+
 _PREFIXES = ((1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k"))
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 """Characters that control a terminal or the direction of writing; not tabs and line ends."""

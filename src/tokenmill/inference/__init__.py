@@ -23,3 +23,5 @@ speculative.medusa_training.
 >>> likely.logprob > unlikely.logprob
 True
 """
+
+__all__: list[str] = []

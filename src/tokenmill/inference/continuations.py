@@ -13,6 +13,8 @@ from tokenmill.inference.generation.detokenise import cut_at, new_text, stop_con
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.prompts import Conversation, prompt_ids
 
+__all__: list[str] = []
+
 
 def write(config: GenerateConfig, task: Task) -> None:
     """Write the output of the job; raises what the entry ``writing.run`` raises."""

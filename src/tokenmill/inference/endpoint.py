@@ -38,6 +38,17 @@ from tokenmill.object_store.retries import Backoff, read_retry_after
 from tokenmill.telemetry import Counters, Number
 from tokenmill.values import check_range
 
+__all__ = [
+    "MAX_STOPS",
+    "Clock",
+    "Endpoint",
+    "GeneratedText",
+    "TextPrompt",
+    "TextScore",
+    "TextScoreRequest",
+    "sampling_fields",
+]
+
 InputT = TypeVar("InputT")
 ResultT = TypeVar("ResultT")
 

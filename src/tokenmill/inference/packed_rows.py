@@ -32,6 +32,8 @@ from tokenmill.kernels.attention import (
 )
 from tokenmill.kernels.cpu.one_thread import numba_kernels, rows_of
 
+__all__: list[str] = []
+
 _MAX_QUERIES = 48
 """Queries of a row per attention block: smaller blocks skip more keys, but make small matrix products."""
 _MAX_KEYS, _MAX_GPU_KEYS = 1 << 12, 1 << 17

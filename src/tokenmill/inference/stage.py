@@ -37,6 +37,8 @@ from tokenmill.parallel.collectives import (
 )
 from tokenmill.parallel.parts import vocabulary_part
 
+__all__ = ["Stage", "TargetScores"]
+
 _CACHED_VALUES = 1 << 18
 """Logits that fit into the CPU cache during a reduction."""
 

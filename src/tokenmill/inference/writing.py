@@ -9,6 +9,8 @@ from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.inference.configs import GenerateConfig
 from tokenmill.models.origins import check_model_inputs
 
+__all__ = ["run"]
+
 
 @role("generation")
 @checker(check_model_inputs)

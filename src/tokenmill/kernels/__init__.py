@@ -18,6 +18,8 @@ installed, single-threaded CPU inference uses Numba kernels for norm, rope and s
 1.0
 """
 
+__all__ = ["DELTA_CHUNK", "SSD_CHUNK"]
+
 SSD_CHUNK = 64
 """Chunk length of Mamba-2's scan; defined here because memory estimates need it without importing torch."""
 DELTA_CHUNK = 64

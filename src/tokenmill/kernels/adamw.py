@@ -16,6 +16,8 @@ from torch import Tensor
 
 from tokenmill.kernels.jit import Value, constexpr, jit, tl, use_triton
 
+__all__ = ["AdamWConstants", "Tensors", "Update", "choose_update", "update_reference", "update_together"]
+
 _BLOCK = 2048  # numbers that a program changes
 _CACHED = 1 << 16  # numbers of each kind that stay in a CPU's cache
 

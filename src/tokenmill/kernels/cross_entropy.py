@@ -21,6 +21,8 @@ from torch.nn import functional
 
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, tl, use_triton
 
+__all__ = ["IGNORED", "VocabularyRows", "cross_entropy", "cross_entropy_fused", "cross_entropy_reference"]
+
 IGNORED = -100
 """Label of a position that does not count."""
 

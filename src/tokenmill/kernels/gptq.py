@@ -8,6 +8,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+__all__ = ["Rounded", "gptq", "nearest"]
+
 _COLUMNS = 128
 """Columns whose errors are propagated to later columns in one update."""
 _MIN_SCALE = 2.0**-14

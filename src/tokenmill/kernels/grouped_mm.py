@@ -14,6 +14,8 @@ from torch.nn import functional
 
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, power_of_two, tl, tuned, use_triton
 
+__all__ = ["grouped_mm", "grouped_mm_reference"]
+
 _CONFIGS = (
     {"BLOCK_M": 32, "BLOCK_N": 32, "BLOCK_K": 32, "num_warps": 4, "num_stages": 2},
     {"BLOCK_M": 64, "BLOCK_N": 128, "BLOCK_K": 64, "num_warps": 4, "num_stages": 3},

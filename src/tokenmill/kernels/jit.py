@@ -38,6 +38,16 @@ else:
 
             constexpr, Value = tl.constexpr, tl.tensor
 
+__all__ = [
+    "apply",
+    "divide_up",
+    "power_of_two",
+    "set_triton",
+    "triton_kernels",
+    "triton_obstacle",
+    "use_triton",
+]
+
 
 _MIN_CAPABILITY = (8, 0)
 _switch = types.SimpleNamespace(is_on=True)  # of the process, since backward passes run in another thread

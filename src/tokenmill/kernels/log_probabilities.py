@@ -18,6 +18,8 @@ from torch.nn import functional
 from tokenmill.kernels.cross_entropy import VocabularyRows
 from tokenmill.kernels.jit import apply
 
+__all__ = ["CHUNK_VALUES", "log_probabilities"]
+
 CHUNK_VALUES = {"cpu": 1 << 25, "cuda": 1 << 28}
 """Scores of a chunk: 128 MiB and 1 GiB in float32."""
 

@@ -22,6 +22,8 @@ from tokenmill.kernels.jit import (
     use_triton,
 )
 
+__all__ = ["add_rms_norm", "add_rms_norm_reference", "rms_norm", "rms_norm_reference"]
+
 _MAX_COLUMNS = 16_384  # a row is held in registers
 _PROGRAMS = 512  # of the backward pass: each adds up its rows' gradient of the weight
 

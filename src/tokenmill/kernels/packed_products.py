@@ -23,6 +23,8 @@ from tokenmill.errors import MissingExtraError
 from tokenmill.kernels.jit import divide_up, use_triton
 from tokenmill.kernels.packed_triton import matmul_kernel, matmul_tiles, unpack_kernel, vector_kernel
 
+__all__ = ["BLOCK", "KINDS", "NF4", "PackedWeight", "nf4_places", "pack", "product", "unpacked"]
+
 KINDS = ("int8", "int4", "nf4")
 BLOCK = 64
 NF4 = (

@@ -22,6 +22,15 @@ from tokenmill.kernels.jit import (
     use_triton,
 )
 
+__all__ = [
+    "apply_rope",
+    "apply_rope_reference",
+    "rope_frequencies",
+    "rope_tables",
+    "rotate_heads",
+    "tables_of",
+]
+
 
 def rope_frequencies(head_dim: int, theta: float, dtype: torch.dtype, device: torch.device) -> Tensor:
     """Radians per position of every pair of dims, θ^(-2i / D): [D / 2].

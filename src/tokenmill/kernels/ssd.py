@@ -23,6 +23,8 @@ from torch.nn import functional
 from tokenmill.kernels import SSD_CHUNK
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, power_of_two, tl, use_triton
 
+__all__ = ["ssd", "ssd_decay", "ssd_reference"]
+
 CHUNK = SSD_CHUNK
 """Positions of a chunk: the work within chunks grows with it, that between them shrinks."""
 

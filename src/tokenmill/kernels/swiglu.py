@@ -14,6 +14,8 @@ from torch.nn import functional
 from tokenmill.kernels.cpu.one_thread import numba_kernels, rows_of
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, tl, use_manual_backward, use_triton
 
+__all__ = ["swiglu", "swiglu_reference"]
+
 _BLOCK = 1024
 
 

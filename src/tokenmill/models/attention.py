@@ -22,6 +22,8 @@ from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import DimSlice, divide, equal_part, shared_part
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, columns
 
+__all__ = ["Attend", "Attention", "ForwardContext", "KVCache", "SharedKeys", "WithinDocuments"]
+
 Attend = Callable[..., Tensor]
 """Attention function: queries [B, N, S, D], keys and values [B, KVH, K, D] to [B, N, S, D].
 

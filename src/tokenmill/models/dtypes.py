@@ -1,5 +1,7 @@
 """Element sizes by dtype name. Imports no torch."""
 
+__all__ = ["Dtype", "bytes_of", "dtype_name", "exact_bytes"]
+
 Dtype = object
 """A dtype of torch, or its name."""
 _BYTES = {"bfloat16": 2, "float16": 2, "float32": 4, "float64": 8}

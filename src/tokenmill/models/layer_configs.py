@@ -6,6 +6,8 @@ from typing import Literal
 from tokenmill.errors import ConfigError
 from tokenmill.values import added, check_range
 
+__all__ = ["DeltaNetConfig", "ExpertsConfig", "LatentConfig", "MambaConfig"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class ExpertsConfig:

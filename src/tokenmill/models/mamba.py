@@ -45,6 +45,8 @@ from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import equal_part, group_part
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, enter
 
+__all__: list[str] = []
+
 
 class Mamba(nn.Module):
     """Mamba-2 of one block; a rank has some groups of heads.

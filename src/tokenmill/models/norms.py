@@ -19,6 +19,8 @@ from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import DimSlice
 from tokenmill.parallel.tensor_parallel import replicated
 
+__all__: list[str] = []
+
 
 class RMSNorm(nn.Module):
     """Root mean square norm; with ``adds_one`` it scales by 1 + weight, as in Gemma."""

@@ -23,6 +23,15 @@ from tokenmill.parallel.parts import (
     vocabulary_part,
 )
 
+__all__ = [
+    "OUTSIDE_WIDTH",
+    "ParameterShard",
+    "block_pieces",
+    "delta_net_parts",
+    "end_pieces",
+    "is_hidden_matrix",
+]
+
 EXACT_IN_MAMBA = ("a_log", "d", "dt_bias")
 """Parameters of Mamba-2 that stay in at least float32."""
 EXACT_IN_DELTA_NET = ("a_log", "dt_bias")

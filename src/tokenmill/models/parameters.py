@@ -20,6 +20,17 @@ from tokenmill.models.parameter_shapes import OUTSIDE_WIDTH
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import Shape
 
+__all__ = [
+    "Initialiser",
+    "ModelT",
+    "draw_box",
+    "exact_names",
+    "fill_buffers",
+    "initialise",
+    "placements",
+    "set_dtype",
+]
+
 _WRITE_TO_RESIDUAL = (
     "attention.output.weight",
     "mamba.output.weight",

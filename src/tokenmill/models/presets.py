@@ -12,6 +12,8 @@ from tokenmill.errors import ConfigError
 from tokenmill.models.layer_configs import ExpertsConfig, MambaConfig
 from tokenmill.models.transformer_config import TransformerConfig
 
+__all__ = ["PRESETS", "preset"]
+
 
 def _llama(
     hidden_size: int, num_layers: int, heads: tuple[int, int], intermediate_size: int

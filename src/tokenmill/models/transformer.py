@@ -57,6 +57,8 @@ from tokenmill.parallel.tensor_parallel import (
     with_sharing,
 )
 
+__all__ = ["BlockWrapper", "Transformer", "with_shared_parts"]
+
 _ACTIVATIONS: Mapping[str, Callable[[Tensor], Tensor]] = {
     "silu": functional.silu,
     "gelu": functional.gelu,

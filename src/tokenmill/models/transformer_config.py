@@ -11,6 +11,8 @@ from tokenmill.models.layer_configs import DeltaNetConfig, ExpertsConfig, Latent
 from tokenmill.parallel.parts import RankOf, equal_part, key_part, vocabulary_part
 from tokenmill.values import added
 
+__all__ = ["TransformerConfig", "check_tensor_parallel"]
+
 _NESTED = {
     "experts": ExpertsConfig,
     "mamba": MambaConfig,

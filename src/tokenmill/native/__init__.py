@@ -21,6 +21,8 @@ from tokenmill.native.cache import KernelFiles
 from tokenmill.native.compiling import ForkingCache
 from tokenmill.native.pending import kernel_of
 
+__all__ = ["Function", "compiled", "compiled_lean", "compiled_numeric", "optional"]
+
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 _REORDERED = frozenset({"reassoc", "contract", "nsz"})

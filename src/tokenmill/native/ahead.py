@@ -29,6 +29,8 @@ from tokenmill.native import optional
 from tokenmill.native.cache import is_stored, own_folders
 from tokenmill.native.compiling import start_child
 
+__all__ = ["compile_ahead"]
+
 SIGNATURES = Path(__file__).with_name("signatures.txt")
 _MAX_CHILDREN = 8
 """A child takes about 250 MB."""

@@ -18,6 +18,8 @@ from io import TextIOWrapper
 from pathlib import Path
 from typing import Any
 
+__all__ = ["ForkingCache"]
+
 _LOCK = "compiling.lock"
 _is_child = threading.Event()
 """Set in a process that was started to compile."""

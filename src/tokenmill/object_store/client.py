@@ -24,6 +24,8 @@ from tokenmill.errors import MissingExtraError, NetworkError, StorageError
 from tokenmill.object_store.repeats import RepeatedGets
 from tokenmill.object_store.retries import Backoff, read_retry_after
 
+__all__ = ["Client", "Policy"]
+
 _BUSY_STATUS = {408, 429, 500, 502, 503, 504}
 _BUSY_CODES = {
     "BadDigest",

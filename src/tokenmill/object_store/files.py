@@ -20,6 +20,8 @@ from tokenmill.object_store.names import bucket_and_key
 from tokenmill.object_store.ranges import BLOCK_BYTES, Blocks, Check, RangeReader
 from tokenmill.object_store.versions import FileState, tag_of
 
+__all__ = ["Completion", "S3Reader", "S3Writer"]
+
 NONCE = "tokenmill-nonce"
 """Metadata: identifies the writer."""
 SHA256 = "tokenmill-sha256"

@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass, field
 
+__all__ = ["FileInfo", "FileRange", "Upload", "bucket_and_key"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class FileInfo:

@@ -31,6 +31,8 @@ from tokenmill.object_store.client import Client, RefusedError
 from tokenmill.object_store.files import NONCE, SHA256, S3Reader, S3Writer, md5_of, state_of
 from tokenmill.object_store.names import FileInfo, FileRange, Upload, bucket_and_key
 
+__all__ = ["S3Store", "connect"]
+
 _CONDITION_REFUSED = {400, 405, 501}
 """HTTP statuses of stores without conditional PUTs."""
 _MAX_GET_BYTES = 64 << 20

@@ -10,3 +10,5 @@ alerts, notify, prometheus               alerts, notifications and metrics
 planning/                                pilot runs, their predictions, and the time budget
 site_probe                               a first site file for a cluster
 """
+
+__all__: list[str] = []

@@ -9,6 +9,8 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.ledger import JobFolder
 
+__all__ = ["follow", "outcome_of", "raw_job_id", "running_attempt", "shell_command", "slurm_task"]
+
 _POLL_SECONDS = 0.5
 _FIRST_BYTES = 4000
 """Bytes shown of the log that exists already."""

@@ -30,6 +30,8 @@ from tokenmill.executors.leases import HEARTBEATS_PER_LEASE, is_running
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import driver_of, find_shard, folders_of, is_on_this_machine
 
+__all__ = ["cancel", "cancel_shard"]
+
 _WAIT_SECONDS = 30.0
 """Time for tasks and the driver to end."""
 _POLL_SECONDS = 0.1

@@ -27,6 +27,8 @@ from tokenmill.executors.job import Resources
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.quota.folding import folded_heartbeats
 
+__all__ = ["Prices", "Usage", "record_prices", "total"]
+
 WASTED = ("error", "forgiven", "late", "lost")
 """Outcomes of attempts whose work is discarded."""
 _PRICES = "prices.json"

@@ -30,6 +30,8 @@ from tokenmill.executors.run_state import (
 )
 from tokenmill.html.units import duration, moment
 
+__all__ = ["Explanation", "explain"]
+
 _MAX_LISTED = 5
 """Shards listed per state."""
 REASONS: Mapping[str, str] = {

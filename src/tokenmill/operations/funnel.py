@@ -9,6 +9,8 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+__all__ = ["blocks_of"]
+
 _MAX_REASONS = 8
 
 

@@ -37,6 +37,8 @@ from tokenmill.executors.quota.release import references_of
 from tokenmill.executors.run_state import driver_of, folders_of
 from tokenmill.operations.idle import live_launches
 
+__all__ = ["Orphan", "gc", "totals"]
+
 _ENDED = {"error", "forgiven", "late", "stopped"}
 """Outcomes of attempts that will not commit any more."""
 _CHECKPOINTS = "progress/step-"

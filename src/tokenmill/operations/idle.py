@@ -9,6 +9,8 @@ from tokenmill.executors.launch import Executor, launches_of
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import driver_of
 
+__all__: list[str] = []
+
 _QUEUE = "slurm"
 """Name of the executor whose tasks outlive their driver, in the records of launches."""
 _SETTLE_SECONDS = 15.0

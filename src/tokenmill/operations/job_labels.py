@@ -6,6 +6,8 @@ from tokenmill.executors.run_state import JobStatus
 from tokenmill.html.units import duration, rate
 from tokenmill.operations.watch import JobView
 
+__all__ = ["overall_state", "state_label"]
+
 
 def shards_done(status: JobStatus) -> str:
     """Shards as ``done/total``."""

@@ -39,6 +39,8 @@ from tokenmill.object_store.proxies import hiding_malformed_proxy
 from tokenmill.object_store.retries import Backoff, read_retry_after
 from tokenmill.operations.alerts.log import event_line
 
+__all__ = ["Alert", "Channel", "Failure", "Message", "Notice", "channels", "send_all", "send_one"]
+
 _MAX_TRIES = 4
 _BACKOFF = Backoff(first_seconds=1.0, max_seconds=15.0, factor=4.0, jitter=(0.5, 1.5), max_asked_seconds=15.0)
 """The end of a run waits for these pauses, so a server is granted no more than the longest of them."""

@@ -12,6 +12,8 @@ from tokenmill.operations.job_labels import rate_label, shards_done, state_label
 from tokenmill.operations.verify import Verification
 from tokenmill.operations.watch import JobView
 
+__all__ = ["Display", "progress", "verify_progress"]
+
 _MESSAGE_SECONDS, _MESSAGE_SHARE = 10.0, 0.02
 """Time between two messages of a job: these seconds, or this share of its run time if that is longer."""
 _VERIFY_SECONDS = 10.0

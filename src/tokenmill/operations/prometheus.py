@@ -18,6 +18,8 @@ from tokenmill.executors.events import EventKind, count_events
 from tokenmill.operations.goodput import TrainingView
 from tokenmill.operations.watch import JobView
 
+__all__ = ["write"]
+
 _STATES = ("waiting", "planned", "running", "complete", "failed", "cancelled", "stopped")
 Labels = Mapping[str, str]
 Sample = tuple[Labels, float]

@@ -29,6 +29,8 @@ from tokenmill.operations.report_page import html_page
 from tokenmill.operations.training_labels import collect_events
 from tokenmill.telemetry import Counters
 
+__all__ = ["FAILED_OUTCOMES", "log_tail", "mark_lost", "write_report"]
+
 _FORMAT = 1
 _MAX_OUTPUTS = 1000
 _MAX_FAILURES = 20

@@ -10,6 +10,8 @@ from tokenmill.operations.planning import budget
 from tokenmill.operations.training_labels import goodput_label, goodput_rows, progress_label
 from tokenmill.storage import dump_json
 
+__all__: list[str] = []
+
 _OF_TRAININGS = ("Size of the model", "Loss", "Loss of the method")
 _PART_COLOURS = {
     "steps": "c2",

@@ -22,6 +22,8 @@ from tokenmill.operations.tables import (
     terminal_width,
 )
 
+__all__ = ["print_next", "print_results", "results_of"]
+
 _SCORES = ("Held-out loss", "Held-out text", "Centered accuracy", "Multiple choice", "Written answers")
 """Title prefixes of an evaluation's tables; a model's name may follow."""
 _SCORECARD = "Scores by benchmark"

@@ -9,6 +9,8 @@ from typing import Any
 from tokenmill.executors.backends.slurm.limits import ClusterFacts
 from tokenmill.executors.backends.slurm.site import Site
 
+__all__ = ["site_text"]
+
 _SHARE_OF_SUBMISSIONS = 0.5
 """Share of a user's job limit for one launch; the rest is for downstream jobs."""
 

@@ -15,6 +15,17 @@ from tokenmill.operations.job_labels import shards_done, time_left_label
 from tokenmill.operations.training_labels import goodput_label, goodput_rows, progress_label
 from tokenmill.operations.watch import JobView
 
+__all__ = [
+    "print_events",
+    "print_heading",
+    "print_plan",
+    "print_table",
+    "print_trainings",
+    "print_views",
+    "print_wrapped",
+    "terminal_width",
+]
+
 _MAX_REASONS = 4
 """Reasons for dropped documents that are shown for each job; the report shows more."""
 _MAX_WIDTH = 100

@@ -18,6 +18,8 @@ from tokenmill.operations.cost import total
 from tokenmill.operations.job_labels import rate_label, shards_done, state_label, tasks_label
 from tokenmill.operations.watch import JobView
 
+__all__: list[str] = []
+
 _MIN_BAR_WIDTH, _MAX_BAR_WIDTH, _TEXT_WIDTH = 8, 30, 80
 _QUIET = ("complete", "waiting")
 """States in which a job's counters and messages are not shown."""

@@ -38,6 +38,8 @@ from tokenmill.executors.run_state import folders_of
 from tokenmill.executors.sources import Source, digest_of
 from tokenmill.operations.idle import refuse_live
 
+__all__ = ["Damage", "Verification", "repair", "verify"]
+
 _BLOCK_BYTES = 1 << 20
 _PLAN, _MANIFEST = "plan.jsonl", "manifest.json"
 

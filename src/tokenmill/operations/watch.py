@@ -22,6 +22,8 @@ from tokenmill.operations.cost import Usage, UsageTracker, prices_of
 from tokenmill.operations.goodput import AttemptHistory, TrainingView
 from tokenmill.telemetry import Counters
 
+__all__ = ["JobView", "Watcher", "plain"]
+
 _WINDOW_SECONDS = 60.0
 """The rate is that of the last minute."""
 _SAMPLE_SECONDS = 0.1

@@ -27,3 +27,5 @@ A group of size one runs the same code.
 >>> mesh.world_size, mesh.coordinate(3)["dp"], mesh.peers(3, ("tp",))
 (4, 1, (2, 3))
 """
+
+__all__: list[str] = []

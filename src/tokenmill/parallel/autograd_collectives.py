@@ -34,6 +34,8 @@ from tokenmill.parallel.collectives import (
     start_reduce_scatter,
 )
 
+__all__ = ["copy_in", "gather_seq", "sum_out"]
+
 
 def copy_in(inputs: Tensor, group: Group) -> Tensor:
     """Enter a tensor parallel region with a tensor that is equal on all ranks: I → R."""

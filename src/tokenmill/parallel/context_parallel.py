@@ -24,6 +24,18 @@ from torch import Tensor
 from tokenmill.parallel.collectives import Group, PendingCollective, start_exchange
 from tokenmill.parallel.parts import local_ranges
 
+__all__ = [
+    "BackwardKernel",
+    "ForwardKernel",
+    "Kernels",
+    "KeySpans",
+    "Pair",
+    "join_parts",
+    "local_positions",
+    "ring_attention",
+    "take_local",
+]
+
 Pair = tuple[Tensor, Tensor]
 
 

@@ -33,6 +33,8 @@ from tokenmill.parallel.collectives import (
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import RankOf, Ranks, divide
 
+__all__ = ["GradientBuckets", "ParameterRows", "finish_step"]
+
 BUCKET_BYTES_PER_RANK = 40_000_000
 MAX_BUCKET_BYTES = 200_000_000
 

@@ -14,6 +14,8 @@ from torch import Tensor
 from tokenmill.parallel.autograd_collectives import swap_rows
 from tokenmill.parallel.collectives import Group, all_to_all
 
+__all__ = ["Exchange"]
+
 
 class Exchange:
     """Dispatch of one forward pass's tokens to their experts, and the way back.

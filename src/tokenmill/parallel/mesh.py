@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from tokenmill.errors import ConfigError
 from tokenmill.values import check_range
 
+__all__ = ["Mesh"]
+
 AXES = ("pp", "dp", "cp", "tp")
 """Axes of the grid, the slowest first: tensor parallel ranks are neighbours."""
 

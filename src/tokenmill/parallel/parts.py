@@ -5,6 +5,23 @@ from typing import Protocol
 
 from tokenmill.errors import ConfigError
 
+__all__ = [
+    "MAX_ROUND_VALUES",
+    "Chunk",
+    "DimSlice",
+    "RankOf",
+    "Ranks",
+    "Shape",
+    "divide",
+    "equal_part",
+    "expert_part",
+    "group_part",
+    "key_part",
+    "local_ranges",
+    "shared_part",
+    "vocabulary_part",
+]
+
 Shape = tuple[int, ...]
 MAX_ROUND_VALUES = 1 << 26
 """Values of whole matrices that Muon gathers on a rank in a round; a larger matrix has a round to itself."""

@@ -39,6 +39,8 @@ from tokenmill.parallel.schedule import (
     stages_of,
 )
 
+__all__ = ["Boundary", "ForwardPass", "LaneGroups", "Pipeline", "chunks_of_rank", "lane_groups"]
+
 ForwardPass = Callable[[Tensor | None, int], Tensor]
 """(activations of the stage before, None in the first; microbatch) -> activations; in the last, the loss."""
 

@@ -26,6 +26,21 @@ from tokenmill.errors import ConfigError, FormatError
 from tokenmill.parallel.parts import Chunk
 from tokenmill.values import check_range
 
+__all__ = [
+    "FORWARD",
+    "PipelineSchedule",
+    "StageMessage",
+    "Step",
+    "Timeline",
+    "forward_only",
+    "ideal_bubble",
+    "make",
+    "simulate",
+    "split_layers",
+    "stage_chunks",
+    "stages_of",
+]
+
 FORWARD, BACKWARD = "F", "B"
 LANES = tuple((kind, lane) for kind in (FORWARD, BACKWARD) for lane in range(3))
 """All values of ``StageMessage.lane``."""

@@ -23,6 +23,18 @@ from tokenmill.parallel.collectives import World
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import DimSlice, Shape, vocabulary_part
 
+__all__ = [
+    "ColumnLinear",
+    "RowLinear",
+    "VocabularyEmbedding",
+    "columns",
+    "enter",
+    "leave",
+    "replicated",
+    "with_key_group",
+    "with_sharing",
+]
+
 
 def with_key_group(layout: Layout, world: World, num_kv_heads: int) -> Layout:
     """The layout with the group ``kv`` of ranks that share a key head; all ranks must call it alike."""

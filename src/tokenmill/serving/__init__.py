@@ -6,3 +6,5 @@ app ──▶ guard ──▶ openai_api, text_generation, tokenization ──�
 requests of OpenAI's API and writes their responses; ``masks`` supervises grammars; ``page`` is the chat
 page; ``job`` runs the server on a cluster.
 """
+
+__all__: list[str] = []

@@ -17,6 +17,8 @@ from tokenmill.serving.guard import RequestGuard
 from tokenmill.serving.protocol import PLAIN_ERRORS, error_response
 from tokenmill.serving.service import OverloadedError, Service
 
+__all__ = ["check_address", "make_app"]
+
 LOOPBACK = ("127.0.0.1", "::1", "localhost")
 
 

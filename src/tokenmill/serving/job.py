@@ -20,6 +20,8 @@ from tokenmill.executors.backends.gpus import were_gpus_given
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.executors.ports import Ports, ports
 
+__all__ = ["ADDRESS_NAME", "ServeConfig", "is_healthy", "run"]
+
 ADDRESS_NAME = "address.json"
 """File with the address of the most recently started server."""
 _IGNORING_USR1 = 'trap "" USR1; exec "$@"'

@@ -33,6 +33,8 @@ from tokenmill.inference.loading import LoadedModel
 from tokenmill.inference.ranks.lockstep import LeadingBatcher
 from tokenmill.serving.masks import MaskGuard
 
+__all__ = ["Service", "T", "TextDelta"]
+
 T = TypeVar("T")
 
 MAX_SILENCE_SECONDS = 60.0

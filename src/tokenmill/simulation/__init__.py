@@ -10,3 +10,5 @@
 earlier run, ``events`` is the clock, ``cluster`` queues, starts and kills tasks, ``tasks`` follows the
 worker's rules, ``compare`` runs variants, and ``tables`` and ``page`` present the results.
 """
+
+__all__: list[str] = []

@@ -15,6 +15,8 @@ from tokenmill.executors.array import MIN_PAUSE_SECONDS
 from tokenmill.simulation.events import Events
 from tokenmill.simulation.scenario import Faults, Machines
 
+__all__: list[str] = []
+
 CLASSES = {
     "killed": "killed",
     "preempted": "preempted",

@@ -7,6 +7,8 @@ from tokenmill.executors.job import Job, Recipe
 from tokenmill.simulation.scenario import Scenario
 from tokenmill.simulation.simulate import Bytes, Outcome, count_shards, simulate
 
+__all__ = ["Variant", "simulate_variants"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class Variant:

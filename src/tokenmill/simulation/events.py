@@ -5,6 +5,8 @@ import itertools
 import math
 from collections.abc import Callable
 
+__all__: list[str] = []
+
 
 class Events:
     """A clock that jumps from event to event.

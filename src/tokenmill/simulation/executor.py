@@ -8,6 +8,8 @@ from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.simulation.cluster import Cluster
 from tokenmill.simulation.tasks import SimulatedJob
 
+__all__: list[str] = []
+
 
 class SimulatedExecutor:
     """Tasks on a simulated cluster."""

@@ -14,6 +14,8 @@ from tokenmill.executors.plan import Plan
 from tokenmill.simulation.cluster import SimulatedTask
 from tokenmill.simulation.events import Events
 
+__all__: list[str] = []
+
 
 class SimulatedFolder(JobFolder):
     """The records of one simulated job."""

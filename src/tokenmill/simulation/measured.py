@@ -7,6 +7,8 @@ from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.run_state import folders_of
 from tokenmill.simulation.scenario import Durations, Scenario
 
+__all__ = ["with_measured"]
+
 _MAX_SAMPLES = 5000
 
 

@@ -13,6 +13,8 @@ from tokenmill.simulation.scenario import Scenario
 from tokenmill.simulation.simulate import Outcome
 from tokenmill.storage import dump_json
 
+__all__ = ["simulation_page"]
+
 _ROW = 30.0
 _LEFT, _WIDTH = 190.0, 560.0
 

@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 from tokenmill.errors import ConfigError
 from tokenmill.values import check_range
 
+__all__ = ["Compare", "Durations", "Faults", "JobWorkload", "Machines", "Scenario"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class Durations:

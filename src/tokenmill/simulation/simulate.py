@@ -26,6 +26,8 @@ from tokenmill.simulation.scenario import Scenario
 from tokenmill.simulation.tasks import SimulatedJob, SimulationContext, draw_seconds
 from tokenmill.simulation.usage import USEFUL, SlotUsage
 
+__all__ = ["Bytes", "JobSpan", "Moment", "Outcome", "SimulatedLoad", "plan_bytes", "select_jobs"]
+
 Bytes = npt.NDArray[np.float64]
 
 

@@ -9,6 +9,8 @@ from tokenmill.simulation.scenario import Scenario
 from tokenmill.simulation.simulate import Outcome
 from tokenmill.simulation.usage import USEFUL
 
+__all__ = ["print_simulation"]
+
 GROUPS: Mapping[str, tuple[str, ...]] = {
     "useful": (USEFUL,),
     "start and overhead": ("start", "overhead"),

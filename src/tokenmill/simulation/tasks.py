@@ -40,6 +40,8 @@ from tokenmill.simulation.ledger import SimulatedFolder
 from tokenmill.simulation.scenario import Durations, JobWorkload
 from tokenmill.simulation.usage import USEFUL, SlotUsage
 
+__all__: list[str] = []
+
 _PER_FOLDER = 1000
 
 

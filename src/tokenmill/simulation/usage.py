@@ -3,6 +3,8 @@
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 
+__all__: list[str] = []
+
 USEFUL = "useful"
 CAUSES = (
     USEFUL,

@@ -16,3 +16,5 @@ and ``origins`` finds that of an input before a run. Shards are read through ``r
 >>> [mixture.locate(index).source for index in range(8)].count("code")
 2
 """
+
+__all__: list[str] = []

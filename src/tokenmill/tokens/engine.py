@@ -18,6 +18,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+__all__ = ["Encoded"]
+
 _FOLDED = "\u017f\u212a"
 """Long s and the Kelvin sign: not every regex engine case-folds them to s and k."""
 _SAFE, _UNSURE, _NOT_SEEN = range(3)

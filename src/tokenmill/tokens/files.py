@@ -23,6 +23,8 @@ from tokenmill.tokens.special import (
 )
 from tokenmill.tokens.tokenizer import Tokenizer
 
+__all__ = ["File", "load_gguf_tokenizer", "load_tokenizer"]
+
 _log = logging.getLogger("tokenmill.tokenizer")
 
 

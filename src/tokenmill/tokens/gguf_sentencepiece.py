@@ -9,6 +9,8 @@ from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import Any
 
+__all__: list[str] = []
+
 SPACE = "\u2581"
 """Represents a space within pieces."""
 NORMAL = 1

@@ -26,6 +26,8 @@ from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.tokens.shards import ShardOutput, TokenShard
 
+__all__ = ["MegatronExportConfig", "MegatronImportConfig", "run_export", "run_import"]
+
 _MAGIC = b"MMIDIDX\x00\x00"
 _HEADER = struct.Struct("<9sQBQQ")
 _TYPES = {1: "<u1", 2: "<i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}

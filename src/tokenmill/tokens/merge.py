@@ -35,6 +35,8 @@ from tokenmill.tokens.mixture import key_of, permutation
 from tokenmill.tokens.shards import ShardOutput, TokenShard, open_shards
 from tokenmill.values import check_range
 
+__all__ = ["ShardMergeConfig", "run", "run_chunks", "run_order"]
+
 Array = NDArray[np.int64]
 _FORMAT = 1
 """Version of the files of chunks and of the order."""

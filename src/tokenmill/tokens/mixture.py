@@ -20,6 +20,8 @@ from numpy.typing import NDArray
 
 from tokenmill.errors import ConfigError, InputError
 
+__all__ = ["Location", "StagedMixture"]
+
 MAX_SLOTS = 1 << 18
 """Longest slot table; weights whose shares have no common denominator below are rounded to multiples of
 1/MAX_SLOTS."""

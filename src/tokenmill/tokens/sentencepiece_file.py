@@ -28,6 +28,8 @@ from tokenmill.tokens.special import (
 )
 from tokenmill.tokens.tokenizer import tokenizers_package
 
+__all__: list[str] = []
+
 _TIKTOKEN = re.compile(rb"[A-Za-z0-9+/]+=* \d+\r?\n")
 _UNIGRAM, _BPE = 1, 2
 """Types of models."""

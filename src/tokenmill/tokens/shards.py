@@ -33,6 +33,17 @@ from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
 from tokenmill.object_store.names import FileRange
 from tokenmill.tokens.ranges import map_reads, open_ranges
 
+__all__ = [
+    "ShardOutput",
+    "ShardSink",
+    "TokenShard",
+    "TokenSource",
+    "check_tokenizer",
+    "document_borders",
+    "open_shards",
+    "read_footers",
+]
+
 FORMAT_VERSION = 2
 
 _MAGIC, _FOOTER_MAGIC = b"TMTOKENS", b"TMTOKEND"

@@ -17,6 +17,20 @@ from typing import Any
 
 from tokenmill.errors import ConfigError, FormatError
 
+__all__ = [
+    "ADDED_NAME",
+    "COMPANIONS",
+    "CONFIG_NAME",
+    "END_TOKEN",
+    "GENERATION_NAME",
+    "PIECES_NAME",
+    "TEMPLATE_NAME",
+    "TOKENIZER_NAME",
+    "SpecialTokens",
+    "parse_companion",
+    "token_ids",
+]
+
 END_TOKEN = "<|endoftext|>"  # noqa: S105 - a token of text, no password
 END_TOKENS = (END_TOKEN, "</s>", "<|end_of_text|>", "<eos>")
 """Names of the token that ends a document: GPT-2 and Qwen, Llama 2 and Mistral, Llama 3, Gemma."""

@@ -17,3 +17,5 @@ pretrained and average in checkpointing.
 >>> learning_rate(schedule, 50), learning_rate(schedule, 100)
 (0.0005, 0.001)
 """
+
+__all__: list[str] = []

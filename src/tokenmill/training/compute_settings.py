@@ -12,6 +12,8 @@ from tokenmill.kernels.cpu.memory import keep_freed_memory
 from tokenmill.parallel.devices import threads
 from tokenmill.training.trainer_config import MatmulPrecision
 
+__all__ = ["compute_settings"]
+
 _PRECISIONS: Mapping[MatmulPrecision, str] = MappingProxyType(
     {"exact": "highest", "tf32": "high", "bfloat16": "medium"}
 )

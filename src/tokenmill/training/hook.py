@@ -14,6 +14,8 @@ from tokenmill.executors.job import Task
 from tokenmill.telemetry import Number, Tracker
 from tokenmill.training.parallel_model import ParallelModel
 
+__all__ = ["Hook"]
+
 
 class Hook(Protocol):
     """Callback that all ranks call together."""

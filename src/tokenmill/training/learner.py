@@ -30,6 +30,8 @@ from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.lr import LearningRateSchedule, learning_rate
 from tokenmill.training.trainer_config import TrainerConfig
 
+__all__ = ["Learner", "StepResult", "build_learner"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class StepResult:

@@ -28,6 +28,8 @@ from tokenmill.tokens.packing import pack
 from tokenmill.tokens.shards import TokenSource, document_borders
 from tokenmill.training.schedules.mixture import Share, mixture_stages
 
+__all__ = ["Batch", "Loader", "Stream", "Window"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class Batch:

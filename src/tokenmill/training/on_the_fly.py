@@ -26,6 +26,8 @@ from tokenmill.training.trainer import ports_of_training
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_loop import train
 
+__all__ = ["OnTheFlyConfig", "run"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class OnTheFlyConfig:

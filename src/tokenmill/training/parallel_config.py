@@ -11,6 +11,8 @@ from tokenmill.parallel.parts import local_ranges
 from tokenmill.parallel.schedule import PipelineSchedule, make, split_layers
 from tokenmill.values import added, changed
 
+__all__ = ["ParallelConfig", "Recompute", "ShardingKind", "check"]
+
 Recompute = Literal["none", "selective", "full"]
 ShardingKind = Literal["none", "optimizer", "gradients", "parameters"]
 """The last kind of model state that data parallel ranks shard: ZeRO's stages 0 to 3."""

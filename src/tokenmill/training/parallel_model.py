@@ -46,6 +46,8 @@ from tokenmill.training.loader import Batch
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.recompute import block_runner
 
+__all__ = ["ParallelModel"]
+
 
 class ParallelModel:
     """One rank's shard of a model, randomly initialised.

@@ -19,6 +19,8 @@ from tokenmill.models.experts import Experts
 from tokenmill.models.transformer import BlockWrapper
 from tokenmill.training.parallel_config import Recompute
 
+__all__: list[str] = []
+
 _Context = contextlib.AbstractContextManager[Any]
 
 # The fused kernels of scaled_dot_product_attention; its math fallback consists of matmuls.

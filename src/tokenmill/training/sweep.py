@@ -14,6 +14,8 @@ from tokenmill.errors import InputError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 
+__all__ = ["SweepConfig", "run"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class SweepConfig:

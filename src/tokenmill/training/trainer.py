@@ -22,6 +22,8 @@ from tokenmill.training.planning.sizing import INPUT as SIZE
 from tokenmill.training.planning.sizing import sized
 from tokenmill.training.trainer_config import TrainerConfig
 
+__all__ = ["ports_of_training", "run"]
+
 
 def ports_of_training(config: TrainerConfig) -> Ports:
     """Inputs and outputs of a training."""

@@ -17,6 +17,15 @@ from tokenmill.training.schedules.lr import LearningRateSchedule, ScheduleConfig
 from tokenmill.training.schedules.mixture import Share, mixture_stages
 from tokenmill.values import added, changed, check_range
 
+__all__ = [
+    "BIGRAM_ROWS",
+    "SIZED_SECTIONS",
+    "SIZE_INPUT",
+    "MatmulPrecision",
+    "TrainerConfig",
+    "parse_step_range",
+]
+
 MatmulPrecision = Literal["exact", "tf32", "bfloat16"]
 BIGRAM_ROWS = 512
 """Tokens whose counts one step of the bigram initialisation learns from."""

@@ -56,6 +56,8 @@ from tokenmill.training.schedules.lr import learning_rate
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_data import TrainingData, gather_footers, shared_shards
 
+__all__ = ["Opener", "train"]
+
 Opener = Callable[[str, Sequence[Piece]], Sequence[TokenSource]]
 """Name of an input and its files -> sources of ids, in order."""
 _COPY_SHARE = 0.5

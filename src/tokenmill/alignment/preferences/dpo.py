@@ -29,6 +29,8 @@ from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.executors.ports import ports, role
 from tokenmill.values import changed, check_range
 
+__all__ = ["DpoConfig", "run"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class DpoConfig(OfflineConfig):

@@ -10,6 +10,8 @@ import torch
 from torch import Tensor
 from torch.nn.functional import logsigmoid
 
+__all__ = ["Side", "agreement", "kto"]
+
 
 class Side(NamedTuple):
     """One answer of a preference."""

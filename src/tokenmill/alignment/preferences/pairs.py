@@ -29,6 +29,8 @@ from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.executors.ports import Ports, ports
 
+__all__ = ["ScoredSampling", "run"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class ScoredSampling(SamplingOptions):

@@ -24,6 +24,8 @@ from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.parallel.parts import divide
 
+__all__ = ["run"]
+
 
 @role("reference")
 @checker(check_alignment)

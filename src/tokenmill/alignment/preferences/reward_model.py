@@ -25,6 +25,8 @@ from tokenmill.executors.ports import ports
 from tokenmill.tokens.special import SpecialTokens
 from tokenmill.values import check_range
 
+__all__ = ["RewardModelConfig", "run", "scored_at_end"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class RewardModelConfig(TuningConfig):

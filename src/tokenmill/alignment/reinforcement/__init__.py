@@ -4,3 +4,5 @@ sampling or rollouts ─▶ rewards, judge ─▶ experience ─▶ on_policy; f
 
 environments (tools and their schemas) ─▶ episodes (several turns) ─▶ sampling; calculator is an example
 """
+
+__all__: list[str] = []

@@ -11,6 +11,8 @@ from tokenmill.alignment.model import Terms
 from tokenmill.alignment.reinforcement import policy_gradients as formulas
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
 
+__all__: list[str] = []
+
 
 @dataclass(frozen=True)
 class Experience:

@@ -35,6 +35,8 @@ from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.executors.ports import ports, role
 from tokenmill.kernels.cpu.memory import release_freed_memory
 
+__all__ = ["run"]
+
 MAX_FLAT_STEPS = 20
 """First steps within which some rewards must differ."""
 _NUM_SHOWN = 8

@@ -21,6 +21,8 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.ports import Ports
 from tokenmill.values import added, changed, check_range
 
+__all__ = ["OnPolicyConfig", "RolloutOptions"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class RolloutOptions:

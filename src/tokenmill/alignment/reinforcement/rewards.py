@@ -41,6 +41,19 @@ from tokenmill.tokens.prompts import conversation_ids, prompt_ids
 from tokenmill.tokens.special import CONFIG_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 
+__all__ = [
+    "MODEL_INPUT",
+    "TOKENIZER_INPUT",
+    "ModelReward",
+    "Reward",
+    "RewardSample",
+    "Rewards",
+    "check_rewards",
+    "inputs_of",
+    "models_of",
+    "samples_of",
+]
+
 MODEL_INPUT = "reward_model"
 TOKENIZER_INPUT = "reward_tokenizer"
 """Tokenizer of a published reward model, which reads conversations in its own chat template."""

@@ -41,6 +41,8 @@ from tokenmill.parallel.devices import choose_dtype, describe, dtype_name
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.tokens.files import load_tokenizer
 
+__all__ = ["RolloutsConfig", "run"]
+
 _VERSION = "version"
 _FAILED_SECONDS = 120.0
 """Time that a trainer which has failed gets for its next attempt."""

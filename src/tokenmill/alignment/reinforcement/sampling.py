@@ -27,6 +27,8 @@ from tokenmill.parallel.parts import divide
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.parallel_config import ParallelConfig
 
+__all__ = ["SampleRequest", "check_sampling", "sample", "with_answers"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class SampleRequest:

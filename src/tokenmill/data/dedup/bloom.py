@@ -58,6 +58,8 @@ from tokenmill.executors.ports import Ports, ports
 from tokenmill.native import compiled
 from tokenmill.values import check_range
 
+__all__ = ["BloomConfig", "BloomFilterConfig", "FillConfig", "run_fill", "run_filter"]
+
 Bits = npt.NDArray[np.uint64]
 VERSION = 1
 _HEADER = struct.Struct("<8sIIQQQQ32s48x")

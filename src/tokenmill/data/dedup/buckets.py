@@ -24,6 +24,8 @@ from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.native import compiled
 
+__all__ = ["BucketsConfig", "run_buckets"]
+
 _ROW_BYTES = 64
 """Working memory per row: hashes, checks, numbers, the hash table and the pairs."""
 

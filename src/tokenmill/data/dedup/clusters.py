@@ -23,6 +23,8 @@ from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.values import check_range
 
+__all__ = ["ClustersConfig", "run_clusters"]
+
 _BLOCK_PAIRS = 1 << 20
 _NUM_POWERS = 64
 

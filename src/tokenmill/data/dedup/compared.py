@@ -18,6 +18,8 @@ from tokenmill.data.words import lexicon, lexicon_of, normalise, words_of
 from tokenmill.data.words.hashes import Bytes, Hashes
 from tokenmill.native import compiled_lean
 
+__all__: list[str] = []
+
 PLAIN, NUMBERS = 1, 2
 """Flags in stored files: texts were compared in plain form; numbers were distinguished. Files of the first
 release have 0: raw texts, all numbers equal."""

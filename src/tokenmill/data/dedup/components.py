@@ -21,6 +21,8 @@ from tokenmill.data.dedup.signatures import Ids
 from tokenmill.executors.gangs.world import TaskWorld
 from tokenmill.native import compiled, compiled_lean
 
+__all__ = ["Pairs", "Parents"]
+
 Pairs = npt.NDArray[Any]
 """[pairs, 2]: numbers of documents that belong together."""
 Parents = npt.NDArray[Any]

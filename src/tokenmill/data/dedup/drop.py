@@ -18,6 +18,8 @@ from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.telemetry import Report
 
+__all__ = ["DuplicateFilterConfig", "run_filter"]
+
 _MAX_PAIRS_SHOWN, _MAX_REMEMBERED, _MAX_DOMAINS = 8, 2000, 50
 
 

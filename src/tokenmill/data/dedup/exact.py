@@ -28,6 +28,8 @@ from tokenmill.executors.job import Task
 from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
 
+__all__ = ["ExactConfig", "UrlFormConfig", "run_hashes", "run_together"]
+
 _ESCAPE = re.compile("%[0-9a-fA-F]{2}")
 _UNRESERVED = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-._~")
 _PORTS = {"http": 80, "https": 443}

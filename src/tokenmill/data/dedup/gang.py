@@ -24,6 +24,8 @@ from tokenmill.executors.gangs.world import TaskWorld
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.plan import SPLITTABLE
 
+__all__: list[str] = []
+
 INDEX = "index"
 """Name of the input with an index of earlier documents, if the job has one."""
 _SIGNING_SECONDS = 24 * 3600.0

@@ -27,6 +27,8 @@ from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
 
+__all__ = ["DedupIndexConfig", "run_index"]
+
 Bits = npt.NDArray[np.uint8]
 _BLOCK_ROWS = 1 << 20
 

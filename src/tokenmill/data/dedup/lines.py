@@ -44,6 +44,16 @@ from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.values import check_range
 
+__all__ = [
+    "HashesConfig",
+    "LineFilterConfig",
+    "LineRepeatsConfig",
+    "LineRules",
+    "run_filter",
+    "run_hashes",
+    "run_repeats",
+]
+
 _MAX_SHOWN = 20
 
 

@@ -19,6 +19,8 @@ from tokenmill.data.dedup.signatures import Rows
 from tokenmill.data.document import Document
 from tokenmill.data.words.hashes import Bytes
 
+__all__ = ["PriorityConfig"]
+
 _LAST = (1 << 64) - 1
 _SIGN = 1 << 63
 _DOUBLE, _WORD, _PAIR = struct.Struct("<d"), struct.Struct("<Q"), struct.Struct("<QQ")

@@ -20,6 +20,8 @@ from tokenmill.data.words.rules import MAX_CHUNK_BYTES
 from tokenmill.data.words.table import normals_of
 from tokenmill.native import compiled, compiled_lean
 
+__all__: list[str] = []
+
 Places = npt.NDArray[np.int64]
 
 

@@ -35,6 +35,15 @@ from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.native import compiled
 
+__all__ = [
+    "SentenceFilterConfig",
+    "SpanRepeatsConfig",
+    "SpansConfig",
+    "run_filter",
+    "run_repeats",
+    "run_spans",
+]
+
 _MAX_SHOWN = 8
 _POSITION_BITS = np.uint64(32)
 _SHORT = np.uint64(0x452821E638D01377)

@@ -12,6 +12,8 @@ from tokenmill.data.readers import ReaderConfig, account_of, read_documents, rep
 from tokenmill.data.text.plain import plain_of
 from tokenmill.executors.job import Piece, Task
 
+__all__: list[str] = []
+
 _FIRST_ROWS = 1024
 
 

@@ -51,6 +51,16 @@ from tokenmill.executors.ports import Ports, ports
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 
+__all__ = [
+    "SubstringFilterConfig",
+    "SubstringsConfig",
+    "SuffixesConfig",
+    "Unit",
+    "run_filter",
+    "run_repeats",
+    "run_suffixes",
+]
+
 Unit = Literal["tokens", "bytes"]
 _MAX_SHOWN, _BATCH_DOCUMENTS = 8, 256
 _SMALL_VOCAB = 1 << 16

@@ -35,6 +35,8 @@ from tokenmill.data.text.mapped import BinaryFormat, map_format
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.native import compiled, optional
 
+__all__: list[str] = []
+
 Units = npt.NDArray[Any]
 Places = npt.NDArray[np.int64]
 Digits = npt.NDArray[np.uint64]

@@ -19,6 +19,8 @@ from tokenmill.data.dedup.signatures import Ids, Rows
 from tokenmill.executors.gangs.world import TaskWorld
 from tokenmill.native import compiled, compiled_lean
 
+__all__ = ["Clusters", "Marks", "SortKeyBlocks"]
+
 SURVIVES, EARLIER = 1 << 63, 1 << 62
 """Flags beside a cluster's size: this document survives; something in the cluster matches the index."""
 SIZE = EARLIER - 1

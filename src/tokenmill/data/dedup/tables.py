@@ -18,6 +18,8 @@ from tokenmill.data.document import ByteSink, first_key
 from tokenmill.errors import FormatError, VersionError
 from tokenmill.executors.job import Piece, Task
 
+__all__: list[str] = []
+
 Rows = npt.NDArray[np.uint64]
 
 VERSION = 2

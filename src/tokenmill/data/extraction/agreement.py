@@ -12,6 +12,8 @@ from collections.abc import Callable, Sequence
 
 from tokenmill.data.extraction.prepare import ITEM
 
+__all__: list[str] = []
+
 _DENSE = "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u4dbf\u4e00-\u9fff\uf900-\ufaff"
 _TOKEN = re.compile(f"[{_DENSE}]|[^\\W_{_DENSE}]+")
 _SAME, _ALIKE = 0.85, 0.8

@@ -7,6 +7,8 @@ are bounded here by counting before parsing.
 import re
 from dataclasses import dataclass
 
+__all__ = ["Budget"]
+
 _TAG = re.compile(r"<(/?)([a-z][a-z0-9:-]*)", re.IGNORECASE | re.ASCII)
 _LONG_TAG = 4_000
 """Attributes are counted only in tags longer than this."""

@@ -19,6 +19,8 @@ from typing import Any, BinaryIO
 
 from tokenmill.data.extraction.extractors import extractor_of
 
+__all__: list[str] = []
+
 REQUEST = struct.Struct("<Q")
 ANSWER = struct.Struct("<BQd")
 DONE, FAILED, READY, MISSING = range(4)

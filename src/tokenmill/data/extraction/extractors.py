@@ -17,6 +17,8 @@ from tokenmill.data.extraction.prepare import prepare_html, restore_text
 from tokenmill.data.extraction.tables import without_layout
 from tokenmill.native import optional
 
+__all__ = ["Extractor", "fast"]
+
 Extractor = Callable[[str], str]
 _REGEXP = {"re": "http://exslt.org/regular-expressions"}
 _ATTRIBUTE = re.compile(r"@[\w-]+")

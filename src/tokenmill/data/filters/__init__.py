@@ -11,3 +11,5 @@ modules hold the built-in blocks with their configs, which ``data.pipeline`` lis
 >>> GopherQuality(GopherQualityConfig()).judge(Document(id="a", text="Too short."))
 'too_few_words'
 """
+
+__all__: list[str] = []

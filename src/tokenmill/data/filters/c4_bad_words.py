@@ -21,6 +21,8 @@ from tokenmill.data.words.languages import DEFAULT, check_code
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.values import Place
 
+__all__ = ["C4BadWords", "C4BadWordsConfig"]
+
 WITHOUT_SPACES = ("ja", "th", "zh")
 """Languages in which bad words match without word boundaries."""
 

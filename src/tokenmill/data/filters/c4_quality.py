@@ -20,6 +20,8 @@ from tokenmill.data.words.hashes import BLANKS, Bytes, blank_width
 from tokenmill.data.words.languages import check_code
 from tokenmill.native import compiled, compiled_lean
 
+__all__ = ["C4Quality", "C4QualityConfig"]
+
 LONG_WORD, NO_END, FEW_WORDS, LOREM_IPSUM, JAVASCRIPT, CURLY_BRACKET, POLICY = range(1, 8)
 FAULTS = (
     "",

@@ -16,6 +16,8 @@ from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.custom_code import call_judge, check_takes_one, import_custom
 
+__all__ = ["Call", "CallConfig"]
+
 Judge = Callable[[Document], Any]
 
 

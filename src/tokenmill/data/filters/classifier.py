@@ -18,6 +18,8 @@ from tokenmill.data.words.rules import SENTENCE_ENDS
 from tokenmill.errors import ConfigError
 from tokenmill.values import Place
 
+__all__ = ["Classifier", "ClassifierConfig", "LabelScore"]
+
 _PARAGRAPH_START = re.compile(r"^[^\S\n]*\S", re.MULTILINE)
 _ENDS = re.escape("".join(sorted(SENTENCE_ENDS)))
 _SENTENCE = re.compile(rf"[^{_ENDS}]*(?:[{_ENDS}]+(?=\S)[^{_ENDS}]*)*[{_ENDS}]*\s*")

@@ -9,6 +9,8 @@ import re
 from collections.abc import Mapping
 from functools import lru_cache
 
+__all__: list[str] = []
+
 _EXTENSIONS = """
 ABAP: abap
 Ada: adb ads ada

@@ -15,6 +15,8 @@ from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.code_languages import LANGUAGES, language_of
 from tokenmill.errors import ConfigError
 
+__all__ = ["CodeLanguage", "CodeLanguageConfig", "CodeLicence", "CodeLicenceConfig"]
+
 PERMISSIVE = (
     *("0BSD", "AFL-3.0", "Apache-1.1", "Apache-2.0", "Artistic-2.0", "BlueOak-1.0.0", "BSD-1-Clause"),
     *("BSD-2-Clause", "BSD-2-Clause-Patent", "BSD-3-Clause", "BSD-3-Clause-Clear", "BSL-1.0", "CC0-1.0"),

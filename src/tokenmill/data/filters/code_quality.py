@@ -19,6 +19,8 @@ from tokenmill.data.filters.code_languages import language_of
 from tokenmill.data.filters.code_origin import path_of
 from tokenmill.data.text.plain import plain_of
 
+__all__ = ["CodeQuality", "CodeQualityConfig"]
+
 _LONG_LINES = frozenset(("HTML", "JSON", "Markdown", "Roff", "Roff Manpage", "SMT", "TeX", "Text", "XML"))
 _DATA = frozenset(("Text", "JSON", "YAML", "Web Ontology Language", "Graphviz (DOT)"))
 _DIGITS_COUNT = frozenset(("Motorola 68K Assembly", "WebAssembly"))

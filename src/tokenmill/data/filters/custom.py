@@ -27,6 +27,8 @@ from tokenmill.data.filters.custom_code import call_judge, check_takes_one, impo
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.values import ByName, Place, nearest
 
+__all__ = ["CustomBlock", "block_of", "find_class", "with_kind"]
+
 _EXAMPLE = "mine.rules.Short"
 _EXPECTED = {
     "judge": "judge(self, document) -> bool | str | None",

@@ -15,6 +15,8 @@ from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.worker import allocated_tasks
 from tokenmill.values import near_module, nearest
 
+__all__ = ["import_custom"]
+
 _PATH = "PYTHONPATH"
 
 

@@ -18,6 +18,8 @@ from tokenmill.data.words.languages import check_code
 from tokenmill.data.words.rules import SENTENCE_ENDS
 from tokenmill.native import compiled, compiled_lean
 
+__all__ = ["FineWebQuality", "FineWebQualityConfig"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class FineWebQualityConfig:

@@ -17,6 +17,8 @@ from tokenmill.data.words.hashes import BLANKS, Bytes
 from tokenmill.data.words.languages import check_code
 from tokenmill.native import compiled_lean
 
+__all__ = ["GopherQuality", "GopherQualityConfig"]
+
 BULLET, ELLIPSIS = 1, 2
 """Marks that lines begin with or end in."""
 

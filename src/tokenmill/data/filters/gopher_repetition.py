@@ -18,6 +18,8 @@ from tokenmill.data.words.hashes import BLANKS, HASH_BASE, ONE, PRIME, SEED, Byt
 from tokenmill.data.words.languages import check_code
 from tokenmill.native import compiled, compiled_lean
 
+__all__ = ["GopherRepetition", "GopherRepetitionConfig"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class GopherRepetitionConfig:

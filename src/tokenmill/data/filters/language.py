@@ -15,6 +15,8 @@ from tokenmill.data.trained import language_id
 from tokenmill.data.trained.fasttext_model import check_labels, load_text_model, read_labels
 from tokenmill.values import Place, check_range
 
+__all__ = ["Language", "LanguageConfig"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class LanguageConfig:

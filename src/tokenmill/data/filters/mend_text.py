@@ -12,6 +12,8 @@ from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.native import optional
 
+__all__ = ["MendText", "MendTextConfig"]
+
 # ftfy does not change ASCII text without entities, escapes or control characters.
 _SUSPECT = re.compile(r"[&\x00-\x08\x0b\x0c\r\x0e-\x1f\x7f]")
 

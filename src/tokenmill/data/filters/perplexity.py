@@ -19,6 +19,8 @@ from tokenmill.data.trained.fasttext_model import local_file
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.native import optional
 
+__all__ = ["Perplexity", "PerplexityConfig", "normalise_line"]
+
 BUCKETS = ("head", "middle", "tail")
 _DIGIT = re.compile(r"\d")
 _CONTROLS = re.compile(r"[\x00-\x1f\x7f-\x9f]")

@@ -15,6 +15,8 @@ from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.errors import ConfigError
 
+__all__ = ["Pii", "PiiConfig"]
+
 _ATOM = r"A-Za-z0-9!#$%&'*+/=?^_`{|}~-"
 _AT = re.compile(rf"(?<=[{_ATOM}])@(?=[A-Za-z0-9\[])")
 _LOCAL = re.compile(rf"[{_ATOM}]+(?:\.[{_ATOM}]+)*\Z")

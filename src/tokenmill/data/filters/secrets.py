@@ -16,6 +16,8 @@ from typing import Literal
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 
+__all__ = ["Secrets", "SecretsConfig", "secrets"]
+
 _FORMATS: tuple[tuple[str, tuple[str, ...], re.Pattern[str]], ...] = tuple(
     (name, tuple(marks.split()), re.compile(pattern))
     for name, marks, pattern in (

@@ -9,6 +9,8 @@ from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block
 from tokenmill.values import check_range
 
+__all__ = ["Split", "SplitConfig", "parts_of"]
+
 _ENDS = tuple(map(re.compile, (r"\n\s*\n", r"\n", r"[.!?。！？]\s*", r"\s")))
 """Split points, in order of preference."""
 

@@ -16,6 +16,8 @@ from tokenmill.data.filters.base import Filter
 from tokenmill.data.text.plain import join_lines, lines_of, plain_of
 from tokenmill.values import added, check_range
 
+__all__ = ["SymbolLines", "SymbolLinesConfig"]
+
 _LETTERS = re.compile(r"[^\W\d_]")
 _SYMBOL_CLASSES = "PSC"
 

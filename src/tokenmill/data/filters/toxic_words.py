@@ -26,6 +26,8 @@ from tokenmill.data.filters.base import Filter
 from tokenmill.data.words import Hashes, lexicon, words_of
 from tokenmill.errors import ConfigError, InputError
 
+__all__ = ["ToxicWords", "ToxicWordsConfig"]
+
 _MAX_PHRASE_WORDS = 8
 
 

@@ -14,6 +14,8 @@ from tokenmill.data.filters.base import Filter
 from tokenmill.data.url_lists import WORDS, list_of, open_list, plain_url, read_lines
 from tokenmill.errors import ConfigError
 
+__all__ = ["Url", "UrlConfig"]
+
 _WORDS = re.compile(r"[^\w]+|_")
 
 

@@ -13,3 +13,5 @@ Parquet and Arrow. ``pdf`` reads PDF files, alone and in archives.
 >>> find_text({"page": {"parts": [{"text": "One."}, {"text": "Two."}]}}, "page.parts.text")
 'One.\nTwo.'
 """
+
+__all__: list[str] = []

@@ -10,6 +10,8 @@ from tokenmill.data.formats.encodings import encoding_of
 from tokenmill.errors import FormatError, TokenmillError
 from tokenmill.executors.job import Job, Piece
 
+__all__ = ["Account"]
+
 _MAX_SHOWN = 5
 _SAMPLE_BYTES = 1 << 16
 _REPLACED = re.compile("\ufffd{1,4}")  # as many as a character has bytes

@@ -13,6 +13,8 @@ from tokenmill.data.formats.members import RecordMark
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.formats.warc import pages_of
 
+__all__ = ["read_arc"]
+
 _FIELDS = rb"([A-Za-z][A-Za-z0-9+.-]*:[^\n]*) ([0-9A-Fa-f.:]+) (\d{14}) (?:[^\n]* )?(\d+)\r?\n"
 _LINE = re.compile(rb"\s*" + _FIELDS)
 MARK = RecordMark(lambda text: _LINE.match(text) is not None, 2048)

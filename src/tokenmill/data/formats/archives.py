@@ -21,6 +21,8 @@ from tokenmill.data.formats.members import (
 )
 from tokenmill.data.formats.reading import ReadContext
 
+__all__: list[str] = []
+
 _READ_BYTES, _SCAN_BYTES = 1 << 16, 1 << 20
 _BLANK = b"\r\n\0"
 """Bytes allowed between records."""

@@ -14,6 +14,8 @@ import zstandard
 
 from tokenmill.native import optional
 
+__all__: list[str] = []
+
 Parts = Iterator[bytes]
 _CHUNK = re.compile(rb"\s*[0-9A-Fa-f]+[ \t]*(;[^\n]*)?\r?\n")
 _CONTROL = re.compile(rb"[\x00-\x08\x0e-\x1a\x1c-\x1f]")

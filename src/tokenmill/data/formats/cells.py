@@ -8,6 +8,8 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
+__all__: list[str] = []
+
 CellParser = Callable[[str], Any]
 """Parses a cell."""
 _INTEGER = re.compile(r"-?(0|[1-9]\d{0,17})")

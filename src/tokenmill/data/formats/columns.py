@@ -19,6 +19,8 @@ from tokenmill.data.formats.reading import ReadContext
 from tokenmill.errors import InputError
 from tokenmill.native import optional
 
+__all__ = ["object_of", "read_arrow", "read_parquet"]
+
 _BATCH_BYTES, _MAX_ROWS = 4 << 20, 1024
 _ZERO_FRACTION = re.compile(r"\.0+(?=Z?$)")
 """Zero fraction of a timestamp, which other formats omit."""

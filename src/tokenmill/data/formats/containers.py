@@ -15,6 +15,8 @@ import zstandard
 from tokenmill.data.formats.members import Gzip, MemberReader, RecordMark, Zstd, find_member
 from tokenmill.data.formats.reading import ReadContext
 
+__all__: list[str] = []
+
 Blocks = Iterator[bytes | None]
 BLOCK_BYTES = 1 << 18
 _FEED_BYTES = 1 << 16

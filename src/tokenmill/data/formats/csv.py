@@ -13,6 +13,8 @@ from tokenmill.data.formats.columns import has_text, object_of
 from tokenmill.data.formats.lines import Line, read_lines_of
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 
+__all__ = ["read_csv"]
+
 _DELIMITERS = ",;\t|"
 _MAX_TITLE_LINES = 20
 _SAMPLE_ROWS = 1000

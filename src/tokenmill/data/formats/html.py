@@ -9,6 +9,8 @@ from tokenmill.data.formats.containers import read_whole
 from tokenmill.data.formats.encodings import decode_html
 from tokenmill.data.formats.reading import ReadContext
 
+__all__ = ["is_html", "read_html"]
+
 _OPENING = re.compile(
     r"[\s\ufeff]*(?:<\?xml[^>]*>\s*|<!--.*?-->\s*)*"
     r"<(?:(!doctype\s+html|html|head|body|title|meta|link|script|style)|div|main|article|section|table|h[1-6]|p)\b",

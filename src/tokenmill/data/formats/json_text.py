@@ -13,6 +13,8 @@ from typing import Any
 
 from tokenmill.data.formats.containers import Blocks
 
+__all__: list[str] = []
+
 _decode = json.JSONDecoder(strict=False, parse_constant=lambda name: None).raw_decode
 _BETWEEN = re.compile("[\\s,\ufeff\x1e]*")
 _BETWEEN_ITEMS = re.compile("[\\s,\\[\\]\ufeff\x1e]*")

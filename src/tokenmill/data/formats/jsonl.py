@@ -13,6 +13,8 @@ from tokenmill.data.formats.lines import Line, lines_of, read_lines_of, stored_t
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.errors import InputError
 
+__all__ = ["Record", "read_jsonl", "records_of"]
+
 _MAX_COLUMNS = 50
 Record = tuple[int, Any]
 """Offset in the text, and value."""

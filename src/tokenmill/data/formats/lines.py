@@ -19,6 +19,8 @@ from tokenmill.data.formats.text_encoding import HEAD_BYTES, UTF8, TextForm, as_
 from tokenmill.errors import FormatError
 from tokenmill.executors.job import Piece
 
+__all__ = ["Line", "read_lines_of", "text_lines"]
+
 Line = bytes | memoryview
 
 

@@ -16,6 +16,8 @@ from typing import Any, BinaryIO, Protocol
 
 import zstandard
 
+__all__: list[str] = []
+
 DAMAGE = (zlib.error, zstandard.ZstdError)
 """Errors that damaged members raise."""
 _SCAN_BYTES, _PROBE_BYTES = 1 << 16, 1 << 12

@@ -10,6 +10,8 @@ import orjson
 from tokenmill.data.document import ByteSink, Document, to_line
 from tokenmill.native import optional
 
+__all__ = ["COLUMNS", "TableSink"]
+
 COLUMNS = ("id", "text", "url", "metadata")
 
 

@@ -7,6 +7,8 @@ from tokenmill.data.document import Document
 from tokenmill.data.formats.lines import read_lines_of
 from tokenmill.data.formats.reading import ReadContext
 
+__all__ = ["read_text"]
+
 
 def read_text(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
     """Documents of a plain or compressed text file, split by ``text_unit``."""

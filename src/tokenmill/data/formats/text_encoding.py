@@ -12,6 +12,8 @@ from dataclasses import dataclass
 
 from tokenmill.data.formats.containers import Blocks
 
+__all__ = ["TextForm", "form_of"]
+
 HEAD_BYTES = 1 << 16
 _BOMS = (
     (codecs.BOM_UTF8, "utf-8"),

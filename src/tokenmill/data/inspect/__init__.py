@@ -8,3 +8,5 @@
 >>> EXAMPLE_QUERY
 '"exact words" AND (one OR other) -without'
 """
+
+__all__: list[str] = []

@@ -32,6 +32,8 @@ from tokenmill.executors.ports import Ports, ports
 from tokenmill.html import page
 from tokenmill.native import optional
 
+__all__ = ["AtlasConfig", "run", "sample"]
+
 Vectors = npt.NDArray[np.float32]
 _EXCERPT = 240
 _LABEL_WORDS = 5

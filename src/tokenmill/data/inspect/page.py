@@ -25,6 +25,16 @@ from tokenmill.executors.run_state import folders_of
 from tokenmill.html import page, units
 from tokenmill.operations.funnel import blocks_of
 
+__all__ = [
+    "Domain",
+    "Inspection",
+    "InspectionSettings",
+    "document_files",
+    "inspect_run",
+    "make_search_index",
+    "write_page",
+]
+
 _EXCERPT = 1200
 _SAMPLES = ("Kept documents", "Dropped documents")
 """Pipeline figures that this page makes redundant."""

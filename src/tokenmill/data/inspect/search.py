@@ -27,6 +27,8 @@ from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.native import optional
 
+__all__ = ["Hit", "SearchIndexConfig", "run", "search"]
+
 EXAMPLE_QUERY = '"exact words" AND (one OR other) -without'
 _FORMAT = 1
 _INFO = "tokenmill.json"

@@ -13,3 +13,5 @@
 >>> original_id(copy_id("page", "2"))
 'page'
 """
+
+__all__: list[str] = []

@@ -29,6 +29,8 @@ from tokenmill.executors.job import Task
 from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
 
+__all__ = ["Audience", "PromptFormat", "PromptsConfig", "cut", "run_prompts"]
+
 _BATCH, _MAX_SHOWN = 256, 6
 _SENTENCE_ENDS = (". ", "! ", "? ", ".\n", "。")
 

@@ -24,6 +24,8 @@ from tokenmill.executors.job import Task
 from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports
 
+__all__ = ["TopicFilterConfig", "TopicsConfig", "run_filter", "run_topics"]
+
 _BATCH = 256
 
 

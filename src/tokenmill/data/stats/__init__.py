@@ -11,3 +11,5 @@
 >>> measure(Document(id="a", text="Two words."))["words"]
 3.0
 """
+
+__all__: list[str] = []

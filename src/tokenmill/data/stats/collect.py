@@ -26,6 +26,8 @@ from tokenmill.native import optional
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.values import changed, check_range
 
+__all__ = ["StatisticsConfig", "SummaryConfig", "run", "run_merge"]
+
 _GROUP_ROWS = 8192
 """Rows of a row group of Parquet."""
 _PLOTTED = (

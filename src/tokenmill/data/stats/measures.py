@@ -17,6 +17,8 @@ from tokenmill.data.text.plain import plain_of
 from tokenmill.data.words import ALPHABETIC, SYMBOL, sentences_per_line, words_of
 from tokenmill.native import compiled
 
+__all__: list[str] = []
+
 _BLANK, _DIGIT, _UPPER, _MARK = 1, 2, 4, 8
 _SHORT_LINE, _SHORT_WORD, _LONG_WORD = 30, 3, 7
 _LINE_ENDS = (".", "?", "!", '"', "'", "”", "。", "？", "！", "…")

@@ -7,6 +7,8 @@ from typing import Any
 from tokenmill.data.stats.measures import MEASURES
 from tokenmill.errors import FormatError
 
+__all__ = ["MeasureTally", "Tallies"]
+
 FORMAT = 1
 """Version of ``Tallies.plain``, the form of the summary."""
 

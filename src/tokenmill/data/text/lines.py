@@ -5,6 +5,8 @@ import numpy as np
 from tokenmill.data.words.hashes import ONE, Bytes, Hashes, blank_width
 from tokenmill.native import compiled, compiled_lean
 
+__all__ = ["blank_at", "break_width", "is_new", "new_set", "num_characters", "strip_span"]
+
 
 @compiled_lean
 def blank_at(data: Bytes, place: int, kinds: Bytes) -> int:

@@ -10,6 +10,8 @@ import numpy.typing as npt
 from tokenmill import storage
 from tokenmill.errors import FormatError, VersionError
 
+__all__ = ["BinaryFormat", "map_file", "map_format"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class BinaryFormat:

@@ -19,6 +19,17 @@ import numpy.typing as npt
 from tokenmill.data.document import Document
 from tokenmill.native import compiled, compiled_lean
 
+__all__ = [
+    "NO_BREAK_SPACES",
+    "Bytes",
+    "Plain",
+    "bytes_of",
+    "join_lines",
+    "lines_of",
+    "plain_of",
+    "source_pieces",
+]
+
 Bytes = npt.NDArray[np.uint8]  # not imported from ``words``, which imports this module
 NO_BREAK_SPACES = "\u00a0\u202f"
 _END = re.compile("\r\n?|\n")

@@ -11,3 +11,5 @@
 and ``fasttext_output``. ``fasttext_training`` trains and writes them. ``agreement`` compares a scorer with
 held-out ratings, and ``model_languages`` a model's languages with those of documents.
 """
+
+__all__: list[str] = []

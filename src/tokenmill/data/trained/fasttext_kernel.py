@@ -16,6 +16,8 @@ import numpy.typing as npt
 from tokenmill.data.words.hashes import ONE
 from tokenmill.native import compiled, compiled_lean
 
+__all__: list[str] = []
+
 Bytes = npt.NDArray[np.uint8]
 Ints = npt.NDArray[np.int32]
 Longs = npt.NDArray[np.int64]

@@ -29,6 +29,8 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.native import optional
 from tokenmill.values import Place, nearest
 
+__all__ = ["HasLabels", "TextModel", "check_labels", "load_text_model", "local_file", "read_labels"]
+
 LABEL_PREFIX = "__label__"
 _MAGIC, _VERSIONS = 793712314, (11, 12)
 _HIERARCHICAL, _SOFTMAX, _SUPERVISED = 1, 3, 3

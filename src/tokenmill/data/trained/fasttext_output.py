@@ -10,6 +10,8 @@ import numpy as np
 from tokenmill.data.trained.fasttext_kernel import Doubles, Floats, Ints
 from tokenmill.native import compiled, compiled_lean
 
+__all__: list[str] = []
+
 _EPSILON = 1e-5  # fastText adds it before every logarithm
 
 

@@ -20,6 +20,8 @@ from tokenmill.data.trained import fasttext_kernel as kernel
 from tokenmill.data.trained.fasttext_model import LABEL_PREFIX
 from tokenmill.native import compiled
 
+__all__: list[str] = []
+
 END = b"</s>"
 _MAGIC, _VERSION, _SUPERVISED = 793712314, 12, 3
 LOSSES = {"hs": 1, "ns": 2, "softmax": 3, "ova": 4}

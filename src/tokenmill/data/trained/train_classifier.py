@@ -25,6 +25,8 @@ from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.values import check_range
 
+__all__ = ["TrainClassifierConfig", "run"]
+
 FILE_NAME = "model.bin"
 Doubles = npt.NDArray[np.float64]
 

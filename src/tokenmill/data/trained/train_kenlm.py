@@ -22,6 +22,8 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 
+__all__ = ["TrainKenlmConfig", "run"]
+
 FILE_NAME = "model.bin"
 _RESERVED = {"<s>", "</s>", "<unk>"}
 

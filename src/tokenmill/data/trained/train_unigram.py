@@ -10,6 +10,8 @@ from tokenmill.errors import InputError
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 
+__all__ = ["TrainUnigramConfig", "run"]
+
 FILE_NAME = "unigrams.csv"
 
 

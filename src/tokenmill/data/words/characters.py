@@ -13,6 +13,18 @@ from tokenmill.data.words.hashes import BLANKS, Hashes, codes_of, hash_codes
 from tokenmill.data.words.rules import EXCEPTIONS, SENTENCE_ENDS, SPACY, rules
 from tokenmill.native import compiled_lean
 
+__all__ = [
+    "ALPHABETIC",
+    "PUNCTUATION",
+    "SENTENCE_END",
+    "SYMBOL",
+    "SYMBOLS",
+    "Characters",
+    "character_tables",
+    "flags_of",
+    "with_numbers",
+]
+
 NUM_CODE_POINTS = 0x3000
 """The tables cover code points below this: alphabets and symbols, but no Chinese or emoji."""
 

@@ -6,6 +6,8 @@ import numpy.typing as npt
 from tokenmill.data.words.hashes import Hashes
 from tokenmill.native import compiled
 
+__all__ = ["Offsets", "chunk_layout", "letters_of", "ngram_hashes"]
+
 Offsets = npt.NDArray[np.int64]
 
 

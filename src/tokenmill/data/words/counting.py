@@ -8,6 +8,8 @@ from tokenmill.data.words.hashes import Bytes, Hashes, Ints, blank_width, chunk_
 from tokenmill.data.words.table import span_of
 from tokenmill.native import compiled, compiled_lean
 
+__all__ = ["count_chunks", "count_distinct", "count_sentences", "count_words", "sentences_per_line"]
+
 
 @compiled_lean
 def count_chunks(data: Bytes, kinds: Bytes) -> int:

@@ -14,6 +14,24 @@ import numpy.typing as npt
 from tokenmill.data.words.rules import MAX_CHUNK_BYTES
 from tokenmill.native import compiled_lean
 
+__all__ = [
+    "BLANKS",
+    "HASH_BASE",
+    "ONE",
+    "PRIME",
+    "SEED",
+    "Bytes",
+    "Hashes",
+    "Integer",
+    "Ints",
+    "blank_width",
+    "chunk_end",
+    "codes_of",
+    "hash_codes",
+    "joinable_hash",
+    "mix_hash",
+]
+
 Hashes = npt.NDArray[np.uint64]
 Ints = npt.NDArray[np.int32]
 Bytes = npt.NDArray[np.uint8]

@@ -14,6 +14,21 @@ from tokenmill.data.words.rules import pieces
 from tokenmill.errors import ConfigError
 from tokenmill.native import optional
 
+__all__ = [
+    "DEFAULT",
+    "ENGLISH",
+    "JIEBA",
+    "LONGER_CODES",
+    "SEGMENTATION",
+    "SPACY_PREFIX",
+    "UNICODE",
+    "Segmenter",
+    "check_code",
+    "segmentation_of",
+    "segmenter",
+    "unicode_words",
+]
+
 ENGLISH, UNICODE = "english", "unicode"
 SPACY_PREFIX, JIEBA = "spacy:", "jieba"
 DEFAULT = "en"

@@ -13,6 +13,8 @@ import re
 from pathlib import Path
 from typing import Any
 
+__all__ = ["MAX_CHUNK_BYTES", "SENTENCE_ENDS", "split_chunk"]
+
 MAX_CHUNK_BYTES = 1024
 """Longer chunks of UTF-8 are first cut into pieces of this size."""
 

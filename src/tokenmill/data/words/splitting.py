@@ -31,6 +31,8 @@ from tokenmill.data.words.characters import (
 from tokenmill.data.words.hashes import Bytes, Hashes, Integer, Ints, find_slot
 from tokenmill.native import compiled_lean
 
+__all__: list[str] = []
+
 _DOT, _ELLIPSIS = 0x2E, 0x2026
 MAX_FORM_LENGTH, MAX_UNIT_LENGTH = 16, 8
 """Upper bounds on the length of an exception and of a unit, in characters."""

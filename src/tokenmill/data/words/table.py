@@ -41,6 +41,22 @@ from tokenmill.data.words.rules import MAX_CHUNK_BYTES
 from tokenmill.data.words.splitting import cut, join
 from tokenmill.native import compiled, compiled_lean
 
+__all__ = [
+    "ENGLISH",
+    "FULL",
+    "UNICODE",
+    "WHOLE",
+    "ChunkTable",
+    "Scratch",
+    "counts_of",
+    "expand",
+    "insert",
+    "new_scratch",
+    "new_table",
+    "normals_of",
+    "scan",
+]
+
 ENGLISH, WHOLE, UNICODE = 0, 1, 2
 """Splitting modes: English rules, no splitting, Unicode word boundaries. In the last, the kernels handle only
 chunks of Latin, Greek and Cyrillic letters and digits, which are single words.

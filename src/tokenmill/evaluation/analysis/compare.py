@@ -33,6 +33,8 @@ from tokenmill.executors.ports import Ports, ports
 from tokenmill.telemetry import Report
 from tokenmill.values import unknown
 
+__all__ = ["CompareConfig", "run"]
+
 Row = dict[str, Any]
 """One score of all data sets at one number of tokens."""
 

@@ -22,6 +22,8 @@ from tokenmill.evaluation.tasks.early_signal import EARLY_SIGNAL
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 
+__all__ = ["HistoryConfig", "metric_name", "run"]
+
 Raw = Mapping[str, Any]
 Tasks = dict[str, dict[str, Any]]
 

@@ -27,6 +27,18 @@ from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.html.page import page_section, whole_page
 from tokenmill.values import added
 
+__all__ = [
+    "LeaderboardConfig",
+    "LeaderboardEntry",
+    "Scores",
+    "board_of",
+    "model_of",
+    "page",
+    "plain",
+    "run",
+    "table_of",
+]
+
 Scores = Mapping[str, Estimate]
 """Benchmark -> score of a model."""
 

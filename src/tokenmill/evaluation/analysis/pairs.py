@@ -20,6 +20,8 @@ from tokenmill.evaluation.uncertainty import difference, interval
 from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 
+__all__ = ["Pairs", "PairsConfig", "changed_items", "compare_pairs", "pair", "run", "table_of"]
+
 Pairs = Sequence[tuple[Record, Record]]
 
 _SHOWN = ("accuracy_raw", "accuracy_per_character", "soft_score_per_character")

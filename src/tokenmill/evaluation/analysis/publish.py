@@ -23,6 +23,8 @@ from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.training.monitoring.trackers import TrackerKind, open_trackers
 
+__all__ = ["PublishConfig", "run"]
+
 _FORMAT = "tokenmill.results"
 
 

@@ -26,6 +26,8 @@ from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.values import check_range
 
+__all__ = ["RatingsConfig", "run"]
+
 CENTRE = 1000.0
 """Mean of all ratings."""
 _SCALE = 400 / math.log(10)

@@ -26,6 +26,20 @@ from tokenmill.executors.job import Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.telemetry import Report
 
+__all__ = [
+    "Results",
+    "Row",
+    "SignalConfig",
+    "Trainings",
+    "assess_benchmarks",
+    "best_of",
+    "draw",
+    "run",
+    "table_of",
+    "training_of",
+    "trainings_of",
+]
+
 Seeds = Mapping[str, Mapping[int, float]]
 """Seed -> step -> score."""
 Curves = Mapping[str, Seeds]

@@ -29,6 +29,8 @@ from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import open_shards
 from tokenmill.values import added
 
+__all__ = ["WeightsConfig", "WeightsVariant", "run"]
+
 _WARM_UP_TOKENS = 4
 """Tokens generated before timing starts."""
 _PROMPT_TOKENS = 8

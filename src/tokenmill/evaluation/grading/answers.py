@@ -30,6 +30,17 @@ from tokenmill.evaluation.grading.sandbox import ProgramResult, Sandbox, Sandbox
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.tokens.chat.parsing import final_answer
 
+__all__ = [
+    "ONLY_REASONING",
+    "PYTHON",
+    "TIMEOUT",
+    "GradedAnswer",
+    "check_judge",
+    "judge",
+    "pass_at_k",
+    "sample_metrics",
+]
+
 PYTHON = "python"
 """Judge that runs a generated program and its tests."""
 TIMEOUT = "checker_timeout"

@@ -35,6 +35,8 @@ from typing import Literal
 from tokenmill.errors import ConfigError
 from tokenmill.values import check_range
 
+__all__ = ["Isolation", "Outcome", "ProgramResult", "Sandbox", "SandboxConfig"]
+
 Outcome = Literal["passed", "failed", "timeout", "memory", "refused"]
 Isolation = Literal["namespaces", "limits"]
 

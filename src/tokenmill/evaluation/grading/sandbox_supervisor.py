@@ -20,6 +20,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
+__all__: list[str] = []
+
 # CLONE_NEW* of sched.h
 _MOUNTS, _IPC, _USERS, _PROCESSES, _NETWORK = 0x20000, 0x8000000, 0x10000000, 0x20000000, 0x40000000
 # MS_* of sys/mount.h

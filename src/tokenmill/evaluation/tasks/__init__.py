@@ -15,3 +15,5 @@ files, and a changed prompt needs a new version.
 >>> question.query.splitlines(), question.choices
 (['Question: Open a jar', 'Answer:'], (' Twist the lid', ' Pull the lid'))
 """
+
+__all__: list[str] = []

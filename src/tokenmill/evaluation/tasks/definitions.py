@@ -27,6 +27,8 @@ from tokenmill.executors.job import Piece
 from tokenmill.native import optional
 from tokenmill.values import Place, unknown
 
+__all__: list[str] = []
+
 
 @dataclass(frozen=True, kw_only=True)
 class TaskDefinition:

@@ -13,6 +13,8 @@ from types import MappingProxyType
 
 from tokenmill.evaluation.tasks.questions import Benchmark, Listing, Question, Row, hub_splits, spaced, table
 
+__all__ = ["EARLY_SIGNAL"]
+
 
 def _labelled(row: Row, query: str, question: str) -> Question:
     labels, texts = row["choices"]["label"], tuple(row["choices"]["text"])

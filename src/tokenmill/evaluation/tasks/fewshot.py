@@ -16,6 +16,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from tokenmill.errors import InputError
 from tokenmill.evaluation.tasks.questions import NOT_A_ROW, GenerativeQuestion, Question, Row
 
+__all__: list[str] = []
+
 SEPARATOR = "\n\n"
 """Text after every example."""
 

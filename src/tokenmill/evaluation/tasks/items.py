@@ -25,6 +25,8 @@ from tokenmill.evaluation.tasks.core import Span
 from tokenmill.evaluation.tasks.questions import NOT_A_ROW, GenerativeQuestion, Question, Row
 from tokenmill.executors.job import Piece
 
+__all__ = ["PREPARED", "Item", "Problem", "read_lines", "whole_file"]
+
 PREPARED = "items"
 """Format of files that hold prepared items."""
 PREPARED_VERSION = "prepared"

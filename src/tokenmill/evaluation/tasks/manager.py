@@ -42,6 +42,8 @@ from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES, PromptingConfig, 
 from tokenmill.executors.job import Piece
 from tokenmill.values import unknown
 
+__all__ = ["OTHERS", "AnyBenchmark", "TaskManager"]
+
 AnyBenchmark = Benchmark[Question | GenerativeQuestion]
 OTHERS = "*"
 """Key in ``asks`` for all benchmarks that are not listed."""

@@ -8,6 +8,8 @@ from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 from typing import Any, Generic, TypeVar
 
+__all__ = ["Benchmark", "GenerativeQuestion", "Listing", "Publication", "Question", "Question_co", "Row"]
+
 Row = Mapping[str, Any]
 NOT_A_ROW = (KeyError, IndexError, TypeError, ValueError, AttributeError)
 """Exceptions of a prompt function for a row in the wrong format."""

@@ -19,6 +19,8 @@ from tokenmill.evaluation.tasks.core import CORE_TASKS
 from tokenmill.evaluation.tasks.early_signal import EARLY_SIGNAL, GROUPS
 from tokenmill.values import check_range
 
+__all__ = ["DEFAULT", "SUITES", "PromptingConfig", "Suite", "SuiteGeneration"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class PromptingConfig:

@@ -6,3 +6,5 @@ torchrun    on ranks that torchrun has started
 mpi/        as the ranks of an MPI world
 slurm/      as SLURM jobs
 """
+
+__all__: list[str] = []

@@ -35,6 +35,8 @@ from tokenmill.executors.worker import (
     work,
 )
 
+__all__ = ["TorchrunExecutor", "serve_if_rank"]
+
 _POLL_SECONDS = 0.1
 _HELLO_SECONDS = 1.0
 _SAVE_SECONDS = 600.0

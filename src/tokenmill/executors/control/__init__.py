@@ -6,3 +6,5 @@ postmortem   why a launch ended, and the resources of the next
 forecast     expected sizes of jobs; widths turns them into tasks, time and memory
 preview      the dry run
 """
+
+__all__: list[str] = []

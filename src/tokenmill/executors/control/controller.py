@@ -45,6 +45,8 @@ from tokenmill.executors.nodes.exclusions import excluded_nodes
 from tokenmill.executors.run_state import folders_of
 from tokenmill.object_store.sharing import user_name
 
+__all__ = ["cancel_controllers", "check_kind", "hand_over", "leave_gate", "with_standby"]
+
 KINDS = ("process", "job", "gate")
 MAX_STANDBYS = 10
 """Standbys in an hour after which the controller is taken to die of its own fault."""

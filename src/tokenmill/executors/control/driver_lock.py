@@ -23,6 +23,8 @@ from tokenmill.errors import IdentityError, TokenmillError
 from tokenmill.executors.leases import machine_id, start_time
 from tokenmill.executors.run_state import DRIVER_SILENCE_SECONDS, driver_of
 
+__all__ = ["DriverLock"]
+
 MAX_BRIEF_SECONDS = 30.0
 """Time for which a gate, or a command with --detach, is waited for."""
 HEARTBEAT_SECONDS = 5.0

@@ -24,6 +24,8 @@ from tokenmill.executors.nodes.exclusions import (
 from tokenmill.executors.nodes.suspects import StepEnd
 from tokenmill.executors.run_state import job_status, missing_log_hint
 
+__all__ = ["is_classified"]
+
 MAX_IDLE_LAUNCHES = 3
 """Launches in a row of a job in which no task began an attempt."""
 _JUDGED = "judged.json"

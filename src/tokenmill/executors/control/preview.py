@@ -11,6 +11,8 @@ from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.planning.forecast import Forecast, JobSize, granted_resources, num_tasks_of
 from tokenmill.executors.quota.restore import jobs_to_do
 
+__all__ = ["JobPreview", "preview_recipe"]
+
 PREVIEW_TOKEN = "0" * 8
 """Placeholder for the launch token in scripts."""
 _NUM_TASKS = re.compile(r"^#SBATCH --ntasks=(\d+)$", re.MULTILINE)

@@ -2,3 +2,5 @@
 
 roll_call (rendezvous) ─▶ gang (one rank's attempt) ─▶ world (collectives); watched by pace and hang
 """
+
+__all__: list[str] = []

@@ -16,6 +16,8 @@ from tokenmill.executors.leases import Heartbeat
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.stop import Stop
 
+__all__ = ["work_gang"]
+
 _log = logging.getLogger("tokenmill.worker")
 
 

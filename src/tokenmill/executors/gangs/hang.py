@@ -29,6 +29,8 @@ from tokenmill.executors.gangs.flight_recorder import request_flight_record
 from tokenmill.executors.gangs.pace import TimedActivity
 from tokenmill.executors.job import Task
 
+__all__ = ["watch_for_hang"]
+
 _MAX_POLL_SECONDS = 5.0
 _SILENT_POLLS = 4
 """Missed polls after which faulthandler dumps the stacks."""

@@ -10,6 +10,8 @@ from collections import defaultdict, deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+__all__ = ["Pace", "TimedActivity"]
+
 _WINDOW = 64
 MIN_SAMPLES = 5
 """Samples needed before a median is trusted: the first activities compile and warm up."""

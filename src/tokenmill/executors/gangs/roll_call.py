@@ -17,6 +17,8 @@ from tokenmill import storage
 from tokenmill.errors import GangError, StartError, WorldError
 from tokenmill.executors.job import Task, TaskStopped
 
+__all__ = ["START_SECONDS", "call_roll", "check_size", "stop_check"]
+
 START_SECONDS = 300.0
 """Timeout for all ranks to arrive."""
 PATIENCE_SECONDS = 20.0

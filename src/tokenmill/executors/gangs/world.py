@@ -25,6 +25,8 @@ if TYPE_CHECKING:  # every worker imports this module, and hardly any has arrays
 from tokenmill import storage
 from tokenmill.errors import GangError
 
+__all__ = ["Bytes", "FileWorld", "Scalar", "TaskWorld", "timeout_error"]
+
 Bytes = bytes | bytearray | memoryview
 Scalar = TypeVar("Scalar", bound="np.generic")
 TIMEOUT_SECONDS = 600.0

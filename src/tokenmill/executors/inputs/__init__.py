@@ -15,3 +15,5 @@ whether ``OWNER/NAME`` is a path or a model of the Hub, and ``downloads`` fetche
 >>> location, options.share, options.seed
 ('crawl/*.warc.gz', 0.05, 7)
 """
+
+__all__: list[str] = []

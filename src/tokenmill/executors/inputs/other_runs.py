@@ -17,6 +17,8 @@ from tokenmill.executors.ledger import JobFolder
 from tokenmill.executors.quota.marks import refuse_released
 from tokenmill.executors.run_state import driver_of, folders_of
 
+__all__ = ["results_of"]
+
 FormatOption = Callable[[str], str]
 """Returns the command-line option that replaces the given path by another one."""
 _RESULT = re.compile(r"(.+):([\w-]+)(?:\.([^/.*?]*))?")

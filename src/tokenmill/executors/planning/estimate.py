@@ -17,6 +17,26 @@ from tokenmill.executors.ports import EntryRole, role_of_entry
 from tokenmill.executors.sources import Source
 from tokenmill.values import build, load_entry
 
+__all__ = [
+    "Checker",
+    "Continuation",
+    "EstimateRequest",
+    "EstimateTable",
+    "Estimator",
+    "Findings",
+    "Function",
+    "InputOrigin",
+    "JobEstimate",
+    "checker",
+    "checker_of",
+    "continuation_of",
+    "continues",
+    "estimator",
+    "estimator_of",
+    "is_before_queue",
+    "problem_text",
+]
+
 _Value = TypeVar("_Value", int, str)
 
 

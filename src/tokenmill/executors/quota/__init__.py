@@ -10,3 +10,5 @@ marks           which ports of a job were released
 restore         has released results computed again where a job needs them
 full            the message for a full disk or quota
 """
+
+__all__: list[str] = []

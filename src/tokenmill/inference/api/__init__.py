@@ -5,3 +5,5 @@
 ``grammars`` constrains outputs, after ``grammar_trial``; ``replies`` handles tool calls and reasoning;
 ``scores`` computes and formats log-probabilities.
 """
+
+__all__: list[str] = []

@@ -4,3 +4,5 @@
 
 A backend is continuous batching with ``body``, or an endpoint with ``server``.
 """
+
+__all__: list[str] = []

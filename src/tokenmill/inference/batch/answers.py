@@ -18,6 +18,8 @@ from typing import Any, BinaryIO, Self
 from tokenmill import storage
 from tokenmill.executors.job import Task
 
+__all__: list[str] = []
+
 _SYNC_SECONDS = 2.0
 """Interval between syncs to disk, or uploads to an object store."""
 _UNKNOWN = -1

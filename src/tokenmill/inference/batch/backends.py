@@ -34,6 +34,8 @@ from tokenmill.telemetry import Counters
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 
+__all__: list[str] = []
+
 AnswerStream = Iterator[tuple[BatchRequest, Answer]]
 _CHECK_SECONDS = 2.0
 

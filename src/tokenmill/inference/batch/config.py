@@ -14,6 +14,8 @@ from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.tokens.chat.messages import template_options
 from tokenmill.values import check_range
 
+__all__ = ["BatchConfig"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class BatchConfig:

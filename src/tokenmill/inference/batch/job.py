@@ -13,6 +13,8 @@ from tokenmill.executors.ports import Ports, ports
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.models.origins import check_model_inputs
 
+__all__ = ["run"]
+
 _MODEL_INPUTS = ("checkpoint", "tokenizer")
 
 

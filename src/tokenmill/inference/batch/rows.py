@@ -22,6 +22,8 @@ from tokenmill.executors.job import Task
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.inference.endpoint import MAX_STOPS, sampling_fields
 
+__all__ = ["Answer", "BatchRequest", "answer_text"]
+
 Answer = Mapping[str, Any]
 """``response``, an OpenAI response body; or, for a failure, a one-word ``reason`` and the ``error``."""
 _FIELD = re.compile(r"\{([A-Za-z_][\w.-]*)\}")

@@ -17,6 +17,8 @@ from urllib.request import ProxyHandler, build_opener
 
 from tokenmill.errors import EndpointError
 
+__all__ = ["ServerConfig"]
+
 _GUARD = """
 exec 3<&0
 trap : TERM

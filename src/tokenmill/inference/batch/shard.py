@@ -25,6 +25,8 @@ from tokenmill.inference.batch.rows import (
     with_answer,
 )
 
+__all__: list[str] = []
+
 _LOG_SECONDS = 30.0
 
 

@@ -7,3 +7,5 @@ KV cache     pages (allocator, prefix caching), paged_cache (tensors, attention)
 decoders     cpu_decoder, compiled_decoder; a GPU has ``inference.gpu``
 sampling     sampling (one row), next_tokens (a step)
 """
+
+__all__: list[str] = []

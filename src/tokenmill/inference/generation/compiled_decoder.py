@@ -20,6 +20,8 @@ from tokenmill.kernels.jit import power_of_two
 from tokenmill.models.rope import all_tables
 from tokenmill.models.transformer import Transformer
 
+__all__: list[str] = []
+
 MIN_SEQUENCES, MIN_SLOTS = 2, 64
 """Smallest shapes; torch would compile a graph of its own for a size of one."""
 

@@ -25,6 +25,8 @@ from tokenmill.kernels.cpu.panels import PanelWeight
 from tokenmill.models.rope import rotary_tables
 from tokenmill.models.transformer import Transformer
 
+__all__ = ["CpuDecoder", "cpu_decoder"]
+
 MAX_TOKENS = 64
 """Tokens of a pass, whose activations stay in a processor's cache; more take several passes."""
 Product = Callable[[Any, Any], object]

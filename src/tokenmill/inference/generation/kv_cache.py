@@ -14,6 +14,8 @@ from tokenmill.inference.generation.paged_cache import PageMemory
 from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.models.recurrent import RecurrentState
 
+__all__ = ["StaticCache"]
+
 
 class StaticCache:
     """Rows that advance together, each in consecutive pages.

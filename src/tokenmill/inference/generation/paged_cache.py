@@ -24,6 +24,8 @@ from tokenmill.inference.uploads import upload_array
 from tokenmill.kernels.attention import ScoreOptions, attention, causal_mask
 from tokenmill.models.recurrent import RecurrentState
 
+__all__ = ["PageMemory", "PagedPass", "PagedSpan"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class PagedSpan:

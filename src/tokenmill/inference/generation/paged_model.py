@@ -14,6 +14,8 @@ from tokenmill.inference.generation.paged_cache import PagedPass, PagedSpan, Pag
 from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.inference.gpu.decoder import GpuDecoder
 
+__all__ = ["PagedModel", "SequenceInput", "SequenceOutput", "uses_gpu"]
+
 MAX_TEXTS, MAX_GUESSES = 32, 8
 """Former limits of the plain decoder, kept for programs that import them."""
 GPU_TYPES = ("cuda",)

@@ -12,6 +12,8 @@ from array import array
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Sequence
 
+__all__ = ["PAGE_SIZE", "Pages"]
+
 PAGE_SIZE = 16
 
 

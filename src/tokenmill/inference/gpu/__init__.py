@@ -9,3 +9,5 @@
 
 All of it but the graphs also runs on CPU tensors, which is how it is tested without a GPU.
 """
+
+__all__: list[str] = []

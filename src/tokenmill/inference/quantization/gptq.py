@@ -37,6 +37,8 @@ from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear
 from tokenmill.tokens.shards import TokenShard, open_shards
 
+__all__ = ["GptqConfig", "run"]
+
 SCALES = "gptq."
 """Prefix of the scales in a checkpoint; the weight's name follows."""
 _MIN_BITS, _MAX_BITS = 2, 8

@@ -15,6 +15,8 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, leave
 
+__all__ = ["QuantisedEmbedding", "QuantisedLinear", "check_quantisable", "kept_bytes", "quantise_layers"]
+
 
 class QuantisedLinear(nn.Module):
     """Linear layer with a weight [N, K] quantised to ``kind``, one of ``packed_products.KINDS``.

@@ -24,6 +24,8 @@ from tokenmill.inference.speculative.medusa import PREFIX, MedusaDraft, load_hea
 from tokenmill.inference.speculative.speculation import DraftSample, DraftTokens
 from tokenmill.tokens.tokenizer import Tokenizer
 
+__all__ = ["load_draft"]
+
 NGRAM = "ngram"
 """Name of the draft that needs no model."""
 _NGRAM_TOKENS = (4, 3, 2)

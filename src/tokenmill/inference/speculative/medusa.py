@@ -22,6 +22,8 @@ from tokenmill.inference.generation.cpu_decoder import cpu_decoder
 from tokenmill.inference.generation.paged_cache import PageMemory
 from tokenmill.inference.speculative.speculation import DraftTokens
 
+__all__: list[str] = []
+
 PREFIX = "heads."
 """Prefix of the heads' tensors in a checkpoint."""
 _MAX_BRANCHES = 10

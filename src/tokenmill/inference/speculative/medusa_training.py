@@ -26,6 +26,8 @@ from tokenmill.models.origins import check_model_inputs
 from tokenmill.tokens.shards import TokenShard, open_shards
 from tokenmill.values import check_range
 
+__all__ = ["MedusaConfig", "run"]
+
 _LOSS_DECAY = 0.8
 """Weight of a head's loss relative to the previous head's."""
 _BETA1, _BETA2 = 0.9, 0.999

@@ -5,3 +5,5 @@ quantized matmul  panel_products ─▶ product_code ─▶ machine_code; panels
 a forward pass    pass_program ─▶ pass_steps ─▶ tile_code, product_code; atomics synchronises its threads
 allocator         memory
 """
+
+__all__: list[str] = []

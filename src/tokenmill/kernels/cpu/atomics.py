@@ -6,6 +6,8 @@ from typing import Any
 
 from tokenmill.native import optional
 
+__all__: list[str] = []
+
 _PURPOSE = "threads that share products"
 types, ir = optional("numba.core.types", _PURPOSE), optional("llvmlite.ir", _PURPOSE)
 cgutils, arrayobj = optional("numba.core.cgutils", _PURPOSE), optional("numba.np.arrayobj", _PURPOSE)

@@ -4,6 +4,8 @@ import contextlib
 import ctypes
 import sys
 
+__all__ = ["keep_freed_memory", "release_freed_memory"]
+
 _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3  # M_TRIM_THRESHOLD and M_MMAP_THRESHOLD of malloc.h
 _LARGE_BYTES = 1 << 30
 

@@ -12,6 +12,8 @@ import numpy.typing as npt
 
 from tokenmill.native import compiled_numeric
 
+__all__: list[str] = []
+
 Floats = npt.NDArray[np.float32]
 Places = npt.NDArray[np.int64]
 

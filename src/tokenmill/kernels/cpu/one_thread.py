@@ -9,6 +9,8 @@ from torch import Tensor
 
 from tokenmill.errors import MissingExtraError
 
+__all__ = ["numba_kernels", "rows_of"]
+
 
 def numba_kernels(*tensors: Tensor) -> Any:
     """The Numba kernels, if they apply: on one CPU thread, in float32.

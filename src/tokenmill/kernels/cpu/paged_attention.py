@@ -11,6 +11,8 @@ import numpy.typing as npt
 from tokenmill.kernels.cpu.numba_ops import exp_of_negative
 from tokenmill.native import compiled_numeric
 
+__all__: list[str] = []
+
 Floats = npt.NDArray[np.float32]
 Places = npt.NDArray[np.int64]
 Pair = tuple[Floats, Floats]

@@ -28,6 +28,8 @@ from tokenmill.kernels.cpu.tile_code import LANES, TILE_KEYS, TILE_ROWS
 from tokenmill.kernels.packed_products import PackedWeight
 from tokenmill.native import compiled_lean
 
+__all__: list[str] = []
+
 _PRODUCT, _NORM, _GATE, _KEEP, _ATTEND, _ROUND, _INTEGER_PRODUCT = range(7)
 _TAKEN, _DONE = 0, 1
 _SPINS = 20_000

@@ -34,6 +34,8 @@ from tokenmill.kernels.cpu.tile_code import (
 )
 from tokenmill.native import compiled_lean, compiled_numeric
 
+__all__: list[str] = []
+
 _ATTENTION = ("new_keys", "new_values", "keys", "values", "group", "item_bytes")
 _INTEGERS = (*OPERANDS, "operation", "code", "kind", "row_bytes", *_ATTENTION)
 STEP = np.dtype([*((name, np.int64) for name in _INTEGERS), ("eps", np.float64)], True)

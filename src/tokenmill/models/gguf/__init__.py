@@ -2,3 +2,5 @@
 
 file (parser) ─▶ config, table (architectures, tensor names) ─▶ reader; writer is the way back
 """
+
+__all__: list[str] = []

@@ -19,6 +19,8 @@ from tokenmill.models.layer_configs import DeltaNetConfig, ExpertsConfig, Latent
 from tokenmill.models.rope import rotary_frequencies, rotary_magnitude
 from tokenmill.models.transformer_config import TransformerConfig
 
+__all__: list[str] = []
+
 FACTORS = "rope_freqs.weight"
 """Tensor with a divisor for each rotary frequency."""
 LONGROPE_FACTORS = ("rope_factors_short.weight", "rope_factors_long.weight")

@@ -18,6 +18,8 @@ import numpy.typing as npt
 
 from tokenmill.errors import FormatError, MissingExtraError
 
+__all__ = ["GgufFile", "parts_of"]
+
 _MAGIC, _VERSIONS = b"GGUF", (2, 3)
 _NUMBERS = {0: "B", 1: "b", 2: "H", 3: "h", 4: "I", 5: "i", 6: "f", 7: "?", 10: "Q", 11: "q", 12: "d"}
 """Type of a value -> code of ``struct``."""

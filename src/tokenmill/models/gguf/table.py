@@ -18,6 +18,8 @@ from tokenmill.models.layer_configs import DeltaNetConfig
 from tokenmill.models.parameter_shapes import block_pieces
 from tokenmill.models.transformer_config import TransformerConfig
 
+__all__ = ["Architecture", "tensor_table"]
+
 _HALVES = Family(architecture="")
 _PAIRS = Family(architecture="", rotates_neighbours=True)
 

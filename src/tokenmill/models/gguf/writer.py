@@ -24,6 +24,8 @@ from tokenmill.models.layer_configs import ExpertsConfig, MambaConfig
 from tokenmill.models.rope import rotary_frequencies, rotary_magnitude
 from tokenmill.models.transformer_config import TransformerConfig
 
+__all__ = ["PACKED", "write_gguf"]
+
 PACKED = ("q8_0", "q5_0", "q4_1", "q4_0")
 """Quantised block formats; bits per weight: 8.5, 5.5, 5 and 4.5."""
 _FORMATS = {

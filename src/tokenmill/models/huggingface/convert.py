@@ -37,6 +37,18 @@ from tokenmill.models.stored import read_hf_config
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 
+__all__ = [
+    "CONFIG_NAME",
+    "HfModel",
+    "assemble_parameters",
+    "check_names",
+    "exact_names_of",
+    "fold_mup_factors",
+    "hf_files",
+    "join_parameters",
+    "shapes_of",
+]
+
 _log = logging.getLogger("tokenmill.models")
 
 CONFIG_NAME = "config.json"

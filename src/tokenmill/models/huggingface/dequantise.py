@@ -19,6 +19,8 @@ from torch import Tensor
 from tokenmill.errors import FormatError
 from tokenmill.models.huggingface.weight_files import WeightSource
 
+__all__: list[str] = []
+
 Parts = Mapping[str, Tensor]
 """Suffix of a name -> tensor."""
 Options = Mapping[str, Any]

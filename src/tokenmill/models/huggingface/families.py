@@ -38,6 +38,8 @@ from tokenmill.models.huggingface.tensor_names import TensorPart
 from tokenmill.models.layer_configs import MambaConfig
 from tokenmill.models.transformer_config import TransformerConfig
 
+__all__ = ["read_config", "tensor_table", "without_training"]
+
 _MAMBA_NEUTRAL = {"hidden_act": "silu", "use_bias": False, "use_conv_bias": True}
 _NULL_IS_OFF = ("attn_logit_softcapping", "final_logit_softcapping")
 """Keys for which null means off, while a missing key means the family's default."""

@@ -13,6 +13,8 @@ from tokenmill.models.huggingface.family import Family
 from tokenmill.models.layer_configs import DeltaNetConfig, ExpertsConfig, LatentConfig
 from tokenmill.models.transformer_config import TransformerConfig
 
+__all__: list[str] = []
+
 _ROPE_KEYS = frozenset(
     (
         "rope_type",

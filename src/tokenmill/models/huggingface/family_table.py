@@ -23,6 +23,8 @@ from tokenmill.models.huggingface.family import (
 from tokenmill.models.huggingface.family_gemma4 import GEMMA4, GEMMA4_UNIFIED
 from tokenmill.models.huggingface.family_qwen3_5 import QWEN3_5, QWEN3_5_MOE
 
+__all__: list[str] = []
+
 _GEMMA2 = {
     **ATTENTION_MODULES,
     **MLP_MODULES,

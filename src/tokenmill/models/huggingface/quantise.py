@@ -18,6 +18,8 @@ from tokenmill.errors import FormatError
 from tokenmill.kernels.packed_products import NF4, nf4_places
 from tokenmill.models.transformer_config import TransformerConfig
 
+__all__ = ["Gptq", "Nf4", "QuantisedFormat", "check_packable"]
+
 _BLOCK, _SCALE_BLOCK = 64, 256
 _DECADES = 7
 _GRID_STEPS = 65535

@@ -20,6 +20,8 @@ if TYPE_CHECKING:  # plans read configs through this module, and do not import t
 
     from tokenmill.models.huggingface.weight_files import WeightSource
 
+__all__ = ["decoder_config"]
+
 _KEYS = {
     # key of ssm_cfg: key of transformers, and its default
     "d_state": ("state_size", 128),

@@ -18,6 +18,8 @@ from torch import Tensor
 from tokenmill import storage
 from tokenmill.errors import FormatError, InputError, MissingExtraError
 
+__all__ = ["LocalCopies"]
+
 INDEX_NAME = "model.safetensors.index.json"
 ONE_FILE = "model.safetensors"
 _LAYOUTS = ((INDEX_NAME, ONE_FILE), ("pytorch_model.bin.index.json", "pytorch_model.bin"))

@@ -2,3 +2,5 @@
 
 checkpointer ─▶ saving; previous_run finds a run to extend; pretrained imports and exports models
 """
+
+__all__: list[str] = []

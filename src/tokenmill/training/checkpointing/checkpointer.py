@@ -36,6 +36,8 @@ from tokenmill.training.checkpointing.saving import (
     tensors_to_write,
 )
 
+__all__ = ["Checkpointer", "RunIdentity", "SavePolicy", "load_weights", "read_metrics"]
+
 MAX_MAPPED_BYTES = 1_000_000_000
 """Bytes read before a checkpoint's files are unmapped: their pages count as memory of the rank."""
 

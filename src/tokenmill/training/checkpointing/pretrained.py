@@ -47,6 +47,20 @@ from tokenmill.tokens.special import TOKENIZER_NAME, token_ids
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.values import added, changed
 
+__all__ = [
+    "CHANGE_KEY",
+    "GGUF_NAME",
+    "Dtype",
+    "ExportedModel",
+    "ModelExportConfig",
+    "ModelImportConfig",
+    "export_model",
+    "files_of",
+    "import_model",
+    "run_export",
+    "run_import",
+]
+
 CHANGE_KEY = "change_norm"
 """Key in a checkpoint's ``extra``: ‖W − W₀‖ over all weights, W₀ being those before its last fine-tuning."""
 GGUF_NAME = "model.gguf"

@@ -37,6 +37,8 @@ from tokenmill.values import build
 if TYPE_CHECKING:
     from tokenmill.training.checkpointing.checkpointer import RunIdentity
 
+__all__ = ["ANCESTORS", "PreviousRun", "continued_step", "dtype_of", "find_previous_run", "find_successor"]
+
 ANCESTORS = "ancestors"
 """Counter of a checkpoint: names of the job folders whose training it continues."""
 _MAX_SHOWN = 3

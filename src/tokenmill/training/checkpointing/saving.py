@@ -21,6 +21,8 @@ from tokenmill.parallel.data_parallel import GradientBuckets
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.training.optimization.optimizer import AdamW
 
+__all__ = ["LocalTensor", "local_buffers", "local_tensors"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class LocalTensor:

@@ -16,6 +16,17 @@ from tokenmill.models.dtypes import dtype_name
 from tokenmill.telemetry import Report
 from tokenmill.training.planning.calibration import describe_gpu
 
+__all__ = [
+    "StepClock",
+    "TimeLeft",
+    "add_to_report",
+    "finite",
+    "format_log_line",
+    "model_flops_utilization",
+    "peak_flops",
+    "peak_memory_bytes",
+]
+
 PEAK_FLOPS: Mapping[tuple[str, torch.dtype], float] = MappingProxyType(
     {
         # NVIDIA's data sheets, dense tensor cores

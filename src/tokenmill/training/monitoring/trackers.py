@@ -9,6 +9,8 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.telemetry import Number, Tracker
 
+__all__ = ["Rows", "TrackerKind", "Trackers", "open_trackers"]
+
 TrackerKind = Literal["tensorboard", "wandb", "trackio"]
 Rows = Sequence[Mapping[str, str | Number]]
 

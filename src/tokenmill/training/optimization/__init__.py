@@ -2,3 +2,5 @@
 
 gradients ─▶ clipping ─▶ guard ─▶ optimizer (AdamW) or muon; its options: optimizer_config, mup
 """
+
+__all__: list[str] = []

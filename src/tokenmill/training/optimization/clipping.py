@@ -8,6 +8,8 @@ from torch import Tensor
 
 from tokenmill.parallel.collectives import Group, all_reduce, gather_objects
 
+__all__: list[str] = []
+
 _MAX_CPU_VALUES = 1 << 20
 """Values of which a CPU takes the norm at once: it copies them to float64 first."""
 

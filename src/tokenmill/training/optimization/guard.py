@@ -18,6 +18,8 @@ from typing import Any, Literal
 from tokenmill.errors import TrainingError
 from tokenmill.values import added, check_range
 
+__all__ = ["GuardConfig", "Verdict"]
+
 Verdict = Literal["take", "skip", "roll_back"]
 
 

@@ -21,6 +21,8 @@ from tokenmill.training.optimization.optimizer_config import (
     ParameterRule,
 )
 
+__all__ = ["optimizer_for"]
+
 
 def mup_rules(config: TransformerConfig) -> tuple[ParameterRule, ...]:
     """Optimizer rules for a model: muP's if it has a base width, else the defaults.

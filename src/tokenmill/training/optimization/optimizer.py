@@ -13,6 +13,8 @@ from tokenmill.errors import ConfigError
 from tokenmill.kernels.adamw import AdamWConstants, Tensors, Update, choose_update
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig, ParameterRule
 
+__all__ = ["AdamW"]
+
 
 def rule_for(rules: Sequence[ParameterRule], name: str, num_dims: int) -> ParameterRule:
     """The first rule that fits a parameter.

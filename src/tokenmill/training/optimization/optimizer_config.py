@@ -8,6 +8,8 @@ from tokenmill.errors import ConfigError
 from tokenmill.training.schedules.lr import interpolate
 from tokenmill.values import added, check_range
 
+__all__ = ["OptimizerConfig", "ParameterRule"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class ParameterRule:

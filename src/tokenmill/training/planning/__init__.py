@@ -7,3 +7,5 @@ the queue, and ``refusal`` with its number of ranks. ``fitting`` has the one rul
 ``job_start`` and ``auto_options`` apply it when a job starts. Only these two and ``calibration``, which
 measures this machine, import torch, so a plan need not.
 """
+
+__all__: list[str] = []

@@ -20,6 +20,8 @@ from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import RankOf, group_part
 from tokenmill.training.parallel_config import Recompute
 
+__all__ = ["BlockBytes", "HeadBytes", "LocalMicrobatch", "block_bytes", "table_bytes", "working_bytes"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class LocalMicrobatch:

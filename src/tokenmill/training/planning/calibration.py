@@ -9,6 +9,8 @@ import torch
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.hardware import Hardware
 
+__all__ = ["describe_gpu", "measure_hardware"]
+
 
 def describe_gpu(planned: Hardware | None, device: torch.device) -> Hardware:
     """Return the description of a GPU, with the memory that it has.

@@ -33,6 +33,8 @@ from tokenmill.training.planning.speed import link_bandwidth, speed_of, strides
 from tokenmill.training.scaling.rules import size_values
 from tokenmill.training.trainer_config import TrainerConfig
 
+__all__ = ["estimate_training"]
+
 _PARTS = {
     "parameters": "parameters",
     "gradients": "gradients, float32",

@@ -35,6 +35,8 @@ from tokenmill.training.planning.model_states import (
     unit_bytes,
 )
 
+__all__ = ["TrainingLayout", "message_bytes", "schedule_states"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingLayout:

@@ -21,6 +21,8 @@ from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import MAX_ROUND_VALUES, Chunk, RankOf, Shape, divide
 from tokenmill.training.parallel_config import ShardingKind
 
+__all__ = ["ModelStates", "UnitBytes"]
+
 _MUON_COPIES = 5
 """Tensors of a round's size that Muon may hold at once: the gathered matrices, and of one of them the old and
 the new iterate, its Gram matrix and the polynomial of that."""

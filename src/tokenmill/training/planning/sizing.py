@@ -23,6 +23,8 @@ from tokenmill.training.scaling.rules import vocab_size_for
 from tokenmill.training.trainer_config import SIZE_INPUT, SIZED_SECTIONS, TrainerConfig
 from tokenmill.values import Place, build, plain
 
+__all__ = ["INPUT", "planned", "run", "run_vocabulary", "sized"]
+
 INPUT = SIZE_INPUT
 _OF_THE_MODEL = ("model", "bigram_init_steps")
 """Options of the file that hold only for its own model."""

@@ -6,6 +6,8 @@ from typing import Literal
 from tokenmill.errors import ConfigError
 from tokenmill.values import added, changed, check_range
 
+__all__ = ["SizingConfig"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class SizingConfig:

@@ -24,6 +24,8 @@ from tokenmill.training.planning.activations import rule_values
 from tokenmill.training.planning.memory import TrainingLayout
 from tokenmill.training.planning.model_states import chunk_states, sharded_states
 
+__all__ = ["Speed", "speed_of"]
+
 _LAUNCHES = 24  # kernels of a block's forward pass, fused; twice as many in the backward pass
 _BACKWARD_RATIO = 2.0  # a matmul's backward pass is two matmuls, for the gradients of input and weight
 _BUCKET_BYTES = 200_000_000

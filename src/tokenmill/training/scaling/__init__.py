@@ -5,3 +5,5 @@
 
 No module here imports torch before a training runs.
 """
+
+__all__: list[str] = []

@@ -13,6 +13,8 @@ from typing import Literal
 from tokenmill.errors import ConfigError
 from tokenmill.values import check_range
 
+__all__ = ["LearningRateSchedule", "ScheduleConfig", "Shape", "interpolate", "learning_rate"]
+
 Shape = Literal["cosine", "linear", "wsd", "constant"]
 
 

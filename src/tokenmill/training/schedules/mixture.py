@@ -13,6 +13,8 @@ from collections.abc import Mapping
 from tokenmill.errors import ConfigError
 from tokenmill.training.schedules.batch import parse_tokens
 
+__all__ = ["Share", "mixture_stages"]
+
 Share = float | str
 """Weight of an input, or its schedule."""
 

@@ -2,3 +2,5 @@
 
 executor ─▶ start (the launcher's command) ─▶ rank (one process) ─▶ world (collectives)
 """
+
+__all__: list[str] = []

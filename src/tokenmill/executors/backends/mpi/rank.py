@@ -46,6 +46,8 @@ from tokenmill.executors.worker import (
     work,
 )
 
+__all__: list[str] = []
+
 _ANSWER_SECONDS = 600.0
 _PEER_SECONDS = 600.0
 _POLL_SECONDS = 0.002

@@ -15,6 +15,8 @@ from tokenmill.errors import MissingExtraError, SubmissionError
 from tokenmill.executors.job import Job
 from tokenmill.executors.launch import Launch
 
+__all__ = ["MpiLauncher"]
+
 PMI = {"MPICH": "pmi2", "Open MPI": "pmix"}
 """MPI library -> process management interface that srun must provide."""
 START_SECONDS = 120.0

@@ -16,6 +16,8 @@ from tokenmill.errors import GangError, WorldError
 from tokenmill.executors.backends.mpi.start import PMI, start_fix
 from tokenmill.executors.gangs.world import Bytes, TaskWorld, timeout_error
 
+__all__: list[str] = []
+
 _MAX_PAUSE_SECONDS = 0.002
 _BYTES_PER_SECOND = 1e7
 """Of a slow network."""

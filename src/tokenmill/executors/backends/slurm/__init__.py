@@ -3,3 +3,5 @@
 site, limits ─▶ script ─▶ client (sbatch, squeue, sacct) ─▶ states; executor joins them
 container (its options and command), mounts (what a run reads), container_faults (starts that fail)
 """
+
+__all__: list[str] = []

@@ -20,6 +20,8 @@ from pathlib import Path
 from tokenmill.errors import QueueFullError, SubmissionError
 from tokenmill.executors.worker import environment, variables
 
+__all__ = ["cancel_jobs", "check_programs", "run_client", "submit", "warn_once"]
+
 PROGRAMS = ("sbatch", "squeue", "scancel", "scontrol")
 OWN_JOBS = ("squeue", "--me", "--all", "--noheader")
 """Without --all, jobs in hidden partitions and on other clusters of a federation are left out."""

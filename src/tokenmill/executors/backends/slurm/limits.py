@@ -18,6 +18,8 @@ from tokenmill.executors.backends.slurm.site import Site
 from tokenmill.executors.failures import memory_cap, time_cap
 from tokenmill.executors.job import GangPart, Resources
 
+__all__ = ["MEGABYTE", "ClusterFacts", "Fields", "PartitionLimits", "count_gpus"]
+
 MEGABYTE = 1 << 20
 Fields = dict[str, str]
 

@@ -29,6 +29,19 @@ from tokenmill.executors.frozen.snapshot import code_lines
 from tokenmill.executors.job import GangPart, Resources
 from tokenmill.executors.launch import Launch
 
+__all__ = [
+    "NAME_PREFIX",
+    "Flags",
+    "LaunchChunk",
+    "chunks_of",
+    "escaped",
+    "exported",
+    "flags_of",
+    "header_line",
+    "setup_lines",
+    "with_site",
+]
+
 NAME_PREFIX = "tokenmill"
 _JOB_WIDE = ("comment", "dependency", "export", "job-name", "kill-on-invalid-dep", "open-mode", "output")
 """Flags of the first component that apply to the whole heterogeneous job."""

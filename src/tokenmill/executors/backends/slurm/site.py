@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 from tokenmill.errors import ConfigError
 from tokenmill.executors.backends.slurm.container import Container, other_form
 
+__all__ = ["Mail", "Site"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class Mail:

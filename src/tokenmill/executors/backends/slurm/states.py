@@ -7,6 +7,8 @@ from pathlib import Path
 from tokenmill.executors.failures import state_class
 from tokenmill.executors.launch import Obstacle
 
+__all__ = ["reports_out_of_memory"]
+
 _NEVER = re.compile(
     r"Partition(TimeLimit|Config)|MaxMemPerLimit|BadConstraints|InvalidQOS|(QOS|Account)NotAllowed"
     r"|(QOS|Assoc)Max\w+Per(Job|Node)(Limit)?|QOSMin\w+|Job's (QOS|account) not permitted.*"
