@@ -1,4 +1,7 @@
-"""A reading of the file server's clock, which ``storage.age_seconds`` has replaced."""
+"""A reading of the file server's clock.
+
+Deprecated: use ``tokenmill.storage.age_seconds``.
+"""
 
 import os
 

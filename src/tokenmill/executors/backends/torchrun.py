@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.environment import variable
 from tokenmill.errors import GangError, WorldError
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.backends.gpus import visible_gpus, warn_of_shortage
@@ -30,7 +31,6 @@ from tokenmill.executors.worker import (
     TorchrunRank,
     install_secrets,
     torchrun_rank,
-    variable,
     watch_parent,
     work,
 )

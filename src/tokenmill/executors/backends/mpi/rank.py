@@ -23,6 +23,7 @@ from typing import Any, NoReturn
 import numpy as np
 
 from tokenmill import storage
+from tokenmill.environment import variable
 from tokenmill.errors import GangError, MissingExtraError, TokenmillError
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.backends.gpus import share, visible_gpus
@@ -42,7 +43,6 @@ from tokenmill.executors.worker import (
     log_to_stdout,
     redirect_output,
     show_gpus,
-    variable,
     work,
 )
 
