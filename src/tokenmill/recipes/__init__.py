@@ -20,8 +20,9 @@ The passes that add or complete jobs::
 One rule holds for all passes: a value that the user wrote, in the file or by ``--set``, is never replaced by
 one that a pass chooses, even if it equals the default.
 
->>> [job.name for job in load_recipe("tokens", need_inputs=False).jobs]
-['tokenizer', 'tokens']
+>>> recipe = load_recipe("own-model", ["inputs.tokenizer=mine.json"], need_inputs=False)
+>>> [job.inputs for job in recipe.jobs if job.name == "tokenizer"]
+[{'tokenizer': 'given-tokenizer'}]
 """
 
 from tokenmill.executors.named_files import find
