@@ -1,6 +1,7 @@
 """Every released name still works, and gives the same object as its new name."""
 
 import importlib
+import json
 import pkgutil
 import subprocess
 import sys
@@ -10,7 +11,8 @@ import pytest
 
 from tokenmill import moved
 from tokenmill.config import load_entry
-from tokenmill.executors.job import Job, identity_of
+from tokenmill.executors.graph import lay_out, write_run
+from tokenmill.executors.job import Job, Recipe, identity_of
 
 ROWS = [line.split() for line in Path(moved.__file__).with_suffix(".txt").read_text().splitlines()[1:]]
 
@@ -86,3 +88,14 @@ def test_a_moved_entry_within_a_config_keeps_the_identity():
         return identity_of(Job(name="rollouts", entry="a.run", config=config), {})
 
     assert identity("on_policy") == identity("reinforcement.on_policy") != identity("sft")
+
+
+def test_a_run_keeps_the_name_by_which_its_frozen_code_knows_an_entry(tmp_path):
+    old = "tokenmill.training.sizing.run"
+    for entry in (old, "tokenmill.training.planning.sizing.run"):
+        recipe = Recipe(name="a", inputs={}, jobs=(Job(name="size", entry=entry),))
+        nodes = lay_out(recipe, str(tmp_path))
+        write_run(recipe, str(tmp_path), nodes)
+    [job_file] = tmp_path.glob("jobs/*/job.yaml")
+    assert json.loads(job_file.read_text())["job"]["entry"] == old
+    assert json.loads((tmp_path / "run.json").read_text())["recipe"]["jobs"][0]["entry"] == old

@@ -26,7 +26,7 @@ from tokenmill.alignment.weights import Role
 from tokenmill.cli import app
 from tokenmill.cli.estimates import check_estimates, estimate_jobs, fit_recipe
 from tokenmill.errors import ConfigError
-from tokenmill.executors.graph import lay_out
+from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.named_files import load_hardware
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.models.presets import preset
@@ -193,13 +193,15 @@ def test_memory_of_the_host_is_raised_unless_it_is_set(plan, capsys):
     assert f"memory_bytes={resources['sft'].memory_bytes:_}" in capsys.readouterr().err
 
 
-def test_the_default_memory_that_a_file_gives_a_job_with_gpus_is_kept(inputs, tmp_path, capsys):
+@pytest.mark.parametrize("written", [{"gpus": 1, "memory_bytes": 2 * 10**9}, {"memory_bytes": 5 * 10**9}])
+def test_the_memory_in_a_users_file_is_kept(inputs, tmp_path, capsys, written):
     values = yaml.safe_load(Path(find_recipe("sft")).read_text())
-    values["jobs"]["sft"]["resources"] = {"tasks": 8, "gpus": 1, "memory_bytes": 2_000_000_000}
+    values["jobs"]["sft"]["resources"] = written
     path = tmp_path / "mine.yaml"
     path.write_text(yaml.safe_dump(values))
-    recipe, _ = fit_recipe(load_recipe(str(path), inputs("sft", "8b")), str(path), str(tmp_path / "run"))
-    assert {job.name: job.resources.memory_bytes for job in recipe.jobs}["sft"] == 2_000_000_000
+    loaded = load_recipe(str(path), [*inputs("sft", "8b"), *gpus("sft", 8)])
+    recipe, _ = fit_recipe(loaded, str(path), str(tmp_path / "run"))
+    assert {job.name: job.resources.memory_bytes for job in recipe.jobs}["sft"] == written["memory_bytes"]
     assert "sft: a task may need more memory" in capsys.readouterr().err
 
 
@@ -316,3 +318,14 @@ def test_jobs_beside_a_training_follow_its_gpus():
         assert jobs["reference"].resources.gpus == expected
     with pytest.raises(ConfigError, match="unknown key 'dp'"):
         load_recipe("dpo", ["jobs.reference.resources.gpus=${jobs.dp.resources.gpus:-0}"], need_inputs=False)
+
+
+def test_a_run_keeps_the_hardware_that_was_named_and_records_no_default(inputs, tmp_path):
+    loaded = load_recipe("sft", [*inputs("sft", "8b"), *gpus("sft", 8)])
+    run_url = str(tmp_path / "run")
+    assert fit_recipe(loaded, "sft", run_url)[0].hardware is None
+    named, estimates = fit_recipe(loaded, "sft", run_url, "h200")
+    write_run(named, run_url, lay_out(named, run_url))
+    again, later_estimates = fit_recipe(loaded, "sft", run_url)
+    assert again.hardware == named.hardware is not None
+    assert later_estimates["sft"].values == estimates["sft"].values

@@ -121,7 +121,7 @@ def test_a_table_takes_little_memory_for_its_file() -> None:
 
 
 def test_settings_that_make_no_sense() -> None:
-    with pytest.raises(ConfigError, match=r"level\n  expected: 1 to 9"):
+    with pytest.raises(ConfigError, match=r"1 to 9 for jsonl.gz"):
         WriterConfig(format="jsonl.gz", level=12)
     with pytest.raises(ConfigError, match="level"):
         WriterConfig(level=0)

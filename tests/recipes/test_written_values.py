@@ -10,10 +10,13 @@ from pathlib import Path
 import pytest
 from training_programs import task_for
 
-from tokenmill import config, recipes, values
+from tokenmill import config, recipes, storage, values
+from tokenmill.checkpoint_index import index_digest, step_folder
 from tokenmill.errors import ConfigError
+from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.executors.job import Resources
 from tokenmill.recipes import benchmark_names
+from tokenmill.recipes.begun import keep_begun_trainings
 from tokenmill.training import on_the_fly
 from tokenmill.training.planning import size_choice, sizing
 from tokenmill.training.planning.sizing_config import SizingConfig
@@ -126,7 +129,9 @@ def test_the_default_preset_keeps_its_model(size_file):
 def test_only_a_contested_default_changes_the_job():
     assert load("own-model", "jobs.train.config.seed=0")["train"] == load("own-model")["train"]
     assert load("own-model", "jobs.train.config.num_steps=200")["train"] != load("own-model")["train"]
-    assert "pinned" not in load("llama-10m", "jobs.train.config.optimizer.kind=adamw")["train"].config
+    assert (
+        "explicit_defaults" not in load("llama-10m", "jobs.train.config.optimizer.kind=adamw")["train"].config
+    )
 
 
 class ReachedTrainingError(Exception):
@@ -208,3 +213,49 @@ def test_an_override_through_a_yaml_alias_names_the_other_jobs():
         f"--set {text} also changes jobs.second-0.config, through a YAML alias of the recipe"
     ]
     assert recipes.replaced_mappings("ablation", ["jobs.first-1.config.num_steps=700"]) == []
+
+
+SIZED = """
+name: mine
+inputs: {{tokens: {folder}/size.json, size: {folder}/size.json}}
+jobs:
+  train: {{entry: tokenmill.training.trainer.run, inputs: {{tokens: tokens, size: size}}, layout: gang}}
+"""
+
+
+@pytest.mark.parametrize(
+    ("override", "is_kept"),
+    [("parallel.tp=1", True), ("optimizer.max_gradient_norm=1.0", True), ("optimizer.kind=adamw", False)],
+)
+def test_a_begun_training_is_repeated_only_for_a_default_that_changes_it(
+    override, is_kept, size_file, tmp_path
+):
+    (tmp_path / "size.json").write_text(json.dumps(size_file))
+    file = config.parse_yaml(SIZED.format(folder=tmp_path), "mine.yaml")
+    run_url = str(tmp_path / "run")
+    begun = recipes.recipe_of_values(file)
+    written = recipes.recipe_of_values(file, [f"jobs.train.config.{override}"])
+    assert keep_begun_trainings(written, run_url) == written != begun
+    write_run(begun, run_url, lay_out(begun, run_url))
+    assert keep_begun_trainings(written, run_url) == (begun if is_kept else written)
+
+
+@pytest.mark.parametrize("was_sized", [False, True])
+def test_a_training_that_ignored_its_size_ends_as_it_began(was_sized, size_file, tmp_path):
+    (tmp_path / "size.json").write_text(json.dumps(size_file))
+    task = task_for(str(tmp_path / "job"), {"size": [str(tmp_path / "size.json")]})
+    begun = sizing.sized(TrainerConfig(), task) if was_sized else TrainerConfig()
+    index = {"format_version": 2, "step": 1, "consumed_tokens": 1, "model": {}, "files": {}, "tensors": {}}
+    index["extra"] = {"config": begun.learned()}
+    content = storage.dump_json({**index, "sha256": index_digest(index)})
+    storage.write_atomic(f"{step_folder(task.progress_url, 1)}/index.json", content)
+    assert sizing.sized_unless_begun(TrainerConfig(), task) == begun
+
+
+def test_a_budget_sizes_a_custom_entry_and_names_what_it_cannot_set():
+    usual = load("chat-model", "budget.cpus=2")["sft"].config
+    overrides = ["budget.cpus=2", "jobs.sft.entry=custom_tuning.run", "jobs.sft.config={}"]
+    recipe = recipes.load_recipe("chat-model", overrides, need_inputs=False)
+    [custom] = [job.config for job in recipe.jobs if job.name == "sft"]
+    assert custom == {"tuning": {key: usual[key] for key in ("max_total_tokens", "learning_rate")}}
+    assert "the job sft may not keep to the budget: it has no num_threads" in recipe.budget.warnings

@@ -157,7 +157,7 @@ def _tokenizer(config: PrepareConfig, task: Task) -> Tokenizer:
             fix=f"--set jobs.{task.job.name}.config.chat_template=plain",
         )
     if template in _TEMPLATES:
-        template = "{{ bos_token }}" * bool(tokenizer.special.begin) + _TEMPLATES[template]
+        template = ("{{ bos_token }}" if tokenizer.special.begin else "") + _TEMPLATES[template]
     if template:
         return Tokenizer(tokenizer.data, files={**tokenizer.companions(), TEMPLATE_NAME: template.encode()})
     if config.as_chat and not tokenizer.special.chat_template:

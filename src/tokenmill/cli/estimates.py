@@ -24,9 +24,10 @@ from tokenmill.executors.planning.estimate import (
     is_before_queue,
     problem_text,
 )
-from tokenmill.executors.planning.hardware import Hardware
+from tokenmill.executors.planning.hardware import Hardware, read_run_hardware
 from tokenmill.executors.sources import Source
 from tokenmill.operations.tables import print_table
+from tokenmill.recipes.draft import is_shipped
 from tokenmill.recipes.loading import read_draft
 from tokenmill.recipes.role_checks import check_job, estimate_job, is_planned
 
@@ -39,7 +40,7 @@ HardwareOption = Annotated[
         "--hardware",
         metavar="NAME",
         help="Hardware for training jobs: a file, or a name in configs/hardware; `this` measures this "
-        "machine. Default: for jobs with GPUs the budget's or h100, else cpu.",
+        "machine. Default: for jobs with GPUs the run's, the budget's or h100; else cpu.",
     ),
 ]
 
@@ -91,10 +92,10 @@ def fit_recipe(
     """Return the recipe with the host memory that its jobs with GPUs need, and their quick estimates.
 
     First the jobs are checked against their inputs: warnings are printed, and a job that does not fit its
-    ranks gets an estimate with that error. A recipe with GPUs also gets their description, for its tasks.
+    ranks gets an estimate with that error. A recipe with GPUs also gets their description, if it has one.
 
-    A request is raised only if it was left open: no override sets it, and the recipe's file has none, or
-    has it for a job without GPUs. Any other one is kept, with a warning if it is too small.
+    A request is raised only if it was left open: no override sets it, and the recipe's file has none, or is
+    shipped and has it for a job without GPUs. Any other one is kept, with a warning if it is too small.
 
     Args:
         recipe: with its overrides.
@@ -111,7 +112,8 @@ def fit_recipe(
     begun = replace(recipe, jobs=tuple(node.job for node in nodes.values()))
     refused = _check_jobs(begun, nodes, complete)
     if any(job.resources.mean_gpus for job in recipe.jobs):
-        recipe = replace(recipe, hardware=_load_hardware(recipe, hardware, has_gpus=True))
+        recipe = replace(recipe, hardware=_find_named_hardware(recipe, hardware, run_dir))
+        begun = replace(begun, hardware=recipe.hardware)
     wanted = {
         job.name
         for job in recipe.jobs
@@ -176,26 +178,28 @@ def _check_jobs(
     return refused
 
 
-def _read_written_memory(name: str) -> dict[str, Resources]:
-    """Return the resources of those jobs of a recipe's file that name their memory."""
+def _read_written_memory(name: str) -> dict[str, int | None]:
+    """Return the jobs of a recipe's file that name their memory, each with the amount if it may be raised.
+
+    That is so only for the amounts that shipped recipes give for CPUs: the user did not write them, and they
+    say nothing about the same job on GPUs.
+    """
     with contextlib.suppress(ConfigError):  # a recipe may have no file, or be incomplete without overrides
-        draft = read_draft(config.load_yaml(recipes.find_recipe(name)), (), need_inputs=False)
+        url = recipes.find_recipe(name)
+        draft = read_draft(config.load_yaml(url), (), need_inputs=False)
         written = {key: job.get("resources") or {} for key, job in draft.jobs.items()}
         return {
-            key: config.build(Resources, resources, key)
+            key: resources["memory_bytes"] if is_shipped(url) and not resources.get("gpus") else None
             for key, resources in written.items()
             if "memory_bytes" in resources
         }
     return {}
 
 
-def _is_memory_open(job: Job, written: Mapping[str, Resources], overrides: Sequence[str]) -> bool:
+def _is_memory_open(job: Job, written: Mapping[str, int | None], overrides: Sequence[str]) -> bool:
     if job.resources.parts or any(_sets_memory(each, job.name) for each in overrides):
         return False
-    if job.name not in written:
-        return job.resources.memory_bytes == Resources.memory_bytes
-    # An amount that the file gives for CPUs says nothing about the same job on GPUs.
-    return not written[job.name].mean_gpus and job.resources.memory_bytes == written[job.name].memory_bytes
+    return job.resources.memory_bytes == written.get(job.name, Resources.memory_bytes)
 
 
 def _sets_memory(override: str, job: str) -> bool:
@@ -223,8 +227,22 @@ def _with_memory(job: Job, num_bytes: int, *, is_open: bool) -> Job:
     return job
 
 
+def _find_named_hardware(recipe: Recipe, name: str, run_dir: str) -> Hardware | None:
+    """Return the description of the GPUs that the user has named, now or earlier in the run; else None."""
+    if name not in ("", _MEASURED):
+        return load_hardware(name)
+    recorded = read_run_hardware(storage.absolute(run_dir))
+    if not (recipe.budget and recipe.budget.hardware):
+        return recorded
+    # A record of the budget's own GPU is the user's refinement of it, such as a larger reserve.
+    of_budget = load_hardware(recipe.budget.hardware)
+    return recorded if recorded and recorded.device_name == of_budget.device_name else of_budget
+
+
 def _load_hardware(recipe: Recipe, name: str, *, has_gpus: bool) -> Hardware:
     """Load the description that ``--hardware`` names, or else the default one."""
+    if has_gpus and recipe.hardware and name in ("", _MEASURED):
+        return recipe.hardware
     of_budget = recipe.budget.hardware if recipe.budget else ""
     default = (of_budget or "h100") if has_gpus else "cpu"
     return load_hardware(name if name not in ("", _MEASURED) else default)

@@ -57,6 +57,7 @@ from tokenmill.operations.progress import progress
 from tokenmill.operations.results import print_next, print_results, results_of
 from tokenmill.operations.tables import print_views
 from tokenmill.operations.watch import JobView, Watcher, plain
+from tokenmill.recipes.begun import keep_begun_trainings
 
 __all__: list[str] = []
 
@@ -94,7 +95,7 @@ def run(
     """Run a recipe, or continue a run; complete jobs are left as they are."""
     if not manner.dry_run:
         serve_torchrun_rank(placement, run_dir)
-    loaded = recipes.load_recipe(recipe, overrides or ())
+    loaded = keep_begun_trainings(recipes.load_recipe(recipe, overrides or ()), run_dir)
     loaded = releasing(loaded) if manner.release else loaded
     is_silent = output.quiet or output.json
     for line in () if is_silent else recipes.replaced_mappings(recipe, overrides or ()):

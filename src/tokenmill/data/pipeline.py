@@ -53,7 +53,17 @@ from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.planning.workload import workload
 from tokenmill.executors.ports import Ports, ports
 
-__all__ = ["BLOCKS", "BlockConfig", "PipelineConfig", "Samples", "excerpt", "pieces_of", "run", "run_blocks"]
+__all__ = [
+    "BLOCKS",
+    "BlockConfig",
+    "PipelineConfig",
+    "Samples",
+    "account_of",
+    "excerpt",
+    "pieces_of",
+    "run",
+    "run_blocks",
+]
 
 BlockConfig = (
     UrlConfig

@@ -8,6 +8,7 @@ from typing import Literal
 
 from tokenmill.data.document import EXTENSION, ByteSink, Document, DocumentWriter, to_line
 from tokenmill.data.formats.tables import TableSink
+from tokenmill.errors import ConfigError
 from tokenmill.executors.job import Task, TaskOutput
 from tokenmill.values import check_range
 
@@ -37,7 +38,11 @@ class WriterConfig:
 
     def __post_init__(self) -> None:
         limit = _MAX_LEVEL.get(self.format, 22)
-        check_range(self, "level", at_least=1, at_most=limit)
+        if not 1 <= self.level <= limit:
+            expected = f"1 to {limit} for {self.format}"
+            raise ConfigError(
+                "no such level of compression", where="level", expected=expected, got=str(self.level)
+            )
         check_range(self, "max_file_bytes", at_least=0)
         check_range(self, "group_bytes", at_least=1)
 

@@ -38,7 +38,7 @@ from tokenmill.training.checkpointing.previous_run import continued_step
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.planning.checks import check_training
 from tokenmill.training.planning.estimate import estimate_training
-from tokenmill.training.planning.sizing import sized
+from tokenmill.training.planning.sizing import sized_unless_begun
 from tokenmill.training.trainer import ports_of_training
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_loop import train
@@ -106,7 +106,7 @@ def ports_of_evaluated_training(config: InTrainingConfig) -> Ports:
 @ports(ports_of_evaluated_training)
 def run(config: InTrainingConfig, task: Task) -> None:
     """Entry: train and evaluate; raises the errors of the trainer and of ``EvaluationHook``."""
-    config = replace(config, trainer=sized(config.trainer, task))
+    config = replace(config, trainer=sized_unless_begun(config.trainer, task))
     hook = EvaluationHook(config, task)
     try:
         train(config.trainer, task, hook=hook)

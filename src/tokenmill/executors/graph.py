@@ -188,6 +188,19 @@ def refuse_foreign(recipe: Recipe, run_url: str) -> None:
         )
 
 
+def _as_spelled(node: Node) -> Node:
+    """Return a node with the name of its entry that its folder records, if the entry has moved since.
+
+    Queued tasks and controllers run the frozen code of the release that began the job, which knows only that.
+    """
+    first_name = moved.first_name(node.job.entry)
+    if first_name == node.job.entry or not storage.exists(node.folder.at("job.yaml")):
+        return node
+    recorded = node.folder.job.entry
+    is_same = moved.first_name(recorded) == first_name
+    return replace(node, job=replace(node.job, entry=recorded)) if is_same else node
+
+
 def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
     """Record the run and its jobs.
 
@@ -197,6 +210,7 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node]) -> None:
     refuse_foreign(recipe, run_url)
     url = storage.join(run_url, "run.json")
     before = read_run(run_url) if storage.exists(url) else {"created": time.time()}
+    nodes = {name: _as_spelled(node) for name, node in nodes.items()}
     for node in nodes.values():
         node.folder.write_job(node.job, node.identity, node.sources)
     rows = [

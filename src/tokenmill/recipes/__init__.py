@@ -7,6 +7,7 @@
     overrides          applies ``--set``, and refuses what would have no effect
     references         resolves ``${jobs.…}`` and ``${inputs.…}``
     building           imports every entry, builds its config and checks the names in the graph
+    begun              keeps a run from repeating a training for a default that changes nothing
     role_checks        gives a custom entry the checks and estimates of its role
 
 The passes that add or complete jobs::
@@ -18,7 +19,8 @@ The passes that add or complete jobs::
     benchmark_names    the files of the suites and benchmarks that an input names
 
 One rule holds for all passes: a value that the user wrote, in the file or by ``--set``, is never replaced by
-one that a pass chooses, even if it equals the default.
+one that a pass chooses, even if it equals the default. Of two written values that contradict each other, a
+warning names the one that gives way.
 
 >>> recipe = load_recipe("own-model", ["inputs.tokenizer=mine.json"], need_inputs=False)
 >>> [job.inputs for job in recipe.jobs if job.name == "tokenizer"]

@@ -20,10 +20,10 @@ from tokenmill.evaluation.tasks.cache import fetch
 from tokenmill.evaluation.tasks.items import whole_file
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES
-from tokenmill.executors.inputs.finder import HOME, InputFinder, is_bare_name
+from tokenmill.executors.inputs.finder import InputFinder, is_bare_name
 from tokenmill.executors.inputs.listing import list_input
 from tokenmill.executors.job import Piece
-from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
+from tokenmill.recipes.draft import JobValues, RecipeDraft, is_shipped, paths_of
 from tokenmill.recipes.overrides import find_job_overrides
 
 __all__ = ["fetch_named_benchmarks"]
@@ -135,7 +135,7 @@ def _with_suite(
             got=", ".join(suites),
             fix="start a run for each, or name one suite and further benchmarks",
         )
-    if options.suite not in ("", suites[0]) and not place.source.startswith(str(HOME / "configs")):
+    if options.suite not in ("", suites[0]) and not is_shipped(place.source):
         _log.warning(
             "%s: the items name the suite %s, which is evaluated in place of %s; to keep that: --set %s=%s",
             *(place, suites[0], options.suite),

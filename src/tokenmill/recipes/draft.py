@@ -5,11 +5,12 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill.config import Place
+from tokenmill.executors.inputs.finder import HOME
 from tokenmill.executors.job import Recipe
 from tokenmill.executors.planning.budget import BudgetSplit
 from tokenmill.executors.ports import role_of_entry
 
-__all__ = ["Inputs", "JobValues", "Jobs", "RecipeDraft", "paths_of"]
+__all__ = ["Inputs", "JobValues", "Jobs", "RecipeDraft", "is_shipped", "paths_of"]
 
 JobValues = Mapping[str, Any]
 """The keys of a job as a recipe file has them: only those that were written, and none is checked yet."""
@@ -78,6 +79,11 @@ class RecipeDraft:
         if not sources:
             return self
         return self.with_job(job, {**self.jobs[job], "inputs": {**self.inputs_of(job), **sources}})
+
+
+def is_shipped(source: str) -> bool:
+    """Return whether a recipe's file came with tokenmill, so that its values are not the user's."""
+    return source.startswith(f"{HOME / 'configs'}/")
 
 
 def paths_of(value: str | Sequence[str] | None) -> tuple[str, ...]:

@@ -113,7 +113,7 @@ def json_response(value: Any) -> Response:
 
 def event(value: Mapping[str, Any], name: str = "") -> bytes:
     """A server-sent event, in ASCII: some clients also break lines at U+2028 and U+0085."""
-    return (f"event: {name}\n" * bool(name) + f"data: {json.dumps(value)}\n\n").encode()
+    return ((f"event: {name}\n" if name else "") + f"data: {json.dumps(value)}\n\n").encode()
 
 
 def openai_error(status: int, message: str, error: TokenmillError | None = None) -> dict[str, Any]:

@@ -50,7 +50,7 @@ class Vocabulary:
 def has_entry(origin: InputOrigin, *entries: str) -> bool:
     """Return whether a job with one of these entries writes an input.
 
-    Deprecated: read ``origin.role``, which also knows custom entries.
+    Deprecated: use ``tokenmill.executors.planning.estimate.InputOrigin.role``.
     """
     return moved.first_name(origin.entry) in map(moved.first_name, entries)
 

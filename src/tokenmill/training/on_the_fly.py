@@ -21,7 +21,7 @@ from tokenmill.tokens.tokenizer import END_TOKEN
 from tokenmill.training.checkpointing.previous_run import continued_step
 from tokenmill.training.planning.checks import check_training
 from tokenmill.training.planning.estimate import estimate_training
-from tokenmill.training.planning.sizing import sized
+from tokenmill.training.planning.sizing import sized_unless_begun
 from tokenmill.training.trainer import ports_of_training
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_loop import train
@@ -88,7 +88,7 @@ def run(config: OnTheFlyConfig, task: Task) -> None:
         return [TextShard(piece.url, files, tokenizer) for piece in pieces]
 
     try:
-        train(sized(config.trainer, task), task, opener=opener)
+        train(sized_unless_begun(config.trainer, task), task, opener=opener)
     except TokenmillError as error:
         error.fill("jobs.JOB.config.", "jobs.JOB.config.trainer.")
         raise

@@ -2,7 +2,7 @@
 
 inputs   one or more inputs of token shards (``mixture`` names them), one of held-out shards;
          checkpoint  optional: the starting point
-         size        optional: values for options left at their defaults (``sizing.py``)
+         size        optional: values for the options that the recipe does not name (``planning/sizing.py``)
          weights     optional: fitted shares, in place of those in ``mixture`` (``mixing/weights.py``)
 outputs  checkpoint/…  the files of the last checkpoint
          metrics/metrics.jsonl  a line per logged step

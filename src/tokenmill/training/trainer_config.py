@@ -170,7 +170,7 @@ class TrainerConfig:
     straggler_seconds: float = added(300.0)
     """A rank that costs a fifth of the speed for so long is reported as a node to replace; the first alert
     comes sooner. 0: ranks are not timed."""
-    pinned: tuple[str, ...] = added(())
+    explicit_defaults: tuple[str, ...] = added(())
     """Dotted keys that keep their default although the input ``size`` has another value. Loading a recipe
     fills this in with the defaults that it or ``--set`` spells out."""
 
@@ -208,7 +208,7 @@ class TrainerConfig:
         keys = [key for key in written if key in SIZED_FIELDS and key not in SIZED_SECTIONS]
         keys += [f"{section}.{key}" for section in SIZED_SECTIONS for key in written.get(section, ())]
         pinned = {key for key in keys if attrgetter(key)(self) == attrgetter(key)(default)}
-        return replace(self, pinned=tuple(sorted({*self.pinned, *pinned})))
+        return replace(self, explicit_defaults=tuple(sorted({*self.explicit_defaults, *pinned})))
 
     def check_bigram_init(self, model: TransformerConfig) -> None:
         """Raise ConfigError if ``bigram_init_steps`` is set for a model that it does not suit."""
@@ -236,8 +236,8 @@ class TrainerConfig:
 
     def learned(self) -> dict[str, Any]:
         """Plain values of the fields that determine what the run learns."""
-        pinned = tuple(key for key in self.pinned if key.partition(".")[0] not in _PLACEMENT)
-        options = values.plain(replace(self, pinned=pinned) if self.pinned else self)
+        pinned = tuple(key for key in self.explicit_defaults if key.partition(".")[0] not in _PLACEMENT)
+        options = values.plain(replace(self, explicit_defaults=pinned) if self.explicit_defaults else self)
         return {key: value for key, value in options.items() if key not in _PLACEMENT}
 
     def learning_rates(self, batches: BatchSchedule | None = None) -> LearningRateSchedule:

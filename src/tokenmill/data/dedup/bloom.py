@@ -108,7 +108,7 @@ class BloomConfig:
         """Digest of the settings that must agree for filters to be joined."""
         width = self.ngram_words * (self.unit in ("ngrams", "paragraphs"))
         name = f"{self.unit} {width} {self.num_bits} {self.num_hashes}"
-        name += " numbers" * (self.unit != "lines" and not self.numbers_alike)
+        name += " numbers" if self.unit != "lines" and not self.numbers_alike else ""
         return hashlib.sha256(name.encode()).digest()
 
 

@@ -25,6 +25,7 @@ from tokenmill.inference.generation.batching import Batcher, TextRequest
 from tokenmill.inference.loading import load_model
 from tokenmill.inference.quantization.quantised import kept_bytes
 from tokenmill.inference.requests import Ids, ScoreRequest
+from tokenmill.models.stored import find_model
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import open_shards
 from tokenmill.values import added
@@ -185,12 +186,15 @@ def _measure(
 
 
 def _engine(pieces: Sequence[Piece], config: EngineConfig) -> Engine:
-    """The model of an input: a checkpoint, a GGUF file or a folder."""
-    urls = {piece.name.rpartition("/")[2]: piece.url for piece in pieces}
-    if INDEX_NAME in urls:
+    """Load the model of an input: a checkpoint, a GGUF file or a folder."""
+    model = find_model({piece.name: piece.url for piece in pieces})
+    if model is not None and model.kind == "checkpoint":
         return Engine.from_checkpoint(open_pieces(pieces), config)
-    files = [url for name, url in urls.items() if name.endswith(".gguf")]
-    return load_model((files or [pieces[0].url.rpartition("/")[0]])[0], config).engine
+    if model is not None and model.kind == "gguf":
+        model.check_single()
+        return load_model(model.url, config).engine
+    # Without a model, the loader's error names the folder and what it lacks.
+    return load_model(model.folder_url if model else pieces[0].url.rpartition("/")[0], config).engine
 
 
 def _speed(engine: Engine, prompt: Ids, num_tokens: int) -> float:

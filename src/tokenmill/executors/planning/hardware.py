@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from tokenmill import storage
 
-__all__ = ["Hardware", "read_hardware"]
+__all__ = ["Hardware", "read_hardware", "read_run_hardware"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,8 +46,13 @@ class Hardware:
 def read_hardware(job_url: str) -> Hardware | None:
     """Return the GPUs that the run of a job's folder was planned for; None if it has recorded none."""
     run_url, separator, _ = job_url.rpartition("/jobs/")
+    return read_run_hardware(run_url) if separator else None
+
+
+def read_run_hardware(run_url: str) -> Hardware | None:
+    """Return the GPUs that a run was planned for; None if it has recorded none."""
     url = storage.join(run_url, "run.json")
-    if not (separator and storage.exists(url)):
+    if not storage.exists(url):
         return None
     recorded = storage.read_json(url).get("hardware")
     return Hardware(**recorded) if recorded else None

@@ -4,7 +4,9 @@ Jobs are recognized by the roles of their entries, so a copy of ``chat-model`` m
 and use a custom entry that declares one of these roles.
 """
 
+import dataclasses
 import math
+import typing
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -20,6 +22,7 @@ from tokenmill.executors.ledger import input_files
 from tokenmill.executors.plan import InputFile
 from tokenmill.executors.planning.budget import BudgetSplit, BudgetStage
 from tokenmill.executors.planning.workload import workload_of
+from tokenmill.executors.ports import role_of, role_of_entry
 from tokenmill.html import units
 from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.budget.split import StageSizes, split_budget
@@ -83,11 +86,16 @@ def apply_budget(draft: RecipeDraft) -> RecipeDraft:
     text = _ENOUGH_TEXT
     if files:
         text = amount_of(listed, _page_seconds(draft.jobs[first], place.at("jobs", first)))
-    split = split_budget(budget, text, draft.jobs[size].get("config"))
+    split = split_budget(budget, text, _role_options(draft, size))
     reading = reading_of(files, urls, split.text_share) if files else Reading(texts=())
     sizes = _Sizes(budget, split, _num_benchmarks(draft.inputs.get(_ITEMS)))
+    warnings = []
     for name, job in draft.jobs.items():
-        draft = draft.with_job(name, _merged(sizes.values(roles[name], draft.inputs_of(name)), job))
+        chosen = sizes.values(roles[name], draft.inputs_of(name))
+        chosen["config"], lacking = _fit_to_entry(chosen["config"], job, place.at("jobs", name))
+        draft = draft.with_job(name, _merged(chosen, job))
+        if lacking:
+            warnings.append(f"the job {name} may not keep to the budget: it has no {', '.join(lacking)}")
     draft = draft.with_job(first, _reading_job(draft, first, reading, text))
     draft = draft.with_input(_DOCUMENTS, reading.texts or draft.inputs.get(_DOCUMENTS))
     stages = tuple(
@@ -101,7 +109,7 @@ def apply_budget(draft: RecipeDraft) -> RecipeDraft:
         machine=f"{budget.gpus} {budget.gpu_kind} and {cores}" if budget.gpus else cores,
         hardware=budget.gpu_kind,
         stages=stages,
-        warnings=tuple(sizes.warnings(stages)),
+        warnings=(*sizes.warnings(stages), *warnings),
     )
     return replace(draft, budget_split=record)
 
@@ -112,6 +120,25 @@ def _role(draft: RecipeDraft, job: str) -> str:
         return "read"
     role = draft.role_of(job)
     return "pairs" if role == "examples" and _PREFERENCES in sources else role
+
+
+def _role_options(draft: RecipeDraft, job: str) -> Mapping[str, Any]:
+    """Return the written options of a job's role, which a custom entry may keep in a field of its config."""
+    written = draft.jobs[job].get("config") or {}
+    field = role_of_entry(str(draft.jobs[job].get("entry"))).config_at
+    return (written.get(field) or {}) if field else written
+
+
+def _fit_to_entry(options: Mapping[str, Any], job: JobValues, place: Place) -> tuple[JobValues, list[str]]:
+    """Return the options of a role as the config of a job's entry takes them, and those that it lacks."""
+    if not options:
+        return {}, []
+    function, cls = config.load_entry(str(job.get("entry")), str(place.at("entry")))
+    field = role_of(function).config_at
+    owner = typing.get_type_hints(cls).get(field) if field else cls
+    known = {each.name for each in dataclasses.fields(owner)} if dataclasses.is_dataclass(owner) else set()
+    taken = {key: value for key, value in options.items() if key in known}
+    return {field: taken} if field and taken else taken, [key for key in options if key not in known]
 
 
 def _stage(role: str) -> str:

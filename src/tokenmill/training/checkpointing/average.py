@@ -88,7 +88,7 @@ def _open(task: Task, name: str, last: int) -> list["Checkpoint"]:
             expected=f"at least {max(1, last)}",
             got=str(len(found)),
             fix="keep more with keep_checkpoints_every_steps of the training, and read its output checkpoints"
-            + f"; or --set jobs.{task.job.name}.config.last={len(found)}" * bool(found),
+            + (f"; or --set jobs.{task.job.name}.config.last={len(found)}" if found else ""),
         )
     return found[-last:]
 

@@ -8,6 +8,7 @@ import torch
 
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.hardware import Hardware
+from tokenmill.parallel.devices import threads
 
 __all__ = ["describe_gpu", "measure_hardware"]
 
@@ -37,16 +38,12 @@ def measure_hardware(hardware: Hardware, dtype: str, num_threads: int, *, is_gpu
     if is_gpu:
         gpu = describe_gpu(hardware, device)
         hardware = replace(hardware, memory_bytes=gpu.memory_bytes, reserved_bytes=gpu.reserved_bytes)
-    previous_threads = torch.get_num_threads()
-    torch.set_num_threads(num_threads)
-    try:
+    with threads(num_threads):
         size = 8192 if is_gpu else 768
         left = torch.randn(size, size, device=device).to(getattr(torch, dtype))
         block = torch.empty(1 << (30 if is_gpu else 25), dtype=torch.uint8, device=device)
         matmul_seconds = _best_seconds(lambda: left @ left, device)
         copy_seconds = _best_seconds(block.clone, device)
-    finally:
-        torch.set_num_threads(previous_threads)
     return replace(
         hardware,
         peak_flops={**hardware.peak_flops, dtype: 2 * size**3 / matmul_seconds},

@@ -50,7 +50,7 @@ def gather_gpu_limits(task: Task, world: World, *, wants_triton: bool) -> GpuLim
 def _own_limits(task: Task, world: World, *, wants_triton: bool) -> tuple[float, int, bool]:
     planned = task.hardware
     gpu = describe_gpu(planned, world.device)
-    if planned is not None and planned.device_name not in ("", gpu.device_name):
+    if task.rank == 0 and planned is not None and planned.device_name not in ("", gpu.device_name):
         task.log.warning(
             "the run was planned for %s, whose device_name is %r, but this GPU is %r: reserved_bytes and "
             "peak_flops of that description are not used. To describe this GPU, run with --hardware FILE",

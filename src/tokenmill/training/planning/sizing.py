@@ -13,6 +13,8 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.checkpoint_index import INDEX_NAME, list_steps, read_index, state_of, step_folder
+from tokenmill.errors import FormatError
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.executors.ports import Ports, ports, role
@@ -23,7 +25,7 @@ from tokenmill.training.scaling.rules import vocab_size_for
 from tokenmill.training.trainer_config import SIZE_INPUT, SIZED_SECTIONS, TrainerConfig
 from tokenmill.values import Place, build, plain
 
-__all__ = ["INPUT", "planned", "run", "run_vocabulary", "sized"]
+__all__ = ["INPUT", "contests_defaults", "planned", "run", "run_vocabulary", "sized", "sized_unless_begun"]
 
 INPUT = SIZE_INPUT
 _OF_THE_MODEL = ("model", "bigram_init_steps")
@@ -62,6 +64,34 @@ def sized(config: TrainerConfig, task: Task) -> TrainerConfig:
     if not pieces:
         return config
     return _with_size(config, storage.read_json(pieces[0].url), task.world_size, pieces[0].url)
+
+
+def sized_unless_begun(config: TrainerConfig, task: Task) -> TrainerConfig:
+    """Return ``sized`` for an entry whose earlier releases ignored the input ``size``.
+
+    A training that such a release began must end as it began, or its checkpoints would not fit.
+    """
+    whole = sized(config, task)
+    if whole == config or not (steps := list_steps(task.progress_url)):
+        return whole
+    try:
+        index = read_index(storage.join(step_folder(task.progress_url, steps[-1]), INDEX_NAME))
+    except FormatError:  # the training reports the damage, and goes back to an earlier checkpoint
+        return whole
+    trained = state_of(index).extra.get("config", {})
+    unsized = config.learned()
+    if any(trained.get(key) != unsized[key] for key in ("model", "num_steps", "schedule")):
+        return whole
+    task.log.warning("an earlier release began this training without its input size, so it ends without it")
+    return config
+
+
+def contests_defaults(url: str, options: Mapping[str, Any], num_ranks: int) -> bool:
+    """Return whether a file ``size.json`` would replace one of the explicit defaults among these options."""
+    config = build(TrainerConfig, options, url)
+    stored = storage.read_json(url)
+    left_open = replace(config, explicit_defaults=())
+    return _with_size(config, stored, num_ranks, url) != _with_size(left_open, stored, num_ranks, url)
 
 
 def planned(
@@ -120,8 +150,8 @@ def _with_size(
         num_steps = overrides.get("num_steps", config.num_steps)
         warmup_steps = min(overrides["schedule"]["warmup_steps"], num_steps // 2)
         overrides["schedule"] = {**overrides["schedule"], "warmup_steps": warmup_steps}
-    # The pins have done their work, and a checkpoint should record only the values.
-    whole = build(type(config), given | overrides | {"pinned": ()}, Place(where))
+    # The explicit defaults have done their work, and a checkpoint should record only the values.
+    whole = build(type(config), given | overrides | {"explicit_defaults": ()}, Place(where))
     if num_ranks is None or not has_rules or not _is_open(config, "microbatch_size"):
         return whole
     # The user may have set another batch or layout, which the microbatch must still divide.
@@ -132,7 +162,7 @@ def _with_size(
 
 def _is_open(config: TrainerConfig, key: str) -> bool:
     """Return whether an option, or a whole section, has its default without the user having asked for it."""
-    is_pinned = any(pin == key or pin.startswith(f"{key}.") for pin in config.pinned)
+    is_pinned = any(pin == key or pin.startswith(f"{key}.") for pin in config.explicit_defaults)
     given: Any = config
     default: Any = _DEFAULTS
     for name in key.split("."):
