@@ -171,7 +171,7 @@ def test_a_range_skips_open_values_and_names_the_item_at_fault() -> None:
     ("path", "value", "expected"),
     [
         ("jobs.train.config.seq_len", "0", "1 or more"),
-        ("jobs.train.config.slow_step_factor", ".nan", "0 or more"),
+        ("jobs.train.config.slow_step_factor", ".nan", "a number"),
         ("jobs.train.config.optimizer.beta1", "1.0", "0 or more, less than 1"),
         ("jobs.train.config.schedule.peak_learning_rate", "0.0", "more than 0"),
         ("jobs.train.resources.segments", "0", "1 or more"),

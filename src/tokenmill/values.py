@@ -297,6 +297,8 @@ def check_value(kind: Any, value: Any, place: Place) -> Any:
     elif origin in (tuple, list, Sequence) and isinstance(value, list | tuple):
         items = [check_value(*item) for item in _typed_items(arguments, value, place)]
         return tuple(items) if origin is tuple else items
+    elif kind is float and type(value) is float and math.isnan(value) and place.path[:1] == ("jobs",):
+        raise ConfigError(_OUT_OF_RANGE, where=str(place), expected="a number", got="nan")
     elif kind is float and type(value) is int:
         return float(value)
     else:

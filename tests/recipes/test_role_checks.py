@@ -1,6 +1,7 @@
 """Entries are known by their roles, so those of a user get the checks of a plan."""
 
 import ast
+import dataclasses
 import json
 import re
 from pathlib import Path
@@ -17,6 +18,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.executors.ports import ROLES, role
 from tokenmill.models.origins import model_at
+from tokenmill.recipes.role_checks import check_job
 from tokenmill.tokens.origins import has_entry, shards_at, tokenizer_at
 from tokenmill.tokens.tokenizer import train
 from tokenmill.training.planning.sizing import planned
@@ -194,3 +196,13 @@ def test_only_recipes_and_the_command_line_name_entries():
             if is_name or stale:
                 found.append(f"{path}:{node.lineno}: {stale or node.value}")
     assert found == []
+
+
+def test_a_role_without_its_name_or_without_its_training_is_refused():
+    def run(config, task): ...
+
+    with pytest.raises(ConfigError, match="needs the name of a role"):
+        role(run)
+    nested = dataclasses.make_dataclass("Nested", [("training", TrainerConfig)])(TrainerConfig())
+    with pytest.raises(ConfigError, match='config_at="training"'):
+        check_job(role("pretraining")(run), nested, None)

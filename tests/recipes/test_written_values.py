@@ -259,3 +259,30 @@ def test_a_budget_sizes_a_custom_entry_and_names_what_it_cannot_set():
     [custom] = [job.config for job in recipe.jobs if job.name == "sft"]
     assert custom == {"tuning": {key: usual[key] for key in ("max_total_tokens", "learning_rate")}}
     assert "the job sft may not keep to the budget: it has no num_threads" in recipe.budget.warnings
+
+
+def test_written_epochs_are_not_cut_by_a_budget():
+    assert load("chat-model")["sft"].config["max_total_tokens"]
+    recipe = recipes.load_recipe("chat-model", ["jobs.sft.config.num_epochs=5"], need_inputs=False)
+    [tuning] = [built(job).config for job in recipe.jobs if job.name == "sft"]
+    assert tuning.within_tokens(10**6, 1000.0).num_epochs == 5
+    assert any("sft takes as long as its num_epochs" in text for text in recipe.budget.warnings)
+
+
+@pytest.mark.parametrize(
+    ("name", "overrides", "words"),
+    [
+        ("chat-model", ["budget.gpus=8", "jobs.size.config.minutes=10"], "minutes and gpu_hours"),
+        ("own-model", ["jobs.size.config.flops=1e12", "jobs.size.config.minutes=10"], "minutes and flops"),
+        ("own-model", ["jobs.train.config.num_steps=5"], "--set jobs.train.config.schedule.warmup_steps=2"),
+        ("own-model", ["jobs.train.config.schedule.warmup_steps=-1"], "warmup_steps\n  expected: 0 or more"),
+        ("own-model", ["jobs.train.config.schedule.peak_learning_rate=.inf"], "finite"),
+        ("own-model", ["jobs.train.config.parallel.tp=0"], "parallel.tp\n  expected: 1 or more"),
+        ("own-model", ["jobs.train.resources.memory_bytes=-1"], "memory_bytes\n  expected: 0 or more"),
+        ("own-model", ["jobs.generate.config.sampling.top_p=95"], "top_p"),
+        ("own-model", ["jobs.clean.config.blocks.3.max_duplicate_lines=.nan"], "got: nan"),
+    ],
+)
+def test_a_value_that_a_job_could_not_use_is_refused_before_the_run(name, overrides, words):
+    with pytest.raises(ConfigError, match=words):
+        load(name, *overrides)

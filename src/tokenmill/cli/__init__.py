@@ -26,7 +26,7 @@ from typer.core import TyperGroup
 from tokenmill.cli.command import app, show_errors
 from tokenmill.values import missing_package
 
-__all__ = ["app", "main"]
+__all__ = ["COMMANDS", "app", "main"]
 
 COMMANDS = {
     "recipes": "list the recipes, or show the inputs and jobs of one; --copy",

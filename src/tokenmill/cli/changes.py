@@ -13,6 +13,7 @@ from tokenmill.executors.run_state import read_run
 
 __all__: list[str] = []
 
+_MAX_VALUE_CHARACTERS = 200
 _MAX_SHOWN = 3
 _NUM_STEPS = "num_steps"
 
@@ -43,7 +44,10 @@ def changed_jobs(recipe: Recipe, run_dir: str) -> list[str]:
 
 
 def _sentence(node: Node, changes: Mapping[str, tuple[Any, Any]]) -> str:
-    shown = [f"{key} was {old}, is {new}" for key, (old, new) in list(changes.items())[:_MAX_SHOWN]]
+    shown = [
+        f"{key} was {_shorten(old)}, is {_shorten(new)}"
+        for key, (old, new) in list(changes.items())[:_MAX_SHOWN]
+    ]
     more = f" and {len(changes) - _MAX_SHOWN} more" if len(changes) > _MAX_SHOWN else ""
     [(old, new), *others] = changes.values()
     has_more_steps = not others and next(iter(changes)).rpartition(".")[2] == _NUM_STEPS and new > old
@@ -56,7 +60,14 @@ def _sentence(node: Node, changes: Mapping[str, tuple[Any, Any]]) -> str:
         then = "it continues after the steps that are done, if it is a training with the same inputs"
     else:
         then = "it begins anew, and its earlier results stay beside the new ones"
+    if any(key.endswith("explicit_defaults") for key in changes):
+        then += "; explicit_defaults are values that you wrote, and that the input size would have replaced"
     return f"job {node.job.name}: its config has changed ({', '.join(shown)}{more}): {then}"
+
+
+def _shorten(value: object) -> str:
+    text = str(value)
+    return text if len(text) <= _MAX_VALUE_CHARACTERS else f"{text[:_MAX_VALUE_CHARACTERS]}…"
 
 
 def _continued_step(node: Node) -> int:

@@ -95,7 +95,7 @@ def _fields(cls: type[Any], prefix: str = "") -> typing.Iterator[dict[str, str]]
     """Name, type, default and docstring of each field, from the source; nested dataclasses are flattened."""
     hints = typing.get_type_hints(cls)
     for name, (statement, after) in _declarations(cls).items():
-        if name == _KIND or typing.get_origin(hints[name]) is typing.ClassVar:
+        if (name == _KIND and not prefix) or typing.get_origin(hints[name]) is typing.ClassVar:
             continue
         if dataclasses.is_dataclass(inner := hints[name]) and isinstance(inner, type):
             yield from _fields(inner, f"{prefix}{name}.")

@@ -152,6 +152,7 @@ class Resources:
     are the tensor and the expert parallel groups of the job's config."""
 
     def __post_init__(self) -> None:
+        check_range(self, "tasks", "cpus", "gpus", "memory_bytes", "time_seconds", at_least=0)
         # records hold plain values
         parts = tuple(GangPart(**part) if isinstance(part, Mapping) else part for part in self.parts)
         object.__setattr__(self, "parts", parts)

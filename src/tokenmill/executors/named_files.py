@@ -49,4 +49,12 @@ def load_hardware(name: str) -> Hardware:
         ConfigError: no such file, or a wrong key or value.
     """
     values = config.load_yaml(find("hardware", name, "configs/hardware"))
-    return config.build(Hardware, values.mapping, values.place)
+    hardware = config.build(Hardware, values.mapping, values.place)
+    try:
+        hardware.check()
+    except ConfigError as error:
+        where = str(values.place.at(error.where))
+        raise ConfigError(
+            error.what, where=where, expected=error.expected, got=error.got, fix=error.fix
+        ) from None
+    return hardware

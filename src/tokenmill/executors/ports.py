@@ -11,7 +11,7 @@ tokenizer a job will write. An entry without a declaration is not checked.
 import difflib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.values import Place, load_entry, nearest, unknown
@@ -167,6 +167,10 @@ def role(
     Raises:
         ConfigError: the name is not in ``ROLES``.
     """
+    if callable(given := cast("object", name)):
+        raise ConfigError(
+            "@role needs the name of a role", where=entry_name(given), fix='write @role("NAME")'
+        )
 
     def mark(function: Function) -> Function:
         if name not in ROLES:

@@ -61,6 +61,9 @@ class GenerateConfig:
     engine: EngineConfig = field(default_factory=EngineConfig)
     """Engine options."""
 
+    def __post_init__(self) -> None:
+        self.sampling.check()
+
 
 @dataclass(frozen=True, kw_only=True)
 class EndpointConfig:

@@ -22,7 +22,12 @@ from tokenmill.recipes.external_models import (
     with_import_memory,
 )
 from tokenmill.recipes.given_tokenizer import use_given_tokenizers
-from tokenmill.recipes.overrides import apply_overrides, apply_pending_overrides, describe_side_effects
+from tokenmill.recipes.overrides import (
+    apply_overrides,
+    apply_pending_overrides,
+    describe_side_effects,
+    refuse_unused_minutes,
+)
 from tokenmill.recipes.references import resolve_input_references, resolve_job_references
 
 __all__ = [
@@ -93,6 +98,8 @@ PASSES: tuple[Callable[[RecipeDraft], RecipeDraft], ...] = (
     apply_pending_overrides,
     # Before the passes that add imports, since it sizes every job that it sees and leaves out some.
     _apply_budget,
+    # After the budget, which gives the job that sizes the training its hours on GPUs.
+    refuse_unused_minutes,
     # Before the names on the Hub are resolved, since it turns the model of a block into a recipe input.
     import_encoders,
     # Before the two passes that list the files of a model or a tokenizer.

@@ -10,7 +10,13 @@ from tokenmill.errors import ConfigError
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.references import resolve_job_references
 
-__all__ = ["apply_overrides", "apply_pending_overrides", "describe_side_effects", "find_job_overrides"]
+__all__ = [
+    "apply_overrides",
+    "apply_pending_overrides",
+    "describe_side_effects",
+    "find_job_overrides",
+    "refuse_unused_minutes",
+]
 
 _RECIPE_KEYS = ("name", "inputs", "jobs", "secrets", "benchmarks", "budget")
 _WITHOUT_SECTION = {
@@ -51,6 +57,28 @@ def apply_pending_overrides(draft: RecipeDraft) -> RecipeDraft:
             raise ConfigError("a job is no mapping", where=str(values.place.at("jobs", name)), got=repr(job))
     jobs = resolve_job_references(jobs, jobs, values.place.at("jobs"))
     return replace(draft, jobs=jobs, place=values.place, pending_overrides=())
+
+
+def refuse_unused_minutes(draft: RecipeDraft) -> RecipeDraft:
+    """Refuse an override of ``minutes`` for a job that sizes a training by another budget.
+
+    The job's config cannot notice it when the minutes equal their default.
+
+    Raises:
+        ConfigError: there is such an override.
+    """
+    for name, job in draft.jobs.items():
+        texts = [text for keys, text in find_job_overrides(draft, name) if keys == ("config", "minutes")]
+        others = [key for key in ("gpu_hours", "flops") if texts and (job.get("config") or {}).get(key)]
+        if others and draft.role_of(name) == "size":
+            raise ConfigError(
+                "several budgets are given",
+                where=f"--set {texts[0]}",
+                expected="one of minutes, gpu_hours and flops",
+                got=f"minutes and {others[0]}",
+                fix=f"leave this override out; on GPUs the time is --set jobs.{name}.config.gpu_hours=HOURS",
+            )
+    return draft
 
 
 def find_job_overrides(draft: RecipeDraft, job: str) -> Iterator[tuple[config.Path, str]]:

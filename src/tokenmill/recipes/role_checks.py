@@ -39,6 +39,7 @@ def check_job(function: _Entry, config: Any, request: EstimateRequest) -> Findin
     _check_passed_inputs(function, config)
     if check := checker_of(function):
         return check(config, request)
+    _refuse_unnamed_training(function, options)
     check = _role_checker(function)
     return check(options, request) if check else Findings()
 
@@ -95,6 +96,21 @@ def _options_of(function: _Entry, config: Any) -> Any:
             fix="name the field with the options of the role, or leave config_at out",
         )
     return options
+
+
+def _refuse_unnamed_training(function: _Entry, options: Any) -> None:
+    """Refuse a pretraining whose config holds a ``TrainerConfig`` that its role does not point to."""
+    if role_of(function).name != "pretraining":
+        return
+    from tokenmill.training.trainer_config import TrainerConfig
+
+    for field in dataclasses.fields(options):
+        if isinstance(getattr(options, field.name), TrainerConfig):
+            raise ConfigError(
+                "the role does not find the options of the training, so they would not be checked",
+                where=f"@role of {entry_name(function)}",
+                fix=f'write @role("pretraining", config_at="{field.name}")',
+            )
 
 
 def _check_passed_inputs(function: _Entry, config: Any) -> None:

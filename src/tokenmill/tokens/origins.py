@@ -161,6 +161,8 @@ def check_same(found: Sequence[tuple[str, Vocabulary]], *, job: str) -> None:
                     "; token shards are made by "
                     "tokenmill run tokens --set inputs.documents=DOCUMENTS --set inputs.tokenizer=TOKENIZER"
                 )
+            else:
+                fix += "; a Hugging Face folder or a GGUF file brings its own if inputs.tokenizer is left out"
             raise ConfigError(
                 "an input is of another tokenizer than the rest",
                 where=f"job {job}, input {name}",

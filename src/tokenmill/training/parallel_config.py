@@ -9,7 +9,7 @@ from tokenmill.models.transformer_config import TransformerConfig, check_tensor_
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import local_ranges
 from tokenmill.parallel.schedule import PipelineSchedule, make, split_layers
-from tokenmill.values import added, changed
+from tokenmill.values import added, changed, check_range
 
 __all__ = ["ParallelConfig", "Recompute", "ShardingKind", "check"]
 
@@ -60,6 +60,7 @@ class ParallelConfig:
     """Use torch.compile on every block instead of tokenmill's kernels; on a CPU this needs a C++ compiler."""
 
     def __post_init__(self) -> None:
+        check_range(self, "tp", "pp", "cp", "ep", at_least=1)
         if not self.shard_optimizer and self.sharding not in ("auto", "none"):
             raise ConfigError(
                 "two options contradict each other",

@@ -182,7 +182,16 @@ class TrainerConfig:
         check_range(self, "slow_step_factor", "slow_step_seconds", at_least=0)
         check_range(self, "checkpoint_every_seconds", "straggler_seconds", at_least=0)
         # the schedule checks it too, but under the name ``peak``, which no recipe has
-        check_range({"schedule.peak_learning_rate": self.schedule.peak_learning_rate}, above=0)
+        check_range({"schedule.peak_learning_rate": self.schedule.peak_learning_rate}, above=0, finite=True)
+        check_range({"schedule.warmup_steps": self.schedule.warmup_steps}, at_least=0)
+        if self.schedule.warmup_steps > self.num_steps:
+            raise ConfigError(
+                "the warm-up is longer than the training",
+                where="schedule.warmup_steps",
+                expected=f"at most num_steps, {self.num_steps}, even if the input size would choose more",
+                got=str(self.schedule.warmup_steps),
+                fix=f"--set jobs.JOB.config.schedule.warmup_steps={self.num_steps // 2}, or more num_steps",
+            )
         if self.mask_documents and self.parallel.compile:
             raise ConfigError(
                 "blocks would be compiled again for the documents of every microbatch",

@@ -423,7 +423,7 @@ class _TrainingLoop:
         axes = f"pp {mesh.pp}, dp {mesh.dp}, cp {mesh.cp}, tp {mesh.tp}"
         rank = f"rank {self._task.rank} of {mesh.world_size} ({axes}) on {self._world.device}"
         size = f"{self._data.model.num_parameters / 1e6:.2f} million parameters, {num_steps} steps"
-        self._task.log.info("%s: %s", rank, size)
+        self._task.log.info("%s: %s of %s", rank, size, self._config.optimizer.kind)
         if note := self._heldout_note():
             self._task.log.info("%s", note)
 

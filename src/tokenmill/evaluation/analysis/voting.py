@@ -55,6 +55,9 @@ class VotingConfig:
     sampling: SamplingConfig = field(default_factory=SamplingConfig)
     """Sampling options of the judge."""
 
+    def __post_init__(self) -> None:
+        self.sampling.check()
+
 
 @dataclass(frozen=True, kw_only=True)
 class _AnswerPair:

@@ -7,8 +7,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from tokenmill import storage
+from tokenmill.errors import ConfigError
+from tokenmill.values import check_range
 
 __all__ = ["Hardware", "read_hardware", "read_run_hardware"]
+
+_MIN_MEMORY_BYTES = 10_000
+"""A smaller number was meant as gigabytes."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,6 +46,23 @@ class Hardware:
     """Fixed cost of a message."""
     launch_seconds: float = 0.0
     """Cost of a kernel launch: no layer is faster than its launches."""
+
+    def check(self) -> None:
+        """Raise ``ConfigError`` for a number that cannot be meant, such as a percentage or gigabytes."""
+        check_range(self, "peak_flops", "memory_bytes", "reserved_bytes", at_least=0, finite=True)
+        check_range(self, "memory_bandwidth", "node_bandwidth", "network_bandwidth", at_least=0)
+        check_range(self, "latency_seconds", "launch_seconds", at_least=0, finite=True)
+        check_range(self, "devices_per_node", at_least=1)
+        # A measured share can pass 1, where the chip runs above the clock of its specification.
+        check_range(self, "efficiency", "attention_efficiency", at_least=0, at_most=2)
+        if 0 < self.memory_bytes <= max(self.reserved_bytes, _MIN_MEMORY_BYTES):
+            raise ConfigError(
+                "the device has no memory to use",
+                where="memory_bytes",
+                expected=f"bytes, more than {max(self.reserved_bytes, _MIN_MEMORY_BYTES):,.0f}",
+                got=f"{self.memory_bytes:g}",
+                fix="write 48 GB as 48e9, and keep reserved_bytes below it",
+            )
 
 
 def read_hardware(job_url: str) -> Hardware | None:

@@ -92,6 +92,9 @@ def apply_budget(draft: RecipeDraft) -> RecipeDraft:
     warnings = []
     for name, job in draft.jobs.items():
         chosen = sizes.values(roles[name], draft.inputs_of(name))
+        if roles[name] in ("sft", "dpo") and _role_options(draft, name).get("num_epochs", "auto") != "auto":
+            del chosen["config"]["max_total_tokens"]  # the limit would cut the user's epochs short
+            warnings.append(f"the job {name} takes as long as its num_epochs need, whatever the budget")
         chosen["config"], lacking = _fit_to_entry(chosen["config"], job, place.at("jobs", name))
         draft = draft.with_job(name, _merged(chosen, job))
         if lacking:
