@@ -5,14 +5,16 @@ Each caller has its own constants, and decides which errors are transient and wh
 Sources: RFC 9110, 10.2.3 (Retry-After) and 5.6.7 (dates); huggingface.co/docs/hub/rate-limits (RateLimit).
 """
 
-import email.utils
 import math
 import random
 import re
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
-from email.message import Message
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from email.message import Message
 
 __all__ = ["Backoff", "parse_http_date", "read_retry_after"]
 
@@ -65,7 +67,7 @@ class Backoff:
         return float(shortest + position * (high - low) * seconds)
 
 
-def read_retry_after(headers: Message | Mapping[str, str]) -> float:
+def read_retry_after(headers: "Message | Mapping[str, str]") -> float:
     """Return the seconds that a response asks to wait, in Retry-After or in RateLimit.
 
     The result is 0 if the headers are missing or malformed, or name a time in the past. A date is compared
@@ -88,6 +90,8 @@ def read_retry_after(headers: Message | Mapping[str, str]) -> float:
 
 def parse_http_date(date: str) -> float:
     """Return the seconds since 1970 of a date in any of HTTP's three formats; 0 if it is not a date."""
+    import email.utils  # deferred: every command imports this module, and few meet a date
+
     try:
         parts = email.utils.parsedate_tz(date)
         return float(email.utils.mktime_tz(parts)) if parts else 0.0

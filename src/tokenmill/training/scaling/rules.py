@@ -7,6 +7,7 @@ model of depth 12; the last ones give about 20 tokens per parameter (arXiv:2203.
 The model has Qwen3's shape, which transformers and llama.cpp load.
 """
 
+import functools
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -191,6 +192,7 @@ def _model(budget: TrainingBudget, factor: float) -> TransformerConfig:
     return next((model for model in reversed(models) if not is_too_large(model)), models[0])
 
 
+@functools.lru_cache(maxsize=256)  # every revision of a choice goes through all widths again
 def _model_of_width(width: int, vocab_size: int) -> TransformerConfig:
     head_dim = 16 if width < 96 else 32 if width < 256 else 64 if width < 1024 else 128
     return TransformerConfig(
