@@ -16,7 +16,7 @@ To add a model family:
    combination of existing options needs. Put it last: export takes the first family that fits.
 2. If it computes something new, add an option to ``TransformerConfig`` and use it in the layer. List new
    parameters in ``parameter_shapes``; map an option that spans several keys in ``family_options``.
-3. For GGUF, add an ``Architecture`` to ``gguf.table.ARCHITECTURES``.
+3. For GGUF, add an ``Architecture`` to ``gguf.table.ARCHITECTURES``, with what llama.cpp loads under it.
 4. Compare it with transformers in tests/models/huggingface/test_convert.py.
 
 >>> import torch

@@ -1,5 +1,6 @@
 """GGUF files that are written here say all of a model, and are read as what they were."""
 
+import re
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -8,10 +9,12 @@ import gguf
 import gguf.quants
 import pytest
 import torch
+from gemma4_options import GEMMA4, GEMMA4_EXPERTS
 from rounding import rounding_limit
 
 from tokenmill.errors import FormatError
 from tokenmill.models.gguf.reader import GgufModel
+from tokenmill.models.gguf.table import ARCHITECTURES
 from tokenmill.models.gguf.writer import PACKED, write_gguf
 from tokenmill.models.layer_configs import DeltaNetConfig, ExpertsConfig, LatentConfig, MambaConfig
 from tokenmill.models.presets import preset
@@ -29,6 +32,17 @@ TEXTS = ["In 2024 there were 1234567 of them.\n", "  don't WON'T\t größer 東�
 def write(path: Path, model: Transformer, **options: Any) -> None:
     options = {"seq_len": 77, "dtype": torch.float32, "vocabulary": {}, **options}
     write_gguf(path, model.config, model.state_dict().__getitem__, **options)
+
+
+def unknown_to_llama_cpp(path: Path) -> set[str]:
+    """Return the tensors of a file that the package gguf does not list for the file's architecture."""
+    reader = gguf.GGUFReader(path)
+    architectures = {name: each for each, name in gguf.MODEL_ARCH_NAMES.items()}
+    listed = gguf.MODEL_TENSORS[architectures[reader.fields["general.architecture"].contents()]]
+    names = {re.sub(r"\.(weight|bias)$", "", tensor.name) for tensor in reader.tensors}
+    return {re.sub(r"\.\d+\.", ".{bid}.", name) for name in names} - {
+        gguf.TENSOR_NAMES[each] for each in listed
+    }
 
 
 @pytest.mark.parametrize(
@@ -72,7 +86,11 @@ QWEN35 = {
 }
 RELATIVES: dict[str, dict[str, Any]] = {
     "llama": {"experts": EXPERTS},
-    "qwen3": {"experts": replace(EXPERTS, intermediate_size=24), "qk_norm": "head", "intermediate_size": 24},
+    "qwen3moe": {
+        "experts": replace(EXPERTS, intermediate_size=24),
+        "qk_norm": "head",
+        "intermediate_size": 24,
+    },
     "smollm3": {"num_layers": 4, "no_rope_layers": (3,)},
     "granite": {"attention_scale": 0.3, "embedding_factor": 12.0, "logit_divisor": 3.0, "qkv_bias": True},
     "olmo2": {"norms": "after", "qk_norm": "all", **WINDOW, "window_rope_theta": 10_000.0},
@@ -129,6 +147,7 @@ def test_relatives_come_back(tmp_path: Path, name: str) -> None:
     write(tmp_path / "m.gguf", model)
     found = GgufModel(str(tmp_path / "m.gguf"))
     assert found.metadata["general.architecture"] == name.removesuffix(" with longrope")
+    assert not unknown_to_llama_cpp(tmp_path / "m.gguf")
     assert (found.config, found.seq_len) == (model.config, 77)
     tensors, wanted = dict(found.tensors()), model.state_dict()
     assert tensors.keys() == {key for key in wanted if not key.endswith("router.bias") or name == "deepseek2"}
@@ -136,6 +155,33 @@ def test_relatives_come_back(tmp_path: Path, name: str) -> None:
         is_converted = name.startswith(("gemma", "mamba", "qwen35"))  # files hold 1 + x or -exp(x)
         atol = rounding_limit(2, 1 + value.abs().max()) if is_converted else 0
         torch.testing.assert_close(value, wanted[key], rtol=0, atol=atol)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"experts": replace(EXPERTS, score="sigmoid")}, "got: experts"),
+        ({"experts": EXPERTS, "norms": "after", "qk_norm": "all"}, "got: experts"),
+        ({"qk_norm": "head", "qkv_bias": True, "output_bias": True}, "cannot express"),
+        ({"qk_norm": "head", **LLAMA3}, "cannot express"),
+        ({**RELATIVES["gemma2"], "tied_embeddings": False}, "got: tied_embeddings"),
+        (GEMMA4, "like Gemma 4"),
+        (GEMMA4_EXPERTS, "like Gemma 4"),
+    ],
+)
+def test_a_model_that_llama_cpp_would_not_load_is_refused(tmp_path, options, message):
+    with pytest.raises(FormatError, match=message):
+        write(tmp_path / "m.gguf", Transformer(replace(PLAIN, **options)))
+    assert not list(tmp_path.iterdir())
+
+
+def test_experts_that_an_earlier_release_wrote_as_qwen3_are_read(tmp_path, monkeypatch):
+    model = Transformer(replace(PLAIN, **RELATIVES["qwen3moe"]))
+    monkeypatch.setattr("tokenmill.models.gguf.writer.ARCHITECTURES", {"qwen3": ARCHITECTURES["qwen3moe"]})
+    write(tmp_path / "m.gguf", model)
+    found = GgufModel(str(tmp_path / "m.gguf"))
+    assert (found.metadata["general.architecture"], found.config) == ("qwen3", model.config)
+    torch.testing.assert_close(dict(found.tensors()), dict(model.named_parameters()), rtol=0, atol=0)
 
 
 def test_matrices_may_be_short(tmp_path: Path) -> None:

@@ -38,6 +38,13 @@ class Architecture:
     """The same for tensors that are not a module's weight or bias."""
     experts: Mapping[str, Any] = field(default_factory=lambda: MappingProxyType({}))
     """Fields of ``ExpertsConfig`` that have one value in all its models."""
+    scores: tuple[str | None, ...] = (None,)
+    """Values of ``ExpertsConfig.score`` that llama.cpp computes; None: a model without experts."""
+    needs_shared_expert: bool = False
+    optional_tensors: tuple[str, ...] = ()
+    """Those of ``output_bias``, ``mlp_bias`` and ``rope_freqs`` that llama.cpp loads if a file has them."""
+    is_always_tied: bool = False
+    """llama.cpp loads no output layer beside the embedding."""
     order: Family = _HALVES
     """A family with the same order of dims in a head."""
     rotates_part: bool = False
@@ -64,6 +71,9 @@ class Architecture:
 _FUSED_MLP = {"ffn_gate": (), "ffn_up": ("mlp.gate", "mlp.up")}
 _GEMMA = {"norms": "both", "norm_adds_one": True, "activation": "gelu_tanh"}
 _CAPS = {"attn_logit_softcapping": "attention_soft_cap", "final_logit_softcapping": "logit_soft_cap"}
+_LLAMA = Architecture(
+    order=_PAIRS, scores=(None, "softmax"), optional_tensors=("output_bias", "mlp_bias", "rope_freqs")
+)
 _QWEN35 = Architecture(
     options={"qk_norm": "head", "norm_adds_one": True, "attention_gate": True},
     names={
@@ -84,13 +94,13 @@ _QWEN35 = Architecture(
 )
 ARCHITECTURES: Mapping[str, Architecture] = MappingProxyType(
     {
-        "llama": Architecture(order=_PAIRS),
+        "llama": _LLAMA,
         "qwen2": Architecture(),
         "qwen3": Architecture(options={"qk_norm": "head"}),
-        "qwen3moe": Architecture(options={"qk_norm": "head"}),
+        "qwen3moe": Architecture(options={"qk_norm": "head"}, scores=("softmax",)),
         "smollm3": Architecture(order=_PAIRS, still_every=4),
-        "granite": Architecture(
-            order=_PAIRS,
+        "granite": replace(
+            _LLAMA,
             keys={
                 "attention.scale": "attention_scale",
                 "embedding_scale": "embedding_factor",
@@ -117,6 +127,7 @@ ARCHITECTURES: Mapping[str, Architecture] = MappingProxyType(
             options=_GEMMA,
             keys=_CAPS,
             shifts_norms=True,
+            is_always_tied=True,
             window_every=2,
             has_root_factors=True,
             num_layers_of_largest=46,
@@ -134,13 +145,17 @@ ARCHITECTURES: Mapping[str, Architecture] = MappingProxyType(
             options={"attention_sinks": True},
             names={"post_attention_norm": ("mlp_norm",), "ffn_norm": ()},
             experts={"has_biases": True, "swiglu_limit": 7.0},
+            scores=("softmax",),
+            optional_tensors=("output_bias",),
             window_every=2,
         ),
-        "deepseek2": Architecture(order=_PAIRS, rotates_part=True, has_latent=True),
+        "deepseek2": Architecture(
+            order=_PAIRS, rotates_part=True, has_latent=True, scores=("sigmoid",), needs_shared_expert=True
+        ),
         "mamba2": Architecture(),
-        "mistral3": Architecture(order=_PAIRS, keys={"attention.temperature_scale": "query_growth"}),
+        "mistral3": replace(_LLAMA, keys={"attention.temperature_scale": "query_growth"}),
         "qwen35": _QWEN35,
-        "qwen35moe": replace(_QWEN35, experts={"has_shared_gate": True}),
+        "qwen35moe": replace(_QWEN35, experts={"has_shared_gate": True}, scores=("softmax",)),
     }
 )
 """Architectures by ``general.architecture``."""
@@ -198,6 +213,25 @@ _WITH_VALUE_HEADS = (
 )
 KEYS_AND_VALUES = "attn_kv_b.weight"
 """Tensor that newer files split into ``attn_k_b.weight`` (transposed) and ``attn_v_b.weight``."""
+
+
+def unsupported_options(config: TransformerConfig, architecture: Architecture) -> set[str]:
+    """Return the fields of a config that a file can state, but that llama.cpp refuses or ignores."""
+    experts = config.experts
+    score = experts.score if experts else None
+    lacks_shared = architecture.needs_shared_expert and not (experts and experts.shared_intermediate_size)
+    lacks_scaling = {
+        "longrope": not architecture.has_longrope,
+        "llama3": "rope_freqs" not in architecture.optional_tensors,
+    }
+    is_unsupported = {
+        "experts": score not in architecture.scores or lacks_shared,
+        "output_bias": config.output_bias and "output_bias" not in architecture.optional_tensors,
+        "mlp_bias": config.mlp_bias and "mlp_bias" not in architecture.optional_tensors,
+        "rope_scaling": lacks_scaling.get(config.rope_scaling, False),
+        "tied_embeddings": architecture.is_always_tied and not config.tied_embeddings,
+    }
+    return {name for name, value in is_unsupported.items() if value}
 
 
 def tensor_table(config: TransformerConfig, architecture: Architecture) -> dict[str, tuple[TensorPart, ...]]:

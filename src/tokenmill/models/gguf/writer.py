@@ -1,10 +1,11 @@
 """Export to GGUF, the format of llama.cpp (ggml repository, docs/gguf.md).
 
-The metadata are first read back by ``config``: if they lose an option of the model, no file is written.
+The metadata are first read back by ``config``, which accepts more than llama.cpp does; ``table`` has the
+limits of llama.cpp. If either loses an option of the model, no file is written.
 Tensors are then streamed, so the model need not fit into memory.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from math import prod
 from pathlib import Path
@@ -17,14 +18,20 @@ from torch import Tensor
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.models.gguf.config import FACTORS, LONGROPE_FACTORS, Metadata, read_sizes
 from tokenmill.models.gguf.file import library
-from tokenmill.models.gguf.table import ARCHITECTURES, Architecture, tensor_table, to_file
+from tokenmill.models.gguf.table import (
+    ARCHITECTURES,
+    Architecture,
+    tensor_table,
+    to_file,
+    unsupported_options,
+)
 from tokenmill.models.huggingface.convert import fold_mup_factors, join_parameters, shapes_of
 from tokenmill.models.huggingface.families import without_training
 from tokenmill.models.layer_configs import ExpertsConfig, MambaConfig
 from tokenmill.models.rope import rotary_frequencies, rotary_magnitude
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__ = ["PACKED", "write_gguf"]
+__all__ = ["PACKED", "choose_architecture", "write_gguf"]
 
 PACKED = ("q8_0", "q5_0", "q4_1", "q4_0")
 """Quantised block formats; bits per weight: 8.5, 5.5, 5 and 4.5."""
@@ -40,6 +47,8 @@ _FORMATS = {
 """Dtype or block format of the matrices -> its name in GGML and ``general.file_type``."""
 _EXACT = ("_norm.weight", "ffn_gate_inp.weight", "ssm_conv1d.weight")
 """Suffixes of matrices that llama.cpp keeps in float32."""
+_GEMMA4_OPTIONS = ("block_scale", "per_layer_size", "num_shared_kv_layers", "full_keys_as_values")
+"""Options that add or remove tensors, for which ``table`` has no architecture."""
 
 
 def write_gguf(
@@ -68,13 +77,12 @@ def write_gguf(
     """
     gguf = library()
     read = fold_mup_factors(config, read)
+    name, metadata = choose_architecture(config, seq_len)
     config = _without_unused_window(without_training(config), seq_len)
     factors = _rope_factors(config)
-    described = _without_rope_scaling(config) if factors else config  # the factors carry the scaling
-    name, metadata = _pick_architecture(described, seq_len, has_longrope=config.rope_scaling == "longrope")
-    metadata |= _longrope_metadata(config, name)
     architecture = ARCHITECTURES[name]
-    table, shapes = tensor_table(config, architecture), _shapes(config, architecture)
+    table = tensor_table(config, architecture)
+    shapes = _shapes(config, architecture, shapes_of(config))
 
     writer = gguf.GGUFWriter(None, name)
     writer.add_file_type(_FORMATS[dtype][1])
@@ -100,9 +108,10 @@ def write_gguf(
     writer.close()
 
 
-def _shapes(config: TransformerConfig, architecture: Architecture) -> dict[str, tuple[int, ...]]:
-    """Name -> shape of every tensor of the file."""
-    shapes = shapes_of(config)
+def _shapes(
+    config: TransformerConfig, architecture: Architecture, shapes: Mapping[str, tuple[int, ...]]
+) -> dict[str, tuple[int, ...]]:
+    """Return the shape of every tensor of the file, given the ``shapes`` of the parameters."""
 
     def read(name: str) -> Tensor:
         return torch.empty(shapes[name], device="meta")
@@ -131,34 +140,48 @@ def _tensor_types(
     return {name: kind(name, shape) for name, shape in shapes.items()}
 
 
-def _pick_architecture(
-    config: TransformerConfig, seq_len: int, *, has_longrope: bool
-) -> tuple[str, dict[str, Any]]:
-    """Name and metadata of the first architecture that preserves all options of a model."""
-    lost: dict[str, list[str]] = {}
+def choose_architecture(config: TransformerConfig, seq_len: int) -> tuple[str, dict[str, Any]]:
+    """Return the name and the metadata of the first architecture under which llama.cpp computes a model.
+
+    Raises:
+        FormatError: no supported architecture has all options of the model.
+    """
+    config = _without_unused_window(without_training(config), seq_len)
+    if options := [key for key in _GEMMA4_OPTIONS if getattr(config, key)]:
+        raise _refusal(config, options, "GGUF files of models like Gemma 4 are not supported")
+    described = _without_rope_scaling(config) if _rope_factors(config) else config  # tensors hold the scaling
+    shapes = shapes_of(config)
+    nearest: list[str] = []
     for name, architecture in ARCHITECTURES.items():
-        if (name == "mamba2") != (config.mamba is not None) or has_longrope > architecture.has_longrope:
+        if (name == "mamba2") != (config.mamba is not None):
             continue
         if architecture.has_delta_net != (config.delta_net is not None):
             continue
-        metadata = _metadata(config, name, seq_len)
+        metadata = _metadata(described, name, seq_len)
         try:
-            restored = read_sizes(
-                Metadata(metadata, where="GGUF"), _shapes(config, architecture), where="GGUF"
-            )
-        except (ConfigError, FormatError):
+            stored = _shapes(described, architecture, shapes)
+            restored = without_training(read_sizes(Metadata(metadata, where="GGUF"), stored, where="GGUF"))
+        except (ConfigError, FormatError):  # the architecture cannot express the model
             continue
-        restored = without_training(restored)
-        lost[name] = [key for key, value in vars(config).items() if vars(restored)[key] != value]
-        if not lost[name]:
-            return name, metadata
-    nearest = min(lost.values(), key=len, default=[])
-    raise FormatError(
-        "GGUF cannot express the options of this model",
+        unsupported = unsupported_options(config, architecture)
+        lost = [
+            key
+            for key, value in vars(described).items()
+            if vars(restored)[key] != value or key in unsupported
+        ]
+        if not lost:
+            return name, metadata | _longrope_metadata(config, name)
+        nearest = min(nearest or lost, lost, key=len)
+    raise _refusal(config, nearest, "GGUF cannot express the options of this model")
+
+
+def _refusal(config: TransformerConfig, options: Sequence[str], what: str) -> FormatError:
+    return FormatError(
+        what,
         where="format",
         expected=f"the options of one of {', '.join(ARCHITECTURES)}",
-        got=", ".join(f"{name} {vars(config)[name]}" for name in nearest) or "others",
-        fix="export it as a folder, and convert that with llama.cpp's convert_hf_to_gguf.py",
+        got=", ".join(f"{name} {getattr(config, name)}" for name in options) or "others",
+        fix="export it with the format folder, and convert that with llama.cpp's convert_hf_to_gguf.py",
     )
 
 
@@ -219,8 +242,7 @@ def _attention_metadata(config: TransformerConfig, architecture: Architecture) -
         "attention.key_length_mla": config.head_dim,
         "attention.value_length_mla": latent.value_dim,
     }
-    if latent.query_rank:
-        values["attention.q_lora_rank"] = latent.query_rank
+    values["attention.q_lora_rank"] = latent.query_rank  # llama.cpp requires the key even if it is 0
     if config.rope_score_mscale:
         values["rope.scaling.yarn_log_multiplier"] = 0.1 * config.rope_score_mscale
     return values
