@@ -15,6 +15,7 @@ from rounding import rounding_limit
 from tokenmill.errors import FormatError, InputError
 from tokenmill.models.huggingface.convert import HfModel, hf_files
 from tokenmill.models.layer_configs import ExpertsConfig, MambaConfig
+from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 
@@ -528,6 +529,21 @@ def test_gemma4_as_published_has_encoders_and_unused_keys(
     assert got.config == want.config
     torch.testing.assert_close(dict(got.tensors()), dict(want.tensors()), rtol=0, atol=0)
     assert "without the vision encoder and the audio encoder" in caplog.text
+
+
+def test_biases_of_zeros_in_a_quantized_folder_are_skipped(tmp_path):
+    tmp_path /= "model"
+    write(tmp_path, Transformer(preset("test", 96)))
+    wanted = dict(HfModel(str(tmp_path)).tensors())
+    changed(tmp_path, quantization_config={"quant_method": "gptq", "bits": 4})
+    path = tmp_path / "model.safetensors"
+    tensors = safetensors.torch.load(path.read_bytes())
+    name = "model.layers.0.mlp.down_proj.bias"
+    path.write_bytes(safetensors.torch.save(tensors | {name: torch.zeros(32)}))
+    torch.testing.assert_close(dict(HfModel(str(tmp_path)).tensors()), wanted, rtol=0, atol=0)
+    path.write_bytes(safetensors.torch.save(tensors | {name: torch.ones(32)}))
+    with pytest.raises(FormatError, match="unknown use"):
+        dict(HfModel(str(tmp_path)).tensors())
 
 
 def test_longrope_of_older_configs(tmp_path: Path) -> None:

@@ -69,6 +69,9 @@ def test_gptq(bits: int, version: str, less: int) -> None:
     )
     expected = (factors[groups] * (values - zeros[groups])).T
     assert torch.equal(unpacked(kept, quant_method="gptq", bits=bits, checkpoint_format=version), expected)
+    assert torch.equal(unpacked(kept, quant_method="gptq", bits=bits, format=version), expected)
+    with pytest.raises(FormatError, match="the format marlin"):
+        unpacked(kept, quant_method="gptq", bits=bits, format="marlin")
 
 
 def test_gptq_without_an_order_of_columns() -> None:

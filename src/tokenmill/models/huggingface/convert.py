@@ -39,6 +39,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 
 __all__ = [
     "CONFIG_NAME",
+    "MULTIMODAL_KEY",
     "HfModel",
     "assemble_parameters",
     "check_names",
@@ -52,6 +53,8 @@ __all__ = [
 _log = logging.getLogger("tokenmill.models")
 
 CONFIG_NAME = "config.json"
+MULTIMODAL_KEY = "is_multimodal"
+"""Key in a checkpoint's ``extra``: its weights are those of the decoder in a multimodal folder, unchanged."""
 _SCORE = "score.weight"
 """Output layer of a ``…ForSequenceClassification``, in place of ``lm_head``."""
 _INV_FREQ = "rotary_emb.inv_freq"
@@ -70,6 +73,7 @@ class HfModel:
         config: model config.
         seq_len: training sequence length.
         has_score: it is a reward model, whose output layer is ``score.weight``.
+        is_multimodal: the folder holds the model as the text decoder of a multimodal one.
     """
 
     def __init__(self, folder_url: str) -> None:
@@ -78,6 +82,7 @@ class HfModel:
         content = read_hf_config(where)
         weights: WeightSource
         self._left_out: list[str] = []
+        self.is_multimodal = has_text_part(content) and "text_config" in content
         if is_state_spaces(content):
             content = as_transformers(content, where=where)
             weights = StateSpacesWeights(WeightFiles(folder_url))
@@ -87,6 +92,7 @@ class HfModel:
         else:
             weights = WeightFiles(folder_url)
         self.config, self.seq_len = read_config(content, where=where)
+        self._is_quantized = bool(content.get("quantization_config"))
         if options := content.get("quantization_config"):
             weights = DequantisedWeights(weights, options, where=folder_url)
         family = FAMILIES[content["model_type"]]
@@ -119,6 +125,9 @@ class HfModel:
             table[_SCORE], shapes[_SCORE] = (TensorPart(name=_SCORE),), (1, self.config.hidden_size)
         elif self.config.tied_embeddings:
             self._check_tied_head(next(iter(table)))  # the embedding is the first
+        if self._is_quantized:  # AutoGPTQ stored a bias of zeros for every packed layer that has none
+            biases = {name for name in self._names - table.keys() if name.endswith(".bias")}
+            self._names -= {name for name in biases if not self._weights.read(name).any()}
         check_names(self._names, table, where=self._url)
         if self._left_out:
             _log.warning(

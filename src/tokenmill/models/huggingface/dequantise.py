@@ -151,7 +151,11 @@ def _gptq(parts: Parts, options: Options) -> Tensor:
         raise ValueError(f"values of {bits} bits")
     values, scales = _unpack_stream(parts[".qweight"], bits), parts[".scales"].float()
     zeros = _unpack_stream(parts[".qzeros"].t(), bits).t()[:, : scales.shape[1]]
-    if options.get("checkpoint_format", "gptq") == "gptq":
+    # As in transformers, the older key wins if a config has both.
+    version = str(options.get("checkpoint_format") or options.get("format") or "gptq").lower()
+    if version not in ("gptq", "gptq_v2"):
+        raise ValueError(f"the format {version}; only gptq and gptq_v2 are supported")
+    if version == "gptq":
         zeros = zeros + 1  # version 1 of the format stores zero - 1
     groups = parts.get(".g_idx")
     if groups is None:

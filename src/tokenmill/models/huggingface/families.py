@@ -38,7 +38,7 @@ from tokenmill.models.huggingface.tensor_names import TensorPart
 from tokenmill.models.layer_configs import MambaConfig
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__ = ["read_config", "tensor_table", "without_training"]
+__all__ = ["read_config", "tensor_table", "without_training", "write_config"]
 
 _MAMBA_NEUTRAL = {"hidden_act": "silu", "use_bias": False, "use_conv_bias": True}
 _NULL_IS_OFF = ("attn_logit_softcapping", "final_logit_softcapping")
@@ -162,7 +162,20 @@ def _read_mamba(hf_config: Mapping[str, Any], where: str) -> TransformerConfig:
 
 
 def write_config(config: TransformerConfig, *, seq_len: int, dtype: str) -> dict[str, Any]:
-    """Content of ``config.json`` in the family that ``family_of`` picks; raises what that raises."""
+    """Content of ``config.json`` in the family that ``family_of`` picks.
+
+    Raises:
+        FormatError: no family has the model's options, or transformers would refuse its sizes.
+    """
+    # This is not part of family_of, which reading needs too: folders with such sizes can be imported.
+    if config.mamba is not None and config.mamba.inner_size % config.hidden_size:
+        raise FormatError(
+            "transformers loads Mamba-2 only if its inner width is a multiple of the hidden size",
+            where="config.json, expand",
+            expected=f"mamba.num_heads times mamba.head_dim to be a multiple of {config.hidden_size}",
+            got=f"{config.mamba.num_heads} times {config.mamba.head_dim}",
+            fix="train it with other values of mamba.num_heads or mamba.head_dim",
+        )
     return _write(config, family_of(config), seq_len=seq_len, dtype=dtype)
 
 
@@ -245,6 +258,8 @@ def family_of(config: TransformerConfig) -> str:
         where="config.json",
         expected=f"the options of one of {', '.join(FAMILIES)}",
         got=", ".join(f"{name} {getattr(config, name)}" for name in differing),
+        fix="change these options before the training, or use the checkpoint without an export and without "
+        "lora: tokenmill evaluates, fine-tunes and serves it as it is",
     )
 
 

@@ -5,6 +5,7 @@ gptq   first version of the format of AutoGPTQ: integers and zero points in word
 """
 
 import json
+import math
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -18,7 +19,7 @@ from tokenmill.errors import FormatError
 from tokenmill.kernels.packed_products import NF4, nf4_places
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__ = ["Gptq", "Nf4", "QuantisedFormat", "check_packable"]
+__all__ = ["Gptq", "Nf4", "QuantisedFormat", "check_packable", "check_words", "is_packed"]
 
 _BLOCK, _SCALE_BLOCK = 64, 256
 _DECADES = 7
@@ -53,11 +54,14 @@ def check_packable(config: TransformerConfig) -> None:
             fix="export it in bfloat16, and quantize on loading: tokenmill serve MODEL --weights int8",
         )
     if config.experts is not None or config.mamba is not None:
+        fix = "write a GGUF file: --set jobs.export.config.format=gguf, with dtype q8_0 or q4_0"
+        if config.experts_beside_mlp:  # Gemma 4, which cannot be written as GGUF either
+            fix = "export it with dtype bfloat16"
         raise FormatError(
             "a model that cannot be packed into a folder",
             where="model",
             expected="one without experts and without Mamba-2",
-            fix="write a GGUF file: --set jobs.export.config.format=gguf, with dtype q8_0 or q4_0",
+            fix=fix,
         )
 
 
@@ -153,20 +157,25 @@ class Gptq:
         }
 
 
+def check_words(length: int, bits: int, *, where: str) -> None:
+    """Raise FormatError if so many rows or columns of a matrix do not fill the words of GPTQ's format."""
+    if length * bits % _WORD_BITS:
+        raise FormatError(
+            "a matrix of a size that cannot be packed",
+            where=where,
+            expected=f"rows and columns in multiples of {_WORD_BITS // math.gcd(bits, _WORD_BITS)}",
+            got=f"{length}, at {bits} bits",
+            fix="round to 4 or 8 bits",
+        )
+
+
 def to_words(values: Tensor, bits: int) -> Tensor:
     """Integers [32 n, M] in words of 32 bits [bits n, M] int32, the lowest bits first.
 
     Raises:
         FormatError: the values do not fill the words.
     """
-    if len(values) * bits % _WORD_BITS:
-        raise FormatError(
-            "a matrix of a size that cannot be packed",
-            where="GPTQ",
-            expected=f"rows and columns in multiples of {_WORD_BITS}",
-            got=str(len(values)),
-            fix="round to 4 or 8 bits",
-        )
+    check_words(len(values), bits, where="GPTQ")
     words = torch.zeros(len(values) * bits // _WORD_BITS, values.shape[1], dtype=torch.int64)
     offsets = torch.arange(len(values)) * bits
     for shift in range(_WORD_BITS):  # values with the same shift are in different words

@@ -20,7 +20,7 @@ if TYPE_CHECKING:  # plans read configs through this module, and do not import t
 
     from tokenmill.models.huggingface.weight_files import WeightSource
 
-__all__ = ["decoder_config"]
+__all__ = ["decoder_config", "is_left_out", "multimodal_name", "text_only_name"]
 
 _KEYS = {
     # key of ssm_cfg: key of transformers, and its default
@@ -138,6 +138,25 @@ def decoder_config(content: Mapping[str, Any], *, where: str) -> Mapping[str, An
     return _text_part(content) if has_text_part(content) else content
 
 
+def is_left_out(name: str) -> bool:
+    """Return whether a tensor of a multimodal model belongs to another part than its text decoder."""
+    return any(prefix.match(name) for prefix in _LEFT_OUT.values())
+
+
+def text_only_name(name: str) -> str:
+    """Return the name that a tensor or a module of a multimodal model's decoder has in a text-only model."""
+    return _DECODER.sub(r"\1", name)
+
+
+def multimodal_name(name: str) -> str:
+    """Return the name that transformers gives a module of a text-only model within a multimodal one.
+
+    >>> multimodal_name("model.layers.0.mlp"), multimodal_name("lm_head")
+    ('model.language_model.layers.0.mlp', 'lm_head')
+    """
+    return re.sub(r"^model\.", "model.language_model.", name)
+
+
 class TextModelWeights:
     """Decoder of a multimodal model, with the tensor ``names`` and config ``content`` of a text-only one.
 
@@ -148,8 +167,7 @@ class TextModelWeights:
     def __init__(self, weights: "WeightSource", content: Mapping[str, Any]) -> None:
         self._weights = weights
         self.left_out = [part for part, prefix in _LEFT_OUT.items() if any(map(prefix.match, weights.names))]
-        kept = [name for name in weights.names if not any(each.match(name) for each in _LEFT_OUT.values())]
-        self._stored = {_DECODER.sub(r"\1", name): name for name in kept}
+        self._stored = {text_only_name(name): name for name in weights.names if not is_left_out(name)}
         self.names = list(self._stored)
         self.content = _text_part(content)
         if "quantization_config" in content:
