@@ -2,7 +2,7 @@
 
 import contextlib
 import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -17,7 +17,9 @@ __all__ = [
     "KnownModel",
     "check_ids",
     "check_model_inputs",
+    "config_at",
     "model_at",
+    "naming_job",
     "positions_warning",
     "token_inputs",
 ]
@@ -115,6 +117,36 @@ def _predict_sizes(origin: InputOrigin, tokenizer: Vocabulary | None) -> dict[st
     if vocab_size := origin.option("vocab_size", 0):
         sizes["vocab_size"] = vocab_size
     return sizes
+
+
+def config_at(origin: InputOrigin | None, *, is_tuned: bool = False) -> TransformerConfig | None:
+    """Return the whole config of the model that an input has or will have; None if it cannot be known yet.
+
+    With ``is_tuned`` it is the config that a fine-tuning gives the model: its experts drop no tokens.
+    """
+    model = model_at(origin)
+    if model is None or "num_heads" not in model.sizes:  # of a GGUF file only a few sizes are read
+        return None
+    # The size of a tokenizer that is yet to be trained is unknown, and no format depends on it.
+    config = TransformerConfig(**{"vocab_size": 1, **model.sizes})
+    while origin is not None and not is_tuned:
+        is_tuned = origin.role.name in _TUNING_ROLES
+        origin = origin.inputs.get(origin.role.model_from)
+    if is_tuned and config.experts is not None:
+        return replace(config, experts=replace(config.experts, capacity_factor=None))
+    return config
+
+
+@contextlib.contextmanager
+def naming_job(job: str) -> Iterator[None]:
+    """Add a job's name to the errors of a check that the plan shares with the job."""
+    try:
+        yield
+    except TokenmillError as error:
+        where = f"job {job}: {error.where}"
+        raise type(error)(
+            error.what, where=where, expected=error.expected, got=error.got, fix=error.fix
+        ) from error
 
 
 def positions_warning(model: KnownModel, seq_len: int) -> tuple[str, ...]:
