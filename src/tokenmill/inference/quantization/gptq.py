@@ -20,7 +20,7 @@ from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box, Checkpoint
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task, TaskStopped
-from tokenmill.executors.planning.estimate import checker
+from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker
 from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import task_engine, threads
@@ -28,8 +28,9 @@ from tokenmill.inference.loading import lone_world
 from tokenmill.inference.quantization.quantised import linear_layers
 from tokenmill.inference.stored_weights import checkpoint_tensors, load_part
 from tokenmill.kernels.gptq import gptq, nearest
+from tokenmill.models.huggingface.convert import MULTIMODAL_KEY
 from tokenmill.models.huggingface.quantise import check_packable
-from tokenmill.models.origins import check_model_inputs
+from tokenmill.models.origins import check_model_inputs, config_at, naming_job
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
@@ -69,8 +70,16 @@ class GptqConfig:
     """Device and threads. GPTQ always computes in float32, which holds the rounded weights exactly."""
 
 
+def _check(config: GptqConfig, request: EstimateRequest) -> Findings:
+    """Refuse in the plan what the job would refuse at its start."""
+    if (sizes := config_at(request.origins.get("checkpoint"))) is not None:
+        with naming_job(request.job), torch.device("meta"):
+            _fit_to_model(config, Transformer(sizes))
+    return check_model_inputs(config, request)
+
+
 @role("conversion", model_from="checkpoint")
-@checker(check_model_inputs)
+@checker(_check)
 @ports(lambda _: Ports(needs=("checkpoint", "tokens"), gives=("checkpoint",), packages=("torch",)))
 def run(config: GptqConfig, task: Task) -> None:
     """Quantise the matrices of all blocks: ``checkpoint/``, with scales beside the rounded weights.
@@ -87,17 +96,17 @@ def run(config: GptqConfig, task: Task) -> None:
     source = checkpoint.open_pieces(task.inputs("checkpoint"))
     with torch.device("meta"):
         model = Transformer(TransformerConfig(**source.state.model))
-    check_packable(model.config)
-    widths = {layer.weight.shape[1] for _, _, layer in linear_layers(model)}
-    config = _resolve(config, math.gcd(*widths))
+    config = _fit_to_model(config, model)
     sha256 = source.state.extra.get("tokenizer_sha256", "")
     shards = open_shards([piece.url for piece in task.inputs("tokens")], tokenizer_sha256=sha256)
     with threads(config.engine.num_threads), torch.inference_mode():
         _Quantiser(config, task, source, model, world).run(_sequences(shards, config))
 
 
-def _resolve(config: GptqConfig, width: int) -> GptqConfig:
-    """Validate the config and choose a default group size; ``width`` is the gcd of all input widths."""
+def _fit_to_model(config: GptqConfig, model: Transformer) -> GptqConfig:
+    """Return the config with its group size chosen; raises FormatError and ConfigError as ``run``."""
+    check_packable(model.config)
+    width = math.gcd(*(layer.weight.shape[1] for _, _, layer in linear_layers(model)))
     if not config.group_size:
         config = replace(config, group_size=math.gcd(width, _MAX_GROUP))
     checks = {
@@ -252,7 +261,8 @@ class _Quantiser:
             shards.append(
                 checkpoint.write_shard(self._folder, len(shards), {key: Box.whole(source.read(key).float())})
             )
-        extra = {**source.state.extra, "gptq": {"bits": config.bits, "group_size": config.group_size}}
+        extra = {key: value for key, value in source.state.extra.items() if key != MULTIMODAL_KEY}
+        extra["gptq"] = {"bits": config.bits, "group_size": config.group_size}
         checkpoint.write_index(self._folder, replace(source.state, extra=extra), shards)
         saved = checkpoint.open_folder(self._folder)
         for name, url in saved.files.items():

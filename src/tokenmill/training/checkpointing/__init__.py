@@ -1,6 +1,7 @@
 """Checkpoints of a training.
 
-checkpointer ─▶ saving; previous_run finds a run to extend; pretrained imports and exports models
+checkpointer ─▶ saving; previous_run finds a run to extend; pretrained imports and exports models;
+exportable refuses an export that other programs could not load
 """
 
 __all__: list[str] = []

@@ -1,0 +1,81 @@
+"""The plan refuses what could not be exported, adapted or quantized after the training."""
+
+import pytest
+import yaml
+from gemma4_options import GEMMA4
+
+from tokenmill.cli.estimates import fit_recipe
+from tokenmill.errors import TokenmillError
+from tokenmill.models.presets import preset
+from tokenmill.recipes import load_recipe
+from tokenmill.values import plain
+
+EXPERTS = {"num_experts": 4, "num_active": 2, "intermediate_size": 32}
+MAMBA = {"intermediate_size": 0, "mamba": {"num_heads": 4, "head_dim": 16, "state_size": 8}}
+HYBRID = {"mamba": MAMBA["mamba"], "attention_layers": [1]}
+DROPPING = {"experts": EXPERTS | {"capacity_factor": 1.5}}
+ENTRIES = {
+    "export": ("training.checkpointing.pretrained.run_export", ["tokenizer"]),
+    "round": ("inference.quantization.gptq.run", ["tokens"]),
+    "sft": ("alignment.sft.run", ["tokenizer", "examples"]),
+}
+
+
+def plan(folder, model, **configs):
+    """Check a recipe in which a training is followed by a chain of jobs, none of whose inputs exist yet."""
+    sizes = plain(preset("test", 320)) | model
+    training = {"model": sizes, "seq_len": 16, "batch_size": 1, "microbatch_size": 1, "num_steps": 1000}
+    jobs = {
+        "train": {
+            "entry": "tokenmill.training.trainer.run",
+            "inputs": {"tokens": "tokens"},
+            "config": training,
+            "layout": "gang",
+        }
+    }
+    for name, config in configs.items():
+        entry, others = ENTRIES[name]
+        inputs = {"checkpoint": f"{list(jobs)[-1]}.checkpoint"} | {each: each for each in others}
+        jobs[name] = {"entry": f"tokenmill.{entry}", "inputs": inputs, "config": config}
+    inputs = dict.fromkeys(("tokens", "tokenizer", "examples"))
+    path = folder / "recipe.yaml"
+    path.write_text(yaml.safe_dump({"name": "chain", "inputs": inputs, "jobs": jobs}))
+    fit_recipe(load_recipe(str(path), need_inputs=False), str(path), str(folder / "run"))
+
+
+@pytest.mark.parametrize(
+    ("model", "configs", "message"),
+    [
+        ({"experts": EXPERTS | {"bias_rate": 0.001}}, {"export": {}}, "no family"),
+        (DROPPING, {"export": {}}, "no family"),
+        (HYBRID, {"sft": {}, "export": {}}, "no family"),
+        (MAMBA | {"hidden_size": 48}, {"export": {}}, "multiple of the hidden size"),
+        (plain(GEMMA4), {"export": {"format": "gguf"}}, "like Gemma 4"),
+        ({"experts": EXPERTS}, {"export": {"dtype": "nf4"}}, "cannot be packed"),
+        ({}, {"export": {"dtype": "q4_0"}}, "only GGUF files"),
+        ({}, {"export": {"dtype": "gptq"}}, "not rounded by GPTQ"),
+        ({}, {"round": {"bits": 3}, "export": {"dtype": "gptq"}}, "k_proj"),
+        (MAMBA, {"round": {}}, "cannot be packed"),
+        ({}, {"round": {"group_size": 7}}, "group_size"),
+        (HYBRID, {"sft": {"lora": {"rank": 2}}}, "no family"),
+        ({}, {"sft": {"lora": {"layers": ["q_proj"]}}}, "lora.layers"),
+    ],
+)
+def test_the_plan_refuses_the_last_job(tmp_path, model, configs, message):
+    with pytest.raises(TokenmillError, match=message) as caught:
+        plan(tmp_path, model, **configs)
+    assert caught.value.where.startswith(f"job {list(configs)[-1]}: ")
+
+
+@pytest.mark.parametrize(
+    ("model", "configs", "warning"),
+    [
+        (DROPPING, {"sft": {"lora": {"rank": 2}}, "export": {}}, ""),  # a fine-tuning lifts the capacity
+        ({}, {"round": {"seq_len": 16}, "export": {"dtype": "gptq"}}, ""),
+        (MAMBA, {"sft": {"lora": {"rank": 2}}, "export": {}}, ""),
+        (MAMBA, {"sft": {"lora": {"layers": ["output"]}}}, "sft: PEFT refuses an adapter"),
+    ],
+)
+def test_the_plan_accepts_what_the_jobs_accept(tmp_path, capsys, model, configs, warning):
+    plan(tmp_path, model, **configs)
+    assert capsys.readouterr().err.partition(" on the layer")[0] == warning
