@@ -23,13 +23,15 @@ from torch import Tensor
 
 from tokenmill import checkpoint, storage
 from tokenmill.checkpoint import Box, Checkpoint, State
-from tokenmill.errors import ConfigError, IdentityError, InputError
+from tokenmill.errors import IdentityError, InputError
 from tokenmill.executors.job import Piece, Task
+from tokenmill.executors.planning.estimate import checker
 from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.gguf.writer import PACKED, write_gguf
 from tokenmill.models.huggingface.convert import (
     CONFIG_NAME,
+    MULTIMODAL_KEY,
     HfModel,
     exact_names_of,
     fold_mup_factors,
@@ -45,6 +47,12 @@ from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer
 from tokenmill.tokens.gguf_vocabulary import vocabulary
 from tokenmill.tokens.special import TOKENIZER_NAME, token_ids
 from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.training.checkpointing.exportable import (
+    check_export,
+    check_exportable,
+    check_format,
+    unrounded_error,
+)
 from tokenmill.values import added, changed
 
 __all__ = [
@@ -160,6 +168,8 @@ def _imported(
     extra: dict[str, Any] = {"config": {"seq_len": model.seq_len, "dtype": dtype_name}}
     if tokenizer is not None:
         extra["tokenizer_sha256"] = tokenizer.sha256
+    if isinstance(model, HfModel) and model.is_multimodal:
+        extra[MULTIMODAL_KEY] = True
     state = State(step=0, consumed_tokens=0, model=asdict(model.config), extra=extra)
     exact, dtype = exact_names_of(model.config), getattr(torch, dtype_name)
     weights = (
@@ -229,6 +239,7 @@ def _split_into_shards(weights: Iterable[tuple[str, Tensor]], limit: int) -> Ite
 
 
 @role("export")
+@checker(check_export)
 @ports(lambda _: Ports(needs=("checkpoint",), takes=("tokenizer",), gives=("model",)))
 def run_export(config: ModelExportConfig, task: Task) -> None:
     """Entry: export a Hugging Face folder or a GGUF file. Inputs ``checkpoint`` and usually ``tokenizer``.
@@ -281,8 +292,11 @@ def export_model(
     def read(name: str) -> Tensor:
         return opened.read(f"model.{name}")
 
-    _check_format(config, option)
+    check_format(config, option)
     _check_tokenizer(opened, tokenizer)
+    check_exportable(
+        config, sizes, seq_len=seq_len, gptq_bits=opened.state.extra.get("gptq", {}).get("bits", 0)
+    )
     dtype = _exact_dtype(opened, sizes) if config.dtype == "auto" else config.dtype
     if config.format == "gguf":
         kind = dtype if dtype in PACKED else getattr(torch, dtype)
@@ -369,28 +383,10 @@ def _packing(dtype: str, opened: Checkpoint, sizes: TransformerConfig) -> Quanti
     if dtype != "gptq":
         return Nf4("bfloat16") if dtype == "nf4" else None
     if "gptq" not in opened.state.extra:
-        raise InputError(
-            "a checkpoint whose weights were not rounded by GPTQ",
-            where=opened.url,
-            expected="one that the entry tokenmill.inference.quantization.gptq.run has written",
-            fix="tokenmill run quantize, or choose dtype nf4, which needs no calibration",
-        )
+        raise unrounded_error(opened.url)
     table = tensor_table(sizes)
     read = fold_mup_factors(sizes, lambda name: opened.read(f"gptq.{name}"))
     return Gptq(**opened.state.extra["gptq"], scales=lambda name: join_parameters(table[name], read))
-
-
-def _check_format(config: ModelExportConfig, option: str) -> None:
-    """Reject a dtype that the format does not support."""
-    is_gguf = config.format == "gguf"
-    if config.dtype in (("nf4", "gptq") if is_gguf else PACKED):
-        raise ConfigError(
-            f"a dtype that only {'folders' if is_gguf else 'GGUF files'} support",
-            where="dtype",
-            expected=", ".join(PACKED) if is_gguf else "float32, bfloat16, nf4 or gptq",
-            got=config.dtype,
-            fix=f"{option}format={'folder' if is_gguf else 'gguf'}",
-        )
 
 
 def _export_gguf(
