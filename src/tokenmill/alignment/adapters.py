@@ -4,9 +4,11 @@
 
 An embedding or output layer that has learnt is stored whole, as base_model.model.MODULE.weight. Where one of
 their modules holds several of our layers (``qkv_proj``), our adapters become one of a higher
-rank. tools/compare/alignment holds both directions against PEFT.
+rank. An adapter of a multimodal model's decoder has that model's names, model.language_model.layers.N.
+tools/compare/alignment holds both directions against PEFT.
 """
 
+import logging
 import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,7 +21,7 @@ from torch import Tensor
 
 from tokenmill import checkpoint, storage
 from tokenmill.alignment.configs import LoraConfig
-from tokenmill.alignment.lora import adaptable_layers
+from tokenmill.alignment.lora import MAMBA_LAYERS, adaptable_layers
 from tokenmill.alignment.prepare import write_tokenizer
 from tokenmill.alignment.weights import adopt_checkpoint, write_weights
 from tokenmill.checkpoint import Box, Checkpoint
@@ -28,6 +30,7 @@ from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports, role
 from tokenmill.kernels.packed_products import pack, unpacked
 from tokenmill.models.huggingface.convert import (
+    MULTIMODAL_KEY,
     assemble_parameters,
     fold_mup_factors,
     join_parameters,
@@ -35,6 +38,7 @@ from tokenmill.models.huggingface.convert import (
 )
 from tokenmill.models.huggingface.families import tensor_table
 from tokenmill.models.huggingface.tensor_names import TensorPart
+from tokenmill.models.huggingface.variants import is_left_out, multimodal_name, text_only_name
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import alone
@@ -44,6 +48,8 @@ from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
 from tokenmill.values import unknown
 
 __all__ = ["CONFIG_NAME", "WEIGHTS_NAME", "AdapterMergeConfig", "run_merge"]
+
+_log = logging.getLogger("tokenmill.alignment")
 
 CONFIG_NAME, WEIGHTS_NAME = "adapter_config.json", "adapter_model.safetensors"
 _PREFIX = "base_model.model."
@@ -60,8 +66,8 @@ def _layer_names(config: TransformerConfig) -> list[str]:
         return list(adaptable_layers(Transformer(config)))
 
 
-def check_layers(config: TransformerConfig, lora: LoraConfig) -> None:
-    """Refuse, before a training, adapters that could not be written after it.
+def check_layers(config: TransformerConfig, lora: LoraConfig) -> tuple[str, ...]:
+    """Refuse, before a training, adapters that could not be written after it, and return warnings.
 
     Raises:
         ConfigError: the model lacks a layer.
@@ -71,19 +77,35 @@ def check_layers(config: TransformerConfig, lora: LoraConfig) -> None:
     for name in set(lora.layers) - known:
         raise unknown("layer", name, known, "lora.layers")
     tensor_table(config)
+    if config.mamba is not None and "output" in (lora.layers or known):
+        return (
+            "PEFT refuses an adapter on the layer output (out_proj) of Mamba-2; merge-adapter reads it. "
+            f"For PEFT, train with lora.layers=[{', '.join(MAMBA_LAYERS)}]",
+        )
+    return ()
 
 
 def write_adapter(
-    task: Task, config: TransformerConfig, ours: Mapping[str, Tensor], lora: LoraConfig
+    task: Task,
+    config: TransformerConfig,
+    ours: Mapping[str, Tensor],
+    lora: LoraConfig,
+    *,
+    is_multimodal: bool = False,
 ) -> None:
-    """Write the port ``adapter``, given the whole factors and saved modules under our names."""
+    """Write the port ``adapter``, given the whole factors and saved modules under our names.
+
+    With ``is_multimodal`` it is written for the multimodal model from which the decoder was imported.
+    """
     tensors, ranks = {}, {}
-    for module, factor_b, factor_a in _their_factors(config, ours):
+    for text_only, factor_b, factor_a in _their_factors(config, ours):
+        module = multimodal_name(text_only) if is_multimodal else text_only
         tensors[f"{_PREFIX}{module}.lora_A.weight"] = factor_a
         tensors[f"{_PREFIX}{module}.lora_B.weight"] = factor_b.contiguous()
         ranks[module] = len(factor_a)
     is_transposed = any(parts[0].is_transposed for parts in tensor_table(config).values())
-    has_namesakes = config.experts is not None or is_transposed  # GPT-2 has two modules c_proj
+    # Experts and encoders have modules with the same last names as others; GPT-2 has two modules c_proj.
+    has_namesakes = config.experts is not None or is_multimodal or is_transposed
     higher = {module: rank for module, rank in ranks.items() if rank != lora.rank}
     options: dict[str, Any] = {
         "peft_type": "LORA",
@@ -98,10 +120,14 @@ def write_adapter(
         options["fan_in_fan_out"] = True
     for name in lora.saved_weights(is_tied=config.tied_embeddings):
         key = _saved_keys(config)[name]
+        if is_multimodal:
+            key = _PREFIX + multimodal_name(key.removeprefix(_PREFIX))
         tensors[key] = ours[_EMBED if config.tied_embeddings else name].clone()
         options.setdefault("modules_to_save", []).append(key.split(".")[-2])
     if lora.modules_to_save and config.tied_embeddings:
         options["ensure_weight_tying"] = True
+    if is_multimodal:
+        task.log.info("the adapter is for the multimodal model: load that with AutoModelForImageTextToText")
     weights = safetensors.torch.save(tensors, metadata={"format": "pt"})
     for name, data in {WEIGHTS_NAME: weights, CONFIG_NAME: storage.dump_json(options, indent=2)}.items():
         url = storage.join(task.progress_url, "adapter", name)  # PEFT looks for just these names
@@ -153,6 +179,10 @@ def read_adapter(pieces: Sequence[Piece], config: TransformerConfig) -> Factors:
     options, tensors, where = _open(pieces)
     for key in _saved_keys(config).values():
         tensors.pop(key, None)
+    if left_out := sorted(key for key in tensors if is_left_out(key.removeprefix(_PREFIX))):
+        tensors = {key: tensors[key] for key in tensors.keys() - left_out}
+        message = "%s: only the text decoder is merged, without %d tensors of other parts, such as %s"
+        _log.warning(message, where, len(left_out), left_out[0])
     shapes, found = shapes_of(config), {}
     mup_factor = fold_mup_factors(config, lambda _: torch.ones((), dtype=torch.float64))
     for theirs, parts in _factor_table(config).items():
@@ -193,7 +223,7 @@ def read_saved(pieces: Sequence[Piece], config: TransformerConfig) -> dict[str, 
 
 
 def _open(pieces: Sequence[Piece]) -> tuple[dict[str, Any], dict[str, Tensor], str]:
-    """Options, tensors, and the file of these."""
+    """Return the options, the tensors under the names of a text-only model, and the URL of the tensors."""
     # the top folder wins: a trainer's output has checkpoint-N folders with the same names
     urls = {piece.url.rpartition("/")[2]: piece.url for piece in sorted(pieces, key=lambda p: -len(p.url))}
     if CONFIG_NAME not in urls or WEIGHTS_NAME not in urls:
@@ -215,14 +245,26 @@ def _open(pieces: Sequence[Piece]) -> tuple[dict[str, Any], dict[str, Tensor], s
             fix="merge it with PEFT's merge_and_unload(), and give the merged folder as the model",
         )
     try:
-        return options, safetensors.torch.load(storage.read_bytes(urls[WEIGHTS_NAME])), urls[WEIGHTS_NAME]
+        stored = safetensors.torch.load(storage.read_bytes(urls[WEIGHTS_NAME]))
     except safetensors.SafetensorError as error:
         raise FormatError("the adapter is damaged", where=urls[WEIGHTS_NAME], got=str(error)) from error
+    tensors = {_text_only_key(key): value for key, value in stored.items()}
+    return options, tensors, urls[WEIGHTS_NAME]
+
+
+def _text_only_key(key: str) -> str:
+    return _PREFIX + text_only_name(key.removeprefix(_PREFIX)) if key.startswith(_PREFIX) else key
 
 
 def _scale(options: Mapping[str, Any], module: str, rank: int) -> float:
     patterns = options.get("alpha_pattern") or {}
-    own = (alpha for pattern, alpha in patterns.items() if re.fullmatch(rf"(.*\.)?({pattern})", module))
+    # The last is the name in older versions of transformers, and in the published files of Mistral 3.
+    names = (module, multimodal_name(module), f"language_model.{module}")
+    own = (
+        alpha
+        for pattern, alpha in patterns.items()
+        if any(re.fullmatch(rf"(.*\.)?({pattern})", name) for name in names)
+    )
     alpha = float(next(own, options.get("lora_alpha", 8)))
     return alpha / (math.sqrt(rank) if options.get("use_rslora") else rank)
 
@@ -245,7 +287,7 @@ def run_merge(config: AdapterMergeConfig, task: Task) -> None:
     rounded = {f"{name}.weight" for name in _layer_names(sizes) if config.nf4}
     folder = storage.join(task.progress_url, "result")
     saved = read_saved(task.inputs("adapter"), sizes)
-    extra = {key: each for key, each in source.state.extra.items() if key != "gptq"}
+    extra = {key: each for key, each in source.state.extra.items() if key not in ("gptq", MULTIMODAL_KEY)}
     state = replace(source.state, extra=extra | {CHANGE_KEY: _change(source, factors, saved)})
     if saved and sizes.tied_embeddings:  # PEFT trains a copy of each, which unties them
         before = source.read(f"model.{_EMBED}")

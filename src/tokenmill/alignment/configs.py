@@ -34,7 +34,8 @@ class LoraConfig:
     alpha: float = 32.0
     """The change is multiplied by alpha / rank."""
     layers: tuple[str, ...] = ()
-    """Layers of a block that get adapters, of query, key, value, output, gate, up, down; empty: all."""
+    """Layers of a block that get adapters, of query, key, value, output, gate, up, down. Empty: all, but
+    of Mamba-2 not output, on which PEFT refuses an adapter."""
     merge: bool = True
     """Also write a checkpoint in which the adapters are added to the weights."""
     modules_to_save: tuple[Literal["embed", "head"], ...] = added(())

@@ -19,11 +19,16 @@ from tokenmill.checkpoint import Checkpoint
 from tokenmill.kernels.cpu.memory import release_freed_memory
 from tokenmill.kernels.jit import apply
 from tokenmill.kernels.packed_products import BLOCK, PackedWeight, pack, unpacked
+from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import Shape
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, leave
 
 __all__: list[str] = []
+
+MAMBA_LAYERS = ("z", "x", "b", "c", "dt")
+"""Layers of Mamba-2 that get adapters by default: the parts of ``in_proj``. PEFT refuses one on ``out_proj``,
+which the fused kernels of Mamba would bypass."""
 
 
 class FrozenLinear(nn.Module):
@@ -153,6 +158,11 @@ class _FrozenProduct(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor, None]:
         return grad_outputs[0] @ ctx.layer.matrix(), None
+
+
+def with_default_layers(lora: LoraConfig, sizes: TransformerConfig) -> LoraConfig:
+    """Return the options with ``MAMBA_LAYERS`` if the model is a Mamba-2 and they name no layers."""
+    return lora if lora.layers or sizes.mamba is None else replace(lora, layers=MAMBA_LAYERS)
 
 
 def adaptable_layers(model: nn.Module) -> dict[str, ColumnLinear | RowLinear]:

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 from tokenmill import checkpoint, storage
 from tokenmill.alignment.configs import ModelOptions
 from tokenmill.alignment.examples import Examples, Kind, max_tokens_of
+from tokenmill.alignment.lora import with_default_layers
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.planning.fit import Fit, choose, refusal, setup_of
 from tokenmill.alignment.weights import SCORE, Role
@@ -75,9 +76,25 @@ class Session:
             )
         # rounding would change what a reward model has learnt
         options = replace(self.options, nf4=False) if gives_rewards else self.options
-        model = ExampleModel(source, self.world, options, role)
+        model = ExampleModel(source, self.world, options, self._with_layers(role, source))
         model.cache_tokens = self.fit.setup.cache_tokens if self.fit else 0
         return model
+
+    def _with_layers(self, role: Role, source: checkpoint.Checkpoint) -> Role:
+        """Return the role with the model's default layers, unless the job has begun with adapters on all."""
+        if role.lora is None:
+            return role
+        lora = with_default_layers(role.lora, TransformerConfig(**source.state.model))
+        if lora == role.lora or self.on_first(self._has_saved_mamba_output):
+            return role
+        return replace(role, lora=lora)
+
+    def _has_saved_mamba_output(self) -> bool:
+        """Return whether the job has saved adapters on Mamba-2's output, as earlier releases did."""
+        urls = [each.url for each in storage.list_files(self.task.progress_url)]
+        indices = (storage.read_bytes(url) for url in urls if url.endswith(f"/{checkpoint.INDEX_NAME}"))
+        # The text is searched and not parsed, since the restore deals with a damaged index.
+        return any(b".mamba.output.lora_" in index for index in indices)
 
     def stop_requested(self) -> bool:
         """True on all ranks if the end was announced to any."""

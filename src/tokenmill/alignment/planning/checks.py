@@ -1,30 +1,32 @@
 """Check before the queue that the models, the examples and the tokenizer of an alignment job fit together."""
 
-from tokenmill.alignment.configs import ModelOptions
+from tokenmill.alignment.adapters import check_layers
+from tokenmill.alignment.configs import ModelOptions, TuningConfig
 from tokenmill.alignment.examples import tokenizer_sha256_of
+from tokenmill.alignment.lora import with_default_layers
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
-from tokenmill.models.origins import check_ids, model_at
+from tokenmill.models.origins import check_ids, config_at, model_at, naming_job
 from tokenmill.tokens.origins import Vocabulary, check_same, tokenizer_at
 
 __all__ = ["check_alignment"]
 
 
 def check_alignment(config: object, request: EstimateRequest) -> Findings:
-    """Compare the input ``tokenizer`` of a job with its language models and its ``examples``.
+    """Check a job's ``lora``, and compare its input ``tokenizer`` with its language models and ``examples``.
 
     A tokenizer that is yet to be trained may come out equal to one that exists, so it gives only a warning.
 
     Raises:
         ConfigError: the inputs belong to several tokenizers, or the tokenizer has ids that a model lacks.
-        FormatError: the tokenizer or a file of examples is damaged.
+        FormatError: the tokenizer or a file of examples is damaged, or the model can have no adapter.
     """
+    warnings = list(_check_lora(config, request))
     tokenizer = tokenizer_at(request.origins.get("tokenizer"))
     if tokenizer is None:
-        return Findings()
+        return Findings(warnings=tuple(warnings))
     models = {name: model_at(request.origins.get(name)) for name in _model_inputs(config, request)}
     others = {name: model.tokenizer for name, model in models.items() if model}
     others["examples"] = _find_tokenizer_of_examples(request.origins.get("examples"))
-    warnings = []
     for name, other in others.items():
         if other is None or not other.differs(tokenizer):
             continue
@@ -38,6 +40,15 @@ def check_alignment(config: object, request: EstimateRequest) -> Findings:
         if model is not None and tokenizer.sha256:
             check_ids(model, tokenizer, where=f"job {request.job}, input tokenizer")
     return Findings(warnings=tuple(warnings))
+
+
+def _check_lora(config: object, request: EstimateRequest) -> tuple[str, ...]:
+    """Refuse the adapters that the job would refuse, and return its warnings."""
+    if not isinstance(config, TuningConfig) or config.lora is None:
+        return ()
+    sizes = config_at(request.origins.get("checkpoint"), is_tuned=True)
+    with naming_job(request.job):
+        return () if sizes is None else check_layers(sizes, with_default_layers(config.lora, sizes))
 
 
 def _model_inputs(config: object, request: EstimateRequest) -> list[str]:

@@ -1,0 +1,91 @@
+"""Adapters name the modules that transformers has in the model that they were trained on."""
+
+import json
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import safetensors.torch
+import torch
+import transformers
+from compare.families import options_of
+from lib.alignment_jobs import files, run_job, write_model
+
+from tokenmill.checkpoint import open_pieces
+from tokenmill.errors import TrainingError
+from tokenmill.models.layer_configs import MambaConfig
+from tokenmill.models.presets import preset
+
+SHORT = {"num_steps": 2, "batch_size": 2, "learning_rate": 0.01, "heldout_examples": 0, "lora": {"rank": 2}}
+IMPORT = "tokenmill.training.checkpointing.pretrained.run_import"
+MERGE = "tokenmill.alignment.adapters.run_merge"
+PREFIX = "base_model.model."
+
+
+def write_mistral3(folder, tokenizer):
+    text = transformers.MistralConfig(**options_of("mistral") | {"vocab_size": 320})
+    images = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    config = transformers.Mistral3Config(text_config=text, vision_config=images, tie_word_embeddings=False)
+    model = transformers.Mistral3ForConditionalGeneration(config)
+    model.save_pretrained(folder)
+    for piece in tokenizer:
+        shutil.copy(piece.url, folder)
+    return model
+
+
+def read_targets(outputs):
+    return json.loads(Path(outputs["adapter"][1].url).read_text())["target_modules"]
+
+
+def test_an_adapter_of_a_multimodal_model(small, tmp_path, caplog):
+    inputs = small["conversations"]
+    theirs = write_mistral3(tmp_path / "model", inputs["tokenizer"])
+    base = {
+        "checkpoint": run_job(IMPORT, {}, tmp_path / "import", model=files(tmp_path / "model"))["checkpoint"]
+    }
+    config = SHORT | {"lora": {"rank": 2, "modules_to_save": ["embed"]}}
+    trained = run_job("sft", config, tmp_path / "sft", **inputs | base)
+
+    # PEFT selects a module whose name is a target, or ends with a dot and a target.
+    endings = tuple(f".{target}" for target in read_targets(trained))
+    selected = [name for name, _ in theirs.named_modules() if f".{name}".endswith(endings)]
+    wanted = {f"{PREFIX}{name}.lora_{side}.weight" for name in selected for side in "AB"}
+    path = Path(trained["adapter"][0].url)
+    tensors = safetensors.torch.load(path.read_bytes())
+    assert tensors.keys() == {*wanted, f"{PREFIX}model.language_model.embed_tokens.weight"}
+
+    # With the target q_proj, PEFT's own adapters cover the vision encoder too.
+    encoder = f"{PREFIX}model.vision_tower.transformer.layers.0.attention.q_proj.lora_A.weight"
+    path.write_bytes(safetensors.torch.save(tensors | {encoder: torch.ones(2, 16)}))
+    merged = run_job(
+        MERGE, {}, tmp_path / "merge", adapter=files(path.parent), tokenizer=inputs["tokenizer"], **base
+    )
+    torch.testing.assert_close(*(open_pieces(each["checkpoint"]).tensors() for each in (merged, trained)))
+    assert "only the text decoder is merged" in caplog.text
+    # A merged model is exported as a text-only one, so an adapter of it must have those names.
+    assert "is_multimodal" not in open_pieces(merged["checkpoint"]).state.extra
+
+
+@pytest.fixture
+def mamba(small, tmp_path):
+    layer = MambaConfig(num_heads=4, head_dim=16, state_size=8)
+    sizes = replace(preset("test", 320), intermediate_size=0, mamba=layer)
+    return small["conversations"] | write_model(tmp_path, sizes)
+
+
+def test_the_default_adapter_of_mamba2_has_no_out_proj(mamba, tmp_path):
+    assert read_targets(run_job("sft", SHORT, tmp_path / "sft", **mamba)) == ["in_proj"]
+
+
+def test_a_training_that_has_begun_with_out_proj_keeps_it(mamba, tmp_path, monkeypatch):
+    def fail(*_):
+        raise TrainingError("the node is lost")
+
+    config = SHORT | {"checkpoint_every_steps": 1}
+    with monkeypatch.context() as patch:
+        patch.setattr("tokenmill.alignment.lora.MAMBA_LAYERS", ())  # all layers, as in earlier releases
+        patch.setattr("tokenmill.alignment.loop._hand_over", fail)
+        with pytest.raises(TrainingError):
+            run_job("sft", config, tmp_path / "sft", **mamba)
+    assert read_targets(run_job("sft", config, tmp_path / "sft", **mamba)) == ["in_proj", "out_proj"]
