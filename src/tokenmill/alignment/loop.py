@@ -28,6 +28,7 @@ from tokenmill.alignment.weights import (
     write_weights,
 )
 from tokenmill.executors.job import Task, TaskStopped
+from tokenmill.models.huggingface.convert import MULTIMODAL_KEY
 from tokenmill.parallel.collectives import gather_objects
 from tokenmill.training.checkpointing.checkpointer import Checkpointer, RunIdentity, SavePolicy
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
@@ -121,8 +122,9 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
         TrainingError: the training cannot continue.
     """
     task, model = session.task, method.updaters[0].model
-    if config.lora:
-        adapters.check_layers(model.config, config.lora)
+    if model.role.lora:
+        for warning in adapters.check_layers(model.config, model.role.lora):
+            task.log.warning("%s", warning)
     if task.rank == 0 and not config.num_steps and method.num_steps < MIN_STEPS:
         _warn_of_few_steps(task, method.num_steps)
     saver = _Saver(config, session, method)
@@ -257,5 +259,7 @@ def _hand_over(session: Session, model: ExampleModel, step: int) -> None:
         weights = (each for chunk in model.chunks for each in adapter_weights(chunk))
         write_weights(owned(weights, model.layout), folder, model.state, model.layout.everyone)
         if task.rank == 0:
-            adapters.write_adapter(task, model.config, checkpoint.open_folder(folder).tensors(), lora)
+            factors = checkpoint.open_folder(folder).tensors()
+            is_multimodal = model.state.extra.get(MULTIMODAL_KEY, False)
+            adapters.write_adapter(task, model.config, factors, lora, is_multimodal=is_multimodal)
             checkpoint.remove(folder)
