@@ -534,7 +534,7 @@ def test_gemma4_as_published_has_encoders_and_unused_keys(
 def test_biases_of_zeros_in_a_quantized_folder_are_skipped(tmp_path):
     tmp_path /= "model"
     write(tmp_path, Transformer(preset("test", 96)))
-    wanted = dict(HfModel(str(tmp_path)).tensors())
+    wanted = {name: value.clone() for name, value in HfModel(str(tmp_path)).tensors()}  # the file is mapped
     changed(tmp_path, quantization_config={"quant_method": "gptq", "bits": 4})
     path = tmp_path / "model.safetensors"
     tensors = safetensors.torch.load(path.read_bytes())
@@ -683,7 +683,7 @@ def test_rotary_frequencies_of_old_files_are_passed_over(tmp_path: Path) -> None
     their_model("llama").save_pretrained(tmp_path)
     path = tmp_path / "model.safetensors"
     tensors = safetensors.torch.load(path.read_bytes())
-    wanted = dict(HfModel(str(tmp_path)).tensors())
+    wanted = {name: value.clone() for name, value in HfModel(str(tmp_path)).tensors()}  # the file is mapped
     tensors["model.layers.0.self_attn.rotary_emb.inv_freq"] = torch.ones(4)
     path.write_bytes(safetensors.torch.save(tensors))
     assert set(dict(HfModel(str(tmp_path)).tensors())) == set(wanted)
