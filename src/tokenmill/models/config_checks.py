@@ -5,7 +5,7 @@ from typing import Any
 from tokenmill.errors import ConfigError
 from tokenmill.values import check_range
 
-__all__ = ["check_config"]
+__all__ = ["check_config", "check_quantisable"]
 
 _MAY_BE_ZERO = (
     "intermediate_size",
@@ -265,4 +265,16 @@ def _check_sizes_by_block(config: Any) -> None:
             where="sliding_window",
             expected="1 or more",
             got="0",
+        )
+
+
+def check_quantisable(config: Any, kind: str) -> None:
+    """Raise ConfigError for a model whose weights cannot be quantised to ``kind``."""
+    if config.experts is not None or config.mamba is not None:
+        raise ConfigError(
+            "quantised weights of a model with experts or with Mamba-2",
+            where="weights",
+            expected="a dense model",
+            got=kind,
+            fix="leave out the option weights",
         )

@@ -8,6 +8,7 @@ from typing import Any
 
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
+from tokenmill.models.config_checks import check_quantisable
 from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.origins import Vocabulary, check_same, shards_at, tokenizer_at
@@ -176,7 +177,7 @@ def check_model_inputs(config: Any, request: EstimateRequest) -> Findings:
 
     Raises:
         ConfigError: the inputs belong to several tokenizers, the tokenizer has ids that the model lacks, or
-            the model has no position embeddings for the engine's context.
+            the model has no position embeddings for the engine's context, or cannot have its ``weights``.
         FormatError: a tokenizer or a token shard is damaged.
     """
     origins = request.origins
@@ -189,6 +190,10 @@ def check_model_inputs(config: Any, request: EstimateRequest) -> Findings:
     check_same(found, job=request.job)
     for name, each in found:
         check_ids(model, each, where=f"job {request.job}, input {name}")
+    weights = getattr(getattr(config, "engine", None), "weights", "")
+    if weights and (sizes := config_at(origins.get("checkpoint"))):
+        with naming_job(request.job):
+            check_quantisable(sizes, weights)
     seq_len = _seq_len_of(config)
     if not seq_len:
         seq_len = _seq_len_of(getattr(config, "engine", None))

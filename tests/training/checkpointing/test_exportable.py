@@ -17,6 +17,7 @@ DROPPING = {"experts": EXPERTS | {"capacity_factor": 1.5}}
 ENTRIES = {
     "export": ("training.checkpointing.pretrained.run_export", ["tokenizer"]),
     "round": ("inference.quantization.gptq.run", ["tokens"]),
+    "generate": ("inference.writing.run", ["tokenizer"]),
     "sft": ("alignment.sft.run", ["tokenizer", "examples"]),
 }
 
@@ -57,6 +58,7 @@ def plan(folder, model, **configs):
         ({}, {"round": {"bits": 3}, "export": {"dtype": "gptq"}}, "k_proj"),
         (MAMBA, {"round": {}}, "cannot be packed"),
         ({}, {"round": {"group_size": 7}}, "group_size"),
+        (MAMBA, {"generate": {"prompts": ["a"], "engine": {"weights": "int8"}}}, "quantised weights"),
         (HYBRID, {"sft": {"lora": {"rank": 2}}}, "no family"),
         ({}, {"sft": {"lora": {"layers": ["q_proj"]}}}, "lora.layers"),
     ],

@@ -5,13 +5,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from tokenmill.errors import ConfigError
 from tokenmill.kernels.cpu.memory import release_freed_memory
 from tokenmill.kernels.cpu.panel_products import as_packed, as_panels, has_panel_kernels, panel_product
 from tokenmill.kernels.cpu.panels import PanelWeight
 from tokenmill.kernels.packed_products import PackedWeight, pack, product
+from tokenmill.models.config_checks import check_quantisable
 from tokenmill.models.transformer import Transformer
-from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, leave
 
@@ -117,15 +116,3 @@ def quantise_layers(model: Transformer, kind: str) -> None:
     for parent, name, layer in linear_layers(model.layers):
         summed = model.layout if isinstance(layer, RowLinear) else None
         setattr(parent, name, QuantisedLinear(layer.weight, layer.bias, kind, summed=summed))
-
-
-def check_quantisable(config: TransformerConfig, kind: str) -> None:
-    """Raise ConfigError for a model whose weights cannot be quantised to ``kind``."""
-    if config.experts is not None or config.mamba is not None:
-        raise ConfigError(
-            "quantised weights of a model with experts or with Mamba-2",
-            where="weights",
-            expected="a dense model",
-            got=kind,
-            fix="leave out the option weights",
-        )
