@@ -11,6 +11,7 @@ from tokenmill import storage
 from tokenmill.errors import FormatError, InputError, StorageError, VersionError
 
 __all__ = [
+    "CONTEXT_KEY",
     "FORMAT_VERSION",
     "INDEX_NAME",
     "NEWEST_NAME",
@@ -29,6 +30,8 @@ __all__ = [
 FORMAT_VERSION = 2
 INDEX_NAME = "index.json"
 NEWEST_NAME = "newest.json"
+CONTEXT_KEY = "context_len"
+"""Key in a checkpoint's ``extra``: the model's context length, if it exceeds the training's ``seq_len``."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,6 +46,11 @@ class State:
     """Sizes of the model: keyword arguments of its config class."""
     extra: Mapping[str, Any]
     """Other plain values: the run's config, the tokenizer's sha256."""
+
+    @property
+    def context_len(self) -> int:
+        """The longest sequences that the model was trained on, also by earlier trainings; 0: unknown."""
+        return int(self.extra.get(CONTEXT_KEY) or self.extra.get("config", {}).get("seq_len") or 0)
 
 
 def step_folder(root_url: str, step: int) -> str:

@@ -234,8 +234,9 @@ def write_model(
 
     A result has its adapters merged in at least float32, and records how far the training moved the weights.
     """
-    before = model.state.extra.get("config", {})
-    options = {"dtype": session.options.dtype} | {key: before[key] for key in before.keys() & {"seq_len"}}
+    options: dict[str, Any] = {"dtype": session.options.dtype}
+    if model.state.context_len:
+        options["seq_len"] = model.state.context_len
     extra: dict[str, Any] = {"config": options, "tokenizer_sha256": session.tokenizer.sha256}
     if is_result and model.role.head == "tokens":
         own = sum(squared_change(chunk, model.source) for chunk in model.chunks)

@@ -384,8 +384,7 @@ class Engine:
 
 
 def _trained_seq_len(state: State | None) -> int:
-    trained = state.extra.get("config", {}).get("seq_len") if state else None
-    return int(trained) if trained else _UNKNOWN_SEQ_LEN
+    return (state.context_len if state else 0) or _UNKNOWN_SEQ_LEN
 
 
 def check_engine(config: EngineConfig) -> None:

@@ -119,7 +119,7 @@ def read_model(model: StoredModel) -> ModelSummary:
     state = state_of(read_index(model.url))
     return ModelSummary(
         sizes=state.model,
-        seq_len=state.extra.get("config", {}).get("seq_len", 0),
+        seq_len=state.context_len,
         tokenizer_sha256=state.extra.get("tokenizer_sha256", ""),
     )
 

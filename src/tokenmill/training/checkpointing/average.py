@@ -63,7 +63,11 @@ def run(config: AverageConfig, task: Task) -> None:
     shares = [weight / sum(weights) for weight in weights]
     newest = max(reversed(sources), key=lambda source: source.state.consumed_tokens)
     rows = [[source.state.step, share] for source, share in zip(sources, shares, strict=True)]
-    extra = {key: value for key, value in newest.state.extra.items() if key in ("config", "tokenizer_sha256")}
+    extra = {
+        key: value
+        for key, value in newest.state.extra.items()
+        if key in ("config", "context_len", "tokenizer_sha256")
+    }
     extra["average_of"] = [{"step": step, "share": share} for step, share in rows]
     means = ((name, _mean(name, sources, shares)) for name in newest.names if name.startswith("model."))
     publish_weights(task, means, replace(newest.state, extra=extra), shard_bytes=config.shard_bytes)

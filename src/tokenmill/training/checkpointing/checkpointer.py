@@ -20,7 +20,7 @@ import torch
 
 from tokenmill import __version__, checkpoint, storage
 from tokenmill.checkpoint import Checkpoint, State
-from tokenmill.checkpoint_index import has_index, record_newest, storage_errors
+from tokenmill.checkpoint_index import CONTEXT_KEY, has_index, record_newest, storage_errors
 from tokenmill.errors import FormatError, IdentityError, StorageError
 from tokenmill.executors.job import Task
 from tokenmill.models.transformer_config import TransformerConfig
@@ -51,6 +51,8 @@ class RunIdentity:
     config: Mapping[str, Any]
     """Config of the run, plain values."""
     tokenizer_sha256: str
+    context_len: int = 0
+    """Context length of the model if it exceeds ``seq_len``, else 0. It is recorded, but need not match."""
 
     def differences(self, state: State, *, with_config: bool = True) -> dict[str, tuple[Any, Any]]:
         """Dotted key -> (our value, the checkpoint's) for each difference in model, tokenizer and config."""
@@ -140,12 +142,14 @@ class Checkpointer:
             GangError: a rank is lost.
         """
         self._background.wait()
-        extra = {
+        extra: dict[str, Any] = {
             "config": dict(self._identity.config),
             "tokenizer_sha256": self._identity.tokenizer_sha256,
             "counters": dict(counters or {}),
             "tokenmill": __version__,
         }
+        if self._identity.context_len:
+            extra[CONTEXT_KEY] = self._identity.context_len
         state = State(step=step, consumed_tokens=consumed_tokens, model=self._identity.model, extra=extra)
         token = self._begin_save(step)
         own = tensors_to_write(held)

@@ -276,7 +276,7 @@ def export_model(
         FormatError: the checkpoint is damaged, or no model family supports its options.
     """
     sizes = TransformerConfig(**opened.state.model)
-    seq_len = int(opened.state.extra.get("config", {}).get("seq_len", _UNKNOWN_SEQ_LEN))
+    seq_len = opened.state.context_len or _UNKNOWN_SEQ_LEN
 
     def read(name: str) -> Tensor:
         return opened.read(f"model.{name}")
