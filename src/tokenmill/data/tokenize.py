@@ -34,7 +34,7 @@ from tokenmill.tokens import files
 from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.origins import tokenizer_at
 from tokenmill.tokens.shards import ShardOutput
-from tokenmill.tokens.special import GENERATION_NAME
+from tokenmill.tokens.special import END_TOKENS, GENERATION_NAME
 from tokenmill.tokens.tokenizer import END_TOKEN, Tokenizer, TrainOptions, train
 from tokenmill.values import added, check_range
 
@@ -125,6 +125,9 @@ class TokenizeConfig:
     by_source: bool = added(False)
     """Keep sources apart, as ``train/SOURCE/NNNNN.tokens``: each folder or file at the top of the input is
     one; a file's is named without its extensions."""
+    end_of_text: bool = added(False)
+    """End documents in the model's end-of-text token, even if its files name an end-of-turn token, as those
+    of chat models do."""
 
     def __post_init__(self) -> None:
         check_range(self, "heldout_share", at_least=0, below=1)
@@ -317,6 +320,11 @@ def run(config: TokenizeConfig, task: Task) -> None:
         FormatError: a document's loss spans are invalid.
     """
     tokenizer = load_tokenizer(task, config.tokenizer_input, config.end_token)
+    if config.end_of_text and config.end_token == END_TOKEN:
+        tokenizer = _load(
+            tuple(task.inputs(config.tokenizer_input)), config.tokenizer_input, _end_of_text(tokenizer)
+        )
+        task.log.info("documents end in %s", tokenizer.token(tokenizer.end_id))
     if not config.by_source or not task.inputs(config.documents_input):  # a port needs a file
         _write_shards(config, task, tokenizer, task.shard_name, _documents(task, config))
         return
@@ -328,6 +336,14 @@ def run(config: TokenizeConfig, task: Task) -> None:
         documents = read_documents(pieces, config.reader, account)
         _write_shards(config, task, tokenizer, f"{source}/{task.shard_name}", documents)
     count_broken(task, account)
+
+
+def _end_of_text(tokenizer: Tokenizer) -> str:
+    """Return the special token that has a usual name for the end of a text; empty if the files name it."""
+    added_tokens = tokenizer.backend().get_added_tokens_decoder()
+    ids = {token.content: token_id for token_id, token in added_tokens.items() if token.special}
+    usual = [name for name in END_TOKENS if name in ids]
+    return "" if not usual or tokenizer.end_id in map(ids.get, usual) else usual[0]
 
 
 def _source_of(piece: Piece) -> str:

@@ -22,6 +22,7 @@ __all__ = [
     "COMPANIONS",
     "CONFIG_NAME",
     "END_TOKEN",
+    "END_TOKENS",
     "GENERATION_NAME",
     "PIECES_NAME",
     "TEMPLATE_NAME",
