@@ -29,7 +29,14 @@ _SCORES = ("Held-out loss", "Held-out text", "Centered accuracy", "Multiple choi
 _SCORECARD = "Scores by benchmark"
 """Title of the table of a recipe's ``benchmarks``; it replaces those of their jobs, which name no model."""
 _SCORECARD_JOBS = ("evaluate-", "results-", "lm-eval-", "leaderboard")
-_ALWAYS = (*_SCORES, "Quality buckets", "Agreement with ", "Warnings of ", "Options of ")
+_ALWAYS = (
+    *_SCORES,
+    "Quality buckets",
+    "Agreement with ",
+    "Warnings of ",
+    "Options of ",
+    "Held-out loss before",
+)
 _ROW_NOTES = ("Not used in the rows", "Notes on the rows")
 _MAX_CELL = 36
 """Characters shown of a cell."""
