@@ -10,7 +10,7 @@ name: long-context
 inputs:
   tokens: null      # token shards of long documents
   heldout: null     # validation token shards
-  checkpoint: null  # of the model, from the recipe pretrained or another training
+  checkpoint: null  # any model: OWNER/NAME, a Hugging Face folder, a GGUF file or a checkpoint
   tokenizer: []     # only for benchmarks of a checkpoint
 
 jobs:
@@ -19,15 +19,7 @@ jobs:
     inputs: {tokens: tokens, heldout: heldout, checkpoint: checkpoint}
     layout: gang
     config:
-      model:
-        vocab_size: 49_152
-        hidden_size: 576
-        num_layers: 30
-        num_heads: 9
-        num_kv_heads: 3
-        head_dim: 64
-        intermediate_size: 1536
-        rope_theta: 500_000.0
+      model: {rope_theta: auto}  # the checkpoint's model, with a RoPE base that grows like the context
       dtype: bfloat16
       seq_len: 32_768
       batch_size: 16

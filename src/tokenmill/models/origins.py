@@ -8,6 +8,7 @@ from typing import Any
 
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
+from tokenmill.models.continued import REQUIRED_SIZES, changed_model, continued_model
 from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.origins import Vocabulary, check_same, shards_at, tokenizer_at
@@ -37,6 +38,11 @@ class KnownModel:
     """The tokenizer that it was trained with."""
     seq_len: int = 0
     """The number of positions that it was trained on; 0: unknown."""
+
+    @property
+    def config(self) -> TransformerConfig | None:
+        """The whole model; None if only some of its sizes are known."""
+        return TransformerConfig(**self.sizes) if self.sizes.keys() >= REQUIRED_SIZES else None
 
 
 def model_at(origin: InputOrigin | None) -> KnownModel | None:
@@ -98,8 +104,21 @@ def _predict_trained(origin: InputOrigin) -> KnownModel:
     tokenizer = next((each for source in sources for each in shards_at(source, max_read=1)), None)
     if "size" in origin.inputs:  # that job chooses the model and its context
         return KnownModel(where=where, tokenizer=tokenizer)
-    sizes = _predict_sizes(origin, tokenizer)
-    return KnownModel(where=where, sizes=sizes, tokenizer=tokenizer, seq_len=origin.option("seq_len", 0))
+    seq_len = origin.option("seq_len", 0)
+    # Only the trainer's own config has ``start``; a custom trainer may use a checkpoint in another way.
+    if "checkpoint" not in origin.inputs or "start" not in origin.options:
+        known = KnownModel(
+            where=where, sizes=_predict_sizes(origin, tokenizer), tokenizer=tokenizer, seq_len=seq_len
+        )
+        if not origin.options.get("model_changes"):
+            return known
+        return replace(
+            known, sizes=plain(changed_model(known.config, origin.options)) if known.config else {}
+        )
+    start = model_at(origin.inputs["checkpoint"]) or KnownModel(where="")
+    sizes = plain(continued_model(start.config, start.seq_len, origin.options)) if start.config else {}
+    context_len = max(seq_len, start.seq_len) if start.seq_len else 0
+    return KnownModel(where=where, sizes=sizes, tokenizer=tokenizer, seq_len=context_len)
 
 
 def _predict_sizes(origin: InputOrigin, tokenizer: Vocabulary | None) -> dict[str, Any]:

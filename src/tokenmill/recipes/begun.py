@@ -1,7 +1,7 @@
 """Trainings that a run has begun stay the same jobs, if the defaults that the user spells out change nothing.
 
 A written default enters a training's config as ``explicit_defaults``, and so its identity, because the input
-``size`` might choose another value. Once that input exists, it is known whether it does.
+``size`` or ``checkpoint`` might have another value. Once that input exists, it is known whether it does.
 """
 
 import contextlib
@@ -10,7 +10,8 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.errors import InputError
+from tokenmill.checkpoint_index import INDEX_NAME, list_steps, read_index, state_of, step_folder
+from tokenmill.errors import FormatError, InputError
 from tokenmill.executors.graph import Node, lay_out
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.ledger import input_files
@@ -27,12 +28,24 @@ def keep_begun_trainings(recipe: Recipe, run_dir: str) -> Recipe:
     for job in recipe.in_order():
         if (options := _training_options(job)) is None or _KEY not in options:
             continue
-        plain = replace(job, config=_without_key(job.config), former_config=_without_key(job.former_config))
-        other = replace(recipe, jobs=tuple(plain if each.name == job.name else each for each in recipe.jobs))
-        ours = lay_out(recipe, run_url)[job.name]
-        theirs = lay_out(other, run_url)[job.name]
-        if _is_recorded(theirs) and not _is_recorded(ours) and _changes_nothing(ours, options):
-            recipe = other
+        from tokenmill.models.continued import is_model_pin  # deferred: few runs get here
+
+        # The release before the model's defaults were pinned had the other pins already.
+        of_size = [key for key in options[_KEY] if not is_model_pin(key)]
+        for kept in ([], of_size) if of_size else ([],):
+            plain = replace(
+                job, config=_with_pins(job.config, kept), former_config=_with_pins(job.former_config, kept)
+            )
+            other = replace(
+                recipe, jobs=tuple(plain if each.name == job.name else each for each in recipe.jobs)
+            )
+            ours = lay_out(recipe, run_url)[job.name]
+            theirs = lay_out(other, run_url)[job.name]
+            if not _is_recorded(theirs) or _is_recorded(ours) or not _has_pinned_model(theirs, options):
+                continue
+            if kept == of_size or _changes_nothing(ours, options):
+                recipe = other
+                break
     return recipe
 
 
@@ -42,10 +55,32 @@ def _training_options(job: Job) -> Mapping[str, Any] | None:
     return options if role.name == "pretraining" and isinstance(options, Mapping) else None
 
 
-def _without_key(value: Any) -> Any:
+def _with_pins(value: Any, pins: list[str]) -> Any:
+    """Return a config with these explicit defaults in place of its own."""
     if not isinstance(value, Mapping):
         return value
-    return {key: _without_key(inner) for key, inner in value.items() if key != _KEY}
+    return {
+        key: pins if key == _KEY else _with_pins(inner, pins)
+        for key, inner in value.items()
+        if pins or key != _KEY
+    }
+
+
+def _has_pinned_model(begun: Node, options: Mapping[str, Any]) -> bool:
+    """Return whether the model that a training has saved has all the defaults that the user spells out."""
+    from tokenmill.models.continued import continued_model, is_model_pin
+    from tokenmill.models.transformer_config import TransformerConfig
+
+    if not any(map(is_model_pin, options[_KEY])):
+        return True
+    root = begun.folder.at("progress")
+    for step in reversed(list_steps(root)):
+        with contextlib.suppress(FormatError):  # the training goes back to an earlier checkpoint too
+            saved = TransformerConfig(
+                **state_of(read_index(storage.join(step_folder(root, step), INDEX_NAME))).model
+            )
+            return continued_model(saved, 0, options) == saved
+    return False  # nothing is saved, so nothing is repeated
 
 
 def _is_recorded(node: Node) -> bool:
@@ -55,8 +90,8 @@ def _is_recorded(node: Node) -> bool:
 def _changes_nothing(node: Node, options: Mapping[str, Any]) -> bool:
     from tokenmill.training.planning.sizing import INPUT, contests_defaults  # deferred: few runs get here
 
-    if INPUT not in node.sources:  # an optional input that is not given
-        return True
+    if INPUT not in node.sources:  # an optional input that is not given, or the entry has rules of its own
+        return INPUT in node.job.inputs
     with contextlib.suppress(InputError):  # while the sizes are not chosen, the training has not begun either
         files = input_files(node.sources[INPUT], INPUT)
         return not contests_defaults(files[0].url, options, max(1, node.job.resources.tasks))

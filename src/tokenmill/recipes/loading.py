@@ -14,6 +14,7 @@ from tokenmill.executors.job import Recipe
 from tokenmill.executors.named_files import find, is_path, named_files
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.building import build_job, build_recipe
+from tokenmill.recipes.continued import drop_unused_tokenizing, move_partial_models
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.external_models import (
     import_encoders,
@@ -107,6 +108,9 @@ PASSES: tuple[Callable[[RecipeDraft], RecipeDraft], ...] = (
     # Before the import of models, which may take a tokenizer from the model if the recipe has none.
     use_given_tokenizers,
     import_external_models,
+    # These two may be anywhere after the overrides, which can give an input or complete a model.
+    drop_unused_tokenizing,
+    move_partial_models,
     # After all passes that change the path of an input which a config may refer to.
     resolve_input_references,
     # Last, since it builds the configs of the jobs that evaluate, which must have no references left.

@@ -1,7 +1,7 @@
 """Trains a decoder on token shards with a gang of ranks, in any parallel layout.
 
 inputs   one or more inputs of token shards (``mixture`` names them), one of held-out shards;
-         checkpoint  optional: the starting point
+         checkpoint  optional: the model to start from, with its architecture and context length
          size        optional: values for the options that the recipe does not name (``planning/sizing.py``)
          weights     optional: fitted shares, in place of those in ``mixture`` (``mixing/weights.py``)
 outputs  checkpoint/…  the files of the last checkpoint
@@ -29,7 +29,7 @@ def ports_of_training(config: TrainerConfig) -> Ports:
     """Inputs and outputs of a training."""
     needs = tuple(config.mixture)
     gives = ("checkpoint", "checkpoints", "metrics")
-    takes = (config.heldout_input, "checkpoint", SIZE)
+    takes = (config.heldout_input, "checkpoint", SIZE, *config.compared_heldout)
     return Ports(needs=needs, takes=takes, gives=gives, packages=("torch",))
 
 

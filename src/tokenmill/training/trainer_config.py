@@ -7,6 +7,7 @@ from typing import Any, Literal
 
 from tokenmill import values
 from tokenmill.errors import ConfigError
+from tokenmill.models.continued import model_pins
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.training.monitoring.trackers import TrackerKind
 from tokenmill.training.optimization.guard import GuardConfig
@@ -80,9 +81,15 @@ class TrainerConfig:
     """A training run."""
 
     preset: str = "micro"
-    """Name of a model preset."""
+    """Name of a model preset. With an input ``checkpoint`` the default is the checkpoint's model."""
     model: TransformerConfig | None = None
-    """Sizes of the model, in place of a preset."""
+    """Sizes of the model, in place of a preset. Options that it leaves out are those of the input
+    ``checkpoint``, if there is one."""
+    model_changes: Mapping[str, Any] | None = added(None)
+    """Options that replace those of the checkpoint's model or of the preset. A recipe's ``model`` without all
+    sizes is moved here. ``rope_theta: auto`` raises the RoPE base by as much as the context grows."""
+    drop_layers: bool = added(False)
+    """Allow fewer layers than the input ``checkpoint`` has: its first ones are kept."""
     vocab_size: int = 0
     """Vocabulary size for a preset; 0 reads it from the token shards."""
     dtype: Literal["auto", "float32", "bfloat16", "float64"] = changed("auto", was="float32")
@@ -122,6 +129,9 @@ class TrainerConfig:
     """Sequences per measurement."""
     last_heldout_sequences: int = added(0)
     """Sequences of the measurement after the last step; 0: as many as before."""
+    compared_heldout: tuple[str, ...] = added(())
+    """Names of inputs with held-out token shards whose loss is reported before the first step and after the
+    last, on the same sequences."""
     checkpoint_every_steps: int = 100
     """Steps between two checkpoints; the last step is always saved. A loss spike rolls back to these."""
     checkpoint_every_seconds: float = added(900.0)
@@ -171,8 +181,8 @@ class TrainerConfig:
     """A rank that costs a fifth of the speed for so long is reported as a node to replace; the first alert
     comes sooner. 0: ranks are not timed."""
     explicit_defaults: tuple[str, ...] = added(())
-    """Dotted keys that keep their default although the input ``size`` has another value. Loading a recipe
-    fills this in with the defaults that it or ``--set`` spells out."""
+    """Dotted keys that keep their default although the input ``size`` or ``checkpoint`` has another value.
+    Loading a recipe fills this in with the defaults that it or ``--set`` spells out."""
 
     def __post_init__(self) -> None:
         check_range(self, "seq_len", "microbatch_size", "num_steps", "num_threads", at_least=1)
@@ -205,18 +215,20 @@ class TrainerConfig:
         self.learning_rates()
 
     def pin_defaults(self, written: Mapping[str, Any], inputs: Collection[str]) -> "TrainerConfig":
-        """Return the config in which the input ``size`` cannot replace the defaults that the user wrote.
+        """Return the config in which ``size`` and ``checkpoint`` cannot replace defaults that the user wrote.
 
         Args:
             written: the values from which this config was built.
             inputs: the names of its job's inputs.
         """
-        if SIZE_INPUT not in inputs or SIZE_INPUT in self.mixture:
+        pinned = model_pins(self.model, written) if "checkpoint" in inputs else set()
+        if SIZE_INPUT in inputs and SIZE_INPUT not in self.mixture:
+            default = TrainerConfig()
+            keys = [key for key in written if key in SIZED_FIELDS and key not in SIZED_SECTIONS]
+            keys += [f"{section}.{key}" for section in SIZED_SECTIONS for key in written.get(section, ())]
+            pinned |= {key for key in keys if attrgetter(key)(self) == attrgetter(key)(default)}
+        if not pinned:
             return self
-        default = TrainerConfig()
-        keys = [key for key in written if key in SIZED_FIELDS and key not in SIZED_SECTIONS]
-        keys += [f"{section}.{key}" for section in SIZED_SECTIONS for key in written.get(section, ())]
-        pinned = {key for key in keys if attrgetter(key)(self) == attrgetter(key)(default)}
         return replace(self, explicit_defaults=tuple(sorted({*self.explicit_defaults, *pinned})))
 
     def check_bigram_init(self, model: TransformerConfig) -> None:

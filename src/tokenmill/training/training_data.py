@@ -4,10 +4,11 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from tokenmill import checkpoint, storage
+from tokenmill import storage
 from tokenmill.checkpoint import State
 from tokenmill.errors import InputError
 from tokenmill.executors.job import Piece, Task
+from tokenmill.models.continued import changed_model
 from tokenmill.models.presets import preset
 from tokenmill.object_store.names import FileRange
 from tokenmill.parallel.collectives import Group, gather_objects
@@ -16,6 +17,7 @@ from tokenmill.tokens.ranges import NUM_READERS
 from tokenmill.tokens.shards import TokenSource, check_tokenizer, read_footers
 from tokenmill.training.bigram_init import Bigrams, load_bigrams
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
+from tokenmill.training.checkpointing.start_model import find_start_model
 from tokenmill.training.learner import Learner
 from tokenmill.training.loader import Loader, PackedStream, ShortStream, Stream, TokenStream
 from tokenmill.training.schedules.mixture import mixture_stages
@@ -58,7 +60,9 @@ class TrainingData:
     Attributes:
         loader: batches of the mixture.
         heldout: the held-out text; empty if there is none.
-        model: sizes of the model, with the vocabulary of the shards unless the config names one.
+        model: that of the input ``checkpoint`` with the options that are set; without one, the config's, with
+            the vocabulary of the shards unless it names one.
+        model_changes: a sentence on the options that differ from the checkpoint's; empty if none does.
     """
 
     def __init__(
@@ -74,7 +78,11 @@ class TrainingData:
         self._heldout = self._open(config.heldout_input)
         shards = [shard for files in (*self._sources.values(), self._heldout) for shard in files]
         vocab_size = config.model.vocab_size if config.model else config.vocab_size
-        check_tokenizer(shards, vocab_size=0 if _is_padded(vocab_size, shards[0], task) else vocab_size)
+        start = find_start_model(config, task)
+        vocab_size = start.model.vocab_size if start else vocab_size
+        # A model may have more rows than its own tokenizer has ids, as Qwen has.
+        is_own = start is not None and start.tokenizer_sha256 == shards[0].tokenizer_sha256
+        check_tokenizer(shards, vocab_size=0 if is_own and vocab_size > shards[0].vocab_size else vocab_size)
         is_remote = not all(storage.is_local(shard.url) for shard in shards)
         self.loader = Loader(
             self._streams(),
@@ -85,7 +93,13 @@ class TrainingData:
             mask_documents=config.mask_documents,
         )
         self.heldout = self._heldout_stream(self._heldout)
-        self.model = config.model or preset(config.preset, vocab_size or shards[0].vocab_size)
+        if start:
+            self.model = start.model
+        else:
+            written = config.model or preset(config.preset, vocab_size or shards[0].vocab_size)
+            self.model = changed_model(written, plain(config))
+        self.model_changes = start.changes if start else ""
+        self._context_len = start.context_len if start and start.context_len > config.seq_len else 0
         config.check_bigram_init(self.model)
         self._tokenizer_sha256 = shards[0].tokenizer_sha256
 
@@ -125,7 +139,10 @@ class TrainingData:
     def identity(self, config: TrainerConfig) -> RunIdentity:
         """Values that a checkpoint of this training has."""
         return RunIdentity(
-            model=plain(self.model), config=config.learned(), tokenizer_sha256=self._tokenizer_sha256
+            model=plain(self.model),
+            config=config.learned(),
+            tokenizer_sha256=self._tokenizer_sha256,
+            context_len=self._context_len,
         )
 
     def counters(self) -> dict[str, Any]:
@@ -172,11 +189,3 @@ def _check_inputs(config: TrainerConfig, task: Task) -> None:
                 got=f"inputs with files: {', '.join(present) or 'none'}",
                 fix='name an input that has files: --set "jobs.JOB.config.mixture={NAME: 1}"',
             )
-
-
-def _is_padded(vocab_size: int, shard: TokenSource, task: Task) -> bool:
-    """Whether the training starts from a model that has this tokenizer and more ids than it, as Qwen has."""
-    pieces = task.inputs("checkpoint")
-    if not pieces or vocab_size <= shard.vocab_size:
-        return False
-    return checkpoint.open_pieces(pieces).state.extra.get("tokenizer_sha256") == shard.tokenizer_sha256

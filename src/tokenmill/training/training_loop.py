@@ -33,10 +33,12 @@ from tokenmill.training.checkpointing.previous_run import (
     find_successor,
 )
 from tokenmill.training.checkpointing.saving import LocalTensor
+from tokenmill.training.checkpointing.start_model import check_places
 from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.gang import connect
 from tokenmill.training.hook import Hook, HookRunner
 from tokenmill.training.learner import StepResult, build_learner
+from tokenmill.training.monitoring.heldout import HeldoutComparison, heldout_note
 from tokenmill.training.monitoring.metrics import (
     TimeLeft,
     add_to_report,
@@ -156,6 +158,7 @@ class _TrainingLoop:
         self._seconds_since = 0.0
         self._time_left = TimeLeft()
         self._ancestors: Sequence[str] = ()
+        self._comparison = HeldoutComparison(config, task, data, self._learner)
         task.pace.expect(factor=config.slow_step_factor, least_seconds=config.slow_step_seconds)
 
     def run(self) -> None:
@@ -170,9 +173,11 @@ class _TrainingLoop:
         try:
             tokens = self._batches.consumed_tokens(config.num_steps)
             self._task.log.info("%d steps to do, up to %d tokens", config.num_steps - step, tokens)
+            self._comparison.measure_before()
             self._run_hook(step)
             while step < config.num_steps:
                 step = self._step(step + 1)
+            self._comparison.report()
         finally:
             self._checkpointer.close()
             self._watch.status.write()
@@ -269,7 +274,7 @@ class _TrainingLoop:
 
     def _save(self, step: int) -> None:
         self._saved_step = step
-        counters = self._learner.counters() | self._data.counters()
+        counters = self._learner.counters() | self._data.counters() | self._comparison.counters()
         counters |= {ANCESTORS: list(self._ancestors)} if self._ancestors else {}
         with self._task.doing("save", f"the save after step {step}"), self._watch.saving(step):
             self._checkpointer.save(
@@ -338,6 +343,7 @@ class _TrainingLoop:
         counters = state.extra["counters"]
         self._ancestors = self._ancestors or counters.get(ANCESTORS, ())
         self._data.follow(state)
+        self._comparison.restore(counters)
         self._set_schedules(self._config.batches.after(**counters.get("begun_after", {})))
         self._learner.restore(counters)
         return state.step
@@ -357,9 +363,12 @@ class _TrainingLoop:
             self._data.initialise(self._learner)
             return 0
         opened = checkpoint.open_pieces(pieces)
+        if previous is not None:
+            self._task.log.warning("starting from the input checkpoint: %s", previous.advice(self._task.job))
         held = self._learner.held()
         if self._config.start == "state":
             return self._branch(opened, held)
+        check_places(opened)
         load_weights(opened, held)
         self._learner.optimizer.refresh()
         self._task.log.info("starting from the weights of %s", opened.url)
@@ -424,21 +433,11 @@ class _TrainingLoop:
         rank = f"rank {self._task.rank} of {mesh.world_size} ({axes}) on {self._world.device}"
         size = f"{self._data.model.num_parameters / 1e6:.2f} million parameters, {num_steps} steps"
         self._task.log.info("%s: %s of %s", rank, size, self._config.optimizer.kind)
-        if note := self._heldout_note():
+        if self._data.model_changes and self._task.rank == 0:
+            self._task.log.warning("%s", self._data.model_changes)
+            self._task.report.note(f"Options of the model of {self._task.job.name}", self._data.model_changes)
+        if note := heldout_note(self._config, self._task, self._data):
             self._task.log.info("%s", note)
-
-    def _heldout_note(self) -> str:
-        """Return a warning if the held-out text is missing or too short, else empty."""
-        num_tokens = self._data.heldout.num_tokens
-        seq_len = self._config.seq_len
-        if not self._task.inputs(self._config.heldout_input):
-            return "no held-out tokens: the held-out loss stays unknown"
-        fix = "to hold out more, raise heldout_share in the config of the job that makes the token shards"
-        if not len(self._data.heldout):
-            return f"the held-out text has {num_tokens} tokens, and its loss stays unknown; {fix}"
-        if num_tokens <= seq_len:
-            return f"the held-out text has {num_tokens} tokens, less than a sequence of {seq_len}; {fix}"
-        return ""
 
     def _publish_outputs(self) -> None:
         """Make the last checkpoint, the permanent ones and the metrics the job's outputs."""
@@ -452,7 +451,7 @@ class _TrainingLoop:
             for record in self._checkpointer.metrics:
                 file.write(storage.dump_json(record))
         add_to_report(self._task.report, self._checkpointer.metrics)
-        if note := self._heldout_note():
+        if note := heldout_note(self._config, self._task, self._data):
             self._task.report.note("Held-out text", note)
         self._task.counters.add("train_steps", self._config.num_steps)
         self._task.counters.add("train_tokens", self._batches.consumed_tokens(self._config.num_steps))

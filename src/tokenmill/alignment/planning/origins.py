@@ -3,13 +3,16 @@
 from tokenmill import storage
 from tokenmill.alignment.examples import max_tokens_of
 from tokenmill.executors.planning.estimate import InputOrigin
+from tokenmill.models.continued import changed_model, continued_model
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import HfModel
+from tokenmill.models.origins import model_at
 from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.stored import StoredModel, find_model, read_model
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.training.planning.checks import as_trainer_config
 from tokenmill.training.planning.sizing import planned
+from tokenmill.values import plain
 
 __all__ = ["importer_of", "max_tokens_at", "sizes_at"]
 
@@ -55,7 +58,11 @@ def _predict_sizes(origin: InputOrigin) -> TransformerConfig | None:
     if found is None:
         return None
     config, _ = found
-    return config.model or preset(config.preset, config.vocab_size or PRESETS[config.preset].vocab_size)
+    if start := sizes_at(origin.inputs.get("checkpoint")):
+        known = model_at(origin.inputs["checkpoint"])
+        return continued_model(start, known.seq_len if known else 0, plain(config))
+    model = config.model or preset(config.preset, config.vocab_size or PRESETS[config.preset].vocab_size)
+    return changed_model(model, plain(config))
 
 
 def importer_of(origin: InputOrigin | None) -> InputOrigin | None:

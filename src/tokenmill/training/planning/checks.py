@@ -6,8 +6,10 @@ The checks refuse what the job would refuse, and warn of what it would accept bu
 import dataclasses
 from collections.abc import Sequence
 
+from tokenmill.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.errors import ConfigError
-from tokenmill.executors.planning.estimate import EstimateRequest, Findings
+from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
+from tokenmill.models.continued import check_tensors, describe_changes, refuse_state_of_weights
 from tokenmill.models.origins import KnownModel, model_at, positions_warning, token_inputs
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.origins import Vocabulary, check_same, shards_at, tokenizer_at
@@ -97,18 +99,50 @@ def check_training(
         found.append((name, own))
     check_same(found, job=request.job)
     start = model_at(origins.get("checkpoint"))
+    if config.start == "state" and "checkpoint" in origins:
+        _check_state(origins["checkpoint"], prefix)
     warnings = _check_tokenizer(config, found, start, request.job) if start else ()
     if found:
         _check_vocabulary(config, found[0][1], start, prefix)
     if SIZE in origins and SIZE not in names:  # another job chooses model and batch
         return Findings(warnings=warnings)
     spec = resolve_spec(config, request, tokenizer=found[0][1] if found else None)
-    if start is not None:
+    if start is not None and start.config is not None:
+        warnings += _check_changes(config, spec.model, start, prefix)
+    elif "checkpoint" in origins and config.model is None and config.preset == TrainerConfig.preset:
+        return Findings(warnings=warnings)  # only the job will know the model
+    elif start is not None:
         _check_sizes(spec.model, start, prefix, has_vocabulary=not spec.notes)
-        if not _extends_positions(spec.model, start):
-            fix = f"; to extend its context, raise {prefix}.model.rope_theta as the recipe long-context does"
-            warnings += tuple(text + fix for text in positions_warning(start, config.seq_len))
+    if start is not None and not _extends_positions(spec.model, start):
+        fix = f"; to extend its context as the recipe long-context does: --set {prefix}.model.rope_theta=auto"
+        warnings += tuple(text + fix for text in positions_warning(start, config.seq_len))
     return Findings(warnings=warnings, refusal=layout_refusal(spec, request.num_tasks, key=key))
+
+
+def _check_state(origin: InputOrigin, prefix: str) -> None:
+    """Refuse a checkpoint that has, or will have, no state to continue."""
+    if url := next((url for name, url in origin.files().items() if name.endswith(INDEX_NAME)), ""):
+        if "counters" not in state_of(read_index(url)).extra:
+            raise refuse_state_of_weights(url, prefix)
+    elif origin.entry.startswith("tokenmill.") and origin.role.name != "pretraining":
+        raise refuse_state_of_weights(f"job {origin.job}", prefix)
+
+
+def _check_changes(
+    config: TrainerConfig, model: TransformerConfig, start: KnownModel, prefix: str
+) -> tuple[str, ...]:
+    """Refuse options that the checkpoint's tensors do not fit, and return a warning that lists the others."""
+    assert start.config is not None
+    check_tensors(start.config, model, drop_layers=config.drop_layers, where=start.where, prefix=prefix)
+    changes = describe_changes(start.config, model)
+    if changes and config.start == "state":
+        raise ConfigError(
+            "start: state continues only the same model",
+            where=start.where,
+            got=changes,
+            fix=f"--set {prefix}.start=weights",
+        )
+    return (changes,) if changes else ()
 
 
 def _check_tokenizer(
@@ -162,7 +196,7 @@ def _check_sizes(model: TransformerConfig, start: KnownModel, prefix: str, *, ha
                 where=f"{prefix}, {start.where}",
                 expected=f"{name} {ours}, as in the config",
                 got=f"{name} {theirs}",
-                fix=f"give the checkpoint's sizes in {prefix}.model, or in {prefix}.preset and .vocab_size",
+                fix=f"leave model, preset and vocab_size out of {prefix}: the model is then the checkpoint's",
             )
 
 

@@ -49,9 +49,9 @@ _PARTS = {
 
 
 def estimate_training(
-    config: TrainingConfig, request: EstimateRequest, *, key: str = "config"
+    config: TrainingConfig, request: EstimateRequest, *, key: str = "config", assumed: tuple[str, ...] = ()
 ) -> JobEstimate:
-    """Estimate a training from its config, which is at ``key`` in its job."""
+    """Estimate a training from its config, which is at ``key`` in its job; ``assumed`` are notes on it."""
     notes: tuple[str, ...] = ()
     chosen: dict[str, Any] = {}
     first_step = 0
@@ -65,7 +65,7 @@ def estimate_training(
             request = replace(request, gpus=0)
         config, notes = found
     spec = resolve_spec(config, request)
-    spec = replace(spec, notes=(*spec.notes, *notes), first_step=min(first_step, spec.num_steps))
+    spec = replace(spec, notes=(*spec.notes, *notes, *assumed), first_step=min(first_step, spec.num_steps))
     estimate = estimate_spec(spec, request)
     estimate = replace(estimate, values={**estimate.values, **chosen})
     if isinstance(config, TrainerConfig):

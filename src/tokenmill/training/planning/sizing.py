@@ -18,6 +18,7 @@ from tokenmill.errors import FormatError
 from tokenmill.executors.job import Task
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.executors.ports import Ports, ports, role
+from tokenmill.models.continued import is_model_pin
 from tokenmill.tokens.origins import shards_at
 from tokenmill.training.planning.size_choice import choose, expected_training, guess_flops, stored_size
 from tokenmill.training.planning.sizing_config import SizingConfig
@@ -25,7 +26,16 @@ from tokenmill.training.scaling.rules import vocab_size_for
 from tokenmill.training.trainer_config import SIZE_INPUT, SIZED_SECTIONS, TrainerConfig
 from tokenmill.values import Place, build, plain
 
-__all__ = ["INPUT", "contests_defaults", "planned", "run", "run_vocabulary", "sized", "sized_unless_begun"]
+__all__ = [
+    "INPUT",
+    "contests_defaults",
+    "planned",
+    "run",
+    "run_vocabulary",
+    "sized",
+    "sized_unless_begun",
+    "with_chosen",
+]
 
 INPUT = SIZE_INPUT
 _OF_THE_MODEL = ("model", "bigram_init_steps")
@@ -90,7 +100,7 @@ def contests_defaults(url: str, options: Mapping[str, Any], num_ranks: int) -> b
     """Return whether a file ``size.json`` would replace one of the explicit defaults among these options."""
     config = build(TrainerConfig, options, url)
     stored = storage.read_json(url)
-    left_open = replace(config, explicit_defaults=())
+    left_open = replace(config, explicit_defaults=tuple(filter(is_model_pin, config.explicit_defaults)))
     return _with_size(config, stored, num_ranks, url) != _with_size(left_open, stored, num_ranks, url)
 
 
@@ -127,6 +137,11 @@ def planned(
     return _with_size(config, stored_size(expected, {}), num_ranks, origin.job), notes
 
 
+def with_chosen(config: TrainerConfig, chosen: Mapping[str, Any], num_ranks: int) -> TrainerConfig:
+    """Return a training with the values that a rule has chosen, for all options that the user left open."""
+    return _with_size(config, {"config": chosen, "rules": {}}, num_ranks, "trainer")
+
+
 def _with_size(
     config: TrainerConfig, stored: Mapping[str, Any], num_ranks: int | None, where: str
 ) -> TrainerConfig:
@@ -151,7 +166,9 @@ def _with_size(
         warmup_steps = min(overrides["schedule"]["warmup_steps"], num_steps // 2)
         overrides["schedule"] = {**overrides["schedule"], "warmup_steps": warmup_steps}
     # The explicit defaults have done their work, and a checkpoint should record only the values.
-    whole = build(type(config), given | overrides | {"explicit_defaults": ()}, Place(where))
+    # Those of the model are still needed, against the input checkpoint.
+    pins = [key for key in config.explicit_defaults if is_model_pin(key)]
+    whole = build(type(config), given | overrides | {"explicit_defaults": pins}, Place(where))
     if num_ranks is None or not has_rules or not _is_open(config, "microbatch_size"):
         return whole
     # The user may have set another batch or layout, which the microbatch must still divide.

@@ -5,6 +5,8 @@ from dataclasses import dataclass, replace
 from typing import Protocol
 
 from tokenmill.executors.planning.estimate import EstimateRequest
+from tokenmill.models.continued import changed_model, continued_model
+from tokenmill.models.origins import model_at
 from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.origins import Vocabulary, shards_at
@@ -14,6 +16,7 @@ from tokenmill.training.planning.memory import TrainingLayout
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.mixture import Share
 from tokenmill.training.trainer_config import TrainerConfig
+from tokenmill.values import plain
 
 __all__ = ["MEASURED", "TrainingConfig", "TrainingSpec"]
 
@@ -106,12 +109,33 @@ def resolve_spec(
 ) -> TrainingSpec:
     """Resolve a config's model. If the vocabulary size is not known yet, the preset's is assumed.
 
-    ``tokenizer`` is that of the shards, if the caller has found it.
+    The model of an input ``checkpoint`` comes first, if it is known. ``tokenizer`` is that of the shards, if
+    the caller has found it.
 
     Raises:
         ConfigError: no such preset.
         FormatError: an input file is not a token shard.
     """
+    if not isinstance(
+        config, TrainerConfig
+    ):  # a custom trainer decides itself what it takes from a checkpoint
+        return _resolve_written(config, request, tokenizer)
+    start = model_at(request.origins.get("checkpoint"))
+    if start is not None and start.config is not None:
+        model = continued_model(start.config, start.seq_len, plain(config))
+        return build_spec(config, model, is_gpu=request.gpus > 0)
+    spec = _resolve_written(config, request, tokenizer)
+    if "checkpoint" not in request.origins:
+        return replace(spec, model=changed_model(spec.model, plain(config)))
+    if config.model is not None:
+        return spec
+    return replace(spec, notes=(*spec.notes, f"the preset {config.preset} for the checkpoint's model"))
+
+
+def _resolve_written(
+    config: TrainingConfig, request: EstimateRequest, tokenizer: Vocabulary | None
+) -> TrainingSpec:
+    """Resolve the ``model`` or the ``preset`` of a config."""
     model = config.model
     vocab_size = config.vocab_size or (tokenizer.size if tokenizer else request.vocab_size)
     if model is None:

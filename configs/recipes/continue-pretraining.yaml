@@ -1,0 +1,46 @@
+# Training: Continued pretraining of a published model on your documents
+#
+# The model keeps its architecture, context length, tokenizer and sampling defaults (docs/continued-pretraining.md).
+#
+#     tokenmill run continue-pretraining --run-dir RUN --set inputs.model=MODEL --set inputs.documents=DOCUMENTS
+#
+# - A budget other than one pass over the documents: --set jobs.train.config.budget_tokens=500M
+# - Replay of general text, against forgetting: --set inputs.general=DOCUMENTS
+# - On GPUs: --set 'jobs.train.resources+={tasks: 8, gpus: 1}'
+name: continue-pretraining
+
+inputs:
+  model: null      # OWNER/NAME on the Hub, a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
+  tokenizer: null  # only for a checkpoint: RUN:job.tokenizer
+  documents: null  # the new text
+  general: []      # general text, like that of the model's pretraining
+
+jobs:
+  tokens:
+    entry: tokenmill.data.tokenize.run
+    inputs: {documents: documents, tokenizer: tokenizer}
+    config: {heldout_share: 0.02, end_of_text: true}
+    sharding: {over: documents}
+  general-tokens:
+    entry: tokenmill.data.tokenize.run
+    inputs: {documents: general, tokenizer: tokenizer}
+    config: ${jobs.tokens.config}
+    sharding: {over: documents}
+  train:
+    entry: tokenmill.training.continued.run
+    inputs:
+      checkpoint: model
+      tokens: tokens.train
+      heldout: tokens.heldout
+      general: general-tokens.train
+      general_heldout: general-tokens.heldout
+    layout: gang
+    config:
+      budget_tokens: 0    # one pass over the new text
+      replay_share: auto  # a quarter, if there is general text
+      trainer: {seq_len: 1024, microbatch_size: 1}
+    resources: {tasks: 1, memory_bytes: 8_000_000_000}
+  export:
+    entry: tokenmill.training.checkpointing.pretrained.run_export
+    inputs: {checkpoint: train.checkpoint, tokenizer: tokenizer}
+    sharding: {mode: whole}

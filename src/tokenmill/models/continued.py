@@ -1,0 +1,215 @@
+"""The model of a training that starts from a checkpoint: the checkpoint's, with the options that were set.
+
+    checkpoint's model ──┐
+    options that are set ┴─ continued_model ──▶ the model to train ──check_tensors──▶ every tensor has a place
+
+Plans and jobs call the same functions, so this module needs no torch. ``options`` are always the plain values
+of a training's config.
+"""
+
+import dataclasses
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from tokenmill.errors import ConfigError
+from tokenmill.models.parameter_shapes import block_pieces, end_pieces
+from tokenmill.models.presets import preset
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.values import build, plain
+
+__all__ = [
+    "REQUIRED_SIZES",
+    "changed_model",
+    "check_tensors",
+    "continued_model",
+    "describe_changes",
+    "is_model_pin",
+    "model_pins",
+    "refuse_state_of_weights",
+]
+
+REQUIRED_SIZES = frozenset(
+    item.name for item in dataclasses.fields(TransformerConfig) if item.default is dataclasses.MISSING
+)
+"""The options without which a ``model`` is incomplete."""
+_DEFAULT_PRESET = "micro"
+_PRESET_PIN = "model"
+"""Stands among the explicit defaults for a default preset that the user named."""
+_MAX_SHOWN = 4
+
+
+def model_pins(model: TransformerConfig | None, written: Mapping[str, Any]) -> set[str]:
+    """Return the dotted keys of the model's defaults that the user wrote; a checkpoint must not replace them.
+
+    Args:
+        model: the ``model`` of a training's config.
+        written: the values from which that config was built.
+    """
+    if model is None:
+        return {_PRESET_PIN} if written.get("preset") == _DEFAULT_PRESET else set()
+    return set(_written_defaults(model, written.get("model") or {}, "model"))
+
+
+def is_model_pin(key: str) -> bool:
+    """Return whether one of a training's explicit defaults comes from ``model_pins``."""
+    return key.partition(".")[0] == "model"
+
+
+def _written_defaults(config: Any, written: Mapping[str, Any], prefix: str) -> Iterator[str]:
+    for item in dataclasses.fields(config):
+        value = getattr(config, item.name)
+        if item.name in written and dataclasses.is_dataclass(value):
+            yield from _written_defaults(value, written[item.name], f"{prefix}.{item.name}")
+        elif item.name in written and value == item.default:
+            yield f"{prefix}.{item.name}"
+
+
+def continued_model(
+    start: TransformerConfig, context_len: int, options: Mapping[str, Any]
+) -> TransformerConfig:
+    """Return the model of a checkpoint with every option that a training sets.
+
+    Args:
+        start: the checkpoint's model.
+        context_len: its context length; 0: unknown.
+        options: the training's config.
+
+    Raises:
+        ConfigError: an option is unknown, or does not suit the rest of the model.
+    """
+    pins = options.get("explicit_defaults", ())
+    name = options.get("preset", _DEFAULT_PRESET)
+    vocab_size = options.get("vocab_size") or start.vocab_size
+    if options.get("model"):
+        asked = _set_options(build(TransformerConfig, options["model"], "model"), pins, "model")
+    elif name != _DEFAULT_PRESET or _PRESET_PIN in pins:
+        asked = _set_options(preset(name, vocab_size), (), "model")
+    else:
+        asked = {"vocab_size": vocab_size}
+    return changed_model(start, options, asked=asked, context_len=context_len)
+
+
+def changed_model(
+    model: TransformerConfig,
+    options: Mapping[str, Any],
+    *,
+    asked: Mapping[str, Any] | None = None,
+    context_len: int = 0,
+) -> TransformerConfig:
+    """Return a model with the values ``asked``, and then with the ``model_changes`` of a training.
+
+    Raises:
+        ConfigError: an option is unknown, or does not suit the rest of the model.
+    """
+    changes = dict(options.get("model_changes") or {})
+    if not changes and not asked:
+        return model
+    if changes.get("rope_theta") == "auto":
+        changes["rope_theta"] = _extended_rope_theta(model, context_len, options.get("seq_len", 0))
+    return build(TransformerConfig, _merge(_merge(plain(model), asked or {}), changes), "model")
+
+
+def _extended_rope_theta(model: TransformerConfig, context_len: int, seq_len: int) -> float:
+    """Return the base at which the longest wavelength grows like the context (arXiv:2309.00071)."""
+    if not 0 < context_len < seq_len:
+        return model.rope_theta
+    dim = model.rope_dim or model.head_dim
+    return float(round(model.rope_theta * (seq_len / context_len) ** (dim / max(1, dim - 2))))
+
+
+def _set_options(config: Any, pins: Any, prefix: str) -> dict[str, Any]:
+    """Return the values of a config that are not its defaults, or are pinned."""
+    found: dict[str, Any] = {}
+    for item in dataclasses.fields(config):
+        value = getattr(config, item.name)
+        key = f"{prefix}.{item.name}"
+        if dataclasses.is_dataclass(value):
+            found[item.name] = _set_options(value, pins, key)
+        elif value != item.default or key in pins:
+            found[item.name] = plain(value)
+    return found
+
+
+def _merge(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    merged = dict(base)
+    for key, value in changes.items():
+        is_nested = isinstance(value, Mapping) and isinstance(base.get(key), Mapping)
+        merged[key] = _merge(base[key], value) if is_nested else value
+    return merged
+
+
+def describe_changes(start: TransformerConfig, model: TransformerConfig) -> str:
+    """Return a sentence with every option in which a model differs from its checkpoint's, or nothing."""
+    changes = ", ".join(_differences(start, model, ""))
+    return f"the model differs from its checkpoint's, as the config asks: {changes}" if changes else ""
+
+
+def _differences(before: Any, after: Any, prefix: str) -> Iterator[str]:
+    for item in dataclasses.fields(before):
+        old = getattr(before, item.name)
+        new = getattr(after, item.name)
+        if dataclasses.is_dataclass(old) and dataclasses.is_dataclass(new):
+            yield from _differences(old, new, f"{prefix}{item.name}.")
+        elif old != new:
+            yield f"{prefix}{item.name} {plain(old)} -> {plain(new)}"
+
+
+def check_tensors(
+    start: TransformerConfig, model: TransformerConfig, *, drop_layers: bool, where: str, prefix: str
+) -> None:
+    """Refuse a model that does not have exactly the tensors of the checkpoint's model.
+
+    Args:
+        start: the checkpoint's model.
+        model: the model to train.
+        drop_layers: allow the model to have only the first blocks.
+        where: the checkpoint, for the message.
+        prefix: the dotted key of the training's config, for the fix.
+
+    Raises:
+        ConfigError: a tensor has no place, is missing, or has another shape.
+    """
+    theirs = _tensor_shapes(
+        start, min(start.num_layers, model.num_layers) if drop_layers else start.num_layers
+    )
+    ours = _tensor_shapes(model, model.num_layers)
+    groups = {
+        "without a place": [name for name in theirs if name not in ours],
+        "missing": [name for name in ours if name not in theirs],
+        "of another shape": [name for name in ours if theirs.get(name, ours[name]) != ours[name]],
+    }
+    found = [
+        f"{len(names)} {kind} ({', '.join(names[:_MAX_SHOWN])})" for kind, names in groups.items() if names
+    ]
+    if not found:
+        return
+    fix = f"leave these options out of {prefix}: without model and preset, the model is the checkpoint's"
+    if model.num_layers < start.num_layers and not drop_layers:
+        fix += f"; to keep only its first blocks: --set {prefix}.drop_layers=true"
+    raise ConfigError(
+        "the checkpoint is of a model of other sizes",
+        where=where,
+        expected=f"the same tensors after {', '.join(_differences(start, model, ''))}",
+        got=f"tensors: {'; '.join(found)}",
+        fix=fix,
+    )
+
+
+def refuse_state_of_weights(where: str, prefix: str) -> ConfigError:
+    """Make the error for ``start: state`` on a checkpoint that no pretraining wrote."""
+    return ConfigError(
+        "the checkpoint has only weights, as an imported, averaged or fine-tuned model has",
+        where=where,
+        expected="start: weights",
+        got="start: state, which needs the optimizer state and data position of a pretraining",
+        fix=f"--set {prefix}.start=weights",
+    )
+
+
+def _tensor_shapes(model: TransformerConfig, num_layers: int) -> dict[str, tuple[int, ...]]:
+    ends = end_pieces(model, tp=1, has_embedding=True, has_head=True)
+    shapes = {piece.name: tuple(piece.shape) for piece in ends if not piece.is_tied}
+    for layer in range(num_layers):
+        pieces = block_pieces(model, layer, tp=1, ep=1)
+        shapes |= {f"blocks.{layer}.{piece.name}": tuple(piece.shape) for piece in pieces}
+    return shapes

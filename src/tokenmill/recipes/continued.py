@@ -1,0 +1,65 @@
+"""Rewrites for trainings that continue a model: an incomplete ``model``, and text that is optional."""
+
+import typing
+from collections.abc import Mapping
+from dataclasses import replace
+
+from tokenmill.executors.ports import role_of_entry
+from tokenmill.recipes.draft import RecipeDraft
+from tokenmill.values import load_entry
+
+__all__ = ["drop_unused_tokenizing", "move_partial_models"]
+
+
+def drop_unused_tokenizing(draft: RecipeDraft) -> RecipeDraft:
+    """Leave out each tokenizing job that is sharded over an absent optional input, and its results."""
+    absent = [name for name in draft.optional_inputs if not draft.inputs.get(name)]
+    unused = [name for name in draft.jobs if _sharded_source(draft, name) in absent]
+    unused = [name for name in unused if draft.role_of(name) == "tokens"]
+    if not unused:
+        return draft
+    jobs = {}
+    for name, job in draft.jobs.items():
+        sources = draft.inputs_of(name).items()
+        kept = {key: source for key, source in sources if str(source).partition(".")[0] not in unused}
+        if name not in unused:
+            jobs[name] = {**job, "inputs": kept}
+    return replace(draft, jobs=jobs)
+
+
+def _sharded_source(draft: RecipeDraft, name: str) -> str | None:
+    """Return the source of the input that a job names in ``sharding.over``."""
+    sharding = draft.jobs[name].get("sharding")
+    return draft.inputs_of(name).get(str(sharding.get("over"))) if isinstance(sharding, Mapping) else None
+
+
+def move_partial_models(draft: RecipeDraft) -> RecipeDraft:
+    """Turn each incomplete ``model`` of a training that has a checkpoint into its ``model_changes``."""
+    for name, job in draft.jobs.items():
+        if "checkpoint" not in draft.inputs_of(name) or draft.role_of(name) != "pretraining":
+            continue
+        key = role_of_entry(str(job["entry"])).config_at
+        config = job.get("config")
+        options = config.get(key) if key and isinstance(config, Mapping) else config
+        if not isinstance(config, Mapping) or not isinstance(options, Mapping):
+            continue
+        if _is_partial(options.get("model")) and _takes_changes(str(job["entry"]), key):
+            moved = {option: value for option, value in options.items() if option != "model"}
+            moved["model_changes"] = {**options["model"], **(options.get("model_changes") or {})}
+            draft = draft.with_job(name, {**job, "config": {**config, key: moved} if key else moved})
+    return draft
+
+
+def _is_partial(model: object) -> bool:
+    from tokenmill.models.continued import REQUIRED_SIZES  # deferred: few recipes get here
+
+    return isinstance(model, Mapping) and (
+        not model.keys() >= REQUIRED_SIZES or model.get("rope_theta") == "auto"
+    )
+
+
+def _takes_changes(entry: str, key: str) -> bool:
+    """Return whether an entry has the trainer's options, which a custom trainer need not have."""
+    _, config_type = load_entry(entry)
+    options_type = typing.get_type_hints(config_type).get(key) if key else config_type
+    return hasattr(options_type, "model_changes")

@@ -1,0 +1,87 @@
+"""The model and the context length that a training takes from its input ``checkpoint``."""
+
+import contextlib
+from dataclasses import dataclass
+
+from tokenmill import checkpoint
+from tokenmill.checkpoint import Checkpoint, State
+from tokenmill.errors import ConfigError, FormatError, InputError, StorageError
+from tokenmill.executors.job import Task
+from tokenmill.models.continued import (
+    check_tensors,
+    continued_model,
+    describe_changes,
+    refuse_state_of_weights,
+)
+from tokenmill.models.huggingface.convert import shapes_of
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.training.trainer_config import TrainerConfig
+from tokenmill.values import plain
+
+__all__ = ["StartModel", "check_places", "find_start_model"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class StartModel:
+    """The model of a training that has an input ``checkpoint``."""
+
+    model: TransformerConfig
+    context_len: int
+    """Context length that the model had before; 0: unknown."""
+    tokenizer_sha256: str
+    """Digest of its tokenizer; empty: unknown."""
+    changes: str = ""
+    """A sentence on the options that differ from the checkpoint's; empty if none does."""
+
+
+def find_start_model(config: TrainerConfig, task: Task) -> StartModel | None:
+    """Return the model of a training; None if it has no input ``checkpoint``.
+
+    A training that has saved a checkpoint keeps that model: earlier releases took it from the config alone.
+
+    Raises:
+        ConfigError: the options that are set do not fit the checkpoint, or it has no state to continue.
+    """
+    pieces = task.inputs("checkpoint")
+    if not pieces:
+        return None
+    own = _read_own_state(task)
+    changes = ""
+    if own is not None:
+        state = own
+        model = TransformerConfig(**state.model)
+        with contextlib.suppress(FormatError, InputError, StorageError):  # a resume does not need the input
+            changes = describe_changes(TransformerConfig(**checkpoint.open_pieces(pieces).state.model), model)
+    else:
+        opened = checkpoint.open_pieces(pieces)
+        state = opened.state
+        prefix = "jobs.JOB.config"
+        if config.start == "state" and "counters" not in state.extra:
+            raise refuse_state_of_weights(opened.url, prefix)
+        start = TransformerConfig(**state.model)
+        model = continued_model(start, state.context_len, plain(config))
+        if config.start == "weights":  # a branch must have the very same model, which the checkpointer checks
+            check_tensors(start, model, drop_layers=config.drop_layers, where=opened.url, prefix=prefix)
+        changes = describe_changes(start, model)
+    sha256 = state.extra.get("tokenizer_sha256", "")
+    return StartModel(model=model, context_len=state.context_len, tokenizer_sha256=sha256, changes=changes)
+
+
+def _read_own_state(task: Task) -> State | None:
+    for step in reversed(checkpoint.list_steps(task.progress_url, complete=False)):
+        with contextlib.suppress(FormatError, InputError, StorageError):  # the checkpointer judges it
+            return checkpoint.open_folder(checkpoint.step_folder(task.progress_url, step)).state
+    return None
+
+
+def check_places(opened: Checkpoint) -> None:
+    """Raise ConfigError if a checkpoint has more than a language model, such as a reward model's head."""
+    known = {f"model.{name}" for name in shapes_of(TransformerConfig(**opened.state.model))}
+    if others := sorted(name for name in opened.names if name.startswith("model.") and name not in known):
+        raise ConfigError(
+            "the checkpoint has tensors without a place in the model",
+            where=opened.url,
+            expected="the weights of a language model",
+            got=", ".join(others),
+            fix="give the checkpoint of the language model that this one was made from",
+        )

@@ -1,0 +1,195 @@
+"""Continued pretraining: a training whose steps, batch size and learning rate follow from model and text.
+
+inputs   checkpoint                the model
+         tokens, heldout           token shards of the new text
+         general, general_heldout  optional: token shards of general text, which is replayed
+outputs  those of the trainer
+"""
+
+import bisect
+import math
+import re
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal
+
+from tokenmill.errors import ConfigError, InputError, TokenmillError
+from tokenmill.executors.job import Task
+from tokenmill.executors.planning.estimate import EstimateRequest, Findings, JobEstimate, checker, estimator
+from tokenmill.executors.ports import Ports, ports, role
+from tokenmill.models.stored import find_model, read_model
+from tokenmill.tokens.shards import open_shards
+from tokenmill.training.planning.checks import check_training
+from tokenmill.training.planning.estimate import estimate_training
+from tokenmill.training.planning.sizing import with_chosen
+from tokenmill.training.planning.spec import resolve_spec
+from tokenmill.training.schedules.batch import parse_tokens
+from tokenmill.training.trainer import ports_of_training
+from tokenmill.training.trainer_config import SIZE_INPUT, TrainerConfig
+from tokenmill.values import check_range
+
+__all__ = ["ContinuedConfig", "run"]
+
+_GENERAL = "general"
+_GENERAL_HELDOUT = "general_heldout"
+_KEY = "config.trainer"
+_REPLAY_SHARE = 0.25  # what Ibrahim et al. (arXiv:2403.08763) replay for a strong shift, to another language
+_RATE_TIMES_WIDTH = 0.06  # a rule of thumb: 1e-4 at a hidden size of 576, 1.5e-5 at 4096
+_WARMUP_SHARE = 0.05
+_MIN_STEPS = 200  # the batch grows only while so many steps are left
+_MAX_BATCH_TOKENS = 1 << 20
+_ASSUMED_TOKENS = 100_000_000
+
+
+@dataclass(frozen=True, kw_only=True)
+class ContinuedConfig:
+    """Continued pretraining of a checkpoint."""
+
+    budget_tokens: int | str = 0
+    """Tokens to train on, replayed ones included, as in ``500M``; 0: one pass over the new text."""
+    replay_share: float | Literal["auto"] = "auto"
+    """Share of the samples that are general text; auto: a quarter if there is such text."""
+    trainer: TrainerConfig = field(default_factory=TrainerConfig)
+    """Training options. Steps, batch size, learning rate and warm-up are chosen unless they are set here."""
+
+    def __post_init__(self) -> None:
+        check_range(self, "replay_share", at_least=0, below=1)
+        if not re.fullmatch(r"\d+(\.\d+)?[KMBT]?", str(self.budget_tokens)):
+            raise ConfigError(
+                "invalid number of tokens",
+                where="budget_tokens",
+                expected="a number, as in 2000000, 500M or 1.5B",
+                got=str(self.budget_tokens),
+            )
+        has_steps = self.trainer.num_steps != TrainerConfig.num_steps
+        if self.num_tokens and (has_steps or "num_steps" in self.trainer.explicit_defaults):
+            raise ConfigError(
+                "several budgets are given",
+                where="budget_tokens",
+                expected="budget_tokens or trainer.num_steps",
+                got="both",
+                fix="--set jobs.JOB.config.budget_tokens=0",
+            )
+        if self.trainer.mixture != TrainerConfig().mixture:
+            raise ConfigError(
+                "the mixture of this job follows from replay_share",
+                where="trainer.mixture",
+                fix="leave it out; the entry tokenmill.training.trainer.run takes any mixture",
+            )
+
+    @property
+    def num_tokens(self) -> int:
+        """The budget as a number; 0: none is given."""
+        return parse_tokens(str(self.budget_tokens))
+
+    def pin_defaults(self, written: Mapping[str, Any], inputs: Collection[str]) -> "ContinuedConfig":
+        """Return the config in which no rule can replace the defaults that the user wrote."""
+        trainer = self.trainer.pin_defaults(written.get("trainer", {}), {*inputs, SIZE_INPUT})
+        return replace(self, trainer=trainer)
+
+
+def _choose_training(
+    config: ContinuedConfig, *, hidden_size: int, text_tokens: int, has_general: bool, num_ranks: int
+) -> TrainerConfig:
+    """Return the training with a value for every option that the user left open."""
+    trainer = config.trainer
+    share = (_REPLAY_SHARE if has_general else 0.0) if config.replay_share == "auto" else config.replay_share
+    if share and not has_general:
+        raise InputError(
+            "there is no general text to replay",
+            where="replay_share",
+            expected=f"tokens in the input {_GENERAL}",
+            got="none",
+            fix="--set inputs.general=DOCUMENTS",
+        )
+    num_tokens = config.num_tokens or math.ceil(text_tokens / (1 - share))
+    batch_size = trainer.parallel.mesh(num_ranks).dp * trainer.microbatch_size
+    while 2 * batch_size * trainer.seq_len <= min(num_tokens / _MIN_STEPS, _MAX_BATCH_TOKENS):
+        batch_size *= 2
+    chosen: dict[str, Any] = {"batch_size": batch_size}
+    batches = with_chosen(trainer, chosen, num_ranks).batches
+    chosen["num_steps"] = 1 + bisect.bisect_left(
+        range(1, num_tokens + 1), num_tokens, key=batches.consumed_tokens
+    )
+    chosen["schedule"] = {"warmup_steps": 0}
+    num_steps = with_chosen(trainer, chosen, num_ranks).num_steps
+    chosen["schedule"] = {
+        "peak_learning_rate": float(f"{_RATE_TIMES_WIDTH / hidden_size:.2g}"),
+        "warmup_steps": math.ceil(_WARMUP_SHARE * num_steps),
+    }
+    return replace(
+        with_chosen(trainer, chosen, num_ranks),
+        mixture={"tokens": 1 - share, _GENERAL: share} if share else {"tokens": 1.0},
+        compared_heldout=trainer.compared_heldout or (trainer.heldout_input, _GENERAL_HELDOUT),
+    )
+
+
+def _count_tokens(urls: Sequence[str]) -> int:
+    return sum(shard.num_tokens for shard in open_shards(urls))
+
+
+def _plan_training(config: ContinuedConfig, request: EstimateRequest) -> TrainerConfig:
+    """Return the training as the job will choose it, assuming a length for text not yet tokenized."""
+    return _choose_training(
+        config,
+        hidden_size=resolve_spec(config.trainer, request).model.hidden_size,
+        text_tokens=_count_tokens(request.inputs.get("tokens", ())) or _ASSUMED_TOKENS,
+        has_general=_GENERAL in request.origins,
+        num_ranks=request.num_tasks,
+    )
+
+
+def _check(config: ContinuedConfig, request: EstimateRequest) -> Findings:
+    return check_training(_plan_training(config, request), request, key=_KEY)
+
+
+def _estimate(config: ContinuedConfig, request: EstimateRequest) -> JobEstimate:
+    is_known = config.num_tokens or request.inputs.get("tokens")
+    notes = () if is_known else (f"{_ASSUMED_TOKENS:,} tokens of text",)
+    return estimate_training(_plan_training(config, request), request, key=_KEY, assumed=notes)
+
+
+def _ports(config: ContinuedConfig) -> Ports:
+    takes = (config.trainer.heldout_input, _GENERAL, _GENERAL_HELDOUT, *config.trainer.compared_heldout)
+    return replace(ports_of_training(config.trainer), needs=("tokens", "checkpoint"), takes=takes)
+
+
+@role("pretraining", config_at="trainer")
+@checker(_check)
+@estimator(_estimate)
+@ports(_ports)
+def run(config: ContinuedConfig, task: Task) -> None:
+    """Entry: continue the pretraining of a checkpoint; raises what the trainer raises.
+
+    Raises:
+        InputError: a share of general text is asked for, but there is none.
+    """
+    from tokenmill.training.training_loop import train  # torch takes seconds to import; plans skip it
+
+    stored = find_model({piece.name: piece.url for piece in task.inputs("checkpoint")})
+    if stored is None or stored.kind != "checkpoint":
+        raise InputError("no checkpoint in this input", where="checkpoint", fix="--set inputs.model=MODEL")
+    try:
+        trainer = _choose_training(
+            config,
+            hidden_size=read_model(stored).sizes["hidden_size"],
+            text_tokens=max(1, _count_tokens([piece.url for piece in task.inputs("tokens")])),
+            has_general=_count_tokens([piece.url for piece in task.inputs(_GENERAL)]) > 0,
+            num_ranks=task.world_size,
+        )
+        if task.rank == 0:
+            _report_choice(trainer, task)
+        train(trainer, task)
+    except TokenmillError as error:
+        error.fill("jobs.JOB.config.", "jobs.JOB.config.trainer.")
+        raise
+
+
+def _report_choice(trainer: TrainerConfig, task: Task) -> None:
+    text = (
+        f"{trainer.num_steps} steps with batch_size {trainer.batch_size} and seq_len {trainer.seq_len}, "
+        f"peak learning rate {trainer.schedule.peak_learning_rate:g}, "
+        f"replay_share {trainer.mixture.get(_GENERAL, 0)}"
+    )
+    task.log.info("%s", text)
+    task.report.note(f"Options of {task.job.name}", text)

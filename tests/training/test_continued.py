@@ -1,0 +1,198 @@
+"""A training takes its model from its input checkpoint, and the recipe ``continue-pretraining``."""
+
+import json
+from dataclasses import asdict, replace
+from pathlib import Path
+
+import pytest
+import torch
+from tokenizers import Tokenizer as Backend
+from tokenizers import models, pre_tokenizers
+from trained import pieces_of
+from training_programs import CONFIG, MODEL, SHA256, changed, task_for
+from training_runs import one
+from typer.testing import CliRunner
+
+from tokenmill import checkpoint, recipes
+from tokenmill.checkpoint import Box, State
+from tokenmill.cli import app
+from tokenmill.data import tokenize
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.graph import lay_out
+from tokenmill.models.continued import continued_model
+from tokenmill.models.huggingface.convert import shapes_of
+from tokenmill.recipes.begun import keep_begun_trainings
+from tokenmill.tokens.shards import TokenShard
+from tokenmill.training import continued
+from tokenmill.training.checkpointing.pretrained import ModelExportConfig, export_model
+from tokenmill.values import build, plain
+
+QWEN = replace(MODEL, qkv_bias=True, tied_embeddings=False, rope_theta=1e6)
+SIZES = {key: value for key, value in asdict(MODEL).items() if key.endswith(("_size", "_heads", "head_dim"))}
+SIZES = {key: value for key, value in SIZES.items() if value} | {"num_layers": 2}
+
+
+def write_import(folder: Path, model=QWEN, **more) -> list[str]:
+    """Write a checkpoint as an import does, with a context of 4096 tokens."""
+    generator = torch.Generator().manual_seed(0)
+    weights = {name: torch.randn(shape, generator=generator) / 8 for name, shape in shapes_of(model).items()}
+    boxes = {f"model.{name}": Box.whole(value) for name, value in (weights | more).items()}
+    extra = {"config": {"seq_len": 4096}, "tokenizer_sha256": SHA256}
+    state = State(step=0, consumed_tokens=0, model=asdict(model), extra=extra)
+    checkpoint.write_index(str(folder), state, [checkpoint.write_shard(str(folder), 0, boxes)])
+    return [str(path) for path in folder.iterdir()]
+
+
+@pytest.fixture
+def given(inputs, tmp_path):
+    return inputs | {"checkpoint": write_import(tmp_path / "start")}
+
+
+def saved(folder: Path, step: int = 2):
+    return checkpoint.open_folder(str(folder / f"progress/step-{step:06d}"))
+
+
+def write_recipe(folder: Path, given, **options) -> str:
+    config = {"seq_len": 16, "batch_size": 2, "microbatch_size": 2, **options}
+    job = {"entry": "tokenmill.training.trainer.run", "layout": "gang", "config": config}
+    job |= {"inputs": {"tokens": "tokens", "checkpoint": "start"}, "resources": {"tasks": 1}}
+    inputs = {"tokens": given["tokens"], "start": str(folder / "start")}
+    (folder / "r.yaml").write_text(json.dumps({"name": "r", "inputs": inputs, "jobs": {"train": job}}))
+    return str(folder / "r.yaml")
+
+
+def plan(path: str) -> str:
+    result = CliRunner().invoke(app, ["plan", path, "--run-dir", f"{path}.run", "--executor", "local"])
+    return " ".join(f"{result.output} {result.exception or ''}".split())
+
+
+@pytest.mark.parametrize("model", [None, MODEL], ids=["no model", "only sizes"])
+def test_architecture_and_context_reach_the_export(model, given, tmp_path):
+    one(tmp_path / "job", given, changed(model=model, num_steps=2))
+    export_model(ModelExportConfig(), saved(tmp_path / "job"), None, str(tmp_path / "hf"))
+    config = json.loads((tmp_path / "hf/config.json").read_text())
+    assert (config["model_type"], config["rope_theta"]) == ("qwen2", 1e6)
+    assert (config["tie_word_embeddings"], config["max_position_embeddings"]) == (False, 4096)
+
+
+@pytest.mark.parametrize("sizes", [SIZES, {}], ids=["whole", "partial"])
+def test_a_written_default_holds_and_plan_and_job_print_it(sizes, given, tmp_path):
+    path = write_recipe(tmp_path, given, model=sizes | {"rope_theta": 10_000.0})
+    change = "as the config asks: rope_theta 1000000.0 -> 10000.0"
+    assert change in plan(path)
+    config = build(type(CONFIG), recipes.load_recipe(path).jobs[0].config, "train")
+    outcome = one(tmp_path / "job", given, replace(config, num_steps=2, schedule=CONFIG.schedule))
+    assert saved(tmp_path / "job").state.model == plain(replace(QWEN, rope_theta=10_000.0))
+    assert change in str(outcome.figures)
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"model_changes": {"tied_embeddings": True}}, "1 without a place (head.weight)"),
+        ({"model_changes": {"mlp_bias": True}}, "6 missing"),
+        ({"model_changes": {"intermediate_size": 64}}, "6 of another shape"),
+        ({"model_changes": {"num_layers": 1}}, "drop_layers=true"),
+        ({"start": "state"}, "config.start=weights"),
+    ],
+)
+def test_plan_and_job_refuse_alike(options, words, given, tmp_path):
+    assert words in plan(write_recipe(tmp_path, given, **options))
+    with pytest.raises(ConfigError) as caught:
+        one(tmp_path / "job", given, changed(model=None, **options))
+    assert words in str(caught.value)
+
+
+def test_the_default_preset_counts_if_it_is_named(given, tmp_path):
+    assert "hidden_size 32 -> 256" in plan(write_recipe(tmp_path, given, preset="micro"))
+
+
+def test_layers_are_dropped_on_request(given, tmp_path):
+    config = changed(model=replace(MODEL, num_layers=1), drop_layers=True, num_steps=2)
+    one(tmp_path / "job", given, config)
+    assert saved(tmp_path / "job").state.model == plain(replace(QWEN, num_layers=1))
+
+
+def test_a_tensor_outside_the_model_is_refused(inputs, tmp_path):
+    start = write_import(tmp_path / "start", score=torch.zeros(1, 32))
+    with pytest.raises(ConfigError, match=r"model\.score"):
+        one(tmp_path / "job", inputs | {"checkpoint": start})
+
+
+def test_a_training_that_began_with_another_model_ends_with_it(inputs, given, tmp_path):
+    one(tmp_path / "job", inputs, stop_after=2)
+    assert not one(tmp_path / "job", given).stopped
+    assert saved(tmp_path / "job", 6).state.model == plain(MODEL)
+
+
+@pytest.mark.parametrize(("begun_with", "is_kept"), [(MODEL, True), (QWEN, False)])
+def test_a_begun_job_stays_if_it_has_the_written_defaults(begun_with, is_kept, given, tmp_path):
+    earlier = recipes.load_recipe(write_recipe(tmp_path, given, model=SIZES))
+    folder = Path(lay_out(earlier, str(tmp_path / "run"))["train"].folder.url)
+    write_import(folder / "progress/step-000002", begun_with)
+    (folder / "job.yaml").write_text("{}")
+    now = recipes.load_recipe(write_recipe(tmp_path, given, model=SIZES | {"rope_theta": 10_000.0}))
+    kept = keep_begun_trainings(now, str(tmp_path / "run"))
+    assert kept.jobs[0].config == (earlier if is_kept else now).jobs[0].config
+
+
+@pytest.mark.parametrize(("seq_len", "factor"), [(4096, 1), (32_768, 16)])  # 8 ** (8 / 6) is 16
+def test_the_rope_base_grows_like_the_context(seq_len, factor):
+    options = {"seq_len": seq_len, "model_changes": {"rope_theta": "auto"}}
+    assert continued_model(QWEN, 4096, options) == replace(QWEN, rope_theta=factor * 1e6)
+
+
+def test_losses_before_and_after_survive_a_stop(given, tmp_path):
+    config = changed(model=None, compared_heldout=("heldout", "tokens"), num_steps=4)
+    whole = one(tmp_path / "whole", given, config)
+    one(tmp_path / "stopped", given, config, stop_after=2)
+    resumed = one(tmp_path / "stopped", given, config)
+    tables = [each for each in whole.figures + resumed.figures if each["title"].startswith("Held-out loss")]
+    assert tables[0] == tables[1]
+    assert [(name, after < before) for name, before, after in tables[0]["rows"]] == [
+        ("heldout", True),
+        ("tokens", True),
+    ]
+
+
+def trained_by_recipe(folder: Path, inputs, *settings: str):
+    settings = ("trainer+={seq_len: 16, heldout_sequences: 1}", "budget_tokens=64", *settings)
+    overrides = [f"jobs.train.config.{text}" for text in settings]
+    recipe = recipes.load_recipe("continue-pretraining", overrides, need_inputs=False)
+    assert [job.name for job in recipe.jobs] == ["tokens", "train", "export"]
+    continued.run(
+        build(continued.ContinuedConfig, recipe.jobs[1].config, "train"), task_for(str(folder), inputs)
+    )
+    return saved(folder, checkpoint.list_steps(str(folder / "progress"))[-1]).state.extra["config"]
+
+
+def test_the_recipe_chooses_what_is_left_open(given, tmp_path):
+    config = trained_by_recipe(tmp_path / "job", given | {"general": given["heldout"]})
+    assert (config["num_steps"], config["mixture"]) == (4, {"tokens": 0.75, "general": 0.25})
+    assert config["schedule"]["peak_learning_rate"] == 0.0019
+
+
+def test_the_recipe_keeps_written_defaults(given, tmp_path):
+    config = trained_by_recipe(tmp_path / "job", given, "trainer.batch_size=16")
+    assert (config["num_steps"], config["batch_size"], config["mixture"]) == (1, 16, {"tokens": 1.0})
+
+
+def test_replay_needs_general_text(given, tmp_path):
+    with pytest.raises(InputError, match=r"inputs\.general"):
+        trained_by_recipe(tmp_path / "job", given, "replay_share=0.1")
+
+
+@pytest.mark.parametrize(("end_of_text", "end_id"), [(True, 1), (False, 2)])
+def test_documents_end_in_the_end_of_text_token(end_of_text, end_id, tmp_path):
+    backend = Backend(models.WordLevel({"a": 0}, unk_token="a"))
+    backend.pre_tokenizer = pre_tokenizers.Whitespace()
+    backend.add_special_tokens(["<|endoftext|>", "<|im_end|>"])
+    backend.save(str(tmp_path / "tokenizer.json"))
+    (tmp_path / "tokenizer_config.json").write_text('{"eos_token": "<|im_end|>"}')
+    (tmp_path / "text.jsonl").write_text('{"id": "1", "text": "a a"}\n')
+    task = task_for(str(tmp_path / "job"), {})
+    files = {"tokenizer": sorted(tmp_path.glob("tokenizer*")), "documents": [tmp_path / "text.jsonl"]}
+    task.shard = replace(task.shard, inputs={name: pieces_of(*paths) for name, paths in files.items()})
+    tokenize.run(tokenize.TokenizeConfig(heldout_share=0.0, end_of_text=end_of_text), task)
+    path = next(each["path"] for each in task.outputs if each["name"].startswith("train/"))
+    assert TokenShard(str(tmp_path / "job" / path)).end_id == end_id
