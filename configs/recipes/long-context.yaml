@@ -5,12 +5,15 @@
 # eight GPUs: 32,768 tokens per sequence, half a million per step.
 #
 # - RULER before and after: --set benchmarks.suite=long-context --set inputs.tokenizer=TOKENIZER
+#
+# - Another model than SmolLM2-135M, with a RoPE base that grows like its context:
+#   --set 'jobs.train.config.model={rope_theta: auto}'
 name: long-context
 
 inputs:
   tokens: null      # token shards of long documents
   heldout: null     # validation token shards
-  checkpoint: null  # any model: OWNER/NAME, a Hugging Face folder, a GGUF file or a checkpoint
+  checkpoint: null  # of the model, from the recipe pretrained or another training
   tokenizer: []     # only for benchmarks of a checkpoint
 
 jobs:
@@ -19,7 +22,15 @@ jobs:
     inputs: {tokens: tokens, heldout: heldout, checkpoint: checkpoint}
     layout: gang
     config:
-      model: {rope_theta: auto}  # the checkpoint's model, with a RoPE base that grows like the context
+      model:
+        vocab_size: 49_152
+        hidden_size: 576
+        num_layers: 30
+        num_heads: 9
+        num_kv_heads: 3
+        head_dim: 64
+        intermediate_size: 1536
+        rope_theta: 500_000.0
       dtype: bfloat16
       seq_len: 32_768
       batch_size: 16

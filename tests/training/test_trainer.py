@@ -198,7 +198,7 @@ def test_a_count_that_is_not_positive(name: str) -> None:
 
 
 def test_a_warm_up_longer_than_the_run() -> None:
-    with pytest.raises(ConfigError, match="warmup_tokens"):
+    with pytest.raises(ConfigError, match=r"schedule.warmup_steps\n  expected: at most num_steps, 5"):
         changed(num_steps=5, schedule=ScheduleConfig(warmup_steps=6))
 
 
