@@ -56,6 +56,20 @@ def test_a_begin_token_need_not_stand_before_every_text() -> None:
     assert special(begun, tokenizer_config={**names, "add_bos_token": False}).begin == ()
 
 
+@pytest.mark.parametrize(
+    ("names", "files"),
+    [
+        ((), {"tokenizer_config": {"tokenizer_class": "GemmaTokenizer", "bos_token": "<bos>"}}),
+        ((), {"tokenizer_config": {"tokenizer_class": "GemmaTokenizerFast", "add_bos_token": False}}),
+        ((), {"config": {"model_type": "gemma4_text"}, "tokenizer_config": {"add_bos_token": False}}),
+        (("<|turn>",), {}),
+    ],
+)
+def test_gemma_begins_every_text_with_bos(names: tuple[str, ...], files: dict[str, Any]) -> None:
+    assert special(make("<eos>", "<bos>", *names), **files).begin == (1,)
+    assert special(make("<eos>", "<bos>"), config={"model_type": "llama", "bos_token_id": 1}).begin == ()
+
+
 def test_a_config_that_ends_texts_at_a_letter_is_not_followed() -> None:
     found = special(make("<|endoftext|>"), config={"eos_token_id": 2, "bos_token_id": None})
     assert found.stop_ids == (0,)

@@ -54,7 +54,7 @@ def load_tokenizer(pieces: Sequence[File], *, where: str = "", end_token: str = 
         ConfigError: it has no such end token.
         FormatError: a file is damaged.
     """
-    urls = {_plain_name(piece.name): piece.url for piece in pieces}
+    urls = {plain_name(piece.name): piece.url for piece in pieces}
     url = next((url for name, url in urls.items() if name.endswith(TOKENIZER_NAME)), "")
     if not url and len(pieces) == 1 and pieces[0].name.endswith(".json"):
         url = pieces[0].url
@@ -112,7 +112,9 @@ def load_gguf_tokenizer(metadata: Mapping[str, Any], beside: Mapping[str, str], 
         else:
             _log.warning("%s has other tokens than %s, whose own tokenizer is used", url, where)
             return stored
-    if "tokenizer.ggml.add_bos_token" in metadata:
+    if str(metadata.get("general.architecture")).startswith("gemma"):
+        configs[CONFIG_NAME]["add_bos_token"] = True  # see ``special.py``
+    elif "tokenizer.ggml.add_bos_token" in metadata:
         configs[CONFIG_NAME]["add_bos_token"] = bool(metadata["tokenizer.ggml.add_bos_token"])
     return Tokenizer(data, where=url, files=_overridden(read_companions(beside), configs, url))
 
@@ -165,7 +167,7 @@ def read_companions(urls: Mapping[str, str]) -> dict[str, bytes]:
     return {name: storage.read_bytes(urls[name]) for name in COMPANIONS if name in urls}
 
 
-def _plain_name(name: str) -> str:
+def plain_name(name: str) -> str:
     """Base name, without the attempt's name that files taken from another run contain."""
     file = name.rpartition("/")[2]
     return re.sub(r"(tokenizer|config|map|template)\.[\w-]+\.(json|jinja)$", r"\1.\2", file)

@@ -8,6 +8,9 @@
 
 The files are Hugging Face's (transformers, ``tokenization_utils_base.py``), so an export can copy them. If
 none names the end token and the tokenizer has exactly one of ``END_TOKENS``, that one is used.
+
+Gemma's models begin every text with ``<bos>``, whatever these files say. Those of Gemma 4 ``-it`` leave it
+to the chat template, and without it the model degenerates (github.com/ggml-org/llama.cpp/pull/21500).
 """
 
 import json
@@ -36,6 +39,9 @@ END_TOKENS = (END_TOKEN, "</s>", "<|end_of_text|>", "<eos>")
 """Names of the token that ends a document: GPT-2 and Qwen, Llama 2 and Mistral, Llama 3, Gemma."""
 _CALL_ENDS = ("<|call|>", "<|eom_id|>")
 """Tokens that end a tool call in gpt-oss and Llama 3; not all of their folders list them as stop ids."""
+_GEMMA_BEGIN = "<bos>"
+_GEMMA4_TURN = "<|turn>"
+"""Identifies a tokenizer.json of Gemma 4 that comes without its companion files."""
 
 TOKENIZER_NAME, CONFIG_NAME = "tokenizer.json", "tokenizer_config.json"
 PIECES_NAME, ADDED_NAME = "tokenizer.model", "added_tokens.json"
@@ -114,6 +120,9 @@ def read_special(
     adds_begin = names.get("add_bos_token")  # Llama's class lets it override the tokenizer.json
     if adds_begin is not None and begin_id is not None:
         added = (begin_id,) if adds_begin else ()
+    if not added and (gemma_begin := _find_gemma_begin(tokenizer, configs)) is not None:
+        begin_id = gemma_begin
+        added = (gemma_begin,)
     template = _template(names.get("chat_template"), files.get(TEMPLATE_NAME))
     call_ends = [tokenizer.token_to_id(token) for token in _CALL_ENDS if token in template]
     return SpecialTokens(
@@ -125,6 +134,19 @@ def read_special(
         tool_template="" if TEMPLATE_NAME in files else _named(names.get("chat_template"), "tool_use"),
         response_template=_description(configs.get(CONFIG_NAME, {}).get("response_template")),
     )
+
+
+def _find_gemma_begin(tokenizer: Any, configs: Mapping[str, Mapping[str, Any]]) -> int | None:
+    """Return the id of ``<bos>`` if the tokenizer belongs to one of Gemma's families, else None."""
+    families = (
+        configs.get(CONFIG_NAME, {}).get("tokenizer_class"),
+        configs.get(_MODEL_NAME, {}).get("model_type"),
+    )
+    is_named = any(str(family).lower().startswith("gemma") for family in families)
+    if not is_named and tokenizer.token_to_id(_GEMMA4_TURN) is None:
+        return None
+    begin_id: int | None = tokenizer.token_to_id(_GEMMA_BEGIN)
+    return begin_id
 
 
 def parse_companion(name: str, data: bytes, where: str) -> dict[str, Any]:
