@@ -11,7 +11,6 @@ for others.
 Format: github.com/NVIDIA/Megatron-LM, megatron/core/datasets/indexed_dataset.py.
 """
 
-import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -24,13 +23,11 @@ from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.planning.workload import Workload, workload
 from tokenmill.executors.ports import Ports, ports, role
+from tokenmill.tokens.foreign import MEGATRON_HEADER, MEGATRON_MAGIC, MEGATRON_TYPES
 from tokenmill.tokens.shards import ShardOutput, TokenShard
 
 __all__ = ["MegatronExportConfig", "MegatronImportConfig", "run_export", "run_import"]
 
-_MAGIC = b"MMIDIDX\x00\x00"
-_HEADER = struct.Struct("<9sQBQQ")
-_TYPES = {1: "<u1", 2: "<i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}
 _SMALL_VOCAB = 65_500
 _BLOCK = 1 << 24
 
@@ -95,7 +92,7 @@ def run_export(config: MegatronExportConfig, task: Task) -> None:
 
 def write_index(file: Any, lengths: NDArray[np.int64], *, code: int, item_bytes: int) -> None:
     """Write an .idx file for documents of the given ``lengths``; ``code`` is Megatron's dtype code."""
-    file.write(_HEADER.pack(_MAGIC, 1, code, len(lengths), len(lengths) + 1))
+    file.write(MEGATRON_HEADER.pack(MEGATRON_MAGIC, 1, code, len(lengths), len(lengths) + 1))
     file.write(lengths.astype("<i4").tobytes())
     file.write(((np.cumsum(lengths) - lengths) * item_bytes).astype("<i8").tobytes())
     file.write(np.arange(len(lengths) + 1, dtype="<i8").tobytes())
@@ -141,20 +138,20 @@ def read_documents(index: Piece, ids: Piece) -> Iterator[NDArray[Any]]:
         FormatError: the pair is damaged.
     """
     data = storage.read_bytes(index.url)
-    is_ours = len(data) >= _HEADER.size and data[:9] == _MAGIC
-    _, version, code, sequences, entries = _HEADER.unpack_from(data) if is_ours else (b"", 0, 0, 0, 0)
-    expected = _HEADER.size + 12 * sequences + 8 * entries
-    if not is_ours or version != 1 or code not in _TYPES or len(data) != expected:
+    is_ours = len(data) >= MEGATRON_HEADER.size and data[:9] == MEGATRON_MAGIC
+    _, version, code, sequences, entries = MEGATRON_HEADER.unpack_from(data) if is_ours else (b"", 0, 0, 0, 0)
+    expected = MEGATRON_HEADER.size + 12 * sequences + 8 * entries
+    if not is_ours or version != 1 or code not in MEGATRON_TYPES or len(data) != expected:
         raise FormatError(
             "this is not a Megatron index",
             where=index.url,
             expected=f"MMIDIDX of version 1, {expected} bytes",
             got=f"{data[:9]!r}, version {version}, type {code}, {len(data)} bytes",
         )
-    lengths = np.frombuffer(data, "<i4", sequences, _HEADER.size)
-    offsets = np.frombuffer(data, "<i8", sequences, _HEADER.size + 4 * sequences)
-    borders = np.frombuffer(data, "<i8", entries, _HEADER.size + 12 * sequences)
-    item = np.dtype(_TYPES[code])
+    lengths = np.frombuffer(data, "<i4", sequences, MEGATRON_HEADER.size)
+    offsets = np.frombuffer(data, "<i8", sequences, MEGATRON_HEADER.size + 4 * sequences)
+    borders = np.frombuffer(data, "<i8", entries, MEGATRON_HEADER.size + 12 * sequences)
+    item = np.dtype(MEGATRON_TYPES[code])
     with storage.open_input(ids.url) as file:
         for first, last in zip(borders[:-1].tolist(), borders[1:].tolist(), strict=True):
             parts = [_read(file, ids, int(offsets[i]), int(lengths[i]), item) for i in range(first, last)]

@@ -10,8 +10,9 @@ from tokenmill.errors import ConfigError, InputError, MissingExtraError
 from tokenmill.executors.plan import InputFile
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.tokens.files import load_tokenizer
+from tokenmill.tokens.foreign import split_input
 from tokenmill.tokens.ranges import map_reads
-from tokenmill.tokens.shards import TokenShard
+from tokenmill.tokens.shards import open_shard
 from tokenmill.tokens.special import END_TOKEN
 
 __all__ = ["Vocabulary", "check_same", "has_entry", "shards_at", "tokenizer_at"]
@@ -135,11 +136,15 @@ def shards_at(origin: InputOrigin | None, *, max_read: int = _MAX_LOCAL_SHARDS) 
 
 def _read_shard_headers(urls: Sequence[str], max_read: int) -> list[Vocabulary]:
     """Return the distinct tokenizers of an evenly spaced sample of shards, from the first to the last."""
+    try:
+        urls, declared = split_input(urls)
+    except MissingExtraError:  # the nodes may have a package that this machine lacks
+        return []
     is_remote = not all(map(storage.is_local, urls))
     count = min(len(urls), max_read, _MAX_REMOTE_SHARDS if is_remote else max_read)
     chosen = [urls[number * (len(urls) - 1) // max(1, count - 1)] for number in range(count)]
     first_url: dict[tuple[int, str], str] = {}
-    for shard in map_reads(TokenShard, chosen, is_remote=is_remote):
+    for shard in map_reads(lambda url: open_shard(url, declared), chosen, is_remote=is_remote):
         first_url.setdefault((shard.vocab_size, shard.tokenizer_sha256), shard.url)
     return [Vocabulary(where=url, size=size, sha256=sha256) for (size, sha256), url in first_url.items()]
 

@@ -16,6 +16,7 @@ Version 2, little endian:
                          (uint32), 8 zeros, magic TMTOKEND
 
 Version 1 is read as well: it has no end_id, mask and footer; num_documents, num_tokens, vocab_size are at 16.
+``open_shards`` also opens the token files of Megatron, OLMo and datatrove; see ``foreign.py``.
 """
 
 import contextlib
@@ -31,6 +32,8 @@ from numpy.typing import NDArray
 from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
 from tokenmill.object_store.names import FileRange
+from tokenmill.tokens.foreign import SHARD_MAGIC, Declaration, is_foreign, read_array, split_input
+from tokenmill.tokens.foreign_ids import ForeignIds
 from tokenmill.tokens.ranges import map_reads, open_ranges
 
 __all__ = [
@@ -42,11 +45,13 @@ __all__ = [
     "document_borders",
     "open_shards",
     "read_footers",
+    "read_vocab_size",
 ]
 
 FORMAT_VERSION = 2
 
-_MAGIC, _FOOTER_MAGIC = b"TMTOKENS", b"TMTOKEND"
+_MAGIC = SHARD_MAGIC
+_FOOTER_MAGIC = b"TMTOKEND"
 _HEADER = struct.Struct("<8sIIQQ32s64x")
 _HEADER_1 = struct.Struct("<8sIIQQQ32s56x")
 _FOOTER = struct.Struct("<QQII8x8s")
@@ -360,6 +365,37 @@ class TokenShard:
             )
 
 
+class _ForeignShard(TokenShard):
+    """A token file of Megatron, OLMo or datatrove, read in place; raises what ``ForeignIds`` raises."""
+
+    def __init__(self, url: str, declared: Declaration) -> None:
+        self.url = url
+        self.foreign = ForeignIds(url, declared)
+        self.vocab_size = declared.vocab_size
+        self.tokenizer_sha256 = declared.tokenizer_sha256
+        self.end_id = declared.end_id
+        self.has_mask = self.foreign.layout.mask is not None
+        self._num_tokens = self.foreign.layout.num_tokens
+
+    def __len__(self) -> int:
+        return self.foreign.count_documents()
+
+    def read(self, start: int, end: int) -> NDArray[Any]:
+        return self.foreign.read(start, end)
+
+    def read_ends(self, first: int, last: int) -> NDArray[Any]:
+        return self.foreign.read_ends(first, last)
+
+    def counted(self, start: int, end: int) -> NDArray[np.bool_] | None:
+        mask = self.foreign.layout.mask
+        return None if mask is None else read_array(mask, 0, "u1", range(start, end)).astype(bool)
+
+    def verify(self) -> None:
+        """Check that every id is in the vocabulary, since these formats have no checksum."""
+        for start in range(0, self.num_tokens, _CHECKED_BYTES):
+            self.read(start, start + _CHECKED_BYTES)
+
+
 def _version_of(head: bytes, url: str) -> int:
     if len(head) < _HEADER.size or head[:8] != _MAGIC:
         raise FormatError("this is not a token shard", where=url, expected=str(_MAGIC), got=str(head[:8]))
@@ -382,6 +418,8 @@ def count_documents(source: TokenSource) -> int:
 
 def document_borders(source: TokenSource, start: int, end: int) -> NDArray[np.int64]:
     """Borders of the documents that hold the ids [start, end): the first one's start, then all their ends."""
+    if isinstance(source, _ForeignShard) and source.foreign.layout.read_ends is None:
+        return source.foreign.find_borders(start, end)
     first, last = _document_at(source, start), _document_at(source, end - 1)
     borders = _ends(source, max(0, first - 1), last + 1).astype(np.int64)
     return borders if first else np.concatenate([np.zeros(1, np.int64), borders])
@@ -417,6 +455,7 @@ def read_footers(urls: Sequence[str]) -> dict[str, FileRange]:
             return storage.read_range(url, -_FOOTER.size, _FOOTER.size)
         return None
 
+    urls = [url for url in urls if not is_foreign(url)]
     found = map_reads(read, urls, is_remote=True)
     return {url: footer for url, footer in zip(urls, found, strict=True) if footer is not None}
 
@@ -431,7 +470,7 @@ def open_shards(
     """Open shards that belong together, any number of them.
 
     Args:
-        urls: the files, in order.
+        urls: the files, in order; with those of Megatron, OLMo or datatrove also their tokenizer's.
         vocab_size: expected vocabulary size; 0: any.
         tokenizer_sha256: expected tokenizer digest; empty: any.
         footers: results of ``read_footers``, which save requests.
@@ -442,15 +481,30 @@ def open_shards(
         FormatError: a file is damaged.
         VersionError: a file is of a newer version.
     """
+    urls, declared = split_input(urls)
     is_remote = not all(map(storage.is_local, urls))
-    shards = [TokenShard(url) for url in urls[:1]]
-    like = shards[0] if is_remote and len(urls) > _MAX_REMOTE_HEADS else None
-    known = footers or {}
-    shards += map_reads(
-        lambda url: TokenShard(url, like=like, footer=known.get(url)), urls[1:], is_remote=is_remote
-    )
+    if declared is None:
+        shards = [TokenShard(url) for url in urls[:1]]
+        like = shards[0] if is_remote and len(urls) > _MAX_REMOTE_HEADS else None
+        known = footers or {}
+        shards += map_reads(
+            lambda url: TokenShard(url, like=like, footer=known.get(url)), urls[1:], is_remote=is_remote
+        )
+    else:
+        shards = map_reads(lambda url: open_shard(url, declared), urls, is_remote=is_remote)
     check_tokenizer(shards, vocab_size=vocab_size, tokenizer_sha256=tokenizer_sha256)
     return shards
+
+
+def open_shard(url: str, declared: Declaration | None) -> TokenShard:
+    """Open one of the files that ``foreign.split_input`` returns, with the declaration that it returns."""
+    return _ForeignShard(url, declared) if declared and is_foreign(url) else TokenShard(url)
+
+
+def read_vocab_size(urls: Sequence[str]) -> int:
+    """Return the vocabulary size of an input's first shard, or 0 without one; raises as ``open_shards``."""
+    urls, declared = split_input(urls)
+    return open_shard(urls[0], declared).vocab_size if urls else 0
 
 
 def check_tokenizer(

@@ -1,0 +1,342 @@
+"""Token files of other projects, read in place; ``shards.open_shards`` opens them as token shards.
+
+    Megatron    NAME.bin  ids    NAME.idx       their dtype, sequences and documents; see ``megatron.py``
+    datatrove   NAME.ds   ids    NAME.ds.index  uint64, one past the last id of each document
+                                 NAME.ds.metadata  optional; its first line is TOKENIZER|BYTES_PER_ID
+                                 NAME.ds.loss      optional; a byte per id, 1 if it counts as a label
+    OLMo        NAME.npy  ids, without NumPy's header unless ``numpy.save`` wrote them. There is no index:
+                          each document ends with the end token.
+
+No format identifies its tokenizer, so the input holds the tokenizer's files too. A ``tokens.json`` in the
+input declares what neither says: ``dtype``, and an ``end_id`` other than the tokenizer's.
+
+Sources: NVIDIA/Megatron-LM, megatron/core/datasets/indexed_dataset.py; huggingface/datatrove,
+pipeline/tokens/tokenizer.py; allenai/dolma, tokenizer/memmap_writer.py.
+"""
+
+import io
+import struct
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from tokenmill import storage, values
+from tokenmill.errors import ConfigError, FormatError, InputError
+from tokenmill.executors.plan import InputFile
+from tokenmill.tokens.files import load_tokenizer, plain_name
+from tokenmill.tokens.ranges import RangedFile, open_ranges
+from tokenmill.tokens.special import ADDED_NAME, COMPANIONS, PIECES_NAME, TOKENIZER_NAME, parse_companion
+
+__all__ = ["Declaration", "IdLayout", "is_foreign", "read_layout", "split_input"]
+
+SHARD_MAGIC = b"TMTOKENS"
+MEGATRON_MAGIC = b"MMIDIDX\x00\x00"
+MEGATRON_HEADER = struct.Struct("<9sQBQQ")
+MEGATRON_TYPES = {1: "<u1", 2: "<i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}
+
+_DECLARATION_NAME = "tokens.json"
+_TOKENIZER_FILES = (TOKENIZER_NAME, PIECES_NAME, ADDED_NAME, *COMPANIONS)
+_DTYPES = ("uint8", "uint16", "uint32", "uint64", "int32", "int64")
+_INDEX_SUFFIXES = {".idx": ".bin", ".ds.index": ".ds", ".ds.loss": ".ds"}
+"""Suffix of a file that belongs to one file of ids -> suffix of that file."""
+_NOTE_SUFFIXES = (".ds.metadata", ".csv.gz")
+"""Files that may come alone: datatrove's merger writes a total, and dolma's list of sources is not needed."""
+_NUMPY_MAGIC = b"\x93NUMPY"
+_HEAD_BYTES = 4096
+_TAIL_BYTES = 8
+_COPY_AGAIN = "copy the file and its index again from where they were written"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Declaration:
+    """The facts about an input's foreign files that their formats do not store."""
+
+    vocab_size: int
+    tokenizer_sha256: str
+    end_id: int | None
+    """Id that ends each document; None: the documents have no end token."""
+    dtype: str = ""
+    """NumPy's name of the ids' type; empty: each file must state it."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class IdLayout:
+    """The place of ids, documents and labels in a foreign file and the files beside it."""
+
+    file: RangedFile
+    dtype: np.dtype[Any]
+    num_tokens: int
+    start_bytes: int = 0
+    num_documents: int = 0
+    read_ends: Callable[[int, int], NDArray[Any]] | None = None
+    """Reads the ends of the documents in [first, last); None: there is no index, and their number is open."""
+    mask: RangedFile | None = None
+    """A byte per id, not zero if the id counts as a label."""
+
+
+def is_foreign(url: str) -> bool:
+    """Return whether a file is named like the ids of Megatron, OLMo or datatrove."""
+    return url.endswith((".bin", ".npy", ".ds"))
+
+
+def declaration_fix(content: str) -> str:
+    """Return the fix that declares something, given as the inside of a JSON object."""
+    return f"echo '{{{content}}}' > {_DECLARATION_NAME}, and add that file to the input's list"
+
+
+def split_input(urls: Sequence[str]) -> tuple[list[str], Declaration | None]:
+    """Return the files of an input that hold ids, and the declaration for the foreign ones, if there are any.
+
+    Raises:
+        InputError: the input has an index without its ids, or foreign files without exactly one tokenizer.
+        ConfigError: ``tokens.json`` has an unknown key or a wrong value.
+        FormatError: it or the tokenizer is damaged.
+    """
+    listed = set(urls)
+    for url in urls:
+        for suffix, ids_suffix in _INDEX_SUFFIXES.items():
+            if url.endswith(suffix) and (ids_url := url.removesuffix(suffix) + ids_suffix) not in listed:
+                fix = f"put that file beside it, and name the folder or *{ids_suffix} as the input"
+                raise InputError("an index without its ids", where=url, expected=ids_url, fix=fix)
+    first = next(filter(is_foreign, urls), None)
+    if first is None or _is_own_shard(first):
+        return list(urls), None
+    described: dict[str, str] = {}
+    id_urls = []
+    for url in urls:
+        name = plain_name(url)
+        if name in (*_TOKENIZER_FILES, _DECLARATION_NAME):
+            _check_only_copy(url, described.setdefault(name, url))
+        elif not url.endswith((*_INDEX_SUFFIXES, *_NOTE_SUFFIXES)):
+            id_urls.append(url)
+    return id_urls, _read_declaration(described, first)
+
+
+def _is_own_shard(url: str) -> bool:
+    """Return whether a file is one of tokenmill's token shards, which may have any name."""
+    return storage.read_range(url, 0, len(SHARD_MAGIC)).data == SHARD_MAGIC
+
+
+def _check_only_copy(url: str, first_url: str) -> None:
+    if url != first_url and storage.read_bytes(url) != storage.read_bytes(first_url):
+        raise InputError(
+            "an input has two different files of one name",
+            where=url,
+            got=f"also {first_url}",
+            fix="leave one out, or give each set of token files an input of its own",
+        )
+
+
+def _read_declaration(described: dict[str, str], first_url: str) -> Declaration:
+    """Read the tokenizer and ``tokens.json`` of an input, given as name -> URL."""
+    if not described.keys() & {TOKENIZER_NAME, PIECES_NAME}:
+        raise InputError(
+            "token files of Megatron, OLMo and datatrove do not identify their tokenizer",
+            where=first_url,
+            expected=f"the {TOKENIZER_NAME} that made them, in the same input",
+            fix=f'--set "inputs.NAME=[TOKEN_FILES, FOLDER/{TOKENIZER_NAME}]"',
+        )
+    files = [InputFile(name=name, url=url, num_bytes=0) for name, url in described.items()]
+    tokenizer = load_tokenizer(files, where=first_url)
+    url = described.get(_DECLARATION_NAME, "")
+    declared = parse_companion(_DECLARATION_NAME, storage.read_bytes(url), first_url) if url else {}
+    if unknown := sorted(declared.keys() - {"dtype", "end_id"}):
+        raise values.unknown("key", unknown[0], ("dtype", "end_id"), url)
+    if "dtype" in declared and declared["dtype"] not in _DTYPES:
+        raise values.unknown("dtype", str(declared["dtype"]), _DTYPES, url)
+    end_id = declared.get("end_id", tokenizer.end_id)
+    if end_id is not None and not (type(end_id) is int and 0 <= end_id < tokenizer.vocab_size):
+        raise ConfigError(
+            "end_id is no id of the tokenizer",
+            where=url,
+            expected=f"0 … {tokenizer.vocab_size - 1}, or null",
+            got=repr(end_id),
+            fix="correct it, or remove it to use the tokenizer's end token",
+        )
+    return Declaration(
+        vocab_size=tokenizer.vocab_size,
+        tokenizer_sha256=tokenizer.sha256,
+        end_id=end_id,
+        dtype=declared.get("dtype", ""),
+    )
+
+
+def read_layout(url: str, declared_dtype: str) -> IdLayout:
+    """Read the layout of a file of ids from its index or header, and compare it with the file's size.
+
+    Raises:
+        InputError: the file or its index is missing.
+        FormatError: one of them is cut or damaged.
+        ConfigError: the dtype is unknown, or is not the declared one.
+    """
+    file = open_ranges(url, tail_bytes=_TAIL_BYTES)
+    if url.endswith(".bin"):
+        layout = _read_megatron_layout(url, file)
+    elif url.endswith(".ds"):
+        layout = _read_datatrove_layout(url, file)
+    else:
+        layout = _read_olmo_layout(url, file, declared_dtype)
+    if declared_dtype and layout.num_tokens and layout.dtype.name != declared_dtype:
+        raise ConfigError(
+            "a token file has another dtype than the declared one",
+            where=url,
+            expected=f"{declared_dtype}, as in {_DECLARATION_NAME}",
+            got=layout.dtype.name,
+            fix=f"remove dtype from {_DECLARATION_NAME}: this file states its own",
+        )
+    _check_size(url, file, layout.start_bytes + layout.num_tokens * layout.dtype.itemsize)
+    return layout
+
+
+def _check_size(url: str, file: RangedFile, expected_bytes: int) -> None:
+    if file.num_bytes != expected_bytes:
+        raise FormatError(
+            "a token file is cut, or does not belong to its index",
+            where=url,
+            expected=f"{expected_bytes} bytes",
+            got=f"{file.num_bytes} bytes",
+            fix=_COPY_AGAIN,
+        )
+
+
+def _open_index(url: str, ids_url: str) -> RangedFile:
+    if not storage.exists(url):
+        raise InputError(
+            "a token file has no index",
+            where=ids_url,
+            expected=url,
+            fix=f"copy the index beside it; or, if it holds nothing but ids: ln -s {ids_url} NAME.npy, "
+            "and name that as the input",
+        )
+    return open_ranges(url, tail_bytes=_TAIL_BYTES)
+
+
+def read_array(file: RangedFile, start_bytes: int, dtype: np.dtype[Any] | str, span: range) -> NDArray[Any]:
+    """Return a span of the array that begins at a byte of a file, without a copy."""
+    if not span:
+        return np.zeros(0, dtype)  # an empty file cannot be mapped
+    size = np.dtype(dtype).itemsize
+    return file.view(start_bytes + span.start * size, start_bytes + span.stop * size).view(dtype)
+
+
+def _read_megatron_layout(url: str, file: RangedFile) -> IdLayout:
+    index_url = url.removesuffix(".bin") + ".idx"
+    index = _open_index(index_url, url)
+    head = index.head(MEGATRON_HEADER.size).ljust(MEGATRON_HEADER.size, b"\0")
+    magic, version, code, num_sequences, num_borders = MEGATRON_HEADER.unpack(head)
+    if magic != MEGATRON_MAGIC or version != 1 or code not in MEGATRON_TYPES or not num_borders:
+        raise FormatError(
+            "this is not a Megatron index of token ids",
+            where=index_url,
+            expected="MMIDIDX of version 1, with an integer dtype",
+            got=f"{magic!r}, version {version}, dtype code {code}",
+            fix="write it with Megatron's tools/preprocess_data.py",
+        )
+    dtype = np.dtype(MEGATRON_TYPES[code])
+    offsets_start = MEGATRON_HEADER.size + 4 * num_sequences
+    borders_start = offsets_start + 8 * num_sequences
+    _check_size(index_url, index, borders_start + 8 * num_borders)
+
+    def read_sequence_ends(span: range) -> NDArray[Any]:
+        starts = read_array(index, offsets_start, "<i8", span) // dtype.itemsize
+        ends: NDArray[Any] = starts + read_array(index, MEGATRON_HEADER.size, "<i4", span)
+        return ends
+
+    def read_ends(first: int, last: int) -> NDArray[Any]:
+        # A document ends with the sequence before its border; empty documents at the start have none.
+        sequences = read_array(index, borders_start, "<i8", range(first + 1, last + 1)) - 1
+        ends = np.zeros(len(sequences), np.uint64)
+        if len(present := sequences[sequences >= 0]):
+            span = range(int(present[0]), int(present[-1]) + 1)
+            ends[sequences >= 0] = read_sequence_ends(span)[present - span.start]
+        return ends
+
+    last_border = int(read_array(index, borders_start, "<i8", range(num_borders - 1, num_borders))[0])
+    if last_border != num_sequences:
+        raise FormatError(
+            "a Megatron index has sequences outside its documents",
+            where=index_url,
+            expected=f"documents up to sequence {num_sequences}",
+            got=f"up to sequence {last_border}",
+            fix="write it again, with end_document() after each document",
+        )
+    num_tokens = int(read_sequence_ends(range(num_sequences)[-1:]).sum())
+    return IdLayout(
+        file=file, dtype=dtype, num_tokens=num_tokens, num_documents=num_borders - 1, read_ends=read_ends
+    )
+
+
+def _read_datatrove_layout(url: str, file: RangedFile) -> IdLayout:
+    index = _open_index(f"{url}.index", url)
+    num_documents = -(-index.num_bytes // 8)
+    _check_size(f"{url}.index", index, 8 * num_documents)
+    num_tokens = int.from_bytes(index.tail, "little")
+    # Without metadata the size of an id follows from the index, and the caller checks that it is exact.
+    id_bytes = _read_datatrove_id_bytes(url) or (4 if file.num_bytes > 2 * num_tokens else 2)
+    mask = None
+    if storage.exists(f"{url}.loss"):
+        mask = open_ranges(f"{url}.loss", tail_bytes=_TAIL_BYTES)
+        _check_size(f"{url}.loss", mask, num_tokens)
+    return IdLayout(
+        file=file,
+        dtype=np.dtype(f"<u{id_bytes}"),
+        num_tokens=num_tokens,
+        num_documents=num_documents,
+        read_ends=lambda first, last: read_array(index, 0, "<u8", range(first, last)),
+        mask=mask,
+    )
+
+
+def _read_datatrove_id_bytes(url: str) -> int:
+    """Return the bytes per id that the metadata of a file states, or 0 if it states none."""
+    if not storage.exists(f"{url}.metadata"):
+        return 0
+    first_line = storage.read_bytes(f"{url}.metadata").partition(b"\n")[0]
+    return {b"|2": 2, b"|4": 4}.get(first_line.strip()[-2:], 0)
+
+
+def _read_olmo_layout(url: str, file: RangedFile, declared_dtype: str) -> IdLayout:
+    head = file.head(_HEAD_BYTES)
+    if head.startswith(_NUMPY_MAGIC):
+        return _read_numpy_layout(url, file, head)
+    if not declared_dtype:
+        raise ConfigError(
+            "a .npy file without a header does not state its dtype",
+            where=url,
+            expected="uint16 or uint32; OLMo takes uint32 for a vocabulary of more than 65,536 ids",
+            fix=declaration_fix('"dtype": "uint32"'),
+        )
+    dtype = np.dtype(declared_dtype).newbyteorder("<")
+    if file.num_bytes % dtype.itemsize:
+        raise FormatError(
+            "a token file is cut, or of another dtype",
+            where=url,
+            expected=f"a multiple of {dtype.itemsize} bytes, for {declared_dtype}",
+            got=f"{file.num_bytes} bytes",
+            fix=f"copy it again, or correct dtype in {_DECLARATION_NAME}",
+        )
+    return IdLayout(file=file, dtype=dtype, num_tokens=file.num_bytes // dtype.itemsize)
+
+
+def _read_numpy_layout(url: str, file: RangedFile, head: bytes) -> IdLayout:
+    stream = io.BytesIO(head)
+    try:
+        if np.lib.format.read_magic(stream) == (1, 0):
+            shape, _, dtype = np.lib.format.read_array_header_1_0(stream)
+        else:
+            shape, _, dtype = np.lib.format.read_array_header_2_0(stream)
+    except ValueError as error:
+        fix = "copy the file again"
+        raise FormatError("a .npy file has a damaged header", where=url, got=str(error), fix=fix) from error
+    if len(shape) != 1 or dtype.kind not in "iu":
+        raise FormatError(
+            "a .npy file does not hold token ids",
+            where=url,
+            expected="integers in one dimension",
+            got=f"{dtype} of shape {shape}",
+            fix="name only the files of ids as the input",
+        )
+    return IdLayout(file=file, dtype=dtype, num_tokens=shape[0], start_bytes=stream.tell())

@@ -1,0 +1,135 @@
+"""The ids and documents of one foreign token file, checked against the tokenizer of its input."""
+
+import functools
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from tokenmill.errors import ConfigError, FormatError
+from tokenmill.tokens.foreign import Declaration, declaration_fix, read_array, read_layout
+
+__all__ = ["ForeignIds"]
+
+_NUM_SAMPLED_IDS = 4096
+_NUM_SAMPLED_DOCUMENTS = 16
+_MIN_JUDGED_IDS = 64
+"""Fewer ids may alternate with zeros by chance."""
+_NEARBY_IDS = 4096
+_SCANNED_IDS = 1 << 22
+
+
+class ForeignIds:
+    """A file of Megatron, OLMo or datatrove. Opening checks a sample of ids, and each read checks its own.
+
+    Raises:
+        InputError: the file or its index is missing.
+        FormatError: one of them is cut or damaged.
+        ConfigError: the dtype is unknown or wrong, or the ids are of another tokenizer.
+    """
+
+    def __init__(self, url: str, declared: Declaration) -> None:
+        self._url = url
+        self._declared = declared
+        self.layout = read_layout(url, declared.dtype)
+        self._check_width(self.read(0, _NUM_SAMPLED_IDS))
+        if declared.end_id is not None and self.layout.num_tokens:
+            self._check_end_token()
+
+    def read(self, start: int, end: int) -> NDArray[Any]:
+        """Return the ids in [start, end); raises ConfigError if one is outside the vocabulary."""
+        layout = self.layout
+        ids = read_array(layout.file, layout.start_bytes, layout.dtype, range(layout.num_tokens)[start:end])
+        vocab_size = self._declared.vocab_size
+        if len(ids) and (int(ids.max()) >= vocab_size or int(ids.min()) < 0):
+            wrong = int(np.flatnonzero((ids < 0) | (ids >= vocab_size))[0])
+            raise ConfigError(
+                "a token file has an id outside the vocabulary: it is of another tokenizer or dtype",
+                where=f"{self._url}, token {start + wrong}",
+                expected=f"0 … {vocab_size - 1}",
+                got=f"{ids[wrong]}, read as {layout.dtype.name}",
+                fix="put the tokenizer.json that made the file into the input; for a .npy file, also check "
+                "dtype in tokens.json",
+            )
+        return ids
+
+    def count_documents(self) -> int:
+        """Return the number of documents; a file without an index is read whole, once."""
+        return self.layout.num_documents if self.layout.read_ends else len(self._scanned_ends)
+
+    def read_ends(self, first: int, last: int) -> NDArray[Any]:
+        """Return one past the last id of each document in [first, last), as uint64."""
+        first, last, _ = slice(first, last).indices(self.count_documents())
+        return self.layout.read_ends(first, last) if self.layout.read_ends else self._scanned_ends[first:last]
+
+    def find_borders(self, start: int, end: int) -> NDArray[np.int64]:
+        """Return ``shards.document_borders`` of a file without an index, from the end tokens nearby."""
+        num_tokens = self.layout.num_tokens
+        if self._declared.end_id is None:
+            return np.array([0, num_tokens], np.int64)
+        margin = _NEARBY_IDS
+        while True:
+            low = max(0, start - margin)
+            high = min(num_tokens, end + margin)
+            first = np.array([0] if low == 0 else [], np.int64)
+            borders = np.concatenate([first, self._find_ends(low, high)])
+            num_before = int(np.searchsorted(borders, start, side="right"))
+            last = int(np.searchsorted(borders, end))
+            if (num_before and last < len(borders)) or high - low == num_tokens:
+                return borders[num_before - 1 : last + 1]
+            margin *= 4
+
+    def _find_ends(self, start: int, end: int) -> NDArray[np.int64]:
+        return np.flatnonzero(self.read(start, end) == self._declared.end_id).astype(np.int64) + start + 1
+
+    @functools.cached_property
+    def _scanned_ends(self) -> NDArray[Any]:
+        num_tokens = self.layout.num_tokens
+        if self._declared.end_id is None or not num_tokens:
+            return np.array([num_tokens] if num_tokens else [], np.uint64)
+        starts = range(0, num_tokens, _SCANNED_IDS)
+        ends = [self._find_ends(start, start + _SCANNED_IDS) for start in starts]
+        return np.concatenate(ends).astype(np.uint64)
+
+    def _check_width(self, ids: NDArray[Any]) -> None:
+        """Refuse wide ids that are read as narrow ones: every second is then the high half of an id."""
+        dtype = self.layout.dtype
+        max_id = int(np.iinfo(dtype).max)
+        too_narrow = max_id < self._declared.vocab_size - 1
+        if too_narrow or (len(ids) >= _MIN_JUDGED_IDS and ids[::2].any() and not ids[1::2].any()):
+            cause = f"which ends at {max_id}" if too_narrow else "in which every second id is 0"
+            raise ConfigError(
+                "a token file is of another dtype or tokenizer",
+                where=self._url,
+                expected=f"ids of a vocabulary of {self._declared.vocab_size}",
+                got=f"{dtype.name}, {cause}",
+                fix="put the tokenizer.json that made the file into the input; for a .npy file of wider ids: "
+                + declaration_fix(f'"dtype": "uint{min(64, 16 * dtype.itemsize)}"'),
+            )
+
+    def _check_end_token(self) -> None:
+        """Refuse documents that end with another id, which also reveals a tokenizer with fewer ids."""
+        end_id = self._declared.end_id
+        layout = self.layout
+        last_id = int(self.read(layout.num_tokens - 1, layout.num_tokens)[0])
+        if last_id == end_id:
+            return
+        declare = declaration_fix(f'"end_id": {last_id}') + " (null if documents have no end token)"
+        if layout.read_ends is None:
+            raise FormatError(
+                "a token file does not end with the end token: it is cut, or of another tokenizer or dtype",
+                where=self._url,
+                expected=f"id {end_id}",
+                got=f"id {last_id}, read as {layout.dtype.name}",
+                fix=f"copy it again, or give the tokenizer.json that made it; if both are right: {declare}",
+            )
+        # Not every document has to: datatrove cuts documents when it shuffles chunks.
+        ends = self.read_ends(0, _NUM_SAMPLED_DOCUMENTS).tolist()
+        if not any(self.read(end - 1, end)[0] == end_id for end in ends if end):
+            raise ConfigError(
+                "the documents of a token file do not end with the tokenizer's end token",
+                where=self._url,
+                expected=f"id {end_id}",
+                got=f"id {last_id}",
+                fix=f"put the tokenizer.json that made the file into the input; if it is there: {declare}",
+            )

@@ -1,0 +1,140 @@
+"""Token files of other projects, opened in place.
+
+``golden/foreign`` holds ``DOCUMENTS`` as written by ``IndexedDatasetBuilder`` of megatron-core 0.16.1,
+``TokenizedFile`` of datatrove 0.10.1 and ``MemmapWriter`` of dolma 1.2.1. The files ``narrow`` have 2 bytes
+an id. The files ``wide`` have 4, two sequences a document in Megatron's, and a loss mask in datatrove's.
+"""
+
+import json
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+from small_tokenizers import make
+
+from tokenmill.errors import ConfigError, FormatError, InputError
+from tokenmill.executors.planning.estimate import InputOrigin
+from tokenmill.tokens.origins import shards_at
+from tokenmill.tokens.shards import ShardWriter, document_borders, open_shards, read_vocab_size
+from tokenmill.tokens.tokenizer import Tokenizer
+
+DOCUMENTS = [
+    [1 + (7 * number + 13 * index) % 250 for index in range(length)] + [0]
+    for number, length in enumerate((5, 40, 1, 17, 30))
+]
+FOLDERS = {"bin": "megatron", "ds": "datatrove", "npy": "olmo"}
+
+
+@pytest.fixture
+def folder(tmp_path):
+    for name in FOLDERS.values():
+        shutil.copytree(Path(__file__).parent / "golden/foreign" / name, tmp_path, dirs_exist_ok=True)
+    make("<|endoftext|>").save(str(tmp_path / "tokenizer.json"))
+    return tmp_path
+
+
+def input_of(folder, *names, **declared):
+    (folder / "tokens.json").write_text(json.dumps(declared))
+    return [str(folder / name) for name in (*names, "tokenizer.json", "tokens.json")]
+
+
+def plan(urls):
+    return shards_at(InputOrigin(files=lambda: {url: url for url in urls}))
+
+
+@pytest.mark.parametrize("suffix", FOLDERS)
+@pytest.mark.parametrize(("name", "dtype"), [("narrow", "uint16"), ("wide", "uint32")])
+def test_a_foreign_file_reads_like_a_token_shard(folder, suffix, name, dtype, monkeypatch):
+    monkeypatch.setattr("tokenmill.tokens.foreign_ids._NEARBY_IDS", 2)
+    monkeypatch.setattr("tokenmill.tokens.foreign_ids._SCANNED_IDS", 7)
+    tokenizer = Tokenizer.load(str(folder / "tokenizer.json"))
+    writer = ShardWriter(vocab_size=tokenizer.vocab_size, tokenizer_sha256=tokenizer.sha256, end_id=0)
+    for document in DOCUMENTS:
+        writer.add(document[:-1])
+    with (folder / "own.tokens").open("wb") as file:
+        writer.write(file)
+    urls = input_of(folder, "own.tokens", f"{name}.{suffix}", **({"dtype": dtype} if suffix == "npy" else {}))
+    own, foreign = open_shards(urls, tokenizer_sha256=tokenizer.sha256)
+    for start in range(0, own.num_tokens, 3):
+        for end in range(start + 1, own.num_tokens + 1, 4):
+            assert list(document_borders(foreign, start, end)) == list(document_borders(own, start, end))
+    assert [foreign.document(number).tolist() for number in range(len(foreign))] == DOCUMENTS
+    assert foreign.ends.tolist() == own.ends.tolist()
+    assert [(each.size, each.sha256) for each in plan(urls)] == [(tokenizer.vocab_size, tokenizer.sha256)]
+    assert read_vocab_size(urls[1:]) == tokenizer.vocab_size
+    foreign.verify()
+
+
+def test_a_token_shard_may_have_a_foreign_suffix(tmp_path):
+    with (tmp_path / "own.bin").open("wb") as file:
+        ShardWriter(vocab_size=9, tokenizer_sha256="0" * 64, end_id=0).write(file)
+    assert read_vocab_size([str(tmp_path / "own.bin")]) == 9
+
+
+def test_a_whole_folder_gives_only_its_files_of_ids(folder):
+    names = sorted(path.name for path in folder.glob("narrow.*"))
+    shards = open_shards(input_of(folder, *names, dtype="uint16"))
+    assert [Path(shard.url).name for shard in shards] == ["narrow.bin", "narrow.ds", "narrow.npy"]
+
+
+def test_datatrove_needs_no_metadata_and_its_loss_mask_counts(folder):
+    for path in folder.glob("*.metadata"):
+        path.unlink()
+    narrow, wide = open_shards(input_of(folder, "narrow.ds", "wide.ds"))
+    assert narrow.ids.tolist() == wide.ids.tolist()
+    assert narrow.counted(4, 10) is None
+    assert wide.counted(4, 10).tolist() == [True, True, False, False, True, True]
+
+
+def test_a_numpy_header_states_the_dtype(folder):
+    np.save(folder / "saved.npy", np.concatenate(DOCUMENTS))
+    [shard] = open_shards(input_of(folder, "saved.npy"))
+    assert [shard.document(number).tolist() for number in range(len(shard))] == DOCUMENTS
+
+
+@pytest.mark.parametrize("check", [open_shards, plan])
+@pytest.mark.parametrize(
+    ("name", "declared", "error", "words"),
+    [
+        ("wide.npy", {}, ConfigError, "does not state its dtype"),
+        ("wide.npy", {"dtype": "uint16"}, ConfigError, '(?s)every second id is 0.*"uint32"'),
+        ("narrow.npy", {"dtype": "uint32"}, ConfigError, "outside the vocabulary"),
+        ("narrow.npy", {"dtype": "uint61"}, ConfigError, "uint16"),
+        ("narrow.bin", {"dtype": "uint32"}, ConfigError, "another dtype than the declared"),
+        ("narrow.bin", {"end_id": 255}, ConfigError, '(?s)do not end with.*"end_id": 0'),
+        ("narrow.ds", {"end_id": -1}, ConfigError, "no id of the tokenizer"),
+        ("narrow.ds", {"eos_id": 0}, ConfigError, "end_id"),
+        ("narrow.idx", {}, InputError, "an index without its ids"),
+    ],
+)
+def test_a_wrong_declaration_is_refused(folder, check, name, declared, error, words):
+    with pytest.raises(error, match=words):
+        check(input_of(folder, name, **declared))
+
+
+@pytest.mark.parametrize("num_cut_bytes", [1, 8])
+@pytest.mark.parametrize(
+    "cut", ["wide.bin", "wide.idx", "wide.ds", "wide.ds.index", "wide.ds.loss", "wide.npy"]
+)
+def test_a_cut_file_is_refused(folder, cut, num_cut_bytes):
+    (folder / cut).write_bytes((folder / cut).read_bytes()[:-num_cut_bytes])
+    urls = input_of(folder, cut, dtype="uint32") if "npy" in cut else input_of(folder, "wide.bin", "wide.ds")
+    with pytest.raises(FormatError, match="is cut"):
+        plan(urls)
+
+
+@pytest.mark.parametrize(("name", "index"), [("wide.bin", "wide.idx"), ("wide.ds", "wide.ds.index")])
+def test_a_missing_index_or_tokenizer_is_named(folder, name, index):
+    with pytest.raises(InputError, match="do not identify their tokenizer"):
+        plan([str(folder / name)])
+    (folder / index).unlink()
+    with pytest.raises(InputError, match=f"(?s)has no index.*{index}"):
+        plan(input_of(folder, name))
+
+
+def test_an_id_outside_the_vocabulary_is_found_when_it_is_read(folder):
+    np.save(folder / "late.npy", np.array([1] * 5000 + [60_000, 0], np.uint16))
+    [shard] = open_shards(input_of(folder, "late.npy"))
+    with pytest.raises(ConfigError, match=r"(?s)outside the vocabulary.*token 5000"):
+        shard.read(4990, 5002)
