@@ -110,9 +110,10 @@ def _read_heldout(config: EvaluateConfig, task: Task) -> Iterator[HeldoutText]:
         )
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
     shards = open_shards([piece.url for piece in pieces], tokenizer_sha256=tokenizer.sha256)
+    file_indices = {piece.url: piece.file_index for piece in pieces}
     documents = (
-        (f"{piece.file_index}:{index}", tuple(shard.document(index)[:-1].tolist()))
-        for piece, shard in zip(pieces, shards, strict=True)
+        (f"{file_indices[shard.url]}:{index}", tuple(shard.document(index)[:-1].tolist()))
+        for shard in shards
         for index in range(len(shard))
     )
     begin = tokenizer.special.begin  # scoring prepends these ids itself

@@ -132,8 +132,8 @@ class EvaluationHook:
         self._trainer, self._task = config.trainer, task
         check_engine(self._config.engine)
         self._tokenizer = load_tokenizer(task.inputs("tokenizer"))
-        shards = [piece.url for name in config.trainer.mixture for piece in task.inputs(name)]
-        open_shards(shards, tokenizer_sha256=self._tokenizer.sha256)
+        for name in config.trainer.mixture:
+            open_shards([piece.url for piece in task.inputs(name)], tokenizer_sha256=self._tokenizer.sha256)
         self._manager = make_task_manager(self._config, task)
         self._questions = list(read_items(self._config, task, self._manager))
         check_questions(self._questions, self._config)

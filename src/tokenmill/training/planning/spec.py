@@ -8,7 +8,7 @@ from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.origins import Vocabulary, shards_at
-from tokenmill.tokens.shards import open_shards
+from tokenmill.tokens.shards import read_vocab_size
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.planning.memory import TrainingLayout
 from tokenmill.training.schedules.batch import BatchSchedule
@@ -119,8 +119,7 @@ def resolve_spec(
         sizes = (each.size for origin in made for each in shards_at(origin, max_read=1))
         vocab_size = vocab_size or next(sizes, 0)
         urls = [url for name in config.mixture for url in request.inputs.get(name, ())]
-        shards = open_shards(urls[:1]) if urls and not vocab_size else []
-        vocab_size = shards[0].vocab_size if shards else vocab_size
+        vocab_size = vocab_size or read_vocab_size(urls)
         model = preset(config.preset, vocab_size or 1)
         if not vocab_size:
             model = PRESETS[config.preset]
