@@ -74,6 +74,8 @@ class Access:
     """Headers for a request to an address, which after a redirect may be another service's."""
     error: Callable[[Refusal], Exception] = _plain_error
     """The error to raise."""
+    signs_range: Callable[[str], bool] = lambda address: False
+    """Whether an address may redirect to one that is signed only for the ``Range`` of the request."""
 
 
 class WebClient:
@@ -83,6 +85,7 @@ class WebClient:
         self.sleep = sleep
         self._counts: Counter[str] = Counter()
         self._answering: set[str] = set()
+        self._not_redirecting: set[str] = set()
         self._lock = threading.Lock()
 
     def counts(self) -> dict[str, int]:
@@ -106,8 +109,11 @@ class WebClient:
             seconds = float(setting)
         except ValueError as error:
             raise ConfigError("not a number", where="FSSPEC_WEB_DEADLINE_SECONDS", got=setting) from error
-        is_known = urlsplit(address).netloc in self._answering
-        return seconds if is_known else min(seconds, _FIRST_DEADLINE_SECONDS)
+        return seconds if self.has_answered(address) else min(seconds, _FIRST_DEADLINE_SECONDS)
+
+    def has_answered(self, address: str) -> bool:
+        """Return whether the host of an address has sent this process any response."""
+        return urlsplit(address).netloc in self._answering
 
     def read(self, address: str, access: Access, url: str) -> tuple[bytes, Message]:
         """Return the body and the headers of a response; raises as ``open``."""
@@ -132,7 +138,7 @@ class WebClient:
         """
         while True:
             try:
-                response = self._follow(address, access, headers, retries.url)
+                response = self._follow(address, access, headers, retries)
             except BROKEN as error:
                 _raise_if_lasting(error, retries.url)
                 retries.wait(f"{type(error).__name__}: {error}")
@@ -148,16 +154,28 @@ class WebClient:
             retries.wait(f"{status} {response.reason}", read_retry_after(response.headers))
 
     def _follow(
-        self, address: str, access: Access, headers: Mapping[str, str], url: str
+        self, address: str, access: Access, headers: Mapping[str, str], retries: "Retries"
     ) -> http.client.HTTPResponse:
         """Follow redirects to the last response; urllib's own handler would send credentials to any host."""
         for _ in range(_MAX_REDIRECTS):
-            response = self._send(address, {**headers, **access.headers(address)})
+            retries.last_address = address
+            response = self._ask(address, access, headers)
             if response.status not in _REDIRECTS or "Location" not in response.headers:
                 return response
             response.close()
             address = urljoin(address, response.headers["Location"])
-        raise InputError("the server redirects without end", where=url, fix="check the address")
+        raise InputError("the server redirects without end", where=retries.url, fix="check the address")
+
+    def _ask(self, address: str, access: Access, headers: Mapping[str, str]) -> http.client.HTTPResponse:
+        """Request one address. One that signs its redirect is asked without a range, so that it signs all."""
+        headers = {**headers, **access.headers(address)}
+        if "Range" in headers and access.signs_range(address) and address not in self._not_redirecting:
+            response = self._send(address, {key: value for key, value in headers.items() if key != "Range"})
+            if response.status != 200:
+                return response
+            response.close()  # unread: it serves the file itself, and only a range is wanted
+            self._not_redirecting.add(address)
+        return self._send(address, headers)
 
     def _send(self, address: str, headers: Mapping[str, str]) -> http.client.HTTPResponse:
         parts = urlsplit(address)
@@ -184,12 +202,14 @@ class Retries:
 
     Attributes:
         url: the file or input, for messages.
+        last_address: the address of the last try, which after a redirect may be on another host.
     """
 
     def __init__(self, client: WebClient, address: str, url: str) -> None:
         self._client = client
         self._address = address
         self.url = url
+        self.last_address = address
         self.reset()
 
     def reset(self) -> None:
@@ -208,14 +228,14 @@ class Retries:
             self._started = time.monotonic()  # the caller may have held the response for long
         self._num_tries += 1
         seconds = max(self._waited_seconds, time.monotonic() - self._started)
-        if seconds >= self._client.deadline_seconds(self._address) or asked_seconds > _MAX_ASKED_SECONDS:
+        if seconds >= self._client.deadline_seconds(self.last_address) or asked_seconds > _MAX_ASKED_SECONDS:
             asked = f", and to wait {asked_seconds:.0f} s" if asked_seconds else ""
+            origin = f" (at {host}, after a redirect)" if (host := self._other_host()) else ""
             raise NetworkError(
                 "a server did not complete a request",
                 where=self.url,
-                got=f"{self._num_tries} tries in {seconds:.0f} s; the last: {problem}{asked}",
-                fix="when the server is back, the same command or tokenmill resume RUN; for nodes without "
-                "internet, first tokenmill fetch SOURCE FOLDER",
+                got=f"{self._num_tries} tries in {seconds:.0f} s; the last: {problem}{asked}{origin}",
+                fix=self._fix(),
             )
         pause = _BACKOFF.pause_seconds(self._num_tries, asked_seconds)
         if pause >= _LOGGED_SECONDS:
@@ -223,6 +243,22 @@ class Retries:
         self._client.sleep(pause)
         self._waited_seconds += pause
         self._client.count("retries")
+
+    def _other_host(self) -> str:
+        """Return the host of the last try if a redirect led there from another one, else an empty text."""
+        host = urlsplit(self.last_address).netloc
+        return "" if host == urlsplit(self._address).netloc else host
+
+    def _fix(self) -> str:
+        if (host := self._other_host()) and not self._client.has_answered(self.last_address):
+            return (
+                f"allow {host} in the firewall or proxy (the Hub needs huggingface.co and hf.co, with all "
+                "subdomains); then the same command, or tokenmill resume RUN"
+            )
+        return (
+            "when the server is back, the same command or tokenmill resume RUN; for nodes without "
+            "internet, first tokenmill fetch SOURCE FOLDER"
+        )
 
 
 def seconds_of(date: str) -> float:
