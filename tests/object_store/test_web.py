@@ -218,3 +218,35 @@ def test_the_token_stays_with_the_hub_and_an_expired_redirect_is_renewed(hub, tm
         assert storage.read_bytes("hf://datasets/team/web/a") == DATA
     assert seen == [None] * 4
     assert len(hub.requests) == 2
+
+
+def test_one_redirect_of_the_hub_serves_all_ranges(hub):
+    hub.commit("datasets/team/web", {"a": DATA})
+    with storage.open_input("hf://datasets/team/web/a", span=(0, 10)) as file:
+        for start in (2_900_000, 0, 1_500_000):
+            file.seek(start)
+            assert file.read(10) == DATA[start : start + 10]
+    statuses = [request.status for request in hub.requests]
+    assert statuses[0] == 302
+    assert set(statuses[1:]) == {206}
+
+
+def test_a_hub_that_serves_a_file_itself_is_asked_for_ranges(hub, monkeypatch):
+    hub.root.mkdir(exist_ok=True)
+    serve(hub, "a", DATA)
+    monkeypatch.setattr(hub, "route", lambda target, headers: WebMock.route(hub, "/a", headers))
+    assert storage.read_range("hf://datasets/team/web/a", 2_000_000, 10).data == DATA[2_000_000:2_000_010]
+    statuses = [request.status for request in hub.requests]
+    assert statuses[0] == 200
+    assert set(statuses[1:]) == {206}
+
+
+def test_a_blocked_cdn_is_named_after_the_short_deadline(hub, waits):
+    with socket.socket() as blocked:
+        blocked.bind(("127.0.0.1", 0))  # nothing listens, so connections are refused
+        host = f"127.0.0.1:{blocked.getsockname()[1]}"
+        hub.fault = lambda path, first: Reply(302, {"Location": f"http://{host}/a?signature=secret"})
+        with pytest.raises(NetworkError, match=rf"allow {host} .*hf\.co") as raised:
+            storage.read_bytes("hf://datasets/team/web/a")
+    assert "secret" not in str(raised.value)
+    assert 30 <= sum(waits) < 90

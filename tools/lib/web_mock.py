@@ -138,9 +138,7 @@ class HubMock(WebMock):
     def route(self, target: str, headers: Mapping[str, str]) -> Reply:
         """The right response: a listing, a commit, a redirect, or a file of the CDN."""
         if target.startswith("/cdn/"):
-            reply = super().route(target.removeprefix("/cdn"), headers)
-            commit = re.search("/([0-9a-f]{40})/", target)
-            return replace(reply, headers={**reply.headers, "X-Repo-Commit": commit[1] if commit else ""})
+            return self._from_cdn(target, headers)
         token = headers.get("authorization", "").removeprefix("Bearer ")
         if token and token != self.token:
             return Reply(401, {"X-Error-Message": "Invalid credentials in Authorization header"})
@@ -153,7 +151,18 @@ class HubMock(WebMock):
             return Reply(401, {"X-Error-Code": "GatedRepo"})
         branch = self.root / repository / quote(revision, safe="")
         top = branch.with_name(branch.read_text()) if branch.is_file() else branch
-        return self._of_commit(top, action, inner, target)
+        reply = self._of_commit(top, action, inner, target)
+        if reply.status == 302 and "range" in headers:  # the Hub signs the address for that range alone
+            return Reply(302, {"Location": f"{reply.headers['Location']}?range={quote(headers['range'])}"})
+        return reply
+
+    def _from_cdn(self, target: str, headers: Mapping[str, str]) -> Reply:
+        signed = parse_qs(urlsplit(target).query).get("range")
+        if signed and signed != [headers.get("range")]:
+            return Reply(403, body=b"Auth failed: invalid range")
+        reply = super().route(target.removeprefix("/cdn"), headers)
+        commit = re.search("/([0-9a-f]{40})/", target)
+        return replace(reply, headers={**reply.headers, "X-Repo-Commit": commit[1] if commit else ""})
 
     def _of_commit(self, top: Path, action: str, inner: str, target: str) -> Reply:
         if not top.is_dir():

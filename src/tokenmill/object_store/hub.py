@@ -107,7 +107,11 @@ class HubStore:
         self._library = _library()
         self._client = client
         self._endpoint: str = self._library.constants.ENDPOINT.rstrip("/")
-        self._access = Access(headers=self._headers, error=self._error)
+        self._access = Access(
+            headers=self._headers,
+            error=self._error,
+            signs_range=lambda address: address.startswith(f"{self._endpoint}/") and "/resolve/" in address,
+        )
 
     def file(self, url: str) -> WebFile:
         """The file of a URL."""
