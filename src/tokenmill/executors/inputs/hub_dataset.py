@@ -4,6 +4,7 @@ Source: huggingface.co/docs/hub, pages datasets-manual-configuration (the YAML h
 datasets-file-names-and-splits (the rules without one).
 """
 
+import glob
 import logging
 import os
 import re
@@ -67,10 +68,13 @@ def _chosen_files(root: HubPath, options: InputOptions, where: str) -> list[stor
     folder = _normal(str(config.get("data_dir") or ""))
     if config.get("data_files"):
         splits = _patterns_of(config["data_files"], where)
-        chosen = _choose_splits(splits, options.split, where)
-        patterns = [_normal(f"{folder}/{pattern}") for pattern in chosen]
+        splits = {name: [_normal(f"{folder}/{each}") for each in listed] for name, listed in splits.items()}
+        patterns = _choose_splits(splits, options.split, where)
         files = _files_below(root, os.path.commonpath([fixed_folder(pattern) for pattern in patterns]))
-        return [files[path] for path in _matching(files, patterns, where)]
+        # Each split is matched alone, so that an empty one is refused beside one that has files.
+        chosen = [splits[name] for name in options.split.split("+")] if options.split else [patterns]
+        found = {path for listed in chosen for path in _matching(files, listed, where)}
+        return [files[path] for path in sorted(found)]
     files = {path.removeprefix(f"{folder}/"): file for path, file in _files_below(root, folder).items()}
     splits = splits_by_name(_data_paths(files, where))
     return [files[path] for path in _choose_splits(splits, options.split, where)]
@@ -161,13 +165,15 @@ def _choose_splits(splits: Splits, names: str, where: str) -> list[str]:
 
 
 def _matching(known: Mapping[str, object], patterns: Sequence[str], where: str) -> list[str]:
-    """Sorted paths that patterns match; a pattern without any is an error, as it is for ``datasets``."""
+    """Return the sorted paths that patterns match. As in ``datasets``, only a glob may match nothing."""
     found: set[str] = set()
     for pattern in patterns:
         matches = [pattern] if pattern in known else list(filter(_matcher(pattern), known))
-        if not matches:
+        if not matches and not glob.has_magic(pattern):
             raise _bad_header(where, f"no file matches {pattern}")
         found.update(matches)
+    if not found:
+        raise _bad_header(where, f"no file matches {' or '.join(patterns)}")
     return sorted(found)
 
 
