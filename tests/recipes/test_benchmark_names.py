@@ -73,8 +73,12 @@ def publish_suite(hub: Any, suite: str) -> None:
 
 def test_every_benchmark_is_published_at_a_commit() -> None:
     for name in BENCHMARKS:
-        commit = "/llm-foundry/8c8dd48f7/" if name in SUITES["core"].asks else "[@/][0-9a-f]{40}/"
-        assert re.search(commit, rows_of(name).url), name
+        assert re.search("[@/][0-9a-f]{40}/", rows_of(name).url), name
+
+
+def test_the_files_of_core_have_checksums() -> None:
+    unchecked = {name for name in SUITES["core"].asks if not rows_of(name).sha256}
+    assert unchecked == {"core_coqa", "core_hellaswag", "core_hellaswag_zeroshot", "core_squad"}
 
 
 def test_a_benchmark_is_fetched_once(hub: Any) -> None:

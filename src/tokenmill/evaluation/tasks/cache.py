@@ -47,7 +47,7 @@ def fetch(name: str, publication: Publication) -> str:
         MissingExtraError: a package for the Hub or for Parquet is missing.
         StorageError: the copy could not be written.
     """
-    digest = hashlib.sha256(publication.url.encode()).hexdigest()[:12]
+    digest = hashlib.sha256((publication.cache_key or publication.url).encode()).hexdigest()[:12]
     path = str(cache_folder() / f"{name}.{publication.split}.{digest}.jsonl")
     if os.path.isfile(path) and source_of(path):
         return path

@@ -12,9 +12,11 @@ eval/eval_meta_data.csv and eval_meta_data_v1.csv. The rows are llm-foundry's, i
 ('So Ann won.', 'So Bea won.')
 """
 
+import json
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from types import MappingProxyType
 from typing import Literal
 
@@ -37,7 +39,12 @@ common suffix, or those after the query. Empty: the rule of ``scoring.encode_cho
 CORE_METRIC = "accuracy_per_token"
 CORE_PROMPTS = "nanochat-1"
 """Prompt version."""
-_FOLDER = "https://raw.githubusercontent.com/mosaicml/llm-foundry/8c8dd48f7/scripts/eval/local_data"
+_URL = "https://raw.githubusercontent.com/mosaicml/llm-foundry/{commit}/scripts/eval/local_data/{path}.jsonl"
+_COMMIT = "8c8dd48f72168c5d51e2f7b151595892a8fba43d"
+_SHORT_COMMIT = "8c8dd48f7"
+"""Earlier releases named their copies after the URL with this commit, and runs have them as inputs."""
+_SHA256: Mapping[str, str] = json.loads(Path(__file__).with_name("core_sha256.json").read_bytes())
+"""``CoreTask.path`` -> checksum of the file. HellaSwag, SQuAD and CoQA are pinned by the commit alone."""
 
 
 @dataclass(frozen=True)
@@ -112,7 +119,12 @@ CORE_BENCHMARKS = table(
             ask=task.question,
             source="mosaicml/llm-foundry, arXiv 2406.11794",
             licence="that of the original benchmark",
-            rows=Publication(url=f"{_FOLDER}/{task.path}.jsonl", split="all"),
+            rows=Publication(
+                url=_URL.format(commit=_COMMIT, path=task.path),
+                split="all",
+                sha256=_SHA256.get(task.path, ""),
+                cache_key=_URL.format(commit=_SHORT_COMMIT, path=task.path),
+            ),
             num_shots=task.num_shots,
             metric=CORE_METRIC,
             min_choices=1 if task.span == _GREEDY else 2,

@@ -103,6 +103,8 @@ class Publication:
     """Branch that is read if the Hub no longer has the commit."""
     rows: tuple[Row, ...] = field(default=(), hash=False)
     """The rows themselves, if they are published as part of a text; ``url`` then only credits it."""
+    cache_key: str = ""
+    """Text whose digest names the local copy; empty: ``url``."""
 
 
 def hub_splits(files: str, split: str, shots: str = "", *, branch: str = "") -> dict[str, Any]:
