@@ -29,6 +29,8 @@ PREFIX = "lm-eval:"
 """Marks a name as lm-eval's, where tokenmill has a benchmark of that name too."""
 MIN_VERSION = (0, 4, 13)
 _PURPOSE = "tasks of lm-evaluation-harness"
+_OWN_TASKS = Path(__file__).resolve().parents[1] / "tasks"
+"""Folder of the task files that tokenmill adds to lm-eval's; each is named after its task."""
 
 
 def lm_eval(module: str) -> Any:
@@ -109,7 +111,7 @@ def task_manager(include: Sequence[str] = (), metadata: Mapping[str, Any] | None
 
 @functools.cache
 def _index() -> dict[str, tuple[str, str, list[str]]]:
-    """Name -> kind, file within the package, and tags or members of a tag."""
+    """Name -> kind, file (relative to lm-eval if it is one of its own), and tags or members of a tag."""
     root = package_folder()
     changed = max(path.stat().st_mtime_ns for path in (root / "tasks").iterdir() if "__" not in path.name)
     key = hashlib.sha256(f"{root} {changed}".encode()).hexdigest()[:16]
@@ -120,4 +122,5 @@ def _index() -> dict[str, tuple[str, str, list[str]]]:
             for name, one in lm_eval("tasks._index").TaskIndex.build([root / "tasks"]).items()
         }
         storage.write_atomic(url, storage.dump_json(entries))
-    return dict(storage.read_json(url))
+    own = {path.stem: ("TASK", str(path), list[str]()) for path in _OWN_TASKS.glob("*.yaml")}
+    return {**storage.read_json(url), **own}

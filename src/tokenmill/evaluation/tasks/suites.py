@@ -208,7 +208,7 @@ SUITES = _table(
         name="reasoning",
         question="Does a thinking model solve competition mathematics and graduate science?",
         asks={},
-        harness=("aime25", "minerva_math500", "gpqa_diamond_cot_zeroshot"),
+        harness=("aime25", "minerva_math500", "gpqa_diamond_answer_line"),
         harness_shots={"minerva_math500": 0},
         as_chat=True,
         generation=SuiteGeneration(max_new_tokens=32_768, num_samples=8, temperature=0.6, top_p=0.95),
