@@ -22,7 +22,7 @@ from tokenmill.training.checkpointing.saving import LocalTensor, local_buffers, 
 from tokenmill.training.loader import Batch, Loader, Stream
 from tokenmill.training.monitoring.metrics import StepClock
 from tokenmill.training.optimization.guard import GuardConfig, Verdict
-from tokenmill.training.optimization.mup import optimizer_for
+from tokenmill.training.optimization.mup import factors_to_compose, optimizer_for
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.optimization.update import GuardedOptimizer
 from tokenmill.training.parallel_model import ParallelModel
@@ -112,7 +112,12 @@ class Learner:
         self._config = optimizer
         self._schedule = schedule
         self._guarded = GuardedOptimizer(
-            model.buckets, optimizer, guard or GuardConfig(), model.layout.everyone
+            model.buckets,
+            optimizer,
+            guard or GuardConfig(),
+            model.layout.everyone,
+            model=model.config,
+            mup=factors_to_compose(optimizer, model.config),
         )
         self.optimizer = self._guarded.optimizer
         self._skipped_samples = 0

@@ -7,7 +7,7 @@ rows like AdamW's; only the orthogonalisation sees whole matrices, so the result
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import torch
 from torch import Tensor
@@ -17,7 +17,7 @@ from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.parallel.data_parallel import GradientBuckets, ParameterRows
 from tokenmill.parallel.whole_matrices import WholeMatrices
 from tokenmill.training.optimization.optimizer import AdamW, rule_for
-from tokenmill.training.optimization.optimizer_config import OptimizerConfig
+from tokenmill.training.optimization.optimizer_config import OptimizerConfig, ParameterRule
 
 __all__ = ["Muon", "build_optimizer", "orthogonalise"]
 
@@ -65,6 +65,11 @@ class Muon(AdamW):
         # all ranks must send one dtype, also those without matrices
         dtypes = gather_objects({each.values.dtype for each in self._rows.values()}, everyone)
         self._dtype = min(set().union(*dtypes), key=lambda dtype: dtype.itemsize, default=torch.float32)
+
+    def assign_rules(self, choose: Callable[[str, int], ParameterRule]) -> None:
+        """Replace the config's rules, as in ``AdamW.assign_rules``."""
+        super().assign_rules(choose)
+        self._rules = {name: choose(each.stored_name, each.values.dim()) for name, each in self._rows.items()}
 
     @torch.no_grad()
     def step(

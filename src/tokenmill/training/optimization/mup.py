@@ -51,3 +51,9 @@ def optimizer_for(config: OptimizerConfig, model: TransformerConfig) -> Optimize
         factor = 1.0 if config.muon_scaling == "original" else model.width_factor**-0.5
         rules = (rules[0], replace(rules[1], learning_rate_factor=factor), *rules[2:])
     return replace(config, rules=rules)
+
+
+def factors_to_compose(config: OptimizerConfig, model: TransformerConfig) -> tuple[ParameterRule, ...]:
+    """Return the rules whose rates and eps multiply a config's; none if those are muP's own or defaults."""
+    own = optimizer_for(replace(config, rules=VECTORS_DO_NOT_DECAY), model).rules
+    return own if model.mup_base_hidden_size and config.rules not in (own, VECTORS_DO_NOT_DECAY) else ()

@@ -4,7 +4,7 @@ It knows no groups: what the rows are, and who gets them afterwards, is ``parall
 """
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import torch
 from torch import Tensor
@@ -66,10 +66,20 @@ class AdamW:
         self._values: dict[str, Tensor] = {}
         self._masters: dict[str, Tensor] = {}
         self._moments: dict[str, dict[str, Tensor]] = {}
+        self._rule_names = rule_names or {}
         self._groups: dict[tuple[ParameterRule, torch.device, torch.dtype], list[str]] = defaultdict(list)
         for name, value in values.items():
             self._add_state(name, value.detach(), kinds=("mean", "square"))
-            rule = rule_for(config.rules, (rule_names or {}).get(name, name), value.dim())
+            rule = rule_for(config.rules, self._rule_names.get(name, name), value.dim())
+            self._groups[rule, value.device, value.dtype].append(name)
+
+    def assign_rules(self, choose: Callable[[str, int], ParameterRule]) -> None:
+        """Replace the config's rules by those that ``choose`` returns for a name and a number of dims."""
+        names = [name for group in self._groups.values() for name in group]
+        self._groups.clear()
+        for name in names:
+            value = self._values[name]
+            rule = choose(self._rule_names.get(name, name), value.dim())
             self._groups[rule, value.device, value.dtype].append(name)
 
     def _add_state(self, name: str, value: Tensor, *, kinds: Sequence[str]) -> None:

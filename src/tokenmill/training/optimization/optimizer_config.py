@@ -20,7 +20,7 @@ class ParameterRule:
     """
 
     names: str = ""
-    """Regular expression that is searched in a parameter's name."""
+    """Regular expression that is searched in a parameter's name, and in its name in a Hugging Face folder."""
     min_dims: int = 1
     """Minimum number of dims; 2 excludes biases and norm weights."""
     learning_rate_factor: float = 1.0
@@ -29,6 +29,8 @@ class ParameterRule:
     """Multiplier of the weight decay, which ``learning_rate_factor`` does not affect."""
     eps_factor: float = 1.0
     """Multiplier of eps."""
+    frozen: bool = added(False)
+    """The parameters do not change: no update and no weight decay. Nor do they count in the gradient norm."""
 
     def __post_init__(self) -> None:
         check_range(self, "learning_rate_factor", "weight_decay_factor", "eps_factor", at_least=0)
@@ -79,7 +81,8 @@ class OptimizerConfig:
     max_gradient_norm: float = 1.0
     """Gradients are clipped to this global norm."""
     rules: tuple[ParameterRule, ...] = VECTORS_DO_NOT_DECAY
-    """Parameter groups; each parameter takes the first rule that matches."""
+    """Parameter groups; each parameter takes the first rule that matches. A rule with ``names`` that no
+    parameter takes is an error. In a pretraining with muP its factors multiply those of the rules."""
 
     def weight_decay_after(self, consumed_tokens: int, total_tokens: int) -> float:
         """Weight decay of the step that ends at ``consumed_tokens``."""

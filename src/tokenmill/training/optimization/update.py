@@ -1,16 +1,34 @@
 """The end of a training step: gradient norm, guard, clipping and update. Every training loop uses it."""
 
+import logging
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
-from tokenmill.parallel.collectives import Group
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.parallel.data_parallel import GradientBuckets
 from tokenmill.training.optimization.clipping import all_names, clip_scale, gradient_norm
 from tokenmill.training.optimization.guard import Guard, GuardConfig, Verdict
 from tokenmill.training.optimization.muon import build_optimizer
-from tokenmill.training.optimization.optimizer_config import OptimizerConfig
+from tokenmill.training.optimization.optimizer import rule_for
+from tokenmill.training.optimization.optimizer_config import (
+    VECTORS_DO_NOT_DECAY,
+    OptimizerConfig,
+    ParameterRule,
+)
+from tokenmill.training.optimization.rules import RuleMatcher
 
-__all__ = ["GuardedOptimizer"]
+__all__ = ["CURRENT_RULES", "GuardedOptimizer"]
+
+_log = logging.getLogger("tokenmill.training")
+
+_RULES_KEY = "matches_published_names"
+CURRENT_RULES = {_RULES_KEY: True}
+"""Counter of a training whose rules match published names, compose with muP and must each apply.
+
+A checkpoint without it is of an earlier release, and its training keeps the rates with which it began.
+"""
 
 
 class GuardedOptimizer:
@@ -23,19 +41,36 @@ class GuardedOptimizer:
         config: hyperparameters of AdamW or Muon, and the largest gradient norm.
         guard: handling of non-finite steps, outliers and loss spikes.
         everyone: all ranks.
+        model: the model, with whose names custom rules are matched and checked; None: they are not.
+        mup: rules whose factors of learning rate and eps multiply those of custom rules.
 
     Attributes:
         optimizer: AdamW or Muon, with its state.
     """
 
     def __init__(
-        self, chunks: Sequence[GradientBuckets], config: OptimizerConfig, guard: GuardConfig, everyone: Group
+        self,
+        chunks: Sequence[GradientBuckets],
+        config: OptimizerConfig,
+        guard: GuardConfig,
+        everyone: Group,
+        *,
+        model: TransformerConfig | None = None,
+        mup: Sequence[ParameterRule] = (),
     ) -> None:
         self._chunks = chunks
         self._max_norm = config.max_gradient_norm
         self._everyone = everyone
         self._guard = Guard(guard)
-        self.optimizer = build_optimizer(chunks, config, everyone)
+        self._rules = config.rules
+        self._model = None if config.rules == VECTORS_DO_NOT_DECAY else model
+        self._mup = mup
+        self._has_current_rules = True
+        self._has_assigned_rules = False
+        self._frozen: set[str] = set()
+        # Custom rules are assigned at the first step, since their meaning depends on the restored checkpoint.
+        initial = config if self._model is None else replace(config, rules=VECTORS_DO_NOT_DECAY)
+        self.optimizer = build_optimizer(chunks, initial, everyone)
         self._names = all_names((name for buckets in chunks for name in buckets.rows), everyone)
 
     def step(
@@ -62,10 +97,18 @@ class GuardedOptimizer:
             The guard's verdict, and the gradient norm before clipping.
 
         Raises:
+            ConfigError: a rule applies to no parameter, or a parameter has no rule.
             TrainingError: too many bad steps.
             GangError: a rank is lost.
         """
-        counted = {name: value for buckets in self._chunks for name, value in buckets.counted().items()}
+        if self._model is not None and not self._has_assigned_rules:
+            self._assign_rules(self._model)
+        counted = {
+            name: value
+            for buckets in self._chunks
+            for name, value in buckets.counted().items()
+            if name not in self._frozen
+        }
         norm = gradient_norm(counted, self._everyone, self._names)
         verdict = self._guard.judge(step=step, loss=loss, norm=norm, ranks=bad_ranks)
         if verdict == "take":
@@ -76,11 +119,44 @@ class GuardedOptimizer:
             )
         return verdict, norm
 
+    def _assign_rules(self, model: TransformerConfig) -> None:
+        """Check the custom rules against the parameters of all ranks, and give each parameter its own."""
+        matcher = RuleMatcher(self._rules, model, takes_published=self._has_current_rules)
+        mup = self._mup if self._has_current_rules else ()
+
+        def choose(name: str, num_dims: int) -> ParameterRule:
+            rule = matcher.rule_for(name, num_dims)
+            if not mup:
+                return rule
+            width = rule_for(mup, name, num_dims)
+            rate_factor = rule.learning_rate_factor * width.learning_rate_factor
+            return replace(
+                rule, learning_rate_factor=rate_factor, eps_factor=rule.eps_factor * width.eps_factor
+            )
+
+        rows = {name: each for buckets in self._chunks for name, each in buckets.rows.items()}
+        local = {each.stored_name: each.values.dim() for each in rows.values()}
+        learning = {
+            name: dims for each in gather_objects(local, self._everyone) for name, dims in each.items()
+        }
+        warnings = matcher.check(learning, is_strict=self._has_current_rules)
+        rules = {name: choose(name, num_dims) for name, num_dims in learning.items()}
+        if self._mup and not mup:
+            warnings.append("this training began with optimizer.rules in place of muP's rates, and stays so")
+        if self._everyone.rank == 0:
+            for warning in warnings:
+                _log.warning("%s", warning)
+        self.optimizer.assign_rules(lambda name, _: rules[name])
+        self._frozen = {name for name, each in rows.items() if rules[each.stored_name].frozen}
+        self._has_assigned_rules = True
+
     def counters(self) -> dict[str, Any]:
         """Return the state that is no tensor, for a checkpoint."""
-        return {"num_updates": self.optimizer.num_updates, "guard": self._guard.counters()}
+        counters = {"num_updates": self.optimizer.num_updates, "guard": self._guard.counters()}
+        return counters | CURRENT_RULES if self._model is not None and self._has_current_rules else counters
 
     def restore(self, counters: Mapping[str, Any]) -> None:
         """Load the state that ``counters`` returned."""
         self.optimizer.num_updates = int(counters["num_updates"])
         self._guard.restore(counters["guard"])
+        self._has_current_rules = bool(counters.get(_RULES_KEY))

@@ -1,0 +1,81 @@
+"""Optimizer rules in a training: published names, freezing, muP, and rules that apply to nothing."""
+
+from dataclasses import replace
+
+import pytest
+import torch
+from training_programs import CONFIG, MODEL, changed, learner, one_world
+
+from tokenmill.errors import ConfigError
+from tokenmill.models.layer_configs import ExpertsConfig
+from tokenmill.training.learner import build_learner
+from tokenmill.training.optimization.optimizer_config import VECTORS_DO_NOT_DECAY, ParameterRule
+from tokenmill.training.optimization.rules import RuleMatcher
+
+TIED = replace(MODEL, tied_embeddings=True)
+EXPERTS = replace(MODEL, experts=ExpertsConfig(num_experts=4, num_active=2, intermediate_size=8))
+
+
+def built(inputs, *rules, model=MODEL, **options):
+    optimizer = replace(CONFIG.optimizer, rules=(*rules, *VECTORS_DO_NOT_DECAY), **options)
+    loader = learner(one_world(), inputs["tokens"])._loader
+    return build_learner(changed(model=model, optimizer=optimizer), model, one_world(), loader)
+
+
+def weights(subject):
+    return {name: value.detach().clone() for name, value in subject.model.chunks[0].named_parameters()}
+
+
+def stepped(subject):
+    subject.learn(1)
+    return weights(subject)
+
+
+@pytest.mark.parametrize("kind", ["adamw", "muon"])
+def test_frozen_parameters_neither_move_nor_count_in_the_norm(inputs, kind):
+    subject = built(
+        inputs, ParameterRule(names=r"embed_tokens|layers\.1\.self_attn\.q_proj", frozen=True), kind=kind
+    )
+    before, norm = weights(subject), subject.learn(1).gradient_norm
+    same = {name for name, value in weights(subject).items() if torch.equal(value, before[name])}
+    assert same == {"embed.weight", "head.weight", "layers.1.attention.query.weight"}
+    assert norm < built(inputs, kind=kind).learn(1).gradient_norm
+
+
+@pytest.mark.parametrize("kind", ["adamw", "muon"])
+def test_rules_about_weight_decay_leave_the_rates_of_mup(inputs, kind):
+    options = {"model": replace(MODEL, mup_base_hidden_size=8), "weight_decay": 0.0, "kind": kind}
+    ruled = built(inputs, ParameterRule(names="embed", weight_decay_factor=0.0), **options)
+    torch.testing.assert_close(stepped(ruled), stepped(built(inputs, **options)), rtol=0, atol=0)
+
+
+def test_a_training_of_an_earlier_release_keeps_its_rates_and_only_warns(inputs, caplog):
+    wide = replace(MODEL, mup_base_hidden_size=8)
+    begun = built(inputs, ParameterRule(names="embed_tokens", learning_rate_factor=9.0), model=wide)
+    earlier = {key: begun.counters()[key] for key in ("num_updates", "guard", "skipped_samples")}
+    begun.restore(earlier)
+    without_mup_rates = learner(one_world(), inputs["tokens"], changed(model=wide))
+    torch.testing.assert_close(stepped(begun), stepped(without_mup_rates), rtol=0, atol=0)
+    assert "optimizer.rules[0] applies to no parameter" in caplog.text
+    assert begun.counters().keys() == earlier.keys()
+
+
+@pytest.mark.parametrize(
+    ("model", "names", "words"),
+    [
+        (MODEL, ["qproj"], r"layers\.N\.self_attn\.q_proj\.weight"),
+        (MODEL, ["mlp", "up_proj"], "move it up"),
+        (TIED, ["lm_head"], "tied to the embedding"),
+        (EXPERTS, [r"experts\.3\."], "correct its names"),
+    ],
+)
+def test_a_rule_without_effect_is_refused(inputs, model, names, words):
+    with pytest.raises(ConfigError, match=words):
+        built(inputs, *(ParameterRule(names=each) for each in names), model=model).learn(1)
+
+
+def test_the_sized_rule_of_the_head_does_not_fail_a_tied_model():
+    matcher = RuleMatcher(
+        [ParameterRule(names=r"^head\.weight$"), ParameterRule()], TIED, takes_published=True
+    )
+    assert len(matcher.check({"embed.weight": 2}, is_strict=True)) == 1
