@@ -140,7 +140,7 @@ def test_saved_modules_are_planned_and_are_no_reference(small, tmp_path):
 def test_a_small_adapter_survives_its_merge_in_bfloat16(small, tmp_path):
     config = SHORT | {"dtype": "bfloat16", "lora": {"rank": 2}, "learning_rate": 1e-6}
     outputs = run_job("sft", config, tmp_path, **small["conversations"])
-    before = {name: value.bfloat16().float() for name, value in weights(small["conversations"]).items()}
+    before = weights(small["conversations"])
     assert distance(weights(outputs), before) == pytest.approx(change_of(outputs), rel=0.05)
     assert change_of(outputs) > 0
 

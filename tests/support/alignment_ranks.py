@@ -22,6 +22,11 @@ def gradients(world, module, config, folder, inputs):
                 found.append((number, rows.stored_name, rows.placement.offset, values))
         return update(self, step, metrics)
 
+    return found, _run(world, module, config, folder, inputs, noted)
+
+
+def _run(world, module, config, folder, inputs, noted):
+    """Run the job with ``noted`` in place of ``Updater.update``."""
     task = task_of(folder, inputs)
     with contextlib.ExitStack() as stack:
         stack.enter_context(mock.patch.object(Updater, "update", noted))
@@ -30,4 +35,20 @@ def gradients(world, module, config, folder, inputs):
             stack.enter_context(
                 mock.patch.object(session, "connect", return_value=contextlib.nullcontext(world))
             )
-        return found, run_task(module, config, task)
+        return run_task(module, config, task)
+
+
+def masters(world, module, config, folder, inputs):
+    """(name, placement, values) of this rank's master weights after the last step, and the outputs."""
+    found, update = [], Updater.update
+
+    def noted(self, step, metrics):
+        record = update(self, step, metrics)
+        found[:] = [
+            (item.name.removeprefix("optimizer.master."), item.placement, item.values.clone().numpy())
+            for item in self.held()
+            if item.name.startswith("optimizer.master.")
+        ]
+        return record
+
+    return found, _run(world, module, config, folder, inputs, noted)

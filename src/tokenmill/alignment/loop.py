@@ -16,17 +16,10 @@ from tokenmill.alignment.configs import MIN_STEPS, OfflineConfig, TuningConfig
 from tokenmill.alignment.examples import Example, Kind
 from tokenmill.alignment.model import ExampleModel, Loss
 from tokenmill.alignment.monitor import Monitor
+from tokenmill.alignment.result import TunedWeights, local_parameters
 from tokenmill.alignment.session import Session
 from tokenmill.alignment.updater import Updater
-from tokenmill.alignment.weights import (
-    Role,
-    adapter_weights,
-    adopt_checkpoint,
-    merged_weights,
-    owned,
-    squared_change,
-    write_weights,
-)
+from tokenmill.alignment.weights import Role, adopt_checkpoint, merged_weights, owned, write_weights
 from tokenmill.executors.job import Task, TaskStopped
 from tokenmill.models.huggingface.convert import MULTIMODAL_KEY
 from tokenmill.parallel.collectives import gather_objects
@@ -142,7 +135,7 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
         saver.watch.status.write()
         monitor.close()
     with task.doing("saving", "the result"), saver.watch.status.timing("checkpoints"):
-        _hand_over(session, model, method.num_steps)
+        _hand_over(session, method.updaters[0], method.num_steps)
     saver.watch.status.write()
     monitor.hand_over()
     saver.progress.release()
@@ -230,35 +223,46 @@ class _Saver:
 
 
 def write_model(
-    session: Session, model: ExampleModel, folder: str, step: int, *, is_result: bool = False
+    session: Session,
+    model: ExampleModel,
+    folder: str,
+    step: int,
+    *,
+    is_result: bool = False,
+    tuned: TunedWeights | None = None,
 ) -> None:
     """Write the weights, adapters merged, as a checkpoint that any job reads.
 
     A result has its adapters merged in at least float32, and records how far the training moved the weights.
+    It has the master weights if ``tuned`` is given.
     """
     options: dict[str, Any] = {"dtype": session.options.dtype}
     if model.state.context_len:
         options["seq_len"] = model.state.context_len
     extra: dict[str, Any] = {"config": options, "tokenizer_sha256": session.tokenizer.sha256}
-    if is_result and model.role.head == "tokens":
-        own = sum(squared_change(chunk, model.source) for chunk in model.chunks)
-        extra[CHANGE_KEY] = math.sqrt(sum(gather_objects(own, model.layout.everyone)))
-    state = replace(model.state, step=step, extra=extra)
-    weights = (each for chunk in model.chunks for each in merged_weights(chunk, is_exact=is_result))
-    write_weights(owned(weights, model.layout), folder, state, model.layout.everyone)
+    if is_result and tuned is None:
+        tuned = TunedWeights(model, local_parameters(model))
+    if tuned is None:
+        weights = owned((each for chunk in model.chunks for each in merged_weights(chunk)), model.layout)
+    else:
+        weights = tuned.merged()
+        if model.role.head == "tokens":
+            extra[CHANGE_KEY] = math.sqrt(sum(gather_objects(tuned.squared_change(), model.layout.everyone)))
+    write_weights(weights, folder, replace(model.state, step=step, extra=extra), model.layout.everyone)
 
 
-def _hand_over(session: Session, model: ExampleModel, step: int) -> None:
-    task, lora, is_policy = session.task, model.role.lora, model.role.head == "tokens"
+def _hand_over(session: Session, updater: Updater, step: int) -> None:
+    task, model = session.task, updater.model
+    lora, is_policy = model.role.lora, model.role.head == "tokens"
+    tuned = TunedWeights(model, updater.held())
     if lora is None or lora.merge or not is_policy:
         folder = storage.join(task.progress_url, "result")
-        write_model(session, model, folder, step, is_result=True)
+        write_model(session, model, folder, step, is_result=True, tuned=tuned)
         if task.rank == 0:
             adopt_checkpoint(task, folder, "checkpoint" if is_policy else "reward_model")
     if lora is not None and is_policy:
         folder = storage.join(task.progress_url, "factors")
-        weights = (each for chunk in model.chunks for each in adapter_weights(chunk))
-        write_weights(owned(weights, model.layout), folder, model.state, model.layout.everyone)
+        write_weights(tuned.learned.items(), folder, model.state, model.layout.everyone)
         if task.rank == 0:
             factors = checkpoint.open_folder(folder).tensors()
             is_multimodal = model.state.extra.get(MULTIMODAL_KEY, False)

@@ -6,6 +6,7 @@ from typing import Any
 
 from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.model import ExampleModel
+from tokenmill.alignment.result import load_masters
 from tokenmill.errors import TrainingError
 from tokenmill.training.checkpointing.saving import LocalTensor, local_tensors
 from tokenmill.training.optimization.guard import GuardConfig
@@ -33,7 +34,10 @@ class Updater:
         self._num_steps = num_steps
         # a short training whose every step is skipped must fail, and not hand over the model unchanged
         guard = GuardConfig(max_skipped_steps=min(num_steps - 1, GuardConfig.max_skipped_steps))
-        self._guarded = GuardedOptimizer(model.buckets, config.optimizer, guard, model.layout.everyone)
+        self._guarded = GuardedOptimizer(
+            model.buckets, config.optimizer, guard, model.layout.everyone, model=model.config
+        )
+        load_masters(model.source, local_tensors(model.buckets, self._guarded.optimizer))
         self._schedule = LearningRateSchedule(  # in steps: examples differ in length
             shape=config.schedule,
             peak=config.learning_rate,

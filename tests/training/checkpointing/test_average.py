@@ -39,13 +39,13 @@ def test_the_last_ones_are_weighted_by_step(tmp_path):
     files = [*saved(tmp_path, 30, 8.0), *saved(tmp_path, 10, 100.0), *saved(tmp_path, 20, 4.0)]
     result = averaged(tmp_path / "a", files, last=2, weights=(3, 1))
     assert (result.names, result.state.step) == (["model.w"], 30)
-    assert torch.equal(result.read("model.w"), torch.full((2, 3), 5.0).bfloat16())
+    assert torch.equal(result.read("model.w"), torch.full((2, 3), 5.0))
     assert result.state.extra["average_of"] == [{"step": 20, "share": 0.75}, {"step": 30, "share": 0.25}]
 
 
-def test_master_weights_are_averaged_before_rounding(tmp_path):
+def test_master_weights_are_averaged_and_not_rounded(tmp_path):
     files = [*saved(tmp_path, 1, 256.9), *saved(tmp_path, 2, 256.9), *saved(tmp_path, 3, 258.9)]
-    assert averaged(tmp_path / "a", files).read("model.w")[0, 0] == 258  # of the rounded ones it is 256
+    assert float(averaged(tmp_path / "a", files).read("model.w")[0, 0]) == pytest.approx(772.7 / 3)
 
 
 @pytest.mark.parametrize(

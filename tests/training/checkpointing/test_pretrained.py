@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -223,6 +223,26 @@ def test_what_must_be_exact_stays_so(tmp_path: Path) -> None:
     for name in ("a_log", "d", "dt_bias"):
         whole = f"layers.1.mamba.{name}"
         assert torch.equal(opened.read(f"model.{whole}"), model.get_parameter(whole)), name
+    assert (
+        pretrained.export_model(ModelExportConfig(), opened, None, str(tmp_path / "out")).dtype == "bfloat16"
+    )
+    exported = dict(pretrained.HfModel(str(tmp_path / "out")).tensors())
+    torch.testing.assert_close(exported, opened.tensors(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("dtype", ["auto", "float32"])
+def test_the_export_of_a_pretraining_has_its_master_weights(tmp_path: Path, dtype) -> None:
+    masters = Transformer(MODEL).state_dict()
+    tensors = {f"model.{name}": value.bfloat16() for name, value in masters.items()}
+    tensors |= {f"optimizer.master.{name}": value for name, value in masters.items()}
+    state = checkpoint.State(step=1, consumed_tokens=1, model=asdict(MODEL), extra={})
+    boxes = {name: checkpoint.Box.whole(value) for name, value in tensors.items()}
+    checkpoint.write_index(str(tmp_path), state, [checkpoint.write_shard(str(tmp_path), 0, boxes)])
+    folder = str(tmp_path / "out")
+    pretrained.export_model(
+        ModelExportConfig(dtype=dtype), checkpoint.open_folder(str(tmp_path)), None, folder
+    )
+    torch.testing.assert_close(dict(pretrained.HfModel(folder).tensors()), dict(masters), rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("names", [[], ["notes.txt"], ["a.gguf", "b.gguf"]])

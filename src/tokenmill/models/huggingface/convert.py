@@ -266,7 +266,7 @@ def hf_files(
         config: model config.
         read: returns a parameter by name.
         seq_len: training sequence length.
-        dtype: of the tensors in the files.
+        dtype: of the tensors in the files; those that need float32, such as a router's bias, keep it.
         file_bytes: maximum tensor bytes per file, before quantisation.
         packing: quantises the weights of linear layers; None: they are stored in ``dtype``.
 
@@ -290,6 +290,7 @@ def hf_files(
         content["quantization_config"] = dict(packing.options)
     table, shapes = tensor_table(config), shapes_of(config)
     groups = _file_groups(table, shapes, dtype.itemsize, file_bytes)
+    exact = exact_names_of(config)
     weight_map: dict[str, str] = {}
     total = 0
     for number, names in enumerate(groups, start=1):
@@ -300,7 +301,8 @@ def hf_files(
             if packing is not None and is_packed(name, value.shape):
                 tensors |= packing.pack(name, value)
             else:
-                tensors[name] = value.to(dtype).contiguous()
+                is_exact = any(part.name in exact for part in table[name])
+                tensors[name] = value.to(torch.float32 if is_exact else dtype).contiguous()
         total += sum(value.nbytes for value in tensors.values())
         weight_map |= dict.fromkeys(tensors, file)
         yield file, safetensors.torch.save(tensors, metadata={"format": "pt"})

@@ -1,7 +1,7 @@
 """Averages checkpoints, tensor by tensor (also called a model soup, arXiv:2203.05482).
 
 inputs   the checkpoints: one or more in each input that the config names
-outputs  checkpoint/…  the weights, without an optimizer's state
+outputs  checkpoint/…  the weights in at least float32, without an optimizer's state
 """
 
 from collections import defaultdict
@@ -14,6 +14,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.training.checkpointing.masters import exact_name
 from tokenmill.values import build, check_range, plain
 
 if TYPE_CHECKING:
@@ -127,12 +128,15 @@ def _identity(source: "Checkpoint") -> dict[str, object]:
 
 
 def _mean(name: str, sources: Sequence["Checkpoint"], shares: Sequence[float]) -> "Tensor":
-    """Of weights in 16 bits the master copies are averaged: late steps often differ by less than one bit."""
+    """Return the mean of a tensor in at least float32, taken over master weights where there are any.
+
+    Late steps often differ by less than bfloat16 can show.
+    """
     import torch
 
-    dtype, master = sources[0].dtype(name), name.replace("model.", "optimizer.master.", 1)
-    total = torch.zeros(sources[0].shape(name), dtype=torch.promote_types(dtype, torch.float32))
+    dtype = torch.promote_types(sources[0].dtype(name), torch.float32)
+    total = torch.zeros(sources[0].shape(name), dtype=dtype)
     for source, share in zip(sources, shares, strict=True):
-        total.add_(source.read(master if master in source.names else name), alpha=share)
+        total.add_(source.read(exact_name(source, name)), alpha=share)
         source.close()
-    return total.to(dtype)
+    return total

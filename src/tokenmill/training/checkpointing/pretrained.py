@@ -53,6 +53,7 @@ from tokenmill.training.checkpointing.exportable import (
     check_format,
     unrounded_error,
 )
+from tokenmill.training.checkpointing.masters import exact_name
 from tokenmill.values import added, changed
 
 __all__ = [
@@ -290,7 +291,7 @@ def export_model(
     seq_len = opened.state.context_len or _UNKNOWN_SEQ_LEN
 
     def read(name: str) -> Tensor:
-        return opened.read(f"model.{name}")
+        return opened.read(exact_name(opened, f"model.{name}"))
 
     check_format(config, option)
     _check_tokenizer(opened, tokenizer)
@@ -326,10 +327,11 @@ _FLOAT32_NOTE = (
 
 
 def _exact_dtype(opened: Checkpoint, sizes: TransformerConfig) -> str:
-    """bfloat16 if it holds every weight, except the few that a model of any dtype has in float32."""
+    """Return bfloat16 if it holds every weight or its master, except the few that stay in float32 anyway."""
     for name in sorted(shapes_of(sizes).keys() - exact_names_of(sizes)):
-        if f"model.{name}" in opened.names and opened.dtype(f"model.{name}") != torch.bfloat16:
-            weight = opened.read(f"model.{name}")
+        stored = exact_name(opened, f"model.{name}")
+        if stored in opened.names and opened.dtype(stored) != torch.bfloat16:
+            weight = opened.read(stored)
             if not torch.equal(weight, weight.bfloat16().to(weight.dtype)):
                 return "float32"
     return "bfloat16"

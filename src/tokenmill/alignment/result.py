@@ -1,0 +1,173 @@
+"""The weights that a fine-tuning hands over, at the precision at which it learned them.
+
+A model in bfloat16 is a rounded copy of the optimizer's master weights, and the updates of DPO and
+reinforcement learning are often too small to show in it. So the result is put together from
+
+    parameters that learn    their master weights; each rank writes the rows that it holds
+    frozen parameters        the checkpoint that the training began with
+    matrices with adapters   that checkpoint, plus the product of the factors' master weights
+
+No rank gathers master weights, other than those of the adapters' small factors.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from tokenmill.alignment.lora import FrozenLinear
+from tokenmill.alignment.model import ExampleModel
+from tokenmill.alignment.weights import owned
+from tokenmill.checkpoint import Box, Checkpoint, Shape
+from tokenmill.models.parameters import placements
+from tokenmill.models.transformer import Transformer
+from tokenmill.parallel.collectives import all_reduce
+from tokenmill.parallel.layout import Placement
+from tokenmill.parallel.sharded_weights import gathered_in_turn
+from tokenmill.training.checkpointing.masters import MASTER_PREFIX, exact_name
+from tokenmill.training.checkpointing.saving import LocalTensor, boxes_of, local_buffers, tensors_to_write
+
+__all__: list[str] = []
+
+
+def load_masters(source: Checkpoint, held: Sequence[LocalTensor]) -> None:
+    """Give the master weights the bits of the source that were rounded away when the model was loaded."""
+    known = set(source.names)
+    for item in held:
+        name = item.name.replace(MASTER_PREFIX, "model.", 1)
+        is_stored_master = item.name.startswith(MASTER_PREFIX) and name in known
+        if is_stored_master and item.values.numel() and source.shape(name) == item.placement.shape:
+            item.values.copy_(_read_exact(source, name, item.placement.offset, tuple(item.values.shape)))
+
+
+def local_parameters(model: ExampleModel) -> list[LocalTensor]:
+    """Return this rank's boxes of the parameters that learn, as the model has them."""
+    held = []
+    for buckets in model.buckets:
+        for name, rows in buckets.rows.items():
+            values, place, replicas = buckets.held(name)
+            exact = values.to(torch.promote_types(values.dtype, torch.float32))
+            stored = f"model.{rows.stored_name}"
+            held.append(LocalTensor(name=stored, values=exact, placement=place, replicas=replicas))
+    return held
+
+
+def _read_exact(source: Checkpoint, name: str, offset: Shape, shape: Shape) -> Tensor:
+    values = source.read(exact_name(source, name), offset=offset, shape=shape)
+    source.close()  # or the mapped pages would double the resident memory
+    return values
+
+
+class TunedWeights:
+    """This rank's share of a fine-tuning's result. Making it and exhausting ``merged`` are collectives.
+
+    Args:
+        model: the model that has learned.
+        held: its learning parameters and their optimizer state.
+
+    Attributes:
+        learned: name -> the box that this rank writes of a parameter that learns, adapters unmerged.
+    """
+
+    def __init__(self, model: ExampleModel, held: Sequence[LocalTensor]) -> None:
+        self._model = model
+        self._exact = _prefer_masters(held)
+        self.learned = boxes_of(tensors_to_write(self._exact), copy=False)
+        self._factors = {name: each for chunk in model.chunks for name, each in self._gather_factors(chunk)}
+
+    def merged(self) -> Iterator[tuple[str, Box]]:
+        """Yield the boxes that this rank writes of a plain model, in which the adapters are merged."""
+        yield from ((name, box) for name, box in self.learned.items() if name not in self._factors)
+        for chunk in self._model.chunks:
+            for name, box in owned(_frozen_weights(chunk), chunk.layout):
+                yield name, replace(box, values=self._restore_frozen(chunk, name, box))
+            buffers = tensors_to_write(local_buffers([chunk], chunk.layout))
+            for name, box in boxes_of(buffers, copy=False).items():
+                yield name.removeprefix("model."), box
+
+    def squared_change(self) -> float:
+        """Return this rank's share of ‖W − W₀‖², where W₀ are the weights that the training began with."""
+        total = 0.0
+        for name, box in self.learned.items():
+            if name not in self._factors:
+                before = self._read_source(name, box).to(box.values.dtype)
+                total += float(torch.linalg.vector_norm(before.sub_(box.values.cpu()))) ** 2
+        for chunk in self._model.chunks:
+            for name, layer in _adapted_layers(chunk):
+                if layer.place.is_owner and chunk.layout.data.rank == 0:
+                    total += float(torch.linalg.vector_norm(self._adapter_change(name, layer))) ** 2
+        return total
+
+    def _read_source(self, name: str, box: Box) -> Tensor:
+        """Return a box of the weights that the training began with; only bfloat16 has rounded them."""
+        source, shape = self._model.source, tuple(box.values.shape)
+        if self._model.dtype == torch.bfloat16:
+            return _read_exact(source, f"model.{name}", box.offset, shape)
+        values = source.read(f"model.{name}", offset=box.offset, shape=shape)
+        source.close()
+        return values
+
+    def _restore_frozen(self, chunk: Transformer, name: str, box: Box) -> Tensor:
+        """Return a frozen parameter without the rounding of bfloat16, and with its adapter if it has one."""
+        owner, _, own_name = name.rpartition(".")
+        layer = chunk.get_submodule(owner)
+        values = box.values
+        is_matrix = isinstance(layer, FrozenLinear) and own_name == "weight"
+        # An adapter on NF4 has learned to correct the quantized matrix, so that one is kept.
+        is_nf4 = is_matrix and chunk.get_parameter(name).dtype == torch.uint8
+        if values.dtype == torch.bfloat16 and not is_nf4:
+            values = self._read_source(name, box)
+        if isinstance(layer, FrozenLinear) and is_matrix and layer.scale:
+            return self._adapter_change(owner, layer).add_(values.cpu())
+        return values
+
+    def _adapter_change(self, name: str, layer: FrozenLinear) -> Tensor:
+        """Return this rank's piece of (α / r) B A, on the CPU."""
+        return (layer.scale * self._factors[f"{name}.lora_b"]) @ self._factors[f"{name}.lora_a"]
+
+    def _gather_factors(self, chunk: Transformer) -> Iterator[tuple[str, Tensor]]:
+        """Yield the factors of a chunk's adapters on the CPU, from the rows of all data parallel ranks."""
+        if not any(_adapted_layers(chunk)):
+            return
+        own_rows = {item.name: item for item in self._exact}
+        places = placements(chunk)
+        for names in gathered_in_turn(chunk):
+            for name in (each for each in names if ".lora_" in each):
+                rows = own_rows[name]
+                factor = rows.values.new_zeros(chunk.get_parameter(name).shape)
+                if rows.replicas.rank == 0:
+                    sides = zip(rows.placement.offset, places[name].offset, rows.values.shape, strict=True)
+                    box = tuple(slice(first - origin, first - origin + size) for first, origin, size in sides)
+                    factor[box] = rows.values
+                yield name, all_reduce(factor, chunk.layout.data).cpu()
+
+
+def _prefer_masters(held: Sequence[LocalTensor]) -> list[LocalTensor]:
+    """Return each parameter's master weights, or its values if it needs none, under its name in the model."""
+    stored = {item.name for item in held}
+    exact = []
+    for item in held:
+        name = item.name.removeprefix(MASTER_PREFIX).removeprefix("model.")
+        wanted = MASTER_PREFIX + name if MASTER_PREFIX + name in stored else f"model.{name}"
+        if item.name == wanted:
+            exact.append(replace(item, name=name))
+    return exact
+
+
+def _adapted_layers(chunk: Transformer) -> Iterator[tuple[str, FrozenLinear]]:
+    for name, layer in chunk.named_modules():
+        if isinstance(layer, FrozenLinear) and layer.scale:
+            yield name, layer
+
+
+def _frozen_weights(chunk: Transformer) -> Iterator[tuple[str, Tensor, Placement]]:
+    """Yield name, values and place of the parameters that do not learn; all ranks must exhaust it."""
+    places = placements(chunk)
+    for names in gathered_in_turn(chunk):
+        for name in names:
+            owner, _, own_name = name.rpartition(".")
+            if isinstance(layer := chunk.get_submodule(owner), FrozenLinear) and own_name == "weight":
+                yield name, layer.matrix(), layer.place
+            elif not (parameter := chunk.get_parameter(name)).requires_grad:
+                yield name, parameter.detach(), places[name]
