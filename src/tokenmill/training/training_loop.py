@@ -42,15 +42,16 @@ from tokenmill.training.monitoring.heldout import HeldoutComparison, heldout_not
 from tokenmill.training.monitoring.metrics import (
     TimeLeft,
     add_to_report,
-    finite,
     format_log_line,
     model_flops_utilization,
     peak_flops,
     peak_memory_bytes,
 )
 from tokenmill.training.monitoring.profiler import StepProfiler
+from tokenmill.training.monitoring.records import measure_heldout, step_fields
 from tokenmill.training.monitoring.trackers import open_trackers
 from tokenmill.training.monitoring.watch import Watch
+from tokenmill.training.optimization.update import CURRENT_RULES
 from tokenmill.training.parallel_config import check
 from tokenmill.training.planning.auto_options import resolve_auto
 from tokenmill.training.schedules.batch import BatchSchedule
@@ -214,14 +215,14 @@ class _TrainingLoop:
         self._seconds_since += seconds
         self._watch.end_step(step, loss=result.loss, num_tokens=num_tokens, seconds=seconds)
         self._watch.compare_ranks(step, result.own_seconds)
-        heldout = None
+        heldout: dict[str, Any] = {}
         if is_last or step % config.heldout_every_steps == 0:
             with (
                 self._task.doing("evaluation", f"the evaluation after step {step}"),
                 self._watch.status.timing("evaluation"),
             ):
-                heldout = self._learner.evaluate(self._data.heldout, config.heldout_sequences_at(step))
-        if is_last or heldout is not None or step == 1 or step % config.log_every_steps == 0:
+                heldout = measure_heldout(config, step, self._learner, self._data)
+        if is_last or heldout or step == 1 or step % config.log_every_steps == 0:
             self._record(step, result, heldout)
         if is_last or result.stop or result.save or step % config.checkpoint_every_steps == 0:
             self._save(step)
@@ -235,7 +236,7 @@ class _TrainingLoop:
         self._run_hook(step)
         return step
 
-    def _record(self, step: int, result: StepResult, heldout: float | None) -> None:
+    def _record(self, step: int, result: StepResult, heldout: Mapping[str, Any]) -> None:
         config = self._config
         model = self._data.model
         speed = self._tokens_since / max(self._seconds_since, 1e-9)
@@ -245,30 +246,21 @@ class _TrainingLoop:
         record: dict[str, Any] = {
             "step": step,
             "consumed_tokens": self._batches.consumed_tokens(step),
-            "loss": finite(result.loss),
-            "heldout_loss": heldout,
-            "learning_rate": result.learning_rate,
-            "gradient_norm": finite(result.gradient_norm),
-            "num_valid": result.num_valid,
+            **step_fields(config, step, result),
+            **heldout,
             "tokens_per_second": speed,
             "tokens_per_second_per_rank": per_rank,
             "mfu": model_flops_utilization(full, self._peak),
             "mfu_causal": model_flops_utilization(causal, self._peak),
             "peak_memory_bytes": peak_memory_bytes(self._world.device),
         }
-        record |= {f"{part}_seconds": seconds for part, seconds in result.seconds.items()}
-        if heldout is not None:
-            record |= {"seq_len": config.seq_len, "heldout_sequences": config.heldout_sequences_at(step)}
-        if loads := result.expert_loads:
-            record["expert_load_least"] = min(load["least"] for load in loads)
-            record["expert_load_most"] = max(load["most"] for load in loads)
         self._tokens_since = 0
         self._seconds_since = 0.0
         if self._task.rank == 0:
             self._checkpointer.metrics.append(record)
             self._task.log.info(format_log_line(record, self._config.num_steps))
-            if heldout is not None:
-                self._task.log.info("step %d: held-out loss %.4f", step, heldout)
+            if heldout:
+                self._task.log.info("step %d: held-out loss %.4f", step, heldout["heldout_loss"])
             scalars = {key: value for key, value in record.items() if isinstance(value, (int, float))}
             self._tracker.log(scalars, step=step)
 
@@ -399,7 +391,7 @@ class _TrainingLoop:
         self._set_schedules(self._config.batches.after(step=done, consumed_tokens=state.consumed_tokens))
         if self._config.schedule.shape == "wsd":  # rejects a checkpoint in the decay phase
             self._config.learning_rates(self._batches).cool_down(state.consumed_tokens, 1)
-        self._learner.restore(state.extra["counters"])
+        self._learner.restore(state.extra["counters"] | CURRENT_RULES)  # the rules are this training's own
         self._data.follow(state)
         return state.step
 

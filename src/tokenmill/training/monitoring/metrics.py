@@ -138,13 +138,26 @@ def finite(value: float) -> float | None:
     return value if math.isfinite(value) else None
 
 
+def _heldout_curve(records: Sequence[Mapping[str, Any]]) -> list[list[float]]:
+    """Return step and held-out loss of the measurements that were made on one sample, the latest usual one.
+
+    Losses on different samples differ by more than late steps do, which would look like overfitting.
+    """
+    points = []
+    for record in records:
+        prefix = "usual_heldout" if "usual_heldout_loss" in record else "heldout"
+        if (loss := record.get(f"{prefix}_loss")) is not None:
+            points.append((record.get(f"{prefix}_sequences"), [record["step"], loss]))
+    return [point for num_sequences, point in points if num_sequences == points[-1][0]]
+
+
 def add_to_report(report: Report, records: Sequence[Mapping[str, Any]]) -> None:
     """Plot loss, held-out loss, learning rate, gradient norm and throughput over steps."""
 
     def points(key: str) -> list[list[float]]:
         return [[record["step"], record[key]] for record in records if record.get(key) is not None]
 
-    lines = {"training": points("loss"), "held out": points("heldout_loss")}
+    lines = {"training": points("loss"), "held out": _heldout_curve(records)}
     drawn = {label: line for label, line in lines.items() if line}
     report.series("Loss", x_label="step", y_label="nats per token", lines=drawn)
     for title, label, key in (

@@ -1,0 +1,48 @@
+"""The fields of a step's record in ``metrics.jsonl`` that describe what was learned."""
+
+from typing import Any
+
+from tokenmill.training.learner import Learner, StepResult
+from tokenmill.training.monitoring.metrics import finite
+from tokenmill.training.trainer_config import TrainerConfig
+from tokenmill.training.training_data import TrainingData
+
+__all__ = ["measure_heldout", "step_fields"]
+
+
+def step_fields(config: TrainerConfig, step: int, result: StepResult) -> dict[str, Any]:
+    """Return the fields of a step's result; those of the last step name the learning rate that was set."""
+    fields: dict[str, Any] = {
+        "loss": finite(result.loss),
+        "heldout_loss": None,
+        "learning_rate": result.learning_rate,
+        "gradient_norm": finite(result.gradient_norm),
+        "num_valid": result.num_valid,
+    }
+    fields |= {f"{part}_seconds": seconds for part, seconds in result.seconds.items()}
+    if loads := result.expert_loads:
+        fields["expert_load_least"] = min(load["least"] for load in loads)
+        fields["expert_load_most"] = max(load["most"] for load in loads)
+    if step == config.num_steps:
+        fields["peak_learning_rate"] = config.schedule.peak_learning_rate
+    return fields
+
+
+def measure_heldout(config: TrainerConfig, step: int, learner: Learner, data: TrainingData) -> dict[str, Any]:
+    """Return the fields of the held-out loss after a step; none without held-out text. A collective.
+
+    A last step with a sample of its own is measured on the usual one too, on which the curve is drawn.
+    """
+    num_sequences = config.heldout_sequences_at(step)
+    loss = learner.evaluate(data.heldout, num_sequences)
+    if loss is None:
+        return {}
+    fields: dict[str, Any] = {
+        "heldout_loss": loss,
+        "seq_len": config.seq_len,
+        "heldout_sequences": num_sequences,
+    }
+    if num_sequences != config.heldout_sequences:
+        fields["usual_heldout_loss"] = learner.evaluate(data.heldout, config.heldout_sequences)
+        fields["usual_heldout_sequences"] = config.heldout_sequences
+    return fields
