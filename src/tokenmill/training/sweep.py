@@ -5,6 +5,7 @@ outputs  sweep/sweep.json
 """
 
 import json
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -34,6 +35,8 @@ def ports_of_sweep(config: SweepConfig) -> Ports:
 def run(config: SweepConfig, task: Task) -> None:
     """Entry: plot the final held-out loss against the peak learning rate.
 
+    A training whose loss is not finite has a row in the table, no point in the plot, and null in the file.
+
     Raises:
         InputError: an input that a line names has no metrics.
     """
@@ -47,20 +50,33 @@ def run(config: SweepConfig, task: Task) -> None:
             text = storage.read_bytes(pieces[0].url)
             points.append(point([json.loads(row) for row in text.splitlines()]))
         lines[line] = sorted(points)
-    best = {line: min(points, key=lambda each: each[1])[0] for line, points in lines.items()}
-    with task.output("sweep/sweep.json") as file:
-        file.write(storage.dump_json({"lines": lines, "best": best}, indent=1))
-    task.report.series("Loss", x_label="learning rate", y_label="nats per token", lines=lines)
-    rows = [
-        [line, rate, round(loss, 4), "best" if rate == best[line] else ""]
+    finite = {line: [each for each in points if math.isfinite(each[1])] for line, points in lines.items()}
+    best = {
+        line: min(points, key=lambda each: each[1])[0] if points else None for line, points in finite.items()
+    }
+    stored = {
+        line: [[rate, loss if math.isfinite(loss) else None] for rate, loss in points]
         for line, points in lines.items()
+    }
+    with task.output("sweep/sweep.json") as file:
+        file.write(storage.dump_json({"lines": stored, "best": best}, indent=1))
+    drawn = {line: points for line, points in finite.items() if points}
+    task.report.series("Loss", x_label="learning rate", y_label="nats per token", lines=drawn)
+    rows = [
+        [line, rate, None, "not finite"]
+        if loss is None
+        else [line, rate, round(loss, 4), "best" if rate == best[line] else ""]
+        for line, points in stored.items()
         for rate, loss in points
     ]
     task.report.table("Losses by learning rate", columns=["model", "rate", "loss", ""], rows=rows)
 
 
 def point(records: Sequence[Mapping[str, Any]]) -> list[float]:
-    """Peak learning rate of a training, and its last held-out loss, or else its last loss.
+    """Return a training's peak learning rate, and its last held-out loss or else its last loss.
+
+    The loss is infinite if the last step's loss or gradient was not finite. Metrics that do not name the rate
+    that was set give the highest one that they logged.
 
     >>> point([{"learning_rate": 0.1, "loss": 5.0},
     ...        {"learning_rate": 0.01, "loss": 4.0, "heldout_loss": 4.1}])
@@ -68,4 +84,8 @@ def point(records: Sequence[Mapping[str, Any]]) -> list[float]:
     """
     last = records[-1]
     loss = last["loss"] if last.get("heldout_loss") is None else last["heldout_loss"]
-    return [max(record["learning_rate"] for record in records), loss]
+    has_diverged = None in (loss, last.get("loss", 0.0), last.get("gradient_norm", 0.0)) or not math.isfinite(
+        loss
+    )
+    rate = last.get("peak_learning_rate") or max(record["learning_rate"] for record in records)
+    return [rate, math.inf if has_diverged else loss]

@@ -1,0 +1,55 @@
+"""The table of a sweep, and the held-out curve of the trainings in it."""
+
+import json
+
+import pytest
+from training_programs import changed, task_for
+from training_runs import metrics, one
+
+from tokenmill import recipes
+from tokenmill.recipes.sweeps import let_swept_trainings_diverge
+from tokenmill.training import sweep
+from tokenmill.training.optimization.guard import GuardConfig
+from tokenmill.training.schedules.lr import ScheduleConfig
+
+
+def test_the_table_has_the_rates_that_were_set_and_a_training_that_diverged(tmp_path, inputs):
+    files = {}
+    for name, rate in (("good", 0.01), ("diverged", 1e30)):
+        schedule = ScheduleConfig(peak_learning_rate=rate, warmup_steps=2)
+        config = changed(
+            dtype="float32",
+            num_steps=4,
+            log_every_steps=10,
+            schedule=schedule,
+            guard=GuardConfig(max_skipped_steps=9),
+        )
+        outputs = one(tmp_path / name, inputs, config).outputs
+        files[name] = [str(tmp_path / name / each["path"]) for each in outputs if "metrics" in each["name"]]
+    task = task_for(str(tmp_path / "sweep"), files)
+    sweep.run(sweep.SweepConfig(lines={"a": ("good", "diverged"), "b": ("diverged",)}), task)
+    stored = json.loads((tmp_path / "sweep" / task.outputs[0]["path"]).read_text())
+    assert stored["best"] == {"a": 0.01, "b": None}
+    assert stored["lines"]["a"][1] == [1e30, None]
+    assert [row[-1] for row in task.report.figures[-1]["rows"]] == ["best", "not finite", "not finite"]
+
+
+def test_swept_trainings_may_diverge_unless_they_were_begun(tmp_path, monkeypatch):
+    recipe = recipes.load_recipe("mup-sweep", need_inputs=False)
+    begun = {"recipe": {"jobs": [{"name": "narrow-1", "config": recipe.jobs[0].config}]}}
+    monkeypatch.setattr("tokenmill.recipes.sweeps.read_run", lambda _: begun)
+    (tmp_path / "run.json").touch()
+    jobs = let_swept_trainings_diverge(recipe, str(tmp_path)).jobs
+    limits = [job.config["guard"]["max_skipped_steps"] for job in jobs[:-1]]
+    assert limits[0] == GuardConfig.max_skipped_steps
+    assert min(limits[1:]) > 500
+
+
+def test_the_held_out_curve_stays_on_one_sample(tmp_path, inputs):
+    plain = one(tmp_path / "plain", inputs, changed(num_steps=4, heldout_sequences=1))
+    larger = one(
+        tmp_path / "larger", inputs, changed(num_steps=4, heldout_sequences=1, last_heldout_sequences=8)
+    )
+    curve = plain.figures[0]["lines"]["held out"]
+    assert larger.figures[0]["lines"]["held out"] == curve
+    assert metrics(larger, tmp_path / "larger")[-1]["heldout_loss"] != pytest.approx(curve[-1][1])
