@@ -6,8 +6,6 @@ import pytest
 from training_programs import changed, task_for
 from training_runs import metrics, one
 
-from tokenmill import recipes
-from tokenmill.recipes.sweeps import let_swept_trainings_diverge
 from tokenmill.training import sweep
 from tokenmill.training.optimization.guard import GuardConfig
 from tokenmill.training.schedules.lr import ScheduleConfig
@@ -32,17 +30,6 @@ def test_the_table_has_the_rates_that_were_set_and_a_training_that_diverged(tmp_
     assert stored["best"] == {"a": 0.01, "b": None}
     assert stored["lines"]["a"][1] == [1e30, None]
     assert [row[-1] for row in task.report.figures[-1]["rows"]] == ["best", "not finite", "not finite"]
-
-
-def test_swept_trainings_may_diverge_unless_they_were_begun(tmp_path, monkeypatch):
-    recipe = recipes.load_recipe("mup-sweep", need_inputs=False)
-    begun = {"recipe": {"jobs": [{"name": "narrow-1", "config": recipe.jobs[0].config}]}}
-    monkeypatch.setattr("tokenmill.recipes.sweeps.read_run", lambda _: begun)
-    (tmp_path / "run.json").touch()
-    jobs = let_swept_trainings_diverge(recipe, str(tmp_path)).jobs
-    limits = [job.config["guard"]["max_skipped_steps"] for job in jobs[:-1]]
-    assert limits[0] == GuardConfig.max_skipped_steps
-    assert min(limits[1:]) > 500
 
 
 def test_the_held_out_curve_stays_on_one_sample(tmp_path, inputs):

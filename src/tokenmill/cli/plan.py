@@ -20,7 +20,6 @@ from tokenmill.cli.plan_view import show_plan
 from tokenmill.cli.simulation import SimulationOptions, show_simulation
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.begun import keep_begun_trainings
-from tokenmill.recipes.sweeps import let_swept_trainings_diverge
 
 __all__: list[str] = []
 
@@ -51,7 +50,7 @@ def plan(
         )
         check_estimates(predicted)
         return
-    loaded = let_swept_trainings_diverge(keep_begun_trainings(loaded, run_dir), run_dir)
+    loaded = keep_begun_trainings(loaded, run_dir)
     for sentence in changed_jobs(loaded, run_dir):
         print(sentence, file=sys.stderr)
     loaded, _ = fit_recipe(loaded, recipe, run_dir, foresight.hardware, overrides or ())

@@ -58,7 +58,6 @@ from tokenmill.operations.results import print_next, print_results, results_of
 from tokenmill.operations.tables import print_views
 from tokenmill.operations.watch import JobView, Watcher, plain
 from tokenmill.recipes.begun import keep_begun_trainings
-from tokenmill.recipes.sweeps import let_swept_trainings_diverge
 
 __all__: list[str] = []
 
@@ -97,7 +96,6 @@ def run(
     if not manner.dry_run:
         serve_torchrun_rank(placement, run_dir)
     loaded = keep_begun_trainings(recipes.load_recipe(recipe, overrides or ()), run_dir)
-    loaded = let_swept_trainings_diverge(loaded, run_dir)
     loaded = releasing(loaded) if manner.release else loaded
     is_silent = output.quiet or output.json
     for line in () if is_silent else recipes.replaced_mappings(recipe, overrides or ()):
