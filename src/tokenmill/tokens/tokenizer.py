@@ -17,6 +17,7 @@ import numpy as np
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError
+from tokenmill.object_store.git_lfs import refuse_pointer
 from tokenmill.tokens.engine import Encoded, FastEngine, is_fast_safe
 from tokenmill.tokens.interruptible import interruptible
 from tokenmill.tokens.special import END_TOKEN, companions, read_special
@@ -104,6 +105,7 @@ class Tokenizer:
         try:
             self._tokenizer = tokenizers.Tokenizer.from_str(data.decode())
         except Exception as error:  # tokenizers raises Exception itself
+            refuse_pointer(data, where)
             raise FormatError("this is not a tokenizer.json", where=where, got=str(error)) from error
         self.ignored_options = _switch_off_options(self._tokenizer)
         self._tokenizer.encode_special_tokens = True

@@ -17,6 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.errors import FormatError, MissingExtraError
+from tokenmill.object_store.git_lfs import refuse_pointer_file
 
 __all__ = ["GgufFile", "parts_of"]
 
@@ -117,6 +118,7 @@ class GgufFile:
                 name: self._tensor(shape, kind, first + offset, sizes) for name, shape, kind, offset in infos
             }
         except (ValueError, struct.error, KeyError, OverflowError, MemoryError) as error:
+            refuse_pointer_file(path, where)
             problem = "not a GGUF file, or a truncated one"
             raise FormatError(problem, where=where, got=str(error)) from error
 

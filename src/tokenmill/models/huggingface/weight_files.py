@@ -17,6 +17,7 @@ from torch import Tensor
 
 from tokenmill import storage
 from tokenmill.errors import FormatError, InputError, MissingExtraError
+from tokenmill.object_store.git_lfs import refuse_pointer_file
 
 __all__ = ["LocalCopies"]
 
@@ -91,6 +92,7 @@ class WeightFiles:
         try:
             return safetensors.safe_open(str(self._copies.path_of(url)), framework="pt")
         except safetensors.SafetensorError as error:
+            refuse_pointer_file(self._copies.path_of(url), url)
             raise FormatError("a file of weights is damaged", where=url, got=str(error)) from error
 
     def _open_pytorch(self, url: str) -> Mapping[str, Tensor]:
@@ -109,6 +111,7 @@ def _load_pickle(path: Path, url: str) -> Mapping[str, Tensor]:
                 raise
             tensors = torch.load(path, map_location="cpu", weights_only=True)  # PyTorch's format before 1.6
     except pickle.UnpicklingError as error:
+        refuse_pointer_file(path, url)
         raise FormatError(
             "a file of weights holds more than tensors, and was not run",
             where=url,
