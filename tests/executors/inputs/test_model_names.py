@@ -43,6 +43,26 @@ def test_a_path_comes_before_the_hub(hub: Any) -> None:
     assert not hub.requests
 
 
+def test_pasted_addresses_and_quantizations(hub: Any) -> None:
+    names = ["m-Q4_K.gguf", "m-Q4_K_M.gguf", "m.f16.gguf", "m-bf16.gguf", "mmproj-f16.gguf"]
+    names += [f"Q8_0/m-Q8_0-0000{part}-of-00002.gguf" for part in (1, 2)]
+    commit = hub.commit("team/m", dict.fromkeys(names, b"GGUF"))
+    for text, path in {
+        "hf.co/team/m": "",
+        "https://huggingface.co/team/m/?library=transformers": "",
+        f"https://huggingface.co/team/m/tree/{commit}": f"@{commit}",
+        "https://huggingface.co/team/m/blob/main/m-Q4_K.gguf": "/m-Q4_K.gguf",
+        "team/m:q4_k": "/m-Q4_K.gguf",
+        "hf.co/team/m:F16": "/m.f16.gguf",
+        "team/m:Q8_0": "/Q8_0/m-Q8_0-00001-of-00002.gguf",
+    }.items():
+        assert path_or_hub(text) == f"hf://team/m{path}"
+    with pytest.raises(InputError, match=r"no GGUF file of this(.|\n)*such as team/m/"):
+        path_or_hub("team/m:Q2_K")
+    for text in ("runs/a:sft", "https://huggingface.co/team/m/resolve/main/m-Q4_K.gguf"):
+        assert path_or_hub(text) == text
+
+
 def test_a_name_without_its_owner(hub: Any) -> None:
     with pytest.raises(InputError, match="with its owner: OWNER/NAME"):
         path_or_hub("gpt2")

@@ -6,19 +6,46 @@ import re
 from tokenmill import storage
 from tokenmill.errors import InputError, MissingExtraError, NetworkError
 
-__all__ = ["downloaded", "path_or_hub"]
+__all__ = ["describe_commit", "downloaded", "hub_name", "path_or_hub"]
 
 _WORD = r"[A-Za-z0-9_][A-Za-z0-9_.-]*"
 _NAME = re.compile(rf"((?:{_WORD}/)?{_WORD})(?:@({_WORD}))?((?:/{_WORD})+\.gguf)?")
 """Repository, revision and GGUF file. The oldest repositories, such as gpt2, are also known without owner."""
 _FILES = (".json", ".model", ".gguf")
+_ADDRESS = re.compile(
+    rf"(?P<scheme>https?://)?(?:www\.)?(?:hf|huggingface)\.co/(?!datasets/|spaces/)(?P<name>{_WORD}/{_WORD})"
+    rf"(?:(?P<tag>:{_WORD})|/tree/(?P<tree>{_WORD})"
+    rf"|/(?P<view>blob|resolve)/(?P<revision>{_WORD})(?P<file>(?:/{_WORD})+\.gguf))?/?(?:[?#].*)?"
+)
+"""The address of a model's page, of its list of files, or of one of its GGUF files."""
+_QUANTIZED = re.compile(
+    rf"({_WORD}/{_WORD}(?:@{_WORD})?):((?:UD-)?(?:[IT]?Q\d|B?F16|F32|MXFP4)\w*)", re.IGNORECASE
+)
+"""``OWNER/NAME:QUANT``. Only names of quantizations match, so that ``RUN:job`` keeps its own error."""
+
+
+def hub_name(text: str) -> str:
+    """Return the name of a model whose address on the Hub was pasted, and any other text as it is.
+
+    A download link stays, since it is read as a file on the web.
+
+    >>> hub_name("hf.co/team/llama:Q8_0"), hub_name("https://huggingface.co/team/llama/blob/v2/q4.gguf")
+    ('team/llama:Q8_0', 'team/llama@v2/q4.gguf')
+    """
+    match = _ADDRESS.fullmatch(text)
+    if match is None or os.path.lexists(text) or (match["scheme"] and match["view"] == "resolve"):
+        return text
+    revision = match["tree"] or match["revision"] or "main"
+    suffix = "" if revision == "main" else f"@{revision}"
+    return f"{match['name']}{suffix}{match['tag'] or match['file'] or ''}"
 
 
 def path_or_hub(text: str, *, where: str = "", missing: str = "no model here") -> str:
     """A text as it is, unless it is no path that exists and has the form of a name on the Hub.
 
     Such a name becomes ``hf://OWNER/NAME``; if the Hub cannot be asked, the folder in its client's cache.
-    With ``HF_HUB_OFFLINE``, so does that URL.
+    With ``HF_HUB_OFFLINE``, so does that URL. An address on the Hub's site is read as by ``hub_name``, and
+    ``OWNER/NAME:QUANT`` becomes the GGUF file of that quantization.
 
     >>> path_or_hub("./team/llama"), path_or_hub("team/llama.gguf"), path_or_hub("runs/a:train.checkpoint")
     ('./team/llama', 'team/llama.gguf', 'runs/a:train.checkpoint')
@@ -33,9 +60,19 @@ def path_or_hub(text: str, *, where: str = "", missing: str = "no model here") -
     """
     if storage.is_hub(text) and not text.startswith("hf://datasets/"):
         return _cached_if_offline(text)
-    match = _NAME.fullmatch(text)
+    named = hub_name(text)
+    quantization = ""
+    if quantized := _QUANTIZED.fullmatch(named):
+        named, quantization = quantized.groups()
+    match = _NAME.fullmatch(named)
     if match is None or match[1].endswith(_FILES) or os.path.lexists(text):
         return text
+    url = _look_up(match, text, where or text, missing, may_use_cache=not quantization)
+    return _find_quantized(url, quantization, where or text) if quantization else url
+
+
+def _look_up(match: re.Match[str], text: str, where: str, missing: str, *, may_use_cache: bool) -> str:
+    """Return the URL of a name that ``_NAME`` has matched, or its cached copy if the Hub is out of reach."""
     from tokenmill.object_store import hub  # deferred: it needs fsspec and urllib
 
     name, revision, file = match.groups("")
@@ -45,18 +82,41 @@ def path_or_hub(text: str, *, where: str = "", missing: str = "no model here") -
     except MissingExtraError as error:
         answer, fix = "was not asked: huggingface-hub is not installed", f"for the Hub, {error.fix}"
     except NetworkError as error:
-        if cached := hub.cached_model(name, revision, file.lstrip("/")):
+        if may_use_cache and (cached := hub.cached_model(name, revision, file.lstrip("/"))):
             return cached
         answer = error.got
         fix = f"for a model of the Hub, first on a machine with internet: hf download {name}"
+        if not may_use_cache:
+            fix = f"without the Hub, name a file that was downloaded before: {match[0]}/FILE.gguf"
     except InputError as error:
         answer, fix = f"answers: {error.what}", f"for the Hub, {error.fix}"
     raise InputError(
         missing,
-        where=where or text,
+        where=where,
         expected=f"the path {storage.absolute(text)}, or {text} on the Hugging Face Hub",
         got=f"no such path, and the Hub {answer}",
         fix=f"check the path; {fix}",
+    )
+
+
+def _find_quantized(url: str, quantization: str, where: str) -> str:
+    """Return the GGUF file of a quantization in a repository; of a split file, the first part."""
+    paths = sorted(file.url.removeprefix(f"{url}/") for file in storage.list_files(url))
+    # Files named mmproj hold the image encoder of a multimodal model, not a language model.
+    models = [path for path in paths if path.endswith(".gguf") and "mmproj" not in path.lower()]
+    firsts = [path for path in models if not re.search(r"-(?!00001)\d{5}-of-\d{5}\.gguf$", path)]
+    ending = re.compile(rf"(?:^|[-._/]){re.escape(quantization)}(?:-00001-of-\d{{5}})?\.gguf$", re.IGNORECASE)
+    matches = [path for path in firsts if ending.search(path)]
+    if len(matches) == 1:
+        return f"{url}/{matches[0]}"
+    name = url.removeprefix("hf://")
+    choices = matches or firsts
+    raise InputError(
+        f"the repository has {'several GGUF files' if matches else 'no GGUF file'} of this quantization",
+        where=where,
+        expected=f"one file like MODEL-{quantization}.gguf",
+        got=", ".join(choices) or "no GGUF files",
+        fix=f"name one file, such as {name}/{choices[0]}" if choices else f"name the model alone: {name}",
     )
 
 
@@ -67,6 +127,16 @@ def _cached_if_offline(url: str) -> str:
         return url
     place = hub.HubPath.of(url)
     return hub.cached_model(place.repository, place.revision, place.path) or url
+
+
+def describe_commit(url: str) -> str:
+    """Return a URL of the Hub with the commit that its revision names now, if the Hub answers."""
+    from tokenmill.object_store import hub
+
+    try:
+        return hub.HubStore(storage.web_client_of(os.getpid())).at_commit(url)
+    except (InputError, NetworkError):  # the model is usable all the same
+        return f"{url}, commit unknown"
 
 
 def downloaded(url: str) -> str:
