@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 from served import (
@@ -33,6 +34,7 @@ from served import (
 
 from tokenmill.config import build
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.inference.connections import _find_proxy
 from tokenmill.inference.endpoint import (
     Clock,
     Endpoint,
@@ -486,9 +488,16 @@ def test_a_proxy_of_the_environment_is_heeded(server: Server, monkeypatch: pytes
     monkeypatch.setenv("http_proxy", server.url.removesuffix("/v1"))
     score(connect(server, base_url="http://model.invalid:81/v1/"))
     assert server.targets == ["http://model.invalid:81/v1/completions"]
-    monkeypatch.setenv("no_proxy", "127.0.0.1")
-    score(connect(server))
-    assert server.targets[1:] == ["/v1/completions"]
+    monkeypatch.setenv("no_proxy", "model.invalid")
+    assert _find_proxy(urlsplit("http://model.invalid:81/v1")) is None
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+def test_loopback_goes_to_no_proxy(server: Server, monkeypatch: pytest.MonkeyPatch, host: str) -> None:
+    monkeypatch.setenv("http_proxy", server.url.removesuffix("/v1"))
+    score(connect(server, base_url=server.url.replace("127.0.0.1", host)))
+    assert server.targets == ["/v1/completions"]  # a proxy gets the whole URL
+    assert _find_proxy(urlsplit("http://[::1]:81/v1")) is None
 
 
 def certificate(folder: Path) -> str:
@@ -582,7 +591,7 @@ def test_the_password_of_a_proxy_is_never_shown(
 def test_a_malformed_proxy_is_not_quoted(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("http_proxy", "http://me:sesame")
     with pytest.raises(ConfigError, match=r"invalid address of a proxy\n.*http_proxy") as caught:
-        connect(server)
+        connect(server, base_url="http://model.invalid/v1")
     assert "sesame" not in "".join(traceback.format_exception(caught.value))
 
 

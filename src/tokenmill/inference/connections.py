@@ -1,6 +1,7 @@
 """HTTP connections of an ``Endpoint``."""
 
 import base64
+import ipaddress
 from dataclasses import dataclass, field
 from email.message import Message
 from http.client import HTTPConnection, HTTPSConnection
@@ -27,13 +28,23 @@ class _Proxy:
     secrets: tuple[str, ...] = field(repr=False)
 
 
+def _is_this_machine(host: str) -> bool:
+    """Return whether a host name means the caller's machine, which a proxy would take for its own."""
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return host.rstrip(".").rpartition(".")[2] == "localhost"
+    return address.is_loopback or address.is_unspecified
+
+
 def _find_proxy(target: SplitResult) -> _Proxy | None:
     """Return the proxy for a URL, with the credentials that urllib would send; None if there is none.
 
     Raises:
         ConfigError: the proxy's address is invalid.
     """
-    url = "" if proxy_bypass(target.netloc) else getproxies().get(target.scheme, "")
+    is_direct = _is_this_machine(target.hostname or "") or proxy_bypass(target.netloc)
+    url = "" if is_direct else getproxies().get(target.scheme, "")
     if not url:
         return None
     # The credentials are cut out first: urlsplit would end the host at a / or # in the password.
@@ -57,7 +68,7 @@ def _find_proxy(target: SplitResult) -> _Proxy | None:
 
 
 class ConnectionPool:
-    """Keep-alive connection pool for one URL; honours the proxy settings of the environment.
+    """Keep-alive connection pool for one URL; uses the environment's proxy, except for loopback.
 
     Attributes:
         secrets: the proxy's password in the forms that messages must not show.

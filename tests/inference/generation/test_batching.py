@@ -67,6 +67,18 @@ def test_a_text_is_the_same_alone_and_among_others(cache_tokens: int, sampling: 
         assert text.finish_reason == "length"
 
 
+def test_a_draft_may_have_less_padding_than_the_model() -> None:
+    engine = engine_of()
+    smaller = Engine(Transformer(preset("test", 50)), engine.config)
+    batcher = Batcher(engine, draft=ModelDraft(smaller, 2))
+    text = batcher.add(TextRequest(name="a", ids=(3, 50, 96), max_new_tokens=8, sampling=SamplingConfig()))
+    finish(batcher)
+    [[plain]] = engine.generate(
+        [Prompt(name="a", ids=(3, 50, 96))], max_new_tokens=8, sampling=SamplingConfig()
+    )
+    assert tuple(text.ids) == plain.ids
+
+
 @pytest.mark.parametrize("temperature", [0.0, 0.3])
 @pytest.mark.parametrize("kind", ["ngram", "model"])
 def test_a_draft_changes_no_text(kind: str, temperature: float) -> None:

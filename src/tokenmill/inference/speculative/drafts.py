@@ -167,7 +167,7 @@ class ModelDraft:
         drawn: list[list[DraftSample]] = [[] for _ in planned]
         inputs = {index: each.model_input(DraftTokens()) for index, each in enumerate(planned)}
         while inputs:
-            logits_rv, _ = self._model.forward([*inputs.values()])
+            logits_rv, _ = self._model.forward([self._within_vocabulary(each) for each in inputs.values()])
             complete = [index for index in inputs if planned[index].is_complete]
             rows = [
                 LogitsRow(index=row, request=text.request, step=len(text.ids) + len(drawn[index]))
@@ -191,6 +191,16 @@ class ModelDraft:
     def close(self) -> None:
         """Free the KV cache."""
         self._model.close()
+
+    def _within_vocabulary(self, given: SequenceInput) -> SequenceInput:
+        """Replace the ids of the target's padding, for which the draft has no embedding, by id 0.
+
+        Any id would do: the draft's context changes how many tokens are accepted, not their distribution.
+        """
+        size = self.engine.vocab_size
+        if size >= self._vocab_size:
+            return given
+        return replace(given, ids=[token if token < size else 0 for token in given.ids])
 
     def _sample(self, rows: Sequence[LogitsRow], logits_rv: Tensor) -> list[DraftSample]:
         missing = self._vocab_size - logits_rv.shape[1]  # models pad their vocabularies, each to its own size
