@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 
 from tokenmill import recipes
 from tokenmill.cli import app
+from tokenmill.cli.used_weights import choose_run_dir
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.evaluation.harness.catalog import task_names
 from tokenmill.evaluation.tasks.suites import SUITES
@@ -74,6 +75,56 @@ def test_models_side_by_side() -> None:
     assert sorted(Path("runs").rglob("*.log")) == logs != []
     ranked = invoke("evaluate", "leaderboard", "runs/step-same-piqa-gsm8k", "--quiet").stdout
     assert ranked.split() == ["same", "step"]
+
+
+def test_replaced_weights_do_not_get_the_old_scores() -> None:
+    words = ["evaluate", "plain", "--tasks", "piqa", "--shots", 0, "--limit", 2, "--executor", "local"]
+    assert f"weights of plain: {Path.cwd()}/plain" in invoke(*words).stderr
+    Path("plain/notes.json").write_text("{}")
+    assert choose_run_dir("runs/plain-piqa", ["plain"], is_fixed=True) == "runs/plain-piqa"
+    shutil.copy("chat/model.safetensors", "plain")
+    assert "--run-dir runs/plain-piqa-2" in invoke(*words, "--run-dir", "runs/plain-piqa", code=1).stderr
+    assert "page: runs/plain-piqa-2/" in invoke(*words).stdout
+    assert choose_run_dir("runs/plain-piqa", ["plain"], is_fixed=False) == "runs/plain-piqa-2"
+
+
+@pytest.mark.parametrize("command", ["generate tuned Hi", "evaluate tuned", "export tuned out"])
+def test_an_adapter_as_the_model_gets_the_command_that_merges_it(command) -> None:
+    Path("tuned").mkdir()
+    Path("tuned/adapter_config.json").write_text('{"base_model_name_or_path": "team/base"}')
+    Path("tuned/adapter_model.safetensors").touch()
+    fix = "merge-adapter --run-dir runs/merged --set inputs.model=team/base --set inputs.adapter=tuned"
+    assert fix in invoke(*command.split(), code=1).stderr
+
+
+@pytest.mark.parametrize("name", ["model.safetensors", "pytorch_model.bin", "tokenizer.json", "model.gguf"])
+def test_a_pointer_of_git_lfs_is_recognized(name) -> None:
+    if name != "tokenizer.json":
+        Path("plain/model.safetensors").unlink()
+    pointer = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'a' * 64}\nsize 12345\n"
+    Path("plain", name).write_text(pointer)
+    assert "plain && git lfs install && git lfs pull" in invoke("generate", "plain", "Hi", code=1).stderr
+
+
+def test_chat_takes_the_sampling_of_the_model_unless_an_option_is_given() -> None:
+    def answer(*options):
+        done = CliRunner().invoke(app, ["chat", "chat", "--max-new-tokens=8", *options], input="the cat\n")
+        assert done.exit_code == 0, done.output
+        return done
+
+    greedy = answer().stdout
+    hot = answer("--temperature=9").stdout
+    path = Path("chat/generation_config.json")
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"temperature": 9, "top_p": 7, "min_p": 0.1}))
+    own = answer()
+    assert own.stdout == hot != greedy == answer("--temperature=0").stdout
+    assert "temperature 9.0; ignored as unsupported or invalid: min_p 0.1, top_p 7" in own.stderr
+
+
+def test_the_commit_of_a_model_of_the_hub_is_named(hub) -> None:
+    commit = hub.commit("team/small", {path.name: path.read_bytes() for path in Path("plain").iterdir()})
+    done = invoke("generate", "hf.co/team/small", "the", "--max-new-tokens", 1)
+    assert f"weights: hf://team/small@{commit}" in done.stderr
 
 
 def test_a_model_of_the_hub_needs_the_network_once(hub, monkeypatch) -> None:

@@ -89,6 +89,28 @@ def test_the_recipe_warns_too(made, tmp_path):
     assert (tmp_path / "latest/export/model/config.json").exists()
 
 
+def test_commands_name_the_job_and_warn_of_a_base_model(made, tmp_path):
+    def generate(place, *options):
+        return invoke("generate", place, "the", "--max-new-tokens", 1, *options)
+
+    finished = generate(made / "full")
+    assert f"weights: the job sft of {made}/full" in finished
+    assert "warning" not in finished
+    assert "weights: the job sft of" in invoke("export", made / "full", tmp_path / "a")
+    assert f"--set inputs.adapter={made}/lora:sft.adapter" in generate(made / "lora", "--quiet")
+    shutil.copytree(made / "full", tmp_path / "run", symlinks=True)
+    next(tmp_path.glob("run/jobs/sft-*/manifest.json")).unlink()
+    warning = (
+        "warning: the run is not finished (not complete: sft), and the weights are those of the job import"
+    )
+    assert warning in generate(tmp_path / "run", "--quiet")
+    assert "warning" not in generate(f"{tmp_path}/run:import-model.checkpoint")
+    item = {"id": "1", "task": "letters", "query": "the", "choices": ["a", "b"], "gold": 1}
+    write_rows(tmp_path / "items.jsonl", [item])
+    options = ["--tasks", tmp_path / "items.jsonl", "--run-dir", tmp_path / "scores", "--executor", "local"]
+    assert warning in invoke("evaluate", tmp_path / "run", *options, "--dry-run")
+
+
 def test_an_adapter_comes_with_its_tokenizer(made, tmp_path):
     names = exported(made / "lora", tmp_path, "--format", "adapter")["names"]
     assert {"adapter_config.json", "tokenizer.json", "tokenizer_config.json"} < set(names)

@@ -4,6 +4,7 @@ import json
 import random
 from collections import Counter
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -69,6 +70,20 @@ def test_null_is_the_default(client, path):
         path,
         **({"parameters": nulls, "stream": None} if path == "/generate" else nulls | BODIES[path]),
     )
+
+
+@pytest.mark.parametrize("path", [CHAT, TEXT, "/v1/responses"])
+def test_the_models_sampling_is_the_default_and_a_request_wins(client, path):
+    def text(server, **options):
+        found = post(server, path, seed=5, client_metadata={"a": "b"}, **options)
+        return found["output"][0]["content"] if "output" in found else found["choices"]
+
+    service = make_service()
+    service.model = replace(service.model, generation_config={"do_sample": True, "top_k": 1})
+    with TestClient(make_app(service)) as own:
+        assert text(own) == text(own, top_k=None) == text(client, temperature=0)
+        assert text(own, top_k=0) == text(client) != text(own)
+        assert own.get("/v1/models/small").json()["sampling_defaults"] == {"top_k": 1, "temperature": 1}
 
 
 def test_options_without_effect_are_accepted(client):

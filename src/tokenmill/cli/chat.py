@@ -12,6 +12,7 @@ import typer
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument, ModelLoadOptions, TemplateOption, TextOptions, stream_text
 from tokenmill.errors import ConfigError, TokenmillError
+from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
 from tokenmill.inference.generation.batching import Batcher, SequenceState
 from tokenmill.inference.loading import LoadedModel
 from tokenmill.tokens.chat.messages import Chat, Message, template_options
@@ -41,7 +42,10 @@ def chat(
                 where=model,
                 fix=f"tokenmill generate {model} 'The beginning of a text'",
             )
-        _talk(loaded, batcher, first, text_options)
+        defaults = read_sampling_defaults(loaded.generation_config)
+        if (line := defaults.describe()) and not output.quiet:
+            print(line, file=sys.stderr)
+        _talk(loaded, batcher, first, text_options.with_defaults(defaults))
 
 
 def _talk(loaded: LoadedModel, batcher: Batcher, first: Chat, text_options: TextOptions) -> None:

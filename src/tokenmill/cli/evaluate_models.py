@@ -13,13 +13,15 @@ from tokenmill.cli.evaluation_results import ranked_models
 from tokenmill.cli.notifications import NotifyOptions
 from tokenmill.cli.placement import PlacementOptions
 from tokenmill.cli.run import RecipeRun, RunMode, serve_torchrun_rank, start_run
+from tokenmill.cli.used_weights import choose_run_dir, print_origin
 from tokenmill.config import Place, Values, parse_yaml, unknown
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis import scorecard
 from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES
 from tokenmill.executors.backends.gpus import visible_gpus
-from tokenmill.executors.inputs.model_names import downloaded, path_or_hub
+from tokenmill.executors.inputs.model_names import downloaded, hub_name, path_or_hub
 from tokenmill.executors.inputs.other_runs import results_of
+from tokenmill.executors.inputs.weights_origin import WeightsOrigin, find_origin, refuse_adapter
 from tokenmill.executors.run_state import folders_of
 from tokenmill.operations.tables import print_table, print_wrapped
 from tokenmill.recipes.benchmarks_config import COMMAND, RANKING_JOB, job_name
@@ -124,13 +126,22 @@ def evaluate_models(
     run_dir = options.run_dir or _run_dir(places, section)
     if not options.dry_run:
         serve_torchrun_rank(placement, run_dir)
-    values = _recipe(places, section | _device(options.device, placement), options.tokenizer)
-    loaded = recipes.recipe_of_values(values, options.overrides or ())
+    section |= _device(options.device, placement)
+    located = {name: _locate(place, options.tokenizer) for name, place in places.items()}
+    origins = {name: _find_origin(places[name], weights) for name, (weights, _) in located.items()}
+    for name, origin in origins.items():
+        print_origin(origin, output, label=f"weights of {name}")
+    loaded = recipes.recipe_of_values(_recipe(located, section), options.overrides or ())
+    # The other ranks of torchrun already wait in the folder.
+    is_fixed = bool(options.run_dir) or placement.executor == "torchrun"
+    run_dir = choose_run_dir(
+        run_dir, [path for paths in located.values() for path in paths if path], is_fixed=is_fixed
+    )
     manner = RunMode(dry_run=options.dry_run, detach=options.detach, controller=options.controller)
     work = RecipeRun(recipe=loaded, run_dir=run_dir, retry_failed=True, shows_results=False)
     start_run(work, manner, placement, telling, output)
     if not options.dry_run:
-        _show(run_dir, output)
+        _show(run_dir, origins, output)
 
 
 def _names(models: Sequence[str]) -> dict[str, str]:
@@ -140,7 +151,7 @@ def _names(models: Sequence[str]) -> dict[str, str]:
     ['small', 'a/model', 'b/model', 'mine']
     """
     places: dict[str, str] = {}
-    paths = [text.rstrip("/").removesuffix(".gguf").split("/") for text in models]
+    paths = [hub_name(text).rstrip("/").removesuffix(".gguf").split("/") for text in models]
     for text, parts in zip(models, paths, strict=True):
         name, equals, place = text.partition("=")
         if not equals or "/" in name or storage.exists(storage.absolute(text)):
@@ -175,11 +186,12 @@ def _device(device: str, placement: PlacementOptions) -> dict[str, Any]:
     return {"engine": {"device": device or "auto"}, "resources": {"gpus": int(uses_gpu)}}
 
 
-def _recipe(places: Mapping[str, str], section: Mapping[str, Any], tokenizer: str) -> Values:
+def _recipe(located: Mapping[str, tuple[str, str]], section: Mapping[str, Any]) -> Values:
+    """Build the recipe, given each model's name and what ``_locate`` returns for it."""
     inputs, models = {}, {}
-    for name, place in places.items():
+    for name, (checkpoint, own) in located.items():
         weights, words = f"model-{job_name(name)}", f"tokenizer-{job_name(name)}"
-        inputs[weights], own = _locate(place, tokenizer)
+        inputs[weights] = checkpoint
         inputs |= {words: own} if own else {}
         models[name] = {"checkpoint": weights, "tokenizer": words if own else weights}
     mapping = {"name": "evaluate", "inputs": inputs, "jobs": {}, "benchmarks": {**section, "models": models}}
@@ -197,12 +209,22 @@ def _locate(place: str, tokenizer: str) -> tuple[str, str]:
     url = storage.absolute(found)
     if not storage.list_files(url):
         raise InputError("no model here", where=place, got="no such file or folder", fix="check the path")
+    refuse_adapter(url, place)
     if tokenizer or is_external(url) or not storage.exists(storage.join(url, "index.json")):
         return found, tokenizer
     beside = storage.join(url.rstrip("/").rpartition("/")[0], "tokenizer")
     if not storage.list_files(beside):
         raise InputError("a checkpoint without its tokenizer", where=place, fix="name it: --tokenizer PATH")
     return found, beside
+
+
+def _find_origin(place: str, weights: str) -> WeightsOrigin:
+    """Return the origin of the recipe input ``weights``, which is a path or ``RUN:job.port``."""
+    run, colon, result = weights.rpartition(":")
+    if not (colon and _is_run(run)):
+        return find_origin(place, storage.absolute(weights))
+    folder = folders_of(storage.absolute(run)).get(result.partition(".")[0])
+    return find_origin(place, folder.url if folder else weights)  # the recipe refuses an unknown job
 
 
 def _is_run(path: str) -> bool:
@@ -217,7 +239,7 @@ def _last(run: str, port: str, fix: str) -> str:
     return f"{run}:{found[-1]}"
 
 
-def _show(run_dir: str, output: Output) -> None:
+def _show(run_dir: str, origins: Mapping[str, WeightsOrigin], output: Output) -> None:
     folder = folders_of(storage.absolute(run_dir))[RANKING_JOB]
     if (manifest := folder.manifest()) is None:
         print("submitted; the same command prints the table when the jobs are complete", file=sys.stderr)
@@ -226,7 +248,8 @@ def _show(run_dir: str, output: Output) -> None:
     page = storage.join(run_dir, "scores.html")  # the job's own file has the attempt in its name
     [written] = [one["path"] for one in manifest["outputs"] if one["name"].endswith(".html")]
     storage.write_atomic(storage.absolute(page), storage.read_bytes(folder.at(written)))
-    warnings = scorecard.warnings_of(results, "command")
+    warnings = [f"{name}: {origin.warning}" for name, origin in origins.items() if origin.warning]
+    warnings += scorecard.warnings_of(results, "command")
 
     def text() -> None:
         print(f"\n{folder.job.config['title']}: scores in percent, with standard errors\n")
@@ -237,4 +260,5 @@ def _show(run_dir: str, output: Output) -> None:
         print(f"page: {page}")
 
     value = {"run": run_dir, "page": page, "rows": scorecard.plain(results)}
-    output.show(value | {"warnings": warnings}, text, quiet=page)
+    weights = {name: origin.description for name, origin in origins.items()}
+    output.show(value | {"warnings": warnings, "weights": weights}, text, quiet=page)

@@ -11,7 +11,9 @@ from tokenmill import checkpoint, config, storage
 from tokenmill.alignment import adapters
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument
+from tokenmill.cli.used_weights import print_origin
 from tokenmill.errors import ConfigError, IdentityError, InputError
+from tokenmill.executors.inputs.weights_origin import find_origin, refuse_adapter
 from tokenmill.executors.job import Piece
 from tokenmill.executors.run_state import folders_of
 from tokenmill.inference.loading import folder_of, tokenizer_of
@@ -56,7 +58,10 @@ def export(
     url, is_file = storage.absolute(folder).rstrip("/"), folder.endswith(".gguf")
     kind = kind or ("gguf" if is_file else "folder")
     _check_target(url, kind, is_file=is_file)
-    source = _source(model, "adapter" if kind == "adapter" else "checkpoint")
+    port = "adapter" if kind == "adapter" else "checkpoint"
+    source = _source(model, port)
+    if not output.json:  # its value names the source
+        print_origin(find_origin(model, source, port), output)
     parent, _, name = url.rpartition("/") if is_file else (url, "", GGUF_NAME)
     try:
         if kind == "adapter":
@@ -129,10 +134,7 @@ def _convert(
     if checkpoint.INDEX_NAME in names:
         own = tokenizer_of(source, model, tokenizer)
         return export_model(options, checkpoint.open_folder(source), own, folder, gguf_name=gguf_name)
-    if adapters.CONFIG_NAME in names:
-        raise InputError(
-            "an adapter is no whole model", where=model, fix="merge it first: tokenmill recipes merge-adapter"
-        )
+    refuse_adapter(source, model)
     urls = [storage.join(source, name) for name in names] or parts_of(source)
     pieces = [
         Piece(url=url, name=url.rpartition("/")[2], file_index=0, start=0, end=0, num_bytes=0) for url in urls

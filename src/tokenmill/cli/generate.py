@@ -8,7 +8,7 @@ import re
 import sys
 import threading
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -16,13 +16,16 @@ import torch
 import typer
 
 from tokenmill.cli.command import Output, command
+from tokenmill.cli.used_weights import print_origin
 from tokenmill.data.formats.text_encoding import form_of
 from tokenmill.errors import InputError
+from tokenmill.executors.inputs.weights_origin import find_origin
+from tokenmill.inference.api.sampling_defaults import SamplingDefaults
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import DTYPES, resolve_engine
 from tokenmill.inference.generation.batching import MAX_ROWS, Batcher, Draft, SequenceState, TextRequest
 from tokenmill.inference.generation.detokenise import TextStream, stop_condition
-from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.generation.sampling import Penalties, SamplingConfig
 from tokenmill.inference.loading import LoadedModel, load_model
 from tokenmill.inference.ranks.model_ranks import open_ranks
 from tokenmill.inference.speculative.drafts import load_draft
@@ -114,13 +117,14 @@ class ModelLoadOptions:
 
     @contextlib.contextmanager
     def open(self, place: str, output: Output, *, max_rows: int) -> Iterator[tuple[LoadedModel, Batcher]]:
-        """The model at ``place`` and its batcher, on ``tp`` ranks; device and dtype are printed first."""
+        """Open a model and its batcher on ``tp`` ranks; print device, dtype and the weights' origin."""
         config = self._engine_config()
         if not output.quiet:
             on_ranks = f", tp {self.tp}" if self.tp > 1 else ""
             print(describe(torch.device(config.device), DTYPES[config.dtype]) + on_ranks, file=sys.stderr)
         with contextlib.ExitStack() as stack:
             ranks = stack.enter_context(open_ranks(functools.partial(self._load_rank, place), config))
+            print_origin(find_origin(place, ranks.model.url), output)
             with compile_notice():
                 batcher = stack.enter_context(ranks.batcher(max_rows=min(max_rows, MAX_ROWS)))
             yield ranks.model, batcher
@@ -165,25 +169,53 @@ class ModelLoadOptions:
 
 @dataclass(frozen=True, kw_only=True)
 class TextOptions:
-    """Sampling and stopping options."""
+    """Sampling and stopping options; None stands for an option that the user did not give."""
 
     max_new_tokens: Annotated[int, typer.Option("--max-new-tokens", min=1, help="Output token limit.")] = 512
-    temperature: Annotated[float, typer.Option("--temperature", help="0 takes the likeliest token.")] = 0.0
-    top_k: Annotated[int, typer.Option("--top-k", help="Keep the k likeliest tokens; 0: all.")] = 0
-    top_p: Annotated[float, typer.Option("--top-p", help="Probability mass of the kept tokens.")] = 1.0
+    temperature: Annotated[
+        float | None,
+        typer.Option("--temperature", help="0 is greedy decoding. Default: 0; in chat the model's own."),
+    ] = None
+    top_k: Annotated[int | None, typer.Option("--top-k", help="Keep the k most probable tokens; 0: all.")] = (
+        None
+    )
+    top_p: Annotated[float | None, typer.Option("--top-p", help="Probability mass of the kept tokens.")] = (
+        None
+    )
+    repetition_penalty: Annotated[
+        float | None,
+        typer.Option("--repetition-penalty", min=0.01, max=100, help="Penalty of repeated tokens; 1: none."),
+    ] = None
     seed: Annotated[int, typer.Option("--seed", help="Sampling seed.")] = 0
     stop: Annotated[list[str] | None, typer.Option("--stop", help="Stop sequence; repeatable.")] = None
+
+    def with_defaults(self, defaults: SamplingDefaults) -> "TextOptions":
+        """Return the options with a model's default for each that was not given."""
+        missing: dict[str, Any] = {
+            name: value for name, value in defaults.values.items() if getattr(self, name) is None
+        }
+        # The API also takes these two values, for all tokens and for the most probable one.
+        if missing.get("top_k") == -1:
+            missing["top_k"] = 0
+        if missing.get("top_p") == 0:
+            missing["top_p"] = sys.float_info.min
+        return replace(self, **missing)
 
     def request(self, model: LoadedModel, name: str, prompt: str | Conversation | Chat) -> TextRequest:
         """The request for a prompt."""
         sampling = SamplingConfig(
-            temperature=self.temperature, top_k=self.top_k, top_p=self.top_p, seed=self.seed
+            temperature=self.temperature or 0.0,
+            top_k=self.top_k or 0,
+            top_p=1.0 if self.top_p is None else self.top_p,
+            seed=self.seed,
         )
+        penalties = Penalties(repetition=self.repetition_penalty or 1.0)
         return TextRequest(
             name=name,
             ids=prompt_ids(model.tokenizer, prompt),
             max_new_tokens=self.max_new_tokens,
             sampling=sampling,
+            penalties=penalties or None,
             stop_ids=model.tokenizer.special.stop_ids,
             is_over=stop_condition(model.tokenizer, self.stop or ()),
         )

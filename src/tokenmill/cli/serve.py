@@ -1,5 +1,6 @@
 """``tokenmill serve``."""
 
+import contextlib
 import os
 import re
 import secrets
@@ -14,10 +15,15 @@ import typer
 import uvicorn
 from fastapi import FastAPI
 
+from tokenmill import storage
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument, ModelLoadOptions, TemplateOption
 from tokenmill.cli.serve_job import JobOptions, arguments_of, submit
-from tokenmill.errors import ConfigError, EndpointError, GangError
+from tokenmill.cli.used_weights import print_origin
+from tokenmill.errors import ConfigError, EndpointError, GangError, InputError
+from tokenmill.executors.inputs.weights_origin import find_origin
+from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
+from tokenmill.inference.loading import folder_of
 from tokenmill.serving.app import check_address, make_app
 from tokenmill.serving.service import Service
 from tokenmill.tokens.chat.messages import template_options
@@ -56,6 +62,9 @@ class ServerOptions:
         ),
     ] = ""
     chat_template_kwargs: TemplateOption = ""
+    no_generation_config: Annotated[
+        bool, typer.Option("--no-generation-config", help="Ignore the model's own sampling defaults.")
+    ] = False
 
 
 @command
@@ -71,6 +80,7 @@ def serve(
     options = template_options(server_options.chat_template_kwargs)
     hosts, origins = _items(server_options.allowed_hosts), _origins(server_options.allowed_origins)
     if job_options.check():
+        _print_run_origin(model, output)
         words = [model, *arguments_of(server_options), *arguments_of(model_options)]
         submit(words, job_options.for_ranks(model_options.tp, model_options.device), output)
         return
@@ -80,14 +90,31 @@ def serve(
     listening = _listen(host, port)  # before the model is loaded, which takes longer
     max_requests = server_options.max_requests
     with listening, model_options.open(model, output, max_rows=max_requests) as (loaded, batcher):
+        defaults = read_sampling_defaults(
+            {} if server_options.no_generation_config else loaded.generation_config
+        )
+        if (line := defaults.describe()) and not output.quiet:
+            print(line, file=sys.stderr)
         service = Service(loaded, max_requests=max_requests, batcher=batcher)
         shown = f"[{host}]" if ":" in host else host
         address = f"http://{shown}:{listening.getsockname()[1]}"
         print(f"{service.model.name} at {address}; OpenAI's API at {address}/v1", file=sys.stderr)
         app = make_app(
-            service, key=key, template_options=options, allowed_hosts=hosts, allowed_origins=origins
+            service,
+            key=key,
+            template_options=options,
+            allowed_hosts=hosts,
+            allowed_origins=origins,
+            sampling_defaults=defaults,
         )
         _run(service, app, listening, "warning" if output.quiet else "info")
+
+
+def _print_run_origin(model: str, output: Output) -> None:
+    """Name the job that a run's weights come from now; a submitted server prints that only to its log."""
+    if storage.exists(storage.join(storage.absolute(model), "run.json")):
+        with contextlib.suppress(InputError):  # the run may have a checkpoint by the time the server starts
+            print_origin(find_origin(model, folder_of(model, "checkpoint")), output)
 
 
 def _items(text: str) -> list[str]:

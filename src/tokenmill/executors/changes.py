@@ -21,6 +21,7 @@ from tokenmill.executors.sources import Source
 from tokenmill.object_store.versions import size_of
 
 __all__ = [
+    "changed_inputs",
     "describe_changes",
     "is_fresh",
     "is_outdated",

@@ -249,7 +249,8 @@ class Endpoint:
         """Generate continuations of each prompt, in the order given.
 
         A server may have penalties and limits of its own: vLLM takes them from the model's
-        ``generation_config.json`` unless it was started with ``--generation-config vllm``.
+        ``generation_config.json`` unless it was started with ``--generation-config vllm``, and so does
+        ``tokenmill serve`` without ``--no-generation-config``.
 
         Args:
             prompts: texts to continue.

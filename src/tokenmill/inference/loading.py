@@ -7,14 +7,16 @@ GGUF file                              ─┘
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from typing import Any
 
 import torch
 
 from tokenmill import storage
 from tokenmill.checkpoint import INDEX_NAME, Checkpoint, open_folder
 from tokenmill.errors import InputError
-from tokenmill.executors.inputs.model_names import path_or_hub
+from tokenmill.executors.inputs.model_names import hub_name, path_or_hub
+from tokenmill.executors.inputs.weights_origin import refuse_adapter
 from tokenmill.executors.job import Piece
 from tokenmill.executors.run_state import folders_of
 from tokenmill.inference.configs import EngineConfig
@@ -29,7 +31,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer
-from tokenmill.tokens.special import TOKENIZER_NAME
+from tokenmill.tokens.special import GENERATION_NAME, TOKENIZER_NAME, parse_companion
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__ = ["LoadedModel", "checkpoint_engine", "folder_of", "load_model", "lone_world", "tokenizer_of"]
@@ -46,6 +48,10 @@ class LoadedModel:
     engine: Engine
     tokenizer: Tokenizer
     name: str
+    url: str = ""
+    """The folder or file of the weights, if ``load_model`` found them."""
+    generation_config: Mapping[str, Any] = field(default_factory=dict)
+    """The content of the model's ``generation_config.json``."""
 
 
 def load_model(
@@ -74,6 +80,7 @@ def load_model(
     """
     config = resolve_engine(config if world is None else replace(config, device=str(world.device)))
     url = folder_of(place, "checkpoint")
+    refuse_adapter(url, place)
     names = set(storage.list_names(url))
     explicit = _tokenizer_at(folder_of(tokenizer, "tokenizer")) if tokenizer else None
     if INDEX_NAME in names:
@@ -90,7 +97,22 @@ def load_model(
         model = GgufModel(stored.url)
         engine = _external_engine(model, config, world, place)
         loaded = explicit or _gguf_tokenizer(model, stored.url)
-    return LoadedModel(engine=engine, tokenizer=loaded, name=_name_of(place))
+    return LoadedModel(
+        engine=engine,
+        tokenizer=loaded,
+        name=_name_of(hub_name(place)),
+        url=url,
+        generation_config=_read_generation_config(url, names, loaded),
+    )
+
+
+def _read_generation_config(url: str, names: set[str], tokenizer: Tokenizer) -> dict[str, Any]:
+    """Read the file in a model's folder, or else its tokenizer's copy, which is where a run keeps it."""
+    if GENERATION_NAME in names:
+        data = storage.read_bytes(f"{url}/{GENERATION_NAME}")
+    else:
+        data = tokenizer.companions()[GENERATION_NAME]
+    return parse_companion(GENERATION_NAME, data, url)
 
 
 def _find_external(url: str, names: set[str], place: str) -> StoredModel:
@@ -103,6 +125,7 @@ def _find_external(url: str, names: set[str], place: str) -> StoredModel:
             where=place,
             expected=f"a checkpoint, a run, a folder with {CONFIG_NAME}, or one GGUF file",
             got=", ".join(sorted(names)[:8]) or "nothing",
+            fix="check the path; a model of the Hub is named OWNER/NAME, or OWNER/NAME/FILE.gguf",
         )
     stored.check_single()
     return stored

@@ -2,7 +2,7 @@
 
 app ──▶ guard ──▶ openai_api, text_generation, tokenization ──▶ service: one thread batches all requests
 
-``responses`` translates the Responses API, ``protocol`` has JSON and errors; ``inference.api`` reads the
+``protocol`` has JSON and errors; ``inference.api`` reads the
 requests of OpenAI's API and writes their responses; ``masks`` supervises grammars; ``page`` is the chat
 page; ``job`` runs the server on a cluster.
 """

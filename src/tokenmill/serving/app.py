@@ -12,6 +12,7 @@ from fastapi.responses import JSONResponse, PlainTextResponse, Response
 from starlette.exceptions import HTTPException
 
 from tokenmill.errors import ConfigError, EndpointError, TokenmillError
+from tokenmill.inference.api.sampling_defaults import SamplingDefaults
 from tokenmill.serving import openai_api, page, text_generation, tokenization
 from tokenmill.serving.guard import RequestGuard
 from tokenmill.serving.protocol import PLAIN_ERRORS, error_response
@@ -45,12 +46,13 @@ def make_app(
     template_options: Mapping[str, Any] | None = None,
     allowed_hosts: Sequence[str] = (),
     allowed_origins: Sequence[str] = (),
+    sampling_defaults: SamplingDefaults | None = None,
 ) -> FastAPI:
     """Build the application; clients must send a non-empty ``key`` as ``Authorization: Bearer KEY``.
 
     ``template_options`` are the defaults of ``chat_template_kwargs``. ``allowed_hosts`` are the names,
     beside localhost, that a server without a key answers to. Web pages of ``allowed_origins`` may call it
-    (CORS).
+    (CORS). ``sampling_defaults`` replace those of the model's ``generation_config.json``.
     """
 
     @asynccontextmanager
@@ -61,7 +63,7 @@ def make_app(
     app = FastAPI(title="tokenmill", lifespan=lifespan, docs_url="/docs", redoc_url=None)
     _handle_errors(app)
     app.state.service = service
-    app.include_router(openai_api.routes(service, template_options or {}))
+    app.include_router(openai_api.routes(service, template_options or {}, sampling_defaults))
     app.include_router(text_generation.routes(service))
     app.include_router(tokenization.routes(service))
     app.include_router(page.routes(service), responses=PLAIN_ERRORS)

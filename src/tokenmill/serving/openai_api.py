@@ -17,6 +17,8 @@ from tokenmill.errors import EndpointError
 from tokenmill.inference.api.bodies import ChatRequest, CompletionRequest
 from tokenmill.inference.api.completions import ApiModel, Completions
 from tokenmill.inference.api.reading import read_body
+from tokenmill.inference.api.responses import ResponseEvents, ResponsesRequest
+from tokenmill.inference.api.sampling_defaults import SamplingDefaults, read_sampling_defaults
 from tokenmill.inference.generation.sequences import TokenScore
 from tokenmill.serving.protocol import (
     OPENAI_ERRORS,
@@ -27,7 +29,6 @@ from tokenmill.serving.protocol import (
     openai_error,
     parse_json,
 )
-from tokenmill.serving.responses import ResponseEvents, ResponsesRequest
 from tokenmill.serving.service import Service, TextDelta
 
 __all__ = ["routes"]
@@ -114,9 +115,9 @@ def _joined(index: int, deltas: Sequence[TextDelta]) -> _Update:
     return index, "".join(delta.text for delta in deltas), ids, scores, deltas[-1].finish_reason
 
 
-async def _respond(service: Service, model: ApiModel, data: bytes) -> Response:
+async def _respond(service: Service, model: ApiModel, defaults: SamplingDefaults, data: bytes) -> Response:
     """Answer a request of the Responses API as a chat completion."""
-    body = await service.offload(lambda: read_body(ResponsesRequest, parse_json(data)))
+    body = await service.offload(lambda: read_body(ResponsesRequest, defaults.fill(parse_json(data))))
     call = await service.offload(lambda: _Call(service, model, body.as_chat()))
     await call.begin()
     events = ResponseEvents(body, call.completions)
@@ -139,11 +140,21 @@ async def _response_events(service: Service, call: _Call, events: ResponseEvents
     yield event(last, last["type"])
 
 
-def routes(service: Service, template_options: Mapping[str, Any] = MappingProxyType({})) -> APIRouter:
-    """The routes below ``/v1``; a request's ``chat_template_kwargs`` override ``template_options``."""
+def routes(
+    service: Service,
+    template_options: Mapping[str, Any] = MappingProxyType({}),
+    sampling_defaults: SamplingDefaults | None = None,
+) -> APIRouter:
+    """Return the routes below ``/v1``.
+
+    A request overrides ``template_options`` and ``sampling_defaults``; None stands for the model's own.
+    """
+    defaults = sampling_defaults or read_sampling_defaults(service.model.generation_config)
     router, name = APIRouter(prefix="/v1", responses=OPENAI_ERRORS), service.model.name
     card = {"id": name, "object": "model", "created": int(time.time()), "owned_by": "tokenmill"}
     card["max_model_len"] = service.max_tokens
+    if defaults.values:
+        card["sampling_defaults"] = dict(defaults.values)
     model = ApiModel(
         name=name,
         tokenizer=service.model.tokenizer,
@@ -154,7 +165,9 @@ def routes(service: Service, template_options: Mapping[str, Any] = MappingProxyT
 
     async def answer(kind: type[ChatRequest | CompletionRequest], request: Request) -> Response:
         data = await request.body()
-        call = await service.offload(lambda: _Call(service, model, read_body(kind, parse_json(data))))
+        call = await service.offload(
+            lambda: _Call(service, model, read_body(kind, defaults.fill(parse_json(data))))
+        )
         return await call.response()
 
     @router.get("/models")
@@ -182,6 +195,6 @@ def routes(service: Service, template_options: Mapping[str, Any] = MappingProxyT
     @router.post("/responses", responses=STREAMS, openapi_extra=body_schema(ResponsesRequest))
     async def respond(request: Request) -> Response:
         """Answer the items of a conversation; nothing is stored."""
-        return await _respond(service, model, await request.body())
+        return await _respond(service, model, defaults, await request.body())
 
     return router

@@ -149,6 +149,30 @@ def test_a_batch_file_gives_a_batch_file(task_of: MakeTask) -> None:
         assert word in result["error"]["message"]
 
 
+def test_lines_of_the_responses_api(task_of: MakeTask) -> None:
+    options = {"input": "the a", "max_output_tokens": 3, "temperature": 0}
+    chat = {"messages": [{"role": "user", "content": "the a"}], "max_tokens": 3, "temperature": 0}
+    lines = [
+        line("a", "/v1/responses", **options),
+        line("b", "/v1/chat/completions", **chat),
+        line("c", "/v1/responses", **options, previous_response_id="a"),
+    ]
+    task = task_of(lines, own=False)
+    task.job = replace(task.job, tolerance=Tolerance(broken_share=1))
+    with serving() as server:
+        batch.run(BatchConfig(format="openai", endpoint=EndpointConfig(base_url=server.url, model="m")), task)
+    assert server.received[0] == server.received[1]
+    first, second, third = map(
+        json.loads, Path(task.job_url, task.outputs[0]["path"]).read_bytes().splitlines()
+    )
+    response = first["response"]["body"]
+    assert (response["object"], response["status"]) == ("response", "incomplete")
+    assert response["usage"]["output_tokens"] == 3
+    [choice] = second["response"]["body"]["choices"]
+    assert response["output"][0]["content"][0]["text"] == choice["message"]["content"]
+    assert "stores no responses" in third["error"]["message"]
+
+
 def test_a_served_model_answers(task_of: MakeTask) -> None:
     with serving() as server:
         server.faults = [lambda handler: handler.answer(400, {"error": "too long"})]

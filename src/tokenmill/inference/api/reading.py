@@ -39,7 +39,7 @@ NEUTRAL: Mapping[str, tuple[Any, ...]] = {
 _HAS_NO_EFFECT = {
     *("user", "metadata", "safety_identifier", "service_tier", "store", "prediction", "parallel_tool_calls"),
     *("prompt_cache_key", "prompt_cache_options", "prompt_cache_retention", "cache_prompt", "request_id"),
-    *("skip_special_tokens", "spaces_between_special_tokens", "max_tool_calls"),
+    *("skip_special_tokens", "spaces_between_special_tokens", "max_tool_calls", "client_metadata"),
 }
 _TRUTH = dict.fromkeys(("true", "1", "yes", "on"), True) | dict.fromkeys(("false", "0", "no", "off"), False)
 _BOUNDS = {"ge": (operator.ge, "at least"), "le": (operator.le, "at most")}

@@ -17,8 +17,10 @@ from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.reading import find_text
 from tokenmill.data.pipeline import pieces_of
 from tokenmill.data.readers import read_documents
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.job import Task
+from tokenmill.inference.api.reading import read_body
+from tokenmill.inference.api.responses import ResponsesRequest, build_response
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.inference.endpoint import MAX_STOPS, sampling_fields
 
@@ -27,7 +29,9 @@ __all__ = ["Answer", "BatchRequest", "answer_text"]
 Answer = Mapping[str, Any]
 """``response``, an OpenAI response body; or, for a failure, a one-word ``reason`` and the ``error``."""
 _FIELD = re.compile(r"\{([A-Za-z_][\w.-]*)\}")
-_APIS = {"/v1/completions": "completions", "/v1/chat/completions": "chat"}
+_RESPONSES = "/v1/responses"
+_APIS = {"/v1/completions": "completions", "/v1/chat/completions": "chat", _RESPONSES: "chat"}
+"""The API that answers each URL of a batch file. A line of the Responses API is translated both ways."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -136,6 +140,11 @@ def _line_request(line: Document, number: int) -> BatchRequest:
         raise _NoRequestError("no_request", f"{got!r}, expected POST to {' or '.join(_APIS)}")
     if not isinstance(body, dict):
         raise _NoRequestError("no_request", "a line without a body")
+    if line.url == _RESPONSES:
+        try:
+            body = read_body(ResponsesRequest, body).build_batch_body(body)
+        except (ConfigError, InputError) as error:
+            raise _NoRequestError("refused", " ".join(str(error).split())) from error
     return BatchRequest(row=number, name=line.text, api=api, body=body)
 
 
@@ -186,7 +195,10 @@ def result_line(row: BatchRow, answer: Answer) -> bytes:
     """A line of a batch file's results."""
     is_answered = "reason" not in answer
     name = row.document.text
-    response = {"status_code": 200, "request_id": name, "body": answer.get("response")}
+    body = answer.get("response")
+    if body is not None and is_answered and row.document.url == _RESPONSES:
+        body = build_response(read_body(ResponsesRequest, row.document.metadata["body"]), body, name)
+    response = {"status_code": 200, "request_id": name, "body": body}
     error = {"code": answer.get("reason"), "message": answer.get("error")}
     return storage.dump_json(
         {

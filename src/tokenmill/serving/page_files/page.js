@@ -1,5 +1,5 @@
 "use strict"
-const SAMPLING = {stream: true, temperature: 0.7, top_p: 0.95}
+const FALLBACK_SAMPLING = {temperature: 0.7, top_p: 0.95}
 const MAX_COMPLETION_TOKENS = 256
 const sleep = (milliseconds) => new Promise((resolve) => setTimeout(resolve, milliseconds))
 const at = (id) => document.getElementById(id)
@@ -8,6 +8,8 @@ const at = (id) => document.getElementById(id)
 let messages = []
 // The AbortController of the answer that is being generated
 let running = null
+// Sampling options of requests. The server fills in the model's own defaults for those that are left out.
+let sampling = {}
 
 function element(tag, className = "", text = "") {
   return Object.assign(document.createElement(tag), {className, textContent: text})
@@ -136,7 +138,7 @@ class ChatTurn {
     const [summary, thoughts] = this.#reasoning.children
     let reason
     try {
-      const response = await request("v1/chat/completions", {messages: [...history, asked], ...SAMPLING}, signal)
+      const response = await request("v1/chat/completions", {messages: [...history, asked], stream: true, ...sampling}, signal)
       for await (const {delta, finish_reason} of choices(response)) {
         if (delta.reasoning) {
           thoughts.append(delta.reasoning)
@@ -182,7 +184,7 @@ class CompletionTurn {
     try {
       const {count, max_model_len} = await requestJson("tokenize", {prompt}, signal)
       const max_tokens = Math.max(1, Math.min(MAX_COMPLETION_TOKENS, max_model_len - count))
-      for await (const choice of choices(await request("v1/completions", {prompt, max_tokens, ...SAMPLING}, signal))) {
+      for await (const choice of choices(await request("v1/completions", {prompt, max_tokens, stream: true, ...sampling}, signal))) {
         this.text += choice.text
         this.#answer.append(choice.text)
         reason = choice.finish_reason || reason
@@ -291,6 +293,8 @@ function showMode() {
 async function connect() {
   const models = await requestJson("v1/models"), tokenizer = await requestJson("tokenizer_info")
   document.title = at("model").title = at("model").textContent = models.data[0].id
+  const own = models.data[0].sampling_defaults || {}
+  sampling = "temperature" in own ? {} : {...FALLBACK_SAMPLING, ...own}
   at("mode").options[0].disabled = !tokenizer.chat_template
   if (!tokenizer.chat_template) at("mode").value = "completion"
   showMode()

@@ -5,6 +5,7 @@
 Source: OpenAI's API reference, "Responses" and its streaming events.
 """
 
+import abc
 import itertools
 import time
 import uuid
@@ -23,7 +24,7 @@ from tokenmill.inference.api.reading import (
     without_nulls,
 )
 
-__all__ = ["ResponseEvents", "ResponseItem", "ResponsesRequest"]
+__all__ = ["ResponseEvents", "ResponseItem", "ResponsesRequest", "build_response"]
 
 Event = dict[str, Any]
 _TEXT_KEYS = dict.fromkeys(("input_text", "output_text", "text", "reasoning_text", "summary_text"), "text")
@@ -87,6 +88,10 @@ class ResponsesRequest:
 
     def as_chat(self) -> ChatRequest:
         """The chat completion that answers it; raises as ``read_body`` does."""
+        return read_body(ChatRequest, self.build_chat_body())
+
+    def build_chat_body(self) -> dict[str, Any]:
+        """Return the JSON body of that chat completion; raises InputError for an unsupported option."""
         if self.previous_response_id or self.conversation:
             raise UnsupportedOptionError(
                 "this server stores no responses",
@@ -97,7 +102,7 @@ class ResponsesRequest:
         form, choice = self.text.get("format"), self.tool_choice
         if isinstance(form, dict) and form.get("type") == "json_schema":
             form = {"type": "json_schema", "json_schema": form}
-        body = {
+        return {
             **{name: getattr(self, name) for name in _AS_IN_CHAT},
             "messages": [*self._messages()],
             "max_tokens": self.max_output_tokens,
@@ -107,7 +112,18 @@ class ResponsesRequest:
             "response_format": form,
             "reasoning_effort": self.reasoning.get("effort"),
         }
-        return read_body(ChatRequest, body)
+
+    def build_batch_body(self, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Return ``build_chat_body`` without the options that the JSON body ``given`` leaves out.
+
+        The defaults of the batch job or of the served model then hold, as for a line of the chat API.
+        """
+        if self.stream:
+            check_neutral("stream", self.stream)
+        body = self.build_chat_body() | {"model": self.model}
+        unset = {name for name in (*_AS_IN_CHAT, "tool_choice", "model") if given.get(name) is None}
+        unset |= {name for name in ("tools", "logprobs") if not body[name]}
+        return {name: value for name, value in without_nulls(body).items() if name not in unset}
 
     def _messages(self) -> Iterator[dict[str, Any]]:
         if self.instructions:
@@ -170,12 +186,14 @@ def _text(content: str | Sequence[Mapping[str, Any]]) -> str:
     return "".join(texts)
 
 
-class ResponseEvents:
+class _EventWriter(abc.ABC):
     """The events of one response, from the deltas of its chat completion."""
 
-    def __init__(self, body: ResponsesRequest, completions: Completions) -> None:
-        self._body, self._completions = body, completions
-        self._id, self._created = uuid.uuid4().hex, int(time.time())
+    def __init__(self, body: ResponsesRequest, model_name: str, name: str, created: int) -> None:
+        self._body = body
+        self._model_name = model_name
+        self._id = name
+        self._created = created
         self._numbers, self._reason = itertools.count(), ""
         self._output: list[dict[str, Any]] = []
         self._open: dict[str, Any] | None = None
@@ -275,10 +293,12 @@ class ResponseEvents:
     def _event(self, kind: str, **fields: Any) -> Event:
         return {"type": f"response.{kind}", "sequence_number": next(self._numbers), **fields}
 
+    @abc.abstractmethod
+    def _count_tokens(self) -> tuple[Mapping[str, int], int]:
+        """Return the usage of the chat completion, and the number of reasoning tokens."""
+
     def _usage(self) -> dict[str, Any]:
-        usage, encode = self._completions.usage, self._completions.model.tokenizer.encode
-        thoughts = [part for item in self._output if item["type"] == "reasoning" for part in item["content"]]
-        num_reasoning = sum(len(encode(part["text"])) for part in thoughts)
+        usage, num_reasoning = self._count_tokens()
         return {
             "input_tokens": usage["prompt_tokens"],
             "input_tokens_details": {"cached_tokens": 0, "cache_write_tokens": 0},
@@ -293,7 +313,7 @@ class ResponseEvents:
             "id": f"resp_{self._id}",
             "object": "response",
             "created_at": self._created,
-            "model": self._completions.model.name,
+            "model": self._model_name,
             "status": status,
             "output": [*self._output],
             **dict.fromkeys(("error", "incomplete_details", "previous_response_id", "usage")),
@@ -303,3 +323,45 @@ class ResponseEvents:
             "store": False,
             "truncation": "disabled",
         }
+
+
+class ResponseEvents(_EventWriter):
+    """The events of a response that a model in this process generates."""
+
+    def __init__(self, body: ResponsesRequest, completions: Completions) -> None:
+        super().__init__(body, completions.model.name, uuid.uuid4().hex, int(time.time()))
+        self._completions = completions
+
+    def _count_tokens(self) -> tuple[Mapping[str, int], int]:
+        encode = self._completions.model.tokenizer.encode
+        thoughts = [part for item in self._output if item["type"] == "reasoning" for part in item["content"]]
+        return self._completions.usage, sum(len(encode(part["text"])) for part in thoughts)
+
+
+class _FinishedEvents(_EventWriter):
+    """The events of a chat completion that is finished, and may come from any server."""
+
+    def __init__(self, body: ResponsesRequest, completion: Mapping[str, Any], name: str) -> None:
+        super().__init__(body, completion.get("model", body.model), name, completion.get("created", 0))
+        self._reported = completion.get("usage") or {}
+
+    def _count_tokens(self) -> tuple[Mapping[str, int], int]:
+        usage = {key: self._reported.get(key) or 0 for key in ("prompt_tokens", "completion_tokens")}
+        details = self._reported.get("completion_tokens_details") or {}
+        return usage | {"total_tokens": sum(usage.values())}, details.get("reasoning_tokens") or 0
+
+
+def build_response(body: ResponsesRequest, completion: Mapping[str, Any], name: str) -> Any:
+    """Return the response to a request, given the chat completion that answered it and a name for its id."""
+    choice = completion["choices"][0]
+    message = choice.get("message") or {}
+    whole = {
+        "message": {
+            "content": message.get("content"),
+            "reasoning": message.get("reasoning") or message.get("reasoning_content"),
+            "tool_calls": message.get("tool_calls") or (),
+        },
+        "logprobs": choice.get("logprobs"),
+        "finish_reason": choice.get("finish_reason") or "stop",
+    }
+    return _FinishedEvents(body, completion, name).whole(whole)

@@ -1,0 +1,82 @@
+"""The weights that a command uses: the line that names them, and scores that belong to replaced ones."""
+
+import os
+import shlex
+import sys
+from collections.abc import Sequence
+
+from tokenmill import storage
+from tokenmill.cli.command import Output
+from tokenmill.errors import IdentityError
+from tokenmill.executors.changes import changed_inputs, describe_changes, is_fresh
+from tokenmill.executors.inputs.weights_origin import WeightsOrigin
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.tokens.special import COMPANIONS, TOKENIZER_NAME
+
+__all__: list[str] = []
+
+_MODEL_SUFFIXES = (".safetensors", ".bin", ".gguf", ".model", "index.json")
+
+
+def print_origin(origin: WeightsOrigin, output: Output, *, label: str = "weights") -> None:
+    """Name the weights on stderr; a warning is printed even with ``--quiet``."""
+    if not output.quiet:
+        print(f"{label}: {origin.description}", file=sys.stderr)
+    if origin.warning:
+        print(f"warning: {origin.warning}", file=sys.stderr)
+
+
+def choose_run_dir(run_dir: str, paths: Sequence[str], *, is_fixed: bool) -> str:
+    """Return the first of ``run_dir``, ``run_dir-2``, … that holds no work on earlier files of the models.
+
+    A job's identity covers the path of a model, not its content, so a run would keep the old scores.
+
+    Args:
+        run_dir: the folder of the evaluation.
+        paths: the models and tokenizers.
+        is_fixed: no other folder may be taken.
+
+    Raises:
+        IdentityError: the folder is fixed, and a model has changed since it was scored there.
+    """
+    urls = {storage.absolute(path).rstrip("/") for path in paths}
+    changes = _find_replaced_files(run_dir, urls)
+    if not changes:
+        return run_dir
+    number = 2
+    while _find_replaced_files(free := f"{run_dir.rstrip('/')}-{number}", urls):
+        number += 1
+    if is_fixed:
+        raise IdentityError(
+            "the run holds scores of weights that have been replaced since",
+            where=run_dir,
+            expected="the files that were scored",
+            got=describe_changes(changes),
+            fix=f"score the new weights in another folder: --run-dir {shlex.quote(free)}",
+        )
+    print(f"{run_dir} holds scores of earlier weights ({changes[0]}); this run is in {free}", file=sys.stderr)
+    return free
+
+
+def _find_replaced_files(run_dir: str, urls: set[str]) -> list[str]:
+    """Describe each file of these models that has changed since a job of the run worked on it."""
+    jobs_url = storage.join(storage.absolute(run_dir), "jobs")
+    changes = []
+    # Jobs of earlier options count too, since the same options bring their results back.
+    for name in storage.list_names(jobs_url):
+        folder = JobFolder(storage.join(jobs_url, name))
+        if not storage.exists(folder.at("job.yaml")) or is_fresh(folder):
+            continue
+        if any(path.rstrip("/") in urls for source in folder.sources.values() for path in source.paths):
+            changes += [change for change in changed_inputs(folder) if _concerns_model(change, urls)]
+    return list(dict.fromkeys(changes))
+
+
+def _concerns_model(change: str, urls: set[str]) -> bool:
+    """Return whether a line of ``changed_inputs`` is about a model's own file, not a note or a subfolder."""
+    url = change.removesuffix(" is new").removesuffix(" was written again")
+    if url == change:
+        url = change.rpartition(" had ")[0]
+    folder, name = os.path.split(url)
+    is_model_file = name.endswith(_MODEL_SUFFIXES) or name in (TOKENIZER_NAME, *COMPANIONS)
+    return url in urls or (folder in urls and is_model_file)

@@ -1,0 +1,115 @@
+"""The job, folder or revision that a command takes its weights from, and the weights that it passes over."""
+
+import shlex
+from dataclasses import dataclass
+
+from tokenmill import storage
+from tokenmill.errors import InputError
+from tokenmill.executors.inputs.model_names import describe_commit
+from tokenmill.executors.inputs.other_runs import results_of
+from tokenmill.executors.run_state import folders_of
+
+__all__ = ["WeightsOrigin", "find_origin", "refuse_adapter"]
+
+_ADAPTER_CONFIG = "adapter_config.json"
+_WHOLE_WEIGHTS = (
+    "model.safetensors",
+    "model.safetensors.index.json",
+    "pytorch_model.bin",
+    "pytorch_model.bin.index.json",
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class WeightsOrigin:
+    """The source of a model's weights, in words for the user."""
+
+    description: str
+    caveat: str = ""
+    """The reason why these may not be the weights that the user means; empty if there is none."""
+    fix: str = ""
+    """A command that resolves the caveat."""
+
+    @property
+    def warning(self) -> str:
+        """The caveat with its fix, as one line; empty if there is no caveat."""
+        return (
+            f"{self.caveat}, and the weights are those of {self.description}: {self.fix}"
+            if self.caveat
+            else ""
+        )
+
+
+def find_origin(place: str, url: str, port: str = "checkpoint") -> WeightsOrigin:
+    """Return the origin of a model's weights.
+
+    Only a run that is named without a job can have a caveat, because only then is the choice not the user's.
+
+    Args:
+        place: the model as the user named it.
+        url: the file or folder that the name was resolved to; of a run, any place in the job's folder.
+        port: the output of a run that is used.
+    """
+    if storage.is_hub(url):
+        return WeightsOrigin(description=describe_commit(url))
+    run = place if _is_run(place) else place.rpartition(":")[0]
+    folders = folders_of(storage.absolute(run)) if run and _is_run(run) else {}
+    job = next((name for name, folder in folders.items() if f"{url}/".startswith(f"{folder.url}/")), "")
+    if not job:
+        return WeightsOrigin(description=url)
+    description = f"the job {job} of {run}"
+    if run != place:
+        return WeightsOrigin(description=description)
+    if incomplete := [name for name, folder in folders.items() if folder.manifest() is None]:
+        return WeightsOrigin(
+            description=description,
+            caveat=f"the run is not finished (not complete: {', '.join(incomplete)})",
+            fix=f"tokenmill resume {shlex.quote(run)}; or name {shlex.quote(f'{run}:{job}.{port}')}",
+        )
+    later = list(folders.values())[list(folders).index(job) + 1 :]
+    if adapters := [result for result in results_of(later) if result.endswith(".adapter")]:
+        return WeightsOrigin(
+            description=description,
+            caveat=f"the later job {adapters[-1].partition('.')[0]} has written only an adapter",
+            fix=_merge_command(f"{run}:{job}.{port}", f"{run}:{adapters[-1]}", _last_tokenizer(run)),
+        )
+    return WeightsOrigin(description=description)
+
+
+def refuse_adapter(url: str, place: str) -> None:
+    """Raise ``InputError`` if the folder ``url``, which a user named ``place``, holds only a LoRA adapter."""
+    names = [] if url.endswith(".gguf") else storage.list_names(url)
+    if _ADAPTER_CONFIG not in names or any(
+        name in _WHOLE_WEIGHTS or name.endswith(".gguf") for name in names
+    ):
+        return
+    config = storage.read_json(storage.join(url, _ADAPTER_CONFIG))
+    base = config.get("base_model_name_or_path") if isinstance(config, dict) else None
+    command = _merge_command(
+        str(base or "BASE_MODEL"), place if storage.absolute(place).rstrip("/") == url.rstrip("/") else url
+    )
+    raise InputError(
+        "an adapter is no whole model",
+        where=place,
+        expected="a model with all its weights",
+        got=f"a LoRA adapter of {base}" if base else "a LoRA adapter",
+        fix=f"{command}; then name runs/merged as the model",
+    )
+
+
+def _merge_command(model: str, adapter: str, tokenizer: str = "") -> str:
+    words = ["tokenmill", "run", "merge-adapter", "--run-dir", "runs/merged"]
+    for name, value in {"model": model, "adapter": adapter, "tokenizer": tokenizer}.items():
+        if value:
+            words += ["--set", f"inputs.{name}={value}"]
+    return shlex.join(words)
+
+
+def _last_tokenizer(run: str) -> str:
+    """Return ``RUN:job.tokenizer`` of the last job that wrote a tokenizer; empty if none did."""
+    results = results_of(folders_of(storage.absolute(run)).values())
+    return next((f"{run}:{result}" for result in reversed(results) if result.endswith(".tokenizer")), "")
+
+
+def _is_run(path: str) -> bool:
+    return storage.exists(storage.join(storage.absolute(path), "run.json"))
