@@ -26,7 +26,9 @@ class ScriptedBatcher:
         self._random = random.Random(0)
         stage = SimpleNamespace(device=SimpleNamespace(type="cpu"))
         engine = SimpleNamespace(vocab_size=tokenizer.vocab_size, stage=stage)
-        self.model: Any = SimpleNamespace(engine=engine, tokenizer=tokenizer, name="scripted")
+        self.model: Any = SimpleNamespace(
+            engine=engine, tokenizer=tokenizer, name="scripted", generation_config={}
+        )
 
     def check(self, request: TextRequest) -> None:
         """Accept every request."""

@@ -21,9 +21,9 @@ _MODEL_SUFFIXES = (".safetensors", ".bin", ".gguf", ".model", "index.json")
 def print_origin(origin: WeightsOrigin, output: Output, *, label: str = "weights") -> None:
     """Name the weights on stderr; a warning is printed even with ``--quiet``."""
     if not output.quiet:
-        print(f"{label}: {origin.description}", file=sys.stderr)
+        print(f"{label}: {origin.description}", file=sys.stderr, flush=True)
     if origin.warning:
-        print(f"warning: {origin.warning}", file=sys.stderr)
+        print(f"warning: {origin.warning}", file=sys.stderr, flush=True)
 
 
 def choose_run_dir(run_dir: str, paths: Sequence[str], *, is_fixed: bool) -> str:
@@ -54,7 +54,11 @@ def choose_run_dir(run_dir: str, paths: Sequence[str], *, is_fixed: bool) -> str
             got=describe_changes(changes),
             fix=f"score the new weights in another folder: --run-dir {shlex.quote(free)}",
         )
-    print(f"{run_dir} holds scores of earlier weights ({changes[0]}); this run is in {free}", file=sys.stderr)
+    print(
+        f"{run_dir} holds scores of earlier weights ({changes[0]}); this run is in {free}",
+        file=sys.stderr,
+        flush=True,
+    )
     return free
 
 
