@@ -18,13 +18,14 @@ from tokenmill.checkpoint import Box, State
 from tokenmill.cli import app
 from tokenmill.data import tokenize
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.graph import lay_out
+from tokenmill.executors.graph import lay_out, write_run
 from tokenmill.models.continued import continued_model
 from tokenmill.models.huggingface.convert import shapes_of
 from tokenmill.recipes.begun import keep_begun_trainings
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.training import continued
 from tokenmill.training.checkpointing.pretrained import ModelExportConfig, export_model
+from tokenmill.training.optimization.optimizer_config import ParameterRule
 from tokenmill.values import build, plain
 
 QWEN = replace(MODEL, qkv_bias=True, tied_embeddings=False, rope_theta=1e6)
@@ -196,3 +197,55 @@ def test_documents_end_in_the_end_of_text_token(end_of_text, end_id, tmp_path):
     tokenize.run(tokenize.TokenizeConfig(heldout_share=0.0, end_of_text=end_of_text), task)
     path = next(each["path"] for each in task.outputs if each["name"].startswith("train/"))
     assert TokenShard(str(tmp_path / "job" / path)).end_id == end_id
+
+
+def test_plan_refuses_a_rule_that_matches_nothing(given, tmp_path):
+    rules = [{"names": "nonsense"}, {"min_dims": 1}]
+    assert "applies to no parameter" in plan(write_recipe(tmp_path, given, optimizer={"rules": rules}))
+
+
+def test_the_way_to_a_model_is_no_part_of_what_is_learned():
+    other = replace(CONFIG, explicit_defaults=("model.rope_theta",), drop_layers=True)
+    assert other.learned() == CONFIG.learned()
+
+
+def test_a_training_in_bfloat16_starts_from_unrounded_weights(given, tmp_path):
+    optimizer = replace(CONFIG.optimizer, rules=(ParameterRule(names="embed", frozen=True), ParameterRule()))
+    one(tmp_path / "job", given, changed(model=None, num_steps=2, dtype="bfloat16", optimizer=optimizer))
+    source = checkpoint.open_folder(str(tmp_path / "start")).read("model.embed.weight")
+    assert torch.equal(saved(tmp_path / "job").read("optimizer.master.embed.weight"), source)
+
+
+def write_begun(recipe, run_url, step, config):
+    """Record a run whose job ``train`` has a checkpoint of a training with this config."""
+    nodes = lay_out(recipe, run_url)
+    write_run(recipe, run_url, nodes)
+    nodes["train"].folder.ensure_plan()
+    folder = nodes["train"].folder.at("progress", f"step-{step:06d}")
+    state = State(step=step, consumed_tokens=0, model=asdict(QWEN), extra={"config": config.learned()})
+    checkpoint.write_index(
+        folder, state, [checkpoint.write_shard(folder, 0, {"a": Box.whole(torch.ones(1))})]
+    )
+
+
+def test_a_job_with_checkpoints_is_not_refused_by_a_newer_check(given, tmp_path):
+    path = write_recipe(tmp_path, given, model_changes={"num_layers": 1})
+    assert "drop_layers=true" in plan(path)
+    write_begun(recipes.load_recipe(path), f"{path}.run", 1, CONFIG)
+    assert "it continues as it began" in plan(path)
+    assert "drop_layers=true" not in plan(path)
+
+
+@pytest.mark.parametrize(("step", "expected"), [(7, (50, 3)), (50, (9, 1))], ids=["unfinished", "finished"])
+def test_on_other_ranks_the_recipe_keeps_its_steps_and_warm_up(step, expected, given, tmp_path):
+    path = write_recipe(tmp_path, given)
+    entry = ["jobs.train.entry=tokenmill.training.continued.run", "jobs.train.config={}"]
+    run_url = str(tmp_path / "run")
+    begun = changed(num_steps=50, schedule=replace(CONFIG.schedule, warmup_steps=3))
+    write_begun(recipes.load_recipe(path, entry), run_url, step, begun)
+    moved = recipes.load_recipe(path, [*entry, "jobs.train.resources.tasks=3"])
+    nodes = lay_out(moved, run_url)
+    write_run(moved, run_url, nodes)
+    chosen = changed(num_steps=9, schedule=replace(CONFIG.schedule, warmup_steps=1))
+    kept = continued._with_begun_length(chosen, task_for(nodes["train"].folder.url, given))
+    assert (kept.num_steps, kept.schedule.warmup_steps) == expected

@@ -32,8 +32,9 @@ from tokenmill.alignment.configs import OfflineConfig, TuningConfig
 from tokenmill.alignment.examples import SPLITS, Answer, Example, Kind, open_output
 from tokenmill.alignment.planning.fit import choose, setup_of, usable_bytes
 from tokenmill.alignment.reinforcement.sampling import SampleRequest
+from tokenmill.alignment.result import TunedWeights
 from tokenmill.alignment.updater import Updater
-from tokenmill.alignment.weights import SCORE, Role, merged_weights
+from tokenmill.alignment.weights import SCORE, Role
 from tokenmill.cli.estimates import check_estimates, fit_recipe
 from tokenmill.executors.job import Job, Recipe, Task
 from tokenmill.models.layer_configs import MambaConfig
@@ -93,8 +94,8 @@ def _alone(sizes: TransformerConfig, task: Task) -> Iterator[list[session.Sessio
             source.read = lambda name, offset=None, shape=(1, sizes.hidden_size): read(name, offset, shape)
         return source
 
-    def hand_over(_: object, tuned: model.ExampleModel, __: int) -> None:
-        collections.deque((each for chunk in tuned.chunks for each in merged_weights(chunk)), maxlen=0)
+    def hand_over(_: object, updater: Updater, __: int) -> None:
+        collections.deque(TunedWeights(updater.model, updater.held()).merged(), maxlen=0)
 
     def keep(*arguments: Any) -> session.Session:
         sessions.append(make_session(*arguments))

@@ -44,6 +44,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import alone
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.special import parse_companion
+from tokenmill.training.checkpointing.masters import exact_name
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
 from tokenmill.values import unknown
 
@@ -317,7 +318,8 @@ def _merged(
     yield from ((name, Box.whole(value)) for name, value in saved.items())
     names = [key.removeprefix("model.") for key in source.names if key.startswith("model.")]
     for name in [name for name in names if name not in saved]:
-        stored = source.read(f"model.{name}")
+        # QLoRA quantized the weights that the model was loaded with, which are not the master weights.
+        stored = source.read(f"model.{name}" if name in rounded else exact_name(source, f"model.{name}"))
         weight = unpacked(pack(stored, "nf4")) if name in rounded else stored
         if name in factors:
             weight = weight.double().addmm(*factors[name])

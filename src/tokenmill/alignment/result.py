@@ -19,26 +19,16 @@ from torch import Tensor
 from tokenmill.alignment.lora import FrozenLinear
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.weights import owned
-from tokenmill.checkpoint import Box, Checkpoint, Shape
+from tokenmill.checkpoint import Box
 from tokenmill.models.parameters import placements
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.collectives import all_reduce
 from tokenmill.parallel.layout import Placement
 from tokenmill.parallel.sharded_weights import gathered_in_turn
-from tokenmill.training.checkpointing.masters import MASTER_PREFIX, exact_name
+from tokenmill.training.checkpointing.masters import MASTER_PREFIX, read_exact
 from tokenmill.training.checkpointing.saving import LocalTensor, boxes_of, local_buffers, tensors_to_write
 
 __all__: list[str] = []
-
-
-def load_masters(source: Checkpoint, held: Sequence[LocalTensor]) -> None:
-    """Give the master weights the bits of the source that were rounded away when the model was loaded."""
-    known = set(source.names)
-    for item in held:
-        name = item.name.replace(MASTER_PREFIX, "model.", 1)
-        is_stored_master = item.name.startswith(MASTER_PREFIX) and name in known
-        if is_stored_master and item.values.numel() and source.shape(name) == item.placement.shape:
-            item.values.copy_(_read_exact(source, name, item.placement.offset, tuple(item.values.shape)))
 
 
 def local_parameters(model: ExampleModel) -> list[LocalTensor]:
@@ -51,12 +41,6 @@ def local_parameters(model: ExampleModel) -> list[LocalTensor]:
             stored = f"model.{rows.stored_name}"
             held.append(LocalTensor(name=stored, values=exact, placement=place, replicas=replicas))
     return held
-
-
-def _read_exact(source: Checkpoint, name: str, offset: Shape, shape: Shape) -> Tensor:
-    values = source.read(exact_name(source, name), offset=offset, shape=shape)
-    source.close()  # or the mapped pages would double the resident memory
-    return values
 
 
 class TunedWeights:
@@ -103,7 +87,7 @@ class TunedWeights:
         """Return a box of the weights that the training began with; only bfloat16 has rounded them."""
         source, shape = self._model.source, tuple(box.values.shape)
         if self._model.dtype == torch.bfloat16:
-            return _read_exact(source, f"model.{name}", box.offset, shape)
+            return read_exact(source, f"model.{name}", box.offset, shape)
         values = source.read(f"model.{name}", offset=box.offset, shape=shape)
         source.close()
         return values

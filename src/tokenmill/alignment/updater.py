@@ -6,8 +6,8 @@ from typing import Any
 
 from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.model import ExampleModel
-from tokenmill.alignment.result import load_masters
 from tokenmill.errors import TrainingError
+from tokenmill.training.checkpointing.masters import load_masters
 from tokenmill.training.checkpointing.saving import LocalTensor, local_tensors
 from tokenmill.training.optimization.guard import GuardConfig
 from tokenmill.training.optimization.update import GuardedOptimizer

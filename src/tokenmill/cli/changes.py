@@ -61,7 +61,7 @@ def _sentence(node: Node, changes: Mapping[str, tuple[Any, Any]]) -> str:
     else:
         then = "it begins anew, and its earlier results stay beside the new ones"
     if any(key.endswith("explicit_defaults") for key in changes):
-        then += "; explicit_defaults are values that you wrote, and that the input size would have replaced"
+        then += "; explicit_defaults are defaults that you wrote, which no input may replace"
     return f"job {node.job.name}: its config has changed ({', '.join(shown)}{more}): {then}"
 
 

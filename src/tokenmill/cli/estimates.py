@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from tokenmill import config, recipes, storage
+from tokenmill.checkpoint_index import list_steps
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.graph import Node, lay_out, source_of
 from tokenmill.executors.job import Job, Recipe, Resources
@@ -17,6 +18,7 @@ from tokenmill.executors.ledger import input_files
 from tokenmill.executors.named_files import load_hardware
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
+    Findings,
     InputOrigin,
     JobEstimate,
     checker_of,
@@ -164,7 +166,9 @@ def _check_jobs(
             is_gang=job.layout == "gang",
             origins=origins[job.name],
         )
-        findings = check_job(function, config.build(cls, job.config, job.name), request)
+        findings = _check_unless_begun(
+            function, config.build(cls, job.config, job.name), request, nodes[job.name]
+        )
         for warning in findings.warnings:
             print(f"{job.name}: {warning}", file=sys.stderr)
         if error := findings.refusal:
@@ -176,6 +180,18 @@ def _check_jobs(
             if checker_of(function) and not estimator_of(function):
                 check_estimates({job.name: refused[job.name]})
     return refused
+
+
+def _check_unless_begun(
+    function: Callable[..., None], built: Any, request: EstimateRequest, node: Node
+) -> Findings:
+    """Check a job; one with checkpoints only gets a warning, since an earlier release may have allowed it."""
+    try:
+        return check_job(function, built, request)
+    except ConfigError as error:
+        if not list_steps(node.folder.at("progress")):
+            raise
+        return Findings(warnings=(f"it continues as it began; a new job would be refused: {error.what}",))
 
 
 def _read_written_memory(name: str) -> dict[str, int | None]:

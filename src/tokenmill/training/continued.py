@@ -7,18 +7,31 @@ outputs  those of the trainer
 """
 
 import bisect
+import contextlib
 import math
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
-from tokenmill.errors import ConfigError, InputError, TokenmillError
-from tokenmill.executors.job import Task
-from tokenmill.executors.planning.estimate import EstimateRequest, Findings, JobEstimate, checker, estimator
+from tokenmill import storage
+from tokenmill.checkpoint_index import INDEX_NAME, State, list_steps, read_index, state_of, step_folder
+from tokenmill.errors import ConfigError, FormatError, InputError, TokenmillError
+from tokenmill.executors.job import Job, Task
+from tokenmill.executors.ledger import JobFolder
+from tokenmill.executors.planning.estimate import (
+    EstimateRequest,
+    Findings,
+    JobEstimate,
+    checker,
+    continues,
+    estimator,
+)
 from tokenmill.executors.ports import Ports, ports, role
+from tokenmill.executors.sources import Source
 from tokenmill.models.stored import find_model, read_model
 from tokenmill.tokens.shards import open_shards
+from tokenmill.training.checkpointing.previous_run import continued_step
 from tokenmill.training.planning.checks import check_training
 from tokenmill.training.planning.estimate import estimate_training
 from tokenmill.training.planning.sizing import with_chosen
@@ -154,8 +167,13 @@ def _ports(config: ContinuedConfig) -> Ports:
     return replace(ports_of_training(config.trainer), needs=("tokens", "checkpoint"), takes=takes)
 
 
+def _continued_step(job: Job, url: str, sources: Mapping[str, Source]) -> int:
+    return continued_step(job, url, sources) if _find_twins(job, url, sources) else 0
+
+
 @role("pretraining", config_at="trainer")
 @checker(_check)
+@continues(_continued_step)
 @estimator(_estimate)
 @ports(_ports)
 def run(config: ContinuedConfig, task: Task) -> None:
@@ -177,12 +195,48 @@ def run(config: ContinuedConfig, task: Task) -> None:
             has_general=_count_tokens([piece.url for piece in task.inputs(_GENERAL)]) > 0,
             num_ranks=task.world_size,
         )
+        trainer = _with_begun_length(trainer, task)
         if task.rank == 0:
             _report_choice(trainer, task)
         train(trainer, task)
     except TokenmillError as error:
         error.fill("jobs.JOB.config.", "jobs.JOB.config.trainer.")
         raise
+
+
+def _with_begun_length(trainer: TrainerConfig, task: Task) -> TrainerConfig:
+    """Return the training with the steps and the warm-up that it began with, perhaps on other ranks.
+
+    The chosen batch size follows the ranks, and those two follow the batch size. A training can continue with
+    another batch size, but with another warm-up it would start anew.
+    """
+    own = JobFolder(task.job_url)
+    if not storage.exists(own.at("job.yaml")):
+        return trainer
+    for folder in (own, *_find_twins(own.job, own.url, own.sources)):
+        state = _read_last_state(folder)
+        if state is not None and (folder is own or state.step < state.extra["config"]["num_steps"]):
+            begun = state.extra["config"]
+            schedule = replace(trainer.schedule, warmup_steps=begun["schedule"]["warmup_steps"])
+            return replace(trainer, num_steps=begun["num_steps"], schedule=schedule)
+    return trainer
+
+
+def _read_last_state(folder: JobFolder) -> State | None:
+    root = folder.at("progress")
+    for step in reversed(list_steps(root)):
+        with contextlib.suppress(FormatError):  # the training goes back to an earlier checkpoint too
+            return state_of(read_index(storage.join(step_folder(root, step), INDEX_NAME)))
+    return None
+
+
+def _find_twins(job: Job, url: str, sources: Mapping[str, Source]) -> list[JobFolder]:
+    """Return the other folders of a job that differ from it only in their number of ranks."""
+    parent, _, own_name = url.rpartition("/")
+    names = [name for name in storage.list_names(parent) if name.rpartition("-")[0] == job.name]
+    folders = [JobFolder(storage.join(parent, name)) for name in names if name != own_name]
+    begun = [folder for folder in folders if folder.num_shards() is not None]
+    return [folder for folder in begun if (folder.job.config, folder.sources) == (job.config, sources)]
 
 
 def _report_choice(trainer: TrainerConfig, task: Task) -> None:

@@ -257,9 +257,11 @@ class TrainerConfig:
 
     def learned(self) -> dict[str, Any]:
         """Plain values of the fields that determine what the run learns."""
-        pinned = tuple(key for key in self.explicit_defaults if key.partition(".")[0] not in _PLACEMENT)
+        # The model is compared by itself, so the options that only say how it comes about do not count.
+        ignored = (*_PLACEMENT, "model")
+        pinned = tuple(key for key in self.explicit_defaults if key.partition(".")[0] not in ignored)
         options = values.plain(replace(self, explicit_defaults=pinned) if self.explicit_defaults else self)
-        return {key: value for key, value in options.items() if key not in _PLACEMENT}
+        return {key: value for key, value in options.items() if key not in (*_PLACEMENT, "drop_layers")}
 
     def learning_rates(self, batches: BatchSchedule | None = None) -> LearningRateSchedule:
         """The learning rate schedule in tokens; a branched run passes its own ``batches``."""

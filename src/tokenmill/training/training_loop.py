@@ -26,6 +26,7 @@ from tokenmill.training.checkpointing.checkpointer import (
     load_weights,
     read_metrics,
 )
+from tokenmill.training.checkpointing.masters import load_masters
 from tokenmill.training.checkpointing.previous_run import (
     ANCESTORS,
     PreviousRun,
@@ -363,6 +364,7 @@ class _TrainingLoop:
         check_places(opened)
         load_weights(opened, held)
         self._learner.optimizer.refresh()
+        load_masters(opened, held)
         self._task.log.info("starting from the weights of %s", opened.url)
         return 0
 

@@ -79,3 +79,19 @@ def test_the_sized_rule_of_the_head_does_not_fail_a_tied_model():
         [ParameterRule(names=r"^head\.weight$"), ParameterRule()], TIED, takes_published=True
     )
     assert len(matcher.check({"embed.weight": 2}, is_strict=True)) == 1
+
+
+@pytest.mark.parametrize(
+    ("names", "name"), [("^(?!embed)", "embed.weight"), ("attention", "layers.0.mlp_norm.weight")]
+)
+def test_a_rule_for_our_names_is_not_searched_in_published_ones(names, name):
+    matcher = RuleMatcher(
+        (ParameterRule(names=names, frozen=True), ParameterRule()), MODEL, takes_published=True
+    )
+    assert not matcher.rule_for(name, 2).frozen
+
+
+def test_a_rule_with_both_kinds_of_names_gets_a_warning():
+    matcher = RuleMatcher((ParameterRule(names="embed|q_proj"), ParameterRule()), MODEL, takes_published=True)
+    [warning] = matcher.check({"embed.weight": 2}, is_strict=True)
+    assert "does not take layers.0.attention.query.weight" in warning

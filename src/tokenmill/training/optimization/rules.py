@@ -11,7 +11,7 @@ from tokenmill.models.parameter_shapes import block_pieces, end_pieces
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.training.optimization.optimizer_config import ParameterRule
 
-__all__: list[str] = []
+__all__ = ["RuleMatcher"]
 
 _SIZED_HEAD = r"^head\.weight$"
 """Names of the rule that ``scaling.rules`` chooses for the output layer, which a tied model lacks."""
@@ -24,7 +24,7 @@ class RuleMatcher:
     Args:
         rules: in their order.
         model: the model.
-        takes_published: rules are searched in the names of the model's Hugging Face files too.
+        takes_published: a rule that is in none of tokenmill's names is searched in the Hugging Face names.
     """
 
     def __init__(
@@ -33,6 +33,12 @@ class RuleMatcher:
         self._rules = rules
         self._model = model
         self._published = _published_names(model) if takes_published else {}
+        # A rule that was written for tokenmill's names keeps its meaning: ``^(?!embed)`` would match
+        # ``model.embed_tokens`` too, and ``attention`` would match ``post_attention_layernorm``.
+        own_names = _parameter_dims(model)
+        self._of_own_names = {
+            rule.names for rule in rules if any(re.search(rule.names, name) for name in own_names)
+        }
 
     def rule_for(self, name: str, num_dims: int) -> ParameterRule:
         """Return the first rule that fits a parameter; a frozen one has factors of zero.
@@ -66,12 +72,22 @@ class RuleMatcher:
         usable = {self._first_fit(name, num_dims) for name, num_dims in every.items()}
         warnings = []
         for number, rule in enumerate(self._rules):
+            if "|" in rule.names and (missed := self._find_missed(rule, every)):
+                warnings.append(
+                    f"optimizer.rules[{number}] matches tokenmill's names, so it does not take {missed} "
+                    "by its Hugging Face name; for both kinds of names, write two rules"
+                )
             if not rule.names or number in used:
                 continue
             if is_strict and number not in usable and rule.names != _SIZED_HEAD:
                 raise self._unused_error(number, every)
             warnings.append(f"optimizer.rules[{number}] applies to no parameter that learns: {rule.names}")
         return warnings
+
+    def _find_missed(self, rule: ParameterRule, every: Mapping[str, int]) -> str:
+        """Return a parameter that only a part of a rule with mixed kinds of names would take; else empty."""
+        missed = (name for name, num_dims in every.items() if not self._fits(rule, name, num_dims))
+        return next((name for name in missed if self._fits_published(rule, name, every[name])), "")
 
     def _unused_error(self, number: int, every: Mapping[str, int]) -> ConfigError:
         rule = self._rules[number]
@@ -95,14 +111,18 @@ class RuleMatcher:
         return next(fitting, None)
 
     def _fits(self, rule: ParameterRule, name: str, num_dims: int) -> bool:
+        if rule.fits(name, num_dims):
+            return True
+        return rule.names not in self._of_own_names and self._fits_published(rule, name, num_dims)
+
+    def _fits_published(self, rule: ParameterRule, name: str, num_dims: int) -> bool:
         """Return whether a rule matches; experts are one parameter, so it must match the names of all."""
         published = self._published.get(name, [])
         layer, _, factor = name.rpartition(".")
         if factor in _PEFT_FACTORS:
             modules = [each.removesuffix(".weight") for each in self._published.get(f"{layer}.weight", [])]
             published = [f"{module}.{_PEFT_FACTORS[factor]}.weight" for module in modules]
-        fits_published = bool(published) and all(rule.fits(each, num_dims) for each in published)
-        return fits_published or rule.fits(name, num_dims)
+        return bool(published) and all(rule.fits(each, num_dims) for each in published)
 
 
 def _published_names(model: TransformerConfig) -> dict[str, list[str]]:

@@ -113,6 +113,12 @@ def check_training(
         return Findings(warnings=warnings)  # only the job will know the model
     elif start is not None:
         _check_sizes(spec.model, start, prefix, has_vocabulary=not spec.notes)
+    if any(rule.names for rule in config.optimizer.rules) and (start is None or start.config is not None):
+        from tokenmill.training.optimization.rules import (
+            RuleMatcher,  # deferred: few trainings name parameters
+        )
+
+        RuleMatcher(config.optimizer.rules, spec.model, takes_published=True).check({}, is_strict=True)
     if start is not None and not _extends_positions(spec.model, start):
         fix = f"; to extend its context as the recipe long-context does: --set {prefix}.model.rope_theta=auto"
         warnings += tuple(text + fix for text in positions_warning(start, config.seq_len))
