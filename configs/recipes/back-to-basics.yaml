@@ -1,4 +1,4 @@
-# Alignment: Eight RLHF methods compared, among them PPO, RLOO and DPO
+# Alignment: Eight RLHF methods compared, such as PPO, RLOO and DPO
 #
 # The methods of "Back to Basics" (Ahmadian et al. 2024, arXiv 2402.14740, table 1), from one SFT model and one reward
 # model, with two seeds each (docs/reinforcement-learning.md). Steps, batch size, learning rate and beta are the paper's

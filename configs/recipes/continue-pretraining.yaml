@@ -1,4 +1,4 @@
-# Training: Continued pretraining of a published model on your documents
+# Training: Continued pretraining of a published model
 #
 # The model keeps its architecture, context length, tokenizer and sampling defaults (docs/continued-pretraining.md).
 #

@@ -1,4 +1,4 @@
-# Evaluation: Leaderboard of lm-evaluation-harness or lighteval results
+# Evaluation: Leaderboard of results from lm-eval or lighteval
 #
 # Imports the results, ranks the models, and publishes the scores with a dataset card.
 #

@@ -1,4 +1,4 @@
-# Training: Context extension to 32K tokens with context parallelism
+# Training: Context extension to 32K tokens by context parallelism
 #
 # Continues a model that was trained on short sequences: context parallelism over four ranks (zigzag ring attention,
 # arXiv 2310.01889), a larger RoPE base (arXiv 2309.16039, section 2), and activation recomputation. For one node of

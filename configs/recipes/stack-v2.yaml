@@ -1,4 +1,4 @@
-# Data: The Stack v2's code filters, near-dedup and PII redaction
+# Data: The Stack v2's code filters, near-dedup, PII redaction
 #
 # Lozhkov et al. 2024, "StarCoder 2 and The Stack v2", arXiv 2402.19173, sections 2.1 (languages, licences, basic and
 # language-specific filters) and 3 (near-deduplication, PII, decontamination), read in a copy of its text.

@@ -44,7 +44,7 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> Path:
         writer.add([1, 2, 3])
         with (folder / f"{name}.tokens").open("wb") as file:
             writer.write(file)
-    extra = {"tokenizer_sha256": own.sha256, "config": {"seq_len": 64}}
+    extra = {"tokenizer_sha256": own.sha256, "config": {"seq_len": 64}, "counters": {}}
     index = {"format_version": FORMAT_VERSION, "step": 1, "consumed_tokens": 1, "files": {}, "tensors": {}}
     index |= {"model": plain(preset("test", own.vocab_size)), "extra": extra}
     (folder / "index.json").write_text(json.dumps(index | {"sha256": index_digest(index)}))

@@ -1,4 +1,7 @@
-"""A fine-tuning's weights as its model has them, without master weights. Successor: ``alignment.result``."""
+"""A fine-tuning's weights as its model has them, without master weights.
+
+Deprecated: use ``tokenmill.alignment.result.TunedWeights``, which has the master weights.
+"""
 
 from collections.abc import Iterator
 
