@@ -5,6 +5,9 @@
 # Each stage starts from the last one's checkpoint, so a changed decay does not repeat the main run. The blog's second
 # extension, to 65,536, is left out. Our choices: skipping outliers, the learning rate of the long context, and, as for
 # Olmo 3, the mean of its last three checkpoints.
+#
+# The published configs (github.com/huggingface/smollm) differ from the blog: they decay from step 4,198,001 over 522,000
+# steps, and their 32K stage has a RoPE base of 2,000,000 and 20,000 steps of 72 sequences, with a cosine schedule.
 name: smollm3
 
 inputs:

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 from small_tokenizers import make
 
+from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.tokens.origins import shards_at
@@ -64,6 +65,18 @@ def test_a_foreign_file_reads_like_a_token_shard(folder, suffix, name, dtype, mo
     assert [(each.size, each.sha256) for each in plan(urls)] == [(tokenizer.vocab_size, tokenizer.sha256)]
     assert read_vocab_size(urls[1:]) == tokenizer.vocab_size
     foreign.verify()
+
+
+@pytest.mark.parametrize("suffix", FOLDERS)
+def test_a_foreign_file_is_read_on_s3(folder, suffix, s3_base):
+    input_of(folder, **({"dtype": "uint16"} if suffix == "npy" else {}))
+    for path in folder.iterdir():
+        with storage.create(f"{s3_base}/{path.name}") as file:
+            file.write(path.read_bytes())
+    [shard] = open_shards(
+        [f"{s3_base}/{name}" for name in (f"narrow.{suffix}", "tokenizer.json", "tokens.json")]
+    )
+    assert [shard.document(number).tolist() for number in range(len(shard))] == DOCUMENTS
 
 
 def test_a_token_shard_may_have_a_foreign_suffix(tmp_path):

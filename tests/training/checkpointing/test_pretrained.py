@@ -144,6 +144,7 @@ def test_transformers_reads_an_export_as_it_is(tmp_path: Path) -> None:
     write_model(tmp_path / "theirs", replace(MODEL, vocab_size=300, **options))
     tokenizer = train(["the cat sat"], vocab_size=300)
     (tmp_path / "theirs" / "tokenizer.json").write_bytes(tokenizer.data)
+    (tmp_path / "theirs" / "generation_config.json").write_text('{"pad_token_id": 7}')
     task = task_for(str(tmp_path / "import"), {"model": files(tmp_path / "theirs")})
     run_import(ModelImportConfig(), task)
     made = outputs(task)
@@ -152,7 +153,7 @@ def test_transformers_reads_an_export_as_it_is(tmp_path: Path) -> None:
     run_export(ModelExportConfig(), task)
     folder = outputs(task)["model/config.json"].parent
     model = transformers.AutoModelForCausalLM.from_pretrained(folder)
-    assert model.generation_config.eos_token_id == tokenizer.end_id
+    assert (model.generation_config.eos_token_id, model.config.pad_token_id) == (tokenizer.end_id, 7)
     read = transformers.AutoTokenizer.from_pretrained(folder)
     assert read("the cat sat.")["input_ids"] == tokenizer.encode("the cat sat.")
     assert read.eos_token == "<|endoftext|>"

@@ -45,7 +45,7 @@ from tokenmill.models.stored import find_model, load_own_tokenizer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer
 from tokenmill.tokens.gguf_vocabulary import vocabulary
-from tokenmill.tokens.special import TOKENIZER_NAME, token_ids
+from tokenmill.tokens.special import GENERATION_NAME, TOKENIZER_NAME, token_ids
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.exportable import (
     check_export,
@@ -413,8 +413,14 @@ def _export_gguf(
 
 
 def _with_ids(config: bytes, tokenizer: Tokenizer | None) -> bytes:
-    """``config.json`` with explicit BOS and EOS ids, because each model family has its own defaults."""
-    ids = {"bos_token_id": None, "eos_token_id": None} if tokenizer is None else token_ids(tokenizer.special)
+    """``config.json`` with explicit ids of special tokens, because each model family has its own defaults."""
+    ids: dict[str, Any] = {"bos_token_id": None, "eos_token_id": None}
+    if tokenizer is not None:
+        ids = token_ids(tokenizer.special)
+        # Classifiers of transformers need the padding id for batches, so a published model keeps its own.
+        padding_id = json.loads(tokenizer.companions()[GENERATION_NAME]).get("pad_token_id")
+        if padding_id in range(tokenizer.vocab_size):
+            ids["pad_token_id"] = padding_id
     return (json.dumps({**json.loads(config), **ids}, indent=2) + "\n").encode()
 
 
