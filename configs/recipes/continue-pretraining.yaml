@@ -19,7 +19,7 @@ jobs:
   tokens:
     entry: tokenmill.data.tokenize.run
     inputs: {documents: documents, tokenizer: tokenizer}
-    config: {heldout_share: 0.02, end_of_text: true}
+    config: {heldout_share: 0.02, min_heldout_documents: 8, end_of_text: true}
     sharding: {over: documents}
   general-tokens:
     entry: tokenmill.data.tokenize.run

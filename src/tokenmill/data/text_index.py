@@ -31,11 +31,11 @@ from tokenmill.data.document import Document, read_frames
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents
 from tokenmill.data.tokenize import (
     TokenizeConfig,
+    choose_heldout,
     count_broken,
     encode_documents,
-    is_heldout,
     label_mask,
-    load_tokenizer,
+    load_document_tokenizer,
 )
 from tokenmill.errors import FormatError, InputError, VersionError
 from tokenmill.executors.job import Piece, Task
@@ -91,7 +91,7 @@ def run_index(config: TokenizeConfig, task: Task) -> None:
         ConfigError: the tokenizer has no such end token.
         FormatError: a document's loss spans are invalid.
     """
-    tokenizer = load_tokenizer(task, config.tokenizer_input, config.end_token)
+    tokenizer = load_document_tokenizer(task, config)
     indexes = {"train": _Index(), "heldout": _Index()}
     blocks = [block for piece in task.inputs(config.documents_input) for block in blocks_of(piece)]
     locations: dict[int, tuple[int, int]] = {}  # of documents that are read but not yet indexed
@@ -105,14 +105,15 @@ def run_index(config: TokenizeConfig, task: Task) -> None:
         account.check_share(config.reader.max_broken_share)
         count_broken(task, account)
 
-    for batch, encoded in encode_documents(task, config, tokenizer, documents=read_blocks()):
+    batches = encode_documents(task, config, tokenizer, documents=read_blocks())
+    for batch, encoded, heldout in choose_heldout(batches, config):
         for position, document in enumerate(batch):
-            port = "heldout" if is_heldout(document.id, config.heldout_share) else "train"
+            port = "heldout" if heldout[position] else "train"
             indexes[port].add(*locations.pop(id(document)), encoded.text(position))
     head = {
         "vocab_size": tokenizer.vocab_size,
         "tokenizer": tokenizer.sha256,
-        "end_token": config.end_token,
+        "end_token": tokenizer.token(tokenizer.end_id) if config.end_of_text else config.end_token,
         "begin": list(tokenizer.special.begin),
         "loss_spans_key": config.loss_spans_key,
         "reader": asdict(config.reader),

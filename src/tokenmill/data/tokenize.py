@@ -51,6 +51,7 @@ __all__ = [
 
 FILE_NAME = "tokenizer.json"
 _MIN_VOCAB_SIZE = 512
+_DOCUMENTS_PER_HELDOUT = 10
 _CHECKED_TEXTS, _CHECKED_CHARACTERS, _BATCH_CHARACTERS = 32, 4000, 1 << 22
 _MAX_SAMPLE_PARTS = 256
 _TYPICAL_COMPRESSION, _MAX_COMPRESSION = 3, 16
@@ -128,10 +129,14 @@ class TokenizeConfig:
     end_of_text: bool = added(False)
     """End documents in the model's end-of-text token, even if its files name an end-of-turn token, as those
     of chat models do."""
+    min_heldout_documents: int = added(0)
+    """Documents that each shard holds out even if ``heldout_share`` chooses fewer, as it may in a small
+    corpus; never more than a tenth of the shard's. The choice then depends on the sharding."""
 
     def __post_init__(self) -> None:
         check_range(self, "heldout_share", at_least=0, below=1)
         check_range(self, "batch_documents", at_least=1)
+        check_range(self, "min_heldout_documents", at_least=0)
 
 
 def _training_workload(config: TrainTokenizerConfig) -> Workload:
@@ -319,12 +324,7 @@ def run(config: TokenizeConfig, task: Task) -> None:
         ConfigError: the tokenizer has no such end token.
         FormatError: a document's loss spans are invalid.
     """
-    tokenizer = load_tokenizer(task, config.tokenizer_input, config.end_token)
-    if config.end_of_text and config.end_token == END_TOKEN:
-        tokenizer = _load(
-            tuple(task.inputs(config.tokenizer_input)), config.tokenizer_input, _end_of_text(tokenizer)
-        )
-        task.log.info("documents end in %s", tokenizer.token(tokenizer.end_id))
+    tokenizer = load_document_tokenizer(task, config)
     if not config.by_source or not task.inputs(config.documents_input):  # a port needs a file
         _write_shards(config, task, tokenizer, task.shard_name, _documents(task, config))
         return
@@ -336,6 +336,17 @@ def run(config: TokenizeConfig, task: Task) -> None:
         documents = read_documents(pieces, config.reader, account)
         _write_shards(config, task, tokenizer, f"{source}/{task.shard_name}", documents)
     count_broken(task, account)
+
+
+def load_document_tokenizer(task: Task, config: TokenizeConfig) -> Tokenizer:
+    """Return the task's tokenizer, with the token that the config chooses for the end of a document."""
+    tokenizer = load_tokenizer(task, config.tokenizer_input, config.end_token)
+    if config.end_of_text and config.end_token == END_TOKEN:
+        tokenizer = _load(
+            tuple(task.inputs(config.tokenizer_input)), config.tokenizer_input, _end_of_text(tokenizer)
+        )
+        task.log.info("documents end in %s", tokenizer.token(tokenizer.end_id))
+    return tokenizer
 
 
 def _end_of_text(tokenizer: Tokenizer) -> str:
@@ -365,9 +376,9 @@ def _write_shards(
                 end_id=tokenizer.end_id,
                 has_mask=bool(config.loss_spans_key),
             )
-        for batch, encoded in encode_documents(task, config, tokenizer, documents):
+        batches = encode_documents(task, config, tokenizer, documents)
+        for batch, encoded, heldout in choose_heldout(batches, config):
             mask = label_mask(batch, encoded, config, tokenizer) if config.loss_spans_key else None
-            heldout = np.array([is_heldout(document.id, config.heldout_share) for document in batch])
             for port, chosen in (("train", ~heldout), ("heldout", heldout)):
                 selected, lengths = encoded.select(chosen), np.diff(encoded.ends, prepend=0)
                 selected_mask = None if mask is None else mask[np.repeat(chosen, lengths)]
@@ -379,6 +390,25 @@ def _write_shards(
         task.counters.add(f"{port}_tokens", output.num_tokens)
     rows = [(port, output.num_tokens) for port, output in outputs.items()]
     task.report.bars("Tokens", unit="tokens", rows=rows)
+
+
+def choose_heldout(
+    batches: Iterator[tuple[list[Document], Encoded]], config: TokenizeConfig
+) -> Iterator[tuple[list[Document], Encoded, NDArray[np.bool_]]]:
+    """Yield each batch with a mask of its held-out documents."""
+    num_documents = 0
+    num_heldout = 0
+    for batch, encoded in batches:
+        heldout = np.array([is_heldout(document.id, config.heldout_share) for document in batch])
+        num_documents += len(batch)
+        wanted = min(config.min_heldout_documents, num_documents // _DOCUMENTS_PER_HELDOUT)
+        if (missing := wanted - num_heldout - int(heldout.sum())) > 0:
+            # By the hash, and not the first ones, which may all come from one book. Copies stay in training.
+            places = [place for place, each in enumerate(batch) if original_id(each.id) == each.id]
+            places = [place for place in places if not heldout[place]]
+            heldout[sorted(places, key=lambda place: _hash_of("heldout", batch[place].id))[:missing]] = True
+        num_heldout += int(heldout.sum())
+        yield batch, encoded, heldout
 
 
 def encode_documents(
@@ -511,8 +541,12 @@ def is_heldout(document_id: str, share: float) -> bool:
 
 def _is_chosen(purpose: str, document_id: str, share: float) -> bool:
     """True for a share of all ids, another one for each purpose."""
+    return _hash_of(purpose, document_id) < share * 2**64
+
+
+def _hash_of(purpose: str, document_id: str) -> int:
     digest = hashlib.sha256(f"{purpose}:{document_id}".encode("utf-8", "surrogatepass")).digest()
-    return int.from_bytes(digest[:8], "big") < share * 2**64
+    return int.from_bytes(digest[:8], "big")
 
 
 def _documents(task: Task, config: TokenizeConfig) -> Iterator[Document]:
