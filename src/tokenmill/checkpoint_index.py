@@ -15,6 +15,7 @@ __all__ = [
     "FORMAT_VERSION",
     "INDEX_NAME",
     "NEWEST_NAME",
+    "NEW_TOKENS_KEY",
     "State",
     "has_index",
     "index_digest",
@@ -32,6 +33,8 @@ INDEX_NAME = "index.json"
 NEWEST_NAME = "newest.json"
 CONTEXT_KEY = "context_len"
 """Key in a checkpoint's ``extra``: the model's context length, if it exceeds the training's ``seq_len``."""
+NEW_TOKENS_KEY = "new_tokens"
+"""Key in a checkpoint's ``extra``: the tokens that were added to the model since its last training."""
 
 
 @dataclass(frozen=True, kw_only=True)

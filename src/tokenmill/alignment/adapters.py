@@ -5,6 +5,7 @@
 An embedding or output layer that has learnt is stored whole, as base_model.model.MODULE.weight. Where one of
 their modules holds several of our layers (``qkv_proj``), our adapters become one of a higher
 rank. An adapter of a multimodal model's decoder has that model's names, model.language_model.layers.N.
+Of Gemma 4's per-layer embeddings, only the rows of new tokens are stored, as PEFT's trainable tokens.
 tools/compare/alignment holds both directions against PEFT.
 """
 
@@ -22,9 +23,11 @@ from torch import Tensor
 from tokenmill import checkpoint, storage
 from tokenmill.alignment.configs import LoraConfig
 from tokenmill.alignment.lora import MAMBA_LAYERS, adaptable_layers
+from tokenmill.alignment.new_tokens import TOKENS_NAME, with_tokens_of_adapter
 from tokenmill.alignment.prepare import write_tokenizer
 from tokenmill.alignment.weights import adopt_checkpoint, write_weights
 from tokenmill.checkpoint import Box, Checkpoint
+from tokenmill.checkpoint_index import NEW_TOKENS_KEY
 from tokenmill.errors import FormatError, InputError
 from tokenmill.executors.job import Piece, Task
 from tokenmill.executors.ports import Ports, ports, role
@@ -43,6 +46,7 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import alone
 from tokenmill.tokens.files import load_tokenizer
+from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX
 from tokenmill.tokens.special import parse_companion
 from tokenmill.training.checkpointing.masters import exact_name
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
@@ -55,6 +59,9 @@ _log = logging.getLogger("tokenmill.alignment")
 CONFIG_NAME, WEIGHTS_NAME = "adapter_config.json", "adapter_model.safetensors"
 _PREFIX = "base_model.model."
 _EMBED, _HEAD = "embed.weight", "head.weight"
+_PER_LAYER = "embed.per_layer.embed.weight"
+_PER_LAYER_MODULE = "embed_tokens_per_layer"
+_PER_LAYER_ROWS = f"model.{_PER_LAYER_MODULE}.token_adapter.trainable_tokens_delta"
 _VARIANTS = ("use_dora", "use_qalora", "layer_replication", "alora_invocation_tokens")
 _OTHER_BASES = ("pissa", "olora", "corda", "loftq")
 """Initialisations that change the model below the adapter."""
@@ -93,10 +100,12 @@ def write_adapter(
     lora: LoraConfig,
     *,
     is_multimodal: bool = False,
+    base: Checkpoint | None = None,
 ) -> None:
     """Write the port ``adapter``, given the whole factors and saved modules under our names.
 
     With ``is_multimodal`` it is written for the multimodal model from which the decoder was imported.
+    ``base`` is the checkpoint that the training began with; the adapter names its new tokens.
     """
     tensors, ranks = {}, {}
     for text_only, factor_b, factor_a in _their_factors(config, ours):
@@ -119,21 +128,43 @@ def write_adapter(
     }
     if is_transposed:
         options["fan_in_fan_out"] = True
+    saved, saved_options = _their_embeddings(config, ours, lora, base)
+    for name, value in saved.items():
+        tensors[_PREFIX + (multimodal_name(name) if is_multimodal else name)] = value
+    options |= saved_options
+    if is_multimodal:
+        task.log.info("the adapter is for the multimodal model: load that with AutoModelForImageTextToText")
+    weights = safetensors.torch.save(tensors, metadata={"format": "pt"})
+    files = {WEIGHTS_NAME: weights, CONFIG_NAME: storage.dump_json(options, indent=2)}
+    if base is not None and NEW_TOKENS_KEY in base.state.extra:
+        files[TOKENS_NAME] = storage.dump_json(base.state.extra[NEW_TOKENS_KEY], indent=2)
+        message = "the adapter has new tokens: in PEFT, give the model %d rows by resize_token_embeddings"
+        task.log.info(message, config.vocab_size)
+    for name, data in files.items():
+        url = storage.join(task.progress_url, "adapter", name)  # PEFT looks for just these names
+        storage.write_atomic(url, data)
+        task.adopt(url, f"adapter/{name}")
+
+
+def _their_embeddings(
+    config: TransformerConfig, ours: Mapping[str, Tensor], lora: LoraConfig, base: Checkpoint | None
+) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    """Return the tensors that an adapter has beside its factors, and PEFT's options that declare them."""
+    tensors = {}
+    options: dict[str, Any] = {}
     for name in lora.saved_weights(is_tied=config.tied_embeddings):
-        key = _saved_keys(config)[name]
-        if is_multimodal:
-            key = _PREFIX + multimodal_name(key.removeprefix(_PREFIX))
+        key = _saved_keys(config)[name].removeprefix(_PREFIX)
         tensors[key] = ours[_EMBED if config.tied_embeddings else name].clone()
         options.setdefault("modules_to_save", []).append(key.split(".")[-2])
     if lora.modules_to_save and config.tied_embeddings:
         options["ensure_weight_tying"] = True
-    if is_multimodal:
-        task.log.info("the adapter is for the multimodal model: load that with AutoModelForImageTextToText")
-    weights = safetensors.torch.save(tensors, metadata={"format": "pt"})
-    for name, data in {WEIGHTS_NAME: weights, CONFIG_NAME: storage.dump_json(options, indent=2)}.items():
-        url = storage.join(task.progress_url, "adapter", name)  # PEFT looks for just these names
-        storage.write_atomic(url, data)
-        task.adopt(url, f"adapter/{name}")
+    if base is not None and config.per_layer_size and NEW_TOKENS_KEY in base.state.extra:
+        ids = [token["id"] for token in base.state.extra[NEW_TOKENS_KEY]]
+        shape = (1, config.num_layers * config.per_layer_size)
+        rows = [base.read(f"model.{_PER_LAYER}", offset=(row, 0), shape=shape) for row in ids]
+        tensors[_PER_LAYER_ROWS] = torch.cat(rows)
+        options["trainable_token_indices"] = {_PER_LAYER_MODULE: ids}
+    return tensors, options
 
 
 def _saved_keys(config: TransformerConfig) -> dict[str, str]:
@@ -180,6 +211,8 @@ def read_adapter(pieces: Sequence[Piece], config: TransformerConfig) -> Factors:
     options, tensors, where = _open(pieces)
     for key in _saved_keys(config).values():
         tensors.pop(key, None)
+    if config.per_layer_size:
+        tensors.pop(_PREFIX + _PER_LAYER_ROWS, None)
     if left_out := sorted(key for key in tensors if is_left_out(key.removeprefix(_PREFIX))):
         tensors = {key: tensors[key] for key in tensors.keys() - left_out}
         message = "%s: only the text decoder is merged, without %d tensors of other parts, such as %s"
@@ -218,15 +251,38 @@ def read_saved(pieces: Sequence[Piece], config: TransformerConfig) -> dict[str, 
                 where=where,
                 expected=str([config.vocab_size, config.hidden_size]),
                 got=str(list(value.shape)),
-                fix="give the model that it was trained on, or merge it with PEFT's merge_and_unload()",
+                fix="give the model that it was trained on, or merge it with PEFT's merge_and_unload()"
+                + (f"; {ADD_TOKENS_FIX}" if len(value) > config.vocab_size else ""),
             )
     return found
 
 
+def _read_per_layer(pieces: Sequence[Piece], source: Checkpoint) -> dict[str, Tensor]:
+    """Return the per-layer embeddings by our name, if an adapter replaces some of their rows."""
+    options, tensors, where = _open(pieces)
+    if (rows := tensors.get(_PREFIX + _PER_LAYER_ROWS)) is None:
+        return {}
+    table = source.read(exact_name(source, f"model.{_PER_LAYER}"))
+    try:
+        ids = torch.tensor(options["trainable_token_indices"][_PER_LAYER_MODULE])
+        return {_PER_LAYER: table.index_copy(0, ids, rows.to(table.dtype))}
+    except (LookupError, TypeError, RuntimeError) as error:
+        raise FormatError(
+            "the adapter's per-layer embeddings do not fit the model",
+            where=where,
+            got=repr(error),
+            fix="give the model that it was trained on",
+        ) from error
+
+
+def _find_files(pieces: Sequence[Piece]) -> dict[str, str]:
+    """Return name -> URL. The top folder wins: a trainer's output has checkpoint-N folders with the same."""
+    return {piece.url.rpartition("/")[2]: piece.url for piece in sorted(pieces, key=lambda p: -len(p.url))}
+
+
 def _open(pieces: Sequence[Piece]) -> tuple[dict[str, Any], dict[str, Tensor], str]:
     """Return the options, the tensors under the names of a text-only model, and the URL of the tensors."""
-    # the top folder wins: a trainer's output has checkpoint-N folders with the same names
-    urls = {piece.url.rpartition("/")[2]: piece.url for piece in sorted(pieces, key=lambda p: -len(p.url))}
+    urls = _find_files(pieces)
     if CONFIG_NAME not in urls or WEIGHTS_NAME not in urls:
         raise InputError(
             "no adapter here",
@@ -283,12 +339,17 @@ class AdapterMergeConfig:
 def run_merge(config: AdapterMergeConfig, task: Task) -> None:
     """Entry: add an adapter to a model's weights; raises what ``read_adapter`` raises."""
     source = checkpoint.open_pieces(task.inputs("checkpoint"))
+    tokenizer = load_tokenizer(task.inputs("tokenizer"))
+    grown_folder = storage.join(task.progress_url, "grown")
+    if tokens_url := _find_files(task.inputs("adapter")).get(TOKENS_NAME):
+        source, tokenizer = with_tokens_of_adapter(source, tokenizer, tokens_url, grown_folder)
     sizes = TransformerConfig(**source.state.model)
     factors = read_adapter(task.inputs("adapter"), sizes)
     rounded = {f"{name}.weight" for name in _layer_names(sizes) if config.nf4}
     folder = storage.join(task.progress_url, "result")
     saved = read_saved(task.inputs("adapter"), sizes)
-    extra = {key: each for key, each in source.state.extra.items() if key not in ("gptq", MULTIMODAL_KEY)}
+    dropped = ("gptq", MULTIMODAL_KEY, *([NEW_TOKENS_KEY] if saved else []))
+    extra = {key: each for key, each in source.state.extra.items() if key not in dropped}
     state = replace(source.state, extra=extra | {CHANGE_KEY: _change(source, factors, saved)})
     if saved and sizes.tied_embeddings:  # PEFT trains a copy of each, which unties them
         before = source.read(f"model.{_EMBED}")
@@ -297,9 +358,12 @@ def run_merge(config: AdapterMergeConfig, task: Task) -> None:
             del saved[_HEAD]
         else:
             state = replace(state, model={**state.model, "tied_embeddings": False})
+    saved |= _read_per_layer(task.inputs("adapter"), source) if sizes.per_layer_size else {}
     write_weights(_merged(source, factors, rounded, saved), folder, state, alone(torch.device("cpu")))
     adopt_checkpoint(task, folder, "checkpoint")
-    write_tokenizer(task, load_tokenizer(task.inputs("tokenizer")))
+    write_tokenizer(task, tokenizer)
+    for file in storage.list_files(grown_folder):
+        storage.remove(file.url)
     task.counters.add("merged_matrices", len(factors))
 
 

@@ -266,5 +266,7 @@ def _hand_over(session: Session, updater: Updater, step: int) -> None:
         if task.rank == 0:
             factors = checkpoint.open_folder(folder).tensors()
             is_multimodal = model.state.extra.get(MULTIMODAL_KEY, False)
-            adapters.write_adapter(task, model.config, factors, lora, is_multimodal=is_multimodal)
+            adapters.write_adapter(
+                task, model.config, factors, lora, is_multimodal=is_multimodal, base=model.source
+            )
             checkpoint.remove(folder)

@@ -10,8 +10,10 @@ from tokenmill.alignment.configs import ModelOptions
 from tokenmill.alignment.examples import Examples, Kind, max_tokens_of
 from tokenmill.alignment.lora import with_default_layers
 from tokenmill.alignment.model import ExampleModel
+from tokenmill.alignment.new_tokens import check_new_rows
 from tokenmill.alignment.planning.fit import Fit, choose, refusal, setup_of
 from tokenmill.alignment.weights import SCORE, Role
+from tokenmill.checkpoint_index import NEW_TOKENS_KEY
 from tokenmill.errors import IdentityError, InputError
 from tokenmill.executors.job import Piece, Task, TaskStopped
 from tokenmill.kernels.jit import triton_kernels
@@ -20,6 +22,7 @@ from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.devices import choose_dtype, describe, dtype_name
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.tokens.files import load_tokenizer
+from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.gang import connect
@@ -63,7 +66,8 @@ class Session:
                 where=f"input {name}: {source.url}",
                 expected=f"{self.tokenizer.vocab_size} ids, sha256 {self.tokenizer.sha256}",
                 got=f"{vocab_size} ids, sha256 {sha256}",
-                fix="policy, reference and reward model read the same ids: derive them from one model",
+                fix="policy, reference and reward model read the same ids: derive them from one model; "
+                + ADD_TOKENS_FIX,
             )
         gives_rewards = role.head == "reward" and not role.learns
         if role.head == "tokens" if SCORE in source.names else gives_rewards:
@@ -74,6 +78,9 @@ class Session:
                 expected=kinds[gives_rewards],
                 got=kinds[not gives_rewards],
             )
+        if role.lora is not None and NEW_TOKENS_KEY in source.state.extra:
+            sizes = TransformerConfig(**source.state.model)
+            check_new_rows(sizes, role.lora, job=self.task.job.name, has_head=role.head == "tokens")
         # rounding would change what a reward model has learnt
         options = replace(self.options, nf4=False) if gives_rewards else self.options
         model = ExampleModel(source, self.world, options, self._with_layers(role, source))

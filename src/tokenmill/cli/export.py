@@ -9,6 +9,7 @@ import typer
 
 from tokenmill import checkpoint, config, storage
 from tokenmill.alignment import adapters
+from tokenmill.alignment.new_tokens import TOKENS_NAME
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument
 from tokenmill.cli.used_weights import print_origin
@@ -165,7 +166,8 @@ def _copy_adapter(source: str, model: str, folder: str, dtype: str, tokenizer: s
             fix="leave --format out, for the whole model",
         )
     files = files_of(tokenizer_of(source, model, tokenizer))
-    files |= {name: storage.read_bytes(storage.join(source, name)) for name in names}
+    listed = [name for name in storage.list_names(source) if name in (*names, TOKENS_NAME)]
+    files |= {name: storage.read_bytes(storage.join(source, name)) for name in listed}
     for name, data in files.items():
         storage.write_atomic(storage.join(folder, name), data)
     return ExportedModel(names=tuple(files), dtype="as trained")

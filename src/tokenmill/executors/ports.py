@@ -47,6 +47,7 @@ ROLES: Mapping[str, str] = {
     "pretraining": "trains a model on tokens",
     "import": "converts an external model into a checkpoint",
     "encoder_import": "converts an external encoder for the block `encoder`",
+    "new_tokens": "adds tokens to a model and its tokenizer",
     "examples": "tokenizes conversations, preferences or prompts",
     "sft": "fine-tunes a model on conversations",
     "reference": "adds the log-probabilities of a reference model to preferences",

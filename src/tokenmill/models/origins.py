@@ -12,7 +12,8 @@ from tokenmill.models.config_checks import check_quantisable
 from tokenmill.models.continued import REQUIRED_SIZES, changed_model, continued_model
 from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.tokens.origins import Vocabulary, check_same, shards_at, tokenizer_at
+from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX
+from tokenmill.tokens.origins import Vocabulary, check_same, new_tokens_of, shards_at, tokenizer_at
 from tokenmill.values import build, plain
 
 __all__ = [
@@ -20,6 +21,7 @@ __all__ = [
     "check_ids",
     "check_model_inputs",
     "config_at",
+    "grown_vocab_size",
     "model_at",
     "naming_job",
     "positions_warning",
@@ -41,6 +43,8 @@ class KnownModel:
     """The tokenizer that it was trained with."""
     seq_len: int = 0
     """The number of positions that it was trained on; 0: unknown."""
+    has_new_tokens: bool = False
+    """Whether tokens were added to it that no training has seen yet."""
 
     @property
     def config(self) -> TransformerConfig | None:
@@ -67,8 +71,22 @@ def _find_model(origin: InputOrigin) -> KnownModel | None:
     model = model_at(origin.inputs.get(origin.role.model_from))
     if model is not None and origin.role.name in _TUNING_ROLES:
         # A tuned checkpoint names the tokenizer of its job, even if the model before it named none.
-        return replace(model, tokenizer=tokenizer_at(origin.inputs.get("tokenizer")) or model.tokenizer)
+        tokenizer = tokenizer_at(origin.inputs.get("tokenizer")) or model.tokenizer
+        return replace(model, tokenizer=tokenizer, has_new_tokens=False)
+    if model is not None and origin.role.name == "new_tokens":
+        sizes = dict(model.sizes)
+        if "vocab_size" in sizes:
+            sizes["vocab_size"] = grown_vocab_size(origin, sizes["vocab_size"])
+        return replace(model, sizes=sizes, tokenizer=tokenizer_at(origin), has_new_tokens=True)
     return model
+
+
+def grown_vocab_size(origin: InputOrigin, vocab_size: int) -> int:
+    """Return a model's ``vocab_size`` after a job that adds tokens; with an unknown tokenizer, the most."""
+    tokenizer = tokenizer_at(origin)
+    if tokenizer is None:
+        return vocab_size + len(new_tokens_of(origin).is_special)
+    return max(vocab_size, tokenizer.size)
 
 
 @functools.lru_cache(maxsize=8)
@@ -91,7 +109,13 @@ def _read_files(files: tuple[tuple[str, str], ...], listing: Callable[[], object
     with contextlib.suppress(TokenmillError):  # the sizes are of use without the tokenizer
         if own := load_own_tokenizer(stored):
             tokenizer = Vocabulary(where=stored.url, size=own.vocab_size, sha256=own.sha256)
-    return KnownModel(where=stored.url, sizes=summary.sizes, tokenizer=tokenizer, seq_len=summary.seq_len)
+    return KnownModel(
+        where=stored.url,
+        sizes=summary.sizes,
+        tokenizer=tokenizer,
+        seq_len=summary.seq_len,
+        has_new_tokens=summary.has_new_tokens,
+    )
 
 
 def token_inputs(options: Mapping[str, Any]) -> list[str]:
@@ -185,7 +209,7 @@ def check_ids(model: KnownModel, tokenizer: Vocabulary, *, where: str) -> None:
             where=where,
             expected=f"at most vocab_size {num_ids} ({model.where})",
             got=str(tokenizer),
-            fix="use the tokenizer that the model was trained with",
+            fix=f"use the tokenizer that the model was trained with; {ADD_TOKENS_FIX}",
         )
 
 

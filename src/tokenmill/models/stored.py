@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import INDEX_NAME, read_index, state_of
+from tokenmill.checkpoint_index import INDEX_NAME, NEW_TOKENS_KEY, read_index, state_of
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.executors.plan import InputFile
 from tokenmill.models.gguf.file import GgufFile, parts_of
@@ -77,6 +77,8 @@ class ModelSummary:
     """The context length that it was trained with; 0: unknown."""
     tokenizer_sha256: str = ""
     """The digest of the tokenizer that a checkpoint names. For other kinds, see ``load_own_tokenizer``."""
+    has_new_tokens: bool = False
+    """Whether a checkpoint has added tokens that no training has seen yet."""
 
 
 def find_model(files: Mapping[str, str]) -> StoredModel | None:
@@ -121,6 +123,7 @@ def read_model(model: StoredModel) -> ModelSummary:
         sizes=state.model,
         seq_len=state.context_len,
         tokenizer_sha256=state.extra.get("tokenizer_sha256", ""),
+        has_new_tokens=NEW_TOKENS_KEY in state.extra,
     )
 
 

@@ -16,6 +16,7 @@ The passes that add or complete jobs::
     budget/            the section ``budget``
     external_models    import jobs for models and encoders that tokenmill did not train
     given_tokenizer    an import in place of the training of a tokenizer
+    new_tokens         the section ``new_tokens``
     benchmark_names    the files of the suites and benchmarks that an input names
 
 One rule holds for all passes: a value that the user wrote, in the file or by ``--set``, is never replaced by

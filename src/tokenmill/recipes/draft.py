@@ -41,6 +41,8 @@ class RecipeDraft:
     """The section ``benchmarks``, if the recipe has one."""
     budget: Mapping[str, Any] | None = None
     """The section ``budget``, if the recipe has one."""
+    new_tokens: Mapping[str, Any] | None = None
+    """The section ``new_tokens``, if the recipe has one."""
     budget_split: BudgetSplit | None = None
     """The planned time of each stage, once the budget is applied."""
     late_checks: tuple[Callable[[Recipe], None], ...] = ()

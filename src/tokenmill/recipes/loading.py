@@ -56,9 +56,10 @@ class _RecipeFile:
     secrets: Mapping[str, str] = field(default_factory=dict)
     benchmarks: Mapping[str, Any] = field(default_factory=dict)
     budget: Mapping[str, Any] | None = None
+    new_tokens: Mapping[str, Any] | None = None
 
 
-# These three passes import their module only for a recipe that needs it, so that other commands start sooner.
+# These four passes import their module only for a recipe that needs it, so that other commands start sooner.
 
 
 def _add_benchmark_jobs(draft: RecipeDraft) -> RecipeDraft:
@@ -81,6 +82,14 @@ def _apply_budget(draft: RecipeDraft) -> RecipeDraft:
     from tokenmill.recipes.budget.section import apply_budget
 
     return apply_budget(draft)
+
+
+def _add_new_tokens(draft: RecipeDraft) -> RecipeDraft:
+    if draft.new_tokens is None:
+        return draft
+    from tokenmill.recipes.new_tokens import add_new_tokens
+
+    return add_new_tokens(draft)
 
 
 def _fetch_named_benchmarks(draft: RecipeDraft) -> RecipeDraft:
@@ -113,6 +122,8 @@ PASSES: tuple[Callable[[RecipeDraft], RecipeDraft], ...] = (
     move_partial_models,
     # After all passes that change the path of an input which a config may refer to.
     resolve_input_references,
+    # After the imports, whose outputs it reads, and after the references, since a token may look like one.
+    _add_new_tokens,
     # Last, since it builds the configs of the jobs that evaluate, which must have no references left.
     _fetch_named_benchmarks,
 )
@@ -180,6 +191,7 @@ def read_draft(values: config.Values, overrides: Sequence[str], *, need_inputs: 
         pending_overrides=pending,
         benchmarks=file.benchmarks if "benchmarks" in values.mapping else None,
         budget=file.budget,
+        new_tokens=file.new_tokens,
     )
 
 

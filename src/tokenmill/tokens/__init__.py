@@ -9,8 +9,9 @@
 ``files`` loads a tokenizer from a job's input or a GGUF file, ``special`` reads its special tokens, and
 ``prompts`` applies its chat template; ``chat`` has conversations with reasoning and tools. ``gguf_*`` and
 ``sentencepiece_file`` convert other tokenizer formats. ``given`` puts an existing tokenizer into a recipe,
-and ``origins`` finds that of an input before a run. Shards are read through ``ranges``; ``foreign`` and
-``foreign_ids`` read the token files of Megatron, OLMo and datatrove in their place.
+and ``origins`` finds that of an input before a run. ``new_tokens`` adds tokens to one. Shards are read
+through ``ranges``; ``foreign`` and ``foreign_ids`` read the token files of Megatron, OLMo and datatrove in
+their place.
 
 >>> from tokenmill.tokens.mixture import Mixture
 >>> mixture = Mixture(sizes={"web": 6, "code": 2}, weights={"web": 0.75, "code": 0.25}, seed=0)

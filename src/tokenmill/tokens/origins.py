@@ -2,8 +2,8 @@
 
 import contextlib
 import functools
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 
 from tokenmill import moved, storage
 from tokenmill.errors import ConfigError, InputError, MissingExtraError
@@ -11,11 +11,21 @@ from tokenmill.executors.plan import InputFile
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.foreign import split_input
+from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX, GrownTokenizer, NewTokens, add_tokens
 from tokenmill.tokens.ranges import map_reads
 from tokenmill.tokens.shards import open_shard
 from tokenmill.tokens.special import END_TOKEN
+from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["Vocabulary", "check_same", "has_entry", "shards_at", "tokenizer_at"]
+__all__ = [
+    "Vocabulary",
+    "check_same",
+    "grown_tokenizer_at",
+    "has_entry",
+    "new_tokens_of",
+    "shards_at",
+    "tokenizer_at",
+]
 
 # Of more shards than this a sample is checked, so that a plan stays quick; the job checks all.
 _MAX_LOCAL_SHARDS = 20_000
@@ -36,6 +46,8 @@ class Vocabulary:
     """Name of the job that will train it."""
     may_shrink: bool = False
     """Whether that job chooses the size by the amount of text."""
+    load: Callable[[], Tokenizer] | None = field(default=None, compare=False, repr=False)
+    """Reads the tokenizer itself; None if it does not exist yet, or only its digest is known."""
 
     def differs(self, other: "Vocabulary") -> bool:
         """Return whether these are two tokenizers; one that is yet to be trained equals no other."""
@@ -75,9 +87,38 @@ def tokenizer_at(origin: InputOrigin | None, end_token: str = END_TOKEN) -> Voca
             trainer=origin.job,
             may_shrink=bool(origin.options.get("min_bytes_per_id")),
         )
+    if origin.role.name == "new_tokens":
+        return _predict_grown(origin, end_token)
     with contextlib.suppress(InputError):  # a model need not come with a tokenizer
         return _find_passed_on(origin, origin.option("end_token", "") or end_token)
     return None
+
+
+def new_tokens_of(origin: InputOrigin) -> NewTokens:
+    """Return the tokens that a job with the role ``new_tokens`` adds."""
+    names = ("tokens", "special_tokens", "stop_tokens")
+    return NewTokens(**{name: tuple(origin.options.get(name) or ()) for name in names})
+
+
+def grown_tokenizer_at(
+    origin: InputOrigin | None, new: NewTokens, end_token: str = END_TOKEN
+) -> GrownTokenizer | None:
+    """Return an input's tokenizer with new tokens, or None if it is unknown; raises as ``add_tokens``."""
+    old = tokenizer_at(origin, end_token)
+    return _grow(old.load, new) if old and old.load else None
+
+
+@functools.lru_cache(maxsize=2)
+def _grow(load: Callable[[], Tokenizer], new: NewTokens) -> GrownTokenizer:
+    return add_tokens(load(), new)
+
+
+def _predict_grown(origin: InputOrigin, end_token: str) -> Vocabulary | None:
+    grown = grown_tokenizer_at(origin.inputs.get("tokenizer"), new_tokens_of(origin), end_token)
+    if grown is None:
+        return None
+    made = grown.tokenizer
+    return Vocabulary(where=f"job {origin.job}", size=made.vocab_size, sha256=made.sha256, load=lambda: made)
 
 
 def _find_passed_on(origin: InputOrigin, end_token: str) -> Vocabulary | None:
@@ -102,11 +143,13 @@ def _read_tokenizer(
     each plan, so a later plan reads the files again.
     """
     pieces = [InputFile(name=name, url=url, num_bytes=0) for name, url in files]
+    named_end = "" if end_token == END_TOKEN else end_token
+    load = functools.partial(load_tokenizer, pieces, where=where, end_token=named_end)
     try:
-        loaded = load_tokenizer(pieces, where=where, end_token="" if end_token == END_TOKEN else end_token)
+        loaded = load()
     except MissingExtraError:  # the nodes may have a package that this machine lacks
         return None
-    return Vocabulary(where=where, size=loaded.vocab_size, sha256=loaded.sha256)
+    return Vocabulary(where=where, size=loaded.vocab_size, sha256=loaded.sha256, load=load)
 
 
 def shards_at(origin: InputOrigin | None, *, max_read: int = _MAX_LOCAL_SHARDS) -> list[Vocabulary]:
@@ -168,6 +211,8 @@ def check_same(found: Sequence[tuple[str, Vocabulary]], *, job: str) -> None:
                 )
             else:
                 fix += "; a Hugging Face folder or a GGUF file brings its own if inputs.tokenizer is left out"
+            if first_name == "checkpoint" and vocabulary.size > first.size:
+                fix += f"; {ADD_TOKENS_FIX}"
             raise ConfigError(
                 "an input is of another tokenizer than the rest",
                 where=f"job {job}, input {name}",

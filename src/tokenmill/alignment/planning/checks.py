@@ -4,6 +4,7 @@ from tokenmill.alignment.adapters import check_layers
 from tokenmill.alignment.configs import ModelOptions, TuningConfig
 from tokenmill.alignment.examples import tokenizer_sha256_of
 from tokenmill.alignment.lora import with_default_layers
+from tokenmill.alignment.new_tokens import check_new_rows
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
 from tokenmill.models.origins import check_ids, config_at, model_at, naming_job
 from tokenmill.tokens.origins import Vocabulary, check_same, tokenizer_at
@@ -47,6 +48,10 @@ def _check_lora(config: object, request: EstimateRequest) -> tuple[str, ...]:
     if not isinstance(config, TuningConfig) or config.lora is None:
         return ()
     sizes = config_at(request.origins.get("checkpoint"), is_tuned=True)
+    model = model_at(request.origins.get("checkpoint"))
+    if sizes is not None and model is not None and model.has_new_tokens:
+        has_head = any(held.learns and not held.has_score for held in config.work(request.origins).models)
+        check_new_rows(sizes, config.lora, job=request.job, has_head=has_head)
     with naming_job(request.job):
         return () if sizes is None else check_layers(sizes, with_default_layers(config.lora, sizes))
 

@@ -1,12 +1,14 @@
 """Find the sizes of a model and the length of examples, also for inputs that jobs have yet to write."""
 
+from dataclasses import replace
+
 from tokenmill import storage
 from tokenmill.alignment.examples import max_tokens_of
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.models.continued import changed_model, continued_model
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import HfModel
-from tokenmill.models.origins import model_at
+from tokenmill.models.origins import grown_vocab_size, model_at
 from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.stored import StoredModel, find_model, read_model
 from tokenmill.models.transformer_config import TransformerConfig
@@ -30,7 +32,10 @@ def sizes_at(origin: InputOrigin | None) -> TransformerConfig | None:
         return _read_sizes(stored)
     if origin.role.name == "pretraining":
         return _predict_sizes(origin)
-    return sizes_at(_model_source(origin))
+    sizes = sizes_at(_model_source(origin))
+    if sizes is not None and origin.role.name == "new_tokens":
+        return replace(sizes, vocab_size=grown_vocab_size(origin, sizes.vocab_size))
+    return sizes
 
 
 def _model_source(origin: InputOrigin) -> InputOrigin | None:

@@ -152,7 +152,8 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
             return "teacher"
         if self.beta and "reference" in inputs:
             return "reference"
-        return "checkpoint" if self.beta and not self.lora else None
+        # With its adapters switched off the policy is its own reference, unless more than they learn.
+        return "checkpoint" if self.beta and (not self.lora or self.lora.modules_to_save) else None
 
     def value_input(self, inputs: Collection[str]) -> str:
         """Input that a value model begins as: a reward model that reads the policy's ids, or the policy."""

@@ -13,7 +13,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 
 __all__ = ["check_export", "check_exportable", "check_format", "unrounded_error"]
 
-_UNROUNDED_ROLES = ("pretraining", "sft", "dpo", "reinforcement", "import")
+_UNROUNDED_ROLES = ("pretraining", "sft", "dpo", "reinforcement", "import", "new_tokens")
 """Roles of jobs whose checkpoints never have the scales of GPTQ."""
 
 

@@ -68,6 +68,7 @@ __all__ = [
     "import_model",
     "run_export",
     "run_import",
+    "write_checkpoint",
 ]
 
 CHANGE_KEY = "change_norm"
@@ -157,9 +158,7 @@ def import_model(
 ) -> tuple[Checkpoint, Tokenizer | None]:
     """Write an external model as a checkpoint, outside a job; raises what ``run_import`` raises."""
     config, (model, tokenizer) = ModelImportConfig(), _open_pieces(pieces, tokenizer)
-    return _write_checkpoint(
-        folder, *_imported(model, tokenizer, config.dtype), config.shard_bytes
-    ), tokenizer
+    return write_checkpoint(folder, *_imported(model, tokenizer, config.dtype), config.shard_bytes), tokenizer
 
 
 def _imported(
@@ -211,14 +210,15 @@ def publish_weights(
     task: Task, weights: Iterable[tuple[str, Tensor]], state: State, *, shard_bytes: int
 ) -> None:
     """Write whole tensors as the output ``checkpoint``, holding those of one file at a time."""
-    written = _write_checkpoint(storage.join(task.progress_url, "imported"), weights, state, shard_bytes)
+    written = write_checkpoint(storage.join(task.progress_url, "imported"), weights, state, shard_bytes)
     for name, url in written.files.items():
         task.adopt(url, f"checkpoint/{name}", sha256=written.sha256_of(name))
 
 
-def _write_checkpoint(
+def write_checkpoint(
     folder: str, weights: Iterable[tuple[str, Tensor]], state: State, shard_bytes: int
 ) -> Checkpoint:
+    """Write whole tensors as a checkpoint, holding those of one file at a time."""
     storage.remove(storage.join(folder, checkpoint.INDEX_NAME))
     groups = enumerate(_split_into_shards(weights, shard_bytes))
     shards = [checkpoint.write_shard(folder, number, boxes) for number, boxes in groups]

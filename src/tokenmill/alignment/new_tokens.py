@@ -1,0 +1,109 @@
+"""Adapters of a model with new tokens: their rows must learn, and the adapter must name them.
+
+An adapter is used with the model as it was published. So the file ``new_tokens.json`` lists the tokens beside
+it, and merging adds them first.
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.alignment.configs import LoraConfig
+from tokenmill.checkpoint import Checkpoint
+from tokenmill.errors import ConfigError, FormatError, IdentityError
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.tokens.new_tokens import NewTokens, add_tokens
+from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.training.checkpointing.new_tokens import SHARD_BYTES, grow_model
+from tokenmill.training.checkpointing.pretrained import write_checkpoint
+
+__all__ = ["TOKENS_NAME"]
+
+TOKENS_NAME = "new_tokens.json"
+
+
+def check_new_rows(sizes: TransformerConfig, lora: LoraConfig, *, job: str, has_head: bool = True) -> None:
+    """Raise ConfigError unless a training with adapters also trains the rows of new tokens."""
+    needed = {"embed.weight", "head.weight"} if has_head else {"embed.weight"}
+    if not needed <= set(lora.saved_weights(is_tied=sizes.tied_embeddings)):
+        raise ConfigError(
+            "the model has new tokens, whose embeddings adapters alone would leave untrained",
+            where=f"job {job}, lora.modules_to_save",
+            expected="[embed, head]",
+            got=f"[{', '.join(lora.modules_to_save)}]",
+            fix=f"--set 'jobs.{job}.config.lora.modules_to_save=[embed, head]'",
+        )
+
+
+def with_tokens_of_adapter(
+    source: Checkpoint, tokenizer: Tokenizer, url: str, folder: str
+) -> tuple[Checkpoint, Tokenizer]:
+    """Return a model and its tokenizer with the tokens of an adapter's file, unless they have them.
+
+    Args:
+        source: the model.
+        tokenizer: its tokenizer.
+        url: the file of tokens.
+        folder: gets the grown checkpoint.
+
+    Raises:
+        FormatError: the file is damaged.
+        IdentityError: the tokens would get other ids than the adapter was trained with.
+    """
+    listed = _read_listed(url)
+    if _find_misplaced(tokenizer, listed) is None:
+        return source, tokenizer
+    grown = tokenizer
+    for group in _split_in_order([each for each in listed if each["id"] >= tokenizer.vocab_size]):
+        step = add_tokens(grown, group)
+        weights, state = grow_model(source, grown, step)
+        target = storage.join(folder, str(min(step.pieces)))
+        source = write_checkpoint(target, weights, state, SHARD_BYTES)
+        grown = step.tokenizer
+    if misplaced := _find_misplaced(grown, listed):
+        raise IdentityError(
+            "the adapter's new tokens do not continue this model's tokenizer",
+            where=url,
+            expected=f"the id {misplaced['id']} for {misplaced['content']!r}",
+            got=f"a tokenizer of {tokenizer.vocab_size} ids",
+            fix="give the model that the adapter was trained on",
+        )
+    return source, grown
+
+
+def _read_listed(url: str) -> list[dict[str, Any]]:
+    kinds = {"id": int, "content": str, "special": bool, "stop": bool}
+    try:
+        listed = json.loads(storage.read_bytes(url))
+        return [{key: kind(each[key]) for key, kind in kinds.items()} for each in listed]
+    except (ValueError, TypeError, KeyError) as error:
+        raise FormatError(
+            "the adapter's list of tokens is damaged",
+            where=url,
+            expected=f"a list of objects with {', '.join(kinds)}",
+            got=repr(error),
+            fix="export the adapter again",
+        ) from error
+
+
+def _find_misplaced(tokenizer: Tokenizer, listed: Sequence[Mapping[str, Any]]) -> Mapping[str, Any] | None:
+    backend = tokenizer.backend()
+    return next((each for each in listed if backend.token_to_id(each["content"]) != each["id"]), None)
+
+
+def _split_in_order(listed: Sequence[Mapping[str, Any]]) -> list[NewTokens]:
+    """Return the additions that give tokens their ids again. One adds ordinary tokens before special ones."""
+    groups: list[list[Mapping[str, Any]]] = []
+    for each in listed:
+        if not groups or (groups[-1][-1]["special"] and not each["special"]):
+            groups.append([])
+        groups[-1].append(each)
+    return [
+        NewTokens(
+            tokens=tuple(each["content"] for each in group if not each["special"]),
+            special_tokens=tuple(each["content"] for each in group if each["special"]),
+            stop_tokens=tuple(each["content"] for each in group if each["stop"]),
+        )
+        for group in groups
+    ]

@@ -1,0 +1,123 @@
+"""The section ``new_tokens``, which any recipe that starts from a model may have.
+
+    model, tokenizer ──► job add-tokens ──► every job that read them
+
+Files of tokens are read here, so that the job's identity follows their content and a plan can check them.
+"""
+
+import codecs
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from tokenmill import config, storage
+from tokenmill.config import Place
+from tokenmill.errors import ConfigError, FormatError, InputError
+from tokenmill.executors.inputs.downloads import MODEL_INPUTS
+from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
+from tokenmill.tokens.new_tokens import NewTokens
+
+__all__ = ["NewTokensConfig", "add_new_tokens"]
+
+_JOB = "add-tokens"
+_ENTRY = "tokenmill.training.checkpointing.new_tokens.run"
+_MEMORY_BYTES = 6_000_000_000
+
+
+@dataclass(frozen=True, kw_only=True)
+class NewTokensConfig(NewTokens):
+    """The section ``new_tokens``."""
+
+    tokens_path: str = ""
+    """A text file of more ``tokens``, one a line. Spaces belong to the token; empty lines are skipped."""
+    resources: Mapping[str, Any] = field(default_factory=dict)
+    """Resources of the job that adds the tokens."""
+
+
+def add_new_tokens(draft: RecipeDraft) -> RecipeDraft:
+    """Add the job that grows model and tokenizer, and let all jobs read its outputs instead.
+
+    Raises:
+        ConfigError: the section names no token, or the recipe does not start from one model with a tokenizer.
+        InputError: the file of tokens is missing or empty.
+        FormatError: it is no text.
+    """
+    place = draft.place.at("new_tokens")
+    section = config.build(NewTokensConfig, draft.new_tokens, place)
+    listed = _read_tokens(section.tokens_path, place.at("tokens_path")) if section.tokens_path else []
+    tokens = {
+        "tokens": [*section.tokens, *listed],
+        "special_tokens": list(section.special_tokens),
+        "stop_tokens": list(section.stop_tokens),
+    }
+    if not config.build(NewTokens, tokens, place).is_special:
+        fix = "--set 'new_tokens.tokens=[TOKEN, TOKEN]', or --set new_tokens.tokens_path=FILE"
+        raise ConfigError("the section new_tokens names no token", where=str(place), fix=fix)
+    if _JOB in draft.jobs:
+        raise ConfigError("new tokens need the name of a job", where=f"jobs.{_JOB}", fix="rename that job")
+    sources = {key: _find_start(draft, key, place) for key in ("checkpoint", "tokenizer")}
+    job = {
+        "entry": _ENTRY,
+        "inputs": sources,
+        "config": tokens,
+        "sharding": {"mode": "whole"},
+        "resources": {"memory_bytes": _MEMORY_BYTES, **section.resources},
+    }
+    imports = {name: values for name, values in draft.jobs.items() if draft.role_of(name) == "import"}
+    others = {name: _with_grown_model(draft, name, sources) for name in draft.jobs if name not in imports}
+    return replace(draft, jobs={**imports, _JOB: job, **others})
+
+
+def _read_tokens(path: str, place: Place) -> list[str]:
+    """Return the lines of a file in UTF-8, or in UTF-16 with a byte order mark, as PowerShell writes it."""
+    url = storage.absolute(path)
+    if [file.url for file in storage.list_files(url)] != [url]:
+        raise InputError("no such file", where=str(place), got=path, fix="give the path of one text file")
+    data = storage.read_bytes(url)
+    encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
+    fix = "save it as plain text in UTF-8, with one token a line"
+    try:
+        text = data.decode(encoding)
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        raise FormatError("the file of tokens is not UTF-8", where=f"{path}:{line}", fix=fix) from error
+    if "\0" in text or path.endswith((".json", ".jsonl", ".yaml", ".yml")):
+        raise FormatError("the file of tokens is not plain text", where=path, fix=fix)
+    # Files that were joined have a byte order mark at the start of each part.
+    lines = [line.removeprefix("\ufeff") for line in re.split("\r\n|\r|\n", text)]
+    if not any(lines):
+        raise InputError("the file of tokens is empty", where=path, expected="one token a line")
+    return [line for line in lines if line]
+
+
+def _find_start(draft: RecipeDraft, key: str, place: Place) -> str:
+    """Return the one recipe input, or output of an import, that jobs read as their input ``key``."""
+    imports = [name for name in draft.jobs if draft.role_of(name) == "import"]
+    given = [name for name in draft.inputs if draft.inputs[name] or name not in draft.optional_inputs]
+    found = sorted(each for each in draft.sources_of(key) if each.partition(".")[0] in (*given, *imports))
+    if len(found) != 1:
+        raise ConfigError(
+            "new tokens need a recipe that starts from one model and its tokenizer",
+            where=str(place),
+            expected=f"one {key} among its inputs",
+            got=", ".join(found) or "none",
+            fix="use a recipe such as continue-pretraining or sft, whose result other recipes can read",
+        )
+    paths = paths_of(draft.inputs.get(found[0]))
+    if key == "checkpoint" and len(paths) > 1:
+        raise ConfigError("new tokens for several models", where=f"inputs.{found[0]}", fix="give one model")
+    return found[0]
+
+
+def _with_grown_model(draft: RecipeDraft, name: str, sources: Mapping[str, str]) -> JobValues:
+    """Return a job that reads the grown model and tokenizer; with LoRA it trains the new rows too."""
+    grown = dict.fromkeys(MODEL_INPUTS, "checkpoint") | {"tokenizer": "tokenizer"}
+    inputs = draft.inputs_of(name)
+    changed = {key: f"{_JOB}.{port}" for key, port in grown.items() if inputs.get(key) == sources[port]}
+    job = draft.rewired(name, changed).jobs[name]
+    options = job.get("config")
+    lora = options.get("lora") if isinstance(options, Mapping) else None
+    if "checkpoint" not in changed or not isinstance(lora, Mapping):
+        return job
+    return {**job, "config": {**job["config"], "lora": {"modules_to_save": ["embed", "head"], **lora}}}

@@ -1,0 +1,222 @@
+"""New tokens for a tokenizer that exists.
+
+They become ``added_tokens`` of its ``tokenizer.json``, which are found in a text before it is cut into words.
+So every old id keeps its meaning, and a text without a new token keeps its ids.
+"""
+
+import json
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from tokenmill.errors import ConfigError, FormatError
+from tokenmill.tokens.special import CONFIG_NAME, GENERATION_NAME
+from tokenmill.tokens.tokenizer import Tokenizer
+
+__all__ = ["ADD_TOKENS_FIX", "GrownTokenizer", "NewTokens", "add_tokens"]
+
+ADD_TOKENS_FIX = (
+    "to give a model more tokens, keep its own tokenizer and --set 'new_tokens.tokens=[TOKEN, TOKEN]'"
+)
+"""The advice for a tokenizer that is larger than its model's."""
+_MAX_SHOWN = 8
+
+
+@dataclass(frozen=True, kw_only=True)
+class NewTokens:
+    """Tokens to add; they get their ids in the order of the fields."""
+
+    tokens: tuple[str, ...] = ()
+    """Tokens that replace their text wherever it occurs, also inside a word."""
+    special_tokens: tuple[str, ...] = ()
+    """Tokens that only a chat template writes; in a document or a message they stay plain text."""
+    stop_tokens: tuple[str, ...] = ()
+    """Special tokens that also end generation, such as ``<|im_end|>``."""
+
+    def __post_init__(self) -> None:
+        for name in ("tokens", "special_tokens", "stop_tokens"):
+            if "" in (listed := getattr(self, name)):
+                raise ConfigError(
+                    "an empty token", where=name, got=f"item {listed.index('') + 1}", fix="leave it out"
+                )
+        if both := set(self.tokens) & {*self.special_tokens, *self.stop_tokens}:
+            raise ConfigError(
+                "a token is listed as ordinary and as special",
+                where="tokens",
+                got=_show(sorted(both)),
+                fix="keep it in one of the lists",
+            )
+
+    @property
+    def is_special(self) -> dict[str, bool]:
+        """Whether each token is special, in the order of their ids and without repeats."""
+        special = dict.fromkeys((*self.special_tokens, *self.stop_tokens), True)
+        return dict.fromkeys(self.tokens, False) | special
+
+
+@dataclass(frozen=True, kw_only=True)
+class GrownTokenizer:
+    """Result of ``add_tokens``."""
+
+    tokenizer: Tokenizer
+    pieces: Mapping[int, Sequence[int]]
+    """The id of each new token -> the ids that its text had before."""
+    warnings: tuple[str, ...]
+    """Tokens that were left out, or that may not do what the user expects."""
+
+
+def add_tokens(old: Tokenizer, new: NewTokens) -> GrownTokenizer:
+    """Return a tokenizer with new tokens. Repeats, and tokens that it has already, are left out.
+
+    Raises:
+        ConfigError: no token is new, one exists as another kind, or one would not decode to its text.
+        FormatError: the tokenizer's ids have gaps.
+    """
+    content = json.loads(old.data)
+    files = old.companions()
+    config = json.loads(files[CONFIG_NAME])
+    content["added_tokens"] = [*(content.get("added_tokens") or ()), *_declared_only(config, old.vocab_size)]
+    backend = Tokenizer(_dump(content), files=files).backend() if _has_more(content, old) else old.backend()
+    first_id = max(backend.get_vocab().values()) + 1
+    known = _find_known(backend, new)
+    texts = [text for text in new.is_special if text not in known]
+    if not texts:
+        raise ConfigError(
+            "no token is new: the tokenizer has them all",
+            where="new_tokens",
+            got=_show(known),
+            fix="leave new_tokens out",
+        )
+    entries = _make_entries(content, new, texts, first_id)
+    content["added_tokens"] += entries
+    if "added_tokens_decoder" in config:
+        config["added_tokens_decoder"] |= {str(entry["id"]): _without_id(entry) for entry in entries}
+    ids = known | {entry["content"]: entry["id"] for entry in entries}
+    generation = json.loads(files[GENERATION_NAME])
+    generation["eos_token_id"] = [*old.special.stop_ids, *(ids[text] for text in new.stop_tokens)]
+    grown = Tokenizer(_dump(content), files={CONFIG_NAME: _dump(config), GENERATION_NAME: _dump(generation)})
+    pieces = {ids[text]: each for text, each in zip(texts, old.encode_batch(texts), strict=True)}
+    _check_entries(grown, {text: ids[text] for text in texts}, pieces)
+    return GrownTokenizer(tokenizer=grown, pieces=pieces, warnings=_warn(old, grown, new, known))
+
+
+def _declared_only(config: Mapping[str, Any], vocab_size: int) -> list[dict[str, Any]]:
+    """Return the tokens that only ``tokenizer_config.json`` has; transformers gives them the next ids."""
+    declared = {int(key): value for key, value in (config.get("added_tokens_decoder") or {}).items()}
+    return [
+        _make_entry(key, declared[key]["content"], is_special=False) | declared[key]
+        for key in sorted(declared)
+        if key >= vocab_size
+    ]
+
+
+def _has_more(content: Mapping[str, Any], old: Tokenizer) -> bool:
+    return any(entry["id"] >= old.vocab_size for entry in content["added_tokens"])
+
+
+def _find_known(backend: Any, new: NewTokens) -> dict[str, int]:
+    """Return the id of each listed token that exists; raises ConfigError if it is of the other kind."""
+    special_ids = {key for key, token in backend.get_added_tokens_decoder().items() if token.special}
+    known = {}
+    for text, is_special in new.is_special.items():
+        ids = [backend.token_to_id(text)]
+        if ids[0] is None or backend.decode(ids, skip_special_tokens=False) != text:
+            ids = backend.encode(text, add_special_tokens=False).ids
+        # A single id that decodes to another text is the token for unknown characters.
+        if len(ids) != 1 or backend.decode(ids, skip_special_tokens=False) != text:
+            continue
+        if (ids[0] in special_ids) != is_special:
+            kind = "an ordinary" if is_special else "a special"
+            raise ConfigError(
+                f"the tokenizer has this token already, as {kind} one",
+                where="new_tokens",
+                got=f"{text!r}, id {ids[0]}",
+                fix="leave it out, or spell the new token in another way",
+            )
+        known[text] = ids[0]
+    return known
+
+
+def _make_entries(
+    content: Mapping[str, Any], new: NewTokens, texts: Sequence[str], first_id: int
+) -> list[dict[str, Any]]:
+    # Llama 2's normalizer would put a space after each token that is cut out of the text before it runs.
+    prepends = '"Prepend"' in json.dumps(content.get("normalizer"))
+    kinds = new.is_special
+    return [
+        _make_entry(token_id, text, is_special=kinds[text], is_normalized=prepends and not kinds[text])
+        for token_id, text in enumerate(texts, first_id)
+    ]
+
+
+def _make_entry(token_id: int, text: str, *, is_special: bool, is_normalized: bool = False) -> dict[str, Any]:
+    matching = {"single_word": False, "lstrip": False, "rstrip": False, "normalized": is_normalized}
+    return {"id": token_id, "content": text, **matching, "special": is_special}
+
+
+def _without_id(entry: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in entry.items() if key != "id"}
+
+
+def _check_entries(grown: Tokenizer, ids: Mapping[str, int], pieces: Mapping[int, Sequence[int]]) -> None:
+    """Refuse tokens that do not come back from their ids, and ids that ``tokenizers`` has not kept."""
+    backend = grown.backend()
+    # A byte-level vocabulary spells bytes as Latin letters, and its decoder takes an added token for such a
+    # spelling unless it has another character, such as a space.
+    decoded = {text: grown.decode([backend.token_to_id(text)]) for text in ids}
+    if wrong := [text for text in ids if decoded[text].strip() != text.strip() or not pieces[ids[text]]]:
+        raise ConfigError(
+            "this tokenizer cannot decode these tokens to their text",
+            where="new_tokens",
+            expected=_show(wrong),
+            got=_show([decoded[text] for text in wrong]),
+            fix=f"write a token as it stands in a text; a word with accents needs its space: ' {wrong[0]}'",
+        )
+    if moved := [text for text in ids if backend.token_to_id(text) != ids[text]]:
+        raise FormatError(
+            "the ids of the tokenizer have gaps, so a new token would not get the next one",
+            where="tokenizer.json",
+            expected=f"id {ids[moved[0]]} for {moved[0]!r}",
+            got=str(backend.token_to_id(moved[0])),
+            fix="give every id below the largest a token in the file's vocab",
+        )
+
+
+def _warn(old: Tokenizer, grown: Tokenizer, new: NewTokens, known: Mapping[str, int]) -> tuple[str, ...]:
+    counts = Counter((*new.tokens, *new.special_tokens))
+    ordinary = [text for text in dict.fromkeys(new.tokens) if text not in known]
+    special = [text for text, is_special in new.is_special.items() if is_special and text not in known]
+    groups = {
+        "the tokenizer has these tokens already, so they keep their ids and embeddings": [
+            text for text in known if text not in new.stop_tokens
+        ],
+        "these tokens are listed more than once, and added once": [
+            text for text, count in counts.items() if count > 1
+        ],
+        "these tokens end in white space, so they are found only before it": [
+            text for text in ordinary if text.strip() and text != text.rstrip()
+        ],
+        "this tokenizer changes the spaces around these tokens": [
+            text for text in ordinary if _round_trip(grown, text) != _round_trip(old, text)
+        ],
+        "special tokens learn only where a chat template writes them, and the model's own does not; if they "
+        "stand in your documents or messages, list them in new_tokens.tokens instead": [
+            text for text in special if text not in old.special.chat_template
+        ],
+    }
+    return tuple(f"{words}: {_show(texts)}" for words, texts in groups.items() if texts)
+
+
+def _round_trip(tokenizer: Tokenizer, token: str) -> str:
+    return tokenizer.decode(tokenizer.encode_spans(f"a {token}, b")[0])
+
+
+def _show(texts: Iterable[str]) -> str:
+    listed = list(texts)
+    more = f" and {len(listed) - _MAX_SHOWN:,} more" if len(listed) > _MAX_SHOWN else ""
+    return ", ".join(map(repr, listed[:_MAX_SHOWN])) + more
+
+
+def _dump(content: Mapping[str, Any]) -> bytes:
+    return json.dumps(content, ensure_ascii=False).encode()

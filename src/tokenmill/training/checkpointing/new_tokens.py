@@ -1,0 +1,155 @@
+"""New tokens for a model: its tokenizer grows, and so does every tensor that has a row for each token.
+
+    checkpoint, tokenizer ──run──▶ checkpoint, tokenizer
+
+A new row is the mean of the rows of the pieces into which the old tokenizer cut the token's text. Rows by
+which a model pads its vocabulary are used before any is appended. The result is an ordinary checkpoint, so no
+later job and no parallel layout needs to know of the change.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from tokenmill import checkpoint
+from tokenmill.checkpoint import Checkpoint, State
+from tokenmill.checkpoint_index import CONTEXT_KEY, NEW_TOKENS_KEY
+from tokenmill.errors import IdentityError
+from tokenmill.executors.job import Task
+from tokenmill.executors.planning.estimate import (
+    EstimateRequest,
+    EstimateTable,
+    Findings,
+    JobEstimate,
+    checker,
+    estimator,
+)
+from tokenmill.executors.ports import Ports, ports, role
+from tokenmill.models.huggingface.convert import MULTIMODAL_KEY, shapes_of
+from tokenmill.models.origins import check_model_inputs, model_at
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.tokens.files import load_tokenizer
+from tokenmill.tokens.new_tokens import GrownTokenizer, NewTokens, add_tokens
+from tokenmill.tokens.origins import grown_tokenizer_at
+from tokenmill.tokens.tokenizer import Tokenizer
+from tokenmill.training.checkpointing.masters import exact_name
+from tokenmill.training.checkpointing.pretrained import files_of, publish_weights
+
+__all__ = ["SHARD_BYTES", "grow_model", "run"]
+
+SHARD_BYTES = 1_000_000_000
+"""Bytes of weights per file of a grown checkpoint; this much is held in memory."""
+_KEPT_KEYS = ("config", CONTEXT_KEY, MULTIMODAL_KEY)
+_MAX_SHOWN = 20
+
+
+def grow_model(
+    source: Checkpoint, old: Tokenizer, grown: GrownTokenizer
+) -> tuple[Iterator[tuple[str, Tensor]], State]:
+    """Return the weights and the state of a checkpoint whose model has a row for each new token.
+
+    Raises:
+        IdentityError: ``old`` is not the model's tokenizer.
+    """
+    sizes = TransformerConfig(**source.state.model)
+    trained = source.state.extra.get("tokenizer_sha256") or old.sha256
+    if trained != old.sha256 or sizes.vocab_size < min(grown.pieces):
+        raise IdentityError(
+            "the model was trained with another tokenizer",
+            where=source.url,
+            expected=f"at most {sizes.vocab_size} ids, sha256 {trained}",
+            got=f"{min(grown.pieces)} ids, sha256 {old.sha256}",
+            fix="give the model's own tokenizer, and every token that it lacks in new_tokens",
+        )
+    vocab_size = max(sizes.vocab_size, grown.tokenizer.vocab_size)
+    extra = {key: value for key, value in source.state.extra.items() if key in _KEPT_KEYS}
+    extra["tokenizer_sha256"] = grown.tokenizer.sha256
+    extra[NEW_TOKENS_KEY] = [*source.state.extra.get(NEW_TOKENS_KEY, ()), *_describe_tokens(grown)]
+    state = replace(source.state, model={**source.state.model, "vocab_size": vocab_size}, extra=extra)
+    return _grow_weights(source, _find_tables(sizes), grown.pieces, vocab_size), state
+
+
+def _describe_tokens(grown: GrownTokenizer) -> list[dict[str, Any]]:
+    added = grown.tokenizer.backend().get_added_tokens_decoder()
+    stops = grown.tokenizer.special.stop_ids
+    return [
+        {"id": key, "content": added[key].content, "special": added[key].special, "stop": key in stops}
+        for key in grown.pieces
+    ]
+
+
+def _find_tables(sizes: TransformerConfig) -> set[str]:
+    """Return the names of the tensors whose shape follows the vocabulary; a tied head may be stored too."""
+    untied = replace(sizes, tied_embeddings=False)
+    larger = shapes_of(replace(untied, vocab_size=sizes.vocab_size + 1))
+    return {f"model.{name}" for name, shape in shapes_of(untied).items() if shape != larger[name]}
+
+
+def _grow_weights(
+    source: Checkpoint, tables: set[str], pieces: Mapping[int, Sequence[int]], vocab_size: int
+) -> Iterator[tuple[str, Tensor]]:
+    for name in [name for name in source.names if name.startswith("model.")]:
+        weight = source.read(exact_name(source, name))
+        source.close()  # or the mapped pages would double the resident memory
+        if name in tables:
+            weight = torch.cat([weight, weight.new_empty(vocab_size - len(weight), *weight.shape[1:])])
+            for token_id, ids in pieces.items():
+                weight[token_id] = weight[list(ids)].double().mean(0)
+        yield name, weight
+
+
+def _describe_growth(grown: GrownTokenizer, num_rows: int) -> str:
+    vocab_size = max(num_rows, grown.tokenizer.vocab_size)
+    rows = f"grows from {num_rows:,} to {vocab_size:,}"
+    if vocab_size == num_rows:
+        rows = f"stays {num_rows:,}, since it was padded"
+    return f"{len(grown.pieces):,} new, from id {min(grown.pieces):,}; the model's vocab_size {rows}"
+
+
+def _check(config: NewTokens, request: EstimateRequest) -> Findings:
+    check_model_inputs(config, request)
+    grown = grown_tokenizer_at(request.origins.get("tokenizer"), config)
+    return Findings(warnings=grown.warnings if grown else ())
+
+
+def _estimate(config: NewTokens, request: EstimateRequest) -> JobEstimate:
+    model = model_at(request.origins.get("checkpoint"))
+    grown = grown_tokenizer_at(request.origins.get("tokenizer"), config)
+    if grown is None or model is None or "vocab_size" not in model.sizes:
+        return JobEstimate(tables=(), values={}, problem="no estimate: model or tokenizer are not known yet")
+    num_rows = model.sizes["vocab_size"]
+    text = _describe_growth(grown, num_rows)
+    table = EstimateTable(title="vocabulary", columns=("what", "value"), rows=(("tokens", text),))
+    values = {"num_new_tokens": len(grown.pieces), "vocab_size": max(num_rows, grown.tokenizer.vocab_size)}
+    return JobEstimate(tables=(table,), values=values, summary=f"tokens: {text}")
+
+
+@role("new_tokens", model_from="checkpoint", tokenizer_from="tokenizer")
+@checker(_check)
+@estimator(_estimate)
+@ports(lambda _: Ports(needs=("checkpoint", "tokenizer"), gives=("checkpoint", "tokenizer")))
+def run(config: NewTokens, task: Task) -> None:
+    """Entry: add tokens to a model and its tokenizer; raises what ``add_tokens`` and ``grow_model`` raise."""
+    source = checkpoint.open_pieces(task.inputs("checkpoint"))
+    old = load_tokenizer(task.inputs("tokenizer"))
+    grown = add_tokens(old, config)
+    publish_weights(task, *grow_model(source, old, grown), shard_bytes=SHARD_BYTES)
+    for name, data in files_of(grown.tokenizer).items():
+        with task.output(f"tokenizer/{name}") as file:
+            file.write(data)
+    task.counters.add("new_tokens", len(grown.pieces))
+    text = _describe_growth(grown, source.state.model["vocab_size"])
+    task.log.info("tokens: %s", text)
+    task.report.note(f"Tokens of {task.job.name}", text)
+    for warning in grown.warnings:
+        task.log.warning("%s", warning)
+    if grown.warnings:
+        task.report.note(f"Warnings of {task.job.name}", ". ".join(grown.warnings))
+    rows = [
+        [token_id, repr(grown.tokenizer.token(token_id)), " ".join(map(old.token, ids))]
+        for token_id, ids in list(grown.pieces.items())[:_MAX_SHOWN]
+    ]
+    task.report.table("First new tokens", columns=["id", "token", "old pieces"], rows=rows)
