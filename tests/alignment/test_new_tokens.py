@@ -1,0 +1,153 @@
+"""A model with new tokens: its rows, its training with adapters, and what other programs read of it."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import gguf
+import pytest
+import torch
+import transformers
+from gemma4_options import GEMMA4
+from lib.alignment_jobs import files, metrics_of, run_job, write_model, write_rows
+from typer.testing import CliRunner
+
+from tokenmill import checkpoint
+from tokenmill.checkpoint import Box, open_pieces
+from tokenmill.cli import app
+from tokenmill.errors import ConfigError, FormatError, IdentityError
+from tokenmill.models.presets import preset
+from tokenmill.tokens.files import load_tokenizer
+from tokenmill.training.checkpointing.pretrained import ModelExportConfig, export_model
+
+ADD = "tokenmill.training.checkpointing.new_tokens.run"
+MERGE = "tokenmill.alignment.adapters.run_merge"
+NEW = {"tokens": [" riverstone"], "special_tokens": ["<|im_start|>"], "stop_tokens": ["<|im_end|>"]}
+TEXTS = [text for texts in NEW.values() for text in texts]
+LORA = {"rank": 2, "modules_to_save": ["embed", "head"]}
+SHORT = {"num_steps": 2, "batch_size": 2, "learning_rate": 0.01, "heldout_examples": 0, "lora": LORA}
+TIED = preset("test", 320)
+MODELS = {
+    "tied": TIED,
+    "untied": replace(TIED, tied_embeddings=False),
+    "gemma4": replace(TIED, **GEMMA4, embedding_factor=TIED.hidden_size**0.5),
+}
+TABLES = ("embed.weight", "head.weight", "embed.per_layer.embed.weight")
+
+
+def weights(outputs):
+    return open_pieces(outputs["checkpoint"]).tensors()
+
+
+def write_base(folder, kind="untied", num_padding=0):
+    """Write a model whose vocabulary has some more rows than its tokenizer has ids."""
+    model = write_model(folder, MODELS[kind])
+    state = open_pieces(model["checkpoint"]).state
+    boxes = {
+        f"model.{name}": Box.whole(torch.cat([value, value[:num_padding]]) if name in TABLES else value)
+        for name, value in weights(model).items()
+        if name != "head.weight" or kind == "untied"
+    }
+    state = replace(state, model={**state.model, "vocab_size": state.model["vocab_size"] + num_padding})
+    url = str(folder / "padded")
+    checkpoint.write_index(url, state, [checkpoint.write_shard(url, 0, boxes)])
+    return model | {"checkpoint": files(folder / "padded")}
+
+
+def prepare(folder, grown, kind="conversations"):
+    rows = [{"prompt": f"say riverstone {number}", "completion": "a riverstone"} for number in range(4)]
+    config = {"kind": kind, "chat_template": "chatml", "heldout_share": 0}
+    inputs = {"rows": write_rows(folder / "rows.jsonl", rows), "tokenizer": grown["tokenizer"]}
+    return grown | run_job("prepare", config, folder / "examples", **inputs)
+
+
+@pytest.mark.parametrize(("kind", "num_padding"), [("tied", 0), ("untied", 2), ("untied", 5), ("gemma4", 0)])
+def test_new_rows_are_means_and_all_else_stays(kind, num_padding, tmp_path):
+    base = write_base(tmp_path, kind, num_padding)
+    old = load_tokenizer(base["tokenizer"])
+    expected = weights(base)
+    for name in expected.keys() & TABLES:
+        table = expected[name]
+        means = torch.stack([table[old.encode(text)].mean(0) for text in TEXTS])
+        expected[name] = torch.cat([table[: old.vocab_size], means, table[old.vocab_size + len(TEXTS) :]])
+    grown = run_job(ADD, NEW, tmp_path / "add", **base)
+    torch.testing.assert_close(weights(grown), expected)
+    assert open_pieces(grown["checkpoint"]).state.model["vocab_size"] == len(expected["embed.weight"])
+
+
+def test_another_tokenizer_is_refused(tmp_path):
+    base = write_base(tmp_path, num_padding=8)
+    grown = run_job(ADD, NEW, tmp_path / "add", **base)
+    with pytest.raises(IdentityError, match="new_tokens"):
+        run_job(ADD, {"tokens": ["<b>"]}, tmp_path / "again", **grown | {"checkpoint": base["checkpoint"]})
+    with pytest.raises(IdentityError, match=r"new_tokens\.tokens"):
+        run_job(
+            "sft", SHORT, tmp_path / "sft", **prepare(tmp_path, grown) | {"checkpoint": base["checkpoint"]}
+        )
+
+
+def test_transformers_and_gguf_read_the_exports(tmp_path):
+    base = write_base(tmp_path)
+    grown = run_job(ADD, NEW, tmp_path / "add", **base)
+    opened, tokenizer = open_pieces(grown["checkpoint"]), load_tokenizer(grown["tokenizer"])
+    for kind in ("folder", "gguf"):
+        export_model(ModelExportConfig(format=kind), opened, tokenizer, str(tmp_path / kind))
+    ids = transformers.AutoTokenizer.from_pretrained(tmp_path / "folder").encode("".join(TEXTS))
+    assert ids == list(range(tokenizer.vocab_size - len(TEXTS), tokenizer.vocab_size))
+    model = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "folder")
+    torch.testing.assert_close(model.lm_head.weight[ids], weights(grown)["head.weight"][ids])
+    assert ids[-1] in model.generation_config.eos_token_id
+    fields = gguf.GGUFReader(tmp_path / "gguf/model.gguf").fields
+    assert fields["tokenizer.ggml.tokens"].contents()[ids[0] :] == TEXTS
+    kinds = [gguf.TokenType.USER_DEFINED, gguf.TokenType.CONTROL, gguf.TokenType.CONTROL]
+    assert fields["tokenizer.ggml.token_type"].contents()[ids[0] :] == kinds
+
+
+@pytest.mark.parametrize(("kind", "num_padding"), [("tied", 0), ("untied", 5), ("gemma4", 0)])
+def test_new_rows_learn_with_lora_and_merge_into_the_original(kind, num_padding, tmp_path):
+    base = write_base(tmp_path, kind, num_padding)
+    first = run_job(ADD, NEW, tmp_path / "add", **base)
+    # The pieces of this token are a new token and an old one.
+    grown = run_job(ADD, {"tokens": [" riverstones"]}, tmp_path / "again", **first)
+    trained = run_job("sft", SHORT, tmp_path / "sft", **prepare(tmp_path, grown))
+    token_id = load_tokenizer(base["tokenizer"]).vocab_size
+    for name in weights(base).keys() & TABLES[:2]:
+        assert torch.dist(weights(trained)[name][token_id], weights(grown)[name][token_id]) > 0.01
+    for place, model in enumerate([base, first, grown]):
+        merged = run_job(MERGE, {}, tmp_path / f"merge{place}", adapter=trained["adapter"], **model)
+        torch.testing.assert_close(weights(merged), weights(trained), rtol=0, atol=1e-6)
+        ours, theirs = (load_tokenizer(each["tokenizer"]) for each in (merged, grown))
+        assert (ours.sha256, ours.special.stop_ids) == (theirs.sha256, theirs.special.stop_ids)
+
+
+def test_an_adapter_keeps_its_tokens_and_refuses_another_model(tmp_path):
+    base = write_base(tmp_path)
+    grown = run_job(ADD, NEW, tmp_path / "add", **base)
+    trained = run_job("sft", SHORT, tmp_path / "sft", **prepare(tmp_path, grown))
+    words = [str(Path(trained["adapter"][0].url).parent), str(tmp_path / "out"), "--format", "adapter"]
+    CliRunner().invoke(app, ["export", *words, "--tokenizer", str(tmp_path / "tokenizer.json")])
+    listed = tmp_path / "out/new_tokens.json"
+    assert [token["content"] for token in json.loads(listed.read_text())] == TEXTS
+    other = run_job(ADD, {"tokens": ["<b>"]}, tmp_path / "other", **base)
+    with pytest.raises(IdentityError, match="do not continue"):
+        run_job(MERGE, {}, tmp_path / "a", adapter=files(listed.parent), **other)
+    listed.write_text("[1]")
+    with pytest.raises(FormatError, match="list of tokens is damaged"):
+        run_job(MERGE, {}, tmp_path / "b", adapter=files(listed.parent), **base)
+
+
+@pytest.mark.parametrize("saved", [[], ["embed"]])
+def test_adapters_that_leave_new_rows_frozen_are_refused(saved, tmp_path):
+    inputs = prepare(tmp_path, run_job(ADD, NEW, tmp_path / "add", **write_base(tmp_path)))
+    with pytest.raises(ConfigError, match=r"modules_to_save=\[embed, head\]"):
+        run_job("sft", SHORT | {"lora": {"modules_to_save": saved}}, tmp_path / "sft", **inputs)
+
+
+@pytest.mark.slow
+def test_on_policy_learning_holds_the_grown_model_as_its_reference(tmp_path):
+    inputs = prepare(tmp_path, run_job(ADD, NEW, tmp_path / "add", **write_base(tmp_path)), "prompts")
+    rewards = [{"kind": "function", "function": "lib.alignment_jobs.vowels"}]
+    config = SHORT | {"batch_size": 8, "max_new_tokens": 6, "beta": 0.1, "rewards": rewards}
+    outputs = run_job("tokenmill.alignment.reinforcement.on_policy.run", config, tmp_path / "rl", **inputs)
+    first, second = (abs(record["kl"]) for record in metrics_of(outputs)[-2:])
+    assert first < 1e-5 < second

@@ -1,0 +1,132 @@
+"""The section ``new_tokens``: the job that it adds, and what a plan knows before that job has run."""
+
+import json
+from pathlib import Path
+
+import pytest
+from lib.alignment_jobs import ROWS, run_job, write_model, write_rows
+from typer.testing import CliRunner
+
+from tokenmill import recipes
+from tokenmill.checkpoint import open_pieces
+from tokenmill.cli import app
+from tokenmill.errors import ConfigError, TokenmillError
+from tokenmill.tokens.files import load_tokenizer
+from tokenmill.training.checkpointing.pretrained import ModelExportConfig, export_model
+
+SFT = ("inputs.model=hf", "inputs.conversations=rows.jsonl")
+NEW = "new_tokens.tokens=[<calc>, '${inputs.model}']"
+
+
+@pytest.fixture
+def model(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    model = write_model(tmp_path)
+    opened = open_pieces(model["checkpoint"])
+    export_model(ModelExportConfig(), opened, load_tokenizer(model["tokenizer"]), str(tmp_path / "hf"))
+    write_rows(tmp_path / "rows.jsonl", [row | {"text": row["prompt"]} for row in ROWS])
+    return model
+
+
+def load(name, *overrides):
+    return {job.name: job for job in recipes.load_recipe(name, overrides).jobs}
+
+
+def plan(name, *overrides):
+    words = [
+        "plan",
+        name,
+        "--run-dir",
+        "run",
+        "--executor",
+        "local",
+        *(f"--set={each}" for each in overrides),
+    ]
+    result = CliRunner().invoke(app, words)
+    return result.exit_code, " ".join(f"{result.output} {result.exception or ''}".split())
+
+
+@pytest.mark.usefixtures("model")
+@pytest.mark.parametrize(
+    ("given", "sources"),
+    [
+        (["inputs.model=hf"], ["import-model.checkpoint", "import-model.tokenizer"]),
+        (["inputs.model=model", "inputs.tokenizer=tokenizer.json"], ["model", "tokenizer"]),
+    ],
+)
+def test_every_job_reads_the_grown_model(given, sources):
+    jobs = load("dpo", *given, "inputs.preferences=rows.jsonl", NEW, "jobs.dpo.config.lora.rank=2")
+    assert list(jobs["add-tokens"].inputs.values()) == sources
+    assert list(jobs["add-tokens"].config["tokens"]) == ["<calc>", "${inputs.model}"]
+    assert jobs["examples"].inputs["tokenizer"] == "add-tokens.tokenizer"
+    assert {jobs[name].inputs["checkpoint"] for name in ("reference", "dpo")} == {"add-tokens.checkpoint"}
+    assert list(jobs["dpo"].config["lora"]["modules_to_save"]) == ["embed", "head"]
+
+
+@pytest.mark.usefixtures("model")
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_file_has_a_token_a_line(encoding):
+    Path("terms.txt").write_bytes(" Größe\r\n\r\n<b>\na\u2028b".encode(encoding))
+    jobs = load("sft", *SFT, "new_tokens.tokens_path=terms.txt")
+    assert list(jobs["add-tokens"].config["tokens"]) == [" Größe", "<b>", "a\u2028b"]
+
+
+@pytest.mark.usefixtures("model")
+@pytest.mark.parametrize(
+    ("name", "data", "words"),
+    [
+        ("terms.txt", b"a\n" + "Größe".encode("latin-1"), "terms.txt:2"),
+        ("terms.txt", b"\xef\xbb\xbf\r\n", "is empty"),
+        ("terms.txt", "word".encode("utf-16-le"), "not plain text"),
+        ("terms.json", b'["a"]', "not plain text"),
+        ("other.txt", b"a", "no such file"),
+    ],
+)
+def test_a_bad_file_is_refused(name, data, words):
+    Path(name).write_bytes(data)
+    with pytest.raises(TokenmillError, match=words):
+        load("sft", *SFT, f"new_tokens.tokens_path={name.replace('other', 'missing')}")
+
+
+@pytest.mark.parametrize(
+    ("name", "override", "words"),
+    [("own-model", NEW, "starts from one model"), ("sft", "new_tokens.tokens=[]", "names no token")],
+)
+def test_a_section_without_effect_is_refused(name, override, words):
+    with pytest.raises(ConfigError, match=words):
+        recipes.load_recipe(name, [override], need_inputs=False)
+
+
+def test_a_plan_knows_the_grown_vocabulary(model):
+    size = load_tokenizer(model["tokenizer"]).vocab_size
+    code, text = plan("continue-pretraining", "inputs.model=hf", "inputs.documents=rows.jsonl", NEW)
+    assert code == 0
+    assert f"vocab_size grows from {size} to {size + 2}" in text
+    assert f"layers, width, vocabulary 2, 32, {size + 2}" in text
+
+
+def test_a_plan_refuses_what_the_jobs_would(model, tmp_path):
+    assert "cannot decode" in plan("sft", *SFT, "new_tokens.tokens=[Größe]")[1]
+    fix = "jobs.sft.config.lora.modules_to_save=[embed, head]"
+    assert fix in plan("sft", *SFT, NEW, "jobs.sft.config.lora.modules_to_save=[]")[1]
+    entry = "tokenmill.training.checkpointing.new_tokens.run"
+    grown = run_job(entry, {"tokens": ["<calc>"]}, tmp_path / "add", **model)
+    Path("larger.json").write_bytes(load_tokenizer(grown["tokenizer"]).data)
+    assert "new_tokens.tokens=" in plan("sft", *SFT, "inputs.tokenizer=larger.json")[1]
+    earlier = [f"inputs.model={Path(grown['checkpoint'][0].url).parent}", "inputs.tokenizer=larger.json"]
+    assert fix in plan("sft", SFT[1], *earlier, "jobs.sft.config.lora.rank=2")[1]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("model")
+def test_a_run_on_tensor_parallel_ranks_exports_the_tokens():
+    options = ["inputs.model=hf", "inputs.documents=rows.jsonl", "new_tokens.tokens=[say river]"]
+    options += ["jobs.train.resources.tasks=2", "jobs.train.resources.memory_bytes=2000000000"]
+    options += ["jobs.train.config.trainer+={seq_len: 16, parallel: {tp: 2}}"]
+    words = ["run", "continue-pretraining", "--run-dir", "run", "--executor", "local"]
+    result = CliRunner().invoke(app, [*words, *(f"--set={each}" for each in options)])
+    assert result.exit_code == 0, result.output
+    [exported] = Path("run").glob("jobs/export-*/**/model/tokenizer.json")
+    token = json.loads(exported.read_text())["added_tokens"][-1]
+    assert token["content"] == "say river"
+    assert json.loads(exported.with_name("config.json").read_text())["vocab_size"] == token["id"] + 1

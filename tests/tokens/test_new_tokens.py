@@ -1,0 +1,82 @@
+"""A tokenizer with new tokens keeps its old ids, and transformers reads the new ones."""
+
+import json
+
+import pytest
+import tokenizers
+import transformers
+from small_tokenizers import make
+
+from tokenmill.errors import ConfigError
+from tokenmill.tokens.new_tokens import NewTokens, add_tokens
+from tokenmill.tokens.tokenizer import Tokenizer
+
+DATA = make("<|endoftext|>", added=("<think>",)).to_str().encode()
+OLD = Tokenizer(DATA)
+FIRST = OLD.vocab_size
+
+
+def read_by_transformers(tokenizer, folder):
+    for name, data in {"tokenizer.json": tokenizer.data, **tokenizer.companions()}.items():
+        (folder / name).write_bytes(data)
+    return transformers.AutoTokenizer.from_pretrained(folder)
+
+
+def test_transformers_encodes_and_decodes_alike(tmp_path):
+    new = NewTokens(tokens=(" Größe", "猫", "<calc>"), special_tokens=("<|a|>",), stop_tokens=("<|b|>",))
+    grown = add_tokens(OLD, new)
+    ours = grown.tokenizer
+    theirs = read_by_transformers(ours, tmp_path)
+    text = "the Größe of 猫<calc>"
+    assert ours.encode(text) == theirs.encode(text)
+    assert {FIRST, FIRST + 1, FIRST + 2} < set(ours.encode(text))
+    assert theirs.decode(theirs.encode(f"{text}<|a|><|b|>"), skip_special_tokens=True) == text
+    assert ours.encode("the cat <|a|>") == OLD.encode("the cat <|a|>")
+    assert grown.pieces == {FIRST + place: OLD.encode(text) for place, text in enumerate(new.is_special)}
+    stops = transformers.GenerationConfig.from_pretrained(tmp_path).eos_token_id
+    assert stops == [OLD.end_id, FIRST + 4]
+
+
+def test_tokens_that_only_the_config_declares_keep_their_ids(tmp_path):
+    declared = {"added_tokens_decoder": {str(FIRST): {"content": "<|audio|>", "special": True}}}
+    old = Tokenizer(DATA, files={"tokenizer_config.json": json.dumps(declared).encode()})
+    grown = add_tokens(old, NewTokens(tokens=("<calc>",))).tokenizer
+    assert read_by_transformers(grown, tmp_path).encode("<|audio|><calc>") == [FIRST, FIRST + 1]
+    assert grown.encode("<calc>") == [FIRST + 1]
+
+
+def test_a_tokenizer_like_llama_2s_gets_no_stray_spaces():
+    vocab = {token: place for place, token in enumerate(["</s>", *"▁abc,"])}
+    made = tokenizers.Tokenizer(tokenizers.models.BPE(vocab, []))
+    normalizers, decoders = tokenizers.normalizers, tokenizers.decoders
+    made.normalizer = normalizers.Sequence([normalizers.Prepend("▁"), normalizers.Replace(" ", "▁")])
+    made.decoder = decoders.Sequence([decoders.Replace("▁", " "), decoders.Fuse(), decoders.Strip(" ", 1, 0)])
+    grown = add_tokens(Tokenizer(made.to_str().encode()), NewTokens(tokens=("abc",)))
+    assert grown.tokenizer.encode("a abc, b") == [1, 2, 6, 5, 1, 3]
+    assert grown.tokenizer.decode([1, 2, 6, 5, 1, 3]) == "a abc, b"
+    assert grown.warnings == ()
+
+
+def test_what_is_left_out_or_doubtful_is_named():
+    new = NewTokens(tokens=("dog", " cat", "<think>", "dog", "owl "), special_tokens=("<|a|>",))
+    grown = add_tokens(OLD, new)
+    assert [grown.tokenizer.token(each) for each in grown.pieces] == ["dog", "owl ", "<|a|>"]
+    named = [warning.rpartition(": ")[2] for warning in grown.warnings]
+    assert named == ["' cat', '<think>'", "'dog'", "'owl '", "'<|a|>'"]
+
+
+@pytest.mark.parametrize(
+    ("listed", "words"),
+    [
+        ({"tokens": ("dog", "")}, "an empty token"),
+        ({"tokens": ("dog",), "stop_tokens": ("dog",)}, "as ordinary and as special"),
+        ({"tokens": (" cat",)}, "no token is new"),
+        ({"tokens": ("<|endoftext|>",)}, "already, as a special one"),
+        ({"special_tokens": ("<think>",)}, "already, as an ordinary one"),
+        ({"tokens": ("Größe",)}, "needs its space: ' Größe'"),
+        ({"tokens": ("Ġcat",)}, "cannot decode"),
+    ],
+)
+def test_tokens_that_cannot_work_are_refused(listed, words):
+    with pytest.raises(ConfigError, match=words):
+        add_tokens(OLD, NewTokens(**listed))
