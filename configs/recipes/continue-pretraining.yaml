@@ -6,6 +6,7 @@
 #
 # - A budget other than one pass over the documents: --set jobs.train.config.budget_tokens=500M
 # - Replay of general text, against forgetting: --set inputs.general=DOCUMENTS
+# - New tokens, one a line: --set new_tokens.tokens_path=FILE
 # - On GPUs: --set 'jobs.train.resources+={tasks: 8, gpus: 1}'
 name: continue-pretraining
 

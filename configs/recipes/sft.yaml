@@ -8,6 +8,7 @@
 # - A model without a chat template: --set jobs.examples.config.chat_template=plain
 # - On GPUs: --set 'jobs.sft.resources+={tasks: 8, gpus: 1}'
 # - LoRA: --set jobs.sft.config.lora.rank=16
+# - New tokens: --set 'new_tokens.tokens=[<calc>, </calc>]'
 # - Benchmarks before and after: --set benchmarks.suite=instruct --set benchmarks.allow_code=true
 name: sft
 

@@ -44,7 +44,7 @@ def add_new_tokens(draft: RecipeDraft) -> RecipeDraft:
         FormatError: it is no text.
     """
     place = draft.place.at("new_tokens")
-    section = config.build(NewTokensConfig, draft.new_tokens, place)
+    section = config.build(NewTokensConfig, draft.new_tokens or {}, place)
     listed = _read_tokens(section.tokens_path, place.at("tokens_path")) if section.tokens_path else []
     tokens = {
         "tokens": [*section.tokens, *listed],

@@ -171,7 +171,7 @@ def _check_entries(grown: Tokenizer, ids: Mapping[str, int], pieces: Mapping[int
             where="new_tokens",
             expected=_show(wrong),
             got=_show([decoded[text] for text in wrong]),
-            fix=f"write a token as it stands in a text; a word with accents needs its space: ' {wrong[0]}'",
+            fix=f"write a token as a text has it; a word with accents needs its space: ' {wrong[0]}'",
         )
     if moved := [text for text in ids if backend.token_to_id(text) != ids[text]]:
         raise FormatError(
@@ -201,7 +201,7 @@ def _warn(old: Tokenizer, grown: Tokenizer, new: NewTokens, known: Mapping[str, 
             text for text in ordinary if _round_trip(grown, text) != _round_trip(old, text)
         ],
         "special tokens learn only where a chat template writes them, and the model's own does not; if they "
-        "stand in your documents or messages, list them in new_tokens.tokens instead": [
+        "occur in your documents or messages, list them in new_tokens.tokens instead": [
             text for text in special if text not in old.special.chat_template
         ],
     }

@@ -36,6 +36,10 @@ MAX_TRAINED_WORD = 1000
 """Characters of the longest word that is trained on whole. Longer ones, such as genes or unpunctuated
 Chinese, are split, because training time is quadratic in word length."""
 
+_MAX_ADDED_WORDS = 1000
+"""Searching a text for more added tokens than this takes longer than ``tokenizers`` needs to encode it. Tags
+such as Gemma's thousands of ``<unused…>`` do not count: the search tries them only at a bracket."""
+
 _PROBES = (
     "",
     "A plain line, with 1234567890 digits and a year: 2024.\n",
@@ -119,6 +123,8 @@ class Tokenizer:
         self.encoder, self.encoder_note = "gigatoken", ""
         if self._fast is None:
             self._disable_fast("gigatoken is missing or does not know this kind of tokenizer")
+        elif sum(not each.startswith(("<", r"\[")) for each in known) > _MAX_ADDED_WORDS:
+            self._disable_fast("gigatoken lacks added tokens, and this tokenizer has many")
         else:
             self.check(_PROBES)
 
