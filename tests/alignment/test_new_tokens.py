@@ -103,6 +103,7 @@ def test_transformers_and_gguf_read_the_exports(tmp_path):
     assert fields["tokenizer.ggml.token_type"].contents()[ids[0] :] == kinds
 
 
+@pytest.mark.slow_except("untied-5")
 @pytest.mark.parametrize(("kind", "num_padding"), [("tied", 0), ("untied", 5), ("gemma4", 0)])
 def test_new_rows_learn_with_lora_and_merge_into_the_original(kind, num_padding, tmp_path):
     base = write_base(tmp_path, kind, num_padding)

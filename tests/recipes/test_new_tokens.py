@@ -117,6 +117,12 @@ def test_a_plan_refuses_what_the_jobs_would(model, tmp_path):
     assert fix in plan("sft", SFT[1], *earlier, "jobs.sft.config.lora.rank=2")[1]
 
 
+def test_a_plan_checks_the_tokens_against_a_gguf_file(model):
+    opened = open_pieces(model["checkpoint"])
+    export_model(ModelExportConfig(format="gguf"), opened, load_tokenizer(model["tokenizer"]), "one")
+    assert "cannot decode" in plan("export", "inputs.model=one/model.gguf", "new_tokens.tokens=[Größe]")[1]
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("model")
 def test_a_run_on_tensor_parallel_ranks_exports_the_tokens():

@@ -109,6 +109,8 @@ def _read_files(files: tuple[tuple[str, str], ...], listing: Callable[[], object
     with contextlib.suppress(TokenmillError):  # the sizes are of use without the tokenizer
         if own := load_own_tokenizer(stored):
             tokenizer = Vocabulary(where=stored.url, size=own.vocab_size, sha256=own.sha256)
+            if stored.kind == "gguf":  # ``tokenizer_at`` cannot read these
+                tokenizer = replace(tokenizer, load=lambda: own)
     return KnownModel(
         where=stored.url,
         sizes=summary.sizes,

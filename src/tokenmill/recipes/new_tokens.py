@@ -45,7 +45,9 @@ def add_new_tokens(draft: RecipeDraft) -> RecipeDraft:
     """
     place = draft.place.at("new_tokens")
     section = config.build(NewTokensConfig, draft.new_tokens or {}, place)
-    listed = _read_tokens(section.tokens_path, place.at("tokens_path")) if section.tokens_path else []
+    listed = []
+    if path := section.tokens_path:  # a simulation needs no input, only the job that would read it
+        listed = _read_tokens(path, place.at("tokens_path")) if draft.need_inputs else ["not-given"]
     tokens = {
         "tokens": [*section.tokens, *listed],
         "special_tokens": list(section.special_tokens),

@@ -109,15 +109,25 @@ def _describe_growth(grown: GrownTokenizer, num_rows: int) -> str:
     return f"{len(grown.pieces):,} new, from id {min(grown.pieces):,}; the model's vocab_size {rows}"
 
 
+def _plan_tokenizer(config: NewTokens, request: EstimateRequest) -> GrownTokenizer | None:
+    """Return the tokenizer that a job will write; that of a GGUF file is known only through its model."""
+    origin = request.origins.get("tokenizer")
+    if grown := grown_tokenizer_at(origin, config):
+        return grown
+    model = model_at(origin) if origin and origin.role.name == "import" else None
+    own = model.tokenizer if model else None
+    return add_tokens(own.load(), config) if own and own.load else None
+
+
 def _check(config: NewTokens, request: EstimateRequest) -> Findings:
     check_model_inputs(config, request)
-    grown = grown_tokenizer_at(request.origins.get("tokenizer"), config)
+    grown = _plan_tokenizer(config, request)
     return Findings(warnings=grown.warnings if grown else ())
 
 
 def _estimate(config: NewTokens, request: EstimateRequest) -> JobEstimate:
     model = model_at(request.origins.get("checkpoint"))
-    grown = grown_tokenizer_at(request.origins.get("tokenizer"), config)
+    grown = _plan_tokenizer(config, request)
     if grown is None or model is None or "vocab_size" not in model.sizes:
         return JobEstimate(tables=(), values={}, problem="no estimate: model or tokenizer are not known yet")
     num_rows = model.sizes["vocab_size"]
