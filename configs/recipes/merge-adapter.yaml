@@ -11,7 +11,7 @@ name: merge-adapter
 inputs:
   model: null          # a Hugging Face folder, a GGUF file, a checkpoint or RUN:job.checkpoint
   tokenizer: null      # only for a checkpoint: RUN:job.tokenizer
-  adapter: null        # a folder with adapter_config.json, or RUN:job.adapter
+  adapter: null        # a folder with adapter_config.json, OWNER/NAME on the Hub, or RUN:job.adapter
 
 jobs:
   merge:

@@ -51,6 +51,7 @@ __all__ = [
     "expect",
     "is_exclusive",
     "is_hub",
+    "is_hub_model",
     "is_local",
     "is_web",
     "join",
@@ -164,12 +165,9 @@ def cached_copy(url: str) -> str:
     return hub.cached_file(url)
 
 
-def _is_downloaded(url: str) -> bool:
-    if not is_hub(url):
-        return False
-    from tokenmill.object_store import hub  # deferred, like fsspec
-
-    return hub.is_listed(url)
+def is_hub_model(url: str) -> bool:
+    """True for a model of the Hugging Face Hub, or a folder or file in it."""
+    return is_hub(url) and not url.startswith("hf://datasets/")
 
 
 def _filesystem(url: str) -> tuple[Any, str]:
@@ -215,7 +213,7 @@ def exists(url: str) -> bool:
             return lookup.exists(_path_of(url))
     if store := _s3(url):
         return store.exists(url)
-    if is_web(url) or _is_downloaded(url):
+    if is_web(url) or is_hub_model(url):
         return bool(list_files(url))
     filesystem, path = _filesystem(url)
     filesystem.invalidate_cache()
@@ -417,6 +415,9 @@ def list_names(url: str) -> list[str]:
             return sorted(name for name in lookup.list_folder(_path_of(url)) if not name.startswith("."))
     if store := _s3(url):
         return [name for name in store.names(url) if not name.startswith(".")]
+    if is_hub_model(url):
+        below = (info.url.partition(f"{url.rstrip('/')}/")[2] for info in list_files(url))
+        return sorted({path.partition("/")[0] for path in below if path})
     filesystem, path_ = _filesystem(url)
     filesystem.invalidate_cache()
     try:

@@ -88,15 +88,6 @@ def test_replaced_weights_do_not_get_the_old_scores() -> None:
     assert choose_run_dir("runs/plain-piqa", ["plain"], is_fixed=False) == "runs/plain-piqa-2"
 
 
-@pytest.mark.parametrize("command", ["generate tuned Hi", "evaluate tuned", "export tuned out"])
-def test_an_adapter_as_the_model_gets_the_command_that_merges_it(command) -> None:
-    Path("tuned").mkdir()
-    Path("tuned/adapter_config.json").write_text('{"base_model_name_or_path": "team/base"}')
-    Path("tuned/adapter_model.safetensors").touch()
-    fix = "merge-adapter --run-dir runs/merged --set inputs.model=team/base --set inputs.adapter=tuned"
-    assert fix in invoke(*command.split(), code=1).stderr
-
-
 @pytest.mark.parametrize("name", ["model.safetensors", "pytorch_model.bin", "tokenizer.json", "model.gguf"])
 def test_a_pointer_of_git_lfs_is_recognized(name) -> None:
     if name != "tokenizer.json":
@@ -119,12 +110,6 @@ def test_chat_takes_the_sampling_of_the_model_unless_an_option_is_given() -> Non
     own = answer()
     assert own.stdout == hot != greedy == answer("--temperature=0").stdout
     assert "temperature 9.0; ignored as unsupported or invalid: min_p 0.1, top_p 7" in own.stderr
-
-
-def test_the_commit_of_a_model_of_the_hub_is_named(hub) -> None:
-    commit = hub.commit("team/small", {path.name: path.read_bytes() for path in Path("plain").iterdir()})
-    done = invoke("generate", "hf.co/team/small", "the", "--max-new-tokens", 1)
-    assert f"weights: hf://team/small@{commit}" in done.stderr
 
 
 def test_a_model_of_the_hub_needs_the_network_once(hub, monkeypatch) -> None:

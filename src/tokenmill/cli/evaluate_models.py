@@ -19,10 +19,11 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis import scorecard
 from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES
 from tokenmill.executors.backends.gpus import visible_gpus
-from tokenmill.executors.inputs.model_names import downloaded, hub_name, path_or_hub
+from tokenmill.executors.inputs.model_names import hub_name, path_or_hub
 from tokenmill.executors.inputs.other_runs import results_of
 from tokenmill.executors.inputs.weights_origin import WeightsOrigin, find_origin, refuse_adapter
 from tokenmill.executors.run_state import folders_of
+from tokenmill.models.by_name import fetch_model
 from tokenmill.operations.tables import print_table, print_wrapped
 from tokenmill.recipes.benchmarks_config import COMMAND, RANKING_JOB, job_name
 from tokenmill.recipes.external_models import is_external
@@ -205,7 +206,7 @@ def _locate(place: str, tokenizer: str) -> tuple[str, str]:
     if _is_run(run):
         checkpoint = place if run != place else _last(run, "checkpoint", "tokenmill status " + run)
         return checkpoint, tokenizer or _last(run, "tokenizer", "name it: --tokenizer PATH")
-    found = downloaded(path_or_hub(place))
+    found = fetch_model(path_or_hub(place), place)
     url = storage.absolute(found)
     if not storage.list_files(url):
         raise InputError("no model here", where=place, got="no such file or folder", fix="check the path")

@@ -18,7 +18,9 @@ from tokenmill.cli.pilot import run_pilot, show_prediction
 from tokenmill.cli.placement import PlacementOptions, make_executor
 from tokenmill.cli.plan_view import show_plan
 from tokenmill.cli.simulation import SimulationOptions, show_simulation
+from tokenmill.cli.used_weights import print_commits
 from tokenmill.errors import ConfigError
+from tokenmill.executors.inputs.downloads import download_models
 from tokenmill.recipes.begun import keep_begun_trainings
 
 __all__: list[str] = []
@@ -54,9 +56,11 @@ def plan(
     for sentence in changed_jobs(loaded, run_dir):
         print(sentence, file=sys.stderr)
     loaded, _ = fit_recipe(loaded, recipe, run_dir, foresight.hardware, overrides or ())
+    print_commits(loaded, run_dir, output)
     if not has_pilot:
         show_plan(output, loaded, run_dir, make_executor(placement, only_look=True), foresight.hardware)
         return
+    download_models(loaded, run_dir)
     found = run_pilot(loaded, run_dir, rehearsal.pilot_share, placement, output)
     if rehearsal.simulate:
         sizes = {name: job.size for name, job in found.jobs.items()}

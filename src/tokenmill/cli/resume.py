@@ -24,8 +24,10 @@ from tokenmill.cli.run import (
     serve_torchrun_rank,
     with_secrets,
 )
+from tokenmill.cli.used_weights import print_commits
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control.controller import check_kind
+from tokenmill.executors.inputs.downloads import download_models
 from tokenmill.executors.run_state import read_run
 
 __all__: list[str] = []
@@ -68,6 +70,8 @@ def resume(
         executor.code.keeps_snapshot = not update_code
     check_kind(controller, executor)
     loaded = with_secrets(releasing(loaded) if release else loaded, executor)
+    print_commits(loaded, run_dir, output)
+    download_models(loaded, run_dir)
     detach = detach or controller != "process"
     if detach:
         warn_of_unsaved_targets(telling)

@@ -36,6 +36,7 @@ from tokenmill.cli.notifications import (
 )
 from tokenmill.cli.placement import PlacementOptions, make_executor, save_placement, site_of
 from tokenmill.cli.plan_view import show_plan
+from tokenmill.cli.used_weights import print_commits
 from tokenmill.errors import JobError, StorageError
 from tokenmill.executors import secrets, worker
 from tokenmill.executors.backends.slurm.executor import SlurmExecutor
@@ -129,6 +130,8 @@ def start_run(
     executor = make_executor(placement, run_dir, only_look=manner.dry_run)
     check_kind(manner.controller, executor)
     loaded, estimates = fit_recipe(run.recipe, run.file, run_dir, manner.hardware, run.overrides)
+    if run.file:  # evaluate has no file, and names the weights itself
+        print_commits(loaded, run_dir, output)
     if manner.dry_run:
         check_targets(run_dir, telling, executor, worker.redactor(secrets.known_values(loaded.secrets)))
         show_plan(output, loaded, run_dir, executor, manner.hardware)
@@ -144,8 +147,7 @@ def start_run(
     is_here = not isinstance(executor, SlurmExecutor)
     if is_here:
         recipes.check_packages(loaded)
-    if executor.name in ("slurm", "mpi"):
-        download_models(loaded, run_dir)
+    download_models(loaded, run_dir)
     compile_ahead([(job.entry, job.config) for job in loaded.jobs], is_here=is_here)
     if manner.detach and manner.controller == "process":
         warn_if_detached(telling, executor)

@@ -21,9 +21,11 @@ from tokenmill.cli.generate import ModelArgument, ModelLoadOptions, TemplateOpti
 from tokenmill.cli.serve_job import JobOptions, arguments_of, submit
 from tokenmill.cli.used_weights import print_origin
 from tokenmill.errors import ConfigError, EndpointError, GangError, InputError
+from tokenmill.executors.inputs.model_names import path_or_hub
 from tokenmill.executors.inputs.weights_origin import find_origin
 from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
 from tokenmill.inference.loading import folder_of
+from tokenmill.inference.speculative.drafts import NGRAM
 from tokenmill.serving.app import check_address, make_app
 from tokenmill.serving.service import Service
 from tokenmill.tokens.chat.messages import template_options
@@ -81,6 +83,7 @@ def serve(
     hosts, origins = _items(server_options.allowed_hosts), _origins(server_options.allowed_origins)
     if job_options.check():
         _print_run_origin(model, output)
+        _download_for_nodes(model, model_options, output)
         words = [model, *arguments_of(server_options), *arguments_of(model_options)]
         submit(words, job_options.for_ranks(model_options.tp, model_options.device), output)
         return
@@ -115,6 +118,15 @@ def _print_run_origin(model: str, output: Output) -> None:
     if storage.exists(storage.join(storage.absolute(model), "run.json")):
         with contextlib.suppress(InputError):  # the run may have a checkpoint by the time the server starts
             print_origin(find_origin(model, folder_of(model, "checkpoint")), output)
+
+
+def _download_for_nodes(model: str, options: ModelLoadOptions, output: Output) -> None:
+    """Download what a submitted server takes from the Hub, since its node may have no internet."""
+    draft = "" if options.draft == NGRAM else options.draft
+    for place, port in ((model, "checkpoint"), (draft, "checkpoint"), (options.tokenizer, "tokenizer")):
+        if place and storage.is_hub_model(path_or_hub(place)):
+            url = folder_of(place, port)
+            print_origin(find_origin(place, url), output, label="weights" if place == model else place)
 
 
 def _items(text: str) -> list[str]:

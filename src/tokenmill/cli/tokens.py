@@ -8,7 +8,7 @@ from tokenmill import storage
 from tokenmill.alignment.examples import Example, marked_texts, read_file
 from tokenmill.cli.command import Output, command
 from tokenmill.errors import ConfigError
-from tokenmill.executors.inputs.model_names import path_or_hub
+from tokenmill.executors.inputs.model_names import open_hub_model, path_or_hub
 from tokenmill.html.units import printable
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import TokenShard
@@ -84,6 +84,8 @@ def _load_tokenizer(shard: str, sha256: str, url: str, end_token: str) -> Tokeni
     """The tokenizer.json at a URL, or that of a folder with its companions."""
     end_token = "" if end_token == END_TOKEN else end_token
     url = path_or_hub(url, missing="no tokenizer here")
+    if storage.is_hub_model(url):
+        url = open_hub_model(url).download(has_weights=False)
     listed = storage.list_files(url)
     if len(listed) < 2:
         decoder = Tokenizer.load(url, end_token=end_token)

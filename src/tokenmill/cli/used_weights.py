@@ -9,7 +9,9 @@ from tokenmill import storage
 from tokenmill.cli.command import Output
 from tokenmill.errors import IdentityError
 from tokenmill.executors.changes import changed_inputs, describe_changes, is_fresh
+from tokenmill.executors.inputs.downloads import describe_models
 from tokenmill.executors.inputs.weights_origin import WeightsOrigin
+from tokenmill.executors.job import Recipe
 from tokenmill.executors.ledger import JobFolder
 from tokenmill.tokens.special import COMPANIONS, TOKENIZER_NAME
 
@@ -24,6 +26,12 @@ def print_origin(origin: WeightsOrigin, output: Output, *, label: str = "weights
         print(f"{label}: {origin.description}", file=sys.stderr, flush=True)
     if origin.warning:
         print(f"warning: {origin.warning}", file=sys.stderr, flush=True)
+
+
+def print_commits(recipe: Recipe, run_dir: str, output: Output) -> None:
+    """Name the commit of each of a recipe's models from the Hub, on stderr."""
+    for line in () if output.quiet else describe_models(recipe, run_dir):
+        print(line, file=sys.stderr, flush=True)
 
 
 def choose_run_dir(run_dir: str, paths: Sequence[str], *, is_fixed: bool) -> str:

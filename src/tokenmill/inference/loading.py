@@ -15,7 +15,7 @@ import torch
 from tokenmill import storage
 from tokenmill.checkpoint import INDEX_NAME, Checkpoint, open_folder
 from tokenmill.errors import InputError
-from tokenmill.executors.inputs.model_names import hub_name, path_or_hub
+from tokenmill.executors.inputs.model_names import hub_name, open_hub_model, path_or_hub
 from tokenmill.executors.inputs.weights_origin import refuse_adapter
 from tokenmill.executors.job import Piece
 from tokenmill.executors.run_state import folders_of
@@ -24,6 +24,7 @@ from tokenmill.inference.engine import DTYPES, Engine, resolve_engine
 from tokenmill.inference.memory_check import check_memory
 from tokenmill.inference.stored_weights import checkpoint_tensors, load_part, packed_gguf_model, whole_tensors
 from tokenmill.kernels.cpu.panel_products import has_panel_kernels
+from tokenmill.models.by_name import fetch_model
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import CONFIG_NAME, HfModel
 from tokenmill.models.stored import StoredModel, find_model
@@ -177,6 +178,8 @@ def lone_world(config: EngineConfig) -> World:
 def folder_of(place: str, port: str) -> str:
     """Resolve a name to a folder or file; for a run, the last output of its jobs on a port.
 
+    A name on the Hub becomes its copy in the cache, which is filled first.
+
     Raises:
         InputError: the run has no such result, or a name is neither a path nor on the Hub.
     """
@@ -185,6 +188,9 @@ def folder_of(place: str, port: str) -> str:
         if storage.exists(storage.join(run, _RUN_FILE)):
             return _results(run, port, place, job)[-1]
     found = path_or_hub(place, missing=f"no {'tokenizer' if port == 'tokenizer' else 'model'} here")
+    if storage.is_hub_model(found) and port in ("tokenizer", "adapter"):
+        return open_hub_model(found).download(has_weights=port == "adapter")
+    found = fetch_model(found, place)
     url = found if "://" in found else storage.absolute(found)
     if _RUN_FILE in storage.list_names(url):
         return _results(url, port, place)[-1]

@@ -23,7 +23,7 @@ from tokenmill.inference.quantization.quantised import (
 )
 from tokenmill.kernels.packed_products import BLOCK
 from tokenmill.models.gguf.reader import GgufModel
-from tokenmill.models.parameters import exact_names, fill_buffers, placements, set_dtype
+from tokenmill.models.parameters import check_finite, exact_names, fill_buffers, placements, set_dtype
 from tokenmill.models.transformer import Transformer, with_shared_parts
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
@@ -51,7 +51,9 @@ def checkpoint_tensors(checkpoint: Checkpoint) -> StoredTensors:
     """The model of a checkpoint of any layout; only the boxes that are asked for are read."""
 
     def read(key: str, offset: Shape, shape: Shape) -> Tensor:
-        return checkpoint.read(key, offset=offset, shape=shape)
+        return check_finite(
+            checkpoint.read(key, offset=offset, shape=shape), where=f"{checkpoint.url}, {key}"
+        )
 
     keys = [key for key in checkpoint.names if key.startswith("model.")]
     return [(key.removeprefix("model."), functools.partial(read, key)) for key in keys]

@@ -18,6 +18,7 @@ from tokenmill.values import build, plain
 __all__ = [
     "KnownModel",
     "check_ids",
+    "check_import",
     "check_model_inputs",
     "config_at",
     "model_at",
@@ -187,6 +188,16 @@ def check_ids(model: KnownModel, tokenizer: Vocabulary, *, where: str) -> None:
             got=str(tokenizer),
             fix="use the tokenizer that the model was trained with",
         )
+
+
+def check_import(config: Any, request: EstimateRequest) -> Findings:
+    """Refuse the import of a model whose family or quantization is not supported; raises FormatError."""
+    from tokenmill.models.stored import check_supported, find_model  # deferred, as above
+
+    origin = request.origins.get("model")
+    if origin and (stored := find_model(origin.files())):
+        check_supported(stored)
+    return Findings()
 
 
 def check_model_inputs(config: Any, request: EstimateRequest) -> Findings:

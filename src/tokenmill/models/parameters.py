@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
+from tokenmill.errors import InputError
 from tokenmill.kernels.random_normal import fill_normal
 from tokenmill.models.parameter_shapes import OUTSIDE_WIDTH
 from tokenmill.parallel.layout import Layout, Placement
@@ -23,6 +24,7 @@ from tokenmill.parallel.parts import Shape
 __all__ = [
     "Initialiser",
     "ModelT",
+    "check_finite",
     "draw_box",
     "exact_names",
     "fill_buffers",
@@ -137,6 +139,24 @@ def set_dtype(model: ModelT, dtype: torch.dtype) -> ModelT:
         if value.is_floating_point():
             value.data = kept.get(id(value), value.data.to(dtype))
     return model
+
+
+def check_finite(weight: Tensor, *, where: str) -> Tensor:
+    """Return a stored tensor; raises InputError if it holds NaN or infinity. ``where`` names the tensor."""
+    if not (weight.is_floating_point() and weight.numel()):
+        return weight
+    values = weight.float() if weight.element_size() == 1 else weight  # float8 has no reductions
+    # Unlike a mask from isfinite, the extremes need no memory; a NaN anywhere becomes both of them.
+    if all(math.isfinite(extreme) for extreme in torch.aminmax(values)):
+        return weight
+    raise InputError(
+        "a tensor of the model has weights that are not finite",
+        where=where,
+        got=f"{int(values.isnan().sum()):,} NaN and {int(values.isinf().sum()):,} infinite "
+        f"of {values.numel():,} values",
+        fix="if the training diverged, use an earlier checkpoint; if a conversion to float16 overflowed, "
+        "take the model in bfloat16; else copy or download the file again",
+    )
 
 
 def exact_names(model: nn.Module) -> set[str]:

@@ -6,7 +6,9 @@
 Plans and the import job both call ``find_model``, so a plan describes the model that the run will read.
 """
 
+import contextlib
 import json
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
@@ -26,6 +28,8 @@ from tokenmill.values import plain
 __all__ = [
     "ModelSummary",
     "StoredModel",
+    "check_quantization_method",
+    "check_supported",
     "find_model",
     "load_own_tokenizer",
     "read_hf_config",
@@ -34,6 +38,11 @@ __all__ = [
 
 _CONFIG_NAME = "config.json"
 _WEIGHT_SUFFIXES = (".safetensors", ".bin")
+_QUANTIZATION_METHODS = ("fp8", "compressed-tensors", "gptq", "awq", "mxfp4", "bitsandbytes")
+"""The keys of ``dequantise.METHODS``, which needs torch."""
+_GGUF_HEAD_BYTES = 4096
+_GGUF_ARCHITECTURE = re.compile(rb"general\.architecture\x08\0{3}(.)\0{7}(?=.{64})", re.DOTALL)
+"""The key, the type of a string and its length, with room for the string itself."""
 _COMMON_SIZES = {"vocab_size": "vocab_size", "hidden_size": "hidden_size", "num_layers": "num_hidden_layers"}
 
 
@@ -101,6 +110,49 @@ def find_model(files: Mapping[str, str]) -> StoredModel | None:
     if _CONFIG_NAME in urls:
         return StoredModel(kind="huggingface", url=urls[_CONFIG_NAME], files=urls, is_external=False)
     return None
+
+
+def check_supported(model: StoredModel) -> None:
+    """Refuse an external model that cannot be loaded, as far as its description shows; no weight is read.
+
+    Raises:
+        InputError: there are several GGUF models.
+        FormatError: its family, one of its options or its quantization method is not supported.
+    """
+    model.check_single()
+    if model.kind == "gguf" and storage.is_hub(model.url) and not storage.cached_copy(model.url):
+        _check_remote_gguf(model.url)
+    if model.kind != "huggingface":
+        return
+    content = read_hf_config(model.url)
+    decoder = decoder_config(content, where=model.url)
+    read_config(decoder, where=model.url)
+    if options := content.get("quantization_config") or decoder.get("quantization_config"):
+        check_quantization_method(options, where=model.folder_url)
+
+
+def _check_remote_gguf(url: str) -> None:
+    """Check the architecture in the first bytes of a file; if it is stated later, the import checks it."""
+    head = storage.read_range(url, 0, _GGUF_HEAD_BYTES).data
+    if match := _GGUF_ARCHITECTURE.search(head):
+        name = head[match.end() : match.end() + match[1][0]].decode(errors="replace")
+        with contextlib.suppress(ImportError):  # the table needs torch, and a plan must work without it
+            from tokenmill.models.gguf.config import Metadata
+
+            Metadata({"general.architecture": name}, where=url)
+
+
+def check_quantization_method(options: Any, *, where: str) -> None:
+    """Raise ``FormatError`` if the method of a ``quantization_config`` is unknown."""
+    name = str(options.get("quant_method") if isinstance(options, Mapping) else options)
+    if name not in _QUANTIZATION_METHODS:
+        raise FormatError(
+            "unknown quantisation method",
+            where=f"{where}, quantization_config.quant_method",
+            expected=", ".join(_QUANTIZATION_METHODS),
+            got=name,
+            fix="take the model with its weights in bfloat16",
+        )
 
 
 def read_model(model: StoredModel) -> ModelSummary:

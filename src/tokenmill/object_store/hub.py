@@ -2,18 +2,18 @@
 
 ``huggingface_hub`` supplies the endpoint (``HF_ENDPOINT``) and the token (``HF_TOKEN``, or ``hf auth
 login``). Its file system is not used for reading, since it asks for every match of a glob and gives up within
-seconds.
+seconds. ``hub_download`` stores a model on this machine, after which it is listed and read without the Hub.
 
 Source: huggingface.co/docs/hub/api.
 """
 
-import glob
 import json
+import logging
 import os
 import queue
 import re
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 from urllib.parse import quote, unquote
@@ -31,21 +31,19 @@ __all__ = [
     "HubStore",
     "cached_file",
     "cached_model",
-    "download_commit",
-    "download_model",
     "find_model",
     "fixed_folder",
+    "import_library",
     "is_listed",
     "is_offline",
-    "needed_files",
+    "note_cached_commit",
 ]
 
 _URL = re.compile(r"hf://(datasets/)?([^/@]+/[^/@]+)(?:@(refs/(?:convert|pr)/[^/]+|[^/]+))?(?:/(.*))?")
 _NEXT_PAGE = re.compile(r'<([^>]+)>\s*;\s*rel="next"')
 _LOGIN = "hf auth login, or export HF_TOKEN=TOKEN (or secrets: {HF_TOKEN: FILE} in the site's file)"
 _LOOKUP_SECONDS = 5.0
-_WEIGHTS = (".safetensors", ".bin", ".gguf")
-_SMALL_FILES = (".json", ".model", ".jinja", ".txt", "README.md")
+_log = logging.getLogger("tokenmill.storage")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,7 +102,7 @@ class HubStore:
     """
 
     def __init__(self, client: WebClient) -> None:
-        self._library = _library()
+        self._library = import_library()
         self._client = client
         self._endpoint: str = self._library.constants.ENDPOINT.rstrip("/")
         self._access = Access(
@@ -120,12 +118,41 @@ class HubStore:
         return WebFile(self._client, url, address, self._access)
 
     def at_commit(self, url: str) -> str:
-        """A URL with the commit that its revision names now."""
+        """A URL with the commit that its revision names now; without the Hub, that of a downloaded model."""
         place = HubPath.of(url)
         if hub_cache.is_commit(place.revision):
             return place.url
-        info, _ = self._api(self._api_address(replace(place, path=""), "revision"), url)
-        return replace(place, revision=info["sha"]).url
+        if commit := self._client.cached_commits.get(replace(place, path="").url):
+            return replace(place, revision=commit).url
+        if not self._find_cached_commit(place):
+            return replace(place, revision=self._ask_commit(place)).url
+        try:
+            commit = _ask_briefly(lambda store: store._ask_commit(place))
+        except (InputError, NetworkError) as error:
+            commit = self.use_cached_commit(place, error)
+        return replace(place, revision=commit).url
+
+    def use_cached_commit(self, place: HubPath, error: InputError | NetworkError) -> str:
+        """Let a model's downloaded commit stand for its revision from now on, since a look-up has failed.
+
+        Returns the commit, which a note names with the cause; empty if none was downloaded.
+        """
+        commit, key = self._find_cached_commit(place), replace(place, path="").url
+        if commit and key not in self._client.cached_commits:
+            self._client.cached_commits[key] = commit
+            note_cached_commit(place.repository, commit, error)
+        return commit
+
+    def _find_cached_commit(self, place: HubPath) -> str:
+        commit = hub_cache.read_commit(self._library, place.repository, place.revision or "main")
+        return commit if self._listing(replace(place, revision=commit)) is not None else ""
+
+    def _ask_commit(self, place: HubPath) -> str:
+        try:
+            info, _ = self._api(self._api_address(replace(place, path=""), "revision"), place.url)
+        except FileNotFoundError:
+            raise InputError("no such repository", where=place.url, fix="check the name") from None
+        return str(info["sha"])
 
     def model_name(self, name: str, revision: str) -> str:
         """``OWNER/NAME`` of a model as the Hub spells it, also for a former name or one without owner."""
@@ -144,19 +171,28 @@ class HubStore:
     def find(self, url: str) -> list[FileInfo]:
         """Files below a URL, or matched by a glob, or the one named; in no order."""
         place = HubPath.of(url)
+        if self._find_cached_commit(place):
+            pinned = HubPath.of(self.at_commit(url))
+            if (listing := self._listing(pinned)) is not None:
+                return self.find_in(place, listing)
         if re.search(r"[*?]", place.path):
-            pattern = re.compile(glob_translate(place.path))
-            sizes = self._sizes_below(replace(place, path=fixed_folder(place.path)))
-            sizes = {path: size for path, size in sizes.items() if _is_at_or_below(path, pattern)}
-        else:
-            sizes = self._sizes_below(place) or self._size_of_file(place)
+            return self.find_in(place, self._sizes_below(replace(place, path=fixed_folder(place.path))))
+        sizes = self._sizes_below(place) or self._size_of_file(place)
         return [FileInfo(url=replace(place, path=path).url, num_bytes=size) for path, size in sizes.items()]
+
+    @staticmethod
+    def find_in(place: HubPath, sizes: Mapping[str, int]) -> list[FileInfo]:
+        """As ``find``, among files that are given as path -> bytes."""
+        is_glob = re.search(r"[*?]", place.path)
+        pattern = re.compile(glob_translate(place.path) if is_glob else rf"{re.escape(place.path)}\Z")
+        return [
+            FileInfo(url=replace(place, path=path).url, num_bytes=size)
+            for path, size in sizes.items()
+            if not place.path or _is_at_or_below(path, pattern)
+        ]
 
     def _sizes_below(self, folder: HubPath) -> dict[str, int]:
         """Path -> bytes of the files below a folder; none if it is no folder."""
-        if (listing := self._listing(folder)) is not None:
-            prefix = f"{folder.path}/" if folder.path else ""
-            return {path: size for path, size in listing.items() if path.startswith(prefix)}
         address = self._api_address(folder, "tree") + "?recursive=true"
         sizes: dict[str, int] = {}
         while address:
@@ -173,8 +209,6 @@ class HubStore:
         return hub_cache.read_listing(self._library, place.repository, place.revision)
 
     def _size_of_file(self, place: HubPath) -> dict[str, int]:
-        if (listing := self._listing(place)) is not None:
-            return {place.path: listing[place.path]} if place.path in listing else {}
         try:
             return {place.path: self.file(place.url).state().num_bytes} if place.path else {}
         except FileNotFoundError:
@@ -230,7 +264,7 @@ class HubStore:
 
 def is_offline() -> bool:
     """Whether ``HF_HUB_OFFLINE`` forbids requests."""
-    return bool(_library().constants.HF_HUB_OFFLINE)
+    return bool(import_library().constants.HF_HUB_OFFLINE)
 
 
 def _refuse_offline() -> None:
@@ -254,13 +288,18 @@ def find_model(name: str, revision: str = "") -> str:
         MissingExtraError: ``huggingface_hub`` is not installed.
         NetworkError: the Hub is out of reach; ``got`` continues the words "the Hub".
     """
+    return _ask_briefly(lambda store: store.model_name(name, revision))
+
+
+def _ask_briefly(question: Callable[[HubStore], str]) -> str:
+    """Return the answer of one try of a few seconds; raises as ``find_model``."""
     if is_offline():
         raise NetworkError("the Hub may not be asked", got="was not asked: HF_HUB_OFFLINE is set")
     store, answers = HubStore(_OneTry()), queue.SimpleQueue[str | Exception]()
 
     def ask() -> None:
         try:
-            answers.put(store.model_name(name, revision))
+            answers.put(question(store))
         except Exception as error:  # raised below
             answers.put(error)
 
@@ -277,94 +316,40 @@ def find_model(name: str, revision: str = "") -> str:
     return answer
 
 
+def probe_file(url: str) -> None:
+    """Ask once for the start of a file, and raise the error that reading it would give."""
+    HubStore(_OneTry()).file(url).state()
+
+
+def note_cached_commit(repository: str, commit: str, error: InputError | NetworkError) -> None:
+    """Report that a commit in the cache is used, and the failure of the look-up that is the reason."""
+    cause = f"the Hub {error.got}" if isinstance(error, NetworkError) else error.what
+    _log.warning("note: %s is used as it was cached, at commit %s (%s)", repository, commit, cause)
+
+
 def cached_model(name: str, revision: str = "", file: str = "") -> str:
     """Folder of a model, or one file of it, in the cache that ``hf download`` fills; empty if it is not."""
     for each in [file] if file else ["config.json", "tokenizer.json"]:
-        path = _library().try_to_load_from_cache(name, each, revision=revision or None)
+        path = import_library().try_to_load_from_cache(name, each, revision=revision or None)
         if isinstance(path, str):
             return path if file else os.path.dirname(path)
     return ""
 
 
-def download_model(url: str, files: Sequence[str]) -> str:
-    """Fill the cache that ``cached_model`` reads with a model; returns its folder, or its GGUF file.
-
-    Args:
-        url: of the repository, or of a folder or a GGUF file in it.
-        files: URLs of the files there. Weights in other formats than the best are left out.
-
-    Raises:
-        InputError: there is no model, or the download fails.
-    """
-    place = HubPath.of(url)
-    paths = [HubPath.of(file).path for file in files]
-    paths = [path for path in paths if place.path in (path, os.path.dirname(path))]
-    weights = next((end for end in _WEIGHTS if any(path.endswith(end) for path in paths)), "")
-    ggufs = [path for path in paths if path.endswith(".gguf") and "-of-" not in path]
-    if not weights or (weights == ".gguf" and len(ggufs) > 1):
-        fix = f"name one file: {place.repository}/{ggufs[0]}" if ggufs else "check the name"
-        raise InputError("not one model", where=url, got=", ".join(paths[:8]) or "no files", fix=fix)
-    wanted = [path for path in paths if path.endswith((weights, ".json", ".model", ".jinja"))]
-    return os.path.join(_download(place, wanted), place.path).rstrip("/")
-
-
-def needed_files(files: Sequence[FileInfo], *, has_weights: bool) -> list[FileInfo]:
-    """The files that a model or a tokenizer is read from: the top folder's, with one kind of weights."""
-    depth = min((file.url.count("/") for file in files), default=0)
-    top = [file for file in files if file.url.count("/") == depth]
-    weights = next((end for end in _WEIGHTS if any(file.url.endswith(end) for file in top)), ".gguf")
-    small = [file for file in top if file.url.endswith(_SMALL_FILES)]
-    large = [file for file in top if file.url.endswith(weights)]
-    if weights == ".gguf" and len({re.sub(r"-\d{5}-of-\d{5}", "", file.url) for file in large}) > 1:
-        return small  # several models: the import refuses them, and a tokenizer has files of its own
-    return top if len(top) == 1 else small + (large if has_weights or not small else [])
-
-
-def download_commit(client: WebClient, urls: Sequence[str]) -> None:
-    """Store files of one commit of a model and its listing, after which reading them needs no request.
-
-    Raises:
-        InputError: the download fails.
-    """
-    if not urls:
-        return
-    root = replace(HubPath.of(urls[0]), path="")
-    if missing := [HubPath.of(url).path for url in urls if not cached_file(url)]:
-        _download(root, missing)
-    if hub_cache.read_listing(_library(), root.repository, root.revision) is None:
-        sizes = {HubPath.of(file.url).path: file.num_bytes for file in HubStore(client).find(root.url)}
-        hub_cache.write_listing(_library(), root.repository, root.revision, sizes)
-
-
 def cached_file(url: str) -> str:
     """Local path of a file of a model's commit; empty if it was not downloaded."""
     place = HubPath.of(url)
-    return hub_cache.find_cached_file(_library(), place.repository, place.revision, place.path)
+    return hub_cache.find_cached_file(import_library(), place.repository, place.revision, place.path)
 
 
 def is_listed(url: str) -> bool:
-    """Whether the listing of a URL's commit was stored by ``download_commit``."""
+    """Whether the listing of a URL's commit was stored by a download."""
     place = HubPath.of(url)
-    return hub_cache.read_listing(_library(), place.repository, place.revision) is not None
+    return hub_cache.read_listing(import_library(), place.repository, place.revision) is not None
 
 
-def _download(place: HubPath, paths: Sequence[str]) -> str:
-    """Download files of a repository; returns the folder of its snapshot."""
-    patterns = [glob.escape(path) for path in paths]
-    try:
-        return str(
-            _library().snapshot_download(
-                place.repository, revision=place.revision or None, allow_patterns=patterns
-            )
-        )
-    except Exception as error:  # the errors of the library's HTTP clients have no common base
-        fix = f"the same command continues; for a gated model, accept its terms and {_LOGIN}"
-        raise InputError(
-            "the model cannot be downloaded", where=place.url, got=str(error), fix=fix
-        ) from error
-
-
-def _library() -> Any:
+def import_library() -> Any:
+    """Return ``huggingface_hub``; raises MissingExtraError."""
     try:
         import huggingface_hub.constants
     except ImportError as error:

@@ -79,10 +79,16 @@ class Access:
 
 
 class WebClient:
-    """Requests of one process. Proxies and certificates are those of the environment."""
+    """Requests of one process. Proxies and certificates are those of the environment.
+
+    Attributes:
+        cached_commits: URL of a model -> the downloaded commit that is used because the Hub could not be
+            asked, so that the process waits for the Hub only once.
+    """
 
     def __init__(self, sleep: Callable[[float], None] = time.sleep) -> None:
         self.sleep = sleep
+        self.cached_commits: dict[str, str] = {}
         self._counts: Counter[str] = Counter()
         self._answering: set[str] = set()
         self._not_redirecting: set[str] = set()

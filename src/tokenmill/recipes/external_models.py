@@ -12,10 +12,12 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError
-from tokenmill.executors.inputs.downloads import MODEL_INPUTS, TOKENIZER_INPUTS
+from tokenmill.executors.inputs.downloads import MODEL_INPUTS, NAMED_INPUTS
 from tokenmill.executors.inputs.finder import HOME
 from tokenmill.executors.inputs.listing import list_input
-from tokenmill.executors.inputs.model_names import path_or_hub
+from tokenmill.executors.inputs.model_names import open_hub_model, path_or_hub
+from tokenmill.executors.inputs.options import split_options
+from tokenmill.executors.inputs.weights_origin import refuse_adapter
 from tokenmill.executors.job import Job, Recipe, Resources
 from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
 from tokenmill.recipes.given_tokenizer import replacing_inputs
@@ -32,8 +34,6 @@ _ENTRY = "tokenmill.training.checkpointing.pretrained.run_import"
 _ENCODER_ENTRY = "tokenmill.data.trained.encoder_files.run_import"
 _MODELS = tuple(key for key in MODEL_INPUTS if key != "model")
 """Inputs of a job that hold a checkpoint. The input ``model`` is that of an import itself."""
-_NAMED = (*MODEL_INPUTS, *TOKENIZER_INPUTS)
-"""Inputs of a job that may be given by their name on the Hub."""
 _TOKENIZERS = ("/tokenizer.json", "/tokenizer.model")
 
 
@@ -48,19 +48,32 @@ def is_external(url: str) -> bool:
 def resolve_hub_names(draft: RecipeDraft) -> RecipeDraft:
     """Replace the name of each model or tokenizer on the Hub, among the recipe's inputs, by its URL.
 
+    Configs and tokenizers are downloaded, since the plan reads them; weights follow when the run starts.
+
     Raises:
-        InputError: a name is neither a path nor on the Hub.
+        InputError: a name is neither a path nor on the Hub, or an adapter is given as a model.
     """
     if not draft.need_inputs:
         return draft
-    named = {source for key in _NAMED for source in draft.sources_of(key)}
+    named = {source for key in NAMED_INPUTS for source in draft.sources_of(key)}
     named.update(replacing_inputs(draft.jobs, draft.inputs))
+    models = {source for key in _MODELS for source in draft.sources_of(key)}
+    imports = [job for job, values in draft.jobs.items() if values.get("entry") == _ENTRY]
+    models.update(draft.inputs_of(job).get("model", "") for job in imports)
 
     def find(name: str, text: str) -> str:
         if storage.is_local(text) and (HOME / text).exists():  # a file of the installation
             return text
         where = str(draft.place.at("inputs", name))
-        return path_or_hub(text, where=where, missing=f"the input {name!r} is not there")
+        url = path_or_hub(text, where=where, missing=f"the input {name!r} is not there")
+        location = split_options(url)[0]
+        if storage.is_hub_model(url):
+            model = open_hub_model(location)
+            model.download_descriptions()
+            location = model.url
+        if name in models and (storage.is_local(url) or storage.is_hub_model(url)):
+            refuse_adapter(storage.absolute(location), text)
+        return url
 
     for name, value in draft.inputs.items():
         if name in named and value:

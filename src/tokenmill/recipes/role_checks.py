@@ -74,6 +74,10 @@ def _role_checker(function: _Entry) -> Checker | None:
         from tokenmill.models.origins import check_model_inputs
 
         return check_model_inputs
+    if role.name == "import":
+        from tokenmill.models.origins import check_import
+
+        return check_import
     return None
 
 

@@ -60,7 +60,7 @@ def test_tasks_read_the_same_urls_without_a_request(
     assert not storage.exists(f"{root}/model.safetensors.index.json")
     assert not hub.requests
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
-    assert path_or_hub(root) == f"{tmp_path}/cache/models--team--small/snapshots/{commit}"
+    assert (path_or_hub(root), path_or_hub("team/small")) == (root, "hf://team/small")
 
 
 def test_a_complete_job_needs_no_download(tmp_path: Path, hub: Any) -> None:

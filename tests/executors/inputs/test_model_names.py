@@ -10,7 +10,7 @@ from lib.web_mock import Reply
 
 from tokenmill import recipes
 from tokenmill.errors import InputError
-from tokenmill.executors.inputs.model_names import path_or_hub
+from tokenmill.executors.inputs.model_names import downloaded, path_or_hub
 
 FILES = {"config.json": b"{}", "model.safetensors": b"weights", "tokenizer.json": b"{}"}
 
@@ -19,6 +19,7 @@ FILES = {"config.json": b"{}", "model.safetensors": b"weights", "tokenizer.json"
 def _empty_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setattr("huggingface_hub.constants.HF_ASSETS_CACHE", str(tmp_path / "assets"))
 
 
 def test_a_path_comes_before_the_hub(hub: Any) -> None:
@@ -71,6 +72,9 @@ def test_a_name_without_its_owner(hub: Any) -> None:
     }
     hub.fault = lambda path, first: replies.get(path)
     hub.commit("team/gpt2", FILES)
+    assert path_or_hub("gpt2") == "hf://team/gpt2"
+    downloaded("hf://team/gpt2")
+    hub.fault = lambda path, first: Reply(503)
     assert path_or_hub("gpt2") == "hf://team/gpt2"
 
 

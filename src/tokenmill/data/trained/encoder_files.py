@@ -19,6 +19,7 @@ from tokenmill import storage
 from tokenmill.errors import FormatError, InputError, MissingExtraError
 from tokenmill.executors.job import Resources, Task
 from tokenmill.executors.ports import Ports, ports, role
+from tokenmill.object_store.model_files import choose_weights, read_weight_map
 
 if TYPE_CHECKING:
     from tokenmill.encoders import SequenceClassifier
@@ -95,8 +96,12 @@ def _needed(urls: list[str]) -> list[str]:
     """Config, tokenizer, model card and one format of weights, from the folder of the topmost config."""
     top = min((url for url in urls if url.endswith("/config.json")), key=len, default="").rpartition("/")[0]
     beside = [url for url in urls if url.rpartition("/")[0] == top]
-    weights = [url for url in beside if url.endswith(".safetensors")] or [
-        url for url in beside if url.startswith(f"{top}/pytorch_model") and url.endswith(".bin")
+    names = [url.rpartition("/")[2] for url in beside]
+    chosen = choose_weights(names, lambda name: read_weight_map(storage.read_json(f"{top}/{name}"), top))
+    weights = [
+        f"{top}/{name}"
+        for name in chosen
+        if name.endswith(".safetensors") or name.startswith("pytorch_model")
     ]
     if not top or not weights:
         raise InputError(
@@ -110,8 +115,8 @@ def _needed(urls: list[str]) -> list[str]:
 
 
 def _place(url: str, path: Path) -> None:
-    if storage.is_local(url):
-        path.symlink_to(storage.local_path(url).absolute())
+    if storage.is_local(local := storage.cached_copy(url) or url):
+        path.symlink_to(storage.local_path(local).absolute())
         return
     with storage.open_input(url) as source, path.open("wb") as target:
         shutil.copyfileobj(source, target, 1 << 24)

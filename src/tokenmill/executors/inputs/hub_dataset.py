@@ -19,7 +19,7 @@ from fsspec.utils import glob_translate
 from tokenmill import paths, storage, values
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.executors.inputs.options import InputOptions
-from tokenmill.object_store.hub import HubPath, HubStore, fixed_folder, is_offline
+from tokenmill.object_store.hub import HubPath, HubStore, fixed_folder, is_listed
 
 __all__ = ["hub_files", "splits_by_name"]
 
@@ -57,8 +57,8 @@ def hub_files(url: str, options: InputOptions) -> list[storage.FileInfo]:
         )
     is_whole_dataset = place.is_dataset and not place.path
     files = _chosen_files(place, options, url) if is_whole_dataset else storage.list_files(place.url)
-    # a gated repository is listed for all, and refuses only its files
-    if files and not (is_offline() and not place.is_dataset):
+    # a gated repository is listed for all, and refuses only its files; a download has proved the access
+    if files and not is_listed(place.url):
         hub.file(max(files, key=lambda file: file.num_bytes).url).state()
     return files
 

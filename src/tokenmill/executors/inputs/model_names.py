@@ -1,12 +1,17 @@
 """Models and tokenizers by name: ``OWNER/NAME`` is a path if there is one, else a repository of the Hub."""
 
+import contextlib
 import os
 import re
+from typing import TYPE_CHECKING
 
 from tokenmill import storage
 from tokenmill.errors import InputError, MissingExtraError, NetworkError
 
-__all__ = ["describe_commit", "downloaded", "hub_name", "path_or_hub"]
+if TYPE_CHECKING:
+    from tokenmill.object_store.hub_download import HubModel
+
+__all__ = ["describe_commit", "download_hub_file", "downloaded", "hub_name", "open_hub_model", "path_or_hub"]
 
 _WORD = r"[A-Za-z0-9_][A-Za-z0-9_.-]*"
 _NAME = re.compile(rf"((?:{_WORD}/)?{_WORD})(?:@({_WORD}))?((?:/{_WORD})+\.gguf)?")
@@ -43,8 +48,9 @@ def hub_name(text: str) -> str:
 def path_or_hub(text: str, *, where: str = "", missing: str = "no model here") -> str:
     """A text as it is, unless it is no path that exists and has the form of a name on the Hub.
 
-    Such a name becomes ``hf://OWNER/NAME``; if the Hub cannot be asked, the folder in its client's cache.
-    With ``HF_HUB_OFFLINE``, so does that URL. An address on the Hub's site is read as by ``hub_name``, and
+    Such a name becomes ``hf://OWNER/NAME``, also without the Hub if tokenmill has downloaded the model, so
+    that jobs keep their identities. A copy that only another program has made has no listing; without the Hub
+    it is named by its folder in the cache. An address on the Hub's site is read as by ``hub_name``, and
     ``OWNER/NAME:QUANT`` becomes the GGUF file of that quantization.
 
     >>> path_or_hub("./team/llama"), path_or_hub("team/llama.gguf"), path_or_hub("runs/a:train.checkpoint")
@@ -58,7 +64,7 @@ def path_or_hub(text: str, *, where: str = "", missing: str = "no model here") -
     Raises:
         InputError: the name is in neither place.
     """
-    if storage.is_hub(text) and not text.startswith("hf://datasets/"):
+    if storage.is_hub_model(text):
         return _cached_if_offline(text)
     named = hub_name(text)
     quantization = ""
@@ -67,29 +73,31 @@ def path_or_hub(text: str, *, where: str = "", missing: str = "no model here") -
     match = _NAME.fullmatch(named)
     if match is None or match[1].endswith(_FILES) or os.path.lexists(text):
         return text
-    url = _look_up(match, text, where or text, missing, may_use_cache=not quantization)
+    url = _look_up(match, text, where or text, missing)
     return _find_quantized(url, quantization, where or text) if quantization else url
 
 
-def _look_up(match: re.Match[str], text: str, where: str, missing: str, *, may_use_cache: bool) -> str:
-    """Return the URL of a name that ``_NAME`` has matched, or its cached copy if the Hub is out of reach."""
+def _look_up(match: re.Match[str], text: str, where: str, missing: str) -> str:
+    """Return the URL of a name that ``_NAME`` has matched, or of its cached copy if the look-up fails."""
     from tokenmill.object_store import hub  # deferred: it needs fsspec and urllib
 
     name, revision, file = match.groups("")
+    file = file.lstrip("/")
     try:
         found = hub.find_model(name, revision)
-        return hub.HubPath(repository=found, revision=revision, path=file.lstrip("/")).url
     except MissingExtraError as error:
         answer, fix = "was not asked: huggingface-hub is not installed", f"for the Hub, {error.fix}"
-    except NetworkError as error:
-        if may_use_cache and (cached := hub.cached_model(name, revision, file.lstrip("/"))):
+    except (InputError, NetworkError) as error:
+        if cached := _find_cached(name, revision, file, error):
             return cached
-        answer = error.got
-        fix = f"for a model of the Hub, first on a machine with internet: hf download {name}"
-        if not may_use_cache:
-            fix = f"without the Hub, name a file that was downloaded before: {match[0]}/FILE.gguf"
-    except InputError as error:
         answer, fix = f"answers: {error.what}", f"for the Hub, {error.fix}"
+        if isinstance(error, NetworkError):
+            answer = error.got
+            fix = f"for a model of the Hub, first on a machine with internet: hf download {name} {file}"
+            fix = fix.rstrip()
+    else:
+        _record_alias(name, found)
+        return hub.HubPath(repository=found, revision=revision, path=file).url
     raise InputError(
         missing,
         where=where,
@@ -97,6 +105,28 @@ def _look_up(match: re.Match[str], text: str, where: str, missing: str, *, may_u
         got=f"no such path, and the Hub {answer}",
         fix=f"check the path; {fix}",
     )
+
+
+def _record_alias(name: str, repository: str) -> None:
+    from tokenmill.object_store import hub, hub_cache
+
+    if hub_cache.read_alias(hub.import_library(), name) != repository:
+        with contextlib.suppress(OSError):  # the download reports a cache that cannot be written
+            hub_cache.write_alias(hub.import_library(), name, repository)
+
+
+def _find_cached(name: str, revision: str, file: str, error: InputError | NetworkError) -> str:
+    """Return the URL or path of a downloaded model, with a note on the failed look-up; empty if none."""
+    from tokenmill.object_store import hub, hub_cache
+
+    repository = hub_cache.read_alias(hub.import_library(), name)
+    place = hub.HubPath(repository=repository, revision=revision, path=file)
+    if hub.HubStore(storage.web_client_of(os.getpid())).use_cached_commit(place, error):
+        return place.url
+    if path := hub.cached_model(repository, revision, file):
+        commit = hub_cache.url_of_snapshot(path).partition("@")[2].partition("/")[0]
+        hub.note_cached_commit(repository, commit, error)
+    return path
 
 
 def _find_quantized(url: str, quantization: str, where: str) -> str:
@@ -126,27 +156,43 @@ def _cached_if_offline(url: str) -> str:
     if not hub.is_offline():
         return url
     place = hub.HubPath.of(url)
-    return hub.cached_model(place.repository, place.revision, place.path) or url
+    offline = NetworkError("the Hub may not be asked", got="was not asked: HF_HUB_OFFLINE is set")
+    cached = _find_cached(place.repository, place.revision, place.path, offline)
+    return cached if cached and storage.is_local(cached) else url
 
 
 def describe_commit(url: str) -> str:
-    """Return a URL of the Hub with the commit that its revision names now, if the Hub answers."""
-    from tokenmill.object_store import hub
+    """Return the URL with the commit of a model on the Hub or in its cache, and any other path as it is."""
+    from tokenmill.object_store import hub_cache
 
-    try:
-        return hub.HubStore(storage.web_client_of(os.getpid())).at_commit(url)
-    except (InputError, NetworkError):  # the model is usable all the same
-        return f"{url}, commit unknown"
+    return open_hub_model(url).url if storage.is_hub(url) else hub_cache.url_of_snapshot(url) or url
+
+
+def open_hub_model(url: str) -> "HubModel":
+    """Return a model of the Hub at its present commit, ready to be downloaded; raises as ``HubModel``."""
+    from tokenmill.object_store.hub_download import HubModel
+
+    return HubModel(storage.web_client_of(os.getpid()), url)
+
+
+def download_hub_file(url: str) -> str:
+    """Return the path of a file of the Hub in its cache, which is filled first; raises as ``downloaded``."""
+    from tokenmill.object_store.hub_download import download_file
+
+    return download_file(url)
 
 
 def downloaded(url: str) -> str:
     """A path as it is; for a model of the Hub its copy in the client's cache, which is filled first.
 
+    The model may be of any kind; ``models.by_name.fetch_model`` first checks that tokenmill can load it.
+
     Raises:
-        InputError: the download fails.
+        InputError: there is no model, or the Hub refuses.
+        StorageError: the transfer fails, or the disk is full.
     """
     if not storage.is_hub(url):
         return url
-    from tokenmill.object_store import hub
-
-    return hub.download_model(url, [file.url for file in storage.list_files(url)])
+    model = open_hub_model(url)
+    model.check_weights()
+    return model.download()

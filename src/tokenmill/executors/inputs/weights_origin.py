@@ -50,8 +50,8 @@ def find_origin(place: str, url: str, port: str = "checkpoint") -> WeightsOrigin
         url: the file or folder that the name was resolved to; of a run, any place in the job's folder.
         port: the output of a run that is used.
     """
-    if storage.is_hub(url):
-        return WeightsOrigin(description=describe_commit(url))
+    if (commit := describe_commit(url)).startswith("hf://"):
+        return WeightsOrigin(description=commit)
     run = place if _is_run(place) else place.rpartition(":")[0]
     folders = folders_of(storage.absolute(run)) if run and _is_run(run) else {}
     job = next((name for name, folder in folders.items() if f"{url}/".startswith(f"{folder.url}/")), "")
@@ -85,9 +85,8 @@ def refuse_adapter(url: str, place: str) -> None:
         return
     config = storage.read_json(storage.join(url, _ADAPTER_CONFIG))
     base = config.get("base_model_name_or_path") if isinstance(config, dict) else None
-    command = _merge_command(
-        str(base or "BASE_MODEL"), place if storage.absolute(place).rstrip("/") == url.rstrip("/") else url
-    )
+    is_typed = storage.is_hub(url) or storage.absolute(place).rstrip("/") == url.rstrip("/")
+    command = _merge_command(str(base or "BASE_MODEL"), place if is_typed else url)
     raise InputError(
         "an adapter is no whole model",
         where=place,

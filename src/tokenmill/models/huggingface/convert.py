@@ -32,7 +32,7 @@ from tokenmill.models.huggingface.variants import (
     is_state_spaces,
 )
 from tokenmill.models.huggingface.weight_files import INDEX_NAME, ONE_FILE, WeightFiles, WeightSource
-from tokenmill.models.parameters import exact_names
+from tokenmill.models.parameters import check_finite, exact_names
 from tokenmill.models.stored import read_hf_config
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
@@ -150,7 +150,8 @@ class HfModel:
         head = self._head
         if head not in self._names or embedding not in self._names:
             return
-        if not torch.equal(self._weights.read(head), self._weights.read(embedding)):
+        stored = check_finite(self._weights.read(head), where=f"{self._url}, {head}")  # NaN equals nothing
+        if not torch.equal(stored, self._weights.read(embedding)):
             raise FormatError(
                 "the embeddings are tied, but the stored output layer differs",
                 where=f"{self._url}, {head}",
@@ -181,7 +182,8 @@ def assemble_parameters(
     """
     stacked: dict[str, list[Tensor]] = {}
     for stored_name, parts in table.items():
-        pieces = _split(read(stored_name), parts, shapes, where=f"{where}, {stored_name}")
+        place = f"{where}, {stored_name}"
+        pieces = _split(check_finite(read(stored_name), where=place), parts, shapes, where=place)
         for part, piece in zip(parts, pieces, strict=True):
             if part.expert is None:
                 yield part.name, piece

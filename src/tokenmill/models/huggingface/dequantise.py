@@ -18,6 +18,7 @@ from torch import Tensor
 
 from tokenmill.errors import FormatError
 from tokenmill.models.huggingface.weight_files import WeightSource
+from tokenmill.models.stored import check_quantization_method
 
 __all__: list[str] = []
 
@@ -55,15 +56,8 @@ class DequantisedWeights:
 
     def __init__(self, weights: WeightSource, options: Options, *, where: str) -> None:
         self._weights, self._options, self._where = weights, options, where
-        name = str(options.get("quant_method"))
-        if name not in METHODS:
-            raise FormatError(
-                "unknown quantisation method",
-                where=f"{where}, quantization_config.quant_method",
-                expected=", ".join(METHODS),
-                got=name,
-                fix="take the model with its weights in bfloat16",
-            )
+        check_quantization_method(options, where=where)
+        name = str(options["quant_method"])
         known = set(weights.names)
         self._packed: dict[str, tuple[_Method, dict[str, str]]] = {}
         for method in METHODS[name]:

@@ -16,15 +16,14 @@ import torch
 from torch import Tensor
 
 from tokenmill import storage
-from tokenmill.errors import FormatError, InputError, MissingExtraError
+from tokenmill.errors import FormatError, InputError
+from tokenmill.executors.inputs.model_names import download_hub_file
 from tokenmill.object_store.git_lfs import refuse_pointer_file
+from tokenmill.object_store.model_files import LAYOUTS, read_weight_map
 
 __all__ = ["LocalCopies"]
 
-INDEX_NAME = "model.safetensors.index.json"
-ONE_FILE = "model.safetensors"
-_LAYOUTS = ((INDEX_NAME, ONE_FILE), ("pytorch_model.bin.index.json", "pytorch_model.bin"))
-"""Index and single file of each format, the one to prefer first."""
+INDEX_NAME, ONE_FILE = LAYOUTS[0]
 
 
 class WeightSource(Protocol):
@@ -53,10 +52,10 @@ class WeightFiles:
 
     def _find_files(self) -> dict[str, str]:
         """Name of a tensor -> URL of its file."""
-        for index, single in _LAYOUTS:
+        for index, single in LAYOUTS:
             url = storage.join(self._folder, index)
             if storage.exists(url):
-                names: Mapping[str, str] = storage.read_json(url)["weight_map"]
+                names = read_weight_map(storage.read_json(url), url)
                 return {name: storage.join(self._folder, file) for name, file in names.items()}
             url = storage.join(self._folder, single)
             if storage.exists(url):
@@ -64,7 +63,7 @@ class WeightFiles:
         raise InputError(
             "a folder without the weights of a model",
             where=self._folder,
-            expected=" or ".join(single for _, single in _LAYOUTS),
+            expected=" or ".join(single for _, single in LAYOUTS),
             fix="copy the whole folder of the model there",
         )
 
@@ -152,7 +151,7 @@ class LocalCopies:
                 )
             return path
         if url not in self._paths:
-            self._paths[url] = _from_hub(url) if url.startswith("hf://") else self._download(url)
+            self._paths[url] = Path(download_hub_file(url)) if storage.is_hub(url) else self._download(url)
         return self._paths[url]
 
     def _download(self, url: str) -> Path:
@@ -163,19 +162,3 @@ class LocalCopies:
         with storage.open_input(url) as source, path.open("wb") as target:
             shutil.copyfileobj(source, target, 1 << 24)
         return path
-
-
-def _from_hub(url: str) -> Path:
-    """A file of the Hugging Face Hub in its client's own cache (``HF_HOME``), where later runs find it."""
-    if cached := storage.cached_copy(url):
-        return Path(cached)
-    try:
-        import huggingface_hub
-    except ImportError as error:
-        raise MissingExtraError.of("huggingface-hub", "remote", url) from error
-    resolved: Any = huggingface_hub.HfFileSystem().resolve_path(url)
-    return Path(
-        huggingface_hub.hf_hub_download(
-            resolved.repo_id, resolved.path_in_repo, repo_type=resolved.repo_type, revision=resolved.revision
-        )
-    )

@@ -1,0 +1,233 @@
+"""The download of a model from the Hugging Face Hub, for every command, recipe and task.
+
+    URL ──► commit, listing ──► configs and tokenizer ──► (the caller's checks) ──► weights ──► revision
+
+``huggingface_hub`` transfers each file into its own cache, which other programs share. The revision is
+recorded last, so that an interrupted download of a new commit leaves the earlier one in use without the Hub.
+"""
+
+import errno
+import json
+import logging
+import posixpath
+import re
+import shutil
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from tokenmill.errors import InputError, NetworkError, StorageError, TokenmillError
+from tokenmill.object_store import hub_cache
+from tokenmill.object_store.hub import HubPath, HubStore, cached_file, import_library, is_offline, probe_file
+from tokenmill.object_store.model_files import choose_weights, is_description, read_weight_map, whole_name
+from tokenmill.object_store.web_client import WebClient
+
+__all__ = ["HubModel", "download_file"]
+
+_CHECKPOINT_INDEX = "index.json"
+_MAX_SHOWN = 8
+_FULL_DISK = re.compile("No space left on device|Disk quota exceeded")
+"""The Xet client reports the errors of the system only as text."""
+_log = logging.getLogger("tokenmill.storage")
+
+
+class HubModel:
+    """A repository, or a folder, glob or file in it, at the commit that its revision names now.
+
+    Raises:
+        InputError: there is no such model, or the Hub refuses and the model is not in the cache.
+        NetworkError: the Hub is out of reach, and the model is not in the cache.
+
+    Attributes:
+        url: with the commit.
+        urls: of the files at or below it.
+    """
+
+    def __init__(self, client: WebClient, url: str) -> None:
+        store = HubStore(client)
+        self._revision = HubPath.of(url).revision
+        self.url = store.at_commit(url)
+        self._place = HubPath.of(self.url)
+        self._sizes = {HubPath.of(file.url).path: file.num_bytes for file in store.find(self._url_of(""))}
+        self.urls = sorted(file.url for file in store.find_in(self._place, self._sizes))
+        paths = [HubPath.of(each).path for each in self.urls]
+        self._is_file = paths == [self._place.path]
+        self._folder = posixpath.dirname(min(paths, key=lambda path: path.count("/"), default=""))
+        self._names = self._names_in(self._folder) if paths else []
+
+    def download_descriptions(self) -> None:
+        """Download what is read without the weights: configs, index and tokenizer; raises as ``download``."""
+        paths = [self._path_of(name) for name in self._names if is_description(name)]
+        if _CHECKPOINT_INDEX in self._names:  # a checkpoint has its tokenizer in a folder beside it
+            folder = posixpath.join(posixpath.dirname(self._folder), "tokenizer")
+            paths += [f"{folder}/{name}" for name in self._names_in(folder)]
+        self._download(paths)
+        if paths:  # otherwise nothing has shown yet that a gated repository may be read
+            self._record()
+
+    def download(self, *, has_weights: bool = True) -> str:
+        """Download the files that are needed and not yet in the cache, and return the URL's local path.
+
+        Args:
+            has_weights: whether weights are needed; a file that the URL names is downloaded in any case.
+
+        Raises:
+            InputError: the Hub refuses, or a file is missing.
+            NetworkError: the transfer fails.
+            StorageError: the disk is full, or the cache cannot be written.
+        """
+        self.download_descriptions()
+        needs_weights = has_weights or self._is_file or not any(map(is_description, self._names))
+        paths = [self._path_of(name) for name in self._choose_weights()] if needs_weights else []
+        if has_weights and (num_bytes := sum(self._sizes[path] for path in self._find_missing(paths))):
+            print(f"downloading {self.url}: {num_bytes / 1e6:,.0f} MB", file=sys.stderr, flush=True)
+        self._download(paths)
+        self._record(self._revision or "main")
+        snapshot = hub_cache.snapshot_folder(import_library(), self._place.repository, self._place.revision)
+        return str(snapshot / self._place.path)
+
+    def check_weights(self) -> None:
+        """Raise ``InputError`` unless the URL leads to the weights of exactly one model."""
+        if self._choose_weights():
+            return
+        paths = [HubPath.of(url).path for url in self.urls]
+        ggufs = [path for path in paths if path.endswith(".gguf") and "mmproj" not in path.lower()]
+        name = replace(self._place, revision=self._revision, path="").url.removeprefix("hf://")
+        raise InputError(
+            "not one model" if ggufs else "no model here",
+            where=self.url,
+            expected="config.json with its weights, or one GGUF model",
+            got=", ".join((ggufs or paths)[:_MAX_SHOWN]) or "no files",
+            fix=f"name one file, such as {name}/{ggufs[0]}" if ggufs else "check the name",
+        )
+
+    def _choose_weights(self) -> list[str]:
+        if self._is_file:
+            whole = whole_name(posixpath.basename(self._place.path))
+            return [name for name in self._names if whole_name(name) == whole]
+        chosen = choose_weights(self._names, self._read_index)
+        if absent := [name for name in chosen if self._path_of(name) not in self._sizes]:
+            raise InputError(
+                "the index of the model names files that its repository lacks",
+                where=self.url,
+                got=", ".join(absent[:_MAX_SHOWN]),
+                fix=f"name a revision that is complete: {self._place.repository}@REVISION",
+            )
+        return chosen
+
+    def _read_index(self, name: str) -> Mapping[str, str]:
+        url = self._url_of(self._path_of(name))
+        try:
+            index = json.loads(Path(download_file(url)).read_bytes())
+        except ValueError:
+            index = None
+        return read_weight_map(index, url)
+
+    def _download(self, paths: Sequence[str]) -> None:
+        missing = self._find_missing(paths)
+        if missing and not is_offline():
+            _check_space(sum(self._sizes[path] for path in missing))
+        for path in missing:
+            download_file(self._url_of(path))
+
+    def _record(self, revision: str = "") -> None:
+        """Store the listing, and the commit of a revision if one is given, for use without the Hub."""
+        library, repository, commit = import_library(), self._place.repository, self._place.revision
+        try:
+            if hub_cache.read_listing(library, repository, commit) is None:
+                hub_cache.write_listing(library, repository, commit, self._sizes)
+            if revision and hub_cache.read_commit(library, repository, revision) != commit:
+                hub_cache.write_commit(library, repository, revision, commit)
+        except OSError as error:  # a site's cache may be complete, and read-only
+            _log.warning("%s: the next use needs the Hub again, since %s", self.url, error)
+
+    def _find_missing(self, paths: Sequence[str]) -> list[str]:
+        return [path for path in paths if not cached_file(self._url_of(path))]
+
+    def _names_in(self, folder: str) -> list[str]:
+        return sorted(posixpath.basename(path) for path in self._sizes if posixpath.dirname(path) == folder)
+
+    def _path_of(self, name: str) -> str:
+        return posixpath.join(self._folder, name)
+
+    def _url_of(self, path: str) -> str:
+        return replace(self._place, path=path).url
+
+
+def download_file(url: str) -> str:
+    """Return the path of one file in the cache, after its download if need be; raises as ``HubModel``."""
+    if cached := cached_file(url):
+        return cached
+    place = HubPath.of(url)
+    try:
+        return str(
+            import_library().hf_hub_download(
+                place.repository.removeprefix("datasets/"),
+                place.path,
+                repo_type="dataset" if place.is_dataset else "model",
+                revision=place.revision or None,
+            )
+        )
+    except Exception as error:  # the errors of the library's HTTP clients have no common base
+        raise _explain_failure(error, url) from error
+
+
+def _explain_failure(error: Exception, url: str) -> TokenmillError:
+    """Return the error that names the cause of a failed download."""
+    if is_offline():
+        return InputError(
+            "a file of the model is not in the cache, and the Hub may not be asked",
+            where=url,
+            got="HF_HUB_OFFLINE is set",
+            fix="unset HF_HUB_OFFLINE; then the same command, where there is internet and this HF_HOME",
+        )
+    # The query of an address holds its signature, which does not belong in a log.
+    got = re.sub(r"\?[^\s'\"]+", "", f"{type(error).__name__}: {error}")
+    code = getattr(error, "errno", None)
+    if code in (errno.ENOSPC, errno.EDQUOT) or _FULL_DISK.search(got):
+        return _full_disk_error(got)
+    if code in (errno.EACCES, errno.EROFS, errno.ENOTDIR):
+        return StorageError(
+            "the cache of models cannot be written",
+            where=_cache_folder(),
+            got=got,
+            fix="export HF_HUB_CACHE=FOLDER, with a folder of your own; then the same command",
+        )
+    try:
+        probe_file(url)  # the library's errors name neither the host that failed nor a token that expired
+    except FileNotFoundError:
+        return InputError("a file of a model is missing", where=url, fix="check the name")
+    except InputError as refusal:
+        return refusal
+    except NetworkError as failure:
+        got = failure.got.rpartition("the last: ")[2]
+    return NetworkError(
+        "the download of the model failed",
+        where=url,
+        got=got,
+        fix="the same command continues, and keeps the files that are complete; behind a firewall or proxy, "
+        "first allow huggingface.co and hf.co, with all subdomains",
+    )
+
+
+def _check_space(num_bytes: int) -> None:
+    """Refuse a download that cannot fit; the library would only warn, and fail when the disk is full."""
+    folder = Path(_cache_folder()).absolute()
+    existing = next(each for each in (folder, *folder.parents) if each.exists())
+    usage = shutil.disk_usage(existing)
+    if usage.total and usage.free < num_bytes:  # some network file systems state no sizes
+        raise _full_disk_error(f"{usage.free / 1e6:,.0f} MB are free, {num_bytes / 1e6:,.0f} MB are needed")
+
+
+def _full_disk_error(got: str) -> StorageError:
+    return StorageError(
+        "the disk or your quota has no room for the download of the model",
+        where=_cache_folder(),
+        got=got,
+        fix="free space, or export HF_HUB_CACHE=FOLDER on a larger disk; then the same command",
+    )
+
+
+def _cache_folder() -> str:
+    return str(import_library().constants.HF_HUB_CACHE)

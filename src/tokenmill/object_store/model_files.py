@@ -1,0 +1,70 @@
+"""The files of a published model that are read, among the other formats and copies that its folder holds."""
+
+import re
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+from tokenmill.errors import FormatError
+
+__all__ = ["LAYOUTS", "choose_weights", "is_description", "read_weight_map", "whole_name"]
+
+LAYOUTS = (
+    ("model.safetensors.index.json", "model.safetensors"),
+    ("pytorch_model.bin.index.json", "pytorch_model.bin"),
+)
+"""Index and single file of each format, the one to prefer first."""
+_DESCRIPTIONS = (".json", ".model", ".jinja", ".txt", "README.md")
+_PART = re.compile(r"-\d{5}-of-\d{5}(?=\.gguf$)")
+
+
+def is_description(name: str) -> bool:
+    """Return whether a file is a config, an index, a model card or part of a tokenizer."""
+    return name.endswith(_DESCRIPTIONS)
+
+
+def whole_name(name: str) -> str:
+    """Return the name that all parts of a split GGUF file have in common, and any other name as it is.
+
+    >>> whole_name("big-00002-of-00003.gguf")
+    'big.gguf'
+    """
+    return _PART.sub("", name)
+
+
+def read_weight_map(index: Any, where: str) -> Mapping[str, str]:
+    """Return tensor name -> file name, given the content of an index.
+
+    Raises:
+        FormatError: the index has no such table.
+    """
+    table = index.get("weight_map") if isinstance(index, Mapping) else None
+    if not (isinstance(table, Mapping) and all(isinstance(name, str) for name in table.values())):
+        raise FormatError(
+            "the index of a model's weights is damaged",
+            where=where,
+            expected="weight_map, with the file of each tensor",
+            fix="use the file as the model's authors publish it",
+        )
+    return table
+
+
+def choose_weights(names: Collection[str], read_index: Callable[[str], Mapping[str, str]]) -> list[str]:
+    """Return the files that hold a folder's weights once; none if it has GGUF files of several models.
+
+    Args:
+        names: the files directly in the folder.
+        read_index: returns tensor name -> file name, given the name of an index.
+
+    >>> choose_weights(["consolidated.safetensors", "model.safetensors", "pytorch_model.bin"], dict)
+    ['model.safetensors']
+    """
+    for index, single in LAYOUTS:
+        if index in names:
+            return sorted(set(read_index(index).values()))
+        if single in names:
+            return [single]
+    # What is left are adapters, checkpoints and GGUF files.
+    for suffix in (".safetensors", ".gguf", ".bin"):
+        if found := sorted(name for name in names if name.endswith(suffix)):
+            return [] if suffix == ".gguf" and len(set(map(whole_name, found))) > 1 else found
+    return []
