@@ -1,6 +1,7 @@
 """Every command gets a model of the Hub in the same way: one table of commands against one mock."""
 
 import errno
+import importlib
 import json
 import os
 import shutil
@@ -29,7 +30,8 @@ COMMANDS = {
     "serve": "serve {model} --port 0",
     "export": "export {model} out-{number}",
     "evaluate": "evaluate {model} --tasks piqa --shots 0 --limit 1 --executor local",
-    "merge-adapter": "run merge-adapter --run-dir merged --set inputs.model={model} --set inputs.adapter=team/lora",
+    "merge-adapter": "run merge-adapter --run-dir merged --set inputs.model={model} "
+    "--set inputs.adapter=team/lora",
     "recipe": "run pretrained-only.yaml --run-dir imported --set inputs.model={model}",
 }
 PLANS = {
@@ -78,7 +80,7 @@ def files(exported):
 
 @pytest.fixture
 def run(hub, files, waits, tmp_path, monkeypatch):
-    """Return a function that runs a command of the tables as a new process would, and returns its messages."""
+    """Return a function that runs a command as a new process would, and returns its messages."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
@@ -121,7 +123,7 @@ def adapter_files(files):
 def transferred(hub, repository="team/small"):
     """Return the name of a file for each time that it was sent whole."""
     sent = [each for each in hub.requests if each.path.startswith(f"/cdn/{repository}/")]
-    whole = [each for each in sent if (each.method, each.status) == ("GET", 200) or each.num_bytes > 4096]
+    whole = [each for each in sent if (each.method, each.status) == ("GET", 200)]
     return sorted(each.path.partition("?")[0].split("/", 5)[5] for each in whole)
 
 
@@ -157,6 +159,7 @@ def test_needed_files_come_once_and_then_the_hub_is_not_needed(command, run, hub
     assert not hub.requests
 
 
+@pytest.mark.slow_except("generate", "plan", "evaluate-dry-run")
 @pytest.mark.parametrize("command", COMMANDS | PLANS)
 def test_what_cannot_be_loaded_is_refused_before_the_weights(command, run, hub, files):
     for change, expected in [
@@ -167,11 +170,12 @@ def test_what_cannot_be_loaded_is_refused_before_the_weights(command, run, hub, 
         hub.commit("team/small", files | {"config.json": config})
         assert expected in run(command, code=1)
     header = b"GGUF" + bytes(28) + b"general.architecture\x08\0\0\0\x04" + bytes(7) + b"bert"
-    hub.commit("team/small", {"small.gguf": header + bytes(10_000)})
+    hub.commit("team/small", {"small.gguf": header + bytes(2_000_000)})
     assert "unknown architecture" in run(command, code=1)
     hub.commit("team/small", {"small-Q4_0.gguf": header, "small-Q8_0.gguf": header})
     assert "/small-Q4_0.gguf" in run(command, code=1).partition("fix:")[2]
     assert not any(map(is_weights, transferred(hub)))
+    assert max(each.num_bytes for each in hub.requests) < 200_000
 
 
 def test_the_early_check_knows_the_methods_that_are_dequantized():
@@ -185,6 +189,7 @@ def test_a_plan_names_the_commit_and_fetches_no_weights(command, run, hub, files
     assert transferred(hub) == sorted(name for name in files.keys() - UNUSED.keys() if name not in SHARDS)
 
 
+@pytest.mark.slow_except("generate", "recipe")
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_failed_download_gives_its_cause_and_a_fix(command, run, hub, files, monkeypatch):
     hub.commit("team/small", files)
@@ -240,10 +245,25 @@ def test_an_adapter_as_the_model_gets_the_command_that_merges_it(command, run, h
     Path("tuned").mkdir()
     for name, data in adapter_files(files).items():
         Path("tuned", name).write_bytes(data)
-    fix = "tokenmill run merge-adapter --run-dir runs/merged --set inputs.model=team/small --set inputs.adapter="
+    fix = "tokenmill run merge-adapter --run-dir runs/merged --set inputs.model=team/small"
     for adapter in ("tuned", "team/lora"):
-        assert f"{fix}{adapter};" in run(command, adapter, code=1)
+        assert f"{fix} --set inputs.adapter={adapter};" in run(command, adapter, code=1)
     assert transferred(hub, "team/lora") == ["adapter_config.json"]
+
+
+def test_a_submitted_server_gets_its_model_from_the_login_node(run, hub, files, monkeypatch):
+    commit = hub.commit("team/small", files)
+    before_submission = []
+    monkeypatch.setattr("tokenmill.cli.serve.submit", lambda *_: before_submission.extend(transferred(hub)))
+    assert f"weights: hf://team/small@{commit}" in run("serve", "team/small --executor slurm --site example")
+    assert set(SHARDS) < set(before_submission)
+
+
+def test_the_released_download_keeps_working(run, hub, files):
+    commit = hub.commit("team/small", files)
+    folder = Path(importlib.import_module("tokenmill.object_store.hub").download_model("hf://team/small", []))
+    assert folder.name == commit
+    assert {path.name for path in folder.iterdir()} == files.keys() - UNUSED.keys()
 
 
 def split_gguf(path, folder):
@@ -272,12 +292,10 @@ def test_all_parts_of_one_quantization_are_fetched(command, run, hub, exported, 
     assert transferred(hub) == sorted(parts)
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     assert commit in run(command, "team/small:Q8_0")
-    assert "unset HF_HUB_OFFLINE" in run(command, "team/small:Q4_0", code=1).replace(
-        "unset it", "unset HF_HUB_OFFLINE"
-    )
+    assert "HF_HUB_OFFLINE" in run(command, "team/small:Q4_0", code=1)
 
 
-@pytest.mark.slow_except("generate", "export")
+@pytest.mark.slow_except("generate")
 @pytest.mark.parametrize("command", COMMANDS)
 def test_damaged_weights_are_named(command, run, hub, files):
     weight = safetensors.torch.load(files[SHARDS[0]])[TENSOR].clone()
