@@ -35,6 +35,12 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> Path:
     (folder / "model/tokenizer_config.json").write_text('{"eos_token": "<|stop|>"}')
     own = Tokenizer.load(str(folder / "model/tokenizer.json"), end_token="<|stop|>")
     config = {"vocab_size": own.vocab_size, "hidden_size": 32, "max_position_embeddings": 64}
+    config |= {
+        "model_type": "llama",
+        "num_hidden_layers": 2,
+        "num_attention_heads": 4,
+        "intermediate_size": 64,
+    }
     (folder / "model/config.json").write_text(json.dumps(config))
     for name in ("model.safetensors", "original/tokenizer.model"):
         (folder / "model" / name).write_text("not to be read")
@@ -189,6 +195,7 @@ def test_a_tokenizer_on_the_hub(files: Path, tmp_path: Path, hub: Any) -> None:
     assert len(recipe.inputs["given-tokenizer"]) == 3
     assert "tokenizer.json" in str(hub.requests)
     assert "safetensors" not in str(hub.requests)
+    hub.commit("team/llama", contents | {"README.md": b"A commit that is not cached."})
     hub.gated.add("team/llama")
     with pytest.raises(InputError, match=r"gated(.|\n)*HF_TOKEN"):
         fit_recipe(recipes.load_recipe("tokens", settings), "tokens", str(tmp_path / "run"))

@@ -80,7 +80,8 @@ class HubModel:
         self.download_descriptions()
         needs_weights = has_weights or self._is_file or not any(map(is_description, self._names))
         paths = [self._path_of(name) for name in self._choose_weights()] if needs_weights else []
-        if has_weights and (num_bytes := sum(self._sizes[path] for path in self._find_missing(paths))):
+        num_bytes = sum(self._sizes[path] for path in self._find_missing(paths))
+        if num_bytes and not is_offline():
             print(f"downloading {self.url}: {num_bytes / 1e6:,.0f} MB", file=sys.stderr, flush=True)
         self._download(paths)
         self._record(self._revision or "main")
