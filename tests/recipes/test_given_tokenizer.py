@@ -40,6 +40,10 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> Path:
         "num_hidden_layers": 2,
         "num_attention_heads": 4,
         "intermediate_size": 64,
+        "num_key_value_heads": 2,
+        "rms_norm_eps": 1e-05,
+        "rope_theta": 10000.0,
+        "tie_word_embeddings": True,
     }
     (folder / "model/config.json").write_text(json.dumps(config))
     for name in ("model.safetensors", "original/tokenizer.model"):

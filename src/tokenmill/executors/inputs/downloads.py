@@ -47,7 +47,7 @@ def download_models(recipe: Recipe, run_dir: str) -> None:
 def describe_models(recipe: Recipe, run_dir: str) -> list[str]:
     """Return a line for each recipe input that is on the Hub or in its cache, with the commit in use."""
     run_url = storage.absolute(run_dir)
-    lines = {}
+    lines: dict[str, None] = {}
     for job, key, text in _find_readers(recipe):
         if storage.is_hub_model(text):
             url = _at_commit_of(text, read_pin(run_url, text) or list_input(text))
