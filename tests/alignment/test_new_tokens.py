@@ -1,6 +1,7 @@
 """A model with new tokens: its rows, its training with adapters, and what other programs read of it."""
 
 import json
+import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from tokenmill.checkpoint import Box, open_pieces
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, FormatError, IdentityError
 from tokenmill.models.presets import preset
-from tokenmill.tokens.files import load_tokenizer
+from tokenmill.tokens.files import load_tokenizer, plain_name
 from tokenmill.training.checkpointing.pretrained import ModelExportConfig, export_model
 
 ADD = "tokenmill.training.checkpointing.new_tokens.run"
@@ -119,6 +120,22 @@ def test_new_rows_learn_with_lora_and_merge_into_the_original(kind, num_padding,
         torch.testing.assert_close(weights(merged), weights(trained), rtol=0, atol=1e-6)
         ours, theirs = (load_tokenizer(each["tokenizer"]) for each in (merged, grown))
         assert (ours.sha256, ours.special.stop_ids) == (theirs.sha256, theirs.special.stop_ids)
+
+
+def test_an_old_token_that_now_stops_and_the_template_survive_a_merge(tmp_path):
+    base = run_job(ADD, {"special_tokens": ["<|im_end|>"]}, tmp_path / "base", **write_base(tmp_path))
+    grown = run_job(ADD, {"stop_tokens": ["<|im_end|>"]}, tmp_path / "add", **base)
+    inputs = prepare(tmp_path, grown)
+    adapter = run_job("sft", SHORT, tmp_path / "sft", **inputs)["adapter"]
+    expected = load_tokenizer(inputs["tokenizer"]).special
+    assert len(expected.stop_ids) == len(load_tokenizer(base["tokenizer"]).special.stop_ids) + 1
+    merged = run_job(MERGE, {}, tmp_path / "alone", adapter=adapter, **base)
+    assert load_tokenizer(merged["tokenizer"]).special.stop_ids == expected.stop_ids
+    (tmp_path / "export").mkdir()
+    for piece in (*adapter, *inputs["tokenizer"]):
+        shutil.copy(piece.url, tmp_path / "export" / plain_name(piece.name))
+    merged = run_job(MERGE, {}, tmp_path / "exported", adapter=files(tmp_path / "export"), **base)
+    assert load_tokenizer(merged["tokenizer"]).special == expected
 
 
 def test_an_adapter_keeps_its_tokens_and_refuses_another_model(tmp_path):

@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 from types import SimpleNamespace
 
+import huggingface_hub
 import pytest
 import safetensors.torch
 import torch
@@ -20,7 +21,7 @@ from typer.testing import CliRunner
 
 from tokenmill import storage
 from tokenmill.cli import app
-from tokenmill.executors.inputs.model_names import downloaded, path_or_hub
+from tokenmill.executors.inputs.model_names import downloaded, open_hub_model, path_or_hub
 from tokenmill.models import stored
 from tokenmill.models.huggingface.dequantise import METHODS
 
@@ -240,6 +241,35 @@ def test_an_interrupted_update_leaves_the_earlier_commit_in_use(run, hub, files)
     assert f"weights: hf://team/small@{second}" in run("generate")
 
 
+def test_a_use_as_a_tokenizer_leaves_the_earlier_commit_in_use(run, hub, files, monkeypatch):
+    first = hub.commit("team/small", files)
+    run("generate")
+    hub.commit("team/small", files | {"README.md": b"New."})
+    open_hub_model("hf://team/small").download(has_weights=False)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    assert f"weights: hf://team/small@{first}" in run("generate")
+
+
+@pytest.mark.filterwarnings("ignore:Not enough free disk space")  # the mock's ETag is no hash of the content
+def test_weights_that_the_cache_has_from_another_commit_need_no_space(run, hub, files, monkeypatch):
+    hub.commit("team/small", files)
+    downloaded("hf://team/small")
+    second = hub.commit("team/small", files | {"README.md": b"New."})
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=10**9, used=10**9, free=100))
+    assert second in run("generate")
+
+
+def test_a_run_begun_from_the_copy_of_another_program_keeps_its_jobs(run, hub, files, monkeypatch):
+    hub.commit("team/small", files)
+    huggingface_hub.snapshot_download("team/small")
+    with monkeypatch.context() as offline:
+        offline.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+        run("recipe")
+    jobs = sorted(Path().glob("**/jobs/*"))
+    run("recipe")
+    assert sorted(Path().glob("**/jobs/*")) == jobs
+
+
 @pytest.mark.parametrize("command", COMMANDS | PLANS)
 def test_an_adapter_as_the_model_gets_the_command_that_merges_it(command, run, hub, files):
     Path("tuned").mkdir()
@@ -264,6 +294,13 @@ def test_the_released_download_keeps_working(run, hub, files):
     folder = Path(importlib.import_module("tokenmill.object_store.hub").download_model("hf://team/small", []))
     assert folder.name == commit
     assert {path.name for path in folder.iterdir()} == files.keys() - UNUSED.keys()
+    released = importlib.import_module("tokenmill.object_store.hub")
+    listed = storage.list_files(f"hf://team/small@{hub.commit('team/small', files | {'README.md': b'New.'})}")
+    urls = [file.url for file in released.needed_files(listed, has_weights=True)]
+    released.download_commit(storage.web_client_of(os.getpid()), urls)
+    assert len(urls) == len(files) - 2
+    assert all(map(released.cached_file, urls))
+    assert released.is_listed(urls[0])
 
 
 def split_gguf(path, folder):

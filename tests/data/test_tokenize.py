@@ -116,13 +116,15 @@ def test_documents_come_back_from_the_shards(tmp_path: Path, documents: Path) ->
     assert counters["train_tokens"] == TokenShard(str(output(task, "train/00007.tokens"))).num_tokens
 
 
-@pytest.mark.parametrize(("num_documents", "num_heldout"), [(9, 0), (30, 3), (500, 8)])
-def test_a_small_corpus_has_heldout_documents(tmp_path, documents, num_documents, num_heldout):
+@pytest.mark.parametrize(
+    ("num_documents", "share", "num_heldout"), [(9, 1e-9, 0), (30, 1e-9, 3), (500, 1e-9, 8), (30, 0.0, 0)]
+)
+def test_a_small_corpus_has_heldout_documents(tmp_path, documents, num_documents, share, num_heldout):
     tokenizer_file = trained(tmp_path / "tokenizer", documents)
     few = [Document(id=f"d{index}", text=text) for index, text in enumerate(texts(num_documents))]
     path = documents_file(tmp_path, few, "few.jsonl.zst")
     task = task_for(tmp_path / "tokens", documents=[path], tokenizer=[tokenizer_file])
-    run(TokenizeConfig(heldout_share=0.0, min_heldout_documents=8, batch_documents=33), task)
+    run(TokenizeConfig(heldout_share=share, min_heldout_documents=8, batch_documents=33), task)
     counts = [len(TokenShard(str(output(task, f"{port}/00000.tokens")))) for port in ("train", "heldout")]
     assert counts == [num_documents - num_heldout, num_heldout]
 

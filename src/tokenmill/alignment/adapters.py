@@ -23,7 +23,7 @@ from torch import Tensor
 from tokenmill import checkpoint, storage
 from tokenmill.alignment.configs import LoraConfig
 from tokenmill.alignment.lora import MAMBA_LAYERS, adaptable_layers
-from tokenmill.alignment.new_tokens import TOKENS_NAME, with_tokens_of_adapter
+from tokenmill.alignment.new_tokens import TOKENS_NAME, with_chat_format_of_adapter, with_tokens_of_adapter
 from tokenmill.alignment.prepare import write_tokenizer
 from tokenmill.alignment.weights import adopt_checkpoint, write_weights
 from tokenmill.checkpoint import Box, Checkpoint
@@ -47,7 +47,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import alone
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX
-from tokenmill.tokens.special import parse_companion
+from tokenmill.tokens.special import TOKENIZER_NAME, parse_companion
 from tokenmill.training.checkpointing.masters import exact_name
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
 from tokenmill.values import unknown
@@ -341,8 +341,12 @@ def run_merge(config: AdapterMergeConfig, task: Task) -> None:
     source = checkpoint.open_pieces(task.inputs("checkpoint"))
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
     grown_folder = storage.join(task.progress_url, "grown")
-    if tokens_url := _find_files(task.inputs("adapter")).get(TOKENS_NAME):
-        source, tokenizer = with_tokens_of_adapter(source, tokenizer, tokens_url, grown_folder)
+    urls = _find_files(task.inputs("adapter"))
+    if TOKENS_NAME in urls:
+        source, tokenizer = with_tokens_of_adapter(source, tokenizer, urls[TOKENS_NAME], grown_folder)
+    if TOKENIZER_NAME in urls:
+        pieces = [piece for piece in task.inputs("adapter") if piece.url in urls.values()]
+        tokenizer = with_chat_format_of_adapter(tokenizer, load_tokenizer(pieces, where="input adapter"))
     sizes = TransformerConfig(**source.state.model)
     factors = read_adapter(task.inputs("adapter"), sizes)
     rounded = {f"{name}.weight" for name in _layer_names(sizes) if config.nf4}

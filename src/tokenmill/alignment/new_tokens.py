@@ -14,6 +14,7 @@ from tokenmill.checkpoint import Checkpoint
 from tokenmill.errors import ConfigError, FormatError, IdentityError
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.new_tokens import NewTokens, add_tokens
+from tokenmill.tokens.special import GENERATION_NAME, TEMPLATE_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.new_tokens import SHARD_BYTES, grow_model
 from tokenmill.training.checkpointing.pretrained import write_checkpoint
@@ -52,8 +53,6 @@ def with_tokens_of_adapter(
         IdentityError: the tokens would get other ids than the adapter was trained with.
     """
     listed = _read_listed(url)
-    if _find_misplaced(tokenizer, listed) is None:
-        return source, tokenizer
     grown = tokenizer
     for group in _split_in_order([each for each in listed if each["id"] >= tokenizer.vocab_size]):
         step = add_tokens(grown, group)
@@ -69,7 +68,21 @@ def with_tokens_of_adapter(
             got=f"a tokenizer of {tokenizer.vocab_size} ids",
             fix="give the model that the adapter was trained on",
         )
-    return source, grown
+    stops = [each["content"] for each in listed if each["stop"] and each["id"] not in grown.special.stop_ids]
+    return source, add_tokens(grown, NewTokens(stop_tokens=tuple(stops))).tokenizer if stops else grown
+
+
+def with_chat_format_of_adapter(tokenizer: Tokenizer, own: Tokenizer) -> Tokenizer:
+    """Return a tokenizer with the chat template and the stop tokens of an adapter's ``own`` tokenizer."""
+    files = tokenizer.companions()
+    backend = tokenizer.backend()
+    # Trainers of others add a padding token, so the two need to agree only on the ids that are taken over.
+    stops = [each for each in own.special.stop_ids if backend.id_to_token(each) == own.token(each)]
+    generation = json.loads(files[GENERATION_NAME]) | {"eos_token_id": [*tokenizer.special.stop_ids, *stops]}
+    files[GENERATION_NAME] = storage.dump_json(generation)
+    if own.special.chat_template not in ("", tokenizer.special.chat_template):
+        files[TEMPLATE_NAME] = own.special.chat_template.encode()
+    return Tokenizer(tokenizer.data, files=files)
 
 
 def _read_listed(url: str) -> list[dict[str, Any]]:

@@ -154,7 +154,8 @@ def _tokenizer(config: PrepareConfig, task: Task) -> Tokenizer:
             where=f"job {task.job.name}, chat_template",
             expected="<|im_end|> among the tokens that end generation",
             got=" ".join(stops),
-            fix=f"--set jobs.{task.job.name}.config.chat_template=plain",
+            fix="--set 'new_tokens.stop_tokens=[<|im_end|>]', or "
+            f"--set jobs.{task.job.name}.config.chat_template=plain",
         )
     if template in _TEMPLATES:
         template = ("{{ bos_token }}" if tokenizer.special.begin else "") + _TEMPLATES[template]

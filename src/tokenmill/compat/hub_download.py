@@ -1,13 +1,41 @@
-"""The download of a model whose files the caller has listed.
+"""The download of a model whose files the caller has listed and chosen.
 
 Deprecated: use ``tokenmill.executors.inputs.model_names.downloaded``.
 """
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from tokenmill.executors.inputs.model_names import downloaded
+from tokenmill.object_store.hub import HubPath
+from tokenmill.object_store.hub_download import HubModel, download_file
+from tokenmill.object_store.model_files import is_description, whole_name
+from tokenmill.object_store.names import FileInfo
+from tokenmill.object_store.web_client import WebClient
 
-__all__ = ["download_model"]
+__all__ = ["download_commit", "download_model", "needed_files"]
+
+_WEIGHTS = (".safetensors", ".bin", ".gguf")
+
+
+def needed_files(files: Sequence[FileInfo], *, has_weights: bool) -> list[FileInfo]:
+    """Return the files that a model or a tokenizer is read from: the top ones, with one kind of weights."""
+    depth = min((file.url.count("/") for file in files), default=0)
+    top = [file for file in files if file.url.count("/") == depth]
+    suffix = next((end for end in _WEIGHTS if any(file.url.endswith(end) for file in top)), ".gguf")
+    small = [file for file in top if is_description(file.url)]
+    large = [file for file in top if file.url.endswith(suffix)]
+    if suffix == ".gguf" and len({whole_name(file.url) for file in large}) > 1:
+        return small
+    return top if len(top) == 1 else small + (large if has_weights or not small else [])
+
+
+def download_commit(client: WebClient, urls: Sequence[str]) -> None:
+    """Store files of one commit of a model and its listing; raises as ``download_model``."""
+    for url in urls:
+        download_file(url)
+    if urls:
+        HubModel(client, replace(HubPath.of(urls[0]), path="").url).download_descriptions()
 
 
 def download_model(url: str, files: Sequence[str]) -> str:

@@ -131,7 +131,8 @@ class TokenizeConfig:
     of chat models do."""
     min_heldout_documents: int = added(0)
     """Documents that each shard holds out even if ``heldout_share`` chooses fewer, as it may in a small
-    corpus; never more than a tenth of the shard's. The choice then depends on the sharding."""
+    corpus; never more than a tenth of the shard's. The choice then depends on the sharding. A
+    ``heldout_share`` of 0 still holds out nothing."""
 
     def __post_init__(self) -> None:
         check_range(self, "heldout_share", at_least=0, below=1)
@@ -396,17 +397,20 @@ def choose_heldout(
     batches: Iterator[tuple[list[Document], Encoded]], config: TokenizeConfig
 ) -> Iterator[tuple[list[Document], Encoded, NDArray[np.bool_]]]:
     """Yield each batch with a mask of its held-out documents."""
+    minimum = config.min_heldout_documents if config.heldout_share else 0
     num_documents = 0
     num_heldout = 0
+    added_ids: set[str] = set()
     for batch, encoded in batches:
-        heldout = np.array([is_heldout(document.id, config.heldout_share) for document in batch])
+        ids = [original_id(document.id) for document in batch]  # a copy follows its original
+        heldout = np.array([each in added_ids or is_heldout(each, config.heldout_share) for each in ids])
         num_documents += len(batch)
-        wanted = min(config.min_heldout_documents, num_documents // _DOCUMENTS_PER_HELDOUT)
+        wanted = min(minimum, num_documents // _DOCUMENTS_PER_HELDOUT)
         if (missing := wanted - num_heldout - int(heldout.sum())) > 0:
-            # By the hash, and not the first ones, which may all come from one book. Copies stay in training.
-            places = [place for place, each in enumerate(batch) if original_id(each.id) == each.id]
-            places = [place for place in places if not heldout[place]]
-            heldout[sorted(places, key=lambda place: _hash_of("heldout", batch[place].id))[:missing]] = True
+            # By the hash, and not the first ones, which may all come from one book.
+            others = {each.id for each in itertools.compress(batch, ~heldout)}.intersection(ids)
+            added_ids.update(sorted(others, key=lambda each: _hash_of("heldout", each))[:missing])
+            heldout |= [each in added_ids for each in ids]
         num_heldout += int(heldout.sum())
         yield batch, encoded, heldout
 

@@ -8,6 +8,7 @@
 A commit never changes, so its files and its listing are not checked against the Hub again.
 """
 
+import contextlib
 import json
 import os
 import re
@@ -48,6 +49,15 @@ def _repository_folder(library: Any, repository: str) -> Path:
 def snapshot_folder(library: Any, repository: str, commit: str) -> Path:
     """Return the folder that holds the downloaded files of a commit."""
     return _repository_folder(library, repository) / "snapshots" / commit
+
+
+def read_blob_sizes(library: Any, repository: str) -> set[int]:
+    """Return the sizes in bytes of the files that the cache has of a model, at any commit."""
+    sizes = set()
+    for path in (_repository_folder(library, repository) / "blobs").glob("*"):
+        with contextlib.suppress(OSError):  # another download renames its file
+            sizes.add(path.stat().st_size)
+    return sizes
 
 
 def url_of_snapshot(path: str) -> str:

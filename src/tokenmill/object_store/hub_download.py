@@ -79,12 +79,15 @@ class HubModel:
         """
         self.download_descriptions()
         needs_weights = has_weights or self._is_file or not any(map(is_description, self._names))
-        paths = [self._path_of(name) for name in self._choose_weights()] if needs_weights else []
+        paths = self._weight_paths() if needs_weights else []
         num_bytes = sum(self._sizes[path] for path in self._find_missing(paths))
         if num_bytes and not is_offline():
             print(f"downloading {self.url}: {num_bytes / 1e6:,.0f} MB", file=sys.stderr, flush=True)
         self._download(paths)
-        self._record(self._revision or "main")
+        # A use as a tokenizer must not lead a model's revision to a commit whose weights are not here.
+        revision = self._revision or "main"
+        is_kept = not paths and hub_cache.read_commit(import_library(), self._place.repository, revision)
+        self._record("" if is_kept and self._find_missing(self._weight_paths()) else revision)
         snapshot = hub_cache.snapshot_folder(import_library(), self._place.repository, self._place.revision)
         return str(snapshot / self._place.path)
 
@@ -102,6 +105,9 @@ class HubModel:
             got=", ".join((ggufs or paths)[:_MAX_SHOWN]) or "no files",
             fix=f"name one file, such as {name}/{ggufs[0]}" if ggufs else "check the name",
         )
+
+    def _weight_paths(self) -> list[str]:
+        return [self._path_of(name) for name in self._choose_weights()]
 
     def _choose_weights(self) -> list[str]:
         if self._is_file:
@@ -128,7 +134,10 @@ class HubModel:
     def _download(self, paths: Sequence[str]) -> None:
         missing = self._find_missing(paths)
         if missing and not is_offline():
-            _check_space(sum(self._sizes[path] for path in missing))
+            # A file that a new commit has not changed is only linked. The library knows it by its hash,
+            # which the listing lacks, so the size stands in for that.
+            stored = hub_cache.read_blob_sizes(import_library(), self._place.repository)
+            _check_space(sum(self._sizes[path] for path in missing if self._sizes[path] not in stored))
         for path in missing:
             download_file(self._url_of(path))
 

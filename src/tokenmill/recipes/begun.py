@@ -2,9 +2,13 @@
 
 A written default enters a training's config as ``explicit_defaults``, and so its identity, because the input
 ``size`` or ``checkpoint`` might have another value. Once that input exists, it is known whether it does.
+
+Likewise a run that began with the folder of a model in the Hub's cache keeps it when the same name leads to
+the Hub's URL of the same commit.
 """
 
 import contextlib
+import os
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -13,9 +17,11 @@ from tokenmill import storage
 from tokenmill.checkpoint_index import INDEX_NAME, list_steps, read_index, state_of, step_folder
 from tokenmill.errors import FormatError, InputError
 from tokenmill.executors.graph import Node, lay_out
+from tokenmill.executors.inputs.model_names import describe_commit
 from tokenmill.executors.job import Job, Recipe
 from tokenmill.executors.ledger import input_files
 from tokenmill.executors.ports import role_of_entry
+from tokenmill.executors.run_state import read_run
 
 __all__ = ["keep_begun_trainings"]
 
@@ -25,6 +31,7 @@ _KEY = "explicit_defaults"
 def keep_begun_trainings(recipe: Recipe, run_dir: str) -> Recipe:
     """Return the recipe without those explicit defaults that would only make a run repeat its training."""
     run_url = storage.absolute(run_dir)
+    recipe = _with_begun_snapshots(recipe, run_url)
     for job in recipe.in_order():
         if (options := _training_options(job)) is None or _KEY not in options:
             continue
@@ -47,6 +54,22 @@ def keep_begun_trainings(recipe: Recipe, run_dir: str) -> Recipe:
                 recipe = other
                 break
     return recipe
+
+
+def _with_begun_snapshots(recipe: Recipe, run_url: str) -> Recipe:
+    """Return the recipe with each model of the Hub as the cached folder that the run began with, if any."""
+    named = {name: urls[0] for name, urls in recipe.inputs.items() if len(urls) == 1}
+    named = {name: url for name, url in named.items() if storage.is_hub_model(url)}
+    if not named or not storage.exists(storage.join(run_url, "run.json")):
+        return recipe
+    begun = read_run(run_url)["recipe"]["inputs"]
+    kept = {
+        name: (path,)
+        for name, url in named.items()
+        for path in begun.get(name, ())
+        if os.path.exists(path) and describe_commit(path) == describe_commit(url)
+    }
+    return replace(recipe, inputs={**recipe.inputs, **kept})
 
 
 def _training_options(job: Job) -> Mapping[str, Any] | None:

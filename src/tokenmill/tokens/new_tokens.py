@@ -62,6 +62,8 @@ class GrownTokenizer:
     tokenizer: Tokenizer
     pieces: Mapping[int, Sequence[int]]
     """The id of each new token -> the ids that its text had before."""
+    new_stop_ids: tuple[int, ...]
+    """Ids that did not end generation before; they may be old ones."""
     warnings: tuple[str, ...]
     """Tokens that were left out, or that may not do what the user expects."""
 
@@ -70,7 +72,7 @@ def add_tokens(old: Tokenizer, new: NewTokens) -> GrownTokenizer:
     """Return a tokenizer with new tokens. Repeats, and tokens that it has already, are left out.
 
     Raises:
-        ConfigError: no token is new, one exists as another kind, or one would not decode to its text.
+        ConfigError: nothing would change, or a token is of another kind or would not decode to its text.
         FormatError: the tokenizer's ids have gaps.
     """
     content = json.loads(old.data)
@@ -81,7 +83,7 @@ def add_tokens(old: Tokenizer, new: NewTokens) -> GrownTokenizer:
     first_id = max(backend.get_vocab().values()) + 1
     known = _find_known(backend, new)
     texts = [text for text in new.is_special if text not in known]
-    if not texts:
+    if not texts and all(known[text] in old.special.stop_ids for text in new.stop_tokens):
         raise ConfigError(
             "no token is new: the tokenizer has them all",
             where="new_tokens",
@@ -95,10 +97,13 @@ def add_tokens(old: Tokenizer, new: NewTokens) -> GrownTokenizer:
     ids = known | {entry["content"]: entry["id"] for entry in entries}
     generation = json.loads(files[GENERATION_NAME])
     generation["eos_token_id"] = [*old.special.stop_ids, *(ids[text] for text in new.stop_tokens)]
-    grown = Tokenizer(_dump(content), files={CONFIG_NAME: _dump(config), GENERATION_NAME: _dump(generation)})
+    data = _dump(content) if entries or _has_more(content, old) else old.data  # the bytes are its identity
+    grown = Tokenizer(data, files={CONFIG_NAME: _dump(config), GENERATION_NAME: _dump(generation)})
     pieces = {ids[text]: each for text, each in zip(texts, old.encode_batch(texts), strict=True)}
     _check_entries(grown, {text: ids[text] for text in texts}, pieces)
-    return GrownTokenizer(tokenizer=grown, pieces=pieces, warnings=_warn(old, grown, new, known))
+    stops = tuple(each for each in grown.special.stop_ids if each not in old.special.stop_ids)
+    warnings = _warn(old, grown, new, known)
+    return GrownTokenizer(tokenizer=grown, pieces=pieces, new_stop_ids=stops, warnings=warnings)
 
 
 def _declared_only(config: Mapping[str, Any], vocab_size: int) -> list[dict[str, Any]]:

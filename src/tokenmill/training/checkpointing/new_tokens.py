@@ -56,12 +56,13 @@ def grow_model(
     """
     sizes = TransformerConfig(**source.state.model)
     trained = source.state.extra.get("tokenizer_sha256") or old.sha256
-    if trained != old.sha256 or sizes.vocab_size < min(grown.pieces):
+    num_old_ids = min(grown.pieces, default=old.vocab_size)
+    if trained != old.sha256 or sizes.vocab_size < num_old_ids:
         raise IdentityError(
             "the model was trained with another tokenizer",
             where=source.url,
             expected=f"at most {sizes.vocab_size} ids, sha256 {trained}",
-            got=f"{min(grown.pieces)} ids, sha256 {old.sha256}",
+            got=f"{num_old_ids} ids, sha256 {old.sha256}",
             fix="give the model's own tokenizer, and every token that it lacks in new_tokens",
         )
     vocab_size = max(sizes.vocab_size, grown.tokenizer.vocab_size)
@@ -77,7 +78,7 @@ def _describe_tokens(grown: GrownTokenizer) -> list[dict[str, Any]]:
     stops = grown.tokenizer.special.stop_ids
     return [
         {"id": key, "content": added[key].content, "special": added[key].special, "stop": key in stops}
-        for key in grown.pieces
+        for key in sorted({*grown.pieces, *grown.new_stop_ids})
     ]
 
 
@@ -102,6 +103,8 @@ def _grow_weights(
 
 
 def _describe_growth(grown: GrownTokenizer, num_rows: int) -> str:
+    if not grown.pieces:
+        return f"none new; generation also ends at {' '.join(map(grown.tokenizer.token, grown.new_stop_ids))}"
     vocab_size = max(num_rows, grown.tokenizer.vocab_size)
     rows = f"grows from {num_rows:,} to {vocab_size:,}"
     if vocab_size == num_rows:
