@@ -67,6 +67,21 @@ def with_gradients(model: Any, job: Mapping[str, Any]) -> Any:
     return model
 
 
+def randomize(model: Any) -> None:
+    """Draw all weights, since the zeros and ones of an initialization would hide a mistake."""
+    for parameter_name, parameter in model.named_parameters():
+        is_vector = parameter_name.endswith(("bias", "norm.weight", "norm_f.weight", ".D"))
+        draw = torch.nn.init.uniform_ if is_vector else torch.nn.init.normal_
+        draw(parameter, *((0.5, 1.5) if is_vector else (0.0, 0.1)))
+        if model.config.model_type.startswith("qwen3_5"):
+            parameter.data += offset_in_qwen3_5(parameter_name)
+    for buffer_name, buffer in model.named_buffers():
+        if buffer_name.endswith("correction_bias"):
+            torch.nn.init.uniform_(buffer, -0.1, 0.1)
+        elif buffer_name.endswith("layer_scalar"):
+            torch.nn.init.uniform_(buffer, 0.5, 1.5)
+
+
 def make(folder: Path, job: Mapping[str, Any]) -> None:
     """Write a model of every family in every form."""
     for name, (architecture, options) in job["families"].items():
@@ -75,17 +90,7 @@ def make(folder: Path, job: Mapping[str, Any]) -> None:
         config_class = getattr(transformers, f"{architecture}TextConfig", config_class)
         config = config_class(**{**ENDS, "eos_token_id": job["end_id"], **options})
         model = transformers.AutoModelForCausalLM.from_config(config).eval()
-        for parameter_name, parameter in model.named_parameters():
-            is_vector = parameter_name.endswith(("bias", "norm.weight", "norm_f.weight", ".D"))
-            draw = torch.nn.init.uniform_ if is_vector else torch.nn.init.normal_
-            draw(parameter, *((0.5, 1.5) if is_vector else (0.0, 0.1)))
-            if architecture.startswith("Qwen3_5"):
-                parameter.data += offset_in_qwen3_5(parameter_name)
-        for buffer_name, buffer in model.named_buffers():
-            if buffer_name.endswith("correction_bias"):
-                torch.nn.init.uniform_(buffer, -0.1, 0.1)
-            elif buffer_name.endswith("layer_scalar"):
-                torch.nn.init.uniform_(buffer, 0.5, 1.5)
+        randomize(model)
         directory = folder / "theirs" / name
         model.save_pretrained(directory / "safetensors")
         model.save_pretrained(directory / "divided", max_shard_size="30KB")

@@ -33,7 +33,7 @@ _KEYS = {
 _WITHOUT_EFFECT = ("layer", "chunk_size")
 _STORED_EMBEDDING, _HF_EMBEDDING = "backbone.embedding.weight", "backbone.embeddings.weight"
 _HEADS = ("lm_head.weight", "score.weight")
-_TEXT_TYPES = {
+TEXT_TYPES = {
     "mistral3": "mistral",
     "qwen3_5": "qwen3_5_text",
     "qwen3_5_moe": "qwen3_5_moe_text",
@@ -122,13 +122,13 @@ class BaseModelWeights:
 def has_text_part(content: Mapping[str, Any]) -> bool:
     """Whether a ``config.json`` is that of a multimodal model, or of a decoder that may keep its names."""
     name = content.get("model_type")
-    if name in _TEXT_TYPES:
+    if name in TEXT_TYPES:
         return isinstance(content.get("text_config"), Mapping)
-    return name in _TEXT_TYPES.values() and str(name).endswith("_text")
+    return name in TEXT_TYPES.values() and str(name).endswith("_text")
 
 
 def _text_part(content: Mapping[str, Any]) -> dict[str, Any]:
-    return {"model_type": _TEXT_TYPES.get(content["model_type"]), **content.get("text_config", content)}
+    return {"model_type": TEXT_TYPES.get(content["model_type"]), **content.get("text_config", content)}
 
 
 def decoder_config(content: Mapping[str, Any], *, where: str) -> Mapping[str, Any]:
