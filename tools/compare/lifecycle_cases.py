@@ -32,12 +32,7 @@ _EXPERTS = {"moe_intermediate_size": 32}
 _THREE = {"num_hidden_layers": 3}
 _GEMMA = {**_HEADS, "query_pre_attn_scalar": 16}
 _GEMMA4 = {**_HEADS, "global_head_dim": 32}
-_QWEN3_5 = {
-    **_THREE,
-    "head_dim": 32,
-    "linear_num_value_heads": 32,
-    "linear_num_key_heads": 16,
-}
+_QWEN3_5 = {**_THREE, "head_dim": 32}
 _CHANGES: Mapping[str, Mapping[str, Any]] = {
     "mistral": {"sliding_window": None},
     "ministral3": _HEADS,
@@ -60,11 +55,11 @@ _CHANGES: Mapping[str, Mapping[str, Any]] = {
     "gemma4_text": {**_GEMMA4, "hidden_size_per_layer_input": 32},
     "gemma4_text-experts": {**_GEMMA4, **_THREE, **_EXPERTS},
     "gemma4_unified_text": {**_GEMMA4, **_THREE},
-    "qwen3_5_text": _QWEN3_5,
+    "qwen3_5_text": {**_QWEN3_5, "linear_num_value_heads": 16},
     "qwen3_5_moe_text": {**_QWEN3_5, **_EXPERTS, "shared_expert_intermediate_size": 32},
     "mamba2": {"head_dim": 16, "chunk_size": 16},
 }
-"""Case -> options that replace those of ``families.py``, to fit ``SIZES`` or to be as published models are."""
+"""Case -> options that replace those of ``families.py``, to fit ``SIZES`` or to match published models."""
 _VARIANTS: Mapping[str, Mapping[str, Any]] = {
     "mistral-window": {"sliding_window": 16},
     "gemma4_text-experts": {},
@@ -87,7 +82,12 @@ _WRAPPERS: Mapping[str, tuple[str, Mapping[str, Any]]] = {
     "gemma4_unified": (
         "gemma4_unified_text",
         {
-            "vision_config": {"patch_size": 2, "mm_embed_dim": 16, "mm_posemb_size": 4, "output_proj_dims": 16},
+            "vision_config": {
+                "patch_size": 2,
+                "mm_embed_dim": 16,
+                "mm_posemb_size": 4,
+                "output_proj_dims": 16,
+            },
             "audio_config": {"audio_embed_dim": 16},
         },
     ),
@@ -96,7 +96,8 @@ _WRAPPERS: Mapping[str, tuple[str, Mapping[str, Any]]] = {
 
 _BOS, _START, _END = "<bos>", "<|im_start|>", "<|im_end|>"
 _TEMPLATE = (
-    "{% for message in messages %}<|im_start|>{{ message.role }}\n{{ message.content }}<|im_end|>\n{% endfor %}"
+    "{% for message in messages %}"
+    "<|im_start|>{{ message.role }}\n{{ message.content }}<|im_end|>\n{% endfor %}"
     "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
 )
 _REJECTED = "no no no"
@@ -144,7 +145,7 @@ def list_cases() -> dict[str, Case]:
 
 @dataclass(frozen=True, kw_only=True)
 class Material:
-    """Inputs that all cases share: a folder with tokenizer and rows, and the text that scores are taken on."""
+    """Inputs of all cases: a folder with tokenizer and rows, and the text that scores are taken on."""
 
     folder: Path
     text: str
@@ -159,7 +160,7 @@ def _write_rows(path: Path, rows: Iterable[Mapping[str, Any]]) -> None:
 
 
 def write_material(folder: Path) -> Material:
-    """Write a tokenizer, documents, conversations and preferences, all of made-up words and always the same."""
+    """Write a tokenizer, documents, conversations and preferences, always of the same made-up words."""
     draw = random.Random(0)
     words = ["".join(draw.choices("aeioubdklmnrst", k=draw.randint(2, 6))) for _ in range(200)]
 
@@ -171,9 +172,13 @@ def write_material(folder: Path) -> Material:
     (folder / "tokenizer").mkdir(parents=True)
     (folder / "tokenizer/tokenizer.json").write_bytes(tokenizer.data)
     special = {"tokenizer_class": "PreTrainedTokenizerFast", "bos_token": _BOS, "eos_token": _END}
-    (folder / "tokenizer/tokenizer_config.json").write_text(json.dumps(special | {"chat_template": _TEMPLATE}))
+    (folder / "tokenizer/tokenizer_config.json").write_text(
+        json.dumps(special | {"chat_template": _TEMPLATE})
+    )
     turns = [(sentence(3), sentence(2 + number % 4)) for number in range(8)]
-    _write_rows(folder / "documents.jsonl", ({"id": str(n), "text": text} for n, text in enumerate(documents)))
+    _write_rows(
+        folder / "documents.jsonl", ({"id": str(n), "text": text} for n, text in enumerate(documents))
+    )
     _write_rows(folder / "conversations.jsonl", ({"prompt": a, "completion": b} for a, b in turns))
     preferences = [
         {

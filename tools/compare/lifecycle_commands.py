@@ -1,4 +1,4 @@
-"""tokenmill's commands for tools/compare/lifecycle, each in a fork of this process, which has imported torch."""
+"""tokenmill's commands for tools/compare/lifecycle, each in a fork, so that torch is imported once."""
 
 import gc
 import importlib
@@ -32,7 +32,9 @@ _SHARED_MODULES = (
     "tokenmill.training.continued",
     "tokenmill.training.training_loop",
 )
-_UNEXPECTED = re.compile(r"Traceback|this is unexpected|\b(Runtime|Key|Value|Type|Index|Attribute|Assertion)Error")
+_UNEXPECTED = re.compile(
+    r"Traceback|this is unexpected|\b(Runtime|Key|Value|Type|Index|Attribute|Assertion)Error"
+)
 
 
 def import_shared_modules() -> None:
@@ -72,11 +74,16 @@ def call(*words: str | Path, num_ranks: int = 1, failure: str = LATE) -> str:
         output.seek(0)
         text = output.read()
     codes = [process.exitcode or 0 for process in processes]
-    if not any(codes):
-        return text
+    if any(codes):
+        raise judge_failure(codes, text, failure)
+    return text
+
+
+def judge_failure(codes: Sequence[int], text: str, failure: str) -> VerdictError:
+    """Return the verdict ``failure`` for a message of tokenmill's, else that of a traceback."""
     message = " ".join(text[max(0, text.find("error: ")) :].split())[:800]
     is_clear = min(codes) >= 0 and not _UNEXPECTED.search(text)
-    raise VerdictError(failure if is_clear else TRACEBACK, message or f"exit codes {codes}")
+    return VerdictError(failure if is_clear else TRACEBACK, message or f"exit codes {codes}")
 
 
 def _recipe_words(recipe: str | Path, folder: Path, values: Mapping[str, object]) -> list[str | Path]:

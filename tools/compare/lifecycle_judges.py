@@ -1,7 +1,7 @@
 """The outside programs that judge the results of tools/compare/lifecycle, and the comparison of scores.
 
-Scores are log-probabilities [tokens, vocabulary]. The distance of two models is the median over the tokens of
-the mean absolute difference, where rounding may send single tokens to other experts, and else the largest.
+Scores are log-probabilities [tokens, vocabulary]. The distance of two models is their mean absolute
+difference at the worst token; after rounding, which may send single tokens to other experts, at the median.
 """
 
 import json
@@ -25,6 +25,8 @@ PACKAGES: Mapping[str, tuple[str, ...]] = {
 }
 """Judge -> the packages that it needs."""
 JUDGES = (*PACKAGES, LLAMA_CPP)
+MIN_TRAINED_SHARE = 0.5
+"""Above this a model is nearer to the trained one than to the original."""
 _PEER = Path(__file__).with_name("lifecycle_peer.py")
 _CONTEXT = 64
 _LOGITS_HEADER_BYTES = 20
@@ -56,6 +58,18 @@ def require_close(what: str, got: Scores, want: Scores, limit: float, *, is_roun
     found = distance(got, want, is_rounded=is_rounded)
     detail = f"{what} {found:.1e} (limit {limit:.1e})"
     require(found <= limit, detail)
+    return detail
+
+
+def require_trained(got: Scores, trained: Scores, original: Scores) -> str:
+    """Return the share of a training's change that a quantized model has, or end the step as wrong.
+
+    Rounding to 4 bits moves a small random model about as far as its training does, but in another direction.
+    """
+    change = trained - original
+    share = float(np.vdot(got - original, change) / np.vdot(change, change))
+    detail = f"{share:.0%} of the training (at least {MIN_TRAINED_SHARE:.0%})"
+    require(share >= MIN_TRAINED_SHARE, detail)
     return detail
 
 
@@ -119,7 +133,16 @@ class Judges:
         self.need(LLAMA_CPP)
         source, target = self._folder / "text.txt", self._folder / "logits.bin"
         source.write_text(text)
-        sizes = ["--ctx-size", str(_CONTEXT), "--batch-size", str(_CONTEXT), "--chunks", "1", "--threads", "1"]
+        sizes = [
+            "--ctx-size",
+            str(_CONTEXT),
+            "--batch-size",
+            str(_CONTEXT),
+            "--chunks",
+            "1",
+            "--threads",
+            "1",
+        ]
         exact = ["--flash-attn", "off", "--cache-type-k", "f32", "--cache-type-v", "f32", "--no-warmup"]
         files = ["--model", str(model), "--file", str(source), "--save-all-logits", str(target)]
         done = subprocess.run(
@@ -136,7 +159,7 @@ class Judges:
 
 
 def _read_logits(data: bytes) -> tuple[list[int], Scores]:
-    """Read a file of llama-perplexity: a header, the ids, then for each token a scale, an offset and codes."""
+    """Read a file of llama-perplexity: a header, the ids, then scale, offset and codes of each token."""
     length, vocab_size, num_chunks = np.frombuffer(data, "<i4", count=3, offset=len(b"_logits_"))
     ids = np.frombuffer(data, "<i4", count=length, offset=_LOGITS_HEADER_BYTES)
     row = np.dtype([("scale", "<f4"), ("offset", "<f4"), ("codes", "<u2", (vocab_size + vocab_size % 2,))])

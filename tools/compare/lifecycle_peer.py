@@ -13,7 +13,7 @@ from importlib import import_module, metadata
 from pathlib import Path
 from typing import Any
 
-sys.path[0] = str(Path(__file__).resolve().parents[1])
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from compare.families_peer import np, randomize, torch, transformers
 
@@ -34,7 +34,8 @@ def versions(packages: Sequence[str]) -> dict[str, str]:
 def make(case: Mapping[str, Any], dtype: str, end_id: int, folder: str) -> None:
     """Write a random model as its makers would publish it."""
     torch.manual_seed(sum(case["name"].encode()))
-    ends = {"bos_token_id": None, "pad_token_id": None, "eos_token_id": end_id}
+    pad_id = end_id if case["wrapper"] else None  # Gemma 4 puts it in the place of images
+    ends = {"bos_token_id": None, "pad_token_id": pad_id, "eos_token_id": end_id}
     config = transformers.AutoConfig.for_model(case["model_type"], **ends, **case["options"])
     auto_class = transformers.AutoModelForCausalLM
     if case["wrapper"]:
@@ -50,6 +51,10 @@ def make(case: Mapping[str, Any], dtype: str, end_id: int, folder: str) -> None:
             raise ValueError(f"the model has {size:,} parameters")
     model = auto_class.from_config(config)
     randomize(model)
+    for module in model.modules():
+        # These add one to their weights, and larger weights amplify the rounding of bfloat16.
+        if type(module).__name__ in ("Gemma2RMSNorm", "Gemma3RMSNorm"):
+            module.weight.data -= 1
     model.to(getattr(torch, dtype)).save_pretrained(folder)
 
 
@@ -69,7 +74,7 @@ def _load(folder: str) -> Any:
 
 
 def score(folders: Sequence[str], adapter: str, sequences: Sequence[Sequence[int]], path: str) -> None:
-    """Save the log-probabilities [tokens, vocabulary] of sequences, under the mean of the folders' weights."""
+    """Save the log-probabilities [tokens, vocabulary] of sequences, under the folders' mean weights."""
     model, *others = map(_load, folders)
     if others:
         states = [each.state_dict() for each in (model, *others)]
@@ -109,7 +114,7 @@ def main() -> int:
             answer = {"value": by_name[name](**options)}
         except Exception as error:  # whatever a judge raises is its verdict
             traceback.print_exc()
-            answer = {"error": f"{type(error).__name__}: {error}"}
+            answer = {"error": " ".join(f"{type(error).__name__}: {error}".split())[:500]}
         print(json.dumps(answer), file=answers, flush=True)
     return 0
 

@@ -4,8 +4,8 @@
               ├► continued training ─► two ranks, average
               └► LoRA ─► adapter, merge ─► DPO ─► folder, GGUF, GGUF q8_0, NF4, GPTQ
 
-A judge must compute from an export what tokenmill computes from the checkpoint. Each limit is also a small share
-of what the step changed, so that a step or an export without effect is wrong.
+A judge must compute from an export what tokenmill computes from the checkpoint. Each limit is also a small
+share of what the step changed, so that a step or an export without effect is wrong.
 """
 
 import json
@@ -31,11 +31,12 @@ from compare.lifecycle_judges import (
     distance,
     require,
     require_close,
+    require_trained,
 )
 from lib.runs import job_spec, write_yaml
 
 from tokenmill import checkpoint
-from tokenmill.inference.loading import folder_of
+from tokenmill.inference.loading import folder_of, tokenizer_of
 from tokenmill.models.huggingface.convert import HfModel
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
@@ -48,7 +49,8 @@ MAX_GGUF_NATS = 2e-3
 MAX_BFLOAT16_NATS = 0.05
 MAX_SHARE = 0.1
 """Of the distance by which a step moved the model, if its result is not rounded."""
-MAX_ROUNDED_SHARE = 0.5
+MAX_ROUNDED_SHARE = 0.25
+"""The same if it is rounded to bfloat16 or to 8 bits."""
 _SEQ_LEN, _NUM_STEPS = 32, 4
 _IMPORT = "tokenmill.training.checkpointing.pretrained.run_import"
 _EXPORT = "tokenmill.training.checkpointing.pretrained.run_export"
@@ -69,6 +71,14 @@ def _read_metrics(run: Path, job: str) -> list[dict[str, Any]]:
 
 def _log_likelihood(scores: Scores, ids: Sequence[int]) -> float:
     return float(scores[np.arange(len(ids) - 1), ids[1:]].sum())
+
+
+@torch.no_grad()
+def _compute_scores(
+    config: TransformerConfig, tensors: Mapping[str, torch.Tensor], ids: Sequence[int]
+) -> Scores:
+    model = Transformer.from_tensors(config, {name: value.float() for name, value in tensors.items()}).eval()
+    return model.logits(model(torch.tensor([ids])))[0].log_softmax(-1).numpy()
 
 
 @dataclass(frozen=True)
@@ -125,7 +135,11 @@ class Lifecycle:
         """Repeat the second half of the training on two ranks, from the state that one rank has saved."""
         trained, halfway = self._stage("trained"), self._halfway()
         values = self._training_values(start="state", parallel=_LAYOUTS[self._dtype])
-        values |= {"inputs.model": halfway, "inputs.tokenizer": self._tokenizer, "jobs.train.resources.tasks": 2}
+        values |= {
+            "inputs.model": halfway,
+            "inputs.tokenizer": self._tokenizer,
+            "jobs.train.resources.tasks": 2,
+        }
         run = commands.run("continue-pretraining", self._folder / "two-ranks", values, num_ranks=2)
         change = distance(trained.scores, self._own_scores(halfway), is_rounded=True)
         got, is_rounded = self._score(run / "latest/export/model"), self._dtype != "float32"
@@ -135,7 +149,9 @@ class Lifecycle:
     def average(self) -> str:
         """Average two checkpoints; transformers averages their exports."""
         trained, run = self._stage("trained"), self._folder / "trained"
-        job = job_spec("tokenmill.training.checkpointing.average.run", {"checkpoints": "checkpoints"}, {"last": 2})
+        job = job_spec(
+            "tokenmill.training.checkpointing.average.run", {"checkpoints": "checkpoints"}, {"last": 2}
+        )
         self._run("average", {"checkpoints": f"{run}:train.checkpoints"}, {"average": job})
         mean = self._keep("average", "average")
         parts = [self._export(self._halfway(), "halfway-folder"), run / "latest/export/model"]
@@ -245,7 +261,9 @@ class Lifecycle:
         return {
             "an adapter under other names": empty_adapter,
             "DPO without its master weights": rounded_dpo,
-            "GGUF of the untrained model": lambda: self._judge_gguf(untrained("q8.gguf", "q8_0"), is_rounded=True),
+            "GGUF of the untrained model": lambda: self._judge_gguf(
+                untrained("q8.gguf", "q8_0"), is_rounded=True
+            ),
             "NF4 of the untrained model": untrained_nf4,
         }
 
@@ -264,19 +282,21 @@ class Lifecycle:
         return require_close("PEFT", got, tuned.scores, _limit(tuned, self._stage("import")))
 
     def _judge_rounded(self, path: Path, limit: float) -> str:
-        """Compare the judge's reading of a folder with tokenmill's, and with the model before its rounding."""
+        """Compare the judge's reading of a folder with tokenmill's, and with the unrounded model."""
         source, got, tuned = HfModel(str(path)), self._score(path), self._stage("dpo")
-        ours = self._compute(source.config, dict(source.tensors()))
-        change = distance(tuned.scores, self._stage("import").scores, is_rounded=True)
+        ours = _compute_scores(source.config, dict(source.tensors()), self._material.ids)
         read = require_close("as read here", got, ours, limit, is_rounded=True)
-        kept = require_close("unrounded", got, tuned.scores, MAX_ROUNDED_SHARE * change, is_rounded=True)
-        return f"{read}, {kept}"
+        return f"{read}, {require_trained(got, tuned.scores, self._stage('import').scores)}"
 
     def _judge_gguf(self, path: Path, *, is_rounded: bool) -> str:
         ids, got = self._judges.score_gguf(path, self._material.text)
-        require(ids == self._material.ids, f"llama.cpp has the ids {ids[:8]}, not {self._material.ids[:8]}")
-        want, before = (self._stage(name).scores[len(ids) // 2 : -1] for name in ("dpo", "import"))
-        limit = MAX_SHARE * distance(want, before, is_rounded=True) if is_rounded else MAX_GGUF_NATS
+        begin = tokenizer_of("", "", self._tokenizer).special.begin
+        ours = [*begin, *self._material.ids][: len(ids)]
+        require(ids == ours, f"llama.cpp has the ids {ids[:8]}, not {ours[:8]}")
+        want, before = (
+            self._own_scores(self._stage(name).place, ids)[len(ids) // 2 : -1] for name in ("dpo", "import")
+        )
+        limit = MAX_ROUNDED_SHARE * distance(want, before, is_rounded=True) if is_rounded else MAX_GGUF_NATS
         return require_close("llama.cpp", got, want, limit, is_rounded=is_rounded)
 
     def _margin(self, path: Path) -> float:
@@ -298,16 +318,11 @@ class Lifecycle:
     def _halfway(self) -> str:
         return str(min(self._folder.glob("trained/jobs/train-*/progress/step-*")))
 
-    def _own_scores(self, place: str) -> Scores:
+    def _own_scores(self, place: str, ids: Sequence[int] = ()) -> Scores:
         opened = _open(place)
         names = [name for name in opened.names if name.startswith("model.")]
         tensors = {name.removeprefix("model."): opened.read(exact_name(opened, name)) for name in names}
-        return self._compute(TransformerConfig(**opened.state.model), tensors)
-
-    @torch.no_grad()
-    def _compute(self, config: TransformerConfig, tensors: Mapping[str, torch.Tensor]) -> Scores:
-        model = Transformer.from_tensors(config, {name: value.float() for name, value in tensors.items()}).eval()
-        return model.logits(model(torch.tensor([self._material.ids])))[0].log_softmax(-1).numpy()
+        return _compute_scores(TransformerConfig(**opened.state.model), tensors, ids or self._material.ids)
 
     def _score(self, path: Path) -> Scores:
         return self._judges.score([path], [self._material.ids])[0]
@@ -331,7 +346,13 @@ class Lifecycle:
         }
 
     def _tuning_config(self, **options: Any) -> dict[str, Any]:
-        return {"dtype": self._dtype, "num_steps": _NUM_STEPS, "batch_size": 4, "heldout_examples": 0, **options}
+        return {
+            "dtype": self._dtype,
+            "num_steps": _NUM_STEPS,
+            "batch_size": 4,
+            "heldout_examples": 0,
+            **options,
+        }
 
     def _write_recipe(self, name: str, inputs: Mapping[str, object], jobs: Mapping[str, Any]) -> Path:
         recipe = {"name": name, "inputs": {key: str(value) for key, value in inputs.items()}, "jobs": jobs}
@@ -341,10 +362,14 @@ class Lifecycle:
         return commands.run(self._write_recipe(name, inputs, jobs), self._folder / name, {})
 
     def _job_inputs(self, model: Path | str) -> dict[str, object]:
-        return {"model": model, "tokenizer": self._tokenizer, "tokens": f"{self._folder}/trained:tokens.train"}
+        return {
+            "model": model,
+            "tokenizer": self._tokenizer,
+            "tokens": f"{self._folder}/trained:tokens.train",
+        }
 
     def _plan_after_training(self, jobs: Mapping[str, Any]) -> None:
-        """Plan jobs behind a training of the published model, which is when a user must learn of a refusal."""
+        """Plan jobs behind a training of the published model, where a refusal is still in time."""
         self._stage("trained")
         inputs, config = {"checkpoint": "model", "tokens": "tokens"}, {"trainer": {"seq_len": _SEQ_LEN}}
         train = {"entry": "tokenmill.training.continued.run", "inputs": inputs, "config": config}
@@ -364,8 +389,18 @@ class Lifecycle:
         except VerdictError as refusal:
             if refusal.verdict != REFUSED:
                 raise
-            commands.call("export", place, self._folder / name, "--tokenizer", self._tokenizer, *options, failure=REFUSED)
-            raise VerdictError(WRONG, f"the export is written, but its plan fails: {refusal.detail}") from refusal
+            commands.call(
+                "export",
+                place,
+                self._folder / name,
+                "--tokenizer",
+                self._tokenizer,
+                *options,
+                failure=REFUSED,
+            )
+            raise VerdictError(
+                WRONG, f"the export is written, but its plan fails: {refusal.detail}"
+            ) from refusal
         return self._export(place, name, *options)
 
 

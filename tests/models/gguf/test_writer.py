@@ -245,6 +245,25 @@ def test_a_tokenizer_that_llama_cpp_lacks() -> None:
         vocabulary(made, 300, where="tokenizer")
 
 
+@pytest.mark.parametrize(("layers", "interval"), [((1, 3), 2), ((3,), 4), ((1, 2), None)])
+def test_qwen35_states_the_interval_of_its_attention(tmp_path, layers, interval):
+    """llama.cpp b9222 reads no list of layers."""
+    config = replace(PLAIN, **QWEN35 | {"num_layers": 4, "attention_layers": layers})
+    write(tmp_path / "m.gguf", Transformer(config))
+    field = gguf.GGUFReader(tmp_path / "m.gguf").fields.get("qwen35.full_attention_interval")
+    assert (field and field.contents()) == interval
+    assert GgufModel(str(tmp_path / "m.gguf")).config.attention_layers == layers
+
+
+def test_mamba2_states_its_heads_under_both_keys(tmp_path):
+    """Versions of llama.cpp differ in the key that they read."""
+    config = replace(PLAIN, **RELATIVES["mamba2"])
+    write(tmp_path / "m.gguf", Transformer(config))
+    fields = gguf.GGUFReader(tmp_path / "m.gguf").fields
+    for key in ("attention.head_count", "ssm.time_step_rank"):
+        assert fields[f"mamba2.{key}"].contents() == config.mamba.num_heads
+
+
 def test_qwen35_with_a_block_for_multi_token_prediction(tmp_path: Path, caplog: Any) -> None:
     model = Transformer(replace(PLAIN, **QWEN35))
     write(tmp_path / "m.gguf", model, vocabulary={"qwen35.nextn_predict_layers": 1})

@@ -271,7 +271,8 @@ def _experts_metadata(experts: ExpertsConfig, num_dense_layers: int) -> dict[str
 
 def _mamba_metadata(mamba: MambaConfig) -> dict[str, Any]:
     return {
-        "attention.head_count": 0,
+        # llama.cpp's converter writes 0, but b9222 takes the rows of ssm_in from this key.
+        "attention.head_count": mamba.num_heads,
         "ssm.conv_kernel": mamba.conv_size,
         "ssm.inner_size": mamba.inner_size,
         "ssm.state_size": mamba.state_size,
@@ -284,13 +285,18 @@ def _delta_net_metadata(config: TransformerConfig) -> dict[str, Any]:
     if (net := config.delta_net) is None:
         return {}
     pairs = (config.rope_dim or config.head_dim) // 2
+    recurrent = [not config.attends(layer) for layer in range(config.num_layers)]
+    every = [*recurrent, False].index(False) + 1
+    is_regular = recurrent == [(layer + 1) % every > 0 for layer in range(config.num_layers)]
     return {
+        # Older versions of llama.cpp ignore the list of layers, and without this key assume every fourth.
+        **({"full_attention_interval": every} if is_regular else {}),
         "ssm.conv_kernel": net.conv_size,
         "ssm.inner_size": net.inner_size,
         "ssm.state_size": net.key_dim,
         "ssm.time_step_rank": net.num_heads,
         "ssm.group_count": net.num_key_heads,
-        "attention.recurrent_layers": [not config.attends(layer) for layer in range(config.num_layers)],
+        "attention.recurrent_layers": recurrent,
         "rope.dimension_sections": [(pairs + 2) // 3, (pairs + 1) // 3, pairs // 3, 0],
     }
 

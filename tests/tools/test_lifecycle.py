@@ -1,0 +1,87 @@
+"""tools/compare/lifecycle: its cases and its table cover every family, and its verdicts can fail."""
+
+import json
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+from compare import lifecycle_cases, lifecycle_commands
+from compare.lifecycle_judges import VerdictError, require_close, require_trained
+from compare.lifecycle_steps import STEPS
+from compare.lifecycle_table import PAGE, read_table, replace_table
+from lib.program import TOOLS
+
+from tokenmill.models.huggingface.family_table import FAMILIES
+from tokenmill.models.huggingface.variants import TEXT_TYPES
+
+UPDATE = "tools/compare/lifecycle --families NAME --write-docs"
+
+
+def test_the_manual_has_every_family_and_step():
+    table = read_table(PAGE.read_text())
+    assert table.keys() >= {*FAMILIES, *TEXT_TYPES}, UPDATE
+    assert table.keys() == lifecycle_cases.list_cases().keys(), UPDATE
+    assert all(list(row) == list(STEPS) for row in table.values()), UPDATE
+    assert {word for row in table.values() for word in row.values()} == {"yes", "no"}
+    assert replace_table(PAGE.read_text(), table, list(STEPS)) == PAGE.read_text()
+
+
+def test_a_new_family_is_a_case(monkeypatch):
+    monkeypatch.setattr(lifecycle_cases, "FAMILIES", {**FAMILIES, "helium": FAMILIES["llama"]})
+    case = lifecycle_cases.list_cases()["helium"]
+    assert (case.model_type, case.options) == ("helium", lifecycle_cases.SIZES)
+
+
+def test_a_new_multimodal_model_needs_its_encoders(monkeypatch):
+    monkeypatch.setitem(TEXT_TYPES, "gemma3", "gemma3_text")
+    with pytest.raises(LookupError, match=r"no small model of gemma3: .*lifecycle_cases\.py"):
+        lifecycle_cases.list_cases()
+
+
+def test_scores_without_the_training_are_wrong():
+    original, change, noise = np.random.default_rng(0).normal(size=(3, 64, 100))
+    trained = original + change
+    assert "% of the training" in require_trained(trained + noise, trained, original)
+    for got in (original + noise, trained * np.nan):
+        with pytest.raises(VerdictError, match="wrong"):
+            require_trained(got, trained, original)
+        with pytest.raises(VerdictError, match="wrong"):
+            require_close("peer", got, trained, 0.1, is_rounded=True)
+
+
+def test_one_wrong_token_is_excused_only_by_rounding():
+    want = np.zeros((64, 100))
+    got = want.copy()
+    got[7] = 1
+    assert require_close("peer", got, want, 0.1, is_rounded=True) == "peer 0.0e+00 (limit 1.0e-01)"
+    with pytest.raises(VerdictError, match=r"wrong: peer 1\.0e\+00"):
+        require_close("peer", got, want, 0.1)
+
+
+@pytest.mark.parametrize(
+    ("code", "output", "verdict"),
+    [
+        (1, "error: no experts\n  fix: use GGUF", "late refusal"),
+        (1, "error: OSError: x\n  fix: this is unexpected; --debug shows where it is", "traceback"),
+        (1, "error: job train failed\n  got: KeyError: 'w'", "traceback"),
+        (-11, "", "traceback"),
+    ],
+)
+def test_the_verdict_of_a_failed_command(code, output, verdict):
+    assert lifecycle_commands.judge_failure([0, code], output, "late refusal").verdict == verdict
+
+
+@pytest.mark.slow
+def test_a_part_without_llama_cpp_does_not_pass(tmp_path):
+    pytest.importorskip("transformers")
+    command = [sys.executable, TOOLS / "compare/lifecycle", "--families", "llama", "--part", "2"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, env={"PATH": str(tmp_path)})
+    assert done.returncode == 1, done.stderr
+    assert "since llama.cpp is missing" in done.stdout
+    *rows, manual = json.loads(done.stdout.splitlines()[-1])["rows"]
+    verdicts = {row["work"].removeprefix("llama, float32, "): (row["verdict"], row["ok"]) for row in rows}
+    assert set(verdicts.values()) == {("ok", True), ("not judged", False)}
+    assert verdicts["GGUF"] == ("not judged", False)
+    assert verdicts["control: DPO without its master weights"] == ("ok", True)
+    assert manual["ok"]
