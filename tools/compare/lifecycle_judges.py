@@ -41,6 +41,15 @@ class VerdictError(Exception):
         self.verdict, self.detail = verdict, detail
 
 
+class MismatchError(VerdictError):
+    """The judge has read a result, and computes other numbers from it."""
+
+
+def _require_measure(condition: bool, detail: str) -> None:
+    if not condition:
+        raise MismatchError(WRONG, detail)
+
+
 def require(condition: bool, detail: str) -> None:
     """End the step as wrong unless a condition holds."""
     if not condition:
@@ -57,7 +66,7 @@ def require_close(what: str, got: Scores, want: Scores, limit: float, *, is_roun
     """Return the distance of two models beside its limit, or end the step as wrong."""
     found = distance(got, want, is_rounded=is_rounded)
     detail = f"{what} {found:.1e} (limit {limit:.1e})"
-    require(found <= limit, detail)
+    _require_measure(found <= limit, detail)
     return detail
 
 
@@ -69,7 +78,7 @@ def require_trained(got: Scores, trained: Scores, original: Scores) -> str:
     change = trained - original
     share = float(np.vdot(got - original, change) / np.vdot(change, change))
     detail = f"{share:.0%} of the training (at least {MIN_TRAINED_SHARE:.0%})"
-    require(share >= MIN_TRAINED_SHARE, detail)
+    _require_measure(share >= MIN_TRAINED_SHARE, detail)
     return detail
 
 

@@ -79,6 +79,10 @@ def score(folders: Sequence[str], adapter: str, sequences: Sequence[Sequence[int
     if others:
         states = [each.state_dict() for each in (model, *others)]
         model.load_state_dict({name: sum(each[name] for each in states) / len(states) for name in states[0]})
+    if adapter and Path(adapter, "new_tokens.json").exists():  # as the manual says
+        num_ids = len(transformers.AutoTokenizer.from_pretrained(adapter))
+        if num_ids > model.get_input_embeddings().num_embeddings:
+            model.resize_token_embeddings(num_ids)
     if adapter:
         model = import_module("peft").PeftModel.from_pretrained(model, adapter)
     model.eval()
@@ -100,13 +104,18 @@ def describe(folder: str, text: str) -> dict[str, Any]:
     }
 
 
+def describe_tokens(folder: str, text: str) -> list[int]:
+    """Return the ids of a text under a folder's tokenizer."""
+    return list(transformers.AutoTokenizer.from_pretrained(folder).encode(text, add_special_tokens=False))
+
+
 def main() -> int:
     """Answer requests until the input ends."""
     answers = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)  # the libraries print
     torch.set_num_threads(1)
     transformers.logging.disable_progress_bar()
-    functions: list[Callable[..., Any]] = [versions, make, score, describe]
+    functions: list[Callable[..., Any]] = [versions, make, score, describe, describe_tokens]
     by_name = {function.__name__: function for function in functions}
     for line in sys.stdin:
         name, options = json.loads(line)

@@ -2,6 +2,7 @@
 
     published ─► import
               ├► continued training ─► two ranks, average
+              ├► LoRA with a new token
               └► LoRA ─► adapter, merge ─► DPO ─► folder, GGUF, GGUF q8_0, NF4, GPTQ
 
 A judge must compute from an export what tokenmill computes from the checkpoint. Each limit is also a small
@@ -182,6 +183,28 @@ class Lifecycle:
         commands.run("merge-adapter", self._folder / "merged", values)
         exported = self._export(self._keep("merged", "merge").place, "merged-folder")
         return self._judge_folder(exported, tuned, self._stage("import"))
+
+    def add_tokens(self) -> str:
+        """Fine-tune with LoRA and a new token; PEFT loads the adapter onto the resized published model."""
+        conversations = self._material.folder / "conversations.jsonl"
+        # It has two words, so the tokenizer cannot have it already.
+        token = json.loads(conversations.read_text().splitlines()[0])["completion"]
+        values = {"inputs.model": self._published, "inputs.conversations": conversations}
+        config = self._tuning_config(learning_rate=0.02, lora={"rank": 4})
+        self._stage("import")
+        run = self._folder / "grown"
+        commands.run("sft", run, {**values, "jobs.sft.config+": config, "new_tokens.tokens": [token]})
+        adapter = self._folder / "grown-adapter"
+        commands.call("export", run, adapter, "--format", "adapter")
+        new_ids = self._judges.ask("describe_tokens", folder=adapter, text=token)
+        old_size = tokenizer_of("", "", self._tokenizer).vocab_size
+        require(new_ids == [old_size], f"transformers has the ids {new_ids} for the token, not {old_size}")
+        ids = [*new_ids, *self._material.ids]
+        places = [f"{run}:{job}.checkpoint" for job in ("sft", "add-tokens")]
+        tuned, before = (Stage(place, self._own_scores(place, ids)) for place in places)
+        self._judges.need("peft")
+        (got,) = self._judges.score([self._published], [ids], adapter)
+        return require_close("PEFT", got, tuned.scores, _limit(tuned, before))
 
     def train_dpo(self) -> str:
         """Train with DPO, at a learning rate whose steps bfloat16 cannot hold."""
@@ -432,6 +455,7 @@ STEPS: Mapping[str, Callable[[Lifecycle], str]] = {
     "LoRA": Lifecycle.train_lora,
     "PEFT adapter": Lifecycle.export_adapter,
     "merge": Lifecycle.merge,
+    "new tokens": Lifecycle.add_tokens,
     "DPO": Lifecycle.train_dpo,
     "folder": Lifecycle.export_folder,
     "GGUF": Lifecycle.export_gguf,
