@@ -9,16 +9,20 @@ import torch
 from tokenizers import Tokenizer as Backend
 from tokenizers import models, pre_tokenizers
 from trained import pieces_of
-from training_programs import CONFIG, MODEL, SHA256, changed, task_for
+from training_programs import CONFIG, MODEL, SHA256, changed, task_for, write_tokens
 from training_runs import one
 from typer.testing import CliRunner
 
 from tokenmill import checkpoint, recipes
 from tokenmill.checkpoint import Box, State
+from tokenmill.checkpoint_index import NEW_TOKENS_KEY
 from tokenmill.cli import app
 from tokenmill.data import tokenize
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.events import read_events
 from tokenmill.executors.graph import lay_out, write_run
+from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
+from tokenmill.executors.planning.hardware import Hardware
 from tokenmill.models.continued import continued_model
 from tokenmill.models.huggingface.convert import shapes_of
 from tokenmill.recipes.begun import keep_begun_trainings
@@ -33,12 +37,13 @@ SIZES = {key: value for key, value in asdict(MODEL).items() if key.endswith(("_s
 SIZES = {key: value for key, value in SIZES.items() if value} | {"num_layers": 2}
 
 
-def write_import(folder: Path, model=QWEN, **more) -> list[str]:
+def write_import(folder: Path, model=QWEN, *, has_new_tokens=False, **more) -> list[str]:
     """Write a checkpoint as an import does, with a context of 4096 tokens."""
     generator = torch.Generator().manual_seed(0)
     weights = {name: torch.randn(shape, generator=generator) / 8 for name, shape in shapes_of(model).items()}
     boxes = {f"model.{name}": Box.whole(value) for name, value in (weights | more).items()}
     extra = {"config": {"seq_len": 4096}, "tokenizer_sha256": SHA256}
+    extra |= {NEW_TOKENS_KEY: []} if has_new_tokens else {}
     state = State(step=0, consumed_tokens=0, model=asdict(model), extra=extra)
     checkpoint.write_index(str(folder), state, [checkpoint.write_shard(str(folder), 0, boxes)])
     return [str(path) for path in folder.iterdir()]
@@ -150,6 +155,8 @@ def test_losses_before_and_after_survive_a_stop(given, tmp_path):
     resumed = one(tmp_path / "stopped", given, config)
     tables = [each for each in whole.figures + resumed.figures if each["title"].startswith("Held-out loss")]
     assert tables[0] == tables[1]
+    [curve] = [each["lines"]["held out"] for each in resumed.figures if each["title"] == "Loss"]
+    assert [curve[0], curve[-1]] == [[0, tables[0]["rows"][0][1]], [4, tables[0]["rows"][0][2]]]
     assert [(name, after < before) for name, before, after in tables[0]["rows"]] == [
         ("heldout", True),
         ("tokens", True),
@@ -202,6 +209,64 @@ def test_documents_end_in_the_end_of_text_token(end_of_text, end_id, tmp_path):
 def test_plan_refuses_a_rule_that_matches_nothing(given, tmp_path):
     rules = [{"names": "nonsense"}, {"min_dims": 1}]
     assert "applies to no parameter" in plan(write_recipe(tmp_path, given, optimizer={"rules": rules}))
+
+
+def test_plan_refuses_an_unclear_frozen_rule(given, tmp_path):
+    path = write_recipe(tmp_path, given, optimizer={"rules": [{"names": "self_attn|mlp", "frozen": True}]})
+    assert "--set jobs.train.config.optimizer.rules.0.names_of=huggingface" in plan(path)
+
+
+def test_plan_and_report_warn_of_rules_alike(inputs, tmp_path):
+    given = inputs | {"checkpoint": write_import(tmp_path / "start", has_new_tokens=True)}
+    rules = [{"names": "lm_head", "frozen": True}, {"names": "embed|q_proj", "learning_rate_factor": 2.0}]
+    planned = plan(write_recipe(tmp_path, given, optimizer={"rules": rules}))
+    optimizer = replace(CONFIG.optimizer, rules=tuple(ParameterRule(**rule) for rule in rules))
+    outcome = one(tmp_path / "job", given, changed(model=None, num_steps=2, optimizer=optimizer))
+    notes = {each["title"]: each.get("rows") for each in outcome.figures}
+    [unclear], [new_rows] = notes["Warnings of the optimizer of train"]
+    assert "does not take layers.0.attention.query" in unclear
+    assert "new tokens, but optimizer.rules[0] freezes head.weight" in new_rows
+    assert unclear in planned
+    assert new_rows in planned
+    count = f"freeze {QWEN.vocab_size * QWEN.hidden_size:,} of {QWEN.num_parameters:,} "
+    assert count in notes["Options of the optimizer of train"][0][0]
+
+
+def write_text_recipe(folder: Path) -> str:
+    """Write a recipe that tokenizes a text and continues a model on it."""
+    (folder / "text.txt").write_text("word")
+    tokens = {"entry": "tokenmill.data.tokenize.run", "config": {"min_heldout_documents": 8}}
+    tokens |= {"inputs": {"documents": "text", "tokenizer": "tokenizer"}}
+    train = {"entry": "tokenmill.training.continued.run", "layout": "gang", "resources": {"tasks": 1}}
+    train |= {"inputs": {"tokens": "split.train", "heldout": "split.heldout", "checkpoint": "start"}}
+    names = {"text": "text.txt", "start": "start", "tokenizer": "start"}
+    inputs = {name: str(folder / path) for name, path in names.items()}
+    recipe = {"name": "r", "inputs": inputs, "jobs": {"split": tokens, "train": train}}
+    (folder / "r.yaml").write_text(json.dumps(recipe))
+    return str(folder / "r.yaml")
+
+
+def test_an_empty_held_out_text_is_an_alert_before_the_first_step(given, tmp_path):
+    recipe = recipes.load_recipe(write_text_recipe(tmp_path))
+    run_url = str(tmp_path / "run")
+    nodes = lay_out(recipe, run_url)
+    write_run(recipe, run_url, nodes)
+    empty = write_tokens(tmp_path / "empty.tokens", seed=5, num_documents=0)
+    assert one(
+        Path(nodes["train"].folder.url), given | {"heldout": [empty]}, changed(model=None), stop_after=1
+    ).stopped
+    [event] = read_events(run_url).values()
+    assert event.kind == "no_heldout"
+    assert "at least ten documents, or --set jobs.split.config.heldout_share=0.3" in event.text
+
+
+@pytest.mark.parametrize(("name", "expected"), [("a.txt", 4000), ("a.jsonl.gz", 11_000), ("a.pdf", 0)])
+def test_tokens_are_estimated_from_the_size_of_text_files(name, expected, tmp_path):
+    (tmp_path / name).write_bytes(bytes(16_000))
+    documents = InputOrigin(files=lambda: {name: str(tmp_path / name)})
+    origin = InputOrigin(job="tokens", entry="tokenmill.data.tokenize.run", inputs={"documents": documents})
+    request = EstimateRequest(num_tasks=1, hardware=Hardware(name=""), origins={"tokens": origin})
+    assert continued._measure_text(request)[0] == (expected or 100_000_000)
 
 
 def test_the_way_to_a_model_is_no_part_of_what_is_learned():

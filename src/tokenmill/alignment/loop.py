@@ -199,6 +199,7 @@ class _Saver:
             task.progress_url, identity, session.world.everyone, task.log, policy, task
         )
         self.saved_step = self._restore()
+        method.updaters[0].start(task)
         self.watch = Watch(
             config, task, model.layout, self.progress, first_step=self.saved_step, num_steps=method.num_steps
         )

@@ -6,7 +6,9 @@ from typing import Any
 
 from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.model import ExampleModel
+from tokenmill.checkpoint_index import NEW_TOKENS_KEY
 from tokenmill.errors import TrainingError
+from tokenmill.executors.job import Task
 from tokenmill.training.checkpointing.masters import load_masters
 from tokenmill.training.checkpointing.saving import LocalTensor, local_tensors
 from tokenmill.training.optimization.guard import GuardConfig
@@ -44,6 +46,10 @@ class Updater:
             warmup_tokens=max(1, round(config.warmup_share * num_steps)),
             total_tokens=num_steps,
         )
+
+    def start(self, task: Task) -> None:
+        """Assign and report the optimizer's rules, as ``GuardedOptimizer.start`` does."""
+        self._guarded.start(task, has_new_tokens=NEW_TOKENS_KEY in self.model.source.state.extra)
 
     def update(self, step: int, metrics: Mapping[str, float]) -> dict[str, float]:
         """Update unless loss or gradient is not finite; returns the metrics with those of the update.

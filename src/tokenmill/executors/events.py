@@ -30,6 +30,7 @@ EventKind = Literal[
     "storage_outage",
     "checkpoint_skipped",
     "code_changed",
+    "no_heldout",
 ]
 _log = logging.getLogger("tokenmill.events")
 

@@ -7,6 +7,7 @@ from typing import Any
 from tokenmill.html import svg, units
 from tokenmill.html.page import details, figure_grid, meter, page_section, table, whole_page
 from tokenmill.operations.planning import budget
+from tokenmill.operations.results import results_of
 from tokenmill.operations.training_labels import goodput_label, goodput_rows, progress_label
 from tokenmill.storage import dump_json
 
@@ -306,8 +307,15 @@ def _job(job: Mapping[str, Any], reported: float) -> str:
 
 
 def _results(jobs: Sequence[Mapping[str, Any]]) -> str:
-    """Figures of the jobs that no other job reads: numbers, then texts, then notes."""
-    figures = [figure for job in jobs if job["is_last"] for figure in job["figures"]]
+    """Tables that the terminal shows, and figures of the jobs that no other job reads; notes come last."""
+    last = [figure for job in jobs if job["is_last"] for figure in job["figures"]]
+    read = {job["name"] for job in jobs if not job["is_last"]}
+    earlier = [
+        {key: value for key, value in result.items() if key != "job"}
+        for result in results_of({"jobs": jobs})
+        if result["job"] in read and result["kind"] == "table"
+    ]
+    figures = [figure for figure in earlier if figure not in last] + last
     return figure_grid(
         sorted(figures, key=lambda one: (one.get("columns") == ["note"], one["kind"] == "texts"))
     )

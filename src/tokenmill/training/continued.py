@@ -36,6 +36,7 @@ from tokenmill.training.planning.checks import check_training
 from tokenmill.training.planning.estimate import estimate_training
 from tokenmill.training.planning.sizing import with_chosen
 from tokenmill.training.planning.spec import resolve_spec
+from tokenmill.training.planning.text_size import estimate_tokens
 from tokenmill.training.schedules.batch import parse_tokens
 from tokenmill.training.trainer import ports_of_training
 from tokenmill.training.trainer_config import SIZE_INPUT, TrainerConfig
@@ -141,25 +142,36 @@ def _count_tokens(urls: Sequence[str]) -> int:
     return sum(shard.num_tokens for shard in open_shards(urls))
 
 
-def _plan_training(config: ContinuedConfig, request: EstimateRequest) -> TrainerConfig:
-    """Return the training as the job will choose it, assuming a length for text not yet tokenized."""
+def _plan_training(config: ContinuedConfig, request: EstimateRequest, text_tokens: int) -> TrainerConfig:
+    """Return the training as the job will choose it for a text of that length."""
     return _choose_training(
         config,
         hidden_size=resolve_spec(config.trainer, request).model.hidden_size,
-        text_tokens=_count_tokens(request.inputs.get("tokens", ())) or _ASSUMED_TOKENS,
+        text_tokens=text_tokens,
         has_general=_GENERAL in request.origins,
         num_ranks=request.num_tasks,
     )
 
 
 def _check(config: ContinuedConfig, request: EstimateRequest) -> Findings:
-    return check_training(_plan_training(config, request), request, key=_KEY)
+    # Every launch runs the checks, so they do not measure the text.
+    return check_training(_plan_training(config, request, _ASSUMED_TOKENS), request, key=_KEY)
 
 
 def _estimate(config: ContinuedConfig, request: EstimateRequest) -> JobEstimate:
-    is_known = config.num_tokens or request.inputs.get("tokens")
-    notes = () if is_known else (f"{_ASSUMED_TOKENS:,} tokens of text",)
-    return estimate_training(_plan_training(config, request), request, key=_KEY, assumed=notes)
+    num_tokens, notes = (config.num_tokens, ()) if config.num_tokens else _measure_text(request)
+    return estimate_training(_plan_training(config, request, num_tokens), request, key=_KEY, assumed=notes)
+
+
+def _measure_text(request: EstimateRequest) -> tuple[int, tuple[str, ...]]:
+    """Return the tokens of the new text, and what was assumed to count them."""
+    origin = request.origins.get("tokens")
+    shards = request.inputs.get("tokens") or (list(origin.files().values()) if origin else [])
+    if counted := _count_tokens(shards):
+        return counted, ()
+    if estimated := estimate_tokens(origin):
+        return estimated, (f"{estimated:,} tokens of text, by the size of its files",)
+    return _ASSUMED_TOKENS, (f"{_ASSUMED_TOKENS:,} tokens of text",)
 
 
 def _ports(config: ContinuedConfig) -> Ports:

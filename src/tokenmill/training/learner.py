@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from tokenmill.executors.job import Task
 from tokenmill.kernels.cross_entropy import IGNORED
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, all_reduce
@@ -121,6 +122,10 @@ class Learner:
         )
         self.optimizer = self._guarded.optimizer
         self._skipped_samples = 0
+
+    def start(self, task: Task, *, has_new_tokens: bool) -> None:
+        """Assign and report the optimizer's rules, as ``GuardedOptimizer.start`` does."""
+        self._guarded.start(task, has_new_tokens=has_new_tokens)
 
     def learn(
         self,

@@ -63,6 +63,7 @@ class TrainingData:
         model: that of the input ``checkpoint`` with the options that are set; without one, the config's, with
             the vocabulary of the shards unless it names one.
         model_changes: a sentence on the options that differ from the checkpoint's; empty if none does.
+        has_new_tokens: whether the checkpoint has added tokens that no training has seen.
     """
 
     def __init__(
@@ -99,6 +100,7 @@ class TrainingData:
             written = config.model or preset(config.preset, vocab_size or shards[0].vocab_size)
             self.model = changed_model(written, plain(config))
         self.model_changes = start.changes if start else ""
+        self.has_new_tokens = start is not None and start.has_new_tokens
         self._context_len = start.context_len if start and start.context_len > config.seq_len else 0
         config.check_bigram_init(self.model)
         self._tokenizer_sha256 = shards[0].tokenizer_sha256

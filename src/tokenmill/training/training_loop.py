@@ -39,7 +39,7 @@ from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.gang import connect
 from tokenmill.training.hook import Hook, HookRunner
 from tokenmill.training.learner import StepResult, build_learner
-from tokenmill.training.monitoring.heldout import HeldoutComparison, heldout_note
+from tokenmill.training.monitoring.heldout import HeldoutComparison, announce_heldout, heldout_note
 from tokenmill.training.monitoring.metrics import (
     TimeLeft,
     add_to_report,
@@ -175,7 +175,8 @@ class _TrainingLoop:
         try:
             tokens = self._batches.consumed_tokens(config.num_steps)
             self._task.log.info("%d steps to do, up to %d tokens", config.num_steps - step, tokens)
-            self._comparison.measure_before()
+            self._learner.start(self._task, has_new_tokens=self._data.has_new_tokens)
+            self._comparison.measure_before(step)
             self._run_hook(step)
             while step < config.num_steps:
                 step = self._step(step + 1)
@@ -430,8 +431,8 @@ class _TrainingLoop:
         if self._data.model_changes and self._task.rank == 0:
             self._task.log.warning("%s", self._data.model_changes)
             self._task.report.note(f"Options of the model of {self._task.job.name}", self._data.model_changes)
-        if note := heldout_note(self._config, self._task, self._data):
-            self._task.log.info("%s", note)
+        if self._task.rank == 0:
+            announce_heldout(self._config, self._task, self._data)
 
     def _publish_outputs(self) -> None:
         """Make the last checkpoint, the permanent ones and the metrics the job's outputs."""
@@ -444,7 +445,7 @@ class _TrainingLoop:
         with self._task.output("metrics/metrics.jsonl") as file:
             for record in self._checkpointer.metrics:
                 file.write(storage.dump_json(record))
-        add_to_report(self._task.report, self._checkpointer.metrics)
+        add_to_report(self._task.report, self._checkpointer.metrics, first_heldout=self._comparison.first)
         if note := heldout_note(self._config, self._task, self._data):
             self._task.report.note("Held-out text", note)
         self._task.counters.add("train_steps", self._config.num_steps)

@@ -123,8 +123,7 @@ def test_the_first_rule_that_fits_counts() -> None:
     first, second = ParameterRule(names="^layers", min_dims=2), ParameterRule(min_dims=2)
     assert rule_for((first, second), "layers.0.x", 2) is first
     assert rule_for((first, second), "embed.layers", 3) is second
-    with pytest.raises(ConfigError, match=r"no parameter rule fits a parameter\n  where: norm\n"):
-        rule_for((first, second), "norm", 1)
+    assert rule_for((first, second), "norm", 1) == ParameterRule(weight_decay_factor=0.0)
 
 
 @pytest.mark.parametrize("name", ["learning_rate_factor", "weight_decay_factor", "eps_factor"])

@@ -9,6 +9,7 @@ from training_programs import CONFIG, MODEL, changed, learner, one_world
 from tokenmill.errors import ConfigError
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.training.learner import build_learner
+from tokenmill.training.optimization.mup import mup_rules
 from tokenmill.training.optimization.optimizer_config import VECTORS_DO_NOT_DECAY, ParameterRule
 from tokenmill.training.optimization.rules import RuleMatcher
 
@@ -93,5 +94,31 @@ def test_a_rule_for_our_names_is_not_searched_in_published_ones(names, name):
 
 def test_a_rule_with_both_kinds_of_names_gets_a_warning():
     matcher = RuleMatcher((ParameterRule(names="embed|q_proj"), ParameterRule()), MODEL, takes_published=True)
-    [warning] = matcher.check({"embed.weight": 2}, is_strict=True)
+    [warning] = matcher.review(has_new_tokens=False)
     assert "does not take layers.0.attention.query.weight" in warning
+
+
+@pytest.mark.parametrize(
+    ("names_of", "frozen"),
+    [("huggingface", {"attention.query", "mlp.up"}), ("tokenmill", {"mlp.up", "mlp_norm"})],
+)
+def test_a_rule_that_freezes_must_be_clear(names_of, frozen):
+    rule = ParameterRule(names="self_attn|mlp", frozen=True)
+    with pytest.raises(ConfigError, match=r"optimizer\.rules\.0\.names_of=huggingface"):
+        RuleMatcher([rule], MODEL, takes_published=True).review(has_new_tokens=False)
+    matcher = RuleMatcher([replace(rule, names_of=names_of)], MODEL, takes_published=True)
+    assert matcher.review(has_new_tokens=False) == []
+    dims = {"attention.query": 2, "mlp.up": 2, "mlp_norm": 1}
+    assert {name for name in dims if matcher.rule_for(f"layers.0.{name}.weight", dims[name]).frozen} == frozen
+
+
+def test_parameters_without_a_rule_take_the_defaults(inputs):
+    rule = ParameterRule(names="embed_tokens", frozen=True)
+    config = changed(optimizer=replace(CONFIG.optimizer, rules=(rule,)))
+    short = learner(one_world(), inputs["tokens"], config)
+    torch.testing.assert_close(stepped(short), stepped(built(inputs, rule)), rtol=0, atol=0)
+
+
+def test_the_rules_of_mup_get_no_warning():
+    wide = replace(MODEL, mup_base_hidden_size=8)
+    assert RuleMatcher(mup_rules(wide), wide, takes_published=True).review(has_new_tokens=True) == []

@@ -8,6 +8,7 @@ from tokenmill.alignment.new_tokens import check_new_rows
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
 from tokenmill.models.origins import check_ids, config_at, model_at, naming_job
 from tokenmill.tokens.origins import Vocabulary, check_same, tokenizer_at
+from tokenmill.training.optimization.optimizer_config import VECTORS_DO_NOT_DECAY
 
 __all__ = ["check_alignment"]
 
@@ -21,7 +22,7 @@ def check_alignment(config: object, request: EstimateRequest) -> Findings:
         ConfigError: the inputs belong to several tokenizers, or the tokenizer has ids that a model lacks.
         FormatError: the tokenizer or a file of examples is damaged, or the model can have no adapter.
     """
-    warnings = list(_check_lora(config, request))
+    warnings = [*_check_lora(config, request), *_check_rules(config, request)]
     tokenizer = tokenizer_at(request.origins.get("tokenizer"))
     if tokenizer is None:
         return Findings(warnings=tuple(warnings))
@@ -54,6 +55,20 @@ def _check_lora(config: object, request: EstimateRequest) -> tuple[str, ...]:
         check_new_rows(sizes, config.lora, job=request.job, has_head=has_head)
     with naming_job(request.job):
         return () if sizes is None else check_layers(sizes, with_default_layers(config.lora, sizes))
+
+
+def _check_rules(config: object, request: EstimateRequest) -> list[str]:
+    """Refuse an optimizer rule if it is unclear what it freezes, and return the job's warnings."""
+    if not isinstance(config, TuningConfig) or config.optimizer.rules == VECTORS_DO_NOT_DECAY:
+        return []
+    from tokenmill.training.optimization.rules import RuleMatcher  # deferred: few trainings have own rules
+
+    sizes = config_at(request.origins.get("checkpoint"), is_tuned=True)
+    model = model_at(request.origins.get("checkpoint"))
+    if sizes is None or model is None:
+        return []
+    matcher = RuleMatcher(config.optimizer.rules, sizes, takes_published=True)
+    return matcher.review(has_new_tokens=model.has_new_tokens, prefix=f"jobs.{request.job}.config")
 
 
 def _model_inputs(config: object, request: EstimateRequest) -> list[str]:

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from tokenmill import checkpoint
 from tokenmill.checkpoint import Checkpoint, State
+from tokenmill.checkpoint_index import NEW_TOKENS_KEY
 from tokenmill.errors import ConfigError, FormatError, InputError, StorageError
 from tokenmill.executors.job import Task
 from tokenmill.models.continued import (
@@ -32,6 +33,8 @@ class StartModel:
     """Digest of its tokenizer; empty: unknown."""
     changes: str = ""
     """A sentence on the options that differ from the checkpoint's; empty if none does."""
+    has_new_tokens: bool = False
+    """Whether the checkpoint has added tokens that no training has seen."""
 
 
 def find_start_model(config: TrainerConfig, task: Task) -> StartModel | None:
@@ -47,11 +50,14 @@ def find_start_model(config: TrainerConfig, task: Task) -> StartModel | None:
         return None
     own = _read_own_state(task)
     changes = ""
+    has_new_tokens = False
     if own is not None:
         state = own
         model = TransformerConfig(**state.model)
         with contextlib.suppress(FormatError, InputError, StorageError):  # a resume does not need the input
-            changes = describe_changes(TransformerConfig(**checkpoint.open_pieces(pieces).state.model), model)
+            given = checkpoint.open_pieces(pieces).state
+            changes = describe_changes(TransformerConfig(**given.model), model)
+            has_new_tokens = NEW_TOKENS_KEY in given.extra
     else:
         opened = checkpoint.open_pieces(pieces)
         state = opened.state
@@ -63,8 +69,15 @@ def find_start_model(config: TrainerConfig, task: Task) -> StartModel | None:
         if config.start == "weights":  # a branch must have the very same model, which the checkpointer checks
             check_tensors(start, model, drop_layers=config.drop_layers, where=opened.url, prefix=prefix)
         changes = describe_changes(start, model)
+        has_new_tokens = NEW_TOKENS_KEY in state.extra
     sha256 = state.extra.get("tokenizer_sha256", "")
-    return StartModel(model=model, context_len=state.context_len, tokenizer_sha256=sha256, changes=changes)
+    return StartModel(
+        model=model,
+        context_len=state.context_len,
+        tokenizer_sha256=sha256,
+        changes=changes,
+        has_new_tokens=has_new_tokens,
+    )
 
 
 def _read_own_state(task: Task) -> State | None:

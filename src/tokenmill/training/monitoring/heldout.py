@@ -3,15 +3,29 @@
 from collections.abc import Mapping
 from typing import Any
 
-from tokenmill.executors.job import Task
+from tokenmill import storage
+from tokenmill.executors.job import Job, Task
+from tokenmill.executors.ledger import JobFolder
 from tokenmill.training.learner import Learner
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_data import TrainingData
 
-__all__ = ["HeldoutComparison", "heldout_note"]
+__all__ = ["HeldoutComparison", "announce_heldout", "heldout_note"]
 
 _BEFORE = "heldout_before"
 """Counter of a checkpoint: the losses before the first step, which a later attempt cannot measure."""
+_FIRST = "heldout_first"
+"""Counter of a checkpoint: ``HeldoutComparison.first``."""
+_AMPLE_SHARE = 0.3  # a hash chooses the documents, so of a handful a smaller share often takes none
+
+
+def announce_heldout(config: TrainerConfig, task: Task, data: TrainingData) -> None:
+    """Log ``heldout_note``; if the held-out text is given but yields no loss, raise an alert instead."""
+    note = heldout_note(config, task, data)
+    if task.inputs(config.heldout_input) and not len(data.heldout):
+        task.alert("no_heldout", note, key=task.job_url.rpartition("/")[2])
+    elif note:
+        task.log.info("%s", note)
 
 
 def heldout_note(config: TrainerConfig, task: Task, data: TrainingData) -> str:
@@ -20,16 +34,41 @@ def heldout_note(config: TrainerConfig, task: Task, data: TrainingData) -> str:
     seq_len = config.seq_len
     if not task.inputs(config.heldout_input):
         return "no held-out tokens: the held-out loss stays unknown"
-    fix = "to hold out more, raise heldout_share in the config of the job that makes the token shards"
     if not len(data.heldout):
-        return f"the held-out text has {num_tokens} tokens, and its loss stays unknown; {fix}"
-    if num_tokens <= seq_len:
-        return f"the held-out text has {num_tokens} tokens, less than a sequence of {seq_len}; {fix}"
-    return ""
+        problem = "and its loss stays unknown"
+    elif num_tokens <= seq_len:
+        problem = f"less than a sequence of {seq_len}"
+    else:
+        return ""
+    fix = _describe_fix(_find_tokenizing_job(task, config.heldout_input))
+    return f"the held-out text has {num_tokens} tokens, {problem}; to hold out more, {fix}"
+
+
+def _describe_fix(job: Job | None) -> str:
+    if job is None:
+        return "tokenize more documents, or the same with a higher heldout_share"
+    share = job.config["heldout_share"]
+    higher = _AMPLE_SHARE if share < _AMPLE_SHARE else (1 + share) / 2
+    count = "at least ten" if share and job.config.get("min_heldout_documents") else "more"
+    return f"split the text into {count} documents, or --set jobs.{job.name}.config.heldout_share={higher:g}"
+
+
+def _find_tokenizing_job(task: Task, name: str) -> Job | None:
+    """Return the job of this run that has chosen the documents of a held-out input."""
+    own = JobFolder(task.job_url)
+    source = own.sources.get(name) if storage.exists(own.at("job.yaml")) else None
+    if source is None or not source.folder:
+        return None
+    job = JobFolder(source.folder).job
+    return job if "heldout_share" in job.config else None
 
 
 class HeldoutComparison:
-    """Measures the inputs that ``compared_heldout`` names. All ranks call its methods together."""
+    """Measures the inputs that ``compared_heldout`` names. All ranks call its methods together.
+
+    Attributes:
+        first: the first point of the held-out curve, as step and loss; empty if that input is not compared.
+    """
 
     def __init__(self, config: TrainerConfig, task: Task, data: TrainingData, learner: Learner) -> None:
         self._task = task
@@ -37,18 +76,30 @@ class HeldoutComparison:
         self._num_sequences = config.heldout_sequences_at(config.num_steps)
         self._streams = {name: data.heldout_of(name) for name in config.compared_heldout if task.inputs(name)}
         self._before: dict[str, float | None] = {}
+        self._config = config
+        self.first: list[float] = []
 
-    def measure_before(self) -> None:
-        """Measure the losses, unless an earlier attempt has."""
-        self._before = self._before or self._measure()
+    def measure_before(self, step: int) -> None:
+        """Measure the losses after ``step`` steps, unless an earlier attempt has."""
+        if self._before:
+            return
+        self._before = self._measure()
+        name = self._config.heldout_input
+        loss = self._before.get(name)
+        if loss is not None and self._num_sequences != self._config.heldout_sequences:
+            with self._task.doing("evaluation", f"the evaluation of the input {name}"):
+                # The curve is drawn on the usual sample, not on that of the last step.
+                loss = self._learner.evaluate(self._streams[name], self._config.heldout_sequences)
+        self.first = [] if loss is None else [step, loss]
 
     def counters(self) -> dict[str, Any]:
         """Return the values for a checkpoint, which ``restore`` reads."""
-        return {_BEFORE: self._before} if self._before else {}
+        return {_BEFORE: self._before, _FIRST: self.first} if self._before else {}
 
     def restore(self, counters: Mapping[str, Any]) -> None:
         """Take the first losses from the counters of a checkpoint."""
         self._before = dict(counters.get(_BEFORE, self._before))
+        self.first = list(counters.get(_FIRST, self.first))
 
     def report(self) -> None:
         """Measure the losses again, and add both to the log and the report. An empty text is left out."""

@@ -151,13 +151,21 @@ def _heldout_curve(records: Sequence[Mapping[str, Any]]) -> list[list[float]]:
     return [point for num_sequences, point in points if num_sequences == points[-1][0]]
 
 
-def add_to_report(report: Report, records: Sequence[Mapping[str, Any]]) -> None:
-    """Plot loss, held-out loss, learning rate, gradient norm and throughput over steps."""
+def add_to_report(
+    report: Report, records: Sequence[Mapping[str, Any]], *, first_heldout: Sequence[float] = ()
+) -> None:
+    """Plot loss, held-out loss, learning rate, gradient norm and throughput over steps.
+
+    ``first_heldout`` is the step and the held-out loss before the training, if that was measured.
+    """
 
     def points(key: str) -> list[list[float]]:
         return [[record["step"], record[key]] for record in records if record.get(key) is not None]
 
-    lines = {"training": points("loss"), "held out": _heldout_curve(records)}
+    heldout = _heldout_curve(records)
+    if first_heldout and heldout and first_heldout[0] < heldout[0][0]:
+        heldout.insert(0, list(first_heldout))
+    lines = {"training": points("loss"), "held out": heldout}
     drawn = {label: line for label, line in lines.items() if line}
     report.series("Loss", x_label="step", y_label="nats per token", lines=drawn)
     for title, label, key in (

@@ -42,9 +42,6 @@ class Muon(AdamW):
     """Muon over this rank's rows; making it and ``step`` are collectives.
 
     Matrices are orthogonalised in the dtype of the parameters.
-
-    Raises:
-        ConfigError: no rule fits a parameter.
     """
 
     def __init__(self, rows: Mapping[str, ParameterRows], config: OptimizerConfig, everyone: Group) -> None:

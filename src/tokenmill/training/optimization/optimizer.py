@@ -9,28 +9,20 @@ from collections.abc import Callable, Mapping, Sequence
 import torch
 from torch import Tensor
 
-from tokenmill.errors import ConfigError
 from tokenmill.kernels.adamw import AdamWConstants, Tensors, Update, choose_update
-from tokenmill.training.optimization.optimizer_config import OptimizerConfig, ParameterRule
+from tokenmill.training.optimization.optimizer_config import (
+    VECTORS_DO_NOT_DECAY,
+    OptimizerConfig,
+    ParameterRule,
+)
 
 __all__ = ["AdamW"]
 
 
 def rule_for(rules: Sequence[ParameterRule], name: str, num_dims: int) -> ParameterRule:
-    """The first rule that fits a parameter.
-
-    Raises:
-        ConfigError: none does.
-    """
-    for rule in rules:
-        if rule.fits(name, num_dims):
-            return rule
-    raise ConfigError(
-        "no parameter rule fits a parameter",
-        where=name,
-        got=f"{num_dims} dims, {len(rules)} rules",
-        fix="end the rules with one for all parameters",
-    )
+    """Return the first rule that fits a parameter; if none does, its default rule."""
+    matrices, vectors = VECTORS_DO_NOT_DECAY
+    return next((rule for rule in (*rules, matrices) if rule.fits(name, num_dims)), vectors)
 
 
 class AdamW:
@@ -46,9 +38,6 @@ class AdamW:
         config: constants.
         rule_names: name -> name under which rules know the parameter, where it is another.
         update: how; None: ``choose_update``.
-
-    Raises:
-        ConfigError: no rule fits a parameter.
 
     Attributes:
         num_updates: updates done.

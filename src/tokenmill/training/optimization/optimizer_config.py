@@ -31,6 +31,8 @@ class ParameterRule:
     """Multiplier of eps."""
     frozen: bool = added(False)
     """The parameters do not change: no update and no weight decay. Nor do they count in the gradient norm."""
+    names_of: Literal["auto", "tokenmill", "huggingface"] = added("auto")
+    """The names in which ``names`` is searched; auto: tokenmill's if it is in any, else Hugging Face's."""
 
     def __post_init__(self) -> None:
         check_range(self, "learning_rate_factor", "weight_decay_factor", "eps_factor", at_least=0)
@@ -81,8 +83,9 @@ class OptimizerConfig:
     max_gradient_norm: float = 1.0
     """Gradients are clipped to this global norm."""
     rules: tuple[ParameterRule, ...] = VECTORS_DO_NOT_DECAY
-    """Parameter groups; each parameter takes the first rule that matches. A rule with ``names`` that no
-    parameter takes is an error. In a pretraining with muP its factors multiply those of the rules."""
+    """Parameter groups; each parameter takes the first rule that matches, or else the default rules. A rule
+    with ``names`` that no parameter takes is an error. In a pretraining with muP its factors multiply those
+    of the rules."""
 
     def weight_decay_after(self, consumed_tokens: int, total_tokens: int) -> float:
         """Weight decay of the step that ends at ``consumed_tokens``."""

@@ -9,13 +9,15 @@ from tokenmill.errors import ConfigError, FormatError
 from tokenmill.models.huggingface.families import tensor_table
 from tokenmill.models.parameter_shapes import block_pieces, end_pieces
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.training.optimization.optimizer_config import ParameterRule
+from tokenmill.training.optimization.optimizer_config import VECTORS_DO_NOT_DECAY, ParameterRule
 
 __all__ = ["RuleMatcher"]
 
 _SIZED_HEAD = r"^head\.weight$"
 """Names of the rule that ``scaling.rules`` chooses for the output layer, which a tied model lacks."""
 _PEFT_FACTORS = {"lora_a": "lora_A", "lora_b": "lora_B"}
+_TOKEN_TABLES = ("embed.weight", "embed.per_layer.embed.weight", "head.weight")
+"""The parameters that have a row for each token."""
 
 
 class RuleMatcher:
@@ -41,19 +43,11 @@ class RuleMatcher:
         }
 
     def rule_for(self, name: str, num_dims: int) -> ParameterRule:
-        """Return the first rule that fits a parameter; a frozen one has factors of zero.
-
-        Raises:
-            ConfigError: none fits.
-        """
+        """Return the first rule that fits a parameter, or its default; a frozen one has factors of zero."""
         number = self._first_fit(name, num_dims)
         if number is None:
-            raise ConfigError(
-                "no parameter rule fits a parameter",
-                where=name,
-                got=f"{num_dims} dims, {len(self._rules)} rules",
-                fix="end optimizer.rules with the defaults: {min_dims: 2}, {weight_decay_factor: 0.0}",
-            )
+            matrices, vectors = VECTORS_DO_NOT_DECAY
+            return matrices if matrices.fits(name, num_dims) else vectors
         rule = self._rules[number]
         return replace(rule, learning_rate_factor=0.0, weight_decay_factor=0.0) if rule.frozen else rule
 
@@ -72,11 +66,6 @@ class RuleMatcher:
         usable = {self._first_fit(name, num_dims) for name, num_dims in every.items()}
         warnings = []
         for number, rule in enumerate(self._rules):
-            if "|" in rule.names and (missed := self._find_missed(rule, every)):
-                warnings.append(
-                    f"optimizer.rules[{number}] matches tokenmill's names, so it does not take {missed} "
-                    "by its Hugging Face name; for both kinds of names, write two rules"
-                )
             if not rule.names or number in used:
                 continue
             if is_strict and number not in usable and rule.names != _SIZED_HEAD:
@@ -84,10 +73,66 @@ class RuleMatcher:
             warnings.append(f"optimizer.rules[{number}] applies to no parameter that learns: {rule.names}")
         return warnings
 
-    def _find_missed(self, rule: ParameterRule, every: Mapping[str, int]) -> str:
-        """Return a parameter that only a part of a rule with mixed kinds of names would take; else empty."""
-        missed = (name for name, num_dims in every.items() if not self._fits(rule, name, num_dims))
-        return next((name for name in missed if self._fits_published(rule, name, every[name])), "")
+    def review(self, *, has_new_tokens: bool, prefix: str = "jobs.JOB.config") -> list[str]:
+        """Return warnings about rules that are unlikely to do what was meant.
+
+        Args:
+            has_new_tokens: the model has tokens that no training has seen.
+            prefix: the key of the config that has ``optimizer``, for fixes.
+
+        Raises:
+            ConfigError: a rule freezes other parameters by tokenmill's names than by Hugging Face's.
+        """
+        every = _parameter_dims(self._model)
+        warnings = []
+        for number, rule in enumerate(self._rules):
+            only_own, only_published = self._compare_names(number, every)
+            fix = (
+                f"choose with --set {prefix}.optimizer.rules.{number}.names_of=huggingface or =tokenmill; "
+                "for both kinds of names, write two rules"
+            )
+            if rule.frozen and (only_own or only_published):
+                sides = {"tokenmill's": only_own, "Hugging Face's": only_published}
+                got = [f"{names[0]} only by {side}" for side, names in sides.items() if names]
+                raise ConfigError(
+                    "a rule freezes other parameters by tokenmill's names than by Hugging Face's",
+                    where=f"optimizer.rules[{number}]",
+                    got=f"names {rule.names}, which takes {' and '.join(got)}",
+                    fix=fix,
+                )
+            if "|" in rule.names and only_published:
+                warnings.append(
+                    f"optimizer.rules[{number}] matches tokenmill's names, so it does not take "
+                    f"{only_published[0]} by its Hugging Face name; {fix}"
+                )
+        return warnings + self._warn_of_new_rows(every) if has_new_tokens else warnings
+
+    def _warn_of_new_rows(self, every: Mapping[str, int]) -> list[str]:
+        return [
+            f"the model has new tokens, but optimizer.rules[{self._first_fit(name, every[name])}] "
+            f"freezes {name}, so their rows cannot learn; leave that parameter out of the rule"
+            for name in _TOKEN_TABLES
+            if name in every and not self.rule_for(name, every[name]).learning_rate_factor
+        ]
+
+    def _compare_names(self, number: int, every: Mapping[str, int]) -> tuple[list[str], list[str]]:
+        """Return what a rule would take only by our names, and only by published ones, if it is in both."""
+        rule = self._rules[number]
+        if rule.names_of != "auto" or rule.names not in self._of_own_names:
+            return [], []
+        left = [
+            name
+            for name, num_dims in every.items()
+            if name in self._published
+            and not any(self._fits(earlier, name, num_dims) for earlier in self._rules[:number])
+        ]
+        own = [name for name in left if rule.fits(name, every[name])]
+        published = [name for name in left if self._fits_published(rule, name, every[name])]
+        if not published:
+            return [], []
+        return [name for name in own if name not in published], [
+            name for name in published if name not in own
+        ]
 
     def _unused_error(self, number: int, every: Mapping[str, int]) -> ConfigError:
         rule = self._rules[number]
@@ -111,9 +156,12 @@ class RuleMatcher:
         return next(fitting, None)
 
     def _fits(self, rule: ParameterRule, name: str, num_dims: int) -> bool:
+        if rule.names_of == "huggingface":
+            return self._fits_published(rule, name, num_dims)
         if rule.fits(name, num_dims):
             return True
-        return rule.names not in self._of_own_names and self._fits_published(rule, name, num_dims)
+        is_open = rule.names_of == "auto" and rule.names not in self._of_own_names
+        return is_open and self._fits_published(rule, name, num_dims)
 
     def _fits_published(self, rule: ParameterRule, name: str, num_dims: int) -> bool:
         """Return whether a rule matches; experts are one parameter, so it must match the names of all."""

@@ -1,10 +1,13 @@
 """The end of a training step: gradient norm, guard, clipping and update. Every training loop uses it."""
 
 import logging
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from tokenmill.executors.job import Task
+from tokenmill.executors.ports import role_of_entry
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.parallel.data_parallel import GradientBuckets
@@ -97,12 +100,12 @@ class GuardedOptimizer:
             The guard's verdict, and the gradient norm before clipping.
 
         Raises:
-            ConfigError: a rule applies to no parameter, or a parameter has no rule.
+            ConfigError: a rule applies to no parameter, or it is unclear what it freezes.
             TrainingError: too many bad steps.
             GangError: a rank is lost.
         """
         if self._model is not None and not self._has_assigned_rules:
-            self._assign_rules(self._model)
+            self._assign_rules(self._model, _log, "jobs.JOB.config")
         counted = {
             name: value
             for buckets in self._chunks
@@ -119,8 +122,33 @@ class GuardedOptimizer:
             )
         return verdict, norm
 
-    def _assign_rules(self, model: TransformerConfig) -> None:
-        """Check the custom rules against the parameters of all ranks, and give each parameter its own."""
+    def start(self, task: Task, *, has_new_tokens: bool) -> None:
+        """Assign the custom rules before the first step, and log and report their effect. A collective.
+
+        Call it after ``restore``. Without it, the first step assigns the rules and only logs.
+
+        Raises:
+            ConfigError: a rule applies to no parameter, or it is unclear what it freezes.
+        """
+        if self._model is None:
+            return
+        prefix = f"jobs.{task.job.name}.{role_of_entry(task.job.entry).options_key}"
+        warnings, frozen = self._assign_rules(self._model, task.log, prefix, has_new_tokens=has_new_tokens)
+        if self._everyone.rank != 0:
+            return
+        if warnings:
+            task.report.note(f"Warnings of the optimizer of {task.job.name}", *warnings, kind="warning")
+        if frozen:
+            task.report.note(f"Options of the optimizer of {task.job.name}", frozen)
+
+    def _assign_rules(
+        self, model: TransformerConfig, log: logging.Logger, prefix: str, *, has_new_tokens: bool = False
+    ) -> tuple[list[str], str]:
+        """Check the custom rules against the parameters of all ranks, and give each parameter its own.
+
+        Returns:
+            The warnings for a report, and a sentence on the frozen parameters, empty if there are none.
+        """
         matcher = RuleMatcher(self._rules, model, takes_published=self._has_current_rules)
         mup = self._mup if self._has_current_rules else ()
 
@@ -135,20 +163,26 @@ class GuardedOptimizer:
             )
 
         rows = {name: each for buckets in self._chunks for name, each in buckets.rows.items()}
-        local = {each.stored_name: each.values.dim() for each in rows.values()}
-        learning = {
-            name: dims for each in gather_objects(local, self._everyone) for name, dims in each.items()
+        local = {each.stored_name: tuple(each.placement.shape) for each in rows.values()}
+        shapes = {
+            name: shape for each in gather_objects(local, self._everyone) for name, shape in each.items()
         }
-        warnings = matcher.check(learning, is_strict=self._has_current_rules)
+        learning = {name: len(shape) for name, shape in shapes.items()}
+        warnings = matcher.review(has_new_tokens=has_new_tokens, prefix=prefix)
+        unused = matcher.check(learning, is_strict=self._has_current_rules)
         rules = {name: choose(name, num_dims) for name, num_dims in learning.items()}
         if self._mup and not mup:
             warnings.append("this training began with optimizer.rules in place of muP's rates, and stays so")
+        frozen = _describe_frozen(rules, shapes)
         if self._everyone.rank == 0:
-            for warning in warnings:
-                _log.warning("%s", warning)
+            for warning in (*warnings, *unused):
+                log.warning("%s", warning)
+            if frozen:
+                log.info("%s", frozen)
         self.optimizer.assign_rules(lambda name, _: rules[name])
         self._frozen = {name for name, each in rows.items() if rules[each.stored_name].frozen}
         self._has_assigned_rules = True
+        return warnings, frozen
 
     def counters(self) -> dict[str, Any]:
         """Return the state that is no tensor, for a checkpoint."""
@@ -160,3 +194,14 @@ class GuardedOptimizer:
         self.optimizer.num_updates = int(counters["num_updates"])
         self._guard.restore(counters["guard"])
         self._has_current_rules = bool(counters.get(_RULES_KEY))
+
+
+def _describe_frozen(rules: Mapping[str, ParameterRule], shapes: Mapping[str, Sequence[int]]) -> str:
+    sizes = {name: math.prod(shape) for name, shape in shapes.items()}
+    frozen = [size for name, size in sizes.items() if rules[name].frozen]
+    if not frozen:
+        return ""
+    return (
+        f"optimizer.rules freeze {sum(frozen):,} of {sum(sizes.values()):,} trainable parameters, "
+        f"in {len(frozen):,} of {len(sizes):,} tensors"
+    )

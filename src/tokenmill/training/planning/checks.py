@@ -14,6 +14,7 @@ from tokenmill.models.origins import KnownModel, model_at, positions_warning, to
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.origins import Vocabulary, check_same, shards_at, tokenizer_at
 from tokenmill.tokens.special import END_TOKEN
+from tokenmill.training.optimization.optimizer_config import VECTORS_DO_NOT_DECAY
 from tokenmill.training.planning.refusal import layout_refusal
 from tokenmill.training.planning.sizing import INPUT as SIZE
 from tokenmill.training.planning.spec import resolve_spec
@@ -113,16 +114,27 @@ def check_training(
         return Findings(warnings=warnings)  # only the job will know the model
     elif start is not None:
         _check_sizes(spec.model, start, prefix, has_vocabulary=not spec.notes)
-    if any(rule.names for rule in config.optimizer.rules) and (start is None or start.config is not None):
-        from tokenmill.training.optimization.rules import (
-            RuleMatcher,  # deferred: few trainings name parameters
-        )
-
-        RuleMatcher(config.optimizer.rules, spec.model, takes_published=True).check({}, is_strict=True)
+    if start is None or start.config is not None:
+        has_new_tokens = start is not None and start.has_new_tokens
+        warnings += _check_rules(config, spec.model, prefix, has_new_tokens=has_new_tokens)
     if start is not None and not _extends_positions(spec.model, start):
         fix = f"; to extend its context as the recipe long-context does: --set {prefix}.model.rope_theta=auto"
         warnings += tuple(text + fix for text in positions_warning(start, config.seq_len))
     return Findings(warnings=warnings, refusal=layout_refusal(spec, request.num_tasks, key=key))
+
+
+def _check_rules(
+    config: TrainerConfig, model: TransformerConfig, prefix: str, *, has_new_tokens: bool
+) -> tuple[str, ...]:
+    """Refuse the optimizer rules that the job would refuse, and return its warnings."""
+    if config.optimizer.rules == VECTORS_DO_NOT_DECAY:
+        return ()
+    from tokenmill.training.optimization.rules import RuleMatcher  # deferred: few trainings have own rules
+
+    matcher = RuleMatcher(config.optimizer.rules, model, takes_published=True)
+    warnings = matcher.review(has_new_tokens=has_new_tokens, prefix=prefix)
+    matcher.check({}, is_strict=True)
+    return tuple(warnings)
 
 
 def _check_state(origin: InputOrigin, prefix: str) -> None:

@@ -1,0 +1,46 @@
+"""Estimates the tokens of documents that are not tokenized yet from the size of their files."""
+
+from tokenmill import storage
+from tokenmill.errors import TokenmillError
+from tokenmill.executors.planning.estimate import InputOrigin
+
+__all__ = ["estimate_tokens"]
+
+_BYTES_PER_TOKEN = 4.0  # usual for English text and a published model's tokenizer
+_PACKED_BYTES_PER_TOKEN = 1.5  # text compresses to a little over a third
+_COMPRESSIONS = ("gz", "zst", "bz2", "xz")
+_TEXT_FORMATS = ("jsonl", "ndjson", "json", "csv", "tsv", "txt", "md", "rst", "arrow", "parquet")
+"""Formats whose size follows their text, unlike that of PDF files and crawls."""
+_MAX_LOCAL_FILES = 1000
+_MAX_REMOTE_FILES = 8  # each takes a request
+
+
+def estimate_tokens(origin: InputOrigin | None) -> int:
+    """Return roughly how many tokens a tokenizing job will write, from a sample of its files; 0: unknown."""
+    if origin is None or origin.role.name != "tokens":
+        return 0
+    documents = origin.inputs.get(origin.option("documents_input", "documents"))
+    urls = list(documents.files().values()) if documents else []
+    count = min(len(urls), _MAX_LOCAL_FILES if all(map(storage.is_local, urls)) else _MAX_REMOTE_FILES)
+    sample = [urls[index * len(urls) // count] for index in range(count)]
+    ratios = {url: _bytes_per_token(url) for url in sample}
+    if not ratios or not all(ratios.values()):
+        return 0
+    try:
+        tokens = sum(
+            file.num_bytes / ratio for url, ratio in ratios.items() for file in storage.list_files(url)
+        )
+    except TokenmillError:  # the job that reads the file reports it in full
+        return 0
+    return round(float(f"{tokens * len(urls) / count:.2g}"))
+
+
+def _bytes_per_token(url: str) -> float:
+    """Return the stored bytes per token of a file's format; 0: unknown."""
+    stem, _, extension = url.lower().rpartition(".")
+    is_compressed = extension in _COMPRESSIONS
+    if is_compressed:
+        extension = stem.rpartition(".")[2]
+    if extension not in _TEXT_FORMATS:
+        return 0.0
+    return _PACKED_BYTES_PER_TOKEN if is_compressed or extension == "parquet" else _BYTES_PER_TOKEN
