@@ -9,6 +9,7 @@ from tokenmill.executors.planning.estimate import EstimateRequest, Findings, Inp
 from tokenmill.models.origins import check_ids, config_at, model_at, naming_job
 from tokenmill.tokens.origins import Vocabulary, check_same, tokenizer_at
 from tokenmill.training.optimization.optimizer_config import VECTORS_DO_NOT_DECAY
+from tokenmill.training.optimization.rules import RuleMatcher
 
 __all__ = ["check_alignment"]
 
@@ -61,8 +62,6 @@ def _check_rules(config: object, request: EstimateRequest) -> list[str]:
     """Refuse an optimizer rule if it is unclear what it freezes, and return the job's warnings."""
     if not isinstance(config, TuningConfig) or config.optimizer.rules == VECTORS_DO_NOT_DECAY:
         return []
-    from tokenmill.training.optimization.rules import RuleMatcher  # deferred: few trainings have own rules
-
     sizes = config_at(request.origins.get("checkpoint"), is_tuned=True)
     model = model_at(request.origins.get("checkpoint"))
     if sizes is None or model is None:

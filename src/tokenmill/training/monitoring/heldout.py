@@ -40,17 +40,19 @@ def heldout_note(config: TrainerConfig, task: Task, data: TrainingData) -> str:
         problem = f"less than a sequence of {seq_len}"
     else:
         return ""
-    fix = _describe_fix(_find_tokenizing_job(task, config.heldout_input))
+    fix = _describe_fix(_find_tokenizing_job(task, config.heldout_input), is_empty=not num_tokens)
     return f"the held-out text has {num_tokens} tokens, {problem}; to hold out more, {fix}"
 
 
-def _describe_fix(job: Job | None) -> str:
+def _describe_fix(job: Job | None, *, is_empty: bool) -> str:
     if job is None:
         return "tokenize more documents, or the same with a higher heldout_share"
     share = job.config["heldout_share"]
     higher = _AMPLE_SHARE if share < _AMPLE_SHARE else (1 + share) / 2
-    count = "at least ten" if share and job.config.get("min_heldout_documents") else "more"
-    return f"split the text into {count} documents, or --set jobs.{job.name}.config.heldout_share={higher:g}"
+    option = f"--set jobs.{job.name}.config.heldout_share={higher:g}"
+    if is_empty and share and job.config.get("min_heldout_documents"):
+        return f"split the text into at least ten documents, or {option}"
+    return f"give more documents, or {option}"
 
 
 def _find_tokenizing_job(task: Task, name: str) -> Job | None:
