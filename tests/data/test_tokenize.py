@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from tokenmill.data.document import Document, DocumentWriter
+from tokenmill.data.heldout import is_heldout
 from tokenmill.data.tokenize import (
     TokenizeConfig,
     TrainTokenizerConfig,
     encode_documents,
-    is_heldout,
     load_tokenizer,
     run,
     run_train,

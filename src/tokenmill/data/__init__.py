@@ -16,6 +16,7 @@ Jobs exchange files in the documents format (``document``).
     stats/, inspect/         corpus statistics, search and HTML views
     selection/               quality buckets, upsampling, topic clusters, prompts for synthetic text
     tokenize, text_index     token shards, or an index for tokenizing on the fly
+    heldout                  the choice of held-out documents
     fetch                    copies of remote input, for nodes without internet
     dataset_folder           export for Hugging Face's ``datasets``
 

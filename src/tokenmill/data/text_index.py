@@ -28,10 +28,10 @@ from numpy.typing import NDArray
 
 from tokenmill import storage
 from tokenmill.data.document import Document, read_frames
+from tokenmill.data.heldout import choose_heldout
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents
 from tokenmill.data.tokenize import (
     TokenizeConfig,
-    choose_heldout,
     count_broken,
     encode_documents,
     label_mask,
@@ -106,7 +106,9 @@ def run_index(config: TokenizeConfig, task: Task) -> None:
         count_broken(task, account)
 
     batches = encode_documents(task, config, tokenizer, documents=read_blocks())
-    for batch, encoded, heldout in choose_heldout(batches, config):
+    for batch, encoded, heldout in choose_heldout(
+        batches, config.heldout_share, config.min_heldout_documents
+    ):
         for position, document in enumerate(batch):
             port = "heldout" if heldout[position] else "train"
             indexes[port].add(*locations.pop(id(document)), encoded.text(position))

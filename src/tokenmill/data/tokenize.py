@@ -8,7 +8,6 @@ documents ──► run_train ──► tokenizer/tokenizer.json ◄── run_i
 
 import contextlib
 import functools
-import hashlib
 import itertools
 import math
 import re
@@ -21,6 +20,7 @@ from numpy.typing import NDArray
 
 from tokenmill import storage
 from tokenmill.data.document import Document
+from tokenmill.data.heldout import choose_heldout, is_chosen, is_heldout
 from tokenmill.data.readers import Account, ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.selection.copies import original_id
 from tokenmill.data.tokenizer_report import add_to_report
@@ -51,7 +51,6 @@ __all__ = [
 
 FILE_NAME = "tokenizer.json"
 _MIN_VOCAB_SIZE = 512
-_DOCUMENTS_PER_HELDOUT = 10
 _CHECKED_TEXTS, _CHECKED_CHARACTERS, _BATCH_CHARACTERS = 32, 4000, 1 << 22
 _MAX_SAMPLE_PARTS = 256
 _TYPICAL_COMPRESSION, _MAX_COMPRESSION = 3, 16
@@ -243,7 +242,7 @@ class _Sample:
 
     def _chosen(self, part: Sequence[Piece], account: Account) -> Iterator[Document]:
         documents = read_documents(part, self._config.reader, account)
-        return (each for each in documents if _is_chosen("tokenizer", each.id, self._config.sample_share))
+        return (each for each in documents if is_chosen("tokenizer", each.id, self._config.sample_share))
 
     def _take(self, documents: Iterator[Document], limit: int) -> Generator[Document, None, bool]:
         """Documents until the sample has ``limit`` bytes; returns whether that were all."""
@@ -378,7 +377,9 @@ def _write_shards(
                 has_mask=bool(config.loss_spans_key),
             )
         batches = encode_documents(task, config, tokenizer, documents)
-        for batch, encoded, heldout in choose_heldout(batches, config):
+        for batch, encoded, heldout in choose_heldout(
+            batches, config.heldout_share, config.min_heldout_documents
+        ):
             mask = label_mask(batch, encoded, config, tokenizer) if config.loss_spans_key else None
             for port, chosen in (("train", ~heldout), ("heldout", heldout)):
                 selected, lengths = encoded.select(chosen), np.diff(encoded.ends, prepend=0)
@@ -391,28 +392,6 @@ def _write_shards(
         task.counters.add(f"{port}_tokens", output.num_tokens)
     rows = [(port, output.num_tokens) for port, output in outputs.items()]
     task.report.bars("Tokens", unit="tokens", rows=rows)
-
-
-def choose_heldout(
-    batches: Iterator[tuple[list[Document], Encoded]], config: TokenizeConfig
-) -> Iterator[tuple[list[Document], Encoded, NDArray[np.bool_]]]:
-    """Yield each batch with a mask of its held-out documents."""
-    minimum = config.min_heldout_documents if config.heldout_share else 0
-    num_documents = 0
-    num_heldout = 0
-    added_ids: set[str] = set()
-    for batch, encoded in batches:
-        ids = [original_id(document.id) for document in batch]  # a copy follows its original
-        heldout = np.array([each in added_ids or is_heldout(each, config.heldout_share) for each in ids])
-        num_documents += len(batch)
-        wanted = min(minimum, num_documents // _DOCUMENTS_PER_HELDOUT)
-        if (missing := wanted - num_heldout - int(heldout.sum())) > 0:
-            # By the hash, and not the first ones, which may all come from one book.
-            others = {each.id for each in itertools.compress(batch, ~heldout)}.intersection(ids)
-            added_ids.update(sorted(others, key=lambda each: _hash_of("heldout", each))[:missing])
-            heldout |= [each in added_ids for each in ids]
-        num_heldout += int(heldout.sum())
-        yield batch, encoded, heldout
 
 
 def encode_documents(
@@ -532,25 +511,6 @@ def _character_mask(spans: object, document: Document, key: str) -> NDArray[np.b
             )
         counts[start:end] = True
     return counts
-
-
-def is_heldout(document_id: str, share: float) -> bool:
-    """True for a share of all document ids, independent of the sharding; a copy follows its original.
-
-    >>> is_heldout("any", 0.0)
-    False
-    """
-    return _is_chosen("heldout", original_id(document_id), share)
-
-
-def _is_chosen(purpose: str, document_id: str, share: float) -> bool:
-    """True for a share of all ids, another one for each purpose."""
-    return _hash_of(purpose, document_id) < share * 2**64
-
-
-def _hash_of(purpose: str, document_id: str) -> int:
-    digest = hashlib.sha256(f"{purpose}:{document_id}".encode("utf-8", "surrogatepass")).digest()
-    return int.from_bytes(digest[:8], "big")
 
 
 def _documents(task: Task, config: TokenizeConfig) -> Iterator[Document]:

@@ -1,0 +1,57 @@
+"""The choice of the documents that training never sees, by a hash of their ids."""
+
+import hashlib
+import itertools
+from collections.abc import Iterator
+
+import numpy as np
+from numpy.typing import NDArray
+
+from tokenmill.data.document import Document
+from tokenmill.data.selection.copies import original_id
+from tokenmill.tokens.engine import Encoded
+
+__all__ = ["is_heldout"]
+
+_DOCUMENTS_PER_HELDOUT = 10  # a minimum must not take much of a small corpus from the training
+
+
+def choose_heldout(
+    batches: Iterator[tuple[list[Document], Encoded]], share: float, min_documents: int
+) -> Iterator[tuple[list[Document], Encoded, NDArray[np.bool_]]]:
+    """Yield each batch with a mask of its held-out documents: a share, and at least ``min_documents``."""
+    minimum = min_documents if share else 0
+    num_documents = 0
+    num_heldout = 0
+    added_ids: set[str] = set()
+    for batch, encoded in batches:
+        ids = [original_id(document.id) for document in batch]  # a copy follows its original
+        heldout = np.array([each in added_ids or is_heldout(each, share) for each in ids])
+        num_documents += len(batch)
+        wanted = min(minimum, num_documents // _DOCUMENTS_PER_HELDOUT)
+        if (missing := wanted - num_heldout - int(heldout.sum())) > 0:
+            # By the hash, and not the first ones, which may all come from one book.
+            others = {each.id for each in itertools.compress(batch, ~heldout)}.intersection(ids)
+            added_ids.update(sorted(others, key=lambda each: _hash_of("heldout", each))[:missing])
+            heldout |= [each in added_ids for each in ids]
+        num_heldout += int(heldout.sum())
+        yield batch, encoded, heldout
+
+
+def is_heldout(document_id: str, share: float) -> bool:
+    """True for a share of all document ids, independent of the sharding; a copy follows its original.
+
+    >>> is_heldout("any", 0.0)
+    False
+    """
+    return is_chosen("heldout", original_id(document_id), share)
+
+
+def is_chosen(purpose: str, document_id: str, share: float) -> bool:
+    """True for a share of all ids, another one for each purpose."""
+    return _hash_of(purpose, document_id) < share * 2**64
+
+
+def _hash_of(purpose: str, document_id: str) -> int:
+    digest = hashlib.sha256(f"{purpose}:{document_id}".encode("utf-8", "surrogatepass")).digest()
+    return int.from_bytes(digest[:8], "big")
